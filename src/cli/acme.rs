@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use coracle_ingress_controller::{AcmeSettings, ExternalAccount};
+use coracle_ingress_controller::{AcmeSettings, ExternalAccount, Zone};
 
 use super::node::secret;
 use super::settings::Faults;
@@ -28,6 +28,9 @@ pub struct AcmeArgs {
     /// File containing the HMAC key for external account binding, in base64url
     #[arg(long, env = "CORACLE_ACME_EAB_HMAC_KEY_FILE", value_name = "FILE")]
     acme_eab_hmac_key_file: Option<PathBuf>,
+    /// YAML file listing DNS zones, each with its provider for DNS-01 challenges and the namespaces that may use it
+    #[arg(long, env = "CORACLE_ACME_DNS_FILE", value_name = "FILE")]
+    acme_dns_file: Option<PathBuf>,
 }
 
 impl AcmeArgs {
@@ -37,6 +40,7 @@ impl AcmeArgs {
             let others = [
                 ("directory", self.acme_directory.is_some()),
                 ("ca-file", self.acme_ca_file.is_some()),
+                ("dns-file", self.acme_dns_file.is_some()),
                 ("eab-kid", self.acme_eab_kid.is_some()),
                 ("eab-hmac-key-file", self.acme_eab_hmac_key_file.is_some()),
             ];
@@ -58,7 +62,16 @@ impl AcmeArgs {
         });
         let external_account = self.external_account(faults);
         let trust = coracle_http::tls::Trust::SystemAnd(roots.unwrap_or_default());
-        Some(AcmeSettings { email: email?, directory: directory?, trust, external_account })
+        let zones = self.acme_dns_file.as_ref().and_then(|file| {
+            let name = file.to_string_lossy();
+            let specs = faults.check("acme-dns-file", &name, coracle_schema::yaml::from_file(file))?;
+            faults.check("acme-dns-file", &name, Zone::check(specs))
+        });
+        Some(AcmeSettings {
+            external_account,
+            zones: zones.unwrap_or_default(),
+            ..AcmeSettings::new(email?, directory?, trust)
+        })
     }
 
     fn external_account(&self, faults: &mut Faults) -> Option<ExternalAccount> {
@@ -115,6 +128,17 @@ mod tests {
         ] {
             let faults = check(flags).1;
             assert!(faults.contains(expected) && !faults.contains("not base64!"), "{flags}: {faults}");
+        }
+        for (entry, expected) in [
+            ("zone: a.test", "namespaces"),
+            ("zone: '*.a.test', namespaces: []", "must be a domain"),
+            ("zone: a.test, namespaces: [a], provider: ovh", "must be cloudflare or rfc2136"),
+            ("zone: a.test, namespaces: [a], provider: cloudflare", "CF_DNS_API_TOKEN must be set"),
+            ("zone: a.test, namespaces: [a], env: {TOKEN: hidden}", "TOKEN is not a setting"),
+        ] {
+            std::fs::write(file.path(), format!("- {{{entry}}}")).unwrap();
+            let faults = check(&format!("{base} --acme-dns-file={path}")).1;
+            assert!(faults.contains(expected) && !faults.contains("hidden"), "{entry}: {faults}");
         }
         std::fs::write(file.path(), "AQID\n").unwrap();
         let (settings, faults) = check(&binding);

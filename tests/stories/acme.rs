@@ -1,8 +1,10 @@
 //! Certificates from pebble, Let's Encrypt's test CA, which runs with a DNS server on a machine of the cluster's network.
 //! `tests/run acme` builds both and runs these stories.
 
+mod dns;
+
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use serde_json::json;
 
@@ -24,6 +26,15 @@ struct Ca {
 impl Ca {
     /// Adds the CA's machine, directs all servers to it, and starts the cluster. Certificates last `validity` seconds.
     fn start_with(cluster: &mut Cluster, validity: u64) -> Ca {
+        Self::start_beside(cluster, validity, &|host| {
+            let mut dns = host.command("pebble-challtestsrv");
+            dns.args(["-http01=", "-https01=", "-tlsalpn01=", "-doh=", "-defaultIPv4=", "-defaultIPv6="]);
+            dns.arg(format!("-dnsserver={}:53", host.address));
+            dns
+        })
+    }
+
+    fn start_beside(cluster: &mut Cluster, validity: u64, name_server: &dyn Fn(&Host) -> Command) -> Ca {
         let (host, dir) = (cluster.add(Role::Client, &[]), tempfile::tempdir().unwrap());
         let address = cluster.hosts[host].address;
         let file = |name: &str, content: &str| {
@@ -38,14 +49,14 @@ impl Ca {
             "certificate": certificate,
             "privateKey": file("tls.key", &tls.signing_key.serialize_pem()),
             "httpPort": 80,
+            "tlsPort": 443,
             "keyAlgorithm": "ecdsa",
             "externalAccountBindingRequired": true,
             "externalAccountMACKeys": {"story": HMAC_KEY},
             "profiles": {"default": {"validityPeriod": validity}},
         }});
         let server = format!("-dnsserver={address}:53");
-        let mut dns = cluster.hosts[host].command("pebble-challtestsrv");
-        dns.args(["-http01=", "-https01=", "-tlsalpn01=", "-doh=", "-defaultIPv4=", "-defaultIPv6=", &server]);
+        let mut dns = name_server(&cluster.hosts[host]);
         let mut pebble = cluster.hosts[host].command("pebble");
         pebble.args(["-strict", &server, "-config", &file("config.json", &config.to_string())]);
         pebble.env("PEBBLE_VA_NOSLEEP", "1").stdout(std::fs::File::create(dir.path().join("log")).unwrap());

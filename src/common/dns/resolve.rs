@@ -77,6 +77,11 @@ impl Resolver {
         if ips.is_empty() { Err(ResolveError::Unknown(host.to_owned())) } else { Ok(ips) }
     }
 
+    /// The recursive servers, for queries of other types.
+    pub fn servers(&self) -> Vec<SocketAddr> {
+        ResolvConf::read(&self.resolv_conf).servers
+    }
+
     fn name_servers(&self) -> Result<Arc<NameServers>, Failure> {
         let conf = ResolvConf::read(&self.resolv_conf);
         let mut current = self.servers.lock();

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::time::from_epoch;
 use coracle_routes::self_signed::default_secret_name;
 use coracle_routes::table::Name;
 use coracle_routes::{Kind, Objects, WantedCertificate};
 
 use crate::acme::issued::{Issued, Leaf};
+use crate::acme::resolvers::Issuers;
+use crate::acme::zones::is_within;
 use crate::acme::{Need, Obstacle};
 use crate::notices::{self, Notice, Severity};
 use crate::{AcmeSettings, records};
@@ -30,7 +31,7 @@ pub(crate) struct Situation<'a> {
     pub is_known: &'a dyn Fn(&Name) -> bool,
     /// The members of the Secret with self-signed certificates.
     pub self_signed: &'a BTreeSet<String>,
-    pub acme: Option<&'a AcmeSettings>,
+    pub issuers: &'a Issuers,
     pub obstacles: &'a BTreeMap<Name, Obstacle>,
     pub now: i64,
 }
@@ -58,17 +59,36 @@ pub(crate) fn survey(situation: &Situation<'_>) -> Survey {
         let current = secret.and_then(Issued::of);
         let (exists, is_ours) = (secret.is_some(), current.is_some());
         let cert_manager = users.iter().any(|user| user.cert_manager);
-        let mut state = State { situation, exists, is_ours, cert_manager, has_too_many_hosts: false, expiry };
-        if let Some(acme) = situation.acme.filter(|_| !cert_manager && (!exists || is_ours)) {
-            // A ReferenceGrant permits reading a Secret in another namespace, not writing it.
-            let local = || users.iter().filter(|user| user.owner.name.namespace == name.namespace);
-            let hosts: BTreeSet<&String> = local().flat_map(|user| &user.hosts).gather();
-            let possible = hosts.into_iter().filter(|host| why_impossible(host, acme).is_none());
-            let hosts: Vec<String> = possible.cloned().collect();
+        let resolver = users.iter().find_map(|user| situation.issuers.get(user.resolver.as_ref()?));
+        let acme = resolver.or(situation.issuers.get(""));
+        let mut state = State {
+            situation,
+            acme: acme.map(|it| &**it),
+            exists,
+            is_ours,
+            cert_manager,
+            has_too_many_hosts: false,
+            expiry,
+        };
+        if let Some(acme) = acme.filter(|_| !cert_manager && (!exists || is_ours)) {
+            let (mut hosts, first) = possible(&users, acme);
             state.has_too_many_hosts = hosts.len() > MAX_HOSTS;
-            if let Some(user) = local().next().filter(|_| !hosts.is_empty() && !state.has_too_many_hosts) {
-                let about = notices::reference(situation.objects, &user.owner);
-                survey.needs.push(Need { secret: name.clone(), hosts, current, about });
+            if state.has_too_many_hosts {
+                hosts.retain(|host| current.as_ref().is_some_and(|issued| issued.leaf.hosts.contains(host)));
+                hosts.truncate(MAX_HOSTS);
+            }
+            if let Some(user) = first.filter(|_| !hosts.is_empty()) {
+                let (about, settings) = (notices::reference(situation.objects, &user.owner), acme.clone());
+                survey.needs.push(Need {
+                    secret: name.clone(),
+                    hosts,
+                    current,
+                    about,
+                    settings,
+                    depth: 0,
+                    drops_name: false,
+                });
+                survey.notices.extend(ignored_options(user, acme));
             }
         }
         survey.notices.extend(users.iter().filter_map(|user| state.notice(user)));
@@ -77,6 +97,38 @@ pub(crate) fn survey(situation: &Situation<'_>) -> Survey {
     }
     survey.notices.extend(mismatches(situation.wanted, &names));
     survey
+}
+
+/// A ReferenceGrant permits reading a Secret in another namespace, not writing it.
+fn may_order(user: &WantedCertificate) -> bool {
+    user.resolver.is_some() || user.owner.name.namespace == user.secret.namespace
+}
+
+/// The hosts that can be ordered, sorted, and the first of `users` that has any.
+fn possible<'a>(users: &[&'a WantedCertificate], acme: &AcmeSettings) -> (Vec<String>, Option<&'a WantedCertificate>) {
+    let (mut hosts, mut first) = (BTreeSet::new(), None);
+    for user in users.iter().filter(|user| may_order(user)) {
+        hosts.extend(user.hosts.iter().filter(|host| why_impossible(host, user, acme).is_none()).cloned());
+        first = first.or((!hosts.is_empty()).then_some(*user));
+    }
+    // Let's Encrypt refuses a name beside its wildcard.
+    let is_redundant = |host: &str| {
+        host.split_once('.').is_some_and(|(label, rest)| label != "*" && hosts.contains(&format!("*.{rest}")))
+    };
+    (hosts.iter().filter(|host| !is_redundant(host)).cloned().collect(), first)
+}
+
+fn ignored_options(user: &WantedCertificate, acme: &AcmeSettings) -> Option<Notice> {
+    let options = Some(acme.resolver.ignored().join(", ")).filter(|options| !options.is_empty())?;
+    let message =
+        format!("these options of the certificate resolver {} have no effect: {options:.300}", acme.resolver.name);
+    Some(Notice {
+        origin: user.owner.clone(),
+        severity: Severity::Ignored,
+        reason: "IgnoredOption",
+        message,
+        remedy: None,
+    })
 }
 
 /// The entries with hosts that clients will refuse. `names` are the DNS names in the certificate of each Secret.
@@ -127,11 +179,15 @@ fn summary(names: &[String]) -> String {
     shown.join(", ")
 }
 
-/// Why HTTP-01 cannot succeed for a host.
-fn why_impossible(host: &str, acme: &AcmeSettings) -> Option<&'static str> {
-    let is_below = |domain| host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
-    if host.starts_with('*') {
-        Some("a wildcard needs a DNS-01 challenge")
+/// Why no order can succeed for a host.
+fn why_impossible(host: &str, user: &WantedCertificate, acme: &AcmeSettings) -> Option<&'static str> {
+    let is_below = |domain| is_within(host, domain);
+    if !coracle_apimachinery::names::dns1123_subdomain(host.strip_prefix("*.").unwrap_or(host)).is_empty() {
+        Some("it is not a host name")
+    } else if acme.zone(host).is_some_and(|zone| !zone.permits(&user.owner.name.namespace)) {
+        Some("--acme-dns-file does not list this namespace for its zone")
+    } else if host.starts_with('*') && acme.challenge(host) != instant_acme::ChallengeType::Dns01 {
+        Some("a wildcard needs a DNS-01 challenge, which --acme-dns-file enables")
     } else if host.parse::<IpAddr>().is_ok() {
         Some("it is an IP address")
     } else if acme.is_public() && (!host.contains('.') || PRIVATE_DOMAINS.split(' ').any(is_below)) {
@@ -144,6 +200,7 @@ fn why_impossible(host: &str, acme: &AcmeSettings) -> Option<&'static str> {
 /// One Secret.
 struct State<'a> {
     situation: &'a Situation<'a>,
+    acme: Option<&'a AcmeSettings>,
     exists: bool,
     is_ours: bool,
     cert_manager: bool,
@@ -156,6 +213,7 @@ impl State<'_> {
         let (situation, name) = (self.situation, &user.secret);
         let is_self_signed = user.hosts.is_empty() && user.owner.kind == Kind::Ingress
             || user.hosts.iter().any(|host| situation.self_signed.contains(&host.replacen('*', "_", 1)));
+        let is_self_signed = is_self_signed && !user.has_substitute;
         let is_expired = self.expiry.is_some_and(|expiry| expiry < situation.now);
         let state = match self.expiry.map(|expiry| from_epoch(expiry, None)) {
             Some(time) if is_expired => format!("the certificate in the Secret {name} expired at {time}"),
@@ -179,11 +237,16 @@ impl State<'_> {
             let remedy = format!("coracle kubectl -n {namespace} describe certificate {secret}");
             return notice(Severity::Pending, "CertificatePending", "it is requested from cert-manager", &remedy);
         }
-        if user.owner.name.namespace != *namespace || user.hosts.is_empty() {
+        if !may_order(user) || user.hosts.is_empty() {
             let reason = if is_self_signed { "SelfSignedCertificate" } else { "CertificateMissing" };
             return notice(Severity::NotReady, reason, "", &create).filter(|_| !self.exists);
         }
-        let Some(acme) = situation.acme else {
+        let Some(acme) = self.acme else {
+            if let Some(resolver) = &user.resolver {
+                let remedy =
+                    "define it in the HelmChartConfig kube-system/traefik, or set --acme-email on every server";
+                return failed(&format!("the certificate resolver {resolver:.100} does not exist"), remedy);
+            }
             if self.exists {
                 return failed("the leader cannot renew it", "set --acme-email on every server");
             }
@@ -196,7 +259,7 @@ impl State<'_> {
         if let Some(obstacle) = situation.obstacles.get(name) {
             return failed(&obstacle.cause, &obstacle.remedy);
         }
-        if let Some((host, why)) = user.hosts.iter().find_map(|host| Some((host, why_impossible(host, acme)?))) {
+        if let Some((host, why)) = user.hosts.iter().find_map(|host| Some((host, why_impossible(host, user, acme)?))) {
             return failed(&format!("no certificate is ordered for {host}: {why}"), own);
         }
         if self.has_too_many_hosts {
@@ -221,7 +284,7 @@ mod tests {
     fn wanted(hosts: &[&str]) -> WantedCertificate {
         let owner = Origin { kind: Kind::Ingress, name: Name::new("shop", "web") };
         let hosts = hosts.iter().map(ToString::to_string).collect();
-        WantedCertificate { secret: Name::new("shop", "tls"), hosts, owner, cert_manager: false }
+        WantedCertificate::new(Name::new("shop", "tls"), hosts, owner)
     }
 
     /// The hosts that are ordered, and the messages. Nothing here connects to `ca`.
@@ -231,18 +294,20 @@ mod tests {
             (secret["metadata"]["namespace"], secret["metadata"]["name"]) = (json!("shop"), json!("tls"));
             objects.insert(Kind::Secret, Arc::new(secret));
         }
+        let zones = json!([
+            {"zone": "zone.test", "namespaces": ["shop"], "provider": "rfc2136", "env": {"RFC2136_NAMESERVER": "unused"}},
+            {"zone": "bank.zone.test", "namespaces": ["bank"]},
+        ]);
         let acme = ca.map(|host| AcmeSettings {
-            email: String::new(),
-            directory: format!("https://{host}/"),
-            trust: Trust::Only(Vec::new()),
-            external_account: None,
+            zones: crate::Zone::check(serde_json::from_value(zones).unwrap()).unwrap(),
+            ..AcmeSettings::new(String::new(), format!("https://{host}/"), Trust::Only(Vec::new()))
         });
         let survey = survey(&Situation {
             objects: &objects,
             wanted,
             is_known: &|_| true,
             self_signed: &BTreeSet::from(["a.test".to_owned()]),
-            acme: acme.as_ref(),
+            issuers: &crate::acme::resolvers::issuers(&objects, acme.as_ref()),
             obstacles: &BTreeMap::new(),
             now,
         });
@@ -273,6 +338,14 @@ mod tests {
         let many = WantedCertificate { hosts: (0..101).map(|n| format!("a{n}.test")).collect(), ..wanted(&[]) };
         let (ordered, message) = outcome(&[many], None, Some("ca.test"), 0);
         assert!(ordered.is_empty() && message.contains("more than 100 hosts"), "{message}");
+    }
+
+    #[test]
+    fn a_zone_gives_its_namespaces_wildcards_and_others_nothing() {
+        let hosts = [wanted(&["a.bank.zone.test", "*.zone.test", "www.zone.test", "zone.test", "*.ozone.test"])];
+        let (ordered, message) = outcome(&hosts, None, Some("ca.test"), 0);
+        assert_eq!(ordered, "*.zone.test,zone.test");
+        assert!(message.contains("does not list this namespace"), "{message}");
     }
 
     #[test]

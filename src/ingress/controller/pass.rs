@@ -461,8 +461,17 @@ fn reports(nodes: &Informer) -> Vec<Node> {
 /// `None` for a node on which another program holds both ports of challenges.
 fn proxy(node: &Node) -> Option<Proxy> {
     let is_refused = matches!(node.report.ports.get(&challenges::PORT), Some(Some(_)));
-    let address = *node.internal_addresses.first().or(node.addresses.first()).filter(|_| !is_refused || node.report.serves(HTTPS_PORT))?;
-    Some(Proxy { node: node.name.clone(), address, is_behind_front: is_refused, is_listening: node.report.serves(challenges::PORT) })
+    let address = *node
+        .internal_addresses
+        .first()
+        .or(node.addresses.first())
+        .filter(|_| !is_refused || node.report.serves(HTTPS_PORT))?;
+    Some(Proxy {
+        node: node.name.clone(),
+        address,
+        is_behind_front: is_refused,
+        is_listening: node.report.serves(challenges::PORT),
+    })
 }
 
 fn problems(objects: &Objects, compiler: &Compiler, origin: &Origin) -> Vec<Notice> {

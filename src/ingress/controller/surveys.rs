@@ -6,6 +6,7 @@ use coracle_ingress_state::Source;
 use coracle_routes::table::{Name, Origin};
 use coracle_routes::{Changes, Compiler, Id, Kind, WantedCertificate};
 
+use crate::acme::resolvers::{self, Issuers};
 use crate::acme::{Need, Obstacle};
 use crate::certificates::{self, Situation};
 use crate::notices::{Notice, Notices, Topic};
@@ -21,6 +22,7 @@ pub(crate) struct Surveys {
     hosts: BTreeSet<(String, Option<Origin>)>,
     needs: BTreeMap<Name, Need>,
     obstacles: BTreeMap<Name, Obstacle>,
+    issuers: Issuers,
     stale: BTreeSet<Name>,
     surveyed_at: i64,
     /// No certificate expires earlier.
@@ -28,8 +30,9 @@ pub(crate) struct Surveys {
 }
 
 impl Surveys {
+    /// Whether no certificate is ordered or renewed.
     pub(crate) fn is_empty(&self) -> bool {
-        self.wanted.is_empty()
+        self.needs.is_empty()
     }
 
     /// Marks the Secrets whose content or users have changed. `touched` are the objects that have changed in the API.
@@ -64,7 +67,7 @@ impl Surveys {
         }
     }
 
-    /// Surveys the marked Secrets, or all if one has expired or the clock was set back. Returns the needs if they have changed.
+    /// Surveys the marked Secrets, or all if one has expired, a resolver has changed or the clock was set back. Returns the needs if they have changed.
     pub(crate) fn run(
         &mut self,
         source: &mut Source,
@@ -76,7 +79,11 @@ impl Surveys {
         let (now, known) = (now(), std::mem::replace(&mut self.obstacles, obstacles.clone()));
         self.stale
             .extend(known.keys().chain(obstacles.keys()).filter(|it| known.get(*it) != obstacles.get(*it)).cloned());
-        if std::mem::replace(&mut self.surveyed_at, now) > now || self.next_expiry.is_some_and(|time| time <= now) {
+        let issuers = std::mem::replace(&mut self.issuers, resolvers::issuers(source.objects(), acme));
+        if std::mem::replace(&mut self.surveyed_at, now) > now
+            || issuers != self.issuers
+            || self.next_expiry.is_some_and(|time| time <= now)
+        {
             self.next_expiry = None;
             self.stale.extend(self.users.iter().map(|(secret, _)| secret.clone()));
         }
@@ -92,7 +99,7 @@ impl Surveys {
                 wanted: &wanted,
                 is_known,
                 self_signed,
-                acme,
+                issuers: &self.issuers,
                 obstacles,
                 now,
             });

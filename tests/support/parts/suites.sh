@@ -29,7 +29,7 @@ part_runtime() {
 	for name in root:: isolation:: streams:: escape::masked; do step runtime --linux-5.10 "$name" --skip _and_filters_; done
 }
 part_stories() {
-	install_packages buildah runc containernetworking-plugins
+	install_packages buildah runc containernetworking-plugins jq
 	step stories --test-threads=3 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}"
 	# Alone: a disk cannot be removed while it is in the mount namespace of another story's server.
 	step stories --test-threads=1 cluster::disk
@@ -99,6 +99,7 @@ part_cargo-install() { # the quick start with a binary that was built without .c
 part_soak() { use_binary; tests/benchmarks/figures soak 5; }
 part_api-address-figures() { stories --ignored --nocapture cluster::api_address::figures; }
 part_acme() {
+	install_packages bind9 bind9-dnsutils
 	install_go tests/pebble/go.mod
 	CGO_ENABLED=0 GOBIN=$tools/pebble go install -C tests/pebble -trimpath tool
 	PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::

@@ -31,7 +31,14 @@ struct Limit {
 }
 
 /// They are at or below those of Let's Encrypt. New certificates cannot use up the orders that renewals need.
-const LIMITS: [Limit; 6] = [
+const LIMITS: [Limit; 7] = [
+    // Names that keep failing must leave orders for new ones.
+    Limit {
+        count: 10,
+        window: 3 * HOUR,
+        applies: |old, new| old.namespace == new.namespace && old.is_retry && !old.is_issued && new.is_retry,
+        text: "that fail again for this namespace in three hours",
+    },
     Limit { count: 4, window: HOUR, applies: |old, new| old.names == new.names, text: "for these hosts in an hour" },
     Limit {
         count: 5,
@@ -61,7 +68,7 @@ const LIMITS: [Limit; 6] = [
 pub(super) struct Ledger {
     /// The CA that the rest is about.
     pub directory: String,
-    /// By the Secret's `namespace/name`. The empty key is the account, whose wait applies to all.
+    /// By the Secret's `namespace/name`. A key without a slash is an account, whose wait applies to all its orders.
     pub entries: BTreeMap<String, Entry>,
     /// Oldest first.
     pub placed: Vec<Placed>,
@@ -114,6 +121,8 @@ pub(super) struct Wait {
     pub is_imposed: bool,
     pub cause: String,
     pub remedy: String,
+    /// One bit for each host that is at fault.
+    pub culprits: u128,
 }
 
 /// One order.
@@ -125,6 +134,8 @@ pub(super) struct Placed {
     pub names: String,
     pub is_renewal: bool,
     pub is_issued: bool,
+    /// Whether it follows a refusal, and is no renewal.
+    pub is_retry: bool,
 }
 
 impl Ledger {

@@ -1,25 +1,34 @@
-//! Obtains and renews certificates by ACME with HTTP-01 challenges, one order at a time.
+//! Obtains and renews certificates by ACME, one order at a time.
 //!
 //! # Layout
 //! | module | content |
 //! | --- | --- |
 //! | `settings` | the CA and the account |
+//! | `zones`, `resolvers` | who may use DNS-01, and Traefik's resolvers |
 //! | `issued` | our Secrets, and when they are renewed |
 //! | `ledger` | rate limits, back-off and unfinished orders, stored for the next leader |
 //! | `probe` | checks of DNS and of the proxies |
 //! | `order`, `transport` | the protocol, and its connections |
+//! | `solvers`, `dns` | the responses to challenges |
+//! | `subsets` | orders without the names that fail |
 //! | `attempt` | the steps of one attempt |
 //! | (here) | which certificate is next, and when |
 
 mod attempt;
+mod dns;
 pub(crate) mod issued;
 mod ledger;
 mod order;
 pub(crate) mod probe;
+pub(crate) mod resolvers;
 pub(crate) mod settings;
+mod solvers;
+mod subsets;
 mod transport;
+pub(crate) mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -42,15 +51,13 @@ use self::issued::Issued;
 use self::ledger::{Ledger, Placed, Receipt};
 use self::probe::Proxy;
 use self::settings::AcmeSettings;
-use self::transport::{RENEWAL_INFO_INTERVAL, Transport};
+use self::transport::RENEWAL_INFO_INTERVAL;
 use crate::{DAY, HOUR, now, records, sleep_until};
 
 /// Attempts that fail quickly share one evaluation of all certificates for this long.
 const BATCH_TIME: Duration = Duration::from_millis(500);
 /// Seconds for the view to show a stored certificate, after which its Secret is read from the API.
 const OBSERVATION_TIMEOUT: i64 = 10;
-/// The key of the wait that applies to the account.
-const ACCOUNT: &str = "";
 const LEDGER_KEY: &str = "orders.json";
 
 /// A Secret that is missing or ours, and the hosts that its certificate must have.
@@ -62,11 +69,35 @@ pub(crate) struct Need {
     pub current: Option<Issued>,
     /// The route that receives the event.
     pub about: ObjectReference,
+    pub settings: Arc<AcmeSettings>,
+    /// Not zero for a [subset](subsets).
+    pub depth: u8,
+    /// Whether it omits a wanted host of the current certificate.
+    pub drops_name: bool,
 }
 
 impl Need {
     fn names(&self) -> String {
-        issued::digest(self.hosts.join(",").as_bytes())
+        issued::digest((self.hosts.join(",") + &self.settings.resolver.version()).as_bytes())
+    }
+
+    /// The one whose limits apply.
+    fn namespace(&self) -> &str {
+        self.about.namespace.as_ref().unwrap_or(&self.secret.namespace)
+    }
+
+    /// In the ledger.
+    fn key(&self) -> String {
+        format!("{}/{}{}", self.namespace(), self.secret.name, "/".repeat(self.depth.into()))
+    }
+
+    /// The key and the names of its account's wait.
+    fn account(&self) -> (String, String) {
+        (self.settings.resolver.name.clone(), self.settings.resolver.version())
+    }
+
+    fn receipt(&self, certificate: &str) -> Receipt {
+        Receipt::new(self.key().trim_end_matches('/'), &self.names(), certificate)
     }
 }
 
@@ -88,7 +119,8 @@ pub(crate) struct Obstacle {
 
 /// The issuer's inputs and outputs.
 pub(crate) struct Context<'a> {
-    pub settings: &'a AcmeSettings,
+    /// Of the flags. Another one resets the ledger.
+    pub directory: &'a str,
     pub resolver: &'a Resolver,
     pub client: &'a Client,
     pub events: &'a Events,
@@ -168,10 +200,11 @@ impl<'a> Issuer<'a> {
 
     /// Makes the attempts that are due, or waits until one may be.
     async fn step(&mut self) -> Result<(), ApiError> {
-        let view = self.context.view.borrow_and_update().clone();
+        let mut view = self.context.view.borrow_and_update().clone();
         if !view.needs.is_empty() || !self.ledger.entries.is_empty() {
             self.load().await?;
         }
+        view.needs = self.with_subsets(view.needs);
         let entries = self.ledger.entries.len();
         self.forget_unneeded(&view.needs);
         if self.ledger.entries.len() != entries {
@@ -183,19 +216,22 @@ impl<'a> Issuer<'a> {
             let due = self.due(need);
             let wait = if due <= now() { self.wait(need) } else { None };
             queue.push((wait.as_ref().map_or(due, |(until, _)| *until), need));
-            obstacles.extend(wait.map(|(_, obstacle)| (need.secret.clone(), obstacle)));
+            obstacles.extend(wait.filter(|_| need.depth == 0).map(|(_, obstacle)| (need.secret.clone(), obstacle)));
         }
         self.context.obstacles.send_if_modified(|known| std::mem::replace(known, obstacles) != *known);
         let next = queue.iter().map(|(at, _)| *at).min();
         queue.retain(|(at, _)| *at <= now());
         if !queue.is_empty() {
-            // New hosts must not delay renewals.
-            queue.order_by_key(|(at, _)| *at);
+            // New hosts must not delay renewals, and a wildcard may make other orders unnecessary.
+            queue.order_by_key(|(at, need)| (*at, !need.hosts.iter().any(|host| host.starts_with('*'))));
             let (renewals, others): (Vec<_>, Vec<_>) = queue.into_iter().partition(|(_, need)| self.is_renewal(need));
             let begin = Instant::now();
             for (_, need) in renewals.into_iter().chain(others) {
                 // An earlier attempt may have reached a limit that applies to this one.
-                if begin.elapsed() < BATCH_TIME && self.wait(need).is_none_or(|(until, _)| until <= now()) {
+                if begin.elapsed() < BATCH_TIME
+                    && !self.replaced.contains_key(&need.secret)
+                    && self.wait(need).is_none_or(|(until, _)| until <= now())
+                {
                     Box::pin(self.attempt(need)).await?;
                 }
             }
@@ -205,13 +241,13 @@ impl<'a> Issuer<'a> {
         if view.has_tokens && !view.needs.iter().any(|need| self.has_order(need)) {
             records::remove(self.context.client, &CONFIG_MAPS, &challenges::config_map()).await?;
         }
-        let current = || view.needs.iter().filter_map(|need| need.current.as_ref());
-        if let Some(issued) = current().find(|issued| self.info(issued).refresh_at <= now()) {
-            Box::pin(self.refresh_renewal_info(issued)).await;
+        let current = || view.needs.iter().filter_map(|need| Some((need, need.current.as_ref()?)));
+        if let Some((need, issued)) = current().find(|(_, issued)| self.info(issued).refresh_at <= now()) {
+            Box::pin(self.refresh_renewal_info(need, issued)).await;
             return Ok(());
         }
         let verify_at = self.replaced.values().map(|replacement| replacement.verify_at).min();
-        let wake = current().map(|issued| self.info(issued).refresh_at).chain(next).chain(verify_at).min();
+        let wake = current().map(|(_, issued)| self.info(issued).refresh_at).chain(next).chain(verify_at).min();
         tokio::select! {
             Ok(()) = self.context.view.changed() => {}
             () = sleep_until(wake) => {}
@@ -220,8 +256,8 @@ impl<'a> Issuer<'a> {
     }
 
     fn forget_unneeded(&mut self, needs: &[Need]) {
-        let keys: BTreeSet<String> = needs.iter().map(|need| need.secret.to_string()).gather();
-        let is_wanted = |key: &str| key == ACCOUNT || keys.contains(key);
+        let keys: BTreeSet<String> = needs.iter().flat_map(|need| [need.key(), need.account().0]).gather();
+        let is_wanted = |key: &str| key.is_empty() || keys.contains(key);
         self.ledger.forget_future(clock::timestamp().as_second());
         self.ledger.prune(now(), &is_wanted);
         self.faults.entries.retain(|key, _| is_wanted(key));
@@ -261,38 +297,50 @@ impl<'a> Issuer<'a> {
 
     /// The certificate that an order for `need` would renew.
     fn renewed<'n>(&self, need: &'n Need) -> Option<&'n Issued> {
-        need.current.as_ref().filter(|issued| issued.fits(&self.context.settings.directory, &need.hosts))
+        need.current.as_ref().filter(|issued| issued.fits(&need.settings.directory, &need.hosts))
     }
 
     /// Whether the order has the precedence and the limits of a renewal.
     fn is_renewal(&self, need: &Need) -> bool {
-        let receipt = |issued: &Issued| Receipt::new(&need.secret.to_string(), &need.names(), &issued.digest);
-        self.renewed(need).is_some_and(|issued| self.ledger.issued.contains(&receipt(issued)))
+        self.renewed(need).is_some_and(|issued| self.ledger.issued.contains(&need.receipt(&issued.digest)))
     }
 
     fn has_order(&self, need: &Need) -> bool {
-        self.ledger.entry(&need.secret.to_string(), &need.names()).is_some_and(|it| it.order.is_some())
+        self.ledger.entry(&need.key(), &need.names()).is_some_and(|it| it.order.is_some())
     }
 
     /// When the certificate should be ordered.
     fn due(&self, need: &Need) -> i64 {
         let has_order = self.has_order(need);
-        self.renewed(need).filter(|_| !has_order).map_or(0, |issued| issued.renewal(self.info(issued).window))
+        self.renewed(need).filter(|_| !has_order).map_or(0, |issued| {
+            // A host that fails keeps its certificate for as long as the others can afford.
+            let issued::Leaf { not_before, not_after, .. } = issued.leaf;
+            let latest = if need.drops_name { not_after - (not_after - not_before) / 5 } else { 0 };
+            issued.renewal(self.info(issued).window).max(latest)
+        })
     }
 
     fn placed(&self, need: &Need) -> Placed {
-        let (namespace, is_renewal) = (need.secret.namespace.clone(), self.is_renewal(need));
-        Placed { at: now(), namespace, names: need.names(), is_renewal, is_issued: false }
+        let (namespace, is_renewal) = (need.namespace().to_owned(), self.is_renewal(need));
+        let is_refused = self.ledger.entry(&need.key(), &need.names()).is_some_and(|entry| entry.wait.failures > 0);
+        Placed {
+            at: now(),
+            is_retry: is_refused && !is_renewal,
+            namespace,
+            names: need.names(),
+            is_renewal,
+            is_issued: false,
+        }
     }
 
     /// The longest of the waits that apply. It stays the obstacle after its end, until an attempt has another result.
     fn wait(&self, need: &Need) -> Option<(i64, Obstacle)> {
-        let (key, names) = (need.secret.to_string(), need.names());
+        let (key, names, (account, version)) = (need.key(), need.names(), need.account());
         let entry = self.ledger.entry(&key, &names);
         let limit = self.ledger.limit(&self.placed(need)).filter(|_| entry.is_none_or(|it| it.order.is_none()));
-        let stored = [entry, self.ledger.entry(ACCOUNT, "")].into_iter().flatten().map(|entry| &entry.wait);
+        let stored = [entry, self.ledger.entry(&account, &version)].into_iter().flatten().map(|entry| &entry.wait);
         let stored = stored.chain(&limit).map(|wait| (wait, true));
-        let faults = [self.faults.entry(&key, &names), self.faults.entry(ACCOUNT, "")].into_iter().flatten();
+        let faults = [self.faults.entry(&key, &names), self.faults.entry(&account, &version)].into_iter().flatten();
         let waits = stored.chain(faults.map(|entry| (&entry.wait, false))).filter(|(wait, _)| wait.until > 0);
         let (wait, shows_time) = waits.max_by_key(|(wait, _)| wait.until)?;
         // Faults are retried often, and a changing message would be a write each time.
@@ -307,9 +355,9 @@ impl<'a> Issuer<'a> {
     async fn load(&mut self) -> Result<(), ApiError> {
         self.stored = records::read_or_new(self.context.client, &SECRETS, &records::own(ledger::SECRET)).await?;
         let read = records::member(&self.stored, LEDGER_KEY).and_then(|json| serde_json::from_slice(&json).ok());
-        let directory = &self.context.settings.directory;
-        let read = read.filter(|ledger: &Ledger| ledger.directory == *directory);
-        self.ledger = read.unwrap_or_else(|| Ledger { directory: directory.clone(), ..Ledger::default() });
+        let directory = self.context.directory;
+        let read = read.filter(|ledger: &Ledger| ledger.directory == directory);
+        self.ledger = read.unwrap_or_else(|| Ledger { directory: directory.to_owned(), ..Ledger::default() });
         Ok(())
     }
 
@@ -319,13 +367,13 @@ impl<'a> Issuer<'a> {
         Ok(())
     }
 
-    async fn refresh_renewal_info(&mut self, issued: &Issued) {
-        let Context { settings, resolver, client, .. } = self.context;
+    async fn refresh_renewal_info(&mut self, need: &Need, issued: &Issued) {
         let request = async {
-            let Some(id) = issued.leaf.id.as_ref().filter(|_| issued.directory == settings.directory) else {
+            let Some(id) = issued.leaf.id.as_ref().filter(|_| issued.directory == need.settings.directory) else {
                 return Ok(None);
             };
-            let account = order::account(client, settings, &Transport::new(settings, resolver)?).await?;
+            let (settings, via) = self.connect(need).await?;
+            let account = order::account(self.context.client, &settings, &via).await?;
             match account.renewal_info(id).await {
                 Ok(response) => Ok(Some(response)),
                 Err(instant_acme::Error::Unsupported(_)) => Ok(None),

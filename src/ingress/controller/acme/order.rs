@@ -6,12 +6,11 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_apimachinery::client::resource::SECRETS;
 use coracle_apimachinery::client::{ApiError, Client};
 use coracle_apimachinery::error_chain::explain;
-use coracle_routes::challenges;
 use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, CertificateIdentifier, ChallengeStatus, ChallengeType, Error,
     ExternalAccountKey, Identifier, NewAccount, NewOrder, Order, OrderStatus, Problem, RetryPolicy,
 };
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::issued::{Leaf, digest};
 use super::settings::AcmeSettings;
@@ -23,6 +22,10 @@ const ACCOUNTS: &str = "coracle-acme-account";
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(120));
 const CHECK_ROUTE: &str =
     "check that the host's DNS records lead to the nodes, and that the CA can reach their port 80 through any firewall";
+const CHECK_DNS: &str = "check that the zone's public name servers are those of the DNS provider";
+const CHECK_TLS: &str = "check that the CA reaches port 443 of the nodes, and that nothing in front of them ends TLS";
+/// After one host has failed, the others get this long, so that the next order omits all that fail.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(15);
 const CHECK_CA: &str = "check --acme-directory, and that the leading server can reach it";
 
 /// Why an attempt ended without a certificate.
@@ -31,6 +34,8 @@ pub(super) struct Failure {
     pub kind: FailureKind,
     pub cause: String,
     pub remedy: &'static str,
+    /// Includes the hosts that are at fault, if they are known.
+    pub culprits: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,11 +50,15 @@ pub(super) enum FailureKind {
 
 impl Failure {
     pub(super) fn fault(cause: String, remedy: &'static str) -> Self {
-        Self { kind: FailureKind::Fault, cause, remedy }
+        Self { kind: FailureKind::Fault, cause, remedy, culprits: Vec::new() }
     }
 
-    fn refusal(cause: &str) -> Self {
-        Self { kind: FailureKind::Refusal, cause: cause.to_owned(), remedy: CHECK_CA }
+    pub(super) fn of(self, host: String) -> Self {
+        Self { culprits: vec![host], ..self }
+    }
+
+    pub(super) fn refusal(cause: &str) -> Self {
+        Self { kind: FailureKind::Refusal, cause: cause.to_owned(), remedy: CHECK_CA, culprits: Vec::new() }
     }
 }
 
@@ -68,7 +77,15 @@ impl From<Problem> for Failure {
         };
         let details = problem.detail.iter().chain(problem.subproblems.iter().filter_map(|one| one.detail.as_ref()));
         let cause = format!("the CA reports {name}: {}", details.map(String::as_str).collect::<Vec<_>>().join("; "));
-        Self { kind, cause, remedy }
+        let named = problem.subproblems.iter().filter_map(|one| one.identifier.as_ref());
+        let mut culprits: Vec<String> = named.map(|identifier| identifier.authorized(false).to_string()).collect();
+        // Let's Encrypt has subproblems only for several names, and mentions a single one in the text.
+        if culprits.is_empty()
+            && (matches!(name, "rejectedIdentifier" | "malformed" | "caa") || cause.contains("failed authorizations"))
+        {
+            culprits.extend(cause.split([' ', '"', ':', ',', ';']).take(200).map(str::to_owned));
+        }
+        Self { kind, cause, remedy, culprits }
     }
 }
 
@@ -99,7 +116,7 @@ pub(super) async fn account(client: &Client, settings: &AcmeSettings, via: &Tran
     let mut secret = records::read_or_new(client, &SECRETS, &name).await?;
     let (key, email) = account_members(settings);
     let (builder, contact) = (Account::builder_with_http(Box::new(via.clone())), format!("mailto:{}", settings.email));
-    let contact = &[contact.as_str()];
+    let contact = &[contact.as_str()][..usize::from(!settings.email.is_empty())];
     let stored = member(&secret, &key).and_then(|json| serde_json::from_slice::<AccountCredentials>(&json).ok());
     let account = if let Some(credentials) = stored {
         let account = builder.from_credentials(credentials).await?;
@@ -139,7 +156,7 @@ pub(super) async fn forget_account(client: &Client, settings: &AcmeSettings) -> 
 }
 
 fn account_members(settings: &AcmeSettings) -> (String, String) {
-    let ca = digest(settings.directory.as_bytes());
+    let ca = digest((settings.resolver.name.clone() + &settings.directory).as_bytes());
     (format!("{ca}.json"), format!("{ca}.email"))
 }
 
@@ -162,42 +179,26 @@ pub(super) async fn place(
     Ok(account.new_order(&NewOrder::new(&identifiers)).await?)
 }
 
-/// The order at `url`, unless it has failed or expired.
+/// The order at `url`, unless it has expired.
 pub(super) async fn resume(account: &Account, via: &Transport, url: &str) -> Result<Option<Order>, Failure> {
     match account.order(url.to_owned()).await.map_err(Failure::from) {
-        Ok(mut order) => Ok((order.state().status != OrderStatus::Invalid).then_some(order)),
+        Ok(order) => Ok(Some(order)),
         Err(failure) if failure.kind == FailureKind::Refusal && via.retry_at().is_none() => Ok(None),
         Err(failure) => Err(failure),
     }
 }
 
-/// The data of the challenges' ConfigMap for the hosts that are not authorized yet.
-pub(super) async fn tokens(order: &mut Order) -> Result<Map<String, Value>, Failure> {
-    let (mut tokens, mut authorizations) = (Map::new(), order.authorizations());
-    while let Some(authorization) = authorizations.next().await {
-        let mut authorization = authorization?;
-        if authorization.status != AuthorizationStatus::Pending {
-            continue;
-        }
-        let Some(challenge) = authorization.challenge(ChallengeType::Http01) else {
-            return Err(Failure::refusal("the CA offers no HTTP-01 challenge"));
-        };
-        let entry = challenges::entry(&challenge.identifier().to_string(), challenge.key_authorization().as_str());
-        tokens.insert(challenge.token.clone(), entry.into());
-    }
-    Ok(tokens)
-}
-
 /// Requests the validation of the published tokens, and waits for its result.
-pub(super) async fn validate(order: &mut Order) -> Result<(), Failure> {
+pub(super) async fn validate(order: &mut Order, settings: &AcmeSettings) -> Result<(), Failure> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization?;
+        let host = authorization.identifier().to_string();
         if authorization.status == AuthorizationStatus::Pending
-            && let Some(mut challenge) = authorization.challenge(ChallengeType::Http01)
+            && let Some(mut challenge) = authorization.challenge(settings.challenge(&host))
             && challenge.status == ChallengeStatus::Pending
         {
-            challenge.set_ready().await?;
+            challenge.set_ready().await.map_err(|error| Failure::from(error).of(host))?;
         }
     }
     let general = match order.poll_ready(&POLLING).await {
@@ -206,16 +207,26 @@ pub(super) async fn validate(order: &mut Order) -> Result<(), Failure> {
         Err(Error::Api(problem)) => problem.into(),
         Err(error) => return Err(error.into()),
     };
-    // Only the challenge has the reason.
-    let mut authorizations = order.authorizations();
+    // Only the challenges have the reasons.
+    let (mut authorizations, mut first, begin) = (order.authorizations(), None, tokio::time::Instant::now());
     while let Some(Ok(mut authorization)) = authorizations.next().await {
-        if let Ok(state) = authorization.refresh().await
-            && let Some(problem) = state.challenges.iter().find_map(|challenge| challenge.error.clone())
+        while authorization.refresh().await.is_ok_and(|state| state.status == AuthorizationStatus::Pending)
+            && begin.elapsed() < STRAGGLER_TIMEOUT
         {
-            return Err(Failure { kind: FailureKind::Refusal, ..Failure::from(problem) });
+            tokio::time::sleep(STRAGGLER_TIMEOUT / 10).await;
         }
+        let Some(problem) = authorization.challenges.iter().find_map(|challenge| challenge.error.clone()) else {
+            continue;
+        };
+        let (host, Failure { cause, remedy, .. }) = (authorization.identifier().to_string(), problem.into());
+        let remedy = match (remedy, settings.challenge(&host)) {
+            (CHECK_ROUTE, ChallengeType::Dns01) => CHECK_DNS,
+            (CHECK_ROUTE, ChallengeType::TlsAlpn01) => CHECK_TLS,
+            _ => remedy,
+        };
+        first.get_or_insert(Failure { remedy, ..Failure::refusal(&format!("{host}: {cause}")) }).culprits.push(host);
     }
-    Err(general)
+    Err(first.unwrap_or(general))
 }
 
 /// The chain, in PEM, of an order whose hosts are authorized.

@@ -24,6 +24,8 @@ pub(crate) struct Proxy {
     pub address: IpAddr,
     /// Whether the node has reported the port as open.
     pub is_listening: bool,
+    /// Another program has port 80, and may forward or redirect the CA to port 443.
+    pub is_behind_front: bool,
 }
 
 /// The state of a token on one node.
@@ -37,14 +39,16 @@ pub(super) enum Token {
 
 /// Fails for a host that does not exist. Its addresses are not compared with the nodes': they may be a router's or a load balancer's.
 pub(super) async fn resolve(resolver: &Resolver, hosts: &[String]) -> Result<(), Failure> {
+    let mut culprits = Vec::new();
     for host in hosts {
         // Behind an HTTP proxy this server may have no DNS for public names, so a failed query decides nothing.
         if let Err(ResolveError::Unknown(_)) = resolver.lookup(&format!("{host}.")).await {
-            let remedy = "create an A or AAAA record that leads to the nodes";
-            return Err(Failure::fault(format!("no certificate is ordered while {host} has no DNS record"), remedy));
+            culprits.push(host.clone());
         }
     }
-    Ok(())
+    let Some(host) = culprits.first() else { return Ok(()) };
+    let cause = format!("{host} has no DNS record, so no certificate is ordered for it");
+    Err(Failure { culprits, ..Failure::fault(cause, "create an A or AAAA record that leads to the nodes") })
 }
 
 /// The state of a token by node. `entry` is its value in the ConfigMap.
@@ -76,6 +80,9 @@ async fn run_bounded<T: Send + 'static>(probes: Vec<impl Future<Output = T> + Se
 /// Requests a token as the CA will.
 async fn request(proxy: &Proxy, token: &str, entry: &str) -> Token {
     let (host, body) = entry.split_once(' ').unwrap_or_default();
+    if proxy.is_behind_front {
+        return Token::Unreachable;
+    }
     if !proxy.is_listening {
         return Token::Missing;
     }

@@ -2,9 +2,14 @@
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use coracle_http::tls::Trust;
+use instant_acme::ChallengeType;
 use url::Url;
 
-/// The values of `--acme-*`.
+use super::dns::Provider;
+use super::resolvers::{CertificateResolver, PROVIDER};
+use super::zones::{Zone, is_within};
+
+/// The values of `--acme-*`, or of one of Traefik's resolvers.
 #[derive(Clone, Debug)]
 pub struct AcmeSettings {
     /// The contact of the account.
@@ -15,11 +20,25 @@ pub struct AcmeSettings {
     pub trust: Trust,
     /// Binds the ACME account to an existing account at the CA.
     pub external_account: Option<ExternalAccount>,
+    pub zones: Vec<Zone>,
+    pub resolver: CertificateResolver,
+}
+
+/// The flags do not change while the process runs.
+impl PartialEq for AcmeSettings {
+    fn eq(&self, other: &Self) -> bool {
+        self.resolver == other.resolver
+    }
 }
 
 impl AcmeSettings {
     /// Let's Encrypt.
     pub const DEFAULT_DIRECTORY: &str = instant_acme::LetsEncrypt::Production.url();
+
+    /// Without a binding and without zones.
+    pub fn new(email: String, directory: String, trust: Trust) -> Self {
+        Self { email, directory, trust, external_account: None, zones: Vec::new(), resolver: <_>::default() }
+    }
 
     /// # Errors
     /// The expected form.
@@ -41,6 +60,26 @@ impl AcmeSettings {
                 Ok(url.into())
             }
             _ => Err("expected an https URL without credentials, such as \"https://ca.example.com/acme/directory\""),
+        }
+    }
+
+    /// The most specific zone of a host.
+    pub(crate) fn zone(&self, host: &str) -> Option<&Zone> {
+        self.zones.iter().filter(|zone| is_within(host, &zone.name)).max_by_key(|zone| zone.name.len())
+    }
+
+    pub(super) fn provider(&self, host: &str) -> Option<&Provider> {
+        self.resolver.provider.as_ref().or_else(|| self.zone(host)?.provider.as_ref())
+    }
+
+    pub(crate) fn challenge(&self, host: &str) -> ChallengeType {
+        let has = |key| self.resolver.option(key).is_some();
+        if has(PROVIDER) || self.provider(host).is_some() {
+            ChallengeType::Dns01
+        } else if has("tlschallenge") {
+            ChallengeType::TlsAlpn01
+        } else {
+            ChallengeType::Http01
         }
     }
 

@@ -5,6 +5,7 @@ use coracle_apimachinery::client::{Api, Informers};
 use coracle_controller_runtime::Recorder;
 use coracle_http::tls::Trust;
 
+use super::attempt::Subject;
 use super::order::{Failure, FailureKind};
 use super::*;
 
@@ -12,7 +13,6 @@ const DIRECTORY: &str = "https://ca.invalid/";
 
 /// What an issuer borrows.
 struct Fixture {
-    settings: AcmeSettings,
     resolver: Resolver,
     client: Client,
     events: Events,
@@ -21,32 +21,37 @@ struct Fixture {
 impl Fixture {
     fn new(client: Client) -> Self {
         let api = Api::new(client.clone(), Informers::new(client.clone(), Default::default(), Default::default()));
-        let directory = DIRECTORY.to_owned();
-        let settings =
-            AcmeSettings { email: String::new(), directory, trust: Trust::Only(vec![]), external_account: None };
         let (resolver, events) = (Resolver::new("/nonexistent".into()), Recorder::new().0.events(&api, "test"));
-        Self { settings, resolver, client, events }
+        Self { resolver, client, events }
     }
 
     fn issuer(&self, view: View) -> Issuer<'_> {
-        let Self { settings, resolver, client, events } = self;
+        let Self { resolver, client, events } = self;
         let (view, obstacles) = (watch::channel(view).1, watch::Sender::default());
-        Issuer::new(Context { settings, resolver, client, events, view, obstacles })
+        Issuer::new(Context { directory: DIRECTORY, resolver, client, events, view, obstacles })
     }
 }
 
 fn need(current: Option<Issued>) -> Need {
-    Need { secret: Name::new("a", "tls"), hosts: vec!["a.test".into()], current, about: <_>::default() }
+    let settings = Arc::new(AcmeSettings::new(String::new(), DIRECTORY.to_owned(), Trust::Only(vec![])));
+    Need {
+        secret: Name::new("a", "tls"),
+        settings,
+        depth: 0,
+        drops_name: false,
+        hosts: vec!["a.test".into()],
+        current,
+        about: <_>::default(),
+    }
 }
 
 /// Seconds until the next attempt after one failure: for the same leader, and for the next.
-async fn waits_after(key: &str, kind: FailureKind, retry_after: Option<i64>) -> (i64, Option<i64>) {
+async fn waits_after(subject: Subject, kind: FailureKind, retry_after: Option<i64>) -> (i64, Option<i64>) {
     let (client, requests) = scripted(vec![(201, "{}".to_owned())]);
     let fixture = Fixture::new(client);
     let (mut issuer, need) = (fixture.issuer(View::default()), need(None));
-    let names = if key == ACCOUNT { String::new() } else { need.names() };
-    let (failure, begin) = (Failure { kind, cause: "no".to_owned(), remedy: "" }, now());
-    issuer.fail(key, &names, failure, retry_after.map(|delay| begin + delay)).await.unwrap();
+    let (failure, begin) = (Failure { kind, ..Failure::refusal("no") }, now());
+    issuer.fail(&need, subject, failure, retry_after.map(|delay| begin + delay)).await.unwrap();
     // Rounded, since the clock advances.
     let left = |issuer: &Issuer<'_>| issuer.wait(&need).map(|(until, _)| (until - begin) / 5 * 5);
     let same = left(&issuer).unwrap();
@@ -57,11 +62,11 @@ async fn waits_after(key: &str, kind: FailureKind, retry_after: Option<i64>) -> 
 
 #[tokio::test]
 async fn refusals_and_retry_after_also_bind_the_next_leader() {
-    assert_eq!(waits_after("a/tls", FailureKind::Fault, None).await, (5, None));
-    assert_eq!(waits_after("a/tls", FailureKind::Refusal, None).await, (120, Some(120)));
-    assert_eq!(waits_after("a/tls", FailureKind::Refusal, Some(DAY)).await, (DAY, Some(DAY)));
-    assert_eq!(waits_after(ACCOUNT, FailureKind::Fault, Some(HOUR)).await, (HOUR, Some(HOUR)));
-    assert_eq!(waits_after(ACCOUNT, FailureKind::Refusal, None).await, (120, None));
+    assert_eq!(waits_after(Subject::Order, FailureKind::Fault, None).await, (5, None));
+    assert_eq!(waits_after(Subject::Order, FailureKind::Refusal, None).await, (120, Some(120)));
+    assert_eq!(waits_after(Subject::Order, FailureKind::Refusal, Some(DAY)).await, (DAY, Some(DAY)));
+    assert_eq!(waits_after(Subject::Account, FailureKind::Fault, Some(HOUR)).await, (HOUR, Some(HOUR)));
+    assert_eq!(waits_after(Subject::Account, FailureKind::Refusal, None).await, (120, None));
 }
 
 #[tokio::test]
@@ -130,4 +135,24 @@ async fn only_the_last_certificate_that_a_secret_received_counts_as_a_renewal() 
     let other_hosts = Need { hosts: vec!["b.test".into()], ..with("last") };
     let needs = [with("last"), with("earlier"), with("forged"), copied, other_hosts];
     assert_eq!(needs.map(|need| issuer.placed(&need).is_renewal), [true, false, false, false, false]);
+}
+
+#[tokio::test]
+async fn hosts_that_fail_are_left_out_and_lose_their_certificate_late() {
+    let fixture = Fixture::new(scripted(vec![]).0);
+    let names = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+    let leaf = issued::Leaf { hosts: names("a b"), not_after: 900, ..Default::default() };
+    let all =
+        Need { hosts: names("a b c d"), ..need(Some(Issued { directory: DIRECTORY.into(), leaf, ..<_>::default() })) };
+    for (failures, hosts, due) in
+        [(&["c"][..], "a b d", 0), (&["c", "d"], "a b", 600), (&[""], "a b", 600), (&["c d", "a"], "b", 720)]
+    {
+        let (mut issuer, mut last) = (fixture.issuer(View::default()), all.clone());
+        for culprits in failures {
+            let failure = Failure { culprits: names(culprits), ..Failure::fault("no".to_owned(), "") };
+            issuer.fail(&last, Subject::Order, failure, None).await.unwrap();
+            last = issuer.with_subsets(vec![all.clone()]).pop().unwrap();
+        }
+        assert_eq!((&last.hosts, issuer.due(&last), issuer.wait(&last)), (&names(hosts), due, None));
+    }
 }

@@ -46,6 +46,16 @@ impl Transport {
         *self.retry_at.lock()
     }
 
+    /// Also for the API of a DNS provider.
+    pub(super) async fn send(&self, request: Request<Bytes>) -> Result<(http::response::Parts, Bytes), Error> {
+        let exchange = async {
+            let (parts, body) = self.client.send(request.map(Into::into)).await.map_err(send_error)?.into_parts();
+            Ok((parts, Limited::new(body, MAX_RESPONSE).collect().await.map_err(Error::Other)?.to_bytes()))
+        };
+        let response = tokio::time::timeout(TIMEOUT, exchange).await;
+        response.unwrap_or_else(|_| Err(other(format!("no response within {TIMEOUT:?}"))))
+    }
+
     async fn exchange(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, Error> {
         let (parts, body) = request.into_parts();
         if parts.uri.scheme_str() != Some("https") {
@@ -53,9 +63,8 @@ impl Transport {
         }
         let is_get = parts.method == http::Method::GET;
         let Ok(body) = body.collect().await;
-        let response = self.client.send(Request::from_parts(parts, body.to_bytes().into())).await;
-        let (mut parts, body) = response.map_err(send_error)?.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE).collect().await.map_err(Error::Other)?.to_bytes();
+        let response = self.send(Request::from_parts(parts, body.to_bytes())).await;
+        let (mut parts, body) = response.map_err(|error| other(format!("cannot reach the CA: {error}")))?;
         let delay = parts.headers.remove(RETRY_AFTER).and_then(|value| retry_after(&value, now()));
         if !parts.status.is_success() {
             *self.retry_at.lock() = delay.map(|delay| now() + delay);
@@ -77,10 +86,7 @@ impl instant_acme::HttpClient for Transport {
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let transport = self.clone();
-        Box::pin(async move {
-            let response = tokio::time::timeout(TIMEOUT, transport.exchange(request)).await;
-            response.unwrap_or_else(|_| Err(other(format!("the CA did not respond within {TIMEOUT:?}"))))
-        })
+        Box::pin(async move { transport.exchange(request).await })
     }
 }
 
@@ -90,7 +96,7 @@ fn other(text: String) -> Error {
 
 fn send_error(error: SendError) -> Error {
     let hint = if error.kind == SendErrorKind::Certificate { "; for a private CA, set --acme-ca-file" } else { "" };
-    other(format!("cannot reach the CA: {error}{hint}"))
+    other(format!("{error}{hint}"))
 }
 
 /// In seconds, from either form of the header.
