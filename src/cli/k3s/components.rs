@@ -4,7 +4,7 @@
 use super::{Class, Meaning, Row, flag, moot, unsupported};
 
 const NO_EQUIVALENT: &str = "Coracle has no equivalent setting";
-const METRICS: &str = "set metrics-bind-address instead, which opens the metrics ports of all components";
+const METRICS: &str = "the metrics ports are fixed";
 const LOOPBACK: &str = "127.0.0.1 ::1";
 const TUNING: &str = "it tunes a mechanism that Coracle does not have";
 
@@ -37,10 +37,11 @@ const KUBELET: &[Row] = &[
     flag("node-labels", "node-label"),
     flag("register-with-taints", "node-taint"),
     flag("root-dir", "kubelet-root-dir"),
+    flag("address", "kubelet-bind-address"),
     moot(
-        "address port healthz-* anonymous-auth authentication* authorization* client-ca-file rotate-certificates \
+        "port healthz-* anonymous-auth authentication* authorization* client-ca-file rotate-certificates \
          rotate-server-certificates server-tls-bootstrap tls-cert-file tls-private-key-file",
-        "the kubelet's API is reached through the API server only",
+        "port 10250 is read-only, and always needs an authorized token",
     ),
     unsupported("read-only-port", "nothing is served without authentication").unless("0"),
     moot(
@@ -71,7 +72,6 @@ const KUBELET: &[Row] = &[
         "cluster-dns cluster-domain",
         "all nodes use the cluster's value; set the key with the same name on a server",
     ),
-    unsupported("eviction-soft* eviction-max-pod-grace-period", "only eviction-hard evicts pods"),
     unsupported("pod-manifest-path", "static pods are read from DATA/agent/pod-manifests"),
 ];
 
@@ -107,13 +107,13 @@ const CONTROLLER_MANAGER: &[Row] = &[
     unsupported("allocate-node-cidrs use-service-account-credentials", "it is always on").unless("true"),
     unsupported("configure-cloud-routes", "routes are the job of the provider's cloud controller manager")
         .unless("false"),
-    unsupported("bind-address", METRICS).unless(LOOPBACK),
+    flag("bind-address", "controller-manager-bind-address").unless(LOOPBACK),
     unsupported("secure-port", METRICS).unless("10257"),
     unsupported("horizontal-pod-autoscaler-*", "set spec.behavior of the HorizontalPodAutoscaler instead"),
 ];
 
 const SCHEDULER: &[Row] = &[
-    unsupported("bind-address", METRICS).unless(LOOPBACK),
+    flag("bind-address", "scheduler-bind-address").unless(LOOPBACK),
     unsupported("secure-port", METRICS).unless("10259"),
     unsupported("config", "the scheduler has the default profile only"),
 ];

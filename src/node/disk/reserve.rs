@@ -97,7 +97,7 @@ mod tests {
         reserve.fill(&none);
         assert_eq!(allocated(), SMALL_MAX);
         reserve.shrink_to(3);
-        reserve.fill(&"nodefs.available<100%".parse().unwrap());
+        reserve.fill(&"nodefs.available<1Ei".parse().unwrap());
         assert_eq!(reserve.parts(), 3);
         File::create(reserve.folder().join("0")).unwrap().set_len(SMALL_MAX).unwrap();
         reserve.fill(&none);

@@ -4,6 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`signals`] | what is measured, thresholds, the node's conditions |
+//! | [`policy`] | soft thresholds and minimum reclaim |
 //! | [`ceiling`] | the limits of all pods together, and what is left below them |
 //! | [`rank`] | which pod is evicted, and its message; storage limits; what a node under pressure admits (pure) |
 //! | [`benefit`] | whether an eviction would relieve the disk |
@@ -14,6 +15,7 @@
 pub mod benefit;
 pub mod ceiling;
 pub mod pod_files;
+pub mod policy;
 pub mod rank;
 pub(crate) mod record;
 pub mod signals;
@@ -127,7 +129,8 @@ impl EvictionManager {
 
     /// Acts on a measurement: the node's conditions, and at most one pod, whose uid is the answer.
     async fn relieve(&self, observations: &Observations, conditions: &mut Conditions) -> Option<String> {
-        let shortages = self.thresholds.met(observations);
+        conditions.history.observe(&self.thresholds, observations, Instant::now());
+        let shortages: Vec<_> = conditions.history.0.iter().map(|met| met.shortage).collect();
         let pressure = conditions.observe(&shortages, Instant::now(), self.context.config.pressure_transition);
         self.context.pressure.send_if_modified(|known| std::mem::replace(known, pressure) != pressure);
         if !pressure.disk
@@ -136,10 +139,12 @@ impl EvictionManager {
             *writers = Default::default();
         }
         // A shortage that no eviction relieves must not hide the next one.
-        for (at, shortage) in shortages.iter().enumerate() {
-            let is_first = shortages[..at].iter().all(|other| other.signal.resource() != shortage.signal.resource());
+        let due: Vec<_> = conditions.history.0.iter().filter(|met| met.is_due).collect();
+        for (at, met) in due.iter().enumerate() {
+            let shortage = &met.shortage;
+            let is_first = due[..at].iter().all(|other| other.shortage.signal.resource() != shortage.signal.resource());
             let is_forced = observations.get(&shortage.signal).is_some_and(|seen| shortage.threshold >= seen.capacity);
-            if is_first && let Some(uid) = self.reclaim(shortage, is_forced).await {
+            if is_first && let Some(uid) = self.reclaim(shortage, is_forced, met.pod_grace).await {
                 return Some(uid);
             }
         }
@@ -154,7 +159,7 @@ impl EvictionManager {
             if let Some(message) = rank::over_storage_limit(&found.pod, &usage)
                 && !rank::is_critical(&found.pod)
             {
-                evicted.push(self.evict(found, message, false));
+                evicted.push(self.evict(found, message, false, GRACE));
             }
         }
         evicted
@@ -162,7 +167,7 @@ impl EvictionManager {
 
     /// Gets back what the node lacks: the files of ended containers first, then unused images, then one pod.
     /// `is_forced`: even an empty disk would be below the threshold, which is how administrators test eviction.
-    async fn reclaim(&self, shortage: &Shortage, is_forced: bool) -> Option<String> {
+    async fn reclaim(&self, shortage: &Shortage, is_forced: bool, grace: u64) -> Option<String> {
         let resource = shortage.signal.resource();
         let node = &self.context.config.node_name;
         let message = format!("Attempting to reclaim {resource}");
@@ -170,7 +175,7 @@ impl EvictionManager {
         let is_disk = matches!(resource, Resource::Disk | Resource::Inodes);
         if is_disk {
             self.free_ended().await;
-            if self.thresholds.met(&self.measure().await).is_empty() {
+            if self.is_over(shortage).await {
                 return None;
             }
             if !self.may_need_unused_image().await
@@ -178,16 +183,14 @@ impl EvictionManager {
             {
                 tracing::warn!(%error, "failed to remove unused images");
             }
-            if self.thresholds.met(&self.measure().await).is_empty() {
+            if self.is_over(shortage).await {
                 return None;
             }
         }
         let active = self.active();
         let usages = join_all(active.iter().map(|found| self.usage(found))).await;
         // The kernel may have killed the culprit meanwhile, and the next pod in rank has done nothing.
-        if shortage.signal == Signal::PodsMemory
-            && !self.thresholds.met(&self.measure().await).iter().any(|still| still.signal == shortage.signal)
-        {
+        if shortage.signal == Signal::PodsMemory && self.is_over(shortage).await {
             return None;
         }
         let mut pods: Vec<_> = active.iter().map(|found| &*found.pod).zip(usages).collect();
@@ -204,7 +207,12 @@ impl EvictionManager {
         if is_disk {
             record::write(&self.context.pod_dir(pod), &message);
         }
-        Some(self.evict(found, message, true))
+        let own = containers::spec(pod).termination_grace_period_seconds.and_then(|own| u64::try_from(own).ok());
+        Some(self.evict(found, message, true, grace.min(own.unwrap_or(0).max(GRACE))))
+    }
+
+    async fn is_over(&self, shortage: &Shortage) -> bool {
+        self.measure().await.get(&shortage.signal).is_none_or(|seen| seen.available >= shortage.threshold)
     }
 
     /// After a boot, no container holds the image of a pod that has yet to start, and the registry may be unreachable.
@@ -271,11 +279,11 @@ impl EvictionManager {
         tokio::time::sleep(CLEANUP_INTERVAL).await;
     }
 
-    fn evict(&self, found: &Published, message: String, is_disruption: bool) -> String {
+    fn evict(&self, found: &Published, message: String, is_disruption: bool, grace: u64) -> String {
         tracing::warn!(pod = containers::describe(&found.pod), message, "pod evicted");
         self.context.recorder.pod(&found.pod, EventType::Warning, "Evicted", message.clone());
         // A worker that has ended has no pod any more.
-        let _ = found.fail.send(failure(message, is_disruption));
+        let _ = found.fail.send(PodFailure { grace: Some(grace), ..failure(message, is_disruption) });
         containers::uid(&found.pod).to_owned()
     }
 
@@ -419,7 +427,7 @@ mod tests {
                 .await;
             context.pressure.send_modify(|pressure| pressure.disk = true);
             record::write(&context.volumes.pods_dir.join("uid-p"), "full");
-            manager.evict(&manager.active()[0], "full".to_owned(), true);
+            manager.evict(&manager.active()[0], "full".to_owned(), true, GRACE);
             tokio::time::sleep(Duration::from_secs(120)).await;
             assert!(node.runtime.running_containers().is_empty() && reason(&node, "p").is_none());
         };

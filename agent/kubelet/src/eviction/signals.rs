@@ -10,6 +10,7 @@ use coracle_common::files::block_size;
 use coracle_host::threshold::{DISK, Threshold};
 use tokio::time::Instant;
 
+use super::policy::{History, Policy};
 use crate::node::Pressure;
 
 /// By default, how long a condition stays after its threshold was last met, so that pods do not come and go.
@@ -80,7 +81,7 @@ impl Signal {
     }
 
     /// The signal of `--eviction-hard` whose threshold applies.
-    fn named_as(self) -> Signal {
+    pub(super) fn named_as(self) -> Signal {
         if self == Signal::PodsMemory { Signal::Memory } else { self }
     }
 }
@@ -97,21 +98,24 @@ pub struct Observation {
 /// What was measured; a signal that cannot be read is missing.
 pub type Observations = BTreeMap<Signal, Observation>;
 
-/// `--eviction-hard`.
+/// `--eviction-hard`, and the other settings of eviction.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Thresholds(BTreeMap<Signal, Threshold>);
+pub struct Thresholds(BTreeMap<Signal, Threshold>, pub(super) Policy);
 
 impl Default for Thresholds {
     /// Upstream's for inodes and, from 1 GB on, for memory; k3s's for disks.
     fn default() -> Self {
-        Self(BTreeMap::from([
-            (Signal::Memory, Threshold::Percent(10.0, 100 << 20)),
-            (Signal::NodeFs, DISK),
-            (Signal::NodeFsInodes, Threshold::Percent(5.0, u64::MAX)),
-            (Signal::ImageFs, DISK),
-            (Signal::ImageFsInodes, Threshold::Percent(5.0, u64::MAX)),
-            (Signal::Pid, Threshold::Percent(10.0, u64::MAX)),
-        ]))
+        Self(
+            BTreeMap::from([
+                (Signal::Memory, Threshold::Percent(10.0, 100 << 20)),
+                (Signal::NodeFs, DISK),
+                (Signal::NodeFsInodes, Threshold::Percent(5.0, u64::MAX)),
+                (Signal::ImageFs, DISK),
+                (Signal::ImageFsInodes, Threshold::Percent(5.0, u64::MAX)),
+                (Signal::Pid, Threshold::Percent(10.0, u64::MAX)),
+            ]),
+            Policy::default(),
+        )
     }
 }
 
@@ -120,35 +124,59 @@ impl std::str::FromStr for Thresholds {
 
     /// `memory.available<100Mi,nodefs.available<10%`; signals that are not named are not watched.
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut thresholds = BTreeMap::new();
-        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let (name, value) = part
-                .split_once('<')
-                .ok_or_else(|| format!("{part:?}: expected SIGNAL<THRESHOLD, such as memory.available<100Mi"))?;
-            let Some((signal, ..)) = SIGNALS.iter().find(|(_, known, _)| *known == name.trim()) else {
-                let known = SIGNALS.map(|(_, name, _)| name).join(", ");
-                return Err(format!("unknown eviction signal {name:?}; expected one of {known}"));
-            };
-            let value = value.trim();
-            let threshold = match value.strip_suffix('%') {
-                Some(percent) => {
-                    let percent: f64 = percent.parse().map_err(|_| format!("{value:?} is not a percentage"))?;
-                    if !(0.0..=100.0).contains(&percent) {
-                        return Err(format!("{value:?} is not between 0% and 100%"));
-                    }
-                    Threshold::Percent(percent, u64::MAX)
-                }
-                None => {
-                    let amount = Quantity::parse(value).map_err(|error| format!("{value:?}: {error}"))?;
-                    Threshold::Amount(u64::try_from(amount.value()).map_err(|_| format!("{value:?} is negative"))?)
-                }
-            };
-            if thresholds.insert(*signal, threshold).is_some() {
-                return Err(format!("{name:?} is specified twice"));
-            }
-        }
-        Ok(Self(thresholds))
+        Ok(Self(parse_amounts(text, '<')?, Policy::default()))
     }
+}
+
+/// Splits a list of `SIGNAL`, `sign` and a value.
+///
+/// # Errors
+/// For an unknown or repeated signal.
+pub fn parse_list(text: &str, sign: char) -> Result<Vec<(Signal, &str)>, String> {
+    let mut list = Vec::new();
+    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let example = if sign == '<' { "SIGNAL<THRESHOLD, such as memory.available<100Mi" } else { "SIGNAL=VALUE" };
+        let (name, value) = part.split_once(sign).ok_or_else(|| format!("{part:?}: expected {example}"))?;
+        // As upstream, these follow the thresholds of the file system that holds the containers.
+        if matches!(name.trim(), "containerfs.available" | "containerfs.inodesFree") {
+            continue;
+        }
+        let Some((signal, ..)) = SIGNALS.iter().find(|(_, known, _)| *known == name.trim()) else {
+            let known = SIGNALS.map(|(_, name, _)| name).join(", ");
+            return Err(format!("unknown eviction signal {name:?}; expected one of {known}"));
+        };
+        if list.iter().any(|(earlier, _)| earlier == signal) {
+            return Err(format!("{name:?} is specified twice"));
+        }
+        list.push((*signal, value.trim()));
+    }
+    Ok(list)
+}
+
+/// Parses such a list of quantities and percentages. As upstream, `0%` and `100%` disable a signal.
+///
+/// # Errors
+/// For an invalid signal or value.
+pub fn parse_amounts(text: &str, sign: char) -> Result<BTreeMap<Signal, Threshold>, String> {
+    let mut thresholds = BTreeMap::new();
+    for (signal, value) in parse_list(text, sign)? {
+        let threshold = match value.strip_suffix('%') {
+            Some("0" | "100") => continue,
+            Some(percent) => {
+                let percent: f64 = percent.parse().map_err(|_| format!("{value:?} is not a percentage"))?;
+                if !(0.0..=100.0).contains(&percent) {
+                    return Err(format!("{value:?} is not between 0% and 100%"));
+                }
+                Threshold::Percent(percent, u64::MAX)
+            }
+            None => {
+                let amount = Quantity::parse(value).map_err(|error| format!("{value:?}: {error}"))?;
+                Threshold::Amount(u64::try_from(amount.value()).map_err(|_| format!("{value:?} is negative"))?)
+            }
+        };
+        thresholds.insert(signal, threshold);
+    }
+    Ok(thresholds)
 }
 
 /// A threshold that is met.
@@ -163,6 +191,12 @@ pub struct Shortage {
 }
 
 impl Thresholds {
+    /// Adds soft thresholds and minimum reclaims.
+    #[must_use]
+    pub fn with_policy(self, policy: Policy) -> Self {
+        Self(self.0, policy)
+    }
+
     /// What there is too little of, the most urgent first.
     pub fn met(&self, observations: &Observations) -> Vec<Shortage> {
         let check = |(&signal, &Observation { available, capacity }): (&Signal, &Observation)| {
@@ -197,6 +231,7 @@ pub struct Conditions {
     memory: Option<Instant>,
     disk: Option<Instant>,
     pid: Option<Instant>,
+    pub(super) history: History,
 }
 
 impl Conditions {
