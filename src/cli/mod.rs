@@ -24,6 +24,7 @@
 //! | [`logging`] | the log of a server or an agent |
 //! | [`node_images`] | flags about the images of a node |
 //! | [`node_ingress`] | flags of its ingress proxy |
+//! | `standard_dirs` | which instance has `/var/lib/kubelet` and `/var/log/pods` |
 //! | [`node_logs`] | flags about the logs of its containers |
 //! | [`node_resources`] | flags about its reserves and its shutdown |
 //! | [`settings`] | raw flags become checked [`coracle_server::Settings`], all faults reported together |
@@ -97,6 +98,7 @@ pub mod s3;
 pub mod secrets_encrypt;
 pub mod settings;
 pub mod snapshot;
+mod standard_dirs;
 pub mod start;
 pub mod status;
 pub mod stop_pods;

@@ -2,6 +2,7 @@
 
 mod cni;
 mod devices;
+mod eviction;
 mod runtime;
 
 use std::net::IpAddr;
@@ -24,10 +25,10 @@ use super::settings::{Faults, node_name};
 /// Port of a server whose URL names none.
 const PORT: u16 = 6443;
 /// Components that `--disable` turns off on one machine.
-pub(super) const MACHINE_COMPONENTS: [&str; 4] = ["cni", "firewall-rules", "kube-proxy", "network-policy"];
+pub(super) const MACHINE_COMPONENTS: [&str; 5] = ["cni", "firewall-rules", "kube-proxy", "network-policy", "runtimes"];
 /// Names that k3s users disable and that Coracle never had: accepted, nothing to do.
-pub(super) const ABSENT: [&str; 7] =
-    ["cloud-controller", "metrics-server", "runtimes", "gateway-api-crd", "ccm", "rolebindings", "flannel"];
+pub(super) const ABSENT: [&str; 6] =
+    ["cloud-controller", "metrics-server", "gateway-api-crd", "ccm", "rolebindings", "flannel"];
 /// The name that k3s has for the component `ingress`.
 pub(super) const TRAEFIK: &str = "traefik";
 
@@ -90,6 +91,8 @@ pub struct NodeArgs {
     /// are not monitored (default: 10% or 100Mi of memory, 5% or 2Gi of a disk, 5% of its inodes, 10% of process IDs)
     #[arg(long, env = "CORACLE_EVICTION_HARD", value_name = "THRESHOLDS", help_heading = "Node")]
     pub eviction_hard: Option<String>,
+    #[command(flatten)]
+    eviction: eviction::EvictionArgs,
     /// Time for which a pressure condition outlasts its shortage; 0s selects the default (default: 5m)
     #[arg(long, env = "CORACLE_EVICTION_PRESSURE_TRANSITION_PERIOD", value_name = "DURATION", help_heading = "Node")]
     pub eviction_pressure_transition_period: Option<String>,
@@ -121,14 +124,17 @@ pub struct NodeArgs {
     /// Directory for volumes of the local-path storage class, accessible only to root (default: DATA/storage)
     #[arg(long, env = "CORACLE_DEFAULT_LOCAL_STORAGE_PATH", value_name = "DIR", help_heading = "Node")]
     pub default_local_storage_path: Option<PathBuf>,
-    /// Directory in which CSI drivers and device plug-ins register (default: /var/lib/kubelet, or DATA/agent/kubelet with
-    /// a custom --data-dir)
+    /// Directory in which CSI drivers and device plug-ins register (default: /var/lib/kubelet, or DATA/agent/kubelet for
+    /// a further instance)
     #[arg(long, env = "CORACLE_KUBELET_ROOT_DIR", value_name = "DIR", help_heading = "Node")]
     pub kubelet_root_dir: Option<PathBuf>,
-    /// Address for the metrics-only ports that kube-prometheus scrapes: 10250, and on servers also 10257 and 10259.
-    /// Requests need an authorized token; 0.0.0.0 or :: selects all addresses (default: disabled)
+    /// Address on which any client reaches the read-only metrics ports: 10250, and on servers also 10257 and 10259.
+    /// Requests need an authorized token; 0.0.0.0 or :: selects all addresses (default: only 10250, for pods and nodes)
     #[arg(long, env = "CORACLE_METRICS_BIND_ADDRESS", value_name = "IP", help_heading = "Node")]
     pub metrics_bind_address: Option<IpAddr>,
+    /// Address on which any client reaches port 10250, unless --metrics-bind-address is set
+    #[arg(long, env = "CORACLE_KUBELET_BIND_ADDRESS", value_name = "IP", help_heading = "Node")]
+    pub kubelet_bind_address: Option<IpAddr>,
     /// What its pods leave to the machine.
     #[command(flatten)]
     pub resources: super::node_resources::NodeResourceArgs,
@@ -161,7 +167,8 @@ pub struct NodeArgs {
     pub kubelet_arg: Vec<String>,
     /// Component to disable; may be repeated.
     ///
-    /// On this machine: cni (the takeover by CNI plug-ins), firewall-rules (accept rules for pods in the host's iptables), kube-proxy, network-policy.
+    /// On this machine: cni (CNI plug-ins), firewall-rules (accept rules for pods in the host's iptables), kube-proxy, network-policy,
+    /// runtimes (the RuntimeClasses of a new cluster).
     /// Cluster-wide, until a server sets another list or `none`: coredns, ingress (or traefik), local-storage, servicelb.
     #[arg(long, env = "CORACLE_DISABLE", value_delimiter = ',', value_name = "NAME")]
     pub disable: Vec<String>,
@@ -205,11 +212,12 @@ impl NodeArgs {
         if let Some(folder) = self.kubelet_root_dir.as_deref().filter(|folder| !folder.is_absolute()) {
             faults.0.push(format!("--kubelet-root-dir {folder:?}: expected an absolute path"));
         }
-        let well_known = (self.data_dir == std::path::Path::new(DATA_DIR)).then(|| csi::root::WELL_KNOWN.into());
+        let well_known = super::standard_dirs::belong_to(&self.data_dir).then(|| csi::root::WELL_KNOWN.into());
         let eviction = self
             .eviction_hard
             .as_ref()
             .and_then(|text| faults.check("eviction-hard", text, text.parse::<Thresholds>()));
+        let policy = self.eviction.check(faults);
         let transition = self.eviction_pressure_transition_period.as_ref().and_then(|text| {
             faults.check("eviction-pressure-transition-period", text, coracle_auth::component_config::duration(text))
         });
@@ -238,7 +246,7 @@ impl NodeArgs {
             labels,
             taints,
             max_pods: self.max_pods,
-            eviction: eviction.unwrap_or_default(),
+            eviction: eviction.unwrap_or_default().with_policy(policy),
             pressure_transition: transition.filter(|period| !period.is_zero()).unwrap_or(TRANSITION_PERIOD),
             reserves,
             shutdown,
@@ -248,7 +256,11 @@ impl NodeArgs {
             allowed_unsafe_sysctls: sysctls,
             storage_dir: self.default_local_storage_path.clone(),
             kubelet_root: self.kubelet_root_dir.clone().or(well_known),
-            metrics_address: self.metrics_bind_address,
+            metrics: coracle_node::metrics::opening::Addresses {
+                all: self.metrics_bind_address,
+                kubelet: self.kubelet_bind_address.or(disabled("metrics-server").then_some(IpAddr::from([0u8; 4]))),
+                ..Default::default()
+            },
             logs,
             images,
             dns: !disabled("coredns"),

@@ -6,7 +6,6 @@ use clap::Args;
 use coracle_apimachinery::quantity::Quantity;
 use coracle_kubelet::LogOptions;
 
-use super::args::DATA_DIR;
 use super::settings::Faults;
 
 /// Where collectors of logs look.
@@ -15,7 +14,7 @@ pub const POD_LOGS: &str = "/var/log/pods";
 /// Where containers log, and how much of it is kept.
 #[derive(Debug, Clone, Args)]
 pub struct NodeLogArgs {
-    /// Directory for pod logs (default: /var/log/pods, or DATA/agent/logs/pods with a custom --data-dir)
+    /// Directory for pod logs (default: /var/log/pods, or DATA/agent/logs/pods for a further instance)
     #[arg(long, env = "CORACLE_POD_LOGS_DIR", value_name = "DIR", help_heading = "Node")]
     pub pod_logs_dir: Option<PathBuf>,
     /// Size at which a container's log is rotated
@@ -44,7 +43,7 @@ impl NodeLogArgs {
         let size = &self.container_log_max_size;
         let max_bytes = faults.check("container-log-max-size", size, bytes(size)).unwrap_or_default();
         // Of several instances on a machine one has the folders that everybody knows.
-        let known = || (data_dir == Path::new(DATA_DIR)).then(|| POD_LOGS.into());
+        let known = || super::standard_dirs::belong_to(data_dir).then(|| POD_LOGS.into());
         let dir = self.pod_logs_dir.clone().or_else(known);
         LogOptions { dir, max_bytes, max_files: self.container_log_max_files }
     }
@@ -61,6 +60,7 @@ fn bytes(text: &str) -> Result<u64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::args::DATA_DIR;
 
     #[test]
     fn only_the_instance_of_the_default_folder_logs_where_collectors_look() {

@@ -51,6 +51,11 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
         stopped::forget(&node.data_dir);
         return Ok(ExitCode::SUCCESS);
     }
+    match &mut checked {
+        Checked::Server(all) if !all.agent => {}
+        Checked::Server(all) => super::standard_dirs::claim(&all.data_dir, &mut all.node),
+        Checked::Agent(all) => super::standard_dirs::claim(&all.data_dir, &mut all.node),
+    }
     let findings = match &checked {
         Checked::Server(settings) => &settings.node.findings,
         Checked::Agent(settings) => &settings.node.findings,

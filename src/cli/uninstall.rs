@@ -22,7 +22,6 @@ use nix::unistd::Pid;
 use self::target::{Layout, Package, Selection, Target};
 use super::args::{CONFIG, DATA_DIR, KUBECONFIG, UninstallArgs};
 use super::configuration::file::Syntax;
-use super::node_logs::POD_LOGS;
 
 const UNITS: &str = "/etc/systemd/system";
 const SCRIPTS: &str = "/etc/init.d";
@@ -97,11 +96,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     // A server that starts now would mount its run directory again. A failed disk cannot be locked, and must not stop the cleanup.
     let lock = owns_pid_file(&data_dir).then(|| DataDirLock::take(&data_dir));
     remove_pods(&data_dir, &mut errors);
-    if whole {
-        coracle_kubelet::devices::remove_folders(Path::new(csi::root::WELL_KNOWN));
-        csi::root::remove_empty(Path::new(csi::root::WELL_KNOWN));
-        coracle_kubelet::setup::pod_logs::remove_empty(Path::new(POD_LOGS));
-    }
+    super::standard_dirs::release(&data_dir, whole);
     // On NFS, an open file keeps its directory from being removed.
     drop(lock);
     if args.keep_data {
