@@ -11,24 +11,31 @@
 //! pod of its own uses, nobody watches for what seldom happens, and a failure is known here, where it becomes an event and is
 //! tried again.
 
+mod config;
+
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
+use coracle_apimachinery::client::error::optional;
+use coracle_apimachinery::client::resource::{
+    CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
+};
 use coracle_apimachinery::client::{Api, Informer, JSON, Key, Object, PatchKind};
-use coracle_apimachinery::quantity;
+use coracle_apimachinery::{conditions, quantity};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
 use futures::future::{BoxFuture, FutureExt};
 use http::Method;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::config::{Config, ConfigError, Place, entry};
 use super::binding::{SELECTED_NODE, class_of};
 use super::volume::{PROVISIONED_BY, PROVISIONER};
 
@@ -36,6 +43,9 @@ use super::volume::{PROVISIONED_BY, PROVISIONER};
 pub const NAME: &str = "rancher.io/local-path";
 /// On a volume: the node that has the folder.
 const NODE: &str = "local.path.provisioner/selected-node";
+/// On a volume: its [`Place`], unless that is the default.
+const BASE: &str = "coracle.io/local-path-base";
+const FOLDER: &str = "coracle.io/local-path-folder";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Keeps a volume that somebody deletes until its folder is gone; upstream's name.
 const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
@@ -44,6 +54,8 @@ const CLASS_TYPE: &str = "defaultVolumeType";
 const CLAIM_TYPE: &str = "volumeType";
 /// How long a node may take to make or remove a folder before the request is repeated; removing goes on meanwhile.
 const NODE_TIMEOUT: Duration = Duration::from_secs(120);
+/// When a refused claim is tried again, because the ConfigMap is not watched.
+const CONFIG_INTERVAL: Duration = Duration::from_secs(300);
 /// NAME_MAX
 const FOLDER_MAX: usize = 255;
 
@@ -58,6 +70,7 @@ pub fn start(term: &Term) {
         claims: claims.clone(),
         volumes: volumes.clone(),
         classes: classes.clone(),
+        nodes: term.informers.of(&NODES),
     });
     let queue = Arc::new(Queue::default());
     term.start(Controller {
@@ -118,23 +131,19 @@ fn folder(volume: &str, namespace: &str, claim: &str) -> String {
 }
 
 /// Why no volume can be made for a claim, in upstream's words where it has some.
-fn refusal(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<String> {
+fn refusal(claim: &PersistentVolumeClaim, is_shared: bool) -> Option<String> {
     let spec = claim.spec.as_ref()?;
     let single = |mode: &String| matches!(mode.as_str(), "ReadWriteOnce" | "ReadWriteOncePod");
     if spec.selector.is_some() {
         return Some("claim.Spec.Selector is not supported".to_owned());
     }
-    if !spec.access_modes.iter().flatten().all(single) {
+    if !is_shared && !spec.access_modes.iter().flatten().all(single) {
         return Some("NodePath only supports ReadWriteOnce and ReadWriteOncePod (1.22+) access modes".to_owned());
     }
     if spec.volume_mode.as_deref() == Some("Block") {
         return Some("volumeMode Block is not supported".to_owned());
     }
-    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
-        return Some("a dataSource is not supported".to_owned());
-    }
-    let parameter = class.parameters.iter().flatten().next();
-    parameter.map(|(name, _)| format!("parameter {name:?} of the storage class is not supported"))
+    (spec.data_source.is_some() || spec.data_source_ref.is_some()).then(|| "a dataSource is not supported".to_owned())
 }
 
 /// The volume for a claim: its folder has been made at `path`.
@@ -155,6 +164,11 @@ fn volume_for(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node, 
     let mut term = json!({"matchFields": only_this("metadata.name")});
     if node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME)) == Some(&node_name) {
         term["matchExpressions"] = only_this(HOSTNAME);
+    }
+    if let Some(key) = entry(&class.parameters, "nodeAffinityKey").filter(|key| *key != HOSTNAME)
+        && let Some(value) = entry(&node.metadata.labels, key)
+    {
+        term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]});
     }
     Ok(json!({
         "apiVersion": "v1", "kind": "PersistentVolume",
@@ -186,7 +200,7 @@ fn check_path(path: &str, folder: &str) -> Result<(), String> {
     const LENGTH_MAX: usize = 4096;
     let is_plain =
         path.len() < LENGTH_MAX && !path.contains(char::is_control) && path.split('/').all(|part| part != "..");
-    if is_plain && path.starts_with('/') && path.rsplit('/').next() == Some(folder) {
+    if is_plain && path.starts_with('/') && path.strip_suffix(folder).is_some_and(|base| base.ends_with('/')) {
         return Ok(());
     }
     let shown: String = path.chars().take(FOLDER_MAX).collect();
@@ -203,7 +217,7 @@ fn requested_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
 }
 
 /// The node and the folder of a volume.
-fn location(volume: &PersistentVolume) -> Result<(&str, String), ReconcileError> {
+fn location(volume: &PersistentVolume) -> Result<(&str, Place), ReconcileError> {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let node = volume.metadata.annotations.as_ref().and_then(|all| all.get(NODE)).map_or("", String::as_str);
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
@@ -211,7 +225,22 @@ fn location(volume: &PersistentVolume) -> Result<(&str, String), ReconcileError>
     if node.is_empty() || namespace.is_empty() || claim.is_empty() {
         return Err(ReconcileError::NotYet(format!("volume {name} does not name its node or claim")));
     }
-    Ok((node, folder(name, &namespace, &claim)))
+    let [base, custom] = [BASE, FOLDER].map(|key| entry(&volume.metadata.annotations, key).map(str::to_owned));
+    let is_custom = custom.is_some();
+    let folder = custom.unwrap_or_else(|| folder(name, &namespace, &claim));
+    Ok((node, Place { base: base.unwrap_or_default(), folder, is_custom }))
+}
+
+/// Whether a volume lies on a file system that all nodes mount.
+fn is_shared(volume: &PersistentVolume) -> bool {
+    entry(&volume.metadata.annotations, BASE).is_some()
+        && volume.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_none())
+}
+
+impl From<ConfigError> for ReconcileError {
+    fn from(error: ConfigError) -> Self {
+        Self::NotYet(error.to_string())
+    }
 }
 
 /// A node's answer about a folder that it has created.
@@ -229,6 +258,7 @@ struct Provisioner {
     claims: Arc<Informer>,
     volumes: Arc<Informer>,
     classes: Arc<Informer>,
+    nodes: Arc<Informer>,
 }
 
 struct Claims(Arc<Provisioner>);
@@ -271,18 +301,24 @@ impl Provisioner {
             let message = format!("failed to provision volume with StorageClass {:?}: {why}", class_of(&claim));
             report(EventType::Warning, "ProvisioningFailed", message);
         };
-        let Some(node) = annotation(SELECTED_NODE) else {
+        let config = self.config(class_of(&claim)).await.inspect_err(|error| failed(&cause(error)))?;
+        let any = config.is_shared().then(|| self.ready_node("")).transpose()?;
+        let Some(node) = annotation(SELECTED_NODE).or(any.as_ref()) else {
             // A class that does not wait for the first pod; a later choice of a node comes as a change of the claim.
             failed("configuration error, no node was specified");
-            return Ok(Next::Done);
+            return Ok(Next::After(CONFIG_INTERVAL));
         };
-        if let Some(why) = refusal(&claim, &class) {
+        if let Some(why) = refusal(&claim, config.is_shared()) {
             failed(&why);
-            return Ok(Next::Done);
+            return Ok(Next::After(CONFIG_INTERVAL));
+        }
+        if config.has_custom_setup {
+            let message = "the setup script of local-path-config is not run: the directory gets mode 0777";
+            report(EventType::Warning, "SetupIgnored", message.to_owned());
         }
         let message = format!("External provisioner is provisioning volume for claim \"{key}\"");
         report(EventType::Normal, "Provisioning", message);
-        match self.provision(&claim, &class, node).await {
+        match self.provision(&claim, &class, &config, node).await {
             Ok(Provisioned { limited, .. }) => {
                 let note =
                     if limited { "" } else { " (its size is not enforced: the file system has no project quotas)" };
@@ -297,10 +333,63 @@ impl Provisioner {
         }
     }
 
+    async fn config(&self, class: &str) -> Result<Config, ReconcileError> {
+        let map: Option<ConfigMap> =
+            optional(self.api.get(&CONFIG_MAPS, &Key::new("kube-system", "local-path-config")).await)?;
+        Ok(Config::parse(&map.and_then(|map| map.data).unwrap_or_default(), class)?)
+    }
+
+    /// A node for work on a shared file system.
+    fn ready_node(&self, preferred: &str) -> Result<String, ReconcileError> {
+        let nodes = self.nodes.read();
+        let is_ready =
+            |node: &&Arc<Object>| node.decode::<Value>().is_ok_and(|node| conditions::is_true_json(&node, "Ready"));
+        let name =
+            nodes.get(preferred).into_iter().chain(nodes.iter()).find(is_ready).map(|node| node.key.name().to_owned());
+        name.ok_or_else(|| ReconcileError::NotYet("no node is ready".to_owned()))
+    }
+
+    /// The node that works on the folder of a volume, and the folder.
+    fn locate(&self, volume: &PersistentVolume) -> Result<(String, Place), ReconcileError> {
+        let (node, place) = location(volume)?;
+        Ok((if is_shared(volume) { self.ready_node(node)? } else { node.to_owned() }, place))
+    }
+
+    /// The folders of the other volumes that are, contain or lie in `place`, as a `pathPattern` allows. Those that are to be
+    /// deleted count only `with_released`.
+    fn overlapping(&self, own: &str, node: &str, place: &Place, with_released: bool) -> Vec<String> {
+        if !place.is_custom {
+            return Vec::new();
+        }
+        let top = place
+            .folder
+            .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-')
+            .next()
+            .unwrap_or_default();
+        let others: Vec<_> = self
+            .volumes
+            .read()
+            .iter()
+            .filter(|other| other.key.name() != own && other.mentions(top))
+            .cloned()
+            .collect();
+        let overlaps = |other: &Arc<Object>| {
+            let volume: PersistentVolume = other.decode().ok()?;
+            let (on, other) = location(&volume).ok()?;
+            let is_nested = Path::new(&other.folder).starts_with(&place.folder)
+                || Path::new(&place.folder).starts_with(&other.folder);
+            let counts = with_released || plan_volume(&volume) != VolumePlan::Delete;
+            (counts && is_nested && other.base == place.base && (on == node || is_shared(&volume)))
+                .then_some(other.folder)
+        };
+        others.iter().filter_map(overlaps).collect()
+    }
+
     async fn provision(
         &self,
         claim: &PersistentVolumeClaim,
         class: &StorageClass,
+        config: &Config,
         node: &str,
     ) -> Result<Provisioned, ReconcileError> {
         let node: Node = match self.api.get(&NODES, &Key::new("", node)).await {
@@ -316,13 +405,30 @@ impl Provisioner {
             Err(error) => return Err(error.into()),
         };
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
-        let folder = folder(&volume_name(claim), namespace, claim.metadata.name.as_deref().unwrap_or_default());
+        let place = config.place(claim, class, name)?;
+        // A pod could replace a folder in its volume by a link, and a pending deletion would take the new data.
+        let [all, kept] = [true, false].map(|released| self.overlapping(&volume_name(claim), name, &place, released));
+        if all != kept || all.iter().any(|other| *other != place.folder) {
+            let why = format!("the directory {:?} overlaps with that of another volume", place.folder);
+            return Err(ReconcileError::NotYet(why));
+        }
         let bytes = requested_size(claim).map_or(0, quantity::value);
-        let answer = self.request(Method::POST, name, &format!("{folder}?bytes={bytes}")).await?;
+        let answer = self.request(Method::POST, name, &place.target(&format!("bytes={bytes}"))).await?;
         let made: Provisioned = serde_json::from_slice(&answer)?;
-        check_path(&made.path, &folder).map_err(ReconcileError::NotYet)?;
-        let volume = volume_for(claim, class, &node, &made.path).map_err(ReconcileError::NotYet)?;
+        let path = if place.base.is_empty() { made.path.clone() } else { format!("{}/{}", place.base, place.folder) };
+        check_path(&path, &place.folder).map_err(ReconcileError::NotYet)?;
+        let mut volume = volume_for(claim, class, &node, &path).map_err(ReconcileError::NotYet)?;
+        if place.is_custom {
+            volume["metadata"]["annotations"][BASE] = place.base.into();
+            volume["metadata"]["annotations"][FOLDER] = place.folder.into();
+        }
+        if config.is_shared()
+            && let Some(spec) = volume["spec"].as_object_mut()
+        {
+            // A `local` volume requires a node affinity.
+            spec.retain(|key, _| key != "local" && key != "nodeAffinity");
+            spec.insert("hostPath".to_owned(), json!({"path": path, "type": "Directory"}));
+        }
         match self.api.create(&PERSISTENT_VOLUMES, "", &volume).await {
             Err(error) if !error.is_already_exists() => Err(error.into()),
             _ => Ok(made),
@@ -348,9 +454,9 @@ impl Provisioner {
                 .is_none_or(|size| quantity::value(size) < quantity::value(wanted))
         };
         if smaller(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref())) {
-            let (node, folder) = location(&volume)?;
-            let target = format!("{folder}?bytes={}&expand=true", quantity::value(wanted));
-            self.request(Method::POST, node, &target).await.inspect_err(|error| {
+            let (node, place) = self.locate(&volume)?;
+            let target = place.target(&format!("bytes={}&expand=true", quantity::value(wanted)));
+            self.request(Method::POST, &node, &target).await.inspect_err(|error| {
                 let message = cause(error);
                 self.events.record(
                     &PERSISTENT_VOLUME_CLAIMS,
@@ -402,7 +508,8 @@ impl Provisioner {
 
     /// Has the node remove the folder of a volume. One on a node that has left the cluster is out of reach, and left to it.
     async fn remove_folder(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
-        let (node, folder) = location(volume)?;
+        let (node, place) = self.locate(volume)?;
+        let (node, folder) = (node.as_str(), place.folder.as_str());
         match self.api.get::<Value>(&NODES, &Key::new("", node)).await {
             Ok(_) => {}
             Err(error) if error.is_not_found() => {
@@ -415,7 +522,24 @@ impl Provisioner {
             }
             Err(error) => return Err(error.into()),
         }
-        self.request(Method::DELETE, node, &folder).await?;
+        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        // The data goes with the last volume that has it.
+        if !self.overlapping(name, node, &place, false).is_empty() {
+            return Ok(());
+        }
+        if !place.base.is_empty() {
+            let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
+            let config = self.config(class.unwrap_or_default()).await?;
+            if config.has_custom_teardown {
+                let why = "the teardown script of local-path-config is not run, so the data is kept: remove the script or set Retain";
+                return Err(ReconcileError::NotYet(why.to_owned()));
+            }
+            // Annotations alone must not name any folder of a node.
+            if !folder.starts_with("pvc-") && !config.bases(node)?.contains(&place.base) {
+                return Err(ConfigError::Lacks("the path", place.base).into());
+            }
+        }
+        self.request(Method::DELETE, node, &place.target("")).await?;
         Ok(())
     }
 
@@ -510,8 +634,8 @@ mod tests {
         assert_eq!(folder("pvc-u", "shop", "data-db-0"), "pvc-u_shop_data-db-0");
         assert_eq!(folder("pvc-u", "shop", &"x".repeat(253)).len(), 255);
 
-        assert_eq!(refusal(&claim(json!({})), &class), None);
-        let shared = refusal(&claim(json!({"spec": {"accessModes": ["ReadWriteMany"]}})), &class).unwrap();
+        assert_eq!(refusal(&claim(json!({})), false), None);
+        let shared = refusal(&claim(json!({"spec": {"accessModes": ["ReadWriteMany"]}})), false).unwrap();
         assert!(shared.starts_with("NodePath only supports ReadWriteOnce"), "{shared}");
     }
 

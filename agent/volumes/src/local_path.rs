@@ -18,12 +18,19 @@ use super::{VolumeError, remove_folder};
 
 /// Creates or expands the folder `name` as the query specifies.
 pub async fn provision(host: &VolumeHost, name: &str, query: &Query) -> Result<Value, VolumeError> {
-    let (storage, name) = (host.storage_dir.clone(), checked(name)?.to_owned());
+    let (place, storage) = (locate(host, name, query)?, host.storage_dir.clone());
     let (bytes, expand) = (query.get("bytes").unwrap_or_default(), query.is_set("expand"));
     let invalid = |_| VolumeError::Invalid(format!("bytes {bytes:?}: expected a positive number"));
     let bytes: NonZeroU64 = bytes.parse().map_err(invalid)?;
-    host.exclusively(&name.clone(), move || {
-        let path = if expand { storage.join(&name) } else { make(&storage, &name)? };
+    host.exclusively(&place.folder.clone(), move || {
+        let path = place.path()?;
+        if !expand {
+            // Any other base is the administrator's, and keeps its mode.
+            if place.base == storage {
+                coracle_common::files::private_folder(&storage).map_err(VolumeError::io("create", storage))?;
+            }
+            make(&place.base, &place.folder)?;
+        }
         let limited =
             project_quota::set_limit(&path, bytes.get()).map_err(VolumeError::io("set the quota of", &path))?;
         Ok(json!({"path": path, "limited": limited}))
@@ -32,10 +39,10 @@ pub async fn provision(host: &VolumeHost, name: &str, query: &Query) -> Result<V
 }
 
 /// Removes the folder `name` unless a pod uses it.
-pub async fn remove(host: &VolumeHost, name: &str) -> Result<(), VolumeError> {
-    let (storage, pods, name) = (host.storage_dir.clone(), host.pods_dir.clone(), checked(name)?.to_owned());
-    host.exclusively(&name.clone(), move || {
-        let path = storage.join(&name);
+pub async fn remove(host: &VolumeHost, name: &str, query: &Query) -> Result<(), VolumeError> {
+    let (place, pods) = (locate(host, name, query)?, host.pods_dir.clone());
+    host.exclusively(&place.folder.clone(), move || {
+        let path = place.path()?;
         match user(&pods, &path) {
             Some(uid) => {
                 Err(VolumeError::Invalid(format!("{} is still in use by the pod with uid {uid}", path.display())))
@@ -49,6 +56,42 @@ pub async fn remove(host: &VolumeHost, name: &str) -> Result<(), VolumeError> {
     .await
 }
 
+/// Where a volume lies.
+struct Place {
+    base: PathBuf,
+    /// Relative, and without `.` or `..`.
+    folder: String,
+}
+
+impl Place {
+    /// A `pathPattern` may lead through another volume, whose links must not be followed.
+    fn path(&self) -> Result<PathBuf, VolumeError> {
+        let path = self.base.join(&self.folder);
+        if let Some(link) = path.ancestors().take_while(|part| *part != self.base).find(|part| part.is_symlink())
+            && self.folder.contains('/')
+        {
+            return Err(VolumeError::Invalid(format!("{link:?} is a symbolic link: expected a directory")));
+        }
+        Ok(path)
+    }
+}
+
+/// The name `custom` stands for the query's `folder` in its `base`. Earlier releases refuse that name.
+fn locate(host: &VolumeHost, name: &str, query: &Query) -> Result<Place, VolumeError> {
+    if name != "custom" {
+        return Ok(Place { base: host.storage_dir.clone(), folder: checked(name)?.to_owned() });
+    }
+    let [base, folder] = ["base", "folder"].map(|key| query.get(key).unwrap_or_default());
+    let is_plain = |path: &str| path.split('/').all(|part| !["", ".", ".."].contains(&part));
+    if is_plain(folder) && (base.is_empty() || base.strip_prefix('/').is_some_and(is_plain)) {
+        let base = if base.is_empty() { host.storage_dir.clone() } else { base.into() };
+        return Ok(Place { base, folder: folder.to_owned() });
+    }
+    Err(VolumeError::Invalid(format!(
+        "{folder:?} in {base:?}: expected a relative path in an absolute one, without dots"
+    )))
+}
+
 /// Only names that the provisioner gives, so that no request leads out of the folder or to something else in it.
 fn checked(name: &str) -> Result<&str, VolumeError> {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_' | b'.');
@@ -60,8 +103,9 @@ fn checked(name: &str) -> Result<&str, VolumeError> {
 
 /// Root alone enters `storage`; whoever has a volume mounted may write to it, as k3s has it.
 fn make(storage: &Path, name: &str) -> Result<PathBuf, VolumeError> {
-    coracle_common::files::private_folder(storage).map_err(VolumeError::io("create", storage))?;
     let path = storage.join(name);
+    let parent = path.with_file_name("");
+    DirBuilder::new().recursive(true).mode(0o700).create(&parent).map_err(VolumeError::io("create", parent))?;
     match DirBuilder::new().mode(0o0).create(&path) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(VolumeError::io("create", path)(error)),
         _ => {}
@@ -72,7 +116,7 @@ fn make(storage: &Path, name: &str) -> Result<PathBuf, VolumeError> {
         fs::set_permissions(&path, Permissions::from_mode(0o777)).map_err(VolumeError::io("chmod", &path))?;
     }
     // The volume will be known to the API: a power cut must not leave it without its folder.
-    for folder in [path.as_path(), storage] {
+    for folder in path.ancestors().take_while(|folder| folder.starts_with(storage)) {
         File::open(folder).and_then(|folder| folder.sync_all()).map_err(VolumeError::io("sync", folder))?;
     }
     Ok(path)

@@ -18,7 +18,7 @@ use super::{Body, answer};
 pub async fn respond(host: &VolumeHost, method: &Method, name: &str, query: &Query) -> Response<Body> {
     let result = match *method {
         Method::POST => provision(host, name, query).await,
-        Method::DELETE => remove(host, name).await.map(|()| json!({})),
+        Method::DELETE => remove(host, name, query).await.map(|()| json!({})),
         _ => return answer(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "POST or DELETE"),
     };
     let (code, body) = match result {
