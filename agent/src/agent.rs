@@ -118,6 +118,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         start_network(&config, &instance, client.clone(), &attempt).await.inspect_err(|_| attempt.cancel())
     });
     let Some(network) = Box::pin(network).await else { return Ok(()) };
+    drop(config.metrics_ports.scrapers.set(network.scrapers()));
     let Some(store) = startup.step(|| open_images(&config)).await else { return Ok(()) };
     // Before the runtime looks for layers that nobody uses.
     coracle_volumes::host::keep_layers(&agent_dir.join("pods"), &store);
@@ -423,7 +424,11 @@ async fn start_network(
         network_policy: config.network_policy,
         firewall_rules: config.firewall_rules,
     };
-    Network::start(network, parts, client, config.cni.clone(), shutdown).await.map_err(AgentError::Network)
+    let mut cni = config.cni.clone();
+    // An external runtime calls the plug-ins itself, and has its own configuration of the built-in network.
+    cni.is_enabled &=
+        config.runtime.endpoint.is_none() || config.backend == coracle_common::overlay::OverlayBackend::None;
+    Network::start(network, parts, client, cni, shutdown).await.map_err(AgentError::Network)
 }
 
 async fn open_images(config: &AgentConfig) -> Result<Arc<ImageStore>, AgentError> {
@@ -512,8 +517,9 @@ fn make_context(
         host_ips: config.node_ips.clone(),
         allocatable: machine.allocatable(config),
     }));
-    let volumes =
-        VolumeHost::new(api.clone(), config.volumes(), &instance.run_dir(), node.clone(), keys).with_images(store);
+    let volumes = VolumeHost::new(api.clone(), config.volumes(), &instance.run_dir(), node.clone(), keys)
+        .with_images(store)
+        .with_views();
     Arc::new(Context {
         config: config.clone(),
         cgroup_root: instance.scoped_name(),

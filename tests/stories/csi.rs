@@ -187,7 +187,10 @@ fn a_disk_follows_its_pods_through_restarts_of_agent_and_driver() {
     node.shows("volumeattachments", ".items[*].spec.nodeName", "n1");
     node.start_driver("disks");
     node.attach_to("n2");
-    assert_eq!(fs::read_dir(node.path("kubelet/pods")).unwrap().count(), 0);
+    assert_eventually!(60, "only the driver's pod has a folder", {
+        let count = fs::read_dir(node.path("kubelet/pods")).unwrap().count();
+        if count == 1 { Ok(()) } else { Err(count.to_string()) }
+    });
 
     // That node dies with the disk mounted.
     node.set_status("node/n2", json!({"volumesInUse": ["kubernetes.io/csi/disks^disk-1"]}));
@@ -276,4 +279,28 @@ fn a_block_volume_is_a_device_at_any_path() {
     node.attach_to("n1");
     node.shows("pod/raw", ".status.phase", "Succeeded");
     node.shows("volumeattachments", ".items[*].spec.nodeName", "");
+}
+
+#[test]
+fn volumes_are_published_together_and_unstaged_after_their_pod_has_gone() {
+    let mut node = Node::start();
+    let [hang, skip] = ["disks/hang-NodePublishVolume", "disks/skip-NodeUnstageVolume"].map(|name| node.path(name));
+    fs::write(&hang, "").and_then(|()| fs::write(&skip, "")).unwrap();
+    node.server.apply(&format!(
+        "apiVersion: v1\nkind: Pod\nmetadata: {{name: two}}\nspec: {{
+          terminationGracePeriodSeconds: 1, volumes: [{{name: a, {INLINE}}}, {{name: b, {CLAIM}}}],
+          containers: [{{name: c, image: coracle.local/hello, volumeMounts: [{{name: a, mountPath: /a}}, {{name: b, mountPath: /b}}]}}]}}"
+    ));
+    node.attach_to("n1");
+    assert_eventually!(60, "both calls", node.calls("NodePublishVolume").get(1).map(drop).ok_or(String::new()));
+    fs::remove_file(hang).unwrap();
+    node.shows("pod/two", ".status.phase", "Running");
+    node.kubectl("delete pod/two --timeout=60s");
+    node.has_event("UnmountDevice failed");
+    node.shows("node/n1", ".status.volumesInUse[*]", "kubernetes.io/csi/disks^disk-1");
+    node.server.kill9();
+    fs::remove_file(skip).unwrap();
+    node.server.start_again();
+    node.shows("volumeattachments", ".items[*].spec.nodeName", "");
+    assert!(!fs::read_to_string("/proc/self/mounts").unwrap().contains(node.path("kubelet/plugins").to_str().unwrap()));
 }

@@ -213,7 +213,7 @@ spec:
   containers:
   - name: c
     image: coracle.local/hello
-    volumeMounts: [{name: v, mountPath: /whole}, {name: v, mountPath: /part, subPath: part}]
+    volumeMounts: [{name: v, mountPath: /whole}, {name: v, mountPath: /part, subPath: .}]
 ";
 
 #[test]
@@ -230,4 +230,57 @@ fn mount_options_apply_in_the_container_or_are_reported() {
         if events.contains(r#"["discard"]"#) { Ok(()) } else { Err(events) }
     };
     assert_eventually!(60, "the option of a file system is reported", warning());
+    server.apply(&WITH_OPTIONS.replace("name: user", "name: other").replace("subPath: .", "subPath: absent"));
+    let refused = "--for=jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerConfigError";
+    server.kubectl(&["wait", "pod/other", refused, "--timeout=90s"]);
+    assert!(!folders(&server)[0].join("absent").exists());
+}
+
+const CONFIGURED: &str = r#"
+apiVersion: v1
+kind: List
+items:
+- apiVersion: v1
+  kind: ConfigMap
+  metadata: {name: local-path-config, namespace: kube-system}
+  data: {config.json: '{"nodePathMap": [{"node": "n1", "paths": ["DISKS/hdd", "DISKS/ssd"]}]}'}
+- apiVersion: storage.k8s.io/v1
+  kind: StorageClass
+  metadata: {name: ssd, annotations: {defaultVolumeType: local}}
+  provisioner: rancher.io/local-path
+  volumeBindingMode: WaitForFirstConsumer
+  parameters: {nodePath: DISKS/ssd, pathPattern: '{{ .PVC.Namespace }}/{{ .PVC.Name }}/'}
+- apiVersion: v1
+  kind: PersistentVolumeClaim
+  metadata: {name: data}
+  spec: {storageClassName: ssd, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: user}
+  spec:
+    terminationGracePeriodSeconds: 1
+    volumes: [{name: a, persistentVolumeClaim: {claimName: data}}, {name: b, emptyDir: {medium: Memory}}]
+    containers: [{name: c, image: coracle.local/hello, volumeMounts: [{name: a, mountPath: /a}, {name: b, mountPath: /b}]}]
+"#;
+
+#[test]
+fn a_backup_tool_restores_into_a_volume_on_the_disk_that_its_class_names() {
+    let disks = tempfile::tempdir().unwrap();
+    let server = Server::start(&[]);
+    let objects = CONFIGURED.replace("DISKS", disks.path().to_str().unwrap());
+    assert_eventually!(60, "the pod is admitted", server.apply_try(&objects));
+    server.kubectl(&["wait", "pod/user", "--for=condition=Ready", "--timeout=90s"]);
+    let uid = server.kubectl(&["get", "pod/user", "-ojsonpath={.metadata.uid}"]);
+    let volume = server.kubectl(&["get", "pvc/data", "-ojsonpath={.spec.volumeName}"]);
+    let views = server.data_dir().join("agent/kubelet/pods").join(uid);
+    for (view, file) in [(&*format!("local-volume/{volume}"), "/a/file"), ("empty-dir/b", "/b/file")] {
+        std::fs::write(views.join(format!("volumes/kubernetes.io~{view}/file")), view).unwrap();
+        assert_eq!(server.kubectl(&["exec", "user", "--", "cat", file]), view);
+    }
+    server.kubectl(&["delete", "pod/user", "--timeout=60s"]);
+    let folder = disks.path().join("ssd/default/data");
+    assert!(folder.join("file").exists() && !views.exists());
+    server.kubectl(&["delete", "pvc/data"]);
+    server.kubectl(&["wait", &format!("pv/{volume}"), "--for=delete", "--timeout=60s"]);
+    assert!(!folder.exists());
 }

@@ -141,7 +141,12 @@ async fn a_claim_leads_to_a_folder_or_an_export() {
         let pod = claiming(&node, &json!({kind: {"path": folder.path()}}), read_only, &json!({}));
         assert_eq!(
             made(&node, &pod).await,
-            Ok(Mounted { path: folder.path().to_owned(), read_only, ..Mounted::default() })
+            Ok(Mounted {
+                path: folder.path().to_owned(),
+                read_only,
+                is_write_protected: read_only && kind == "local",
+                ..Mounted::default()
+            })
         );
     }
     let nfs = json!({"nfs": {"server": "127.0.0.7", "path": "/export", "readOnly": true}});

@@ -23,7 +23,7 @@ use super::csi::{self, Csi};
 use super::dra::Dra;
 use super::image::ImageVolume;
 use super::record::{self, Record};
-use super::{Mounted, Usage, VolumeError, pod_volumes};
+use super::{Mounted, Usage, VolumeError, pod_volumes, views};
 use crate::memory_share::MemoryShares;
 use crate::reads::{self, Reads};
 
@@ -53,6 +53,7 @@ pub struct VolumeHost {
     pub dra: Arc<Dra>,
     /// Layers of image volumes; none in tests without a store.
     images: Option<Arc<ImageStore>>,
+    pub(crate) has_views: bool,
     locks: Arc<Locks>,
     pub(crate) memory_shares: MemoryShares,
     /// See [`VolumeOptions::memory_share`].
@@ -99,7 +100,7 @@ impl VolumeHost {
         }
         Self {
             api,
-            csi: Arc::new(Csi::load(options.kubelet_root, pods_dir.clone())),
+            csi: Arc::new(Csi::load(options.kubelet_root, pods_dir.clone(), memory_dir.clone())),
             dra: Arc::new(Dra::load(&pods_dir)),
             pods_dir,
             memory_dir,
@@ -110,6 +111,7 @@ impl VolumeHost {
             keys,
             resolver: Resolver::new(options.resolv_conf),
             images: None,
+            has_views: false,
             locks: Arc::default(),
             memory_shares: MemoryShares::default(),
             memory_share: options.memory_share,
@@ -119,6 +121,16 @@ impl VolumeHost {
     /// With image volumes.
     pub fn with_images(self, store: Arc<ImageStore>) -> Self {
         Self { images: Some(store), ..self }
+    }
+
+    /// With bind mounts of the volumes in the kubelet's root folder.
+    pub fn with_views(self) -> Self {
+        Self { has_views: true, ..self }
+    }
+
+    /// Whether a pod has no folder there, as one that an earlier release started. A refresh of its volumes creates it.
+    pub fn lacks_views(&self, uid: &str) -> bool {
+        self.has_views && !self.pods_dir.join(uid).join(views::LINK).exists()
     }
 
     /// An image volume at `path`. Its layers stay until [`VolumeHost::tear_down`].
@@ -179,7 +191,7 @@ impl VolumeHost {
         }
         let pod_dir = self.pods_dir.join(uid);
         let work = move || {
-            let records = record::load(&pod_dir).into_iter().filter(|(name, _)| chosen(name));
+            let records = record::load(&pod_dir).into_iter().filter(|(name, _)| !views::is_view(name) && chosen(name));
             Ok(records.filter_map(|(name, record)| Some((name, record.volume().usage().ok()?))).collect())
         };
         self.exclusively(&name, work).await.unwrap_or_default()

@@ -24,6 +24,8 @@
 //! | [`atomic_writer`] | files that change all at once, behind the `..data` link |
 //! | [`token`] | service account tokens and their renewal |
 //! | `mount_options` | what `mountOptions` mean for the mounts in containers |
+//! | `nfs_options` | what they mean for the kernel's NFS client |
+//! | `views` | volumes in the kubelet's root folder, for backup tools |
 //! | [`ownership`] | fsGroup |
 //! | [`subpath`] | one entry of a volume, never anything outside of it |
 //! | [`env_file`] | `fileKeyRef`: variables from a file in an `emptyDir` volume |
@@ -50,6 +52,7 @@ pub mod memory_share;
 pub mod metrics;
 mod mount_options;
 pub mod nfs;
+mod nfs_options;
 pub mod ownership;
 pub mod payload;
 pub mod persistent;
@@ -62,6 +65,7 @@ pub mod record;
 pub mod subpath;
 pub mod token;
 pub mod usage;
+mod views;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -71,6 +75,9 @@ pub use pod_volumes::PodVolumes;
 pub use usage::Usage;
 
 use coracle_common::grpc::{Code, GrpcError};
+
+/// How many volumes of a pod wait for their drivers and servers at once.
+const PARALLEL: usize = 16;
 
 /// A volume of a pod on this node. It holds all that taking it away needs.
 ///
@@ -111,6 +118,10 @@ pub struct Mounted {
     pub path: PathBuf,
     /// Containers may only read it.
     pub read_only: bool,
+    /// The node must not write to it either, so a missing subPath is an error.
+    pub is_write_protected: bool,
+    /// The message of the event `AlreadyMountedVolume`.
+    pub group_conflict: Option<String>,
     /// It is a device, for `volumeDevices`.
     pub block: bool,
     /// Mount options besides `ro` that the mounts in containers need.

@@ -1,10 +1,11 @@
 //! Folders and disks of this node as PersistentVolumes. Pods come and go, the data stays.
 
-use std::os::unix::fs::FileTypeExt;
-use std::path::PathBuf;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::record::{self, Record};
 use super::{Mounted, Usage, Volume, VolumeError, ownership, usage};
 
 /// A local volume.
@@ -26,9 +27,29 @@ pub struct Local {
     pub only_on_mismatch: bool,
 }
 
+impl Local {
+    /// Whether another pod than that of `pod_dir` has it mounted. `fsGroup` must not change the files of a running application.
+    pub(crate) fn is_used_beside(&self, pod_dir: &Path) -> bool {
+        record::load_all(&pod_dir.with_file_name("")).any(|(uid, name, record)| {
+            matches!(&record, Record::Local(other) if other.path == self.path)
+                && !pod_dir.ends_with(&uid)
+                && record::is_made(&pod_dir.with_file_name(uid), &name, &record)
+        })
+    }
+
+    /// Upstream's warning if the volume belongs to another group than `fsGroup`.
+    pub(crate) fn group_conflict(&self, name: &str) -> Option<String> {
+        let (wanted, found) = (self.group?, self.path.metadata().ok()?.gid());
+        (wanted != found).then(|| {
+            format!("The requested fsGroup is {wanted}, but the volume {name} has GID {found}. The volume may not be shareable.")
+        })
+    }
+}
+
 impl Volume for Local {
     fn mounted(&self) -> Mounted {
-        Mounted { block: self.block, ..Mounted::of_node(self.path.clone(), self.read_only, &self.options) }
+        let mounted = Mounted::of_node(self.path.clone(), self.read_only, &self.options);
+        Mounted { block: self.block, is_write_protected: mounted.read_only, ..mounted }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {
@@ -39,7 +60,7 @@ impl Volume for Local {
             Ok(_) if self.block => "is not a block device",
             Ok(kind) if kind.is_dir() => {
                 return ownership::apply(
-                    &self.path,
+                    &self.path.canonicalize().map_err(VolumeError::io("open", &self.path))?,
                     self.group.filter(|_| !self.mounted().read_only),
                     self.only_on_mismatch,
                 );

@@ -39,11 +39,12 @@ impl Mounted {
                 options.push(option.to_owned());
             }
         }
-        let read_only = read_only || options.iter().any(|option| option == "ro");
+        let is_write_protected = options.iter().any(|option| option == "ro");
+        let read_only = read_only || is_write_protected;
         options.retain(|option| option != "ro");
         let required_options =
             options.iter().filter(|option| RESTRICTIONS.contains(&option.as_str())).cloned().collect();
-        Self { path, read_only, block: false, options, required_options }
+        Self { path, read_only, is_write_protected, options, required_options, ..Self::default() }
     }
 
     /// A file system that has been mounted with these options.

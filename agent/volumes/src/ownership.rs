@@ -49,26 +49,36 @@ pub fn apply(root: &Path, group: Option<u32>, only_on_mismatch: bool) -> Result<
 /// nothing outside.
 ///
 /// # Errors
-/// When the file system refuses.
+/// When the volume cannot be read. As upstream, a refused change is only logged: NFS exports commonly squash root.
 pub fn give(root: &Path, group: u32, read_only: bool) -> Result<(), VolumeError> {
     let mask = if read_only { READ_ONLY } else { READ_WRITE };
     let volume = open_folder(root).map_err(VolumeError::io("open", root))?;
-    let visit = |folder: &OwnedFd, name: &CStr| match give_one(folder, name, group, mask) {
+    let mut refused = None;
+    let visit = |folder: &OwnedFd, name: &CStr| match give_one(folder, name, group, mask, &mut refused) {
         // Something else has taken the place of what was found, or something is mounted there.
         Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP | Errno::EXDEV) => Ok(false),
         result => Ok(result?),
     };
     tree::walk(root, visit).map_err(VolumeError::io("chown", root))?;
-    give_one(&volume, c".", group, mask).map_err(|errno| VolumeError::io("chown", root)(errno.into()))?;
+    give_one(&volume, c".", group, mask, &mut refused).map_err(|errno| VolumeError::io("chown", root)(errno.into()))?;
+    if let Some(error) = refused {
+        tracing::warn!(%error, ?root, "failed to apply fsGroup to some files");
+    }
     Ok(())
 }
 
 /// Gives what has that name in a folder; says whether it is a folder itself.
-fn give_one(folder: &OwnedFd, name: &CStr, group: u32, mut mask: u32) -> nix::Result<bool> {
+fn give_one(
+    folder: &OwnedFd,
+    name: &CStr,
+    group: u32,
+    mut mask: u32,
+    refused: &mut Option<Errno>,
+) -> nix::Result<bool> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let file = openat2(folder, name, OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_NO_XDEV))?;
     let meta = tree::status(&file)?;
-    fchownat(&file, c"", None, Some(group.into()), AtFlags::AT_EMPTY_PATH)?;
+    *refused = fchownat(&file, c"", None, Some(group.into()), AtFlags::AT_EMPTY_PATH).err().or(*refused);
     let is_folder = match meta.st_mode & libc::S_IFMT {
         libc::S_IFLNK => return Ok(false),
         kind => kind == libc::S_IFDIR,
@@ -79,7 +89,7 @@ fn give_one(folder: &OwnedFd, name: &CStr, group: u32, mut mask: u32) -> nix::Re
     let mode = Mode::from_bits_truncate((meta.st_mode & 0o7777) | mask);
     // fchmod(2) takes no descriptor that only names a file.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    fchmodat(AT_FDCWD, path.as_str(), mode, FchmodatFlags::FollowSymlink)?;
+    *refused = fchmodat(AT_FDCWD, path.as_str(), mode, FchmodatFlags::FollowSymlink).err().or(*refused);
     Ok(is_folder)
 }
 
@@ -93,6 +103,19 @@ pub fn is_given(root: &Path, group: u32, read_only: bool) -> bool {
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_refused_change_is_no_error() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        fs::write(dir.path().join("file"), "").unwrap();
+        // Squashes root, for this thread only.
+        let own = nix::unistd::setfsuid(65534.into());
+        let result = give(dir.path(), 4242, false);
+        nix::unistd::setfsuid(own);
+        result.unwrap();
+        assert!(!is_given(dir.path(), 4242, false));
+    }
 
     #[test]
     fn everything_inside_is_given_and_nothing_that_links_lead_to() {

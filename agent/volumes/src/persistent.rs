@@ -1,5 +1,6 @@
 //! Claims: from the name in a pod to the volume behind it.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
@@ -14,6 +15,7 @@ use super::host::VolumeHost;
 use super::host_path::HostPath;
 use super::local::Local;
 use super::nfs::Nfs;
+use super::nfs_options::Options;
 use super::record::Record;
 use super::{VolumeError, mount_options, ownership};
 
@@ -164,13 +166,23 @@ pub async fn nfs(
     host: &VolumeHost,
     source: NFSVolumeSource,
     path: PathBuf,
-    options: Vec<String>,
+    mut options: Vec<String>,
 ) -> Result<Record, VolumeError> {
-    let server = Nfs::server(&source);
-    let found = host.resolver.resolve(&server).await;
-    let found = found.map_err(|error| VolumeError::Invalid(format!("NFS server {:?}: {error}", source.server)))?;
-    match found.first() {
-        Some(address) => Ok(Record::Nfs(Nfs::new(path, source, address.ip(), options))),
-        None => Err(VolumeError::Invalid(format!("NFS server {:?} has no address", source.server))),
+    let parsed = Options::parse(&options);
+    let address = address_of(host, &source.server, parsed.transport()).await?;
+    // The kernel resolves no names.
+    if let Some(name) = parsed.value("mounthost") {
+        let address = address_of(host, name, parsed.value("mountproto").or(parsed.transport())).await?;
+        options.push(format!("mountaddr={address}"));
     }
+    Ok(Record::Nfs(Nfs::new(path, source, address, options)))
+}
+
+/// An address of an NFS server, preferably in the family of `transport`.
+async fn address_of(host: &VolumeHost, server: &str, transport: Option<&str>) -> Result<IpAddr, VolumeError> {
+    let found = host.resolver.resolve(&Nfs::server(server)).await;
+    let found = found.map_err(|error| VolumeError::Invalid(format!("NFS server {server:?}: {error}")))?;
+    let best = found.iter().find(|address| transport.is_none_or(|name| name.ends_with('6') == address.is_ipv6()));
+    let address = best.or(found.first()).map(SocketAddr::ip);
+    address.ok_or_else(|| VolumeError::Invalid(format!("NFS server {server:?} has no address")))
 }

@@ -91,6 +91,7 @@ pub fn run(
             tokio::select! {
                 result = watch_folder(&context) => result,
                 () = csi::maintenance::run(&context) => Ok(()),
+                () = csi::unstage::run(&context) => Ok(()),
                 () = dra::slices::run(&context) => Ok(()),
             }
         };

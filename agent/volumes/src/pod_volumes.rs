@@ -13,6 +13,7 @@ use coracle_common::pod::containers;
 use coracle_common::pod::limits::Budget;
 use coracle_host::mounts;
 use coracle_runtime::qos;
+use futures::{FutureExt, StreamExt, stream};
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, ImageVolumeSource, Pod, Volume};
 
 use super::csi::{self, CsiVolume};
@@ -24,7 +25,7 @@ use super::persistent::{self, Use};
 use super::projection::Projection;
 use super::record::{self, Record};
 use super::token::Tokens;
-use super::{Mounted, VolumeError, ownership, remove_folder};
+use super::{Mounted, PARALLEL, VolumeError, ownership, remove_folder, views};
 use crate::env_file;
 use crate::memory_share::Holding;
 use crate::metrics;
@@ -52,6 +53,8 @@ pub struct PodVolumes {
     /// The part of `sizes` that is in memory.
     in_memory: usize,
     holding: Holding,
+    /// How many volumes were mounted when [`views`] were last created.
+    viewed: Option<usize>,
 }
 
 /// The objects that one pass over the volumes has read; volumes may share them.
@@ -81,6 +84,11 @@ impl PodVolumes {
     /// The image `id` of an image volume is in the store.
     pub fn found_image(&mut self, volume: &str, id: String) {
         self.images.insert(volume.to_owned(), id);
+    }
+
+    /// The messages of `AlreadyMountedVolume` that have not been reported.
+    pub fn take_group_conflicts(&mut self) -> Vec<String> {
+        self.mounted.values_mut().filter_map(|mounted| mounted.group_conflict.take()).collect()
     }
 
     /// When a token is to be renewed: call [`PodVolumes::refresh`] then.
@@ -114,47 +122,48 @@ impl PodVolumes {
         ips: &[IpAddr],
     ) -> Vec<(String, VolumeError)> {
         let (mut failures, mut fetched) = (Vec::new(), Fetched::default());
+        let mut slow = Vec::new();
         for volume in volumes {
-            match self.set_up_one(host, pod, volume, ips, &mut fetched).await {
-                Ok(mounted) => drop(self.mounted.insert(volume.name.clone(), mounted)),
-                Err(error) => {
-                    let is_too_large = matches!(error, VolumeError::TooLarge(_));
-                    failures.push((volume.name.clone(), error));
-                    // Every other volume would spend the rest of the budget again.
-                    if is_too_large {
-                        break;
-                    }
+            let name = volume.name.clone();
+            if let Some(mounted) = host.csi.published(containers::uid(pod), &name) {
+                self.mounted.insert(name, mounted);
+                continue;
+            }
+            let result = match self.resolve(host, pod, volume, ips, &mut fetched).await {
+                Ok(record @ (Record::Csi(_) | Record::Nfs(_))) => {
+                    slow.push(async move { (name, make(host, pod, &volume.name, record).await) }.boxed());
+                    continue;
                 }
+                Ok(record) => make(host, pod, &name, record).await,
+                Err(error) => Err(error),
+            };
+            let is_too_large = matches!(result, Err(VolumeError::TooLarge(_)));
+            failures.extend(self.finish(name, result));
+            // Every other volume would spend the rest of the budget again.
+            if is_too_large {
+                break;
+            }
+        }
+        let mut slow = stream::iter(slow).buffer_unordered(PARALLEL).boxed();
+        while let Some((name, result)) = slow.next().await {
+            failures.extend(self.finish(name, result));
+        }
+        if host.has_views && failures.is_empty() && self.viewed != Some(self.mounted.len()) {
+            // The pod does not depend on them.
+            match Box::pin(views::create(host, pod)).await {
+                Ok(()) => self.viewed = Some(self.mounted.len()),
+                Err(error) => tracing::warn!(%error, "failed to mount volumes in the kubelet's root directory"),
             }
         }
         failures
     }
 
-    async fn set_up_one(
-        &mut self,
-        host: &VolumeHost,
-        pod: &Pod,
-        volume: &Volume,
-        ips: &[IpAddr],
-        fetched: &mut Fetched,
-    ) -> Result<Mounted, VolumeError> {
-        if let Some(mounted) = host.csi.published(containers::uid(pod), &volume.name) {
-            return Ok(mounted);
+    /// Keeps a mounted volume, or returns the failure.
+    fn finish(&mut self, name: String, result: Result<Mounted, VolumeError>) -> Option<(String, VolumeError)> {
+        match result {
+            Ok(mounted) => self.mounted.insert(name, mounted).and(None),
+            Err(error) => Some((name, error)),
         }
-        let record = self.resolve(host, pod, volume, ips, fetched).await?;
-        let (plugin, begin) = (record.plugin(), std::time::Instant::now());
-        let make = async {
-            match &record {
-                Record::Csi(wanted) => Box::pin(csi::set_up(host, pod, &volume.name, wanted.clone())).await?,
-                Record::HostPath(wanted) => csi::root::share(&host.csi, Path::new(&wanted.source.path))?,
-                _ => {}
-            }
-            host.set_up(containers::uid(pod), &volume.name, record).await
-        };
-        let result = make.await;
-        let status = if result.is_ok() { "success" } else { "fail-unknown" };
-        metrics::STORAGE.observe(&["volume_mount", status, plugin], begin.elapsed());
-        result
     }
 
     /// Reads from the API what the node needs to make a volume. Makes nothing.
@@ -249,8 +258,29 @@ impl PodVolumes {
     }
 }
 
+/// Waits for the volume's driver or server without a thread, and then takes the pod's turn for the blocking part.
+async fn make(host: &VolumeHost, pod: &Pod, name: &str, record: Record) -> Result<Mounted, VolumeError> {
+    let (plugin, begin) = (record.plugin(), std::time::Instant::now());
+    let make = async {
+        let mut _guard = None;
+        match &record {
+            Record::Csi(wanted) => return Box::pin(csi::set_up(host, pod, name, wanted.clone())).await,
+            Record::Nfs(wanted) => Box::pin(wanted.probe()).await?,
+            Record::HostPath(wanted) => csi::root::share(&host.csi, Path::new(&wanted.source.path))?,
+            // Of pods that start together, only the first applies its `fsGroup`.
+            Record::Local(wanted) => _guard = Some(host.lock(&wanted.path.to_string_lossy()).lock_owned().await),
+            _ => {}
+        }
+        host.set_up(containers::uid(pod), name, record).await
+    };
+    let result = make.await;
+    let status = if result.is_ok() { "success" } else { "fail-unknown" };
+    metrics::STORAGE.observe(&["volume_mount", status, plugin], begin.elapsed());
+    result
+}
+
 /// The volumes that a container refers to. As upstream the others are not made, so that one with a missing Secret holds nothing up.
-fn used(pod: &Pod) -> impl Iterator<Item = &Volume> {
+pub(crate) fn used(pod: &Pod) -> impl Iterator<Item = &Volume> {
     let mut names = BTreeSet::new();
     for found in containers::containers(pod) {
         let container = &found.container;
@@ -321,6 +351,14 @@ pub fn set_up(pod_dir: &Path, name: &str, record: &Record) -> Result<Mounted, Vo
         return Ok(volume.mounted());
     }
     record::save(pod_dir, name, record)?;
+    if let Record::Local(local) = record
+        && local.group.is_some()
+        && volume.is_ready()
+        && local.is_used_beside(pod_dir)
+    {
+        record::save_made(pod_dir, name, record)?;
+        return Ok(Mounted { group_conflict: local.group_conflict(name), ..volume.mounted() });
+    }
     volume.set_up()?;
     if volume.is_ready() {
         record::save_made(pod_dir, name, record)?;
@@ -346,6 +384,7 @@ pub fn tear_down(pods_dir: &Path, memory_dir: &Path, uid: &str) -> Result<(), Vo
         result = result.and(gone);
     }
     result?;
+    views::remove_folders(&pod_dir);
     mounts::detach_below(&pod_dir)?;
     for folder in [pod_dir.join("volumes"), sub_paths, memory_dir.join(uid)] {
         remove_folder(&folder)?;
@@ -377,6 +416,11 @@ mod tests {
         set_up(&dir.path().join("first"), "data", &volume).unwrap();
         assert_eq!(mode(), 0o600);
         set_up(&dir.path().join("second"), "data", &volume).unwrap();
+        assert_eq!(mode(), 0o600, "beside a running pod");
+        for uid in ["first", "second"] {
+            tear_down(dir.path(), &dir.path().join("run"), uid).unwrap();
+        }
+        set_up(&dir.path().join("third"), "data", &volume).unwrap();
         assert_eq!(mode(), 0o660, "another pod");
     }
 

@@ -93,9 +93,14 @@ fn open_or_create(root: &Path, path: &str) -> Result<OwnedFd, VolumeError> {
 ///
 /// # Errors
 /// When the path leads out of the volume or the kernel refuses.
-pub fn bind(root: &Path, path: &str, target: &Path) -> Result<PathBuf, VolumeError> {
+pub fn bind(root: &Path, path: &str, target: &Path, may_create: bool) -> Result<PathBuf, VolumeError> {
     unbind(target)?;
-    let found = open_or_create(root, path)?;
+    let found = if may_create {
+        open_or_create(root, path)?
+    } else {
+        let found = open_volume(root).and_then(|volume| open_entry(&volume, Path::new(path), OFlag::O_PATH));
+        found.map_err(|errno| VolumeError::io("open in a read-only volume", path)(errno.into()))?
+    };
     let link = link_to(&found);
     let is_dir = fs::metadata(&link).map_err(VolumeError::io("stat", root.join(path)))?.is_dir();
     if let Some(parent) = target.parent() {

@@ -79,6 +79,25 @@ nfs_volume() {
 	eventually 300 on 1 '! grep " nfs4 " /proc/mounts'
 	on 1 'test -s /export/data'
 }
+nfs_version_3() {
+	storage_kubectl create --validate=false -f - <<-YAML
+	---
+	{apiVersion: v1, kind: PersistentVolume, metadata: {name: three}, spec: {accessModes: [ReadWriteOnce], capacity: {storage: 1Gi},
+	  nfs: {server: $(address 1), path: /export}, mountOptions: [nfsvers=3, nolock, soft, port=2049, mounthost=$(address 1), x-note]}}
+	---
+	{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: three},
+	  spec: {storageClassName: "", volumeName: three, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+	YAML
+	pod_with options 'persistentVolumeClaim: {claimName: three}'
+	on 1 'grep "/var/lib/kubelet/pods/.*~nfs/three nfs .*vers=3.*soft,nolock" /proc/mounts'
+	on 1 'printf "[nfsd]\nvers4=n\n" >>/etc/nfs.conf && systemctl restart nfs-server && systemctl stop rpc-statd'
+	pod_with fallback "nfs: {server: $(address 1), path: /export}"
+	on 1 'grep "~nfs/v nfs .*vers=3.*local_lock=none" /proc/mounts && systemctl is-active rpc-statd'
+	fill fallback 1
+	storage_kubectl delete pod options fallback
+	eventually 300 on 1 '! grep "~nfs" /proc/mounts'
+	on 1 'test -s /export/data'
+}
 part_storage() {
 	vm up "$prefix-1" --mem 1536M
 	vm put "$prefix-1" "$bin" /usr/local/bin/coracle
@@ -87,4 +106,5 @@ part_storage() {
 	story "on ext4 a volume holds what its claim requests, and grows" quota_ext4
 	story "on XFS a volume holds what its claim requests, and grows" quota_xfs
 	story "two pods share an NFS export, whose data stays" nfs_volume
+	story "NFS 3 is mounted on request, and from a server without version 4" nfs_version_3
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_host::events::EventType;
 use coracle_images::Image;
-use coracle_runtime::{ContainerState, RuntimeError, capabilities};
+use coracle_runtime::{ContainerState, RuntimeError, SecurityProfile, capabilities};
 use coracle_volumes::{PodVolumes, env_file, subpath};
 use k8s_openapi::api::core::v1::Container;
 
 use super::observed::{Observed, WaitReason};
-use super::steps::{Progress, Run, Tools};
+use super::steps::{NodeFailure, Progress, Run, Tools};
 use super::{hooks, image_pull, stop};
 use crate::devices::Grant;
 use crate::metrics::measured;
@@ -36,7 +36,7 @@ impl Run {
         };
         let attempt = self.attempt(container);
         let mut environment = self.environment(container, &sandbox.1, &tools.volumes).await?;
-        let grants = self.devices(container, kind, &sandbox.0).await?;
+        let grants = self.devices(container, kind, Some(&sandbox.0)).await?;
         for grant in &grants {
             grant.extend_environment(&mut environment);
         }
@@ -87,11 +87,25 @@ impl Run {
             .map_err(|failure| Failure::after(failure.reason, failure.message, failure.retry).into())
     }
 
+    /// CNI plug-ins such as Multus look up the devices of a pod while they attach it.
+    pub(super) async fn reserve_devices(&self) -> Result<(), NodeFailure> {
+        for found in containers::containers(&self.pod) {
+            let Err(error) = self.devices(&found.container, found.kind, None).await else { continue };
+            if let StartError::Failed(failure) = error {
+                let _ =
+                    self.progress.send(Progress::Failed(found.container.name.clone(), failure.waiting, Duration::ZERO));
+                let _ = self.progress.send(Progress::AwaitsPlugin);
+            }
+            return Err(NodeFailure);
+        }
+        Ok(())
+    }
+
     async fn devices(
         &self,
         container: &Container,
         kind: ContainerKind,
-        sandbox: &str,
+        sandbox: Option<&str>,
     ) -> Result<Vec<Grant>, StartError> {
         let allocate = self.context.devices.allocate(containers::uid(&self.pod), sandbox, container, kind);
         self.cancel.run_until_cancelled(allocate).await.ok_or(StartError::Cancelled)?.map_err(|error| {
@@ -187,6 +201,13 @@ impl Run {
             .count_program(&setup.config)
             .and_then(|bytes| tools.holding.set(&self.context.volumes, pod, bytes))
             .map_err(|error| failed("CreateContainerConfigError", error.to_string()).too_large())?;
+        // A profile that is not in the data directory is where upstream has it.
+        if let SecurityProfile::Localhost(path) = &mut setup.config.linux.security_context.seccomp
+            && !path.exists()
+            && let Ok(name) = path.strip_prefix(self.context.config.agent_dir())
+        {
+            *path = self.context.config.kubelet_root_dir().join(name);
+        }
         setup.config.cdi_devices.extend(self.context.volumes.dra.cdi_devices(containers::uid(pod), container));
         setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
         for grant in grants {
@@ -211,7 +232,8 @@ impl Run {
             let warnings = warnings.map_err(|error| error.to_string())?;
             files::make_termination_message(&message_file).map_err(|error| error.to_string())?;
             for sub_path in &sub_paths {
-                if let Err(error) = subpath::bind(&sub_path.root, &sub_path.path, &sub_path.target) {
+                if let Err(error) = subpath::bind(&sub_path.root, &sub_path.path, &sub_path.target, sub_path.may_create)
+                {
                     // The details could reveal the node's files.
                     tracing::warn!(%error, "failed to prepare a subPath");
                     return Err(format!(

@@ -60,6 +60,8 @@ pub enum Progress {
     Started(String),
     /// A container could not be started and is to be tried again after the delay.
     Failed(String, WaitReason, Duration),
+    /// The sandbox waits for a plug-in of the node, which may arrive at any time.
+    AwaitsPlugin,
     /// Why new limits could not be applied.
     ResizeFailed(String),
 }
@@ -187,6 +189,7 @@ impl Run {
         let handler = runtime_class::handler(&self.context.volumes.reads(pod), pod).await.map_err(failed)?;
         self.set_up_volumes(tools).await?;
         self.prepare_claims().await?;
+        Box::pin(self.reserve_devices()).await?;
         let names = files::hostname(&self.context, pod).map_err(|message| {
             self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
             NodeFailure
@@ -205,10 +208,14 @@ impl Run {
         let mut wanted = config::sandbox(pod, input);
         wanted.linux.resources.pids_limit = self.context.config.reserves.pod_max_pids;
         wanted.runtime_handler = handler;
+        let created = measured("run_podsandbox", self.context.runtime.run_pod_sandbox(&wanted)).await;
+        if let Err(error @ RuntimeError::NetworkNotReady) = &created {
+            self.context.recorder.pod(pod, EventType::Warning, "NetworkNotReady", error.to_string());
+            let _ = self.progress.send(Progress::AwaitsPlugin);
+            return Err(NodeFailure);
+        }
         let made = async {
-            let id = measured("run_podsandbox", self.context.runtime.run_pod_sandbox(&wanted))
-                .await
-                .map_err(|error| error.to_string())?;
+            let id = created.map_err(|error| error.to_string())?;
             let status = self.context.runtime.pod_sandbox_status(&id).await.map_err(|error| error.to_string())?;
             files::write(&self.context, pod, &names, &dns, &status.ips).map_err(|error| error.to_string())
         };
@@ -236,6 +243,9 @@ impl Run {
             failures = set_up => failures,
             () = self.cancel.cancelled() => return Err(NodeFailure),
         };
+        for message in tools.volumes.take_group_conflicts() {
+            self.context.recorder.pod(&self.pod, EventType::Warning, "AlreadyMountedVolume", message);
+        }
         for (volume, error) in &failures {
             let message = format!("MountVolume.SetUp failed for volume {volume:?} : {error}");
             self.context.recorder.pod(&self.pod, EventType::Warning, "FailedMount", message);

@@ -457,7 +457,8 @@ impl Manager {
         let folders = [&self.context.volumes.pods_dir, &self.context.volumes.memory_dir];
         let entries = folders.into_iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
         let left: BTreeSet<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).gather();
-        let left: Vec<String> = left.difference(&keep).cloned().collect();
+        let left: Vec<String> =
+            left.difference(&keep).filter(|uid| !coracle_volumes::csi::is_holder(uid)).cloned().collect();
         let (context, shutdown) = (self.context.clone(), self.shutdown.clone());
         self.tasks.spawn(coracle_tasks::boxed(async move {
             tokio::select! {

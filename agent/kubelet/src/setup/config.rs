@@ -137,6 +137,8 @@ pub struct SubPath {
     pub root: PathBuf,
     /// Entry of the volume.
     pub path: String,
+    /// A missing entry is created.
+    pub may_create: bool,
     /// Where to bind it.
     pub target: PathBuf,
 }
@@ -260,6 +262,7 @@ fn volume_mounts(container: &Container, input: &ContainerInput<'_>) -> Result<(V
                 name: mount.name.clone(),
                 root: host_path,
                 path,
+                may_create: !volume.is_write_protected,
                 target: target.clone(),
             });
             host_path = target;

@@ -53,6 +53,11 @@ impl Worker {
             }
             Action::Save => self.save(state),
             Action::Watch => {
+                if pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"))
+                    && self.context.volumes.lacks_views(containers::uid(pod))
+                {
+                    self.object_wake.notify_one();
+                }
                 let watched = pod_volumes::watched(pod);
                 self.context.watches.follow(containers::uid(pod), &watched, &self.object_wake);
             }

@@ -231,7 +231,7 @@ pub async fn a_sub_path_stays_in_its_volume() {
     let target = node.folder.path().join("bound");
     let (mut bound, mut refused) = (0, 0);
     for _ in 0..2000 {
-        match subpath::bind(&volume, "sub", &target) {
+        match subpath::bind(&volume, "sub", &target, true) {
             Ok(path) => {
                 assert!(!path.join(secret.strip_prefix("/").unwrap()).exists(), "the node's root is bound");
                 bound += 1;

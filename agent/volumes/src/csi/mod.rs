@@ -1,6 +1,6 @@
 //! Volumes of CSI drivers: the node's side of the Container Storage Interface 1.x.
 //!
-//! Calls of drivers are asynchronous and hold the locks of one pod and one volume, so a driver that hangs takes no thread and
+//! Calls of drivers are asynchronous and hold the lock of one volume, so a driver that hangs takes no thread and
 //! delays only the pods that use it.
 //!
 //! # Layout
@@ -12,6 +12,7 @@
 //! | `registration` | from a registered plug-in to the CSINode |
 //! | `volume` | [`CsiVolume`], the record of a pod's volume |
 //! | `publish` | wait for the attachment, stage, publish; and the reverse |
+//! | `unstage` | unstages volumes after their last pod has gone |
 //! | `maintenance` | expansion and `requiresRepublish`: one task, which has no timer while there is no driver |
 
 pub(crate) mod maintenance;
@@ -20,6 +21,7 @@ pub mod protocol;
 mod publish;
 pub(crate) mod registration;
 pub mod root;
+pub(crate) mod unstage;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +33,7 @@ use tokio::sync::watch;
 
 use self::protocol::Driver;
 pub(super) use self::publish::{set_up, tear_down};
+pub use self::unstage::is_holder;
 pub use self::volume::CsiVolume;
 use super::record::{self, Record};
 use super::{Mounted, Volume, VolumeError};
@@ -45,6 +48,7 @@ pub struct Csi {
     /// See [`root`].
     pub(crate) root: PathBuf,
     pods_dir: PathBuf,
+    memory_dir: PathBuf,
     /// Oldest first. During an update two sockets may stand for one name.
     drivers: watch::Sender<BTreeMap<Socket, Arc<Driver>>>,
     /// Mirrors the records on disk.
@@ -55,9 +59,16 @@ pub struct Csi {
 
 impl Csi {
     /// Reads the records of a previous agent, so that no status of the node ever lacks a mounted volume.
-    pub fn load(root: PathBuf, pods_dir: PathBuf) -> Self {
+    pub fn load(root: PathBuf, pods_dir: PathBuf, memory_dir: PathBuf) -> Self {
         let volumes = watch::Sender::new(recorded(&pods_dir).collect());
-        Self { root, pods_dir, drivers: watch::Sender::default(), volumes, node_uid: watch::Sender::default() }
+        Self {
+            root,
+            pods_dir,
+            memory_dir,
+            drivers: watch::Sender::default(),
+            volumes,
+            node_uid: watch::Sender::default(),
+        }
     }
 
     /// `status.volumesInUse` of the Node: what must not be detached.
@@ -74,7 +85,7 @@ impl Csi {
 
     /// The uids of the pods that have CSI volumes.
     pub fn pods(&self) -> BTreeSet<String> {
-        self.volumes.borrow().keys().map(|(uid, _)| uid.clone()).gather()
+        self.volumes.borrow().keys().filter(|(uid, _)| !is_holder(uid)).map(|(uid, _)| uid.clone()).gather()
     }
 
     /// A Node that was deleted and created again gets the drivers' labels and its CSINode again.
@@ -86,7 +97,25 @@ impl Csi {
     pub(crate) fn published(&self, uid: &str, name: &str) -> Option<Mounted> {
         let volume = self.volumes.borrow().get(&(uid.to_owned(), name.to_owned())).cloned()?;
         let made = record::is_made(&self.pods_dir.join(uid), name, &Record::Csi(volume.clone()));
-        (made && volume.is_ready()).then(|| volume.mounted())
+        ((made && volume.is_ready()) || self.unmounted_marker(uid, name).exists()).then(|| volume.mounted())
+    }
+
+    /// Exists for a volume that its driver has published without a mount. Like a mount, it ends with a reboot.
+    fn unmounted_marker(&self, uid: &str, name: &str) -> PathBuf {
+        self.memory_dir.join(uid).join("published").join(name)
+    }
+
+    /// Records a user of a volume, on disk first.
+    fn add_user(&self, key: VolumeKey, volume: Arc<CsiVolume>) -> Result<(), VolumeError> {
+        record::save(&self.pods_dir.join(&key.0), &key.1, &Record::Csi(volume.clone()))?;
+        self.volumes.send_modify(|volumes| drop(volumes.insert(key, volume)));
+        Ok(())
+    }
+
+    fn remove_user(&self, key: &VolumeKey) -> Result<(), VolumeError> {
+        record::remove(&self.pods_dir.join(&key.0), &key.1)?;
+        self.volumes.send_modify(|volumes| drop(volumes.remove(key)));
+        Ok(())
     }
 
     /// Who else uses the same volume on this node.

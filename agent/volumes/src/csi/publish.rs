@@ -14,40 +14,52 @@ use coracle_apimachinery::client::resource::{NODES, VOLUME_ATTACHMENTS};
 use coracle_apimachinery::volume::attachment_name;
 use coracle_common::pod::containers;
 use coracle_host::mounts;
+use futures::{FutureExt, StreamExt, stream};
 use k8s_openapi::api::core::v1::{Node, Pod, Secret, SecretReference};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::json;
 
 use super::protocol::{Arguments, Driver, Map, TIMEOUT};
-use super::{CsiVolume, VolumeKey, maintenance, root};
+use super::{CsiVolume, VolumeKey, maintenance, root, unstage};
 use crate::payload::TokenSpec;
-use crate::record::{self, Record};
-use crate::{VolumeError, VolumeHost, token};
+use crate::record::Record;
+use crate::{Mounted, PARALLEL, Volume, VolumeError, VolumeHost, token};
 
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
 /// Has the driver mount a volume at its target. If the caller gives up, calls that have begun still run to their end.
-pub async fn set_up(host: &VolumeHost, pod: &Pod, name: &str, volume: Arc<CsiVolume>) -> Result<(), VolumeError> {
+pub async fn set_up(host: &VolumeHost, pod: &Pod, name: &str, volume: Arc<CsiVolume>) -> Result<Mounted, VolumeError> {
     let uid = containers::uid(pod);
     let key = (uid.to_owned(), name.to_owned());
     let (csi, user, recorded) = (host.csi.clone(), key.clone(), volume.clone());
     let save = move || {
-        record::save(&csi.pods_dir.join(&user.0), &user.1, &Record::Csi(recorded.clone()))?;
-        csi.volumes.send_modify(|volumes| drop(volumes.insert(user, recorded)));
-        Ok(())
+        let collides =
+            |other: &Arc<CsiVolume>| other.target == recorded.target && other.unique_name() != recorded.unique_name();
+        if csi.volumes.borrow().values().any(collides) {
+            return Err(VolumeError::Invalid(
+                "an inline CSI volume of the pod has the name of a PersistentVolume".to_owned(),
+            ));
+        }
+        csi.add_user(user, recorded)
     };
     host.exclusively(uid, save).await?;
     if volume.needs_attachment() {
         let late = |_| VolumeError::Invalid(format!("timed out waiting for {} to be attached", volume.unique_name()));
         tokio::time::timeout(TIMEOUT, wait_for_attachment(host, pod, &volume)).await.map_err(late)??;
     }
-    let guards = (host.lock(uid).lock_owned().await, host.lock(&volume.unique_name()).lock_owned().await);
-    let (host, pod) = (host.clone(), pod.clone());
+    let guard = host.lock(&volume.unique_name()).lock_owned().await;
+    let (own_host, pod, published) = (host.clone(), pod.clone(), volume.clone());
     let calls = coracle_tasks::spawn(async move {
-        let _guards = guards;
-        stage_and_publish(&host, &pod, &key, &volume).await
+        let _guard = guard;
+        stage_and_publish(&own_host, &pod, &key, &published).await
     });
-    calls.await.map_err(|error| VolumeError::Invalid(error.to_string()))?
+    calls.await.map_err(|error| VolumeError::Invalid(error.to_string()))??;
+    let mounted = host.set_up(uid, name, Record::Csi(volume.clone())).await?;
+    if !volume.is_ready() {
+        let marker = host.csi.unmounted_marker(uid, name);
+        coracle_common::files::write(&marker, &[], 0o600).map_err(VolumeError::io("write", marker))?;
+    }
+    Ok(mounted)
 }
 
 /// Waits for one version of the Node that lists the volume as both in use and attached. The controller detaches only after it
@@ -134,7 +146,7 @@ async fn in_folder(folder: &Path, call: impl Future<Output = Result<(), VolumeEr
 }
 
 /// Reads the parent: stat(2) would enter what is mounted there, which may hang.
-fn exists(path: &Path) -> bool {
+pub(super) fn exists(path: &Path) -> bool {
     match std::fs::read_dir(path.with_file_name("")) {
         Ok(entries) => entries.flatten().any(|entry| entry.path() == path),
         Err(error) => error.kind() != std::io::ErrorKind::NotFound,
@@ -177,7 +189,7 @@ fn node_name(pod: &Pod) -> &str {
     containers::spec(pod).node_name.as_deref().unwrap_or_default()
 }
 
-/// Unpublishes all CSI volumes of a pod and unstages those that no other pod uses. One failure does not stop the others.
+/// Unpublishes all CSI volumes of a pod. One failure does not stop the others.
 pub async fn tear_down(host: &VolumeHost, uid: &str) -> Result<(), VolumeError> {
     let _guard = host.lock(uid).lock_owned().await;
     let mut volumes = host.csi.volumes.borrow().clone();
@@ -188,27 +200,30 @@ pub async fn tear_down(host: &VolumeHost, uid: &str) -> Result<(), VolumeError> 
     // They keep the devices busy.
     let sub_paths = host.pods_dir.join(uid).join("volume-subpaths");
     host.exclusively(&format!("subpaths of {uid}"), move || Ok(mounts::detach_below(&sub_paths)?)).await?;
-    let mut result = Ok(());
+    let mut calls = Vec::new();
     for (key, volume) in &volumes {
-        result = result.and(unpublish_and_unstage(host, key, volume).await);
+        calls.push(unpublish(host, key, volume).boxed());
+    }
+    let (mut calls, mut result) = (stream::iter(calls).buffer_unordered(PARALLEL).boxed(), Ok(()));
+    while let Some(next) = calls.next().await {
+        result = result.and(next);
     }
     result
 }
 
-async fn unpublish_and_unstage(host: &VolumeHost, key: &VolumeKey, volume: &CsiVolume) -> Result<(), VolumeError> {
+async fn unpublish(host: &VolumeHost, key: &VolumeKey, volume: &Arc<CsiVolume>) -> Result<(), VolumeError> {
     let _guard = host.lock(&volume.unique_name()).lock_owned().await;
-    let driver = || host.csi.driver(&volume.source.driver);
+    let _ = std::fs::remove_file(host.csi.unmounted_marker(&key.0, &key.1));
     if exists(&volume.target_folder()) {
-        driver()?.unpublish(volume).await?;
+        host.csi.driver(&volume.source.driver)?.unpublish(volume).await?;
     }
     volume.remove_target()?;
     if host.csi.other_users(key, volume).is_empty() {
         if exists(&volume.staging) {
-            driver()?.unstage(volume).await?;
+            unstage::begin(host, volume.clone()).await?;
+        } else {
+            volume.remove_staging()?;
         }
-        volume.remove_staging()?;
     }
-    record::remove(&host.pods_dir.join(&key.0), &key.1)?;
-    host.csi.volumes.send_modify(|volumes| drop(volumes.remove(key)));
-    Ok(())
+    host.csi.remove_user(key)
 }

@@ -29,7 +29,7 @@ pub(crate) fn create(root: &Path) -> io::Result<()> {
     FOLDERS.iter().try_for_each(|name| create_folder(&root.join(name)))
 }
 
-pub(super) fn create_folder(path: &Path) -> io::Result<()> {
+pub(crate) fn create_folder(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o750).create(path)
 }
 
@@ -82,6 +82,9 @@ pub fn purge(pods_dir: &Path) -> Vec<VolumeError> {
     for (_, volume) in super::recorded(pods_dir) {
         errors.extend(detach(&volume.target).and_then(|()| volume.remove_target()).err());
         errors.extend(detach(&volume.staging).and_then(|()| volume.remove_staging()).err());
+    }
+    for pod in fs::read_dir(pods_dir).into_iter().flatten().flatten() {
+        errors.extend(crate::views::purge(&pod.path()).err());
     }
     if let Ok(root) = fs::read_link(pods_dir.with_file_name(BIND_LINK)) {
         errors.extend(mounts::detach(&root).err().map(VolumeError::from));

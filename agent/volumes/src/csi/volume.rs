@@ -105,7 +105,7 @@ impl CsiVolume {
         }
         let (uid, hash) = (containers::uid(pod), Sha256::digest(&self.source.volume_handle));
         let (kind, point) = if self.block { ("volumeDevices", "device") } else { ("volumes", "mount") };
-        let volume = Self {
+        Ok(Self {
             target: host.csi.root.join(format!("pods/{uid}/{kind}/kubernetes.io~csi/{name}/{point}")),
             staging: host.csi.root.join(format!("plugins/kubernetes.io/csi/{}/{hash:x}/globalmount", driver.name)),
             settings,
@@ -113,12 +113,7 @@ impl CsiVolume {
             driver_applies_group: driver.has(Capability::MountGroup),
             only_on_mismatch: ownership::only_on_mismatch(pod),
             ..self
-        };
-        let collides = |other: &Self| other.target == volume.target && other.unique_name() != volume.unique_name();
-        if host.csi.volumes.borrow().values().any(|other| collides(other)) {
-            return Err(VolumeError::Invalid(format!("the pod has another CSI volume named {name:?}")));
-        }
-        Ok(volume)
+        })
     }
 
     pub(super) fn unique_name(&self) -> String {
