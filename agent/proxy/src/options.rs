@@ -35,6 +35,10 @@ pub struct Limits {
     pub first_request: Duration,
     /// For a connection that neither completes the headers of a request nor takes a part of a response.
     pub idle: Duration,
+    /// Replaces `idle` for a large response, which a player may pause, while less than half of the `connections` are open.
+    pub download: Duration,
+    /// Bytes for all bodies that are buffered or compressed.
+    pub bodies: usize,
     /// Between two parts of a request's body. gRPC streams are exempt.
     pub request_body: Duration,
 }
@@ -47,6 +51,8 @@ impl Default for Limits {
             first_request: Duration::from_secs(30),
             // Load balancers in front commonly reuse a connection for 60 s.
             idle: Duration::from_secs(90),
+            download: Duration::from_secs(12 * 3600),
+            bodies: 64 << 20,
             request_body: Duration::from_secs(60),
         }
     }

@@ -34,6 +34,16 @@ pub(crate) fn normalize(path: &str) -> Option<String> {
     (!has_parent_segment(&normalized)).then_some(normalized)
 }
 
+/// Whether a `..` has no segment to remove.
+pub(crate) fn leaves_root(path: &str) -> bool {
+    let step = |depth: usize, segment: &[u8]| match segment {
+        b"" | b"." => Some(depth),
+        b".." => depth.checked_sub(1),
+        _ => Some(depth + 1),
+    };
+    !is_plain(path) && unescape(path, |_| true).split(|byte| *byte == b'/').try_fold(0, step).is_none()
+}
+
 /// Whether any reading has a segment `..`.
 pub(crate) fn has_parent_segment(path: &str) -> bool {
     let decoded = unescape(path, |_| true);
@@ -103,13 +113,13 @@ fn unescape(path: &str, wanted: impl Fn(u8) -> bool) -> Vec<u8> {
     result
 }
 
-/// RFC 3986, 5.2.4.
+/// RFC 3986, 5.2.4, except that `..` skips empty segments, as in Traefik and nginx.
 fn remove_dots(path: &str) -> String {
     let mut kept = Vec::new();
     for segment in path.split('/').skip(1) {
         match segment {
             "." => {}
-            ".." => drop(kept.pop()),
+            ".." => while kept.pop() == Some("") {},
             _ => kept.push(segment),
         }
     }
@@ -117,6 +127,19 @@ fn remove_dots(path: &str) -> String {
         kept.push("");
     }
     format!("/{}", kept.join("/"))
+}
+
+/// With escapes in upper case (RFC 3986, 6.2.2.1) and without repeated slashes.
+pub(crate) fn canonical(path: &str) -> String {
+    let mut text = merge_slashes(path);
+    for at in 0..text.len() {
+        if text.as_bytes()[at] == b'%'
+            && let Some(digits) = text.get_mut(at + 1..at + 3)
+        {
+            digits.make_ascii_uppercase();
+        }
+    }
+    text
 }
 
 fn merge_slashes(path: &str) -> String {
@@ -133,6 +156,7 @@ mod tests {
     fn backends_get_no_dot_segments_and_rules_no_escapes() {
         for (path, forwarded, matched) in [
             ("/a/../b", "/b", "/b"),
+            ("/a//../b", "/b", "/b"),
             ("/../../b/.", "/b/", "/b/"),
             ("/a/%2e%2E/%61dmin", "/admin", "/admin"),
             ("//a///b", "//a///b", "/a/b"),

@@ -11,9 +11,13 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::Instant;
 
+use crate::filters::Encoder;
 use crate::record::Record;
 use crate::timer::Stall;
 use crate::upstream::{Failure, Lease};
+
+/// Bytes of a response that fit into the buffers of any client.
+const SMALL: u64 = 32 << 10;
 
 pub(crate) type Response = http::Response<ResponseBody>;
 
@@ -21,6 +25,7 @@ pub(crate) type Response = http::Response<ResponseBody>;
 pub(crate) struct ResponseBody {
     text: Bytes,
     download: Option<Download>,
+    pub encoder: Option<Box<Encoder>>,
     /// Ends with the body.
     pub record: Option<Record>,
 }
@@ -33,6 +38,8 @@ struct Download {
     timeout: Duration,
     deadline: Instant,
     stall: Stall,
+    /// Bytes that may still follow.
+    allowed: u64,
 }
 
 pub(crate) fn text(status: StatusCode, text: String) -> Response {
@@ -85,8 +92,21 @@ pub(crate) fn adapt_to_grpc(response: &mut Response) {
 
 impl ResponseBody {
     pub(crate) fn download(source: Incoming, lease: Lease, timeout: Duration, deadline: Instant) -> Self {
-        let download = Download { source, lease, has_ended: false, timeout, deadline, stall: Stall::default() };
+        let download =
+            Download { source, lease, has_ended: false, timeout, deadline, stall: Stall::default(), allowed: u64::MAX };
         Self { download: Some(download), ..Self::default() }
+    }
+
+    /// Returns whether the declared length is within the limit. A body without one is broken off there.
+    pub(crate) fn limit(&mut self, bytes: u64) -> bool {
+        if let Some(download) = &mut self.download {
+            download.allowed = download.allowed.min(bytes);
+        }
+        self.size_hint().lower() <= bytes
+    }
+
+    pub(crate) fn is_from_backend(&self) -> bool {
+        self.download.is_some()
     }
 
     /// Over HTTP/2, hyper sends whatever body a response to HEAD has. The refusal of an authentication server can have one.
@@ -103,6 +123,11 @@ impl Download {
             return if is_overdue { Poll::Ready(Some(Err(Failure::Timeout))) } else { Poll::Pending };
         };
         self.stall.end();
+        let length = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);
+        let Some(allowed) = self.allowed.checked_sub(length as u64) else {
+            return Poll::Ready(Some(Err(Failure::TooLarge)));
+        };
+        self.allowed = allowed;
         self.has_ended = frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
         Poll::Ready(frame.map(|frame| frame.map_err(Failure::Exchange)))
     }
@@ -121,9 +146,11 @@ impl Body for ResponseBody {
     type Error = Failure;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
-        let polled = match &mut self.download {
-            Some(download) => download.poll_frame(cx),
-            None => {
+        let this = &mut *self;
+        let polled = match (&mut this.download, &mut this.encoder) {
+            (Some(download), None) => download.poll_frame(cx),
+            (Some(download), Some(encoder)) => encoder.poll_frame(cx, &mut |cx| download.poll_frame(cx)),
+            (None, _) => {
                 let text = std::mem::take(&mut self.text);
                 Poll::Ready((!text.is_empty()).then(|| Ok(Frame::data(text))))
             }
@@ -135,16 +162,22 @@ impl Body for ResponseBody {
                 Poll::Ready(Some(Err(failure))) => record.fail(failure),
                 _ => {}
             }
+            if record.sent > SMALL {
+                record.connection.has_download.store(true, std::sync::atomic::Ordering::Relaxed);
+            }
         }
         polled
     }
 
     fn is_end_stream(&self) -> bool {
-        self.download.as_ref().map_or(self.text.is_empty(), |download| download.source.is_end_stream())
+        self.download
+            .as_ref()
+            .map_or(self.text.is_empty(), |download| self.encoder.is_none() && download.source.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.download {
+            Some(_) if self.encoder.is_some() => SizeHint::new(),
             Some(download) => download.source.size_hint(),
             None => SizeHint::with_exact(self.text.len() as u64),
         }

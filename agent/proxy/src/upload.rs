@@ -1,8 +1,9 @@
 //! The body of a request: streamed, limited, and repeatable while it is small.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,15 +14,18 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::memory::Share;
 use crate::timer::{LINGER, Stall};
 
 /// What is kept of a body for another attempt, in bytes.
 const MAX_REPLAY: usize = 64 << 10;
+/// A buffered body is copied into blocks of this size, because each part that hyper returns holds a whole buffer.
+const BLOCK: usize = 32 << 10;
 
 /// Shared by the attempts of one request. Trailers are dropped, since filters have not seen them.
 pub(crate) struct Upload {
-    /// As the client declared it.
-    pub length: Option<u64>,
+    /// As the client declared it, or as it was buffered.
+    length: OnceLock<u64>,
     state: Mutex<State>,
     lingers: bool,
 }
@@ -29,6 +33,10 @@ pub(crate) struct Upload {
 struct State {
     /// `None` after its end.
     source: Option<Incoming>,
+    /// Precedes `source`.
+    buffered: VecDeque<Bytes>,
+    /// Set once the body has been buffered.
+    share: Option<Share>,
     /// All that was read, unless it outgrew `keep`.
     kept: Option<Vec<u8>>,
     keep: usize,
@@ -46,9 +54,11 @@ struct State {
 impl Upload {
     /// `timeout` applies between two parts. With `lingers`, an unread rest is discarded for a while instead of being refused.
     pub(crate) fn new(source: Incoming, timeout: Duration, lingers: bool) -> Arc<Self> {
-        let length = source.size_hint().exact();
+        let length = source.size_hint().exact().map_or_else(OnceLock::new, OnceLock::from);
         let state = State {
             source: Some(source),
+            buffered: VecDeque::new(),
+            share: None,
             kept: Some(Vec::new()),
             keep: MAX_REPLAY,
             received: 0,
@@ -62,16 +72,56 @@ impl Upload {
         Arc::new(Self { length, state: Mutex::new(state), lingers })
     }
 
+    pub(crate) fn length(&self) -> Option<u64> {
+        self.length.get().copied()
+    }
+
+    /// Before the first attempt, reads as much as `share` has room for. Returns whether that is all.
+    pub(crate) async fn buffer(self: Arc<Self>, mut share: Share) -> Result<bool, StatusCode> {
+        if self.state.lock().share.is_some() {
+            return Ok(self.state.lock().source.is_none());
+        }
+        let (mut blocks, mut block, mut part) = (VecDeque::new(), Vec::new(), Bytes::new());
+        loop {
+            if part.is_empty() {
+                let Some(next) = poll_fn(|cx| self.state.lock().poll_data(cx)).await? else { break };
+                part = next;
+            }
+            if block.len() == block.capacity() {
+                if !share.grow(BLOCK) {
+                    break;
+                }
+                blocks.push_back(Bytes::from(std::mem::replace(&mut block, Vec::with_capacity(BLOCK))));
+            }
+            block.extend_from_slice(&part.split_to(part.len().min(block.capacity() - block.len())));
+        }
+        blocks.extend([block.into(), part]);
+        blocks.retain(|block| !block.is_empty());
+        let mut state = self.state.lock();
+        if state.source.is_none() {
+            self.length.get_or_init(|| state.received);
+        }
+        (state.buffered, state.share, state.kept, state.received) = (blocks, Some(share), Some(Vec::new()), 0);
+        Ok(state.source.is_none())
+    }
+
+    /// A copy of what [`Self::buffer`] has read, if its share has room for that too.
+    pub(crate) fn buffered(&self) -> Option<Bytes> {
+        let mut state = self.state.lock();
+        let length = state.buffered.iter().map(Bytes::len).sum();
+        state.share.as_mut()?.grow(length).then(|| state.buffered.make_contiguous().concat().into())
+    }
+
     /// Returns whether the declared length is within the limit.
     pub(crate) fn limit(&self, bytes: u64) -> bool {
         let mut state = self.state.lock();
         state.limit = state.limit.min(bytes);
-        self.length.is_none_or(|length| length <= bytes)
+        self.length().is_none_or(|length| length <= bytes)
     }
 
     /// Whether all of it can be sent again.
     pub(crate) fn is_repeatable(&self) -> bool {
-        self.length.is_some_and(|length| length <= MAX_REPLAY as u64)
+        self.length().is_some_and(|length| length <= MAX_REPLAY as u64)
     }
 
     /// Keeps more than retries need.
@@ -82,7 +132,7 @@ impl Upload {
     /// Ends the keeping, and returns the body if it is complete.
     pub(crate) fn take_kept(&self) -> Option<Bytes> {
         let mut state = self.state.lock();
-        state.kept.take().filter(|_| state.source.is_none()).map(Bytes::from)
+        state.kept.take().filter(|_| state.has_ended()).map(Bytes::from)
     }
 
     pub(crate) fn received(&self) -> u64 {
@@ -99,7 +149,7 @@ impl Upload {
         let state = self.state.lock();
         match state.progress {
             None => Instant::now() + read.min(send),
-            Some(progress) => progress.max(started) + if state.source.is_some() { send } else { read },
+            Some(progress) => progress.max(started) + if state.has_ended() { read } else { send },
         }
     }
 
@@ -127,7 +177,15 @@ impl Drop for Upload {
 }
 
 impl State {
+    fn has_ended(&self) -> bool {
+        self.source.is_none() && self.buffered.is_empty()
+    }
+
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StatusCode>> {
+        if let Some(block) = self.buffered.pop_front() {
+            self.share.take_if(|_| self.buffered.is_empty());
+            return Poll::Ready(self.count(Some(block)));
+        }
         let Some(source) = &mut self.source else { return Poll::Ready(Ok(None)) };
         let Poll::Ready(frame) = Pin::new(&mut *source).poll_frame(cx) else {
             self.progress = None;
@@ -140,6 +198,10 @@ impl State {
             self.source = None;
         }
         self.stall.end();
+        Poll::Ready(self.count(data))
+    }
+
+    fn count(&mut self, data: Option<Bytes>) -> Result<Option<Bytes>, StatusCode> {
         self.progress = Some(Instant::now());
         let part = data.as_deref().unwrap_or_default();
         self.received += part.len() as u64;
@@ -147,7 +209,7 @@ impl State {
             Some(kept) if kept.len() + part.len() <= self.keep => kept.extend_from_slice(part),
             kept => *kept = None,
         }
-        Poll::Ready(if self.received > self.limit { Err(StatusCode::PAYLOAD_TOO_LARGE) } else { Ok(data) })
+        if self.received > self.limit { Err(StatusCode::PAYLOAD_TOO_LARGE) } else { Ok(data) }
     }
 }
 
@@ -201,7 +263,7 @@ impl Body for RequestBody {
     fn is_end_stream(&self) -> bool {
         let has_ended = |(upload, attempt): &(Arc<Upload>, u32)| {
             let state = upload.state.lock();
-            state.source.is_none() && state.failure.is_none() && state.attempt == *attempt
+            state.has_ended() && state.failure.is_none() && state.attempt == *attempt
         };
         self.first.is_empty() && self.rest.as_ref().is_none_or(has_ended)
     }
@@ -209,7 +271,7 @@ impl Body for RequestBody {
     /// hyper reads it once, before the first frame.
     fn size_hint(&self) -> SizeHint {
         match &self.rest {
-            Some((upload, _)) => upload.length.map_or_else(SizeHint::new, SizeHint::with_exact),
+            Some((upload, _)) => upload.length().map_or_else(SizeHint::new, SizeHint::with_exact),
             None => SizeHint::with_exact(self.first.len() as u64),
         }
     }

@@ -27,6 +27,8 @@ pub(crate) enum Overload {
     Steps,
     #[error("too many expensive requests of the namespace are waiting")]
     QueueFull,
+    #[error("the namespace's share of the memory for bodies is in use")]
+    Memory,
     #[error("the request takes {0}")]
     Budget(Exceeded),
 }

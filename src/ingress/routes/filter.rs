@@ -1,21 +1,44 @@
 //! The steps between a match and a backend.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, StatusCode};
 use ipnet::IpNet;
 
-use crate::table::{Backend, Pattern};
+use crate::table::{Backend, Pattern, Timeouts};
 
 /// One step. It changes the request, responds itself, or changes the response on its way back.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Filter {
+    Dialect(Dialect),
     Respond(StatusCode),
     /// Responds with 200 and this body as plain text.
     Text(String),
     /// Other clients get 403.
     AllowSources(Vec<IpNet>),
     DenySources(Vec<IpNet>),
+    /// As [`Self::AllowSources`], for another address or with another status.
+    AllowBy {
+        source: Source,
+        ranges: Vec<IpNet>,
+        status: StatusCode,
+    },
+    /// Other hosts get 500. The first of `headers` that a request has replaces `Host`.
+    AllowHosts {
+        hosts: Vec<String>,
+        headers: Vec<HeaderName>,
+    },
+    /// A path with one of these, in upper case, gets 400.
+    DenyEscapes(Vec<&'static str>),
+    /// Reads a body without a length before the backend gets it, with one.
+    Buffer,
+    /// In bytes; a larger response becomes 500, or is broken off if it has no length.
+    ResponseLimit(u64),
+    Compress(Box<Compression>),
+    ErrorPages(Box<ErrorPages>),
+    /// What the next filter, a limit, takes for the client.
+    CountBy(Source),
     /// In bytes; a larger body gets 413.
     BodyLimit(u64),
     RateLimit(RateLimit),
@@ -30,23 +53,107 @@ pub enum Filter {
     BasicAuth(BasicAuth),
     ExternalAuth(Box<ExternalAuth>),
     Cors(Box<Cors>),
+    LiteralCors(Box<LiteralCors>),
     Redirect(Redirect),
+    /// Skips requests whose `X-Forwarded-Proto` and port are those of the redirect.
+    RedirectScheme(Redirect),
+    /// Sets `X-Forwarded-Tls-Client-Cert`.
+    PassCertificates,
     /// Redirects if the whole URL matches; `$1` in `location` is a group.
     RedirectRegex {
         url: Pattern,
         location: String,
         status: StatusCode,
     },
+    /// An empty one stands for the endpoint's address.
     RewriteHost(HeaderValue),
     RewritePath(PathChange),
     RequestHeaders(HeaderChanges),
     ResponseHeaders(HeaderChanges),
+    /// Only for requests with HTTPS, or with one of the headers in `signs`.
+    HttpsResponseHeaders {
+        changes: HeaderChanges,
+        signs: Vec<(HeaderName, HeaderValue)>,
+    },
     /// Sends a copy of `numerator` in `denominator` requests, and discards the responses.
     Mirror {
         backend: Box<Backend>,
         numerator: u32,
         denominator: u32,
+        /// A request with a larger body is not copied. `None` copies requests without their bodies.
+        body_max: Option<usize>,
     },
+}
+
+impl Filter {
+    /// Whether it keeps some requests out.
+    pub fn is_guard(&self) -> bool {
+        matches!(self, Self::Respond(_) | Self::AllowSources(_) | Self::DenySources(_) | Self::AllowBy { .. })
+            || matches!(
+                self,
+                Self::AllowHosts { .. } | Self::DenyEscapes(_) | Self::BasicAuth(_) | Self::ExternalAuth(_)
+            )
+    }
+}
+
+/// The controller whose habits a route follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    /// Merges slashes, and speaks HTTP/2 for gRPC over TLS.
+    Traefik,
+    /// Keeps the spelling of header names, and adds `X-Request-ID`, `X-Scheme` and `X-Forwarded-Scheme`.
+    Nginx,
+}
+
+/// What identifies a client.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Source {
+    Client,
+    /// This member of a trusted proxy's `X-Forwarded-For`; the last is 1.
+    Depth(u32),
+    /// Its last member outside these ranges.
+    Excluding(Vec<IpNet>),
+    Header(HeaderName),
+}
+
+/// Which responses are compressed, and how.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Compression {
+    /// The preferred one first.
+    pub encodings: Vec<Encoding>,
+    /// For requests without `Accept-Encoding`.
+    pub default: Option<Encoding>,
+    /// Media types; empty means all.
+    pub included: Vec<String>,
+    pub excluded: Vec<String>,
+    /// In bytes, for responses with a length.
+    pub min_size: u64,
+}
+
+/// A content coding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    Gzip,
+    Zstd,
+}
+
+impl Encoding {
+    pub fn name(self) -> &'static str {
+        if self == Self::Gzip { "gzip" } else { "zstd" }
+    }
+}
+
+/// A backend whose pages replace the responses with some statuses.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ErrorPages {
+    pub statuses: Vec<RangeInclusive<u16>>,
+    pub rewrites: Vec<(RangeInclusive<u16>, StatusCode)>,
+    pub backend: Backend,
+    pub timeouts: Timeouts,
+    /// The page's target, with `{status}`, `{originalStatus}` and `{url}`.
+    pub query: String,
+    /// `None` means all.
+    pub request_headers: Option<Vec<HeaderName>>,
 }
 
 /// A limit for each client of the route's object.
@@ -78,8 +185,11 @@ pub enum PathChange {
     },
     /// Removes the first prefix that matches, and reports it in `X-Forwarded-Prefix`.
     Strip(Vec<String>),
+    /// The same for the match of an anchored expression.
+    StripRegex(Pattern),
     Prepend(String),
     /// If `pattern` matches, `replacement` becomes the whole path, or replaces only the matches; `$1` is a group.
+    /// The first reads the decoded path and redirects if it is a URL, as in nginx; the second reads the escaped path, as in Traefik.
     Regex {
         pattern: Pattern,
         replacement: String,
@@ -127,6 +237,28 @@ pub struct ExternalAuth {
     /// Copied from its response to the request. The client's own values are always removed.
     pub response_headers: Vec<HeaderName>,
     pub refusal: Refusal,
+    pub options: AuthOptions,
+}
+
+/// The optional parts of [`ExternalAuth`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct AuthOptions {
+    /// Headers for the server, with nginx's variables. An empty one is removed.
+    pub set: Vec<(HeaderName, String)>,
+    /// Whether the server gets the `X-Forwarded-Host`, `-Method` and `-Uri` of earlier filters.
+    pub keeps_forwarded: bool,
+    /// Sends the request's body, up to this many bytes; a larger one gets 401.
+    pub body_limit: Option<u64>,
+    /// Bytes that its response may declare.
+    pub response_limit: Option<u64>,
+    /// Further response headers, by their capitalized names.
+    pub response_pattern: Option<Pattern>,
+    /// The cookies of an admitting response that the client gets. This and the following apply to [`Refusal::Forward`].
+    pub cookies: Vec<String>,
+    /// Where a 401 redirects to.
+    pub sign_in: Option<String>,
+    /// Whether a path in `Location` refers to the server.
+    pub resolves_location: bool,
 }
 
 /// What the client receives when external authentication refuses.
@@ -147,4 +279,13 @@ pub struct Cors {
     pub expose: Vec<String>,
     pub credentials: bool,
     pub max_age: Option<Duration>,
+}
+
+/// CORS as Traefik has it: fixed headers, and the backend's own stay.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LiteralCors {
+    pub origins: Vec<String>,
+    pub patterns: Vec<Pattern>,
+    pub preflight: HeaderChanges,
+    pub other: HeaderChanges,
 }

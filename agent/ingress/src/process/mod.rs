@@ -35,7 +35,7 @@ pub fn main_if_requested(release_memory: fn()) {
             .install_default()
             .map_err(|_| "a TLS provider is already installed")?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let serve = Box::pin(serve::run(launch.settings, inherited, release_memory));
+        let serve = Box::pin(serve::run(launch, inherited, release_memory));
         runtime.and_then(|runtime| runtime.block_on(serve)).map_err(|error| error.to_string())
     };
     let outcome = { run }().inspect_err(|error| eprintln!("{error}"));

@@ -111,17 +111,17 @@ impl Directory {
         let listener = UnixListener::bind(self.socket(generation))?;
         let (cgroups, cgroup) = (Hierarchy::detect()?, self.cgroup(generation));
         cgroups.create(&cgroup, false)?;
-        let limit = Some((memory / 4).clamp(MEMORY_LIMIT.0, MEMORY_LIMIT.1));
+        let memory = (memory / 4).clamp(MEMORY_LIMIT.0, MEMORY_LIMIT.1);
         // Without swap, which would receive the keys of certificates.
         let limits = LinuxContainerResources {
-            memory_limit_in_bytes: limit,
-            memory_swap_limit_in_bytes: limit,
+            memory_limit_in_bytes: Some(memory),
+            memory_swap_limit_in_bytes: Some(memory),
             ..LinuxContainerResources::default()
         };
         cgroups.apply_supported(&cgroup, &limits)?;
         let weight = LinuxContainerResources { cpu_shares: Some(CPU_SHARES), ..LinuxContainerResources::default() };
         cgroups.apply_supported(&self.cgroup, &weight)?;
-        Ok((Launch { settings, cgroup_files: cgroups.procs(&cgroup), root }, listener))
+        Ok((Launch { settings, cgroup_files: cgroups.procs(&cgroup), root, memory }, listener))
     }
 
     /// Kills what is left of a process and removes its cgroup and socket. Returns whether it had exceeded its memory limit.

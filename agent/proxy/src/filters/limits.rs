@@ -10,6 +10,8 @@ use coracle_routes::filter::RateLimit;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::response::{self, Response};
+
 /// Clients in one generation of [`Rates`]. A client is forgotten after two generations without a request.
 const GENERATION: usize = 8192;
 /// Longer intervals count as this one, so that no sum of times overflows.
@@ -71,6 +73,18 @@ impl Drop for Permit {
             active.insert(self.key, count - 1);
         }
     }
+}
+
+/// A refused client has room again after at most one interval.
+pub(super) fn refusal(limit: &RateLimit) -> Response {
+    let (mut response, seconds) = (response::status(limit.status), limit.interval.as_secs_f64().ceil() as u64);
+    if limit.status == http::StatusCode::TOO_MANY_REQUESTS {
+        response.headers_mut().insert(http::header::RETRY_AFTER, seconds.into());
+        if let Ok(delay) = format!("{seconds}s").try_into() {
+            response.headers_mut().insert("x-retry-in", delay);
+        }
+    }
+    response
 }
 
 /// One IPv6 client commonly has a whole /64.

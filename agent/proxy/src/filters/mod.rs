@@ -3,39 +3,53 @@
 //! # Layout
 //! | module | content |
 //! | --- | --- |
+//! | `dialect` | the habits of Traefik and ingress-nginx |
+//! | `source` | whose request it is |
 //! | `basic_auth`, `htpasswd` | passwords |
 //! | `external_auth` | a server that admits requests |
 //! | `cors` | cross-origin resource sharing |
 //! | `limits` | the rate and the number of requests |
 //! | `rewrite` | new paths and redirects |
+//! | `compress`, `error_pages` | other bodies for responses |
 //! | `mirror` | copies of requests |
 
 mod basic_auth;
+mod compress;
 mod cors;
+mod dialect;
+mod error_pages;
 mod external_auth;
 mod htpasswd;
 mod limits;
 mod mirror;
 mod rewrite;
+mod source;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_routes::filter::{Filter, HeaderChanges};
-use http::header::HOST;
+use coracle_routes::filter::{Compression, Dialect, Encoding, ErrorPages, Filter, HeaderChanges, Source};
+use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use http::{HeaderMap, StatusCode};
+use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::basic_auth::Passwords;
+pub(crate) use self::compress::Encoder;
+pub(crate) use self::dialect::websocket_spelling;
 pub(crate) use self::limits::{Limiter, Permit};
 pub(crate) use self::mirror::MAX_MIRRORS;
 use self::mirror::Mirror;
-use crate::headers::remove_with_aliases;
+use crate::headers::{is_grpc, remove_with_aliases};
+use crate::memory::Share;
 use crate::options::contains;
 use crate::record::Record;
 use crate::request::Exchange;
 use crate::response::{self, Response};
 use crate::server::Connection;
-use crate::upstream::{Registry, Upstream};
+use crate::upload::Upload;
+use crate::upstream::{Failure, Registry, Upstream};
+use crate::work::Overload;
 
 /// Filters, each with the backend that it calls. The filters of such a backend are not run.
 pub(crate) struct Chain(Box<[(Filter, Option<Upstream>)]>);
@@ -44,15 +58,24 @@ pub(crate) struct Chain(Box<[(Filter, Option<Upstream>)]>);
 #[derive(Default)]
 pub(crate) struct Effects<'a> {
     /// Applied in reverse, and also to the proxy's own responses.
-    response: Vec<std::borrow::Cow<'a, HeaderChanges>>,
+    response: Vec<Effect<'a>>,
     mirrors: Vec<Mirror>,
+}
+
+enum Effect<'a> {
+    Headers(Cow<'a, HeaderChanges>),
+    Compress(&'a Compression, Encoding),
+    ErrorPages(&'a ErrorPages, &'a Upstream),
+    Limit(u64),
 }
 
 impl Chain {
     pub(crate) fn new(filters: &[Filter], registry: &mut Registry) -> Self {
+        registry.keeps_case |= filters.iter().any(|filter| matches!(filter, Filter::Dialect(Dialect::Nginx)));
         let linked = filters.iter().map(|filter| {
             let backend = match filter {
                 Filter::ExternalAuth(auth) => Some(&auth.backend),
+                Filter::ErrorPages(pages) => Some(&pages.backend),
                 Filter::Mirror { backend, .. } => Some(&**backend),
                 _ => None,
             };
@@ -63,10 +86,7 @@ impl Chain {
 
     /// The filters that keep some clients out.
     pub(crate) fn guards(&self) -> impl Iterator<Item = &Filter> {
-        self.0.iter().map(|(filter, _)| filter).filter(|filter| {
-            matches!(filter, Filter::Respond(_) | Filter::AllowSources(_) | Filter::DenySources(_))
-                || matches!(filter, Filter::BasicAuth(_) | Filter::ExternalAuth(_))
-        })
+        self.0.iter().map(|(filter, _)| filter).filter(|filter| filter.is_guard())
     }
 
     /// Returns the response if a filter gives one.
@@ -77,15 +97,31 @@ impl Chain {
         record: &mut Record,
     ) -> Option<Response> {
         let refuse_unless = |allowed: bool, status: StatusCode| (!allowed).then(|| response::status(status));
-        let mut preserves_method = false;
+        let (mut preserves_method, mut counted) = (false, &Source::Client);
         for (filter, upstream) in &self.0 {
             coracle_tasks::budget::checkpoint();
             let clients = &exchange.outgoing.clients;
             let response = match filter {
                 Filter::Respond(status) => Some(response::status(*status)),
                 Filter::Text(text) => Some(response::text(StatusCode::OK, text.clone())),
-                Filter::AllowSources(ranges) => {
-                    refuse_unless(clients.all(|client| contains(ranges, client)), StatusCode::FORBIDDEN)
+                Filter::Dialect(dialect) => {
+                    dialect::apply(*dialect, exchange);
+                    exchange.oddities.refusal(*dialect).map(response::status)
+                }
+                Filter::AllowSources(ranges) => refuse_unless(
+                    source::is_allowed(ranges, &Source::Client, &exchange.outgoing, &record.connection),
+                    StatusCode::FORBIDDEN,
+                ),
+                Filter::AllowBy { source, ranges, status } => {
+                    refuse_unless(source::is_allowed(ranges, source, &exchange.outgoing, &record.connection), *status)
+                }
+                Filter::AllowHosts { hosts, headers } => refuse_unless(
+                    has_host(hosts, headers, &exchange.outgoing.headers),
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                ),
+                Filter::DenyEscapes(escapes) => {
+                    let path = exchange.outgoing.target.path().to_ascii_uppercase();
+                    refuse_unless(!escapes.iter().any(|escape| path.contains(escape)), StatusCode::BAD_REQUEST)
                 }
                 Filter::DenySources(ranges) => {
                     refuse_unless(clients.all(|client| !contains(ranges, client)), StatusCode::FORBIDDEN)
@@ -96,16 +132,24 @@ impl Chain {
                 ),
                 Filter::RateLimit(limit) => {
                     let origin = record.stats.as_ref().map(|stats| &stats.origin);
+                    let client = source::address(counted, &exchange.outgoing);
                     let limiter = &record.connection.shared().limiter;
-                    refuse_unless(limiter.admit(origin, clients.last, limit, record.started), limit.status)
+                    (!limiter.admit(origin, client, limit, record.started)).then(|| limits::refusal(limit))
                 }
                 Filter::ConcurrencyLimit { requests, per_client, status } => {
                     let origin = record.stats.as_ref().map(|stats| &stats.origin);
-                    let client = per_client.then_some(clients.last);
+                    let client = per_client.then(|| source::address(counted, &exchange.outgoing));
                     let permit = record.connection.shared().limiter.enter(origin, client, *requests);
                     refuse_unless(permit.map(|permit| record.permits.push(permit)).is_some(), *status)
                 }
-                Filter::PreserveMethod => None,
+                Filter::PreserveMethod | Filter::CountBy(_) => None,
+                Filter::Buffer => match exchange.upload().filter(|upload| upload.length().is_none()) {
+                    Some(upload) if !is_grpc(&exchange.outgoing.headers) => {
+                        buffer(upload, record).await.err().map(response::status)
+                    }
+                    _ => None,
+                },
+                Filter::LiteralCors(cors) => cors::apply_literal(cors, exchange, effects),
                 Filter::BasicAuth(auth) => {
                     let passwords = &record.connection.shared().passwords;
                     Box::pin(basic_auth::check(auth, passwords, record.namespace(), &mut exchange.outgoing.headers))
@@ -116,7 +160,18 @@ impl Chain {
                 }
                 Filter::Cors(cors) => cors::apply(cors, &exchange.outgoing, effects),
                 Filter::Redirect(_) | Filter::RedirectRegex { .. } | Filter::RewritePath(_) => {
+                    if preserves_method && matches!(filter, Filter::RedirectRegex { .. }) {
+                        dialect::sanitize_path(exchange);
+                    }
                     rewrite::apply(filter, exchange, record).await
+                }
+                Filter::RedirectScheme(to) => rewrite::redirect_scheme(to, exchange),
+                Filter::PassCertificates => {
+                    let name = http::HeaderName::from_static("x-forwarded-tls-client-cert");
+                    let all = record.connection.session.as_ref().and_then(|session| session.certificates.clone());
+                    exchange.outgoing.headers.remove(&name);
+                    exchange.outgoing.headers.extend(all.map(|all| (name, all)));
+                    None
                 }
                 Filter::RewriteHost(host) => {
                     exchange.outgoing.headers.insert(HOST, host.clone());
@@ -126,15 +181,23 @@ impl Chain {
                     change_request(changes, &mut exchange.outgoing.headers);
                     None
                 }
-                Filter::ResponseHeaders(changes) => {
-                    effects.response.push(std::borrow::Cow::Borrowed(changes));
-                    None
+                Filter::ResponseHeaders(changes) => effects.defer(Effect::Headers(Cow::Borrowed(changes))),
+                Filter::HttpsResponseHeaders { changes, signs } => {
+                    let is_https = exchange.is_https
+                        || signs.iter().any(|(name, value)| exchange.outgoing.headers.get(name) == Some(value));
+                    if is_https { effects.defer(Effect::Headers(Cow::Borrowed(changes))) } else { None }
                 }
-                Filter::Mirror { numerator, denominator, .. } => {
+                Filter::ResponseLimit(bytes) => effects.defer(Effect::Limit(*bytes)),
+                Filter::Compress(settings) => compress::negotiate(settings, &exchange.outgoing)
+                    .and_then(|encoding| effects.defer(Effect::Compress(settings, encoding))),
+                Filter::ErrorPages(pages) => {
+                    upstream.as_ref().and_then(|upstream| effects.defer(Effect::ErrorPages(pages, upstream)))
+                }
+                Filter::Mirror { numerator, denominator, body_max, .. } => {
                     if rand::random_range(0..(*denominator).max(1)) < *numerator {
-                        effects
-                            .mirrors
-                            .extend(upstream.as_ref().map(|upstream| Mirror::new(upstream, &exchange.outgoing)));
+                        effects.mirrors.extend(
+                            upstream.as_ref().map(|upstream| Mirror::new(upstream, &exchange.outgoing, *body_max)),
+                        );
                     }
                     None
                 }
@@ -150,35 +213,79 @@ impl Chain {
                 return Some(response);
             }
             preserves_method = matches!(filter, Filter::PreserveMethod);
+            counted = if let Filter::CountBy(source) = filter { source } else { &Source::Client };
         }
         None
     }
 }
 
-impl Effects<'_> {
-    fn change_response(&mut self, changes: HeaderChanges) {
-        self.response.push(std::borrow::Cow::Owned(changes));
+impl<'a> Effects<'a> {
+    /// Returns the filter's response, which is none.
+    fn defer(&mut self, effect: Effect<'a>) -> Option<Response> {
+        self.response.push(effect);
+        None
     }
 
-    /// Changes a response's headers, except those that frame it.
-    pub(crate) fn apply(&self, headers: &mut HeaderMap) {
-        use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
-        if self.response.is_empty() {
-            return;
+    fn change_response(&mut self, changes: HeaderChanges) {
+        self.response.push(Effect::Headers(Cow::Owned(changes)));
+    }
+
+    pub(crate) fn change_responses(&self) -> bool {
+        !self.response.is_empty()
+    }
+
+    pub(crate) async fn apply(&self, response: &mut Response, exchange: &Exchange, record: &mut Record) {
+        for effect in self.response.iter().rev() {
+            let status = response.status();
+            match effect {
+                Effect::Headers(changes) => change_unless_framing(changes, response.headers_mut()),
+                _ if status.is_informational() => {}
+                Effect::Compress(settings, encoding) => compress::apply(settings, *encoding, response, record),
+                Effect::ErrorPages(pages, upstream) => {
+                    if pages.statuses.iter().any(|range| range.contains(&status.as_u16())) {
+                        *response = Box::pin(error_pages::fetch(pages, upstream, status, exchange, record)).await;
+                    }
+                }
+                Effect::Limit(bytes) => {
+                    if !response.body_mut().limit(*bytes) {
+                        record.fail(&Failure::TooLarge);
+                        *response = response::status(StatusCode::INTERNAL_SERVER_ERROR);
+                    }
+                }
+            }
         }
-        let length = headers.get(CONTENT_LENGTH).cloned();
-        self.response.iter().rev().for_each(|changes| change(changes, headers));
-        headers.remove(TRANSFER_ENCODING);
-        match length {
-            Some(length) => headers.insert(CONTENT_LENGTH, length),
-            None => headers.remove(CONTENT_LENGTH),
-        };
     }
 
     /// `body` is `None` if it is not available as a whole.
     pub(crate) fn send_mirrors(&mut self, connection: &Arc<Connection>, body: Option<&Bytes>) {
         self.mirrors.drain(..).for_each(|mirror| mirror.send(connection, body));
     }
+}
+
+/// Returns whether the whole body fits. A task of its own reads it, since its share bounds it instead of the request's budget.
+async fn buffer(upload: &Arc<Upload>, record: &mut Record) -> Result<bool, StatusCode> {
+    let reading = AbortOnDropHandle::new(tokio::spawn(upload.clone().buffer(Share::new(record))));
+    let is_whole = reading.await.unwrap_or(Err(StatusCode::INTERNAL_SERVER_ERROR))?;
+    if !is_whole {
+        let origin = record.stats.as_ref().and_then(|stats| stats.origin.as_deref());
+        record.connection.shared().metrics.warn("failed to buffer a whole request body", origin, &Overload::Memory);
+    }
+    Ok(is_whole)
+}
+
+fn has_host(hosts: &[String], names: &[http::HeaderName], headers: &HeaderMap) -> bool {
+    let host = names.iter().find_map(|name| headers.get(name).filter(|it| !it.is_empty())).or(headers.get(HOST));
+    host.is_some_and(|host| hosts.iter().any(|listed| listed.as_bytes().eq_ignore_ascii_case(host.as_bytes())))
+}
+
+fn change_unless_framing(changes: &HeaderChanges, headers: &mut HeaderMap) {
+    let length = headers.get(CONTENT_LENGTH).cloned();
+    change(changes, headers);
+    headers.remove(TRANSFER_ENCODING);
+    match length {
+        Some(length) => headers.insert(CONTENT_LENGTH, length),
+        None => headers.remove(CONTENT_LENGTH),
+    };
 }
 
 /// A client must not supply as `X_User` what a filter removes or sets as `X-User`. A filter that names an alias means only that.

@@ -217,8 +217,10 @@ async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Ar
         if stream.as_ref().map_or(is_tls, |stream| stream.terminate) {
             let (_, identities) = shared.router().handshake(port, host);
             let terms = shared.router().terms(port, host, identities, stream.as_ref().map(|it| &*it.stats));
-            let accepted =
-                shared.tls.accept(socket, hello, terms, if stream.is_none() { HTTP_PROTOCOLS } else { &[] }).await?;
+            // Traefik negotiates HTTP for streams too, which gRPC requires.
+            let offers_http = alpn.iter().any(|protocol| HTTP_PROTOCOLS.contains(&&protocol[..]));
+            let is_http = stream.as_ref().is_none_or(|stream| offers_http && stream.tcp.condition.is_some());
+            let accepted = shared.tls.accept(socket, hello, terms, if is_http { HTTP_PROTOCOLS } else { &[] }).await?;
             (socket, session) = (accepted.0, Some(accepted.1));
         }
         forwarded = stream;

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_http::tls::{OwnCertificate, accept_after, client_verifier};
 use coracle_routes::table::Certificate;
 use coracle_routes::tls::Policy;
@@ -32,6 +33,8 @@ pub(crate) struct Terms {
 pub(crate) struct Session {
     pub policy: Option<Arc<Policy>>,
     pub suite: Option<CipherSuite>,
+    /// The client's, in base64 and separated by commas.
+    pub certificates: Option<http::HeaderValue>,
 }
 
 /// A certificate. Its key is loaded by the first handshake, so that a new table costs little.
@@ -142,7 +145,10 @@ impl TlsServer {
         socket.consume(hello.length);
         let stream = accept_after(hello.accepted, Arc::new(config), Box::new(socket)).await?;
         let suite = stream.session().negotiated_cipher_suite().map(|suite| suite.suite());
-        Ok((Socket::new(stream), Session { policy: terms.policy, suite }))
+        let certificates = stream.session().peer_certificates().and_then(|chain| {
+            chain.iter().map(|der| BASE64_STANDARD.encode(der)).collect::<Vec<_>>().join(",").try_into().ok()
+        });
+        Ok((Socket::new(stream), Session { policy: terms.policy, suite, certificates }))
     }
 }
 

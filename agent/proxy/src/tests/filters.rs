@@ -21,6 +21,7 @@ fn external(refusal: Refusal) -> Route {
         request_headers: Vec::new(),
         response_headers: ["x-backend", "x-user"].map(HeaderName::from_static).into(),
         refusal,
+        options: Default::default(),
     }))])
 }
 
@@ -130,13 +131,7 @@ async fn an_external_server_decides_and_its_absence_refuses() {
         &["web POST", "x-backend=auth\n", "!forged", "body=hi.", "!auth=1"],
     );
     let seen = auth.seen.lock().requests[1].clone();
-    for part in [
-        "\nhost=auth.test\n",
-        "forwarded-method=POST\n",
-        "forwarded-uri=/a?q\n",
-        "url=http://shop.test/a?q\n",
-        "body=.",
-    ] {
+    for part in ["\nhost=auth.test\n", "forwarded-method=POST\n", "forwarded-uri=/a?q\n", "body=."] {
         assert!(seen.contains(part) && !seen.contains("mine"), "{part} in {seen}");
     }
 
@@ -145,6 +140,7 @@ async fn an_external_server_decides_and_its_absence_refuses() {
     check(&stage.get("/").await, 200, &["Set-Cookie: auth=1", "Set-Cookie: web=1"]);
     let location = "Location: https://login.test/?rd=http://shop.test%2Fa%3Fb%26c\r\n";
     check(&stage.send("GET /a?b&c", "X-Status: 401\r\n\r\n").await, 302, &[location]);
+    assert!(auth.seen.lock().requests[3].contains("original-url=http://shop.test/a?b&c\n"));
     check(&stage.send("GET /", "X-Status: 403\r\n\r\n").await, 403, &["!auth GET"]);
     check(&stage.send("GET /", "X-Status: 302\r\n\r\n").await, 500, &[]);
 }
@@ -169,6 +165,7 @@ async fn cors_responds_to_preflights_and_marks_responses() {
 #[tokio::test]
 async fn mirrors_get_copies_and_cannot_delay_the_original() {
     let mirror = |service: &str, numerator: u32| Filter::Mirror {
+        body_max: Some(usize::MAX),
         backend: Box::new(backend(service)),
         numerator,
         denominator: 1,

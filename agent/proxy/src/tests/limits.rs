@@ -97,7 +97,7 @@ async fn silent_and_slow_clients_are_disconnected() {
 
 #[tokio::test]
 async fn a_client_that_does_not_read_is_disconnected_but_not_one_that_waits() {
-    let stage = limited(Limits { idle: SHORT, ..Limits::default() }).await;
+    let stage = limited(Limits { idle: SHORT, download: SHORT, ..Limits::default() }).await;
     let (mut waiting, mut stalled) = (stage.connect().await, stage.connect().await);
     waiting.write_all(b"GET /silent HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
     stalled.write_all(b"GET /endless HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();

@@ -3,7 +3,9 @@
 mod backends;
 mod filters;
 mod limits;
+mod middlewares;
 pub(crate) mod mutation;
+mod oddities;
 mod owners;
 mod protocols;
 mod support;

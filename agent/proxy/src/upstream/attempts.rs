@@ -150,11 +150,15 @@ impl Outgoing {
     fn request(
         &self,
         body: RequestBody,
+        address: SocketAddr,
         is_http2: bool,
         is_tls: bool,
         clients: Option<HeaderValue>,
     ) -> Option<Request<RequestBody>> {
         let mut headers = self.headers.clone();
+        if let Some(host) = headers.get_mut(HOST).filter(|host| host.is_empty()) {
+            *host = address.to_string().try_into().ok()?;
+        }
         headers.insert(headers::HOPS, self.hops.clone());
         if let Some(clients) = clients {
             headers.insert(clients::HEADER, clients);
@@ -300,11 +304,7 @@ impl Attempt<'_> {
             _ => upstream.protocol,
         };
         let mut key = Key::new(endpoint.address, protocol, tls);
-        if !key.is_http2 {
-            let is_large = |upload: &Arc<Upload>| upload.length().is_none_or(|length| length > RECEIVE_WINDOW);
-            key.may_stall = outgoing.is_upgrade || outgoing.payload.upload().is_some_and(is_large);
-            key.keeps_case = outgoing.dialect == Some(Dialect::Nginx);
-        }
+        key.keeps_case = !key.is_http2 && outgoing.dialect == Some(Dialect::Nginx);
         let is_repeatable =
             outgoing.is_idempotent() && outgoing.payload.upload().is_none_or(|upload| upload.is_repeatable());
         let max_idle = if is_repeatable { 2 * IDLE_TIMEOUT } else { FRESH };
@@ -315,8 +315,10 @@ impl Attempt<'_> {
                 connecting.await.map_err(|failure| (failure, Reach::Unconnected))?
             }
         };
+        let is_large = |upload: &Arc<Upload>| upload.length().is_none_or(|length| length > RECEIVE_WINDOW);
+        lease.allow_stall(outgoing.is_upgrade || outgoing.payload.upload().is_some_and(is_large));
         let response = {
-            let Some(request) = outgoing.request(body, key.is_http2, tls.is_some(), clients) else {
+            let Some(request) = outgoing.request(body, endpoint.address, key.is_http2, tls.is_some(), clients) else {
                 return Err((Failure::Upload(StatusCode::BAD_REQUEST), Reach::Unsent));
             };
             let mut sending = pin!(lease.send(request));
@@ -352,7 +354,7 @@ pub(crate) async fn connect_stream(shared: &Shared, backend: &Backend) -> Result
         if shared.resolver.nodes.leads_to_proxy(address) || endpoints.is_external() && is_own_port() {
             return Err(Failure::Reentry(address));
         }
-        match dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT, true).await {
+        match dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT, Arc::default()).await {
             Ok(io) => return Ok((io, address)),
             Err(error) => failure = error,
         }

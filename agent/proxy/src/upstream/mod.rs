@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | `registry` | endpoints and TLS settings, which outlive tables |
 //! | `resolver`, `nodes` | the addresses of external names, and which addresses are permitted |
-//! | `pool` | connections |
+//! | `pool`, `watched` | connections |
 //! | `attempts` | one request with its timeouts and retries |
 
 mod attempts;
@@ -13,6 +13,7 @@ mod nodes;
 mod pool;
 mod registry;
 mod resolver;
+mod watched;
 
 use std::io;
 use std::net::SocketAddr;
@@ -47,6 +48,10 @@ pub(crate) enum Failure {
     Exchange(#[source] hyper::Error),
     #[error("the backend switched protocols unexpectedly")]
     Upgrade,
+    #[error("the response is larger than a Middleware allows")]
+    TooLarge,
+    #[error("failed to compress the response")]
+    Compression(#[source] io::Error),
     #[error("the backend did not respond in time")]
     Timeout,
     #[error("the request cannot be forwarded: {0}")]

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::Failure;
 use super::registry::TlsClient;
+use super::watched::{Switch, Watched};
 use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW};
 use crate::server::keep_alive;
 use crate::upload::RequestBody;
@@ -36,17 +37,19 @@ pub(super) struct Key {
     address: SocketAddr,
     pub is_http2: bool,
     tls: u64,
+    /// Whether responses keep the spelling of their header names.
+    pub keeps_case: bool,
 }
 
 impl Key {
     pub(super) fn new(address: SocketAddr, protocol: Protocol, tls: Option<&TlsClient>) -> Self {
-        Self { address, is_http2: protocol == Protocol::Http2, tls: tls.map_or(0, |tls| tls.id) }
+        Self { address, is_http2: protocol == Protocol::Http2, tls: tls.map_or(0, |tls| tls.id), keeps_case: false }
     }
 }
 
 enum Link {
     /// In the pool or in one lease.
-    Http1(Http1Sender, AbortHandle),
+    Http1(Http1Sender, AbortHandle, Switch),
     /// In the pool and in any number of leases, which the reference count counts.
     Http2(Http2Sender, Arc<()>),
 }
@@ -77,7 +80,7 @@ pub(crate) struct Lease {
 impl Link {
     fn is_closed(&self) -> bool {
         match self {
-            Self::Http1(sender, _) => sender.is_closed(),
+            Self::Http1(sender, ..) => sender.is_closed(),
             Self::Http2(sender, _) => sender.is_closed(),
         }
     }
@@ -112,7 +115,7 @@ impl Pool {
                     link.share()
                 }
                 Link::Http1(..) if now - *last_used > max_idle => break,
-                Link::Http1(sender, _) if sender.is_ready() => {
+                Link::Http1(sender, ..) if sender.is_ready() => {
                     *count -= 1;
                     Some(all.remove(index).link)
                 }
@@ -135,7 +138,8 @@ impl Pool {
         timeout: Duration,
     ) -> Result<Lease, Failure> {
         let protocol: &[u8] = if key.is_http2 { b"h2" } else { b"http/1.1" };
-        let io = dial(key.address, tls, Some(protocol), timeout).await?;
+        let switch = Switch::new(true.into());
+        let io = dial(key.address, tls, Some(protocol), timeout, switch.clone()).await?;
         let link = if key.is_http2 {
             let mut builder = client::http2_options(Executor::default());
             // Streams of different clients share the connection, so a slow client must not exhaust its window.
@@ -149,8 +153,9 @@ impl Pool {
         } else {
             let mut builder = Http1Options::new();
             builder.title_case_headers(true).max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER);
+            builder.preserve_header_case(key.keeps_case);
             let (sender, task) = client::http1(builder, io).await.map_err(Failure::Exchange)?;
-            Link::Http1(sender, task.abort_handle())
+            Link::Http1(sender, task.abort_handle(), switch)
         };
         if let Some(shared) = link.share() {
             self.put(key, shared);
@@ -196,10 +201,17 @@ async fn sweep(pool: Weak<Pool>) {
 }
 
 impl Lease {
+    /// An HTTP/2 backend always reads its socket.
+    pub(super) fn allow_stall(&self, is_allowed: bool) {
+        if let Some(Link::Http1(.., switch)) = &self.link {
+            switch.store(!is_allowed, std::sync::atomic::Ordering::Relaxed);
+        }
+    }
+
     /// The error says whether the request is known not to have been sent.
     pub(super) async fn send(&mut self, request: Request<RequestBody>) -> Result<Response<Incoming>, (Failure, bool)> {
         let result = match &mut self.link {
-            Some(Link::Http1(sender, _)) => sender.try_send_request(request.map(Into::into)).await,
+            Some(Link::Http1(sender, ..)) => sender.try_send_request(request.map(Into::into)).await,
             Some(Link::Http2(sender, _)) => sender.try_send_request(request.map(Into::into)).await,
             None => return Err((Failure::NoBackend, true)),
         };
@@ -221,7 +233,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if let Some(Link::Http1(_, task)) = &self.link {
+        if let Some(Link::Http1(_, task, _)) = &self.link {
             task.abort();
         }
     }
@@ -242,15 +254,18 @@ pub(super) async fn dial(
     tls: Option<&TlsClient>,
     protocol: Option<&[u8]>,
     timeout: Duration,
+    switch: Switch,
 ) -> Result<Io, Failure> {
     let failed = |error| Failure::Connect(address, error);
     let connecting = async {
         let stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).and_then(|()| keep_alive(&stream)).map_err(failed)?;
+        let stream = Watched::new(stream, switch);
         let Some(tls) = tls else { return Ok(Box::new(stream) as Io) };
         let mut config = rustls::ClientConfig::clone(&tls.config);
         config.alpn_protocols = protocol.into_iter().map(<[u8]>::to_vec).collect();
-        match coracle_http::tls::connect(Arc::new(config), tls.name.clone(), Box::new(stream)).await {
+        let name = tls.name.clone().unwrap_or_else(|| address.ip().into());
+        match coracle_http::tls::connect(Arc::new(config), name, Box::new(stream)).await {
             Ok(stream) => Ok(stream as Io),
             Err(error) => Err(Failure::Tls(address, Box::new(error.into()))),
         }

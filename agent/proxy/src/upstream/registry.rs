@@ -26,6 +26,8 @@ pub(crate) struct Registry {
     targets: BTreeMap<Target, Arc<Endpoints>>,
     tls: Vec<Arc<TlsClient>>,
     last_tls_id: u64,
+    /// See [`crate::proxy::Shared::keeps_case`].
+    pub keeps_case: bool,
 }
 
 /// Where and how a backend is reached.
@@ -40,7 +42,8 @@ pub(crate) struct Upstream {
 pub(super) struct TlsClient {
     /// Connections are reused only under the settings that verified them. Never zero.
     pub id: u64,
-    pub name: ServerName<'static>,
+    /// `None` stands for the endpoint's address.
+    pub name: Option<ServerName<'static>>,
     pub config: Arc<ClientConfig>,
     settings: Arc<BackendTls>,
 }
@@ -115,7 +118,8 @@ impl Registry {
         if let Some(known) = self.tls.iter().find(|client| client.settings == *settings) {
             return Some(known.clone());
         }
-        let name = ServerName::try_from(settings.server_name.clone()).ok()?;
+        let name = Some(settings.server_name.clone()).filter(|name| !name.is_empty());
+        let name = name.map(ServerName::try_from).transpose().ok()?;
         // Each configuration holds its own copy of the machine's CAs.
         let similar = self.tls.iter().find(|client| {
             let (a, b) = (&client.settings, settings);
@@ -137,6 +141,7 @@ impl Registry {
 
 fn client_config(settings: &BackendTls) -> Result<Arc<ClientConfig>, tls::ConfigError> {
     let trust = match &settings.trust {
+        Trust::Unverified => tls::Trust::Anybody,
         Trust::System => tls::Trust::SystemAnd(Vec::new()),
         Trust::Roots(pem) => tls::Trust::Only(tls::certificates(pem)),
     };

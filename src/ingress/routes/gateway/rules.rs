@@ -167,7 +167,7 @@ impl Compiler<'_, '_> {
                     let (numerator, denominator) = filters::mirrored_share(&filter.request_mirror);
                     // The API requires the rule to be served without an invalid mirror.
                     if backend.target.is_some() {
-                        compiled.push(Filter::Mirror { backend, numerator, denominator });
+                        compiled.push(Filter::Mirror { backend, numerator, denominator, body_max: Some(usize::MAX) });
                     }
                 }
                 "ExtensionRef" => compiled.extend(self.extension(&filter.extension_ref)?),
@@ -257,7 +257,7 @@ fn timeouts(spec: &api::Timeouts<'_>) -> Result<Timeouts, Fault> {
         (duration_of(spec.request, "request")?, duration_of(spec.backend_request, "backendRequest")?);
     // The proxy's limit on a silent backend would cut a longer timeout short.
     let silence = request.or(backend_request).map(|_| Duration::ZERO);
-    Ok(Timeouts { connect: None, read: silence, send: silence, backend_request, request })
+    Ok(Timeouts { connect: None, head: None, read: silence, send: silence, backend_request, request })
 }
 
 fn retry(spec: &api::Retry<'_>) -> Result<Retry, Fault> {

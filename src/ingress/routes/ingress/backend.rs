@@ -1,18 +1,16 @@
 //! The backend of a path: its Service, its protocol and how it is verified.
 
-use std::sync::Arc;
-
 use k8s_openapi::api::networking::v1::IngressBackend;
 
-use super::annotations::{Findings, NGINX};
-use super::settings::{BackendTrust, Cookie, Settings, host_header};
+use super::annotations::Findings;
+use super::settings::{Cookie, Settings};
 use super::spec::Ingress;
-use super::traefik;
+use super::{traefik, transport};
 use crate::builder::Builder;
-use crate::filter::Filter;
-use crate::objects::Kind;
+use crate::objects::{Kind, Objects};
+use crate::references::Named;
 use crate::resolve::{self, PortRef, ServicePort};
-use crate::table::{Backend, BackendTls, Name, Protocol, Trust};
+use crate::table::{Backend, Name, Protocol, Timeouts};
 
 /// A backend, and the affinity that its Service requests.
 pub(super) struct Resolved<'a> {
@@ -20,12 +18,21 @@ pub(super) struct Resolved<'a> {
     pub cookie: Option<&'a Cookie>,
 }
 
+/// Adds a Service, and what its ServersTransport names.
+pub(super) fn references(objects: &Objects, name: Name, named: &mut Named) {
+    if let Some(requested) = objects.derived(Kind::Service, &name, |it| traefik::read_service(&name.name, it)) {
+        transport::references(objects, &name.namespace, &requested.transport, named);
+    }
+    named.service(name);
+}
+
 /// Resolves an `IngressBackend`. The error is a message for users.
 pub(super) fn resolve<'a>(
-    builder: &Builder<'a>,
+    builder: &mut Builder<'a>,
     ingress: &Ingress<'_>,
     settings: &Settings,
     backend: &IngressBackend,
+    timeouts: &mut Timeouts,
     findings: &mut Findings,
 ) -> Result<Resolved<'a>, String> {
     let service = backend.service.as_ref().ok_or("a backend must be a Service; resource backends are not supported")?;
@@ -41,30 +48,25 @@ pub(super) fn resolve<'a>(
     findings.problems.extend_from_slice(&requested.findings.problems);
 
     let (protocol, is_tls) = settings.protocol.or(requested.protocol).unwrap_or_else(|| implied(ingress, &port));
-    let external = port.external_name.map(|host| host.trim_end_matches('.'));
-    let own_name = external.map_or_else(|| format!("{}.{}.svc", name.name, name.namespace), str::to_owned);
-    let trust = &settings.trust;
-    let has_no_ca = trust.roots.is_none() && trust.server_name.is_none() && external.is_none();
-    if is_tls && has_no_ca && !settings.passthrough {
-        let message = format!(
-            "Service {name} is reached with TLS, which is always verified; name a Secret with its CA in the annotation \
-             {NGINX}proxy-ssl-secret, or use a port without TLS"
-        );
-        findings.problems.push(("BackendNotVerifiable", message));
+    let mut trust = settings.trust.clone();
+    if trust.roots.is_some() && trust.server_name.is_none() && port.external_name.is_none() {
+        trust.names = service_names(&name, &builder.options.cluster_domain);
+        trust.server_name = trust.names.first().cloned();
     }
-    let filters =
-        host_header(&own_name).filter(|_| !requested.pass_host).map(Filter::RewriteHost).into_iter().collect();
-    let tls = is_tls.then(|| {
-        let mut tls = verified_as(own_name, trust);
-        if trust.server_name.is_none() && trust.roots.is_some() && external.is_none() {
-            tls.subject_alt_names = service_names(&name, &builder.options.cluster_domain);
+    if ingress.class != "nginx" {
+        let has_own = trust.roots.is_some()
+            || trust.server_name.is_some()
+            || (trust.is_unverified && requested.transport.is_empty());
+        match transport::read(builder, &name.namespace, &requested.transport, timeouts, findings) {
+            Ok(_) if has_own => {}
+            Ok(other) => trust = other,
+            Err(error) if crate::traefik_kinds::are_enabled(builder.objects) => return Err(error),
+            Err(error) => findings.unsupported(format!("Service {name}: {error}")),
         }
-        Arc::new(tls)
-    });
-    Ok(Resolved {
-        backend: Backend { weight: 1, target: Some(port.target), protocol, tls, filters },
-        cookie: requested.cookie.as_ref(),
-    })
+    }
+    let trust = (is_tls && !settings.passthrough).then_some(trust);
+    let backend = transport::assemble(builder.objects, &name, port, protocol, trust, requested.pass_host, findings);
+    Ok(Resolved { backend, cookie: requested.cookie.as_ref() })
 }
 
 /// The protocol without an annotation, and whether it uses TLS. Traefik infers TLS from the port, and ingress-nginx does not.
@@ -74,15 +76,6 @@ fn implied(ingress: &Ingress<'_>, port: &ServicePort<'_>) -> (Protocol, bool) {
         protocol => protocol.eq_ignore_ascii_case("https") || protocol == "kubernetes.io/wss",
     };
     (port.protocol(), is_tls)
-}
-
-fn verified_as(own_name: String, trust: &BackendTrust) -> BackendTls {
-    BackendTls {
-        server_name: trust.server_name.clone().unwrap_or(own_name),
-        trust: trust.roots.clone().map_or(Trust::System, Trust::Roots),
-        subject_alt_names: Vec::new(),
-        client_certificate: trust.client_certificate.clone(),
-    }
 }
 
 /// The names under which pods reach a Service. Certificates from private CAs have any of them.

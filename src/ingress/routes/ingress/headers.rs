@@ -1,34 +1,40 @@
 //! Traefik's Middleware `headers`.
 
-use std::time::Duration;
-
 use http::header::{self, HeaderName, HeaderValue};
 use serde_json::{Map, Value};
 
 use super::options::Headers;
 use super::settings::{host_header, scheme_redirect};
-use super::steps::redirect_status;
+use super::steps::{header_names, redirect_status};
+use crate::builder::Builder;
 use crate::decode::owned;
-use crate::filter::{Cors, Filter, HeaderChanges};
+use crate::filter::{Filter, HeaderChanges, LiteralCors};
 
 /// They delimit messages and connections, so only the proxy sets them.
 const FRAMING: [&str; 6] = ["connection", "content-length", "keep-alive", "te", "transfer-encoding", "upgrade"];
 
 /// Adds the settings that cannot be applied to `skipped`.
-pub(super) fn translate(spec: &Headers<'_>, skipped: &mut Vec<String>) -> Result<Vec<Filter>, String> {
+pub(super) fn translate(
+    builder: &mut Builder<'_>,
+    spec: &Headers<'_>,
+    is_version_3: bool,
+    skipped: &mut Vec<String>,
+) -> Result<Vec<Filter>, String> {
     let mut filters = Vec::new();
     let (permanent, temporary) = (spec.ssl_redirect, spec.ssl_temporary_redirect);
-    if permanent || temporary {
+    if is_version_3 && (permanent || temporary) {
+        skipped.push("sslRedirect, as in Traefik 3,".to_owned());
+    } else if permanent || temporary {
         filters.extend([Filter::PreserveMethod, scheme_redirect("https", None, redirect_status(!temporary))]);
     }
-    filters.extend(cors(spec, skipped));
+    filters.extend(cors(builder, spec)?);
 
     let mut request = custom(spec.request, "customRequestHeaders", skipped)?;
     if let Some(at) = request.set.iter().position(|(name, _)| name == header::HOST) {
         let host = request.set.remove(at).1.to_str().ok().and_then(host_header);
         filters.push(Filter::RewriteHost(host.ok_or("customRequestHeaders.Host must be a host name")?));
     }
-    let mut response = custom(spec.response, "customResponseHeaders", skipped)?;
+    let mut response = HeaderChanges::default();
     for (is_on, name, value) in [
         (spec.frame_deny, "x-frame-options", "DENY"),
         (spec.content_type_nosniff, "x-content-type-options", "nosniff"),
@@ -48,12 +54,49 @@ pub(super) fn translate(spec: &Headers<'_>, skipped: &mut Vec<String>) -> Result
     ] {
         response.set.extend(value.0.clone().map(|value| (HeaderName::from_static(name), value)));
     }
-    response.set.extend(strict_transport_security(spec).map(|value| (header::STRICT_TRANSPORT_SECURITY, value)));
+    let custom_response = custom(spec.response, "customResponseHeaders", skipped)?;
+    response.set.retain(|(name, _)| !custom_response.remove.contains(name));
+    response.set.extend(custom_response.set);
+    response.remove = custom_response.remove;
 
     let is_used = |changes: &HeaderChanges| *changes != HeaderChanges::default();
     filters.extend(Some(request).filter(is_used).map(Filter::RequestHeaders));
     filters.extend(Some(response).filter(is_used).map(Filter::ResponseHeaders));
+    if !spec.is_development {
+        restrict_hosts_and_scheme(spec, &mut filters, skipped)?;
+    }
+    let has_inert_fields = spec.is_development
+        || spec.force_sts_header
+        || spec.sts_preload
+        || spec.sts_include_subdomains
+        || spec.https_headers.is_some()
+        || !spec.host_headers.is_empty();
+    if is_version_3 && filters.is_empty() && skipped.is_empty() && !has_inert_fields {
+        return Err("at least one field must be set".to_owned());
+    }
     Ok(filters)
+}
+
+fn restrict_hosts_and_scheme(
+    spec: &Headers<'_>,
+    filters: &mut Vec<Filter>,
+    skipped: &mut Vec<String>,
+) -> Result<(), String> {
+    if !spec.allowed_hosts.is_empty() {
+        let headers = header_names("hostsProxyHeaders", &spec.host_headers)?;
+        filters.push(Filter::AllowHosts { hosts: owned(&spec.allowed_hosts), headers });
+    }
+    if let Some(value) = strict_transport_security(spec) {
+        let changes =
+            HeaderChanges { set: vec![(header::STRICT_TRANSPORT_SECURITY, value)], ..HeaderChanges::default() };
+        let signs = custom(spec.https_headers, "sslProxyHeaders", skipped)?.set;
+        filters.push(if spec.force_sts_header {
+            Filter::ResponseHeaders(changes)
+        } else {
+            Filter::HttpsResponseHeaders { changes, signs }
+        });
+    }
+    Ok(())
 }
 
 /// Long policies are often written over several lines.
@@ -86,15 +129,19 @@ fn strict_transport_security(spec: &Headers<'_>) -> Option<HeaderValue> {
     header_value(&format!("max-age={seconds}{subdomains}{preload}")).filter(|_| seconds > 0)
 }
 
-fn cors(spec: &Headers<'_>, skipped: &mut Vec<String>) -> Option<Filter> {
-    let (origins, methods) = (owned(&spec.allow_origins), owned(&spec.allow_methods));
-    let (headers, expose) = (owned(&spec.allow_headers), owned(&spec.expose_headers));
-    // Traefik sends a literal `*`, with which browsers refuse credentials. The proxy would echo the origin and admit them.
-    let credentials = spec.allow_credentials && !origins.iter().any(|origin| origin == "*");
-    let max_age = Some(spec.max_age.0).filter(|seconds| *seconds > 0).map(Duration::from_secs);
-    let cors = Cors { origins, methods, headers, expose, credentials, max_age };
-    if cors.origins.is_empty() && cors != Cors::default() {
-        skipped.push("accessControl* without accessControlAllowOriginList".to_owned());
-    }
-    (!cors.origins.is_empty()).then(|| Filter::Cors(Box::new(cors)))
+fn cors(builder: &mut Builder<'_>, spec: &Headers<'_>) -> Result<Option<Filter>, String> {
+    let patterns = spec.origin_patterns.iter().map(|text| builder.pattern(text)).collect::<Result<_, _>>()?;
+    let mut cors = LiteralCors { origins: owned(&spec.allow_origins), patterns, ..LiteralCors::default() };
+    let joined = |name, list: &[&str]| Some((name, header_value(&list.join(",")).filter(|it| !it.is_empty())?));
+    cors.other
+        .set
+        .extend(joined(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, &["true"]).filter(|_| spec.allow_credentials));
+    cors.preflight = cors.other.clone();
+    cors.preflight.set.extend(joined(header::ACCESS_CONTROL_ALLOW_METHODS, &spec.allow_methods));
+    cors.preflight.set.extend(joined(header::ACCESS_CONTROL_ALLOW_HEADERS, &spec.allow_headers));
+    cors.other.set.extend(joined(header::ACCESS_CONTROL_EXPOSE_HEADERS, &spec.expose_headers));
+    cors.other.add.extend(joined(header::VARY, &["Origin"]).filter(|_| spec.add_vary_header));
+    let is_used = spec.max_age.0 > 0 || cors != LiteralCors::default();
+    cors.preflight.set.push((header::ACCESS_CONTROL_MAX_AGE, spec.max_age.0.into()));
+    Ok(is_used.then(|| Filter::LiteralCors(Box::new(cors))))
 }

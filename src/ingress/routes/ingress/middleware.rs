@@ -20,7 +20,7 @@ const SIZE_MAX: usize = 64 * 1024;
 const KINDS: [Kind; 2] = [Kind::Middleware, Kind::LegacyMiddleware];
 const PROVIDER: &str = "@kubernetescrd";
 /// The other namespaces whose routes may use a Middleware. Without it all may, as under Traefik.
-const SHARE_ANNOTATION: &str = "coracle.io/share-with";
+pub(super) const SHARE_ANNOTATION: &str = "coracle.io/share-with";
 
 /// One Middleware.
 pub(super) struct Middleware<'a> {
@@ -32,6 +32,7 @@ pub(super) struct Middleware<'a> {
     pub unknown: Vec<(&'a str, &'a Value)>,
     /// Bytes of its `spec` as JSON.
     pub size: usize,
+    pub objects: &'a Objects,
 }
 
 /// A Middleware before it is checked.
@@ -119,7 +120,7 @@ impl<'a> Middlewares<'a> {
         let options =
             reader.error.map_or(options, Err).map_err(|error| format!("Middleware {name}: {kind}: {error}"))?;
         let Options::Chain(chain) = &options else {
-            steps.push(Middleware { name, kind, options, unknown: reader.unknown, size });
+            steps.push(Middleware { name, kind, options, unknown: reader.unknown, size, objects: self.0 });
             return Ok(());
         };
         let links = chain.middlewares.as_ref();

@@ -14,23 +14,17 @@ use crate::filter::{BasicAuth, Cors, Filter, HeaderChanges, RateLimit};
 use crate::objects::Kind;
 use crate::references::{Keys, Named};
 use crate::resolve;
-use crate::table::{Name, Protocol};
+use crate::table::{Name, Protocol, Retry};
 
 /// Splits a URL into the groups that [`URL_VARIABLES`] name.
 const URL_PARTS: &str = r"^([a-z]+)://((\[[^\]]*\]|[^/:]*)[^/]*)(.*)$";
 /// The variables of a redirect's target.
 const URL_VARIABLES: [(&str, &str); 4] =
     [("scheme", "${1}"), ("http_host", "${2}"), ("host", "${3}"), ("request_uri", "${4}")];
-/// The statements of an `auth-snippet` that set a header which the proxy sends anyway.
-const REDUNDANT_AUTH_HEADERS: [(&str, &str); 7] = [
-    ("X-Forwarded-Host", "$http_host"),
-    ("X-Forwarded-Host", "$host"),
-    ("X-Forwarded-Method", "$request_method"),
-    ("X-Forwarded-Proto", "$scheme"),
-    ("X-Forwarded-Uri", "$request_uri"),
-    ("X-Original-Method", "$request_method"),
-    ("X-Original-URL", "$scheme://$http_host$request_uri"),
-];
+/// The variables that the proxy replaces for an authentication server, besides `http_*`.
+const AUTH_VARIABLES: &str = "scheme pass_access_scheme host server_name best_http_host request_method request_uri \
+    escaped_request_uri uri args query_string is_args remote_addr";
+const DEFAULT_BODY_SIZE: u64 = 1 << 20;
 const CORS_METHODS: &str = "GET,PUT,POST,DELETE,PATCH,OPTIONS";
 const CORS_HEADERS: &str =
     "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
@@ -48,6 +42,10 @@ pub(super) fn references(ingress: &Ingress<'_>, named: &mut Named) {
         if let Some(secret) = value(ingress, name).and_then(|text| own_secret(ingress.namespace(), text)) {
             named.add(Kind::Secret, secret, keys);
         }
+    }
+    if let Some(name) = value(ingress, "auth-proxy-set-headers").and_then(|text| own_secret(ingress.namespace(), text))
+    {
+        named.add(Kind::ConfigMap, name, Keys::All);
     }
     if let Some(service) = value(ingress, "auth-url").and_then(|url| access::service_of_url(url, ingress.namespace())) {
         named.service(service);
@@ -82,12 +80,13 @@ pub(super) fn read<'a>(
         reader.cors();
         reader.redirects(ingress.class == "nginx");
         reader.rewrites(uses_regex(ingress));
-        reader.upstream();
+        reader.upstream(super::paths::follows(reader.builder, ingress, "nginx").then_some(DEFAULT_BODY_SIZE));
+        reader.buffering_and_retries(ingress.class == "nginx");
         reader.affinity();
     }
     reader.basic_auth();
     reader.external_auth();
-    reader.backend_trust();
+    reader.backend_trust(ingress.class);
 }
 
 struct Reader<'r, 'b, 'a> {
@@ -143,7 +142,11 @@ impl<'a> Reader<'_, '_, 'a> {
         for (requests, seconds) in rates {
             self.settings.filters.extend(requests.map(|requests| {
                 let interval = Duration::from_secs(seconds) / requests;
-                Filter::RateLimit(RateLimit { interval, burst: requests.saturating_mul(multiplier), status })
+                Filter::RateLimit(RateLimit {
+                    interval,
+                    burst: requests.saturating_mul(multiplier).saturating_add(1),
+                    status,
+                })
             }));
         }
         let limit = concurrent.map(|requests| Filter::ConcurrencyLimit { requests, per_client: true, status });
@@ -200,9 +203,12 @@ impl<'a> Reader<'_, '_, 'a> {
         // These two are reported if invalid; their values were read before, for all Ingresses of a host.
         self.flag("use-regex");
         self.flag("canary");
-        let expected = "a path with no other variables than $1 to $9";
+        let expected = "a path or URL with no other variables than $1 to $9";
         let group = |name: &str| name.starts_with(|c: char| c.is_ascii_digit()).then(|| format!("${{{name}}}"));
-        let path = |text: &str| substitute(text, &group).filter(|_| text.starts_with(['/', '$']));
+        let path = |text: &str| {
+            substitute(text, &group)
+                .filter(|_| ["/", "$", "http://", "https://"].iter().any(|start| text.starts_with(start)))
+        };
         self.settings.rewrite = self.required("rewrite-target", expected, path).filter(|_| uses_regex);
         if uses_regex {
             self.settings.matcher = Matcher::NginxRegex;
@@ -216,8 +222,8 @@ impl<'a> Reader<'_, '_, 'a> {
         self.settings.late_filters.extend(host.map(Filter::RewriteHost));
     }
 
-    fn upstream(&mut self) {
-        let limit = self.required("proxy-body-size", "a size such as 8m, or 0 for no limit", size);
+    fn upstream(&mut self, default_limit: Option<u64>) {
+        let limit = self.required("proxy-body-size", "a size such as 8m, or 0 for no limit", size).or(default_limit);
         self.settings.filters.extend(limit.filter(|bytes| *bytes > 0).map(Filter::BodyLimit));
         let seconds = |text: &str| text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into()));
         let mut timeout =
@@ -233,6 +239,23 @@ impl<'a> Reader<'_, '_, 'a> {
                 _ => None,
             }
         });
+    }
+
+    fn buffering_and_retries(&mut self, by_default: bool) {
+        let is_grpc = matches!(self.settings.protocol, Some((Protocol::Http2, _)));
+        if self.optional("proxy-request-buffering", "on or off", switch).unwrap_or(by_default) && !is_grpc {
+            self.settings.late_filters.push(Filter::Buffer);
+        }
+        let after_timeout = self.optional("proxy-next-upstream", "off, error or error timeout", |text| {
+            text.split_whitespace()
+                .all(|word| matches!(word, "off" | "error" | "timeout"))
+                .then(|| text.contains("timeout"))
+        });
+        let tries = self
+            .optional("proxy-next-upstream-tries", "a number from 1", |text| text.parse::<u32>().ok()?.checked_sub(1));
+        if after_timeout.unwrap_or(by_default || tries.is_some()) {
+            self.settings.retry = Some(Retry { attempts: tries.unwrap_or(2), ..Retry::default() });
+        }
     }
 
     fn affinity(&mut self) {
@@ -286,26 +309,70 @@ impl<'a> Reader<'_, '_, 'a> {
         let parameter = self.optional("auth-signin-redirect-param", "a parameter name", settings::cookie_name);
         let sign_in = self.optional("auth-signin", "a URL", |text| HeaderValue::from_str(text).ok().map(|_| text));
         let sign_in = sign_in.map(|url| with_return_url(url, parameter.as_deref().unwrap_or("rd")));
-        if self.take("auth-snippet").is_some_and(|snippet| !is_redundant(snippet)) {
-            self.findings
-                .closed
-                .push(format!("annotation {NGINX}auth-snippet may restrict access and is not supported"));
-        }
+        let set = self.auth_headers();
+        let set = self.findings.required(set).unwrap_or_default();
         self.settings.external_auth = Some(PendingAuth {
             url: url.to_owned(),
             method: method.unwrap_or(Method::GET),
             response_headers: response_headers.unwrap_or_default(),
             sign_in,
+            set,
         });
     }
 
-    fn backend_trust(&mut self) {
-        if self.take("proxy-ssl-verify").is_some_and(|value| value != "on") {
-            self.findings.unsupported(format!(
-                "annotation {NGINX}proxy-ssl-verify has no effect, because backends are always verified; name their CA in \
-                 {NGINX}proxy-ssl-secret"
-            ));
+    /// The errors quote no value, which may be a credential.
+    fn auth_headers(&mut self) -> Result<Vec<(HeaderName, String)>, String> {
+        let (objects, namespace) = (self.builder.objects, self.namespace);
+        let redirect = self.take("auth-request-redirect").unwrap_or("$request_uri");
+        let mut all = vec![("x-sent-from", "nginx-ingress-controller"), ("x-auth-request-redirect", redirect)];
+        let snippet = self.take("auth-snippet").unwrap_or_default();
+        if let Some(name) =
+            self.required("auth-proxy-set-headers", "a ConfigMap in the namespace of the Ingress", |text| {
+                own_secret(namespace, text)
+            })
+        {
+            let map = objects.get(Kind::ConfigMap, &name).ok_or_else(|| format!("ConfigMap {name} does not exist"))?;
+            all.extend(
+                map["data"]
+                    .as_object()
+                    .into_iter()
+                    .flatten()
+                    .filter_map(|(name, value)| Some((name.as_str(), value.as_str()?))),
+            );
         }
+        let lines = snippet.lines().filter(|line| !line.trim_start().starts_with('#'));
+        for statement in lines.flat_map(|line| line.split(';')).map(str::trim).filter(|it| !it.is_empty()) {
+            let parts = statement.strip_prefix("proxy_set_header ").and_then(|rest| rest.trim().split_once(' '));
+            let (name, value) =
+                parts.ok_or_else(|| format!("annotation {NGINX}auth-snippet supports only proxy_set_header"))?;
+            all.push((name, value.trim().trim_matches(['"', '\''])));
+        }
+        let known = |name: &str| {
+            (name.starts_with("http_") || AUTH_VARIABLES.split(' ').any(|it| it == name)).then(String::new)
+        };
+        all.into_iter()
+            .map(|(name, value)| {
+                self.settings.size += name.len() + value.len();
+                let header = HeaderName::try_from(name)
+                    .ok()
+                    .filter(|_| value.split(' ').all(|word| substitute(word, &known).is_some()));
+                let invalid =
+                    || format!("header {name:.100} for auth-url can have only the variables http_* {AUTH_VARIABLES}");
+                Ok((header.ok_or_else(invalid)?, value.to_owned()))
+            })
+            .collect()
+    }
+
+    /// ingress-nginx verifies only on request. In the other classes, naming a CA or a server is such a request.
+    fn backend_trust(&mut self, class: &str) {
+        let verifies = self.take("proxy-ssl-verify").map(|value| value != "off");
+        self.backend_identity();
+        let trust = &mut self.settings.trust;
+        let is_bare = self.settings.protocol.is_some() && trust.roots.is_none() && trust.server_name.is_none();
+        trust.is_unverified = class != "traefik" && !verifies.unwrap_or(class != "nginx" && !is_bare);
+    }
+
+    fn backend_identity(&mut self) {
         let name = |text: &str| rustls_pki_types::ServerName::try_from(text).ok().map(|_| text.to_owned());
         self.settings.trust.server_name = self.required("proxy-ssl-name", "a host name", name);
         let Some(name) = self.secret("proxy-ssl-secret") else { return };
@@ -377,12 +444,6 @@ fn with_return_url(url: &str, parameter: &str) -> String {
     format!("{url}{separator}{parameter}=$scheme://$http_host$escaped_request_uri")
 }
 
-fn is_redundant(snippet: &str) -> bool {
-    snippet.split(';').all(|statement| match statement.split_whitespace().collect::<Vec<_>>()[..] {
-        [] => true,
-        ["proxy_set_header", name, value] => {
-            REDUNDANT_AUTH_HEADERS.iter().any(|known| known.0.eq_ignore_ascii_case(name) && known.1 == value)
-        }
-        _ => false,
-    })
+fn switch(text: &str) -> Option<bool> {
+    matches!(text, "on" | "off").then(|| text == "on")
 }

@@ -13,11 +13,15 @@ pub(super) enum Options<'a> {
     BasicAuth(BasicAuth<'a>),
     Buffering(Buffering),
     Chain(Chain<'a>),
+    Compress(Compress<'a>),
+    EncodedCharacters(EncodedCharacters),
+    Errors(Errors<'a>),
     ForwardAuth(ForwardAuth<'a>),
     Headers(Box<Headers<'a>>),
-    InFlightReq(InFlightReq),
+    InFlightReq(InFlightReq<'a>),
     IpAllowList(IpAllowList<'a>),
-    RateLimit(RateLimit),
+    PassCertificates(PassCertificates),
+    RateLimit(RateLimit<'a>),
     RedirectRegex(RedirectRegex<'a>),
     RedirectScheme(RedirectScheme<'a>),
     ReplacePath(ReplacePath<'a>),
@@ -38,10 +42,14 @@ impl<'a> Options<'a> {
             "basicAuth" => Self::BasicAuth(Decode::decode(value, reader)?),
             "buffering" => Self::Buffering(Decode::decode(value, reader)?),
             "chain" => Self::Chain(Decode::decode(value, reader)?),
+            "compress" => Self::Compress(Decode::decode(value, reader)?),
+            "encodedCharacters" => Self::EncodedCharacters(Decode::decode(value, reader)?),
+            "errors" => Self::Errors(Decode::decode(value, reader)?),
             "forwardAuth" => Self::ForwardAuth(Decode::decode(value, reader)?),
             "headers" => Self::Headers(Box::new(Decode::decode(value, reader)?)),
             "inFlightReq" => Self::InFlightReq(Decode::decode(value, reader)?),
             "ipAllowList" | "ipWhiteList" => Self::IpAllowList(Decode::decode(value, reader)?),
+            "passTLSClientCert" => Self::PassCertificates(Decode::decode(value, reader)?),
             "rateLimit" => Self::RateLimit(Decode::decode(value, reader)?),
             "redirectRegex" => Self::RedirectRegex(Decode::decode(value, reader)?),
             "redirectScheme" => Self::RedirectScheme(Decode::decode(value, reader)?),
@@ -50,7 +58,7 @@ impl<'a> Options<'a> {
             "retry" => Self::Retry(Decode::decode(value, reader)?),
             "stripPrefix" => Self::StripPrefix(Decode::decode(value, reader)?),
             "stripPrefixRegex" => Self::StripPrefixRegex(Decode::decode(value, reader)?),
-            "circuitBreaker" | "compress" | "contentType" | "errors" | "grpcWeb" => Self::Harmless,
+            "circuitBreaker" | "contentType" | "grpcWeb" => Self::Harmless,
             _ => Self::Unknown,
         })
     }
@@ -64,7 +72,44 @@ structs! {
         "headerField" => header_field: &'a str,
         "removeHeader" => remove_header: bool,
     }
-    Buffering { "maxRequestBodyBytes" => max_request_body_bytes: Number }
+    Buffering {
+        "maxRequestBodyBytes" => max_request: Size,
+        "maxResponseBodyBytes" => max_response: Size,
+        /// The proxy has no files, so these two have no choice to make.
+        "memRequestBodyBytes" => request_in_memory: Size,
+        "memResponseBodyBytes" => response_in_memory: Size,
+    }
+    Compress<'a> {
+        "encodings" => encodings: Option<Vec<&'a str>>,
+        "defaultEncoding" => default: &'a str,
+        "includedContentTypes" => included: Vec<&'a str>,
+        "excludedContentTypes" => excluded: Vec<&'a str>,
+        "minResponseBodyBytes" => min_size: Size,
+    }
+    EncodedCharacters {
+        "allowEncodedSlash" => slash: bool,
+        "allowEncodedBackSlash" => backslash: bool,
+        "allowEncodedSemicolon" => semicolon: bool,
+        "allowEncodedPercent" => percent: bool,
+        "allowEncodedQuestionMark" => question_mark: bool,
+        "allowEncodedHash" => hash: bool,
+    }
+    Errors<'a> {
+        "status" => statuses: Vec<&'a str>,
+        "statusRewrites" => rewrites: Option<&'a Map<String, Value>>,
+        "service" => service: PageService<'a>,
+        "query" => query: &'a str,
+        "errorRequestHeaders" => request_headers: Option<Vec<&'a str>>,
+    }
+    PageService<'a> {
+        "kind" => kind: &'a str,
+        "namespace" => namespace: Option<&'a str>,
+        "name" => name: &'a str,
+        "port" => port: Option<&'a Value>,
+        "scheme" => scheme: &'a str,
+        "serversTransport" => transport: &'a str,
+        "passHostHeader" => pass_host: Option<bool>,
+    }
     Chain<'a> { "middlewares" => middlewares: Option<Vec<Link<'a>>> }
     Link<'a> { "namespace" => namespace: Option<&'a str>, "name" => name: &'a str }
     ForwardAuth<'a> {
@@ -73,7 +118,13 @@ structs! {
         "authRequestHeaders" => request_headers: Vec<&'a str>,
         "authResponseHeaders" => response_headers: Vec<&'a str>,
         "preserveRequestMethod" => preserve_request_method: bool,
-        /// The server always receives the proxy's `X-Forwarded-*`, which include those of trusted proxies.
+        "authResponseHeadersRegex" => response_pattern: &'a str,
+        "addAuthCookiesToResponse" => cookies: Vec<&'a str>,
+        "authSigninURL" => sign_in: &'a str,
+        "preserveLocationHeader" => preserve_location: bool,
+        "forwardBody" => forward_body: bool,
+        "maxBodySize" => max_body: Size,
+        "maxResponseBodySize" => max_response: Size,
         "trustForwardHeader" => trust_forward_header: bool,
     }
     ClientTls<'a> {
@@ -99,7 +150,10 @@ structs! {
         "stsSeconds" => sts_seconds: Number,
         "stsIncludeSubdomains" => sts_include_subdomains: bool,
         "stsPreload" => sts_preload: bool,
-        /// The header is always sent; browsers ignore it without TLS.
+        "allowedHosts" => allowed_hosts: Vec<&'a str>,
+        "hostsProxyHeaders" => host_headers: Vec<&'a str>,
+        "sslProxyHeaders" => https_headers: Option<&'a Map<String, Value>>,
+        "isDevelopment" => is_development: bool,
         "forceSTSHeader" => force_sts_header: bool,
         "accessControlAllowOriginList" => allow_origins: Vec<&'a str>,
         "accessControlAllowMethods" => allow_methods: Vec<&'a str>,
@@ -107,24 +161,45 @@ structs! {
         "accessControlExposeHeaders" => expose_headers: Vec<&'a str>,
         "accessControlAllowCredentials" => allow_credentials: bool,
         "accessControlMaxAge" => max_age: Number,
-        /// `Vary` is always sent.
+        "accessControlAllowOriginListRegex" => origin_patterns: Vec<&'a str>,
         "addVaryHeader" => add_vary_header: bool,
     }
-    InFlightReq { "amount" => amount: Number }
-    IpAllowList<'a> { "sourceRange" => source_range: Vec<&'a str> }
-    RateLimit { "average" => average: Number, "burst" => burst: Number, "period" => period: Period }
+    InFlightReq<'a> { "amount" => amount: Number, "sourceCriterion" => criterion: Option<Criterion<'a>> }
+    IpAllowList<'a> {
+        "sourceRange" => source_range: Vec<&'a str>,
+        "ipStrategy" => strategy: IpStrategy<'a>,
+        "rejectStatusCode" => status: Number,
+    }
+    IpStrategy<'a> { "depth" => depth: Number, "excludedIPs" => excluded: Vec<&'a str> }
+    Criterion<'a> {
+        "ipStrategy" => strategy: Option<IpStrategy<'a>>,
+        "requestHeaderName" => header: &'a str,
+        "requestHost" => host: bool,
+    }
+    PassCertificates { "pem" => pem: bool }
+    RateLimit<'a> {
+        "average" => average: Number,
+        "burst" => burst: Number,
+        "period" => period: Period,
+        "sourceCriterion" => criterion: Option<Criterion<'a>>,
+    }
     RedirectRegex<'a> { "regex" => regex: &'a str, "replacement" => replacement: &'a str, "permanent" => permanent: bool }
     RedirectScheme<'a> { "scheme" => scheme: &'a str, "port" => port: Port, "permanent" => permanent: bool }
     ReplacePath<'a> { "path" => path: &'a str }
     ReplacePathRegex<'a> { "regex" => regex: &'a str, "replacement" => replacement: &'a str }
     Retry { "attempts" => attempts: Number, "initialInterval" => initial_interval: Period }
-    StripPrefix<'a> { "prefixes" => prefixes: Vec<&'a str> }
+    /// The remaining path always begins with a slash.
+    StripPrefix<'a> { "prefixes" => prefixes: Vec<&'a str>, "forceSlash" => force_slash: bool }
     StripPrefixRegex<'a> { "regex" => regex: Vec<&'a str> }
 }
 
 /// It may be written as a string.
 #[derive(Default)]
 pub(crate) struct Number(pub u64);
+
+/// Bytes; `None` unless it is positive.
+#[derive(Default)]
+pub(crate) struct Size(pub Option<u64>);
 
 /// Zero if it is unset.
 #[derive(Default)]
@@ -149,6 +224,17 @@ impl<'a> Decode<'a> for Number {
 
     fn decode(value: &'a Value, _: &mut Reader<'a>) -> Option<Self> {
         value.as_u64().or_else(|| value.as_str()?.parse().ok()).map(Self)
+    }
+}
+
+impl<'a> Decode<'a> for Size {
+    const EXPECTED: &'static str = "a whole number";
+
+    fn decode(value: &'a Value, reader: &mut Reader<'a>) -> Option<Self> {
+        if value.as_i64().is_some_and(i64::is_negative) {
+            return Some(Self(None));
+        }
+        Number::decode(value, reader).map(|Number(bytes)| Self((bytes > 0).then_some(bytes)))
     }
 }
 

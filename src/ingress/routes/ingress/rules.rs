@@ -110,6 +110,9 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         let (ingress, origin) = (self.ingress, self.builder.id.origin.clone());
         let settings = self.settings();
         let ports = self.entry_points(&settings);
+        if settings.priority.is_some() && !settings.late_filters.is_empty() && self.hosts.contains(&Host::Any) {
+            self.findings.problems.extend(self.builder.owners.unreached(ingress.namespace()));
+        }
         let for_hosts = usize::from(ingress.default_backend.is_some()) + usize::from(settings.app_root.is_some());
         self.builder.reserve_bytes(settings.size.saturating_mul(ingress.paths.len() + for_hosts * self.hosts.len()))?;
         let drafts = self.drafts(&settings, &ports);
@@ -373,6 +376,10 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
             if super::transport::may_skip_verification(self.builder.objects, "the server of auth-url", findings) {
                 Arc::make_mut(tls).trust = crate::table::Trust::Unverified;
             }
+        }
+        if paths::follows(self.builder, self.ingress, "nginx") {
+            let host = url.parse::<http::Uri>().ok().and_then(|url| url.host()?.try_into().ok());
+            auth.host = host.unwrap_or(auth.host);
         }
         auth.options.set.clone_from(&pending.set);
         auth.method = Some(pending.method.clone());

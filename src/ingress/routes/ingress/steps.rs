@@ -2,45 +2,44 @@
 
 use std::time::Duration;
 
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::names;
 use http::{HeaderName, StatusCode};
 
 use super::access::{self, UserFormat};
 use super::annotations::Findings;
-use super::headers;
 use super::middleware::Middleware;
 use super::options::{self, Options, is_unset};
 use super::settings::{BackendTrust, Settings, scheme_redirect};
+use super::{bodies, headers, transport};
 use crate::builder::Builder;
 use crate::decode::owned;
-use crate::filter::{BasicAuth, Filter, PathChange, RateLimit};
+use crate::filter::{AuthOptions, BasicAuth, Filter, PathChange, RateLimit, Redirect, Source};
 use crate::objects::Kind;
 use crate::references::{Keys, Named};
 use crate::table::{Name, Pattern, Retry};
 
 /// Fields that the proxy lacks and that restrict nothing.
-const HARMLESS_FIELDS: [&str; 20] = [
+const HARMLESS_FIELDS: [&str; 16] = [
     "accessControlAllowOrigin",
-    "accessControlAllowOriginListRegex",
-    "addAuthCookiesToResponse",
-    "forceSlash",
-    "hostsProxyHeaders",
-    "isDevelopment",
-    "maxBodySize",
-    "maxResponseBodyBytes",
-    "maxResponseBodySize",
-    "memRequestBodyBytes",
-    "memResponseBodyBytes",
-    "preserveLocationHeader",
+    "allowEncodedNullCharacter",
+    "caOptional",
+    "disableRetryOnNetworkError",
+    "headerField",
+    "ipv6Subnet",
+    "maxRequestBodyBytes",
+    "nativeLB",
     "publicKey",
     "redis",
-    "rejectStatusCode",
     "retryExpression",
-    "sourceCriterion",
+    "retryNonIdempotentMethod",
     "sslForceHost",
     "sslHost",
-    "sslProxyHeaders",
+    "status",
+    "timeout",
 ];
+/// Bytes of a body for an authentication server.
+const FORWARDED_BODY_MAX: u64 = 8 << 20;
 /// Retries of one request.
 const RETRIES_MAX: u32 = 10;
 
@@ -60,6 +59,10 @@ pub(super) fn references(middleware: &Middleware<'_>, named: &mut Named) {
                 named.service(service);
             }
         }
+        Options::Errors(spec) => {
+            named.service(bodies::page_service(spec, namespace));
+            transport::references(middleware.objects, namespace, spec.service.transport, named);
+        }
         _ => {}
     }
 }
@@ -77,14 +80,14 @@ pub(super) fn add(
         let message = format!("Middleware {name}: {kind} is not supported and is skipped");
         return findings.problems.push(("IgnoredMiddleware", message));
     }
-    let mut step = Step { builder, name, settings, skipped: Vec::new() };
+    let mut step = Step { builder, name, settings, findings, skipped: Vec::new() };
     let translated =
         step.translate(&middleware.options).and_then(|filters| step.skip_unknown(middleware).map(|()| filters));
     let translated = translated.map_err(|error| format!("Middleware {name}: {kind:.100}: {error}"));
-    if let Some(filters) = findings.required(translated) {
+    if let Some(filters) = step.findings.required(translated) {
         step.settings.late_filters.extend(filters);
         let problem = |field| ("IgnoredMiddleware", format!("Middleware {name}: {kind}.{field} has no effect"));
-        findings.problems.extend(step.skipped.into_iter().map(problem));
+        step.findings.problems.extend(step.skipped.into_iter().map(problem));
     }
 }
 
@@ -97,48 +100,71 @@ struct Step<'r, 'b> {
     builder: &'r mut Builder<'b>,
     name: &'r Name,
     settings: &'r mut Settings,
+    findings: &'r mut Findings,
     /// The fields that have no effect.
     skipped: Vec<String>,
 }
 
 impl Step<'_, '_> {
     fn translate(&mut self, options: &Options<'_>) -> Result<Vec<Filter>, String> {
+        // What would change the routes of an existing cluster waits for its administrator.
+        let is_exact = crate::traefik_kinds::are_enabled(self.builder.objects);
         let rewrite = |change| Ok(vec![Filter::RewritePath(change)]);
         match options {
             Options::AddPrefix(spec) => rewrite(PathChange::Prepend(path("prefix", spec.prefix)?)),
             Options::ReplacePath(spec) => rewrite(PathChange::Full(path("path", spec.path)?)),
-            Options::StripPrefix(spec) => rewrite(PathChange::Strip(owned(&spec.prefixes))),
+            Options::StripPrefix(spec) => {
+                rewrite(PathChange::Strip(spec.prefixes.iter().map(|it| it.trim().to_owned()).collect()))
+            }
             Options::StripPrefixRegex(spec) => {
                 let pattern = self.builder.pattern(&format!("^(?:{})", spec.regex.join("|")))?;
-                rewrite(PathChange::Regex { pattern, replacement: String::new(), whole: false })
+                rewrite(PathChange::StripRegex(pattern))
             }
             Options::ReplacePathRegex(spec) => {
                 let (pattern, replacement) = (self.pattern(spec.regex)?, spec.replacement.trim().to_owned());
                 rewrite(PathChange::Regex { pattern, replacement, whole: false })
             }
-            Options::RedirectScheme(spec) => redirect_scheme(spec),
+            Options::RedirectScheme(spec) => redirect_scheme(spec, is_exact),
             Options::RedirectRegex(spec) => {
                 let (url, location) =
                     (self.pattern(spec.regex)?, required("replacement", spec.replacement)?.to_owned());
                 let status = redirect_status(spec.permanent);
                 Ok(vec![Filter::PreserveMethod, Filter::RedirectRegex { url, location, status }])
             }
-            Options::IpAllowList(spec) => {
-                let ranges = access::ranges(spec.source_range.iter().copied());
-                Ok(vec![Filter::AllowSources(ranges.ok_or("sourceRange must list addresses or CIDR ranges")?)])
+            Options::IpAllowList(spec) => Ok(vec![allow_list(spec)?]),
+            Options::EncodedCharacters(spec) => {
+                let all = [
+                    (spec.slash, "%2F"),
+                    (spec.backslash, "%5C"),
+                    (spec.semicolon, "%3B"),
+                    (spec.percent, "%25"),
+                    (spec.question_mark, "%3F"),
+                    (spec.hash, "%23"),
+                ];
+                Ok(vec![Filter::DenyEscapes(all.iter().filter(|it| !it.0).map(|it| it.1).collect())])
             }
             Options::BasicAuth(spec) => self.basic_auth(spec),
             Options::ForwardAuth(spec) => self.forward_auth(spec),
-            Options::Headers(spec) => headers::translate(spec, &mut self.skipped),
-            Options::Buffering(spec) => {
-                let limit = Some(spec.max_request_body_bytes.0).filter(|bytes| *bytes > 0);
-                Ok(limit.map(Filter::BodyLimit).into_iter().collect())
+            Options::Headers(spec) => {
+                let is_version_3 = is_exact && self.builder.objects.get(Kind::Middleware, self.name).is_some();
+                headers::translate(self.builder, spec, is_version_3, &mut self.skipped)
             }
-            Options::RateLimit(spec) => Ok(rate_limit(spec).into_iter().collect()),
+            Options::PassCertificates(spec) => Ok(spec.pem.then_some(Filter::PassCertificates).into_iter().collect()),
+            Options::Buffering(spec) => Ok(bodies::buffering(spec)),
+            Options::Compress(spec) => Ok(vec![bodies::compress(spec, &mut self.skipped)?]),
+            Options::Errors(spec) => self.errors(spec),
+            Options::RateLimit(spec) => Ok(count_by(spec.criterion.as_ref())?
+                .into_iter()
+                .chain(rate_limit(spec))
+                .filter(|_| spec.average.0 > 0)
+                .collect()),
             Options::InFlightReq(spec) => {
                 let (requests, status) = (spec.amount.count(), StatusCode::TOO_MANY_REQUESTS);
-                Ok(vec![Filter::ConcurrencyLimit { requests, per_client: false, status }])
+                let source = count_by(spec.criterion.as_ref())?;
+                let limit = Filter::ConcurrencyLimit { requests, per_client: source.is_some(), status };
+                Ok(source.into_iter().chain([limit]).collect())
             }
+            Options::Retry(spec) if is_exact && spec.attempts.0 == 0 => Err("attempts must be at least 1".to_owned()),
             Options::Retry(spec) => {
                 let attempts = spec.attempts.count().saturating_sub(1).min(RETRIES_MAX);
                 self.settings.retry = Some(Retry { attempts, codes: Vec::new(), backoff: spec.initial_interval.0 });
@@ -165,6 +191,18 @@ impl Step<'_, '_> {
         self.builder.pattern(required("regex", regex)?.trim())
     }
 
+    /// An upgrade must neither publish a page nor close a route, so this waits for the other kinds of Traefik.
+    fn errors(&mut self, spec: &options::Errors<'_>) -> Result<Vec<Filter>, String> {
+        if !crate::traefik_kinds::are_enabled(self.builder.objects) {
+            self.skipped.push(format!("service, until `{}`,", WiderDefault::TraefikKinds.remedy()));
+        } else if spec.service.kind == "TraefikService" {
+            self.skipped.push("service of kind TraefikService".to_owned());
+        } else {
+            return Ok(vec![bodies::errors(self.builder, &self.name.namespace, spec, self.findings)?]);
+        }
+        Ok(Vec::new())
+    }
+
     fn basic_auth(&mut self, spec: &options::BasicAuth<'_>) -> Result<Vec<Filter>, String> {
         let secret = Name::new(&self.name.namespace, required("secret", spec.secret)?);
         let users = access::users(self.builder.objects, &secret, UserFormat::Traefik)?;
@@ -178,12 +216,30 @@ impl Step<'_, '_> {
     }
 
     fn forward_auth(&mut self, spec: &options::ForwardAuth<'_>) -> Result<Vec<Filter>, String> {
-        let trust = self.trust(&spec.tls)?;
+        let mut trust = self.trust(&spec.tls)?;
+        trust.is_unverified = spec.tls.insecure_skip_verify
+            && spec.address.starts_with("https:")
+            && transport::may_skip_verification(
+                self.builder.objects,
+                &format!("the server of Middleware {}", self.name),
+                self.findings,
+            );
         let address = required("address", spec.address)?;
         let auth = access::external_auth(self.builder, &self.name.namespace, address, &trust);
         let mut auth = auth.map_err(|error| format!("address {error}"))?;
         auth.request_headers = header_names("authRequestHeaders", &spec.request_headers)?;
         auth.response_headers = header_names("authResponseHeaders", &spec.response_headers)?;
+        let pattern = Some(spec.response_pattern).filter(|text| !text.is_empty());
+        auth.options = AuthOptions {
+            set: Vec::new(),
+            keeps_forwarded: spec.trust_forward_header,
+            body_limit: spec.forward_body.then(|| spec.max_body.0.unwrap_or(u64::MAX).min(FORWARDED_BODY_MAX)),
+            response_limit: spec.max_response.0,
+            response_pattern: pattern.map(|text| self.builder.pattern(text)).transpose()?,
+            cookies: owned(&spec.cookies),
+            sign_in: (!spec.sign_in.is_empty()).then(|| spec.sign_in.to_owned()),
+            resolves_location: !spec.preserve_location,
+        };
         if spec.preserve_request_method {
             auth.method = None;
         }
@@ -194,9 +250,6 @@ impl Step<'_, '_> {
         let mut trust = BackendTrust::default();
         let secret = |name: &str| (!name.is_empty()).then(|| Name::new(&self.name.namespace, name));
         let (ca, client) = (secret(tls.ca_secret), secret(tls.cert_secret));
-        if tls.insecure_skip_verify {
-            self.skipped.push("tls.insecureSkipVerify (name the server's CA in tls.caSecret)".to_owned());
-        }
         trust.roots = ca.map(|name| access::roots(self.builder.objects, &name)).transpose()?;
         self.settings.size += trust.roots.as_ref().map_or(0, Vec::len);
         let client = client.map(|name| self.builder.certificate(&name)).transpose();
@@ -205,15 +258,58 @@ impl Step<'_, '_> {
     }
 }
 
-fn redirect_scheme(spec: &options::RedirectScheme<'_>) -> Result<Vec<Filter>, String> {
+fn redirect_scheme(spec: &options::RedirectScheme<'_>, is_exact: bool) -> Result<Vec<Filter>, String> {
     if !matches!(required("scheme", spec.scheme)?, "http" | "https") {
         return Err("scheme must be http or https".to_owned());
     }
     let port = Some(spec.port.0).filter(|port| *port != 0);
-    Ok(vec![Filter::PreserveMethod, scheme_redirect(spec.scheme, port, redirect_status(spec.permanent))])
+    let redirect = match scheme_redirect(spec.scheme, port, redirect_status(spec.permanent)) {
+        Filter::Redirect(to) if is_exact => Filter::RedirectScheme(Redirect { only_other_scheme: false, ..to }),
+        other => other,
+    };
+    Ok(vec![Filter::PreserveMethod, redirect])
 }
 
-fn rate_limit(spec: &options::RateLimit) -> Option<Filter> {
+fn allow_list(spec: &options::IpAllowList<'_>) -> Result<Filter, String> {
+    let ranges =
+        access::ranges(spec.source_range.iter().copied()).ok_or("sourceRange must list addresses or CIDR ranges")?;
+    Ok(match (source(&spec.strategy)?, spec.status.0) {
+        (Source::Client, 0) => Filter::AllowSources(ranges),
+        (source, 0) => Filter::AllowBy { source, ranges, status: StatusCode::FORBIDDEN },
+        (source, code) => Filter::AllowBy { source, ranges, status: status("rejectStatusCode", code)? },
+    })
+}
+
+fn source(strategy: &options::IpStrategy<'_>) -> Result<Source, String> {
+    Ok(match (strategy.depth.count(), &strategy.excluded[..]) {
+        (0, []) => Source::Client,
+        (0, excluded) => Source::Excluding(
+            access::ranges(excluded.iter().copied()).ok_or("excludedIPs must list addresses or CIDR ranges")?,
+        ),
+        (depth, _) => Source::Depth(depth),
+    })
+}
+
+fn count_by(criterion: Option<&options::Criterion<'_>>) -> Result<Option<Filter>, String> {
+    Ok(Some(Filter::CountBy(match criterion.map(|it| (&it.strategy, it.header, it.host)) {
+        None | Some((None, "", false)) => return Ok(None),
+        Some((Some(strategy), "", false)) => source(strategy)?,
+        Some((None, "", true)) => Source::Header(http::header::HOST),
+        Some((None, name, false)) => {
+            Source::Header(name.try_into().map_err(|_| "requestHeaderName must be a header name")?)
+        }
+        _ => return Err("sourceCriterion can have only one of its fields".to_owned()),
+    })))
+}
+
+pub(super) fn status(field: &str, code: u64) -> Result<StatusCode, String> {
+    let status = u16::try_from(code).ok().filter(|code| (200..600).contains(code));
+    status
+        .and_then(|code| code.try_into().ok())
+        .ok_or_else(|| format!("{field} has {code}, but must be from 200 to 599"))
+}
+
+fn rate_limit(spec: &options::RateLimit<'_>) -> Option<Filter> {
     let period = if spec.period.0.is_zero() { Duration::from_secs(1) } else { spec.period.0 };
     let (interval, burst) = (period.checked_div(spec.average.count())?, spec.burst.count().max(1));
     Some(Filter::RateLimit(RateLimit { interval, burst, status: StatusCode::TOO_MANY_REQUESTS }))
@@ -225,7 +321,7 @@ fn path(field: &str, path: &str) -> Result<String, String> {
     if is_valid { Ok(path) } else { Err(format!("{field} must be a path without a query")) }
 }
 
-fn header_names(field: &str, names: &[&str]) -> Result<Vec<HeaderName>, String> {
+pub(super) fn header_names(field: &str, names: &[&str]) -> Result<Vec<HeaderName>, String> {
     access::header_names(names.iter().copied()).ok_or_else(|| format!("{field} must list header names"))
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::filter::{PathChange, Refusal};
+use crate::filter::{Dialect, PathChange, Refusal};
 use crate::table::{Protocol, Trust};
 
 pub(super) const USERS: &str = "# staff\nann:$apr1$salt$hash\r\nbob:{SHA}hash:comment\n";
@@ -133,7 +133,7 @@ fn rewrites_use_the_groups_of_the_path() {
     cluster.compile().expect(&[("h.test/app/Admin/users/1", "admin")]);
 
     let served = compile(rule("h.test/app=app").class("traefik").nginx("rewrite-target", "/"));
-    assert!(served.route("h.test/app").filters.is_empty());
+    assert_eq!(served.route("h.test/app").filters, [Filter::Dialect(Dialect::Traefik)]);
     served.expect_problem("a/web", &["IgnoredAnnotation", "rewrite-target"]);
     compile(rule("h.test/*=app")).expect_problem("a/web", &["LiteralPath", "use-regex"]);
     compile(rule("h.test/*=app").class("traefik")).expect_problem("a/web", &["LiteralPath", "PathRegexp"]);
@@ -171,6 +171,7 @@ fn restrictions_precede_authentication_and_apply_under_every_class() {
     let ingress = ingress.nginx("auth-snippet", "proxy_set_header X-Forwarded-Host $http_host;\n");
     let served = cluster.ingress("a/web", ingress.nginx("auth-response-headers", "Remote-User, Remote-Name")).compile();
     let [
+        Filter::Dialect(Dialect::Traefik),
         Filter::AllowSources(ranges),
         Filter::RateLimit(rate),
         Filter::BasicAuth(basic),
@@ -180,7 +181,7 @@ fn restrictions_precede_authentication_and_apply_under_every_class() {
         panic!("{}", served.problems("a/web"));
     };
     assert_eq!(format!("{ranges:?}"), "[10.0.0.0/8, ::1/128]");
-    assert_eq!((rate.interval, rate.burst), (Duration::from_millis(100), 50));
+    assert_eq!((rate.interval, rate.burst), (Duration::from_millis(100), 51));
     assert_eq!(
         basic.users,
         [("ann".to_owned(), "$apr1$salt$hash".to_owned()), ("bob".to_owned(), "{SHA}hash".to_owned())]
@@ -228,11 +229,11 @@ fn sizes_timeouts_cors_and_affinity_reach_the_route() {
 }
 
 #[test]
-fn backends_with_tls_are_always_verified() {
+fn an_existing_cluster_verifies_every_backend() {
     let https = || web().nginx("backend-protocol", "HTTPS");
     let served = compile(https().nginx("proxy-ssl-verify", "off"));
     assert_eq!(served.route("h.test/").backends[0].tls.as_ref().unwrap().trust, Trust::System);
-    served.expect_problem("a/web", &["BackendNotVerifiable", "proxy-ssl-verify has no effect"]);
+    served.expect_problem("a/web", &["BackendNotVerifiable", "unverified-backends=true"]);
 
     let mut cluster = Cluster::default();
     let served =

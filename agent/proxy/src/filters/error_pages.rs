@@ -1,0 +1,56 @@
+//! Replaces error responses with the pages of a Service, as Traefik's Middleware `errors` does.
+
+use coracle_routes::filter::{ErrorPages, Filter};
+use http::header::{CONNECTION, CONTENT_LENGTH, HOST, UPGRADE};
+use http::{Method, StatusCode};
+use percent_encoding::utf8_percent_encode;
+use tokio::time::Instant;
+
+use super::external_auth::COMPONENT;
+use crate::headers;
+use crate::record::Record;
+use crate::request::Exchange;
+use crate::response::{self, Response};
+use crate::upstream::{Failure, Outgoing, Payload, Policy, Upstream, forward};
+
+/// The original response is withheld even if the page is not available.
+pub(super) async fn fetch(
+    pages: &ErrorPages,
+    upstream: &Upstream,
+    original: StatusCode,
+    exchange: &Exchange,
+    record: &mut Record,
+) -> Response {
+    let rewritten = pages.rewrites.iter().find(|(range, _)| range.contains(&original.as_u16()));
+    let status = rewritten.map_or(original, |(_, status)| *status);
+    let url = utf8_percent_encode(&exchange.url(&exchange.outgoing.target), COMPONENT).to_string();
+    let target = pages.query.replace("{status}", status.as_str()).replace("{originalStatus}", original.as_str());
+    let Ok(target) = target.replace("{url}", &url).try_into() else { return response::status(status) };
+    let mut request = Outgoing {
+        method: Method::GET,
+        target,
+        payload: Payload::None,
+        is_upgrade: false,
+        ..exchange.outgoing.clone()
+    };
+    headers::remove_where(&mut request.headers, |name| {
+        let is_listed = pages.request_headers.as_ref().is_none_or(|all| all.iter().any(|listed| listed == name));
+        CONNECTION == name || CONTENT_LENGTH == name || UPGRADE == name || !(is_listed || HOST == name)
+    });
+    if let [Filter::RewriteHost(host)] = &pages.backend.filters[..] {
+        request.headers.insert(HOST, host.clone());
+    }
+    let (connection, policy) = (&record.connection, Policy::new(&pages.timeouts, Instant::now()));
+    match forward(connection.shared(), connection.pool(), upstream, &request, &policy).await {
+        Ok(mut reply) if !reply.response.status().is_informational() => {
+            *reply.response.status_mut() = status;
+            // They hold the reason phrase of the page's own status.
+            reply.response.extensions_mut().clear();
+            reply.into_response(&policy)
+        }
+        other => {
+            record.fail(&other.err().unwrap_or(Failure::Upgrade));
+            response::status(status)
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! TLS towards backends in a new cluster.
+
+use super::*;
+use crate::table::{Origin, Trust};
+
+/// The Service `a/web` has TLS and names `transport`.
+fn new_cluster(transport: &str) -> Cluster {
+    let mut cluster = Cluster::default();
+    cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&json!({}))));
+    let metadata = json!({"annotations": {format!("{TRAEFIK}service.serverstransport"): transport}});
+    let spec = json!({"ports": [{"name": "https", "port": 80}]});
+    cluster.put(Kind::Service, "a/web", json!({"metadata": metadata, "spec": spec})).certificate("a/ca", "web");
+    cluster
+}
+
+#[test]
+fn a_backend_is_verified_where_its_controller_verifies_it() {
+    let web = |class| rule("h.test/=web").class(class).nginx("backend-protocol", "HTTPS");
+    let with_ca = |class| web(class).nginx("proxy-ssl-secret", "ca");
+    for (ingress, transport, is_verified) in [
+        (web("nginx"), "", false),
+        (with_ca("nginx"), "", false),
+        (with_ca("nginx").nginx("proxy-ssl-verify", "on"), "a-skip@kubernetescrd", true),
+        (with_ca("coracle"), "", true),
+        (web("traefik").nginx("proxy-ssl-verify", "off"), "", true),
+        (web("traefik"), "a-skip@kubernetescrd", false),
+        (web("traefik"), "a-private@kubernetescrd", true),
+    ] {
+        let mut cluster = new_cluster(transport);
+        cluster.put(Kind::ServersTransport, "a/skip", json!({"spec": {"insecureSkipVerify": true}}));
+        cluster.put(Kind::ServersTransport, "a/private", json!({"spec": {"rootCAs": [{"secret": "ca"}]}}));
+        let served = cluster.ingress("a/web", ingress.clone()).compile();
+        let tls = served.route("h.test/").backends[0].tls.as_ref().unwrap();
+        assert_eq!(tls.trust != Trust::Unverified, is_verified, "{transport} {}", ingress.object);
+    }
+}
+
+#[test]
+fn a_client_certificate_of_another_namespace_needs_consent() {
+    for (annotations, outcome) in [(json!({}), "503"), (json!({"coracle.io/share-with": "a"}), "web")] {
+        let mut cluster = new_cluster("b-mutual@kubernetescrd");
+        let transport = json!({"metadata": {"annotations": annotations}, "spec": {"certificatesSecrets": ["own"]}});
+        cluster.put(Kind::ServersTransport, "b/mutual", transport).certificate("b/own", "client");
+        cluster.ingress("a/web", rule("h.test/=web")).compile().expect(&[("h.test/", outcome)]);
+        let secret = Origin { kind: Kind::Secret, name: Name::new("b", "own") };
+        assert_eq!(crate::References::of(&cluster.objects).contains(&secret), outcome == "web");
+    }
+}

@@ -1,0 +1,216 @@
+//! Traefik's ServersTransport, and backends as its kinds name them.
+
+use std::sync::Arc;
+
+use coracle_apimachinery::defaults::WiderDefault;
+
+use super::access;
+use super::annotations::{Findings, list};
+use super::middleware::SHARE_ANNOTATION;
+use super::options::{Period, is_unset};
+use super::settings::{BackendTrust, host_header};
+use crate::builder::Builder;
+use crate::decode::{self, Reader, structs};
+use crate::filter::Filter;
+use crate::objects::{Kind, Objects, annotation};
+use crate::references::{Keys, Named};
+use crate::resolve::{self, PortRef, ServicePort};
+use crate::table::{Backend, Name, Protocol, Timeouts};
+use crate::traefik_kinds;
+
+/// Fields that only tune the pool of connections.
+const HARMLESS_FIELDS: [&str; 4] = ["idleConnTimeout", "maxIdleConnsPerHost", "pingTimeout", "readIdleTimeout"];
+
+structs! {
+    Spec<'a> {
+        "serverName" => server_name: &'a str,
+        "insecureSkipVerify" => insecure_skip_verify: bool,
+        "rootCAs" => roots: Vec<Root<'a>>,
+        "rootCAsSecrets" => root_secrets: Vec<&'a str>,
+        "certificatesSecrets" => certificates: Vec<&'a str>,
+        "peerCertURI" => peer_uri: &'a str,
+        "forwardingTimeouts" => timeouts: Forwarding,
+        /// Only gRPC uses HTTP/2 over TLS, and it cannot do without.
+        "disableHTTP2" => disable_http2: bool,
+    }
+    Root<'a> { "secret" => secret: &'a str, "configMap" => config_map: &'a str }
+    Forwarding { "dialTimeout" => dial: Option<Period>, "responseHeaderTimeout" => head: Option<Period> }
+}
+
+/// A Service as an IngressRoute or a Middleware names it.
+pub(super) struct Wanted<'a> {
+    /// Of the object that names it.
+    pub namespace: &'a str,
+    pub service: &'a Name,
+    pub port: PortRef<'a>,
+    /// Empty infers it from the port.
+    pub scheme: &'a str,
+    /// Empty is the default ServersTransport.
+    pub transport: &'a str,
+    pub pass_host: bool,
+}
+
+impl Spec<'_> {
+    fn roots(&self, namespace: &str) -> Vec<(Kind, Name)> {
+        let listed =
+            self.roots.iter().flat_map(|root| [(Kind::Secret, root.secret), (Kind::ConfigMap, root.config_map)]);
+        let all = listed.chain(self.root_secrets.iter().map(|name| (Kind::Secret, *name)));
+        all.filter(|(_, name)| !name.is_empty()).map(|(kind, name)| (kind, Name::new(namespace, name))).collect()
+    }
+}
+
+/// `None` is the default one. A client certificate is a credential, so other namespaces need its owner's consent.
+fn find<'a>(
+    objects: &'a Objects,
+    user: &str,
+    reference: &str,
+    reader: &mut Reader<'a>,
+) -> Result<Option<(&'a Name, Spec<'a>)>, String> {
+    if matches!(reference, "" | "default@internal") {
+        return Ok(None);
+    }
+    let (name, object) = traefik_kinds::find(objects, Kind::ServersTransport, user, reference)?;
+    let mut spec = Spec::default();
+    reader.field("spec", &object["spec"], &mut spec);
+    let users = annotation(object, SHARE_ANNOTATION).unwrap_or(if spec.certificates.is_empty() { "*" } else { "" });
+    if name.namespace != user && !list(users).any(|one| one == user || one == "*") {
+        return Err(format!("the annotation {SHARE_ANNOTATION} of ServersTransport {name} must list namespace {user}"));
+    }
+    reader.error.take().map_or(Ok(Some((name, spec))), |error| Err(format!("ServersTransport {name}: {error}")))
+}
+
+pub(super) fn references(objects: &Objects, namespace: &str, reference: &str, named: &mut Named) {
+    let Ok(Some((name, spec))) = find(objects, namespace, reference, &mut Reader::default()) else { return };
+    spec.roots(&name.namespace).into_iter().for_each(|(kind, name)| named.add(kind, name, Keys::Roots));
+    if let Some(secret) = spec.certificates.first() {
+        named.add(Kind::Secret, Name::new(&name.namespace, secret), Keys::Certificate);
+    }
+}
+
+/// Sets the `timeouts` that are unset. The error is a message for users.
+pub(super) fn read(
+    builder: &mut Builder<'_>,
+    namespace: &str,
+    reference: &str,
+    timeouts: &mut Timeouts,
+    findings: &mut Findings,
+) -> Result<BackendTrust, String> {
+    let (objects, mut reader) = (builder.objects, Reader::default());
+    let Some((name, spec)) = find(objects, namespace, reference, &mut reader)? else {
+        let cluster = objects.cluster();
+        timeouts.connect = timeouts.connect.or(cluster.dial_timeout);
+        timeouts.head = timeouts.head.or(cluster.response_header_timeout);
+        return Ok(BackendTrust { is_unverified: cluster.insecure_skip_verify, ..BackendTrust::default() });
+    };
+    let mut skip = |field: &str| findings.unsupported(format!("ServersTransport {name}: {field} has no effect"));
+    for (field, value) in reader.unknown.iter().filter(|(_, value)| !is_unset(value)) {
+        match (*field, value.as_str()) {
+            ("minVersion", Some("VersionTLS12")) | ("maxVersion", Some("VersionTLS13")) => {}
+            _ if HARMLESS_FIELDS.contains(field) => skip(field),
+            _ => return Err(format!("ServersTransport {name}: {field:.100} may restrict access and is not supported")),
+        }
+    }
+    if spec.certificates.len() > 1 {
+        skip("any but the first of certificatesSecrets");
+    }
+    // The URI is only worth something in a verified certificate.
+    let mut trust = BackendTrust {
+        is_unverified: spec.insecure_skip_verify && spec.peer_uri.is_empty(),
+        ..BackendTrust::default()
+    };
+    if !spec.peer_uri.is_empty() {
+        trust.names = decode::owned(&[spec.peer_uri]);
+    }
+    builder.reserve_bytes(spec.peer_uri.len())?;
+    if !spec.server_name.is_empty() {
+        let checked = rustls_pki_types::ServerName::try_from(spec.server_name);
+        checked.map_err(|_| {
+            format!("ServersTransport {name}: serverName \"{:.100}\" must be a host name", spec.server_name)
+        })?;
+        trust.server_name = Some(spec.server_name.to_owned());
+    }
+    for (kind, root) in spec.roots(&name.namespace) {
+        let pem = access::roots_in(objects, kind, &root)?;
+        builder.reserve_bytes(pem.len())?;
+        trust.roots.get_or_insert_default().extend(pem.into_iter().chain([b'\n']));
+    }
+    let own = spec.certificates.first().map(|secret| builder.certificate(&Name::new(&name.namespace, secret)));
+    trust.client_certificate = own.transpose().map_err(|error| error.to_string())?;
+    timeouts.connect = timeouts.connect.or(spec.timeouts.dial.map(|period| period.0));
+    timeouts.head = timeouts.head.or(spec.timeouts.head.map(|period| period.0));
+    Ok(trust)
+}
+
+/// Whether the cluster lets `what` go unverified. An existing one reports how to allow it.
+pub(super) fn may_skip_verification(objects: &Objects, what: &str, findings: &mut Findings) -> bool {
+    let is_on = objects.cluster().is_on(WiderDefault::UnverifiedBackends);
+    if !is_on {
+        let remedy = WiderDefault::UnverifiedBackends.remedy();
+        findings.problems.push(("BackendNotVerifiable", format!("the certificate of {what} is verified, unlike under Traefik or ingress-nginx; name its CA, or run: {remedy}")));
+    }
+    is_on
+}
+
+/// The error is a message for users.
+pub(super) fn backend(
+    builder: &mut Builder<'_>,
+    wanted: &Wanted<'_>,
+    timeouts: &mut Timeouts,
+    findings: &mut Findings,
+) -> Result<Backend, String> {
+    let port = resolve::service_port(builder.objects, builder.options, wanted.service, wanted.port)?;
+    let protocol = match wanted.scheme {
+        "" => (Protocol::Http1, port.number == 443 || port.name.starts_with("https")),
+        other => scheme(other).ok_or_else(|| format!("scheme \"{other:.100}\" must be http, https or h2c"))?,
+    };
+    let trust = read(builder, wanted.namespace, wanted.transport, timeouts, findings)?;
+    let trust = protocol.1.then_some(trust);
+    Ok(assemble(builder.objects, wanted.service, port, protocol.0, trust, wanted.pass_host, findings))
+}
+
+/// The protocol, and whether it uses TLS.
+pub(super) fn scheme(text: &str) -> Option<(Protocol, bool)> {
+    match text {
+        "http" => Some((Protocol::Http1, false)),
+        "https" => Some((Protocol::Http1, true)),
+        "h2c" => Some((Protocol::Http2, false)),
+        _ => None,
+    }
+}
+
+/// With `trust` it uses TLS, by default for the external name or the endpoint's address.
+pub(super) fn assemble(
+    objects: &Objects,
+    service: &Name,
+    port: ServicePort<'_>,
+    protocol: Protocol,
+    trust: Option<BackendTrust>,
+    pass_host: bool,
+    findings: &mut Findings,
+) -> Backend {
+    let external = port.external_name.map(|host| host.trim_end_matches('.'));
+    let tls = trust.map(|mut trust| {
+        let has_no_ca = trust.roots.is_none() && trust.server_name.is_none() && external.is_none();
+        if trust.is_unverified {
+            // One that can be verified may have worked before the upgrade.
+            let findings =
+                if trust.roots.is_none() && trust.server_name.is_none() { findings } else { &mut Findings::default() };
+            trust.is_unverified = may_skip_verification(objects, &format!("Service {service}"), findings);
+            // The names of the Service were only filled in for verification.
+            trust.server_name.take_if(|_| trust.is_unverified && !trust.names.is_empty());
+        } else if has_no_ca {
+            findings.problems.push((
+                "BackendNotVerifiable",
+                format!(
+                    "Service {service} is reached with TLS; name its CA in a ServersTransport or in proxy-ssl-secret"
+                ),
+            ));
+        }
+        Arc::new(trust.into_tls(external.unwrap_or_default()))
+    });
+    let own_name = external.map_or_else(|| format!("{}.{}.svc", service.name, service.namespace), str::to_owned);
+    let by_address = external.is_none() && traefik_kinds::are_enabled(objects);
+    let host = if by_address { Some(http::HeaderValue::from_static("")) } else { host_header(&own_name) };
+    let filters = host.filter(|_| !pass_host).map(Filter::RewriteHost).into_iter().collect();
+    Backend { weight: 1, target: Some(port.target), protocol, tls, filters }
+}
