@@ -18,7 +18,7 @@ from proxies import cluster_in, daemon, nginx, output, wait_for
 K3S_FLAGS = [
     f"--entryPoints.web.address={PROXIES['traefik']}:80", f"--entryPoints.websecure.address={PROXIES['traefik']}:443",
     "--entryPoints.websecure.http.tls=true", "--providers.kubernetescrd.allowEmptyServices=true",
-    "--providers.kubernetesingress.allowEmptyServices=true",
+    "--providers.kubernetesingress.allowEmptyServices=true", "--api.dashboard=true",
 ]
 TEST_FLAGS = ["--global.checkNewVersion=false", "--global.sendAnonymousUsage=false", "--providers.providersThrottleDuration=50ms"]
 

@@ -6,7 +6,7 @@ import yaml
 from model import CLIENT, HOST, PROXIES, STRANGER, Case, Object, Request, get, post
 from objects import AUTH_URL, custom, flow, ingress, resource, route, rule, tls_entry
 
-from cases.common import BOTH_PORTS, FORGED
+from cases.common import BOTH_PORTS, FORGED, PATHS
 from cases.middlewares import behind
 
 WEB = "--entryPoints.web."
@@ -33,6 +33,8 @@ def cases() -> Iterator[Case]:
                      ["--providers.kubernetescrd.allowCrossNamespace=true"],
                      [custom("Middleware", "addPrefix: {prefix: /v1}", namespace="other"),
                       route(rule(target="b", options="namespace: other", middlewares=[flow("name: CASE, namespace: other")]))], [get()])
+    yield configured("strictPrefixMatching", "providers: {kubernetesIngress: {strictPrefixMatching: true}}",
+                     ["--providers.kubernetesingress.strictPrefixMatching=true"], [ingress("traefik", "", "Prefix /app a")], PATHS)
     yield configured("insecureSkipVerify", "", ["--serversTransport.insecureSkipVerify=true"],
                      [route(rule(target="self-signed", options="scheme: https"))], [get()])
     values = "ports: {extra: {port: 2222, exposedPort: 2222, expose: {default: true}, protocol: TCP}}"

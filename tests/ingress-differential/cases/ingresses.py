@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import product
 
 from model import HOST, Case, get, gets
-from objects import PREFIXES, backend, custom, ingress, tls_entry
+from objects import PREFIXES, backend, basic, custom, ingress, tls_entry
 
 from cases.common import BOTH_PORTS, PATHS
 
@@ -25,6 +25,17 @@ def cases() -> Iterator[Case]:
         for case in [*paths(reference), *hosts(reference)]:
             case.name, case.reference = f"ingress/{case.name}", reference
             yield case
+    yield from classless()
+
+
+def classless() -> Iterator[Case]:
+    """Traefik serves these in k3s."""
+    items = [ingress("traefik", tls=tls_entry()),
+             ingress("traefik", "router.middlewares: shop-CASE@kubernetescrd", "Prefix /admin b", "CASE-admin")]
+    for item in items:
+        del item["metadata"]["annotations"]["kubernetes.io/ingress.class"]
+    requests = [*BOTH_PORTS, *gets("/admin /admin.json //admin /x//../admin /%61dmin"), get("/admin/x", basic())]
+    yield Case("ingress/no class", [*items, custom("Middleware", "basicAuth: {secret: users}")], requests)
 
 
 def paths(reference: str) -> Iterator[Case]:

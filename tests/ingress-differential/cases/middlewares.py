@@ -112,6 +112,8 @@ def cases() -> Iterator[Case]:
     for name, item in {"htpasswd": secret("CASE", {"users": f"jane:{PASSWORD_HASH}\r\n"}),
                        "basic-auth": secret("CASE", {"username": "jane", "password": "secret"}, "kubernetes.io/basic-auth")}.items():
         yield Case(f"middleware/basicAuth with {name} Secret", [item, *behind("basicAuth: {secret: CASE}")], LOGINS)
+    commented = [secret("CASE", {"users": f"# staff\njane:{PASSWORD_HASH}"}), *behind("basicAuth: {secret: CASE}")]
+    yield Case("invalid/htpasswd with a comment", commented, [get("/", basic())], may_serve_nothing=True)
     digest = [secret("CASE", {"users": "jane:traefik:" + "0" * 32}), *behind("digestAuth: {secret: CASE}")]
     yield Case("middleware/digestAuth", digest, [get()], may_serve_nothing=True)
     yield Case("middleware/encodedCharacters", behind("encodedCharacters: {allowEncodedSlash: true}"), ESCAPES)
@@ -136,5 +138,8 @@ def sequences() -> Iterator[Case]:
     parts = [custom("Middleware", f"addPrefix: {{prefix: /{name}}}", f"CASE-{name}") for name in "xy"]
     parts.append(custom("Middleware", "chain: {middlewares: [{name: CASE-y}, {name: CASE-x}]}"))
     yield Case("order/nested chain", [*parts, *behind("chain: {middlewares: [{name: CASE-x}, {name: CASE}]}")], gets("/ /a"))
+    foreign = [custom("Middleware", "addPrefix: {prefix: /v1}", namespace="other"),
+               *behind("chain: {middlewares: [{name: CASE, namespace: other}]}")]
+    yield Case("invalid/chain to another namespace", foreign, [get()], may_serve_nothing=True)
     references = [{"name": "CASE-x", "namespace": "shop"}, {"name": "CASE"}]
     yield Case("order/IngressRoute", [*parts, route(rule(middlewares=references))], gets("/ /a"))

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import product
 from random import Random
 
-from model import CLIENT, HOST, NETWORK, STRANGER, Case, Object, get, gets, post
+from model import BACKEND, CLIENT, HOST, NETWORK, SERVERS, STRANGER, Case, Object, get, gets, post
 from objects import HOST_RULE, custom, flow, ingress, route, rule
 
 from cases.common import BOTH_PORTS, PATHS
@@ -51,6 +51,11 @@ def rules() -> Iterator[Case]:
         # Traefik leaves the order of equal priorities open.
         second += " " * (len(first) == len(second))
         yield Case(f"rule/random {seed}", [route(rule(first), rule(second, "b"), rule(target="c"))], PROBES)
+    guard = custom("Middleware", "basicAuth: {secret: users}")
+    for match in ["!PathPrefix(`/admin`)", "PathPrefix(`/x/`)", r"PathRegexp(`\.css$`)", "Query(`public`, `1`)", "!Query(`admin`, `1`)"]:
+        items = [guard, route(rule(f"{HOST_RULE} && {match}"), rule(target="b", middlewares=[{"name": "CASE"}]))]
+        targets = "/x/a.css?public=1 //admin /x//../admin /x/%2e%2e/admin /%61dmin /admin?.css /a.css%0A /?admin=0&admin=1 /?%61dmin=1"
+        yield Case(f"rule/exception {match}", items, gets(targets))
     hosts = [HOST, f"{HOST.upper()}:80", f"a.{HOST}", f"B.{HOST}", f"a.b.{HOST}"]
     for match in HOST_RULES:
         yield Case(f"rule/{match!r}", [route(rule(match))], [get(path, host=host) for host, path in product(hosts, ["/", "/app"])])
@@ -82,6 +87,9 @@ def references() -> Iterator[Case]:
         yield Case(f"route/service {options}", [route(rule(options=options), rule(f"{HOST_RULE} && Path(`/b`)", "b"))], gets("/ /b"))
     for options in ["name: missing", "port: 81", "name: b, namespace: other", NESTED, "scheme: ftp", "serversTransport: missing"]:
         yield Case(f"invalid/service {options}", [route(rule(options=options))], [get()], may_serve_nothing=True)
+    external = custom("Service", f"type: ExternalName, externalName: {BACKEND}, ports: [{{port: {SERVERS['a']}}}]")
+    for item in [route(rule(HOST_RULE, "CASE", f"port: {SERVERS['a']}")), ingress("traefik", "", f"Prefix / CASE:{SERVERS['a']}")]:
+        yield Case(f"invalid/{item['kind']} to an ExternalName", [external, item], [get()], may_serve_nothing=True)
     foreign = custom("Middleware", "addPrefix: {prefix: /v1}", namespace="other")
     for name in ["name: CASE", "name: CASE, namespace: other", "name: other-CASE@kubernetescrd", "name: auth@file"]:
         yield Case(f"invalid/reference {name}", [foreign, route(rule(middlewares=[flow(name)]))], [get()], may_serve_nothing=True)

@@ -35,6 +35,10 @@ def options() -> Iterator[Case]:
     yield from (Case(f"tls/{spec}", [entry, custom("TLSOption", spec)], HANDSHAKES) for spec in OPTIONS)
     annotated = ingress("traefik", "router.tls: true, router.tls.options: shop-CASE@kubernetescrd", tls=tls_entry())
     yield Case("tls/router.tls.options", [annotated, custom("TLSOption", MUTUAL)], [get(), *HANDSHAKES])
+    passing = route(rule(middlewares=[{"name": "CASE"}]), spec="tls: {secretName: wildcard, options: {name: CASE}}")
+    items = [passing, custom("TLSOption", OPTIONS[-1]), custom("Middleware", "passTLSClientCert: {pem: true}")]
+    forged = "X-Forwarded-Tls-Client-Cert: forged"
+    yield Case("tls/passTLSClientCert", items, [get("/", forged, tls=True, certificate=name) for name in ["", "client"]])
     for name, items in {
         "missing": [], "without its CA": [custom("TLSOption", MUTUAL.replace("[ca]", "[missing]"))],
         "with an unknown cipher": [custom("TLSOption", "cipherSuites: [NONE]")],
