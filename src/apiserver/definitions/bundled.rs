@@ -96,7 +96,8 @@ mod tests {
         original["spec"]["names"]["shortNames"] = json!(["mw"]);
         define(&h, original).await;
         let served = h.get("/apis/traefik.io/v1alpha1").await.1["resources"].take();
-        assert_eq!((served.as_array().unwrap().len(), &served[0]["shortNames"]), (1, &json!(["mw"])));
+        let served = Vec::from_iter(served.as_array().unwrap().iter().filter(|it| it["name"] == "middlewares"));
+        assert_eq!((served.len(), &served[0]["shortNames"]), (1, &json!(["mw"])));
         assert_eq!(h.get(&format!("{path}/a")).await.1["spec"], json!({"plugin": {"x": 1}}));
     }
 

@@ -93,7 +93,9 @@ impl Compiler {
         if changed.contains(&Origin { kind: Kind::ConfigMap, name: owners::config_map() }) {
             self.context.owners.read_record(objects, &mut ports);
         }
-        self.context.owners.read_trusted(objects);
+        if self.context.owners.read_trusted(objects) {
+            self.invalidate(Input::Tenancy.token(), Cause::Other);
+        }
         let hosts = self.context.owners.decide();
         hosts.iter().for_each(|host| self.invalidate(Input::Owner(&host.0).token(), Cause::Other));
         for port in ports {

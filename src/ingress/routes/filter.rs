@@ -245,7 +245,7 @@ pub struct ExternalAuth {
 pub struct AuthOptions {
     /// Headers for the server, with nginx's variables. An empty one is removed.
     pub set: Vec<(HeaderName, String)>,
-    /// Whether the server gets the `X-Forwarded-Host`, `-Method` and `-Uri` of earlier filters.
+    /// Whether the server gets the `X-Forwarded-Host`, `-Method` and `-Uri` of earlier filters, and the first of trusted proxies.
     pub keeps_forwarded: bool,
     /// Sends the request's body, up to this many bytes; a larger one gets 401.
     pub body_limit: Option<u64>,

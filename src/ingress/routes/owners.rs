@@ -149,20 +149,37 @@ pub(crate) struct Owners {
     stale: BTreeSet<Domain>,
     stale_claimants: BTreeSet<String>,
     is_changed: bool,
+    /// Two of the namespaces that claim names.
+    first_tenants: Vec<String>,
     /// The namespaces to which the administrator has opened all names.
     trusted: Arc<[String]>,
 }
 
 impl Owners {
     /// Reads which namespaces may use all names. With Traefik's kinds, `kube-system` may: routes for all hosts are kept there.
-    pub(crate) fn read_trusted(&mut self, objects: &Objects) {
+    /// Returns whether [`Input::Tenancy`] has changed.
+    pub(crate) fn read_trusted(&mut self, objects: &Objects) -> bool {
         let system = objects.get(Kind::Namespace, &Name::new("", SYSTEM_NAMESPACE));
         let mut trusted = system.map(shared_with).unwrap_or_default();
         trusted.extend(crate::traefik_kinds::are_enabled(objects).then(|| SYSTEM_NAMESPACE.to_owned()));
-        if *self.trusted != *trusted {
+        let is_changed = *self.trusted != *trusted;
+        if is_changed {
             self.trusted = trusted.into();
             self.stale.extend(self.claims.keys().cloned());
         }
+        let tenants =
+            self.claimants.iter().filter(|(_, it)| !it.hosts.0.is_empty()).take(2).map(|(name, _)| name.clone());
+        std::mem::replace(&mut self.first_tenants, tenants.collect()) != self.first_tenants || is_changed
+    }
+
+    /// The problem of a rule that is meant to protect all hosts, if it cannot.
+    pub(crate) fn unreached(&self, namespace: &str) -> Option<(&'static str, String)> {
+        let message = format!(
+            "its rule for all hosts skips those of other namespaces; to apply it there, annotate the Namespace \
+             {SYSTEM_NAMESPACE} with {SHARE_ANNOTATION}={namespace}"
+        );
+        (!self.trusts(namespace) && self.first_tenants.iter().any(|it| it != namespace))
+            .then_some(("HostConflict", message))
     }
 
     /// Whether `namespace` is the owner of a name itself, or may use all names.
@@ -170,8 +187,8 @@ impl Owners {
         self.of(host).is_some_and(|owner| owner.namespace == namespace) || self.trusts(namespace)
     }
 
-    /// The caller must also read the owner of some name, which changes with the result.
     pub(crate) fn trusts(&self, namespace: &str) -> bool {
+        Input::Tenancy.read();
         lists(&self.trusted, namespace)
     }
 

@@ -65,8 +65,8 @@ fn ingress_routes_serve_requests_and_connections_unless_they_are_dormant() {
             ("-k https://a.test/ -H X-Beta:yes", "two /"),
             ("http://a.test/metrics", " 418 "),
             ("http://b.test/metrics", " 418 "),
-            ("-k https://tcp.test/metrics", "two /metrics"),
-            ("-k https://tcp.test:80/", "two /"),
+            ("-k --http1.1 https://tcp.test/metrics", "two /metrics"),
+            ("-k --http1.1 https://tcp.test:80/", "two /"),
             ("telnet://any.test:2525", &format!("PROXY TCP4 {outside} ")),
         ],
     );

@@ -20,25 +20,27 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Mirror {
     upstream: Upstream,
     request: Outgoing,
+    body_max: Option<usize>,
 }
 
 impl Mirror {
-    pub(super) fn new(upstream: &Upstream, original: &Outgoing) -> Self {
-        if let Some(upload) = original.payload.upload() {
+    pub(super) fn new(upstream: &Upstream, original: &Outgoing, body_max: Option<usize>) -> Self {
+        if let Some(upload) = original.payload.upload().filter(|_| body_max.is_some()) {
             upload.keep(MAX_BODY);
         }
         let mut request = Outgoing { payload: Payload::None, is_upgrade: false, ..original.clone() };
         request.headers.remove(CONNECTION);
         request.headers.remove(UPGRADE);
-        Self { upstream: upstream.clone(), request }
+        Self { upstream: upstream.clone(), request, body_max }
     }
 
     pub(super) fn send(mut self, connection: &Connection, body: Option<&Bytes>) {
         let (shared, pool) = (connection.shared().clone(), connection.pool().clone());
+        let body = self.body_max.map_or(Some(Bytes::new()), |max| body.filter(|body| body.len() <= max).cloned());
         let (Some(body), Ok(permit)) = (body, shared.mirrors.clone().try_acquire_owned()) else {
             return shared.metrics.count(Event::MirrorSkipped);
         };
-        self.request.payload = Payload::Whole(body.clone());
+        self.request.payload = Payload::Whole(body);
         tokio::spawn(timeout(TIMEOUT, async move {
             let _permit = permit;
             let policy = Policy::new(&Timeouts::default(), Instant::now());

@@ -21,6 +21,8 @@ pub(crate) enum Input<'a> {
     /// The ReferenceGrants in the first namespace for the second.
     Grants(&'a str, &'a str),
     Owner(&'a Host),
+    /// Which namespaces may use all names, and whether several have names.
+    Tenancy,
     /// Whether a port has TLS.
     Protocol(u16),
     /// The state of a Gateway's listeners.

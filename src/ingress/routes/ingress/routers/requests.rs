@@ -10,8 +10,8 @@ use crate::builder::{Builder, Precedence};
 use crate::filter::{Dialect, Filter};
 use crate::ingress::annotations::Findings;
 use crate::ingress::settings::Settings;
-use crate::ingress::{entry, paths};
-use crate::table::{Match, PathMatch, Priority, Route, Rule};
+use crate::ingress::{entry, outpost, paths};
+use crate::table::{Host, Match, PathMatch, Priority, Route, Rule};
 
 /// Bytes of the path under which the proxy indexes a rule.
 const START_MAX: usize = 128;
@@ -34,6 +34,13 @@ pub(super) fn add(
         priority: Some(Priority { value: parsed.priority, is_traefik: true }),
         ..Match::default()
     };
+    // Without a priority, a path such as /app is commonly meant only for requests to an address.
+    let is_guard = !parsed.router.middlewares.is_empty() && (parsed.router.priority != 0 || start.len() <= 1);
+    if (is_guard && syntax::is_for_all_hosts(&parsed.condition))
+        || (outpost::covers(&matches.path) && parsed.hosts.contains(&Host::Any))
+    {
+        findings.problems.extend(builder.owners.unreached(builder.id.namespace()));
+    }
     for entry in &document.entry_points {
         if entry.redirects(parsed.priority) || (document.spec.tls.is_some() && !entry.tls) {
             parsed.hosts.iter().for_each(|host| drop(open(builder, entry, host)));

@@ -127,12 +127,10 @@ impl Resolver<'_, '_> {
         }
         let start = into.len();
         self.add(namespace, &inner, weight, into)?;
-        // A mirror must not receive the bodies that it is denied.
-        let omits_bodies = inner.mirror_body == Some(false);
-        self.ignores("mirrors with mirrorBody: false", omits_bodies);
-        self.ignores("maxBodySize", inner.mirror_size.is_some_and(|size| size >= 0));
+        let size = inner.mirror_size.and_then(|size| usize::try_from(size).ok()).unwrap_or(usize::MAX);
+        let body_max = (inner.mirror_body != Some(false)).then_some(size);
         let kept = (self.settings.timeouts, self.settings.cookie.take());
-        for mirror in inner.mirrors.iter().filter(|_| !omits_bodies) {
+        for mirror in &inner.mirrors {
             let percent = u32::try_from(mirror.percent).ok().filter(|percent| *percent <= 100);
             let mut copies = Vec::new();
             self.add(namespace, mirror, WHOLE / 100 * percent.ok_or("percent must be from 0 to 100")?, &mut copies)?;
@@ -142,8 +140,12 @@ impl Resolver<'_, '_> {
                     self.ignores("a mirror with middlewares or mirrors", true);
                     continue;
                 }
-                let filter =
-                    Filter::Mirror { numerator: copy.weight, denominator: WHOLE / 100 * 100, backend: Box::new(copy) };
+                let filter = Filter::Mirror {
+                    numerator: copy.weight,
+                    denominator: WHOLE / 100 * 100,
+                    body_max,
+                    backend: Box::new(copy),
+                };
                 into[start..].iter_mut().for_each(|backend| backend.filters.insert(0, filter.clone()));
             }
         }
@@ -241,7 +243,7 @@ fn visit(objects: &Objects, namespace: &str, services: &[Service<'_>], visited: 
                 visited,
                 named,
             );
-            if !is_weighted && inner.mirror_body != Some(false) {
+            if !is_weighted {
                 visit(objects, namespace, &inner.mirrors, visited, named);
             }
         }

@@ -210,6 +210,19 @@ pub(super) fn hosts(condition: &Condition) -> Vec<Host> {
     }
 }
 
+/// Whether a condition can hold for an arbitrary name.
+pub(super) fn is_for_all_hosts(condition: &Condition) -> bool {
+    match condition {
+        Condition::Host(_) => false,
+        Condition::Value(Field::Host, wanted) => {
+            wanted.matches(b"any.invalid", &mut regexp::Steps::new(10_000)).unwrap_or(false)
+        }
+        Condition::All(parts) => parts.iter().all(is_for_all_hosts),
+        Condition::Any(parts) => parts.iter().any(is_for_all_hosts),
+        _ => true,
+    }
+}
+
 pub(super) fn distinct(mut hosts: Vec<Host>) -> Vec<Host> {
     hosts.order_by(Ord::cmp);
     hosts.dedup();

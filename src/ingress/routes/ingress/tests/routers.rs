@@ -97,6 +97,15 @@ fn no_expression_or_priority_reaches_a_host_without_permission() {
 }
 
 #[test]
+fn a_guard_for_all_hosts_reports_those_that_it_skips() {
+    let mut cluster = new_cluster(json!({}));
+    cluster.put(Kind::Middleware, "a/https", json!({"spec": {"redirectScheme": {"scheme": "https"}}}));
+    cluster.route("a/all", with(to("HostRegexp(`.+`)", "all"), "middlewares", json!([{"name": "https"}])));
+    assert_eq!(cluster.route("a/web", to("Host(`a.test`)", "web")).compile().problems("a/all"), "");
+    cluster.route("b/web", to("Host(`b.test`)", "web")).compile().expect_problem("a/all", &["share-hosts-with=a"]);
+}
+
+#[test]
 fn routes_lie_dormant_in_an_existing_cluster_and_beside_a_traefik() {
     let mut beside = new_cluster(json!({}));
     beside.put(Kind::IngressClass, "own", json!({"spec": {"controller": "traefik.io/ingress-controller"}}));
