@@ -25,7 +25,11 @@ func mask(key string, data []byte) []byte {
 }
 
 func (k keys) Status(context.Context) (*service.StatusResponse, error) {
-	return &service.StatusResponse{Version: "v2", Healthz: "ok", KeyID: k[0]}, nil
+	health := "ok"
+	if k[0] == "unhealthy" {
+		health = "cannot encrypt"
+	}
+	return &service.StatusResponse{Version: "v2", Healthz: health, KeyID: k[0]}, nil
 }
 
 func (k keys) Encrypt(_ context.Context, _ string, data []byte) (*service.EncryptResponse, error) {

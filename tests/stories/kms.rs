@@ -37,7 +37,7 @@ fn secrets_open_only_with_the_kms_and_survive_a_rotation_of_its_key() {
     let refused = coracle_auth::pki::ClusterKey::load(&file).err().unwrap().to_string();
     assert!(refused.contains("kms.sock: Decrypt"), "{refused}");
 
-    for keys in [&["second", "first"][..], &["second"]] {
+    for keys in [&["second", "first"][..], &["second"], &["unhealthy", "second"]] {
         let _plugin = start_plugin(&socket, keys);
         server.restart_with(&flags);
         assert_eq!(secret(&server), "YWJj");

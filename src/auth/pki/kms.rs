@@ -121,6 +121,14 @@ impl Envelope {
         }
     }
 
+    /// Any local user can bind a free abstract socket, so its listener must open the current file before it gets the next key.
+    ///
+    /// # Errors
+    /// It cannot.
+    pub fn check_listener(socket: &Path, file: &Path) -> Result<(), PkiError> {
+        abstract_name(socket).map_or(Ok(()), |_| super::ClusterKey::load(file).map(drop))
+    }
+
     fn unwrap_key(wrapped: WrappedKey) -> Result<Envelope, PkiError> {
         let bytes = |text: &str| hex::decode(text).map_err(|_| PkiError::BadKey);
         let request = DecryptRequest {
@@ -182,13 +190,19 @@ pub fn read_status(socket: &Path, status: &StatusResponse) -> Result<String, Pki
     }
 }
 
+/// `/@NAME` is upstream's notation for an abstract socket.
+fn abstract_name(socket: &Path) -> Option<&str> {
+    socket.to_str()?.strip_prefix("/@")
+}
+
 fn failed(socket: &Path, why: impl Into<String>) -> PkiError {
-    PkiError::Kms { socket: socket.to_owned(), why: why.into() }
+    PkiError::Kms { socket: socket.to_owned(), why: why.into().replace('\0', "@") }
 }
 
 /// Runs on a thread and runtime of its own: callers are inside and outside of tokio.
 fn call<R: Message + Default>(socket: &Path, method: &str, request: &impl Message) -> Result<R, PkiError> {
-    let exchange = grpc::call_unix(socket, "v2.KeyManagementService", method, request, CALL_TIMEOUT, grpc::SMALL);
+    let address = abstract_name(socket).map_or_else(|| socket.to_owned(), |name| format!("\0{name}").into());
+    let exchange = grpc::call_unix(&address, "v2.KeyManagementService", method, request, CALL_TIMEOUT, grpc::SMALL);
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         anyhow::Ok(runtime.block_on(exchange)?)

@@ -30,7 +30,7 @@ impl std::str::FromStr for KmsEndpoint {
         match text.strip_prefix("unix://") {
             Some(path) if path.starts_with('/') => Ok(KmsEndpoint::Socket(path.into())),
             None if text == "none" => Ok(KmsEndpoint::Disabled),
-            _ => Err("expected unix:///PATH or none"),
+            _ => Err("expected unix:///PATH, unix:///@NAME or none"),
         }
     }
 }
@@ -54,7 +54,14 @@ pub async fn prepare(data_dir: &Path, wanted: Option<&KmsEndpoint>) -> anyhow::R
 
 fn convert(path: &Path, wanted: Option<KmsEndpoint>) -> Result<(), PkiError> {
     match (ClusterKey::load(path)?, wanted) {
-        (Some(key), Some(KmsEndpoint::Socket(socket))) => rewrap(&key, &socket),
+        (Some(key), Some(KmsEndpoint::Socket(socket))) => match rewrap(&key, &socket) {
+            // The plug-in has just decrypted the file, which is all that a start needs. `follow` retries and reports.
+            Err(error @ PkiError::Kms { .. }) if key.wrapped().is_some_and(|wrapped| wrapped.socket == socket) => {
+                tracing::warn!(%error, "the KMS plug-in decrypts, but is not healthy");
+                Ok(())
+            }
+            result => result,
+        },
         (Some(key), Some(KmsEndpoint::Disabled)) => key.set_envelope(None),
         (None, Some(KmsEndpoint::Socket(socket))) => {
             ClusterKey::create(path, Some(Envelope::generate(&socket)?)).map(drop)
@@ -67,6 +74,7 @@ fn convert(path: &Path, wanted: Option<KmsEndpoint>) -> Result<(), PkiError> {
 fn rewrap(key: &ClusterKey, socket: &Path) -> Result<(), PkiError> {
     let key_id = current_key_id(socket)?;
     if key.wrapped().is_none_or(|wrapped| wrapped.socket != socket || wrapped.key_id != key_id) {
+        Envelope::check_listener(socket, key.path())?;
         key.set_envelope(Some(Envelope::generate(socket)?))?;
         tracing::info!(key_id, file = %key.path().display(), "encrypted under a new KMS key: back up the file again");
     }
@@ -79,7 +87,7 @@ pub async fn follow(key: Arc<ClusterKey>, findings: Findings) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let key = key.clone();
         let Ok(result) = coracle_tasks::spawn_blocking(move || rewrap(&key, &wrapped.socket)).await else { continue };
-        let remedy = "repair the KMS plug-in before this server restarts: it cannot start without it";
+        let remedy = "repair the KMS plug-in before this server restarts: it cannot start unless the plug-in decrypts";
         findings.set("kms", result.err().map(|error| Finding::new(explain(&error), remedy)));
     }
 }
