@@ -30,12 +30,13 @@ pub fn uninstall(chart: &Chart, location: &Location, runs_hooks: bool) -> Comman
     command("uninstall", &["uninstall", chart.name(), "--wait"], flags)
 }
 
-/// The commands of an installation or upgrade, in order.
+/// The commands of an installation or upgrade, in order. `was_client_side`: the release exists, and not by server-side apply.
 pub fn install(
     chart: &Chart,
     source: &Source,
     inputs: &Inputs,
     uninstalls_first: bool,
+    was_client_side: bool,
 ) -> Result<Vec<Command>, Refusal> {
     let (location, mut commands) = (chart.location(), Vec::new());
     if matches!(source, Source::Repository { .. }) {
@@ -51,14 +52,18 @@ pub fn install(
     // An upgrade without any values would otherwise keep those of the previous revision.
     arguments.push("--reset-values".to_owned());
     // Optional flags are left out, because older images do not know them.
-    let switches = [
-        ("createNamespace", "--create-namespace"),
-        ("takeOwnership", "--take-ownership"),
-        ("forceConflicts", "--force-conflicts"),
-    ];
+    let switches = [("createNamespace", "--create-namespace"), ("takeOwnership", "--take-ownership")];
     arguments.extend(
         switches.iter().filter(|(field, _)| *chart.overridden(field) == true).map(|(_, flag)| (*flag).to_owned()),
     );
+    // Client-side apply has no conflicts, and helm refuses the flag with it.
+    let is_client_side = match chart.overridden("serverSide").as_str() {
+        Some("true") => false,
+        Some("false") => true,
+        _ => was_client_side && !uninstalls_first,
+    };
+    let forces = *chart.overridden("forceConflicts") == true && !is_client_side;
+    arguments.extend(forces.then(|| "--force-conflicts".to_owned()));
     arguments.extend(chart.overridden("serverSide").as_str().map(|mode| format!("--server-side={mode}")));
     arguments.extend(inputs.values.iter().map(|name| format!("--values={DIRECTORY}/{name}")));
     for (path, value) in chart.spec()["set"].as_object().into_iter().flatten() {
@@ -124,7 +129,7 @@ mod tests {
     fn lines(spec: Value, uninstalls_first: bool) -> Vec<String> {
         let chart = chart(spec);
         let inputs = inputs(&chart, &[("username", "u"), ("password", "hunter2")]).unwrap();
-        let commands = install(&chart, &Source::of(&chart).unwrap(), &inputs, uninstalls_first).unwrap();
+        let commands = install(&chart, &Source::of(&chart).unwrap(), &inputs, uninstalls_first, true).unwrap();
         commands.iter().map(|command| command.arguments.join(" ")).collect()
     }
 
@@ -167,5 +172,15 @@ mod tests {
             assert_eq!(set_flag("a", &value).unwrap(), expected);
         }
         assert!(set_flag("a", &json!([1])).is_err());
+    }
+
+    #[test]
+    fn conflicts_of_a_client_side_release_are_forced_only_when_it_changes_its_method() {
+        for (mode, reinstalls, expected) in
+            [("auto", false, false), ("auto", true, true), ("true", false, true), ("false", true, false)]
+        {
+            let spec = json!({"chart": "oci://r/c", "forceConflicts": true, "serverSide": mode});
+            assert_eq!(lines(spec, reinstalls).concat().contains("--force-conflicts"), expected, "{mode}");
+        }
     }
 }

@@ -1,12 +1,17 @@
-//! Helm's records of a release: one Secret or ConfigMap for each revision. Only their labels are read.
+//! Helm's records of a release: one Secret or ConfigMap for each revision.
 
 use std::fmt;
+use std::io::Read;
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
 use coracle_apimachinery::client::{ApiResult, Client, query_escape};
 use coracle_apimachinery::json::{self, items, text_at};
 use coracle_apimachinery::time::epoch;
 use serde_json::Value;
+
+/// Bytes of a record that are unpacked.
+const RECORD_MAX: u64 = 16 << 20;
 
 /// Where the records of a release are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,4 +67,16 @@ impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.driver(), self.namespace)
     }
+}
+
+/// Whether helm wrote the revision of this Secret or ConfigMap by server-side apply; Helm 3 never did.
+pub fn is_server_side(record: &Value) -> bool {
+    const METHOD: &[u8] = br#""apply_method":"ssa""#;
+    let mut packed = STANDARD.decode(text_at(record, "/data/release")).unwrap_or_default();
+    if record["kind"] == "Secret" {
+        packed = STANDARD.decode(packed).unwrap_or_default();
+    }
+    let mut release = Vec::new();
+    let is_read = flate2::read::GzDecoder::new(&packed[..]).take(RECORD_MAX).read_to_end(&mut release).is_ok();
+    is_read && release.windows(METHOD.len()).rev().any(|bytes| bytes == METHOD)
 }
