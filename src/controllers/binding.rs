@@ -245,7 +245,9 @@ fn plan_bound(claim: &PersistentVolumeClaim, chosen: &str, volume: Option<&Persi
             ClaimPlan::Waits(true, "VolumeMismatch", message)
         }
         None => ClaimPlan::Bind(chosen.to_owned()),
-        Some(uid) if uid == claim.metadata.uid.as_deref() => ClaimPlan::Bind(chosen.to_owned()),
+        Some(uid) if uid == claim.metadata.uid.as_deref() || is_for(volume, claim) => {
+            ClaimPlan::Bind(chosen.to_owned())
+        }
         Some(_) => {
             let message = "Two claims are bound to the same volume, this one is bound incorrectly";
             ClaimPlan::Lost("ClaimMisbound", message)

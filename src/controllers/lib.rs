@@ -18,6 +18,7 @@
 //! | `resource_claim` | ResourceClaims of pods |
 //! | `local_path` | the provisioner of the storage class `local-path` |
 //! | `servicecidr` | ranges of Service addresses |
+//! | [`exported`] | finalizers and volumes that were exported from k3s |
 //! | [`servicelb`] | addresses for Services of type LoadBalancer, and who announces them |
 //! | `node`, `nodecidr`, `eviction`, `disruption` | nodes and what has to leave them |
 #![forbid(unsafe_code)]
@@ -34,6 +35,7 @@ mod disruption;
 mod endpoints;
 mod ephemeral;
 mod eviction;
+mod exported;
 mod garbage;
 mod job;
 pub mod local_path;
@@ -120,5 +122,6 @@ pub fn start(term: &Term, settings: &Settings) {
     ephemeral::start(term);
     resource_claim::start(term);
     servicecidr::start(term);
+    exported::start(term, &settings.load_balancers);
     servicelb::start(term, &settings.load_balancers);
 }

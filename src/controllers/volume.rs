@@ -17,7 +17,7 @@ use super::binding::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimPlan, NodeTopology, SELECTED_NODE, VolumePlan, annotated, class_of,
     grows, is_for, plan_claim, plan_volume,
 };
-use super::local_path;
+use super::{exported, local_path};
 
 /// On a claim: who is to make its volume. Both spellings are current.
 pub const PROVISIONER: [&str; 2] =
@@ -290,7 +290,14 @@ impl Binder {
                 if self.claim_exists(&volume).await? {
                     return Err(ReconcileError::NotYet("the cached claim of a volume is out of date".to_owned()));
                 }
-                self.release(&object, &volume).await?;
+                if let Some(uid) = exported::former_claim(&volume) {
+                    let version = object.resource_version.to_string();
+                    let patch = json!({"metadata": {"resourceVersion": version, "annotations": {exported::FORMER_CLAIM: uid}},
+                        "spec": {"claimRef": {"uid": null, "resourceVersion": null}}});
+                    self.api.patch(&PERSISTENT_VOLUMES, key, "", PatchKind::Merge, &patch).await?;
+                } else {
+                    self.release(&object, &volume).await?;
+                }
             }
             VolumePlan::Unbind(forgets) => {
                 let version = object.resource_version.to_string();

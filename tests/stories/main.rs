@@ -19,6 +19,7 @@ mod database;
 mod devices;
 mod dns;
 mod dra;
+mod exported;
 mod garbage;
 mod healing;
 mod host_network;

@@ -35,7 +35,7 @@ use self::announce::Announcers;
 /// Upstream's label for nodes that load balancers leave out.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// What a cloud controller manager puts on the Services that it serves.
-const CLOUD_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
+pub(crate) const CLOUD_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 /// The packets between nodes: service proxies leave this port alone, whatever a Service says.
 const OVERLAY_PORT: (&str, i32) = ("UDP", 8472);
 /// Changes within this time are one pass.
@@ -148,9 +148,9 @@ fn rank(object: &Object, service: &Service, held: Option<&Ports>) -> impl Ord + 
     (!keeps, ingress(service).is_empty(), object.created, object.key.to_string())
 }
 
-fn is_in_cloud(node: &Object) -> bool {
+pub(crate) fn is_in_cloud(node: &Object) -> bool {
     let id = node.decode::<Node>().ok().and_then(|node| node.spec?.provider_id);
-    id.is_some_and(|id| !id.starts_with(OWN_PROVIDER))
+    id.is_some_and(|id| !id.starts_with(OWN_PROVIDER) && !id.starts_with("k3s://"))
 }
 
 /// Services that have a load balancer or had one, unless another controller serves them.
