@@ -18,7 +18,7 @@ pub struct DeviceIo {
 pub type BlockIo = BTreeMap<String, DeviceIo>;
 
 /// Reads the totals of a cgroup; empty where the kernel does not count.
-pub(crate) fn read(hierarchy: &Hierarchy, path: &str) -> BlockIo {
+pub fn read(hierarchy: &Hierarchy, path: &str) -> BlockIo {
     let Some(folder) = hierarchy.folder("blkio", path) else { return BlockIo::new() };
     let file = |name: &str| fs::read_to_string(folder.join(name)).unwrap_or_default();
     if hierarchy.is_v2() {

@@ -521,6 +521,8 @@ pub struct FilesystemUsage {
 /// What a cgroup counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CgroupStats {
+    /// Below the root of the hierarchy; `None` if the numbers have another source.
+    pub path: Option<String>,
     pub at: SystemTime,
     /// Cumulated CPU time.
     pub cpu: Duration,

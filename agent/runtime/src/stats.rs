@@ -109,6 +109,7 @@ fn interface(line: &str) -> Option<NetworkInterfaceUsage> {
 /// The statistics of a cgroup that has counted nothing.
 pub fn empty() -> CgroupStats {
     CgroupStats {
+        path: None,
         at: SystemTime::now(),
         cpu: Duration::ZERO,
         quota_periods: 0,

@@ -92,6 +92,17 @@ impl Usage {
         *readings = Some((last, reading));
     }
 
+    /// The cores that a container, or with `None` the node, used between the last two readings.
+    pub fn cores(&self, id: Option<&String>) -> Option<f64> {
+        let counters = |reading: &Reading| match id {
+            Some(id) => reading.pods.iter().find_map(|pod| Some(pod.containers.get(id)?.1)),
+            None => Some(reading.node),
+        };
+        let readings = self.readings.read();
+        let (earlier, last) = readings.as_ref()?;
+        counters(last)?.cores_since(&counters(earlier.as_ref()?)?)
+    }
+
     /// The samples of a pod's containers in the last 15 minutes: `{CONTAINER: [[time, cores, bytes]]}`.
     #[must_use]
     pub fn history(&self, namespace: &str, pod: &str) -> Value {
@@ -123,7 +134,7 @@ impl Usage {
     }
 }
 
-fn rfc3339(at: SystemTime) -> String {
+pub(crate) fn rfc3339(at: SystemTime) -> String {
     let at = Timestamp::try_from(at).unwrap_or(Timestamp::UNIX_EPOCH);
     Timestamp::from_second(at.as_second()).unwrap_or(at).to_string()
 }

@@ -1,199 +1,233 @@
-//! `/metrics/cadvisor`: containers and the machine under the names that cAdvisor gives them.
+//! `/metrics/cadvisor`: containers and the machine under the names and labels that cAdvisor gives them.
 
-use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
-use coracle_apimachinery::ordering::Gather;
-use coracle_runtime::block_io::{DeviceIo, device_name};
-use coracle_runtime::labels;
-use coracle_runtime::{CgroupStats, NetworkInterfaceUsage, PodSandboxFilter, PodSandboxStats};
-use http::{Response, StatusCode};
-use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use coracle_runtime::block_io::device_name;
+use http::Response;
+use nix::sys::stat::{major, minor};
 
-use super::stats::Machine;
-use super::{Body, Refusal, answer};
+use super::sample::{Cgroup, Sample, field, proc, seconds};
+use super::stats::{Families, Series};
+use super::{Body, Refusal};
 use crate::context::Context;
 use crate::worker::PodStatuses;
 
-/// One cgroup with its labels: the pod's own has neither container nor image.
-struct Row<'a> {
-    container: &'a str,
-    id: &'a str,
-    image: &'a str,
-    pod: &'a PodSandboxStats,
-    usage: &'a CgroupStats,
-}
+/// Queries select a pod's traffic by `image!=""`, because upstream counts it for the pause container.
+const SANDBOX_IMAGE: &str = "coracle.local/pause";
 
-impl<'a> Row<'a> {
-    /// The labels of all its metrics, then `last`.
-    fn labels(&self, last: (&'a str, &'a str)) -> [(&'a str, &'a str); 7] {
-        let pod = &self.pod.metadata;
-        [
-            ("container", self.container),
-            ("id", self.id),
-            ("image", self.image),
-            ("name", self.id),
-            ("namespace", &pod.namespace),
-            ("pod", &pod.name),
-            last,
-        ]
-    }
-}
+/// Metrics that are one number of a file: the name, then `FILE[:KEY][/DIVISOR]` in versions 1 and 2, or `-`.
+const FILES: &str = "\
+cpu_user_seconds_total cpuacct.stat:user/1e2 cpu.stat:user_usec/1e6
+cpu_system_seconds_total cpuacct.stat:system/1e2 cpu.stat:system_usec/1e6
+cpu_cfs_periods_total cpu.stat:nr_periods cpu.stat:nr_periods
+cpu_cfs_throttled_periods_total cpu.stat:nr_throttled cpu.stat:nr_throttled
+cpu_cfs_throttled_seconds_total cpu.stat:throttled_time/1e9 cpu.stat:throttled_usec/1e6
+memory_cache memory.stat:total_cache memory.stat:file
+memory_mapped_file memory.stat:total_mapped_file memory.stat:file_mapped
+memory_total_active_file_bytes memory.stat:total_active_file memory.stat:active_file
+memory_total_inactive_file_bytes memory.stat:total_inactive_file memory.stat:inactive_file
+memory_kernel_usage memory.kmem.usage_in_bytes memory.stat:kernel
+memory_max_usage_bytes memory.max_usage_in_bytes memory.peak
+memory_failcnt memory.failcnt memory.events:max
+oom_events_total memory.oom_control:oom_kill memory.events:oom_kill
+spec_memory_reservation_limit_bytes memory.soft_limit_in_bytes memory.min
+spec_memory_swap_limit_bytes memory.memsw.limit_in_bytes memory.swap.max
+threads_max pids.max pids.max
+spec_cpu_shares cpu.shares -
+spec_cpu_period cpu.cfs_period_us -";
 
-type Value = fn(&CgroupStats) -> Option<f64>;
-
-/// Name, type, help, whether there is a label `cpu`, and the value.
-#[allow(clippy::cast_precision_loss, reason = "the format's numbers are floats")]
-const METRICS: [(&str, &str, &str, bool, Value); 11] = [
-    ("container_cpu_usage_seconds_total", "counter", "Cumulative cpu time consumed in seconds.", true, |usage| {
-        Some(usage.cpu.as_secs_f64())
-    }),
-    ("container_cpu_cfs_periods_total", "counter", "Number of elapsed enforcement period intervals.", false, |usage| {
-        (usage.quota_periods > 0).then_some(usage.quota_periods as f64)
-    }),
-    ("container_cpu_cfs_throttled_periods_total", "counter", "Number of throttled period intervals.", false, |usage| {
-        (usage.quota_periods > 0).then_some(usage.throttled_periods as f64)
-    }),
-    ("container_memory_usage_bytes", "gauge", "Current memory usage in bytes.", false, |usage| {
-        Some(usage.memory_usage_bytes as f64)
-    }),
-    ("container_memory_working_set_bytes", "gauge", "Current working set in bytes.", false, |usage| {
-        Some(usage.memory_working_set_bytes as f64)
-    }),
-    ("container_memory_rss", "gauge", "Size of RSS in bytes.", false, |usage| Some(usage.memory_rss_bytes as f64)),
-    ("container_memory_swap", "gauge", "Swap in use, in bytes.", false, |usage| Some(usage.memory_swap_bytes as f64)),
-    ("container_memory_cache", "gauge", "Number of bytes of page cache memory.", false, |usage| {
-        Some(usage.memory_usage_bytes.saturating_sub(usage.memory_rss_bytes) as f64)
-    }),
-    ("container_spec_memory_limit_bytes", "gauge", "Memory limit for the container.", false, |usage| {
-        Some(usage.memory_limit_bytes.unwrap_or(0) as f64)
-    }),
-    ("container_memory_failures_total", "counter", "Cumulative count of major page faults.", false, |usage| {
-        Some(usage.major_page_faults as f64)
-    }),
-    ("container_processes", "gauge", "Number of processes running inside the container.", false, |usage| {
-        Some(usage.process_count as f64)
-    }),
-];
-
-type Counter = fn(&NetworkInterfaceUsage) -> u64;
-
-const NETWORK: [(&str, &str, Counter); 8] = [
-    ("container_network_receive_bytes_total", "Cumulative count of bytes received", |link| link.rx_bytes),
-    ("container_network_receive_packets_total", "Cumulative count of packets received", |link| link.rx_packets),
-    (
-        "container_network_receive_packets_dropped_total",
-        "Cumulative count of packets dropped while receiving",
-        |link| link.rx_dropped,
-    ),
-    ("container_network_receive_errors_total", "Cumulative count of errors encountered while receiving", |link| {
-        link.rx_errors
-    }),
-    ("container_network_transmit_bytes_total", "Cumulative count of bytes transmitted", |link| link.tx_bytes),
-    ("container_network_transmit_packets_total", "Cumulative count of packets transmitted", |link| link.tx_packets),
-    (
-        "container_network_transmit_packets_dropped_total",
-        "Cumulative count of packets dropped while transmitting",
-        |link| link.tx_dropped,
-    ),
-    ("container_network_transmit_errors_total", "Cumulative count of errors encountered while transmitting", |link| {
-        link.tx_errors
-    }),
-];
-
-type DeviceCounter = fn(&DeviceIo) -> u64;
-
-const BLOCK_IO: [(&str, &str, DeviceCounter); 4] = [
-    ("container_fs_reads_total", "Completed reads.", |io| io.reads),
-    ("container_fs_writes_total", "Completed writes.", |io| io.writes),
-    ("container_fs_reads_bytes_total", "Bytes read.", |io| io.read_bytes),
-    ("container_fs_writes_bytes_total", "Bytes written.", |io| io.written_bytes),
-];
-
-/// Answers a scrape.
+/// Responds to a scrape.
 ///
 /// # Errors
-/// When the runtime does not answer.
+/// The runtime does not respond.
 pub async fn metrics(context: &Context, statuses: &PodStatuses) -> Result<Response<Body>, Refusal> {
-    let pods = context.stats.list_pod_sandbox_stats(&PodSandboxFilter::default()).await;
-    let pods = pods.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    let images: BTreeMap<String, String> = statuses
-        .read()
-        .iter()
-        .flat_map(|(uid, found)| {
-            images(&found.pod, &found.status).map(move |(name, image)| (format!("{uid}/{name}"), image))
-        })
-        .gather();
-    let mut text = Text::default();
-    machine(&mut text);
-    let rows = rows(&pods, &images);
-    for (name, kind, help, has_cpu, value) in METRICS {
-        text.metric(name, kind, help);
-        for row in &rows {
-            let all = row.labels(("cpu", "total"));
-            if let Some(value) = value(row.usage) {
-                text.sample_at(name, &all[..all.len() - usize::from(!has_cpu)], value, row.usage.at);
+    let device = context.config.data_dir.metadata().map_or(0, |data| data.dev());
+    let disk = device_name(&format!("{}:{}", major(device), minor(device)));
+    Sample::take(context, statuses).await?.respond(MEDIA_TYPE, Box::new(move |sample| render(sample, &disk))).await
+}
+
+fn render(sample: &Sample, disk: &str) -> String {
+    let mut families = Families::default();
+    let pods = sample.pods.iter().flat_map(|pod| sample.of_pod(pod));
+    for cgroup in [sample.root()].into_iter().chain(sample.groups()).chain(pods) {
+        let name = cgroup.container.map_or("", |container| container.id.as_str());
+        let (sandbox, namespace, pod) =
+            cgroup.pod.map_or(("", "", ""), |pod| (&*pod.id, &*pod.metadata.namespace, &*pod.metadata.name));
+        // Without the instance's own cgroup, for queries such as `id=~"/kubepods.*"`.
+        let id = match &cgroup.usage.path {
+            Some(path) => format!("/{}", &path[path.find("kubepods").unwrap_or(0)..]),
+            None => format!("/kubepods/{sandbox}/{name}"),
+        };
+        let sandbox_id = format!("{id}/{sandbox}");
+        let labels = vec![
+            ("id", &*id),
+            ("image", cgroup.image),
+            ("name", name),
+            ("container", cgroup.name),
+            ("namespace", namespace),
+            ("pod", pod),
+        ];
+        let mut series = Series { families: &mut families, prefix: "container", labels, at: cgroup.usage.at };
+        counters(&mut series, &cgroup);
+        files(&mut series, &cgroup);
+        storage(&mut series, &cgroup, sample, disk);
+        if cgroup.pod.is_some() {
+            series.labels[..3].copy_from_slice(&[("id", &*sandbox_id), ("image", SANDBOX_IMAGE), ("name", sandbox)]);
+        }
+        network(&mut series, &cgroup);
+    }
+    let mut text = families.finish();
+    machine(&mut text, sample);
+    text.finish()
+}
+
+fn counters(series: &mut Series<'_>, cgroup: &Cgroup<'_>) {
+    let usage = &cgroup.usage;
+    series.add("cpu_usage_seconds_total", &[("cpu", "total")], Some(usage.cpu.as_secs_f64()));
+    series.add("last_seen", &[], Some(seconds(usage.at).floor()));
+    series.add("start_time_seconds", &[], cgroup.started.map(seconds));
+    let values = [
+        ("memory_usage_bytes", usage.memory_usage_bytes),
+        ("memory_working_set_bytes", usage.memory_working_set_bytes),
+        ("memory_rss", usage.memory_rss_bytes),
+        ("memory_swap", usage.memory_swap_bytes),
+        ("spec_memory_limit_bytes", usage.memory_limit_bytes.unwrap_or(0)),
+        ("threads", usage.process_count),
+        ("processes", cgroup.read("cgroup.procs").lines().count() as u64),
+    ];
+    series.add_all(&[], &values);
+    for scope in ["container", "hierarchy"] {
+        for (kind, count) in [("pgfault", usage.page_faults), ("pgmajfault", usage.major_page_faults)] {
+            series.add_all(&[("failure_type", kind), ("scope", scope)], &[("memory_failures_total", count)]);
+        }
+    }
+}
+
+/// One source of [`FILES`]. No limit is 0, as in cAdvisor.
+fn number(cgroup: &Cgroup<'_>, source: &str) -> Option<f64> {
+    let (source, divisor) = source.split_once('/').unwrap_or((source, "1"));
+    let (file, key) = source.split_once(':').map_or((source, String::new()), |(file, key)| (file, format!("{key} ")));
+    let text = cgroup.read(file);
+    let value = if text == "max\n" { 0 } else { field(&text, &key)? };
+    Some(if value < 1 << 62 { value as f64 / divisor.parse::<f64>().ok()? } else { 0.0 })
+}
+
+fn files(series: &mut Series<'_>, cgroup: &Cgroup<'_>) {
+    let is_v2 = cgroup.is_v2();
+    let limit = cgroup.read(if is_v2 { "cpu.max" } else { "cpu.cfs_quota_us" });
+    let quota = field(&limit, "");
+    series.add("spec_cpu_quota", &[], quota.map(|quota| quota as f64));
+    for line in FILES.lines().filter(|line| quota.is_some() || !line.starts_with("cpu_cfs")) {
+        let mut words = line.split(' ');
+        if let (Some(name), Some(source)) = (words.next(), words.nth(usize::from(is_v2))) {
+            series.add(name, &[], number(cgroup, source));
+        }
+    }
+    if !is_v2 {
+        return;
+    }
+    series.add("spec_cpu_period", &[], limit.split_whitespace().nth(1).and_then(|period| period.parse().ok()));
+    let shares = |weight: f64| (2.0 + (weight - 1.0) * 262_142.0 / 9999.0).floor();
+    series.add("spec_cpu_shares", &[], number(cgroup, "cpu.weight").map(shares));
+    for resource in ["cpu", "memory", "io"] {
+        for (line, name) in [("some", "waiting"), ("full", "stalled")] {
+            let total = cgroup.pressure(resource, line, "total").and_then(|micros| Some(micros.as_f64()? / 1e6));
+            series.add(&format!("pressure_{resource}_{name}_seconds_total"), &[], total);
+        }
+    }
+}
+
+fn storage(series: &mut Series<'_>, cgroup: &Cgroup<'_>, sample: &Sample, device: &str) {
+    let (disk, layer) = (&sample.disk, cgroup.container.map(|container| container.writable_layer.used_bytes));
+    if let Some(used) = layer.or(cgroup.is_root().then_some(disk.used_bytes)) {
+        let values = [
+            ("fs_usage_bytes", used),
+            ("fs_limit_bytes", disk.capacity_bytes),
+            ("fs_inodes_free", disk.inodes_free),
+            ("fs_inodes_total", disk.inodes),
+        ];
+        series.add_all(&[("device", device)], &values);
+    }
+    for (number, io) in &cgroup.usage.block_io {
+        let (device, (major, minor)) = (device_name(number), number.split_once(':').unwrap_or_default());
+        let values = [
+            ("fs_reads_total", io.reads),
+            ("fs_writes_total", io.writes),
+            ("fs_reads_bytes_total", io.read_bytes),
+            ("fs_writes_bytes_total", io.written_bytes),
+        ];
+        series.add_all(&[("device", &device)], &values);
+        for (operation, bytes) in [("Read", io.read_bytes), ("Write", io.written_bytes)] {
+            let labels = [("device", &*device), ("major", major), ("minor", minor), ("operation", operation)];
+            series.add_all(&labels, &[("blkio_device_usage_total", bytes)]);
+        }
+    }
+}
+
+fn network(series: &mut Series<'_>, cgroup: &Cgroup<'_>) {
+    for link in cgroup.interfaces() {
+        let values = [
+            ("network_receive_bytes_total", link.rx_bytes),
+            ("network_receive_packets_total", link.rx_packets),
+            ("network_receive_packets_dropped_total", link.rx_dropped),
+            ("network_receive_errors_total", link.rx_errors),
+            ("network_transmit_bytes_total", link.tx_bytes),
+            ("network_transmit_packets_total", link.tx_packets),
+            ("network_transmit_packets_dropped_total", link.tx_dropped),
+            ("network_transmit_errors_total", link.tx_errors),
+        ];
+        series.add_all(&[("interface", &link.name)], &values);
+    }
+}
+
+fn machine(text: &mut Text, sample: &Sample) {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    text.gauge("machine_cpu_cores", "Logical CPU cores.", &[], cores as u64);
+    text.gauge("machine_memory_bytes", "Installed memory.", &[], sample.machine.total_bytes);
+    text.gauge("machine_swap_bytes", "Swap space.", &[], sample.machine.swap_bytes);
+    text.gauge("cadvisor_version_info", "Always 1.", &[("kernelVersion", proc("sys/kernel/osrelease").trim())], 1);
+    text.gauge("container_scrape_error", "Always 0: an error fails the scrape.", &[], 0);
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_runtime::cgroup::Hierarchy;
+
+    use super::*;
+
+    #[test]
+    fn both_versions_of_cgroups_give_the_same_series() {
+        let v1 = "cpuacct.usage=1;cpuacct.stat=user 150;cpu.stat=throttled_time 2000000000;cpu.cfs_quota_us=500;cpu.shares=2;\
+            cpu.cfs_period_us=1000;memory.stat=total_cache 7;memory.oom_control=oom_kill_disable 0\noom_kill 3;\
+            memory.memsw.limit_in_bytes=9223372036854771712";
+        let v2 = "cpu.stat=user_usec 1500000\nthrottled_usec 2000000;cpu.max=500 1000;cpu.weight=1;memory.swap.max=max;\
+            memory.stat=file_mapped 1\nfile 7;memory.events=oom 9\noom_kill 3;io.pressure=full avg10=0.00 total=250000";
+        for files in [v1, v2] {
+            let root = tempfile::tempdir().unwrap();
+            let folder = root.path().join("kubepods");
+            std::fs::create_dir(&folder).unwrap();
+            for (file, text) in files.split(';').map(|pair| pair.split_once('=').unwrap()) {
+                std::fs::write(folder.join(file), format!("{text}\n")).unwrap();
+            }
+            let mounts = ["cpu", "cpuacct", "memory"].map(|name| (name.to_owned(), root.path().to_owned()));
+            let cgroups = if files == v1 { Hierarchy::V1(mounts.into()) } else { Hierarchy::V2(root.path().into()) };
+            let text = render(&Sample::fake(cgroups), "disk");
+            for (name, expected) in [
+                ("cpu_user_seconds_total", Some("1.5")),
+                ("cpu_cfs_throttled_seconds_total", Some("2")),
+                ("spec_cpu_quota", Some("500")),
+                ("spec_cpu_period", Some("1000")),
+                ("spec_cpu_shares", Some("2")),
+                ("spec_memory_swap_limit_bytes", Some("0")),
+                ("memory_cache", Some("7")),
+                ("oom_events_total", Some("3")),
+                ("pressure_io_stalled_seconds_total", (files == v2).then_some("0.25")),
+            ] {
+                let mut lines = text.lines().filter(|line| line.contains(r#"id="/kubepods""#));
+                let line = lines.find(|line| line.starts_with(&format!("container_{name}{{")));
+                assert_eq!(line.and_then(|line| line.split(' ').nth(1)), expected, "{name} in {text}");
             }
         }
     }
-    block_io(&mut text, &rows);
-    for (name, help, value) in NETWORK {
-        text.metric(name, "counter", help);
-        for pod in &pods {
-            for link in &pod.network {
-                let labels = [
-                    ("id", pod.id.as_str()),
-                    ("image", ""),
-                    ("interface", link.name.as_str()),
-                    ("namespace", pod.metadata.namespace.as_str()),
-                    ("pod", pod.metadata.name.as_str()),
-                ];
-                text.sample_at(name, &labels, value(link), pod.usage.at);
-            }
-        }
-    }
-    Ok(answer(StatusCode::OK, MEDIA_TYPE, text.finish()))
-}
-
-fn block_io(text: &mut Text, rows: &[Row<'_>]) {
-    let mut devices = BTreeMap::new();
-    for (name, help, value) in BLOCK_IO {
-        text.metric(name, "counter", help);
-        for row in rows {
-            for (number, io) in &row.usage.block_io {
-                let device = devices.entry(number).or_insert_with(|| device_name(number));
-                text.sample_at(name, &row.labels(("device", device)), value(io), row.usage.at);
-            }
-        }
-    }
-}
-
-fn rows<'a>(pods: &'a [PodSandboxStats], images: &'a BTreeMap<String, String>) -> Vec<Row<'a>> {
-    let mut rows = Vec::new();
-    for pod in pods {
-        rows.push(Row { container: "", id: &pod.id, image: "", pod, usage: &pod.usage });
-        rows.extend(pod.containers.iter().map(|one| {
-            let container = one.labels.get(labels::CONTAINER_NAME).unwrap_or(&one.metadata.name);
-            let image = images.get(&format!("{}/{container}", pod.metadata.uid)).map_or("", String::as_str);
-            Row { container, id: &one.id, image, pod, usage: &one.usage }
-        }));
-    }
-    rows
-}
-
-/// Containers and their images: what runs, else what is asked for.
-fn images(pod: &Pod, status: &PodStatus) -> impl Iterator<Item = (String, String)> + use<> {
-    let spec = pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    let wanted = spec.map(|one| (one.name.clone(), one.image.clone().unwrap_or_default()));
-    let running = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-    let running = running.map(|one| (one.name.clone(), one.image.clone()));
-    let images: BTreeMap<String, String> = wanted.chain(running).filter(|(_, image)| !image.is_empty()).gather();
-    images.into_iter()
-}
-
-fn machine(text: &mut Text) {
-    text.metric("machine_cpu_cores", "gauge", "Number of logical CPU cores.");
-    text.sample("machine_cpu_cores", &[], std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
-    text.metric("machine_memory_bytes", "gauge", "Amount of memory installed on the machine.");
-    text.sample("machine_memory_bytes", &[], Machine::read().total_bytes);
 }

@@ -17,7 +17,9 @@
 //! | [`upgrade`] | `/coracle/upgrade` |
 //! | [`cadvisor`] | `/metrics/cadvisor` |
 //! | here | `/metrics/probes` |
-//! | [`stats`], [`volume_stats`] | `/stats/summary`, `/metrics`, `/metrics/resource` |
+//! | [`summary`] | `/stats/summary` |
+//! | [`sample`] | what one scrape reads |
+//! | [`stats`], [`volume_stats`] | `/metrics`, `/metrics/resource` |
 
 pub mod cadvisor;
 pub mod channel;
@@ -27,10 +29,12 @@ pub mod local_path;
 pub mod log_file;
 pub mod logs;
 pub mod port_forward;
+pub mod sample;
 pub mod spdy;
 pub mod stats;
 mod stream_exec;
 pub mod stream_forward;
+pub mod summary;
 pub mod upgrade;
 pub mod volume_stats;
 
@@ -148,10 +152,16 @@ impl NodeService {
             _ if path == diagnosis::PATH => self.probe_network().await,
             _ if path == ANNOUNCEMENTS_PATH => self.announce(request).await,
             ["metrics", "cadvisor"] => cadvisor::metrics(&self.context, &self.statuses).await,
-            ["stats", "summary"] => stats::summary(&self.context, &self.statuses).await,
-            ["metrics"] => Ok(stats::metrics(&self.context, &self.statuses, &(self.ingress)().await).await),
+            ["stats", "summary"] => {
+                let is_full = query.get("only_cpu_and_memory") != Some("true");
+                summary::respond(&self.context, &self.statuses, self.usage.clone(), is_full).await
+            }
+            ["metrics"] => {
+                let has_dns = query.get("dns") != Some("false");
+                Ok(stats::metrics(&self.context, &self.statuses, &(self.ingress)().await, has_dns).await)
+            }
             ["metrics", "probes"] => Ok(probe_metrics()),
-            ["metrics", "resource"] => stats::resource_metrics(&self.context).await,
+            ["metrics", "resource"] => stats::resource_metrics(&self.context, &self.statuses).await,
             ["containerLogs", namespace, pod, container] => self.logs(namespace, pod, container, &query).await,
             ["exec", namespace, pod, container] | ["exec", namespace, pod, _, container] => {
                 self.exec(request, namespace, pod, container, &query, exec::Mode::Exec).await

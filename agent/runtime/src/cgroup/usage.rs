@@ -36,6 +36,7 @@ impl Hierarchy {
         };
         let memory = self.memory(path).unwrap_or_else(|| memory_of_processes(self.pids(path)));
         Ok(CgroupStats {
+            path: Some(path.to_owned()),
             at: SystemTime::now(),
             cpu,
             quota_periods: time("nr_periods"),
@@ -72,6 +73,12 @@ impl Hierarchy {
     /// Version 2: the file that is modified whenever the cgroup reaches its own memory limit.
     pub fn memory_events(&self, path: &str) -> Option<PathBuf> {
         self.folder("memory", path).filter(|_| self.is_v2()).map(|folder| folder.join("memory.events.local"))
+    }
+
+    /// The text of a file such as `memory.stat`; empty if the kernel lacks it.
+    pub fn read(&self, path: &str, file: &str) -> String {
+        let controller = file.split('.').next().filter(|name| *name != "cgroup").unwrap_or("cpu");
+        self.folder(controller, path).and_then(|folder| fs::read_to_string(folder.join(file)).ok()).unwrap_or_default()
     }
 
     fn value(&self, controller: &str, path: &str, file: &str) -> Option<u64> {
