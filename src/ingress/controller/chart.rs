@@ -9,9 +9,13 @@ use coracle_routes::cluster::services::{self, Balancer};
 use crate::notices::{Notice, Severity};
 
 /// The HelmChartConfig then applies to that chart, and its IngressClass takes the routes over.
-const INSTALL_TRAEFIK: &str = "to run the real Traefik with these values: echo 'apiVersion: helm.cattle.io/v1;kind: HelmChart;\
-    metadata: {name: traefik, namespace: kube-system};spec: {chart: traefik, repo: \"https://traefik.github.io/charts\"}' \
-    | tr ';' '\\n' | coracle kubectl apply -f -";
+fn install_traefik(version: &serde_json::Value) -> String {
+    format!(
+        "to run the real Traefik with these values: echo 'apiVersion: helm.cattle.io/v1;kind: HelmChart;metadata: {{name: traefik, \
+         namespace: kube-system}};spec: {{chart: traefik, version: {version}.x, repo: \"https://traefik.github.io/charts\"}}' \
+         | tr ';' '\\n' | coracle kubectl apply -f -"
+    )
+}
 
 /// `refusal` is why the API has not accepted a Service of the chart.
 pub(crate) fn notices(objects: &Objects, balancer: Balancer, refusal: &str) -> Vec<Notice> {
@@ -33,7 +37,12 @@ pub(crate) fn notices(objects: &Objects, balancer: Balancer, refusal: &str) -> V
     };
     add("InvalidValues", effect, text(object, "error"), None);
     add("InvalidValues", "its Service was refused", refusal, None);
-    add("UnsupportedValues", "the built-in proxy does not support", text(object, "unsupported"), Some(INSTALL_TRAEFIK));
+    add(
+        "UnsupportedValues",
+        "the built-in proxy does not support",
+        text(object, "unsupported"),
+        Some(&install_traefik(&object["chart"])),
+    );
     add("IgnoredValues", "these values have no effect on the built-in proxy", text(object, "ignored"), None);
     if balancer == Balancer::Nodes {
         let remedy = "set loadbalancer-pool, or for MetalLB or kube-vip add servicelb to --disable";

@@ -59,10 +59,16 @@ fn held(source: &Source, kind: Kind) -> Vec<&str> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_route_of_ours_only_three_collections_are_watched() {
-    let (client, listed) = api(shop("haproxy"), "");
-    Source::new(client).changed().await;
-    assert_eq!(Vec::from_iter(listed.lock().clone()), ["customresourcedefinitions", "ingressclasses", "ingresses"]);
+async fn without_a_route_of_ours_only_what_could_make_one_is_watched() {
+    let idle = "customresourcedefinitions helmchartconfigs ingressclasses ingresses ingressroutes ingressroutetcps";
+    for (collections, settings) in [(json!({}), ""), (shop("haproxy"), "helmcharts namespaces pods")] {
+        let (client, listed) = api(collections, "");
+        Source::new(client).changed().await;
+        assert_eq!(
+            *listed.lock(),
+            BTreeSet::from_iter(idle.split(' ').chain(settings.split_whitespace()).map(str::to_owned))
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

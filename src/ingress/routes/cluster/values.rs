@@ -49,12 +49,13 @@ pub fn merge(values: &mut Value, later: &Value) {
     }
 }
 
-/// The object of [`crate::Kind::Settings`] for these values. `unsupported` and `ignored` name the options without effect.
+/// The object of [`crate::Kind::Settings`] for these values. `unsupported` and `ignored` name the options without effect,
+/// and `chart` is the version that could run them.
 ///
 /// # Errors
 /// The first invalid value.
 pub fn digest(values: &Value) -> Result<Value, InvalidValue> {
-    let mut object = json!({"env": values["env"], "envFrom": values["envFrom"]});
+    let mut object = json!({"env": values["env"], "envFrom": values["envFrom"], "chart": chart_version(values)});
     let services = services::of_values(&values["service"]);
     let mut spec = json!({"tlsStore": values["tlsStore"], "tlsOptions": values["tlsOptions"], "services": services});
     let mut trial = Cluster { all_entry_points: EntryPoint::of_chart(), ..Cluster::default() };
@@ -92,6 +93,21 @@ pub fn digest(values: &Value) -> Result<Value, InvalidValue> {
         object[field] = format!("{:.400}", Vec::from_iter(keys).join(", ")).into();
     }
     Ok(object)
+}
+
+/// A major version of the chart that accepts these spellings. From 39 on, it refuses unknown values.
+fn chart_version(values: &Value) -> u8 {
+    let in_port = |key: &str, is: fn(&Value) -> bool| members(&values["ports"]).any(|(_, port)| is(&port[key]));
+    let signs = [
+        (24, in_port("redirectTo", Value::is_string)),
+        (26, in_port("expose", Value::is_boolean)),
+        (32, values["certResolvers"].is_object()),
+        (33, in_port("redirectTo", Value::is_object)),
+        (38, in_port("redirections", Value::is_object) || in_port("tls", Value::is_object)),
+        (41, values["accessLog"].is_object() || values["providers"]["file"]["content"].is_object()),
+        (39, in_port("http", Value::is_object)),
+    ];
+    signs.into_iter().find(|(_, is_shown)| *is_shown).map_or(38, |(version, _)| version)
 }
 
 fn check(spec: &Value) -> Result<(), InvalidValue> {

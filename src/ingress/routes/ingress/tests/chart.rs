@@ -57,6 +57,7 @@ fn nodes_and_findings_get_no_credential() {
     }));
     assert!(["spec", "ignored"].iter().all(|field| !object[field].to_string().contains("hidden")), "{object}");
     assert_eq!(object["resolvers"]["le"]["eab.hmacencoded"], "hidden");
+    assert_eq!(object["chart"], 32);
     assert_eq!(object["unsupported"], "experimental.plugins.bouncer");
 }
 
