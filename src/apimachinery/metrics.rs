@@ -16,6 +16,10 @@ use crate::ordering::Order;
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Where upstream's kubelet serves metrics (TCP).
 pub const KUBELET_PORT: u16 = 10250;
+/// That of CoreDNS.
+pub const DNS_METRICS_PORT: u16 = 9153;
+/// The annotation of a Node that serves it.
+pub const DNS_METRICS_ANNOTATION: &str = "coracle.io/dns-metrics";
 /// Where upstream's controller manager does.
 pub const CONTROLLER_MANAGER_PORT: u16 = 10257;
 /// Where upstream's scheduler does.

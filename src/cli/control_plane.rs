@@ -66,6 +66,12 @@ impl TokenArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Controllers")]
 pub struct ControllerArgs {
+    /// Address on which any client reaches the metrics ports 10257 and 10250, unless --metrics-bind-address is set
+    #[arg(long, env = "CORACLE_CONTROLLER_MANAGER_BIND_ADDRESS", value_name = "IP")]
+    pub controller_manager_bind_address: Option<std::net::IpAddr>,
+    /// Address on which any client reaches the metrics ports 10259 and 10250, unless --metrics-bind-address is set
+    #[arg(long, env = "CORACLE_SCHEDULER_BIND_ADDRESS", value_name = "IP")]
+    pub scheduler_bind_address: Option<std::net::IpAddr>,
     /// Time without a heartbeat after which a node is NotReady; nodes send one every 10s (default: 50s)
     #[arg(long, value_parser = positive_duration, value_name = "TIME")]
     node_monitor_grace_period: Option<Duration>,

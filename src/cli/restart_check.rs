@@ -42,7 +42,7 @@ fn check_node(node: &NodeSettings, runs_pods: bool) -> anyhow::Result<()> {
     if runs_pods {
         Registries::new(node.images.registries.clone(), node.resolv_conf.clone()).map_err(|error| anyhow!(error))?;
     }
-    node.metrics_address.map_or(Ok(()), |ip| check_address("metrics-bind-address", ip))
+    node.metrics.all.map_or(Ok(()), |ip| check_address("metrics-bind-address", ip))
 }
 
 fn check_address(flag: &str, ip: IpAddr) -> anyhow::Result<()> {

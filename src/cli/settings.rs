@@ -83,9 +83,11 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         let text = "--max-requests-inflight and --max-mutating-requests-inflight: expected a sum greater than 0";
         faults.0.push(text.to_owned());
     }
-    let (Some(node), Some(kubeconfig_mode), true) = (node, kubeconfig_mode, faults.0.is_empty()) else {
+    let (Some(mut node), Some(kubeconfig_mode), true) = (node, kubeconfig_mode, faults.0.is_empty()) else {
         bail!("invalid settings:\n  {}", faults.0.join("\n  "));
     };
+    node.metrics.controller_manager = args.controllers.controller_manager_bind_address;
+    node.metrics.scheduler = args.controllers.scheduler_bind_address;
     let snapshots = coracle_backup::snapshots::Settings {
         schedule,
         name: args.snapshot_name.clone(),
@@ -115,6 +117,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         node_monitor: args.controllers.node_monitor(),
         terminated_pods_kept: args.controllers.terminated_pods_kept(),
         agent: !args.disable_agent,
+        runtime_classes: !args.node.disable.iter().any(|name| name == "runtimes"),
         snapshots,
         access,
         admission,

@@ -54,7 +54,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::metrics::{Component, port};
+use crate::metrics::opening;
 use crate::upgrade::Upgrader;
 
 /// What the command line decided for the node of this machine, checked; a server has one, too.
@@ -104,8 +104,8 @@ pub struct NodeSettings {
     pub storage_dir: Option<PathBuf>,
     /// The folder shared with CSI drivers; none: `DATA/agent/kubelet`.
     pub kubelet_root: Option<PathBuf>,
-    /// Where the metrics ports listen; none: they are closed.
-    pub metrics_address: Option<IpAddr>,
+    /// Where the metrics ports accept any client.
+    pub metrics: opening::Addresses,
     /// Where containers log.
     pub logs: LogOptions,
     /// Where images come from and when they go.
@@ -155,7 +155,6 @@ impl NodeSettings {
             allowed_unsafe_sysctls: self.allowed_unsafe_sysctls.clone(),
             kubelet_root: self.kubelet_root.clone(),
             storage_dir: self.storage_dir.clone(),
-            has_metrics_port: self.metrics_address.is_some(),
             logs: self.logs.clone(),
             images: self.images.clone(),
             dns: self.dns,
@@ -242,7 +241,7 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
         node_name: name.clone(),
         findings: config.findings.clone(),
         agent_dir: config.agent_dir(),
-        resolv_conf: settings.node.resolv_conf,
+        resolv_conf: settings.node.resolv_conf.clone(),
     };
     // First of all: who doesn't listen to the signal is ended by it.
     let (tasks, rotate) = (TaskTracker::new(), Arc::new(Notify::new()));
@@ -291,16 +290,9 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
         changed.cancel();
         stop.cancel();
     }));
-    let link = match settings.node.metrics_address {
-        Some(ip) => {
-            let (link, listener) = coracle_common::link::node_link();
-            let kubelet = Component::Kubelet { node: config.node_name.clone(), link, reports_process: true };
-            port::open(ip, kubelet, client.clone(), &shutdown).await?;
-            Some(listener)
-        }
-        None => None,
-    };
-    let access = Access { client, link, servers: Some(servers), keys };
+    let (link, listener) = coracle_common::link::node_link();
+    opening::start_node(&settings.node, &config, link, &client, None, &shutdown);
+    let access = Access { client, link: Some(listener), servers: Some(servers), keys };
     let outcome = coracle_agent::run(config, access, shutdown.clone()).await.context("run the node");
     shutdown.cancel();
     tasks.close();

@@ -14,6 +14,8 @@ use super::Settings;
 
 /// The namespaces that upstream's API server makes.
 pub const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
+/// Those of k3s, each named after its handler.
+const RUNTIME_CLASSES: &str = "crun lunatic nvidia nvidia-experimental slight spin wasmedge wasmer wasmtime wws";
 
 /// Makes the system namespaces; everything else needs them.
 pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
@@ -31,6 +33,16 @@ pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
 
 /// Makes what is missing. Repeatable. What is behind the `kubernetes` Service is [`coracle_system_controllers::api_endpoints`]'s to write.
 pub async fn ensure(client: &Client, settings: &Settings) -> anyhow::Result<()> {
+    // Only in a new cluster: the class `nvidia` opens a node's GPUs to every pod.
+    if settings.runtime_classes
+        && get(client, "/apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical").await?.is_none()
+    {
+        let classes = RUNTIME_CLASSES.split(' ').map(|name| {
+            let class = json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": name}, "handler": name});
+            create(client, "/apis/node.k8s.io/v1/runtimeclasses", class)
+        });
+        futures::future::try_join_all(Vec::from_iter(classes)).await?;
+    }
     for (name, value, what) in [
         (
             "system-node-critical",
@@ -110,13 +122,14 @@ async fn label_dns_service(client: &Client, is_ours: bool) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Has no selector: the responder of every node answers on the address itself.
+/// The responder of every node serves the address itself. Only the metrics port has endpoints.
 async fn dns_service(client: &Client, addresses: &[IpAddr]) -> anyhow::Result<()> {
     let service = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {
             "name": "kube-dns", "namespace": "kube-system",
             "labels": {"k8s-app": "kube-dns", "kubernetes.io/cluster-service": "true", "kubernetes.io/name": "CoreDNS"},
+            "annotations": {"prometheus.io/port": "9153", "prometheus.io/scrape": "true"},
         },
         "spec": {
             "type": "ClusterIP", "clusterIP": addresses.first(), "clusterIPs": addresses,
@@ -124,7 +137,9 @@ async fn dns_service(client: &Client, addresses: &[IpAddr]) -> anyhow::Result<()
             "ports": [
                 {"name": "dns", "port": 53, "protocol": "UDP", "targetPort": 53},
                 {"name": "dns-tcp", "port": 53, "protocol": "TCP", "targetPort": 53},
+                {"name": "metrics", "port": 9153, "protocol": "TCP", "targetPort": 9153},
             ],
+            "selector": {"k8s-app": "kube-dns"},
         },
     });
     create(client, "/api/v1/namespaces/kube-system/services", service).await

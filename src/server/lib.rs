@@ -67,7 +67,7 @@
 //! | manifests | the records of applied files | with leadership, once the API is open | with leadership |
 //! | flow control | which requests are worked on | with the listener | with `shutdown` |
 //! | FlowSchema statuses | their conditions | with leadership, once the API is open | with leadership |
-//! | metrics ports | their connections | with the listener, if `--metrics-bind-address` is set | with `shutdown` |
+//! | metrics ports | their connections | with the listener or the node | with `shutdown` |
 //! | metrics Services | two Services in `kube-system` | with leadership, once the API is open | with leadership |
 //! | upgrade | the plan and the cluster version, while this server leads | once the API is ready | with `shutdown` |
 //! | snapshots | scheduled snapshots and their uploads | with the listener | with `shutdown` |

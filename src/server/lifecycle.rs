@@ -133,9 +133,7 @@ impl Server {
         flow_objects::attach(&api);
         metrics::attach(&api, &cluster.node);
         crate::ingress_feed::attach(&api, &settings.node.findings);
-        if let Some(ip) = settings.node.metrics_address {
-            metrics::open_ports(&api, ip).await?;
-        }
+        metrics::start_ports(&api, &settings.node);
         let listen = Critical::ApiListener.run(Box::pin(listener.serve(service, shutdown.clone())));
         let mut tasks = vec![("listener", coracle_tasks::spawn(listen))];
         let running = Running { settings, cluster, security, api, readiness, shutdown };

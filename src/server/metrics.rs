@@ -2,7 +2,6 @@
 //! other two processes serve on ports of their own. Each figure is in one of them only, so that nobody who scrapes all three sees
 //! anything twice.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_apimachinery::body::Body;
@@ -52,12 +51,12 @@ fn answer(api: &ApiServer, node: &Node, uri: &Uri) -> Response<Body> {
     respond(StatusCode::OK, MEDIA_TYPE, text.finish().into())
 }
 
-/// Opens the ports of controller manager and scheduler on `ip`.
-///
-/// # Errors
-/// A port cannot be bound.
-pub async fn open_ports(api: &ApiServer, ip: IpAddr) -> anyhow::Result<()> {
+/// Keeps the ports of controller manager and scheduler.
+pub fn start_ports(api: &ApiServer, settings: &coracle_node::NodeSettings) {
     let client_for = identities::client_for(api);
-    port::open(ip, Component::ControllerManager, client_for(INFORMER_USER), &api.shutdown()).await?;
-    port::open(ip, Component::Scheduler, client_for(coracle_scheduler::USER), &api.shutdown()).await
+    for (component, user) in
+        [(Component::ControllerManager, INFORMER_USER), (Component::Scheduler, coracle_scheduler::USER)]
+    {
+        port::Port::new(component, settings, client_for(user)).start(&api.shutdown());
+    }
 }

@@ -21,7 +21,7 @@ use coracle_host::key_generation::KeyGeneration;
 use coracle_host::secret_file::Seal;
 use coracle_kubelet::AgentConfig;
 use coracle_kubelet::node::address::ServerAddress;
-use coracle_node::metrics::{Component, port};
+use coracle_node::metrics::opening;
 use coracle_system_controllers::objects::get;
 use coracle_tasks::Task;
 use rustls_pki_types::CertificateDer;
@@ -71,8 +71,7 @@ pub async fn run(
     holder.confirm(&settings.node.name);
     let client = coracle_apiserver::client(api, Identity::node(&settings.node.name));
     let (link, listener) = coracle_common::link::node_link();
-    let kubelet = Component::Kubelet { node: settings.node.name.clone(), link: link.clone(), reports_process: false };
-    let metrics_address = settings.node.metrics_address;
+    opening::start_node(&settings.node, &config, link.clone(), &client, Some(&security.keys), shutdown);
     let _registration = api.links().register(&settings.node.name, link);
     let keys = KeyGeneration::default();
     let servers = other_servers(&config, &security.keys, &keys, own, shutdown)
@@ -85,11 +84,6 @@ pub async fn run(
     coracle_tasks::spawn(
         Task::NodeLabels.until(shutdown).run(arguments, |(client, node, labels)| label_role(client, node, labels)),
     );
-    if let Some(ip) = metrics_address
-        && let Err(error) = port::open(ip, kubelet, access.client.clone(), shutdown).await
-    {
-        tracing::error!(error = format!("{error:#}"), "the node runs without its metrics port");
-    }
     let findings = config.findings.clone();
     let ended = tokio::select! {
         ended = Box::pin(coracle_agent::run(config, access, shutdown.clone())) => ended,

@@ -1,5 +1,5 @@
 //! The Services by which kube-prometheus finds schedulers and controller managers. They exist while the leader runs with
-//! `--metrics-bind-address`, and list every member: a server that is down shows as a target that is down.
+//! an address for their ports, and list every member: a server that is down shows as a target that is down.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -20,17 +20,17 @@ const JOBS: [(&str, u16); 2] =
     [("kube-controller-manager", CONTROLLER_MANAGER_PORT), ("kube-scheduler", SCHEDULER_PORT)];
 
 /// Keeps the Services current for a term of leadership, or removes them once if the ports are closed.
-pub fn start(term: &Term, client: &Client, node: &Node, ports_open: bool) {
+pub fn start(term: &Term, client: &Client, node: &Node, ports_open: [bool; 2]) {
     let (client, node) = (client.clone(), node.clone());
     term.start_task("metrics-services", move || run(client.clone(), node.clone(), ports_open));
 }
 
-async fn run(client: Client, node: Node, ports_open: bool) {
+async fn run(client: Client, node: Node, ports_open: [bool; 2]) {
     loop {
         let servers = node.members().into_iter().filter_map(|member| member.address.parse::<SocketAddr>().ok());
         let servers = servers.map(|address| address.ip()).collect();
         match reconcile(&client, &servers, ports_open).await {
-            Ok(()) if !ports_open => std::future::pending().await,
+            Ok(()) if ports_open == [false; 2] => std::future::pending().await,
             Ok(()) => {}
             Err(error) => {
                 tracing::warn!(error = format!("{error:#}"), "failed to update the Services of the metrics ports")
@@ -40,10 +40,10 @@ async fn run(client: Client, node: Node, ports_open: bool) {
     }
 }
 
-async fn reconcile(client: &Client, servers: &BTreeSet<IpAddr>, ports_open: bool) -> anyhow::Result<()> {
-    for (job, port) in JOBS {
+async fn reconcile(client: &Client, servers: &BTreeSet<IpAddr>, ports_open: [bool; 2]) -> anyhow::Result<()> {
+    for ((job, port), is_open) in JOBS.into_iter().zip(ports_open) {
         for (path, object) in desired(job, port, servers) {
-            match (get(client, &path).await?, ports_open) {
+            match (get(client, &path).await?, is_open) {
                 (Some(stored), true) if matches(&stored, &object) => {}
                 (_, true) => apply(client, &path, &object).await?,
                 (Some(_), false) => delete(client, &path).await?,

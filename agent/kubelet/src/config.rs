@@ -107,8 +107,8 @@ pub struct AgentConfig {
     pub storage_dir: Option<PathBuf>,
     /// The folder shared with CSI drivers (`--kubelet-root-dir`); none: `agent/kubelet` in `data_dir`.
     pub kubelet_root: Option<PathBuf>,
-    /// The process serves this node's metrics on the kubelet's port, which the node's status then names.
-    pub has_metrics_port: bool,
+    /// Shared with the listeners, which belong to the process.
+    pub metrics_ports: std::sync::Arc<crate::metrics::Ports>,
     /// Where containers log, and how much of it is kept.
     pub logs: LogOptions,
     /// How many pods the node admits.
@@ -189,7 +189,7 @@ impl AgentConfig {
             hello: &[],
             storage_dir: None,
             kubelet_root: None,
-            has_metrics_port: false,
+            metrics_ports: std::sync::Arc::default(),
             logs: LogOptions::default(),
             max_pods: 110,
             pressure_transition: crate::eviction::signals::TRANSITION_PERIOD,

@@ -6,8 +6,10 @@ use std::time::Instant;
 use coracle_apimachinery::client::metrics::ClientMetrics;
 use coracle_apimachinery::metrics::{Counter, Histogram, SECONDS, Text};
 use coracle_common::pod::containers;
+use coracle_network::scrapers::Scrapers;
 use coracle_runtime::RuntimeResult;
 use coracle_volumes::metrics::STORAGE;
+use tokio::sync::{SetOnce, watch};
 
 use super::worker::PodStatuses;
 
@@ -39,6 +41,17 @@ static RUNTIME_DURATION: Histogram = Histogram::new(
     SECONDS,
 );
 
+/// What a node and its metrics ports know of each other.
+#[derive(Debug, Default)]
+pub struct Ports {
+    /// Set when the node's network has started.
+    pub scrapers: SetOnce<watch::Receiver<Scrapers>>,
+    /// Whether the kubelet's port is open. The Node names only open ports, so that no token goes to another program.
+    pub kubelet: watch::Sender<bool>,
+    /// Whether that of the DNS is.
+    pub dns: watch::Sender<bool>,
+}
+
 /// Awaits and counts a call of the container runtime.
 ///
 /// # Errors
@@ -59,7 +72,6 @@ pub fn write(text: &mut Text, node: &str, statuses: &PodStatuses) {
     text.gauge("kubelet_node_name", "Always 1; rules join on it to identify an instance.", &[("node", node)], 1);
     write_pods(text, statuses);
     API_REQUESTS.write(text);
-    coracle_network::dns::metrics::write(text);
     for counter in [&EVICTIONS, &RUNTIME_CALLS, &RUNTIME_ERRORS] {
         counter.write(text);
     }

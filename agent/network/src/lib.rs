@@ -15,6 +15,7 @@
 //! | [`conflicts`] | networks and programs of the machine that collide with ours |
 //! | [`diagnosis`] | the probes of `coracle status` |
 //! | [`attach`] | one pod's veth pair |
+//! | [`bandwidth`] | the queues that limit it |
 //! | [`cni`] | pods on the network of CNI plug-ins |
 //! | [`announce`] | ARP and NDP for addresses of load balancers and for the API address |
 //! | [`nodes`] | what is kept of Node objects |
@@ -22,6 +23,7 @@
 //! | [`proxy`] | Services and EndpointSlices to nftables |
 //! | [`policy`] | NetworkPolicies to nftables |
 //! | [`ingress`] | the ports of routes, and the Services that hold ports of this node |
+//! | [`scrapers`] | who may connect to the metrics ports |
 //! | `firewall` | accept rules in the host's iptables and firewalld |
 //! | [`nft`] | nftables transactions |
 //! | [`netlink`] | sockets, messages, links, routes, conntrack |
@@ -37,6 +39,7 @@
 pub mod announce;
 pub mod attach;
 pub mod autonomy;
+pub mod bandwidth;
 pub mod check;
 pub mod cni;
 pub mod config;
@@ -60,6 +63,7 @@ pub mod proxy;
 pub mod recall;
 mod repair;
 mod routing;
+pub mod scrapers;
 pub mod sysctl;
 pub mod teardown;
 
@@ -88,6 +92,8 @@ pub struct PodNetworkRequest {
     pub netns: PathBuf,
     /// `containers[].ports[]` that have a `hostPort`.
     pub host_ports: Vec<HostPort>,
+    /// The pod's [`bandwidth::ANNOTATIONS`].
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// Transport protocols that a port can have.
@@ -138,13 +144,18 @@ pub trait PodNetwork: Send + Sync {
     /// Detaches every pod that is not in `live`: called once at start, after the runtime has found its sandboxes.
     fn retain<'a>(&'a self, live: &'a BTreeSet<String>) -> BoxFuture<'a, Result<(), NetworkError>>;
 
-    /// As [`attach`](Self::attach), but CNI plug-ins do it once they have taken over the node.
+    /// As [`attach`](Self::attach), but through CNI plug-ins if the node has any.
     fn attach_sandbox<'a>(
         &'a self,
         request: &'a PodNetworkRequest,
         _sandbox: cni::Sandbox,
     ) -> BoxFuture<'a, Result<PodAddresses, NetworkError>> {
         self.attach(request)
+    }
+
+    /// Whether no pod can be attached until the node's first CNI configuration arrives.
+    fn awaits_plugin(&self) -> bool {
+        false
     }
 
     /// Whether a pod that was attached needs a new sandbox, because the node has changed to another network or lost its record.

@@ -51,6 +51,8 @@ struct RawMeta {
 struct RawAnnotations {
     #[serde(rename = "coracle.io/wireguard-public-key")]
     public_key: Option<String>,
+    #[serde(rename = "coracle.io/dns-metrics")]
+    dns_metrics: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -122,12 +124,15 @@ pub struct Addresses {
     pub internal: BTreeSet<IpAddr>,
     /// Of any type.
     pub all: BTreeSet<IpAddr>,
+    /// A node serves the metrics port of the DNS.
+    pub has_dns_metrics: bool,
 }
 
 /// Follows the addresses of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct AddressTracker {
-    by_node: BTreeMap<String, Vec<(IpAddr, bool)>>,
+    /// Each address, whether it is internal, and whether it has the metrics port of the DNS.
+    by_node: BTreeMap<String, Vec<(IpAddr, bool, bool)>>,
     is_listing: bool,
 }
 
@@ -145,7 +150,8 @@ impl AddressTracker {
             }
             Event::Applied(object) => {
                 let raw: RawNode = serde_json::from_slice(&object.json).ok()?;
-                let parse = |one: RawAddress| Some((one.address.parse().ok()?, one.kind == "InternalIP"));
+                let has_port = raw.metadata.annotations.is_some_and(|all| all.dns_metrics.is_some());
+                let parse = |one: RawAddress| Some((one.address.parse().ok()?, one.kind == "InternalIP", has_port));
                 let own: Vec<_> = raw.status.addresses.into_iter().flatten().filter_map(parse).collect();
                 self.by_node.insert(object.name.clone(), own.clone()) != Some(own)
             }
@@ -153,8 +159,9 @@ impl AddressTracker {
         };
         let all = self.by_node.values().flatten();
         (changed && !self.is_listing).then(|| Addresses {
-            internal: all.clone().filter(|(_, is_internal)| *is_internal).map(|(ip, _)| *ip).collect(),
-            all: all.map(|(ip, _)| *ip).collect(),
+            internal: all.clone().filter(|(_, is_internal, _)| *is_internal).map(|(ip, ..)| *ip).collect(),
+            has_dns_metrics: all.clone().any(|(.., has_port)| *has_port),
+            all: all.map(|(ip, ..)| *ip).collect(),
         })
     }
 }

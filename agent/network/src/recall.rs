@@ -64,8 +64,12 @@ pub const SLICES: Collection = Collection {
     keep: &[&["addressType"], &["ports"], &["endpoints"]],
 };
 /// Namespaces.
-pub const NAMESPACES: Collection =
-    Collection { path: "/api/v1/namespaces", is_strict: false, folder: "namespaces", keep: &[] };
+pub const NAMESPACES: Collection = Collection {
+    path: "/api/v1/namespaces",
+    is_strict: false,
+    folder: "namespaces",
+    keep: &[&["metadata", "annotations", coracle_apimachinery::defaults::WiderDefault::KubeletPort.annotation()]],
+};
 /// Nodes.
 pub const NODES: Collection = Collection {
     path: "/api/v1/nodes",
@@ -76,6 +80,7 @@ pub const NODES: Collection = Collection {
         &["spec", "podCIDRs"],
         &["status", "addresses"],
         &["metadata", "annotations", crate::overlay::wireguard::keys::ANNOTATION],
+        &["metadata", "annotations", coracle_apimachinery::metrics::DNS_METRICS_ANNOTATION],
     ],
 };
 

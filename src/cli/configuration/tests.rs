@@ -172,7 +172,7 @@ fn a_configuration_of_k3s_works_and_what_has_no_effect_is_known() {
          kubelet-arg: [max-pods=250, sync-frequency=1m]\netcd-snapshot-retention: 7\netcd-snapshot-name: nightly\n\
          kube-apiserver-arg: [service-account-issuer=https://id.test, event-ttl=2h]\n\
          kube-controller-arg: node-monitor-grace-period=20s\nkube-controller-manager-arg: terminated-pod-gc-threshold=10\n\
-         kube-scheduler-arg: bind-address=0.0.0.0\n---\nselinux: true\n",
+         kube-scheduler-arg: [bind-address=0.0.0.0, secure-port=1]\n---\nselinux: true\n",
     );
     let (configuration, _) = machine.load(Role::Server, &[], &[]).unwrap();
     let notes: Vec<_> = configuration.notes.iter().map(|(name, note)| format!("{name}: {:?}", note.class)).collect();
@@ -180,7 +180,7 @@ fn a_configuration_of_k3s_works_and_what_has_no_effect_is_known() {
         "---: Unsupported",
         "cluster-init: Moot",
         "embedded-registry: Unsupported",
-        "kube-scheduler-arg bind-address: Unsupported",
+        "kube-scheduler-arg secure-port: Unsupported",
         "kubelet-arg sync-frequency: Moot",
         "snapshotter: Moot",
     ];
@@ -188,6 +188,7 @@ fn a_configuration_of_k3s_works_and_what_has_no_effect_is_known() {
     assert_eq!(machine.findings(Role::Server).unwrap().len(), 3);
     let settings = machine.server(&[], &[]).unwrap();
     assert_eq!((settings.node.max_pods, settings.snapshots.retention, &*settings.snapshots.name), (250, 7, "nightly"));
+    assert!(settings.node.metrics.scheduler.is_some());
     assert_eq!((settings.node_monitor.grace, settings.terminated_pods_kept), (Duration::from_secs(20), 10));
     assert_eq!((settings.event_ttl.as_secs(), &*settings.access.tokens.issuers[0]), (7200, "https://id.test"));
 }

@@ -66,7 +66,9 @@ impl<'a> Translation<'a> {
             self.component(component, &values, data_dir);
         }
         let disabled = self.flags.get("disable").cloned().unwrap_or_default();
-        for value in disabled.iter().filter(|value| ABSENT.contains(&value.text.as_str())) {
+        for value in
+            disabled.iter().filter(|value| value.text != "metrics-server" && ABSENT.contains(&value.text.as_str()))
+        {
             let named = Value { key: format!("disable {}", value.text), ..value.clone() };
             self.note(&named, Class::Moot, "Coracle runs no pods for this component");
         }

@@ -82,7 +82,7 @@ fn flags_of_components_are_classed_by_name_and_value() {
         ("kube-apiserver-arg", "tls-min-version", "VersionTLS13", "Unsupported"),
         ("kube-controller-manager-arg", "node-cidr-mask-size-ipv6", "64", "node-cidr-mask-size-ipv6"),
         ("kube-controller-manager-arg", "node-monitor-grace-period", "20s", "node-monitor-grace-period"),
-        ("kube-controller-manager-arg", "bind-address", "0.0.0.0", "Unsupported"),
+        ("kube-controller-manager-arg", "bind-address", "0.0.0.0", "controller-manager-bind-address"),
         ("kube-scheduler-arg", "bind-address", "127.0.0.1", "Moot"),
         ("kube-proxy-arg", "metrics-bind-address", "0.0.0.0", "Unsupported"),
     ] {

@@ -71,6 +71,7 @@ impl ServiceSpec {
 /// A pod behind a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServicePod {
+    /// Empty for a node's DNS responder.
     pub name: String,
     pub uid: String,
     pub ips: Vec<String>,
@@ -213,6 +214,7 @@ pub fn backends(
     service: &Object,
     spec: &ServiceSpec,
     pods: &Informer,
+    nodes: &Informer,
 ) -> Result<(Vec<ServicePod>, bool), serde_json::Error> {
     let Some(selector) = service.selector.as_deref().filter(|selector| !selector.is_empty()) else {
         return Ok((Vec::new(), false));
@@ -225,8 +227,9 @@ pub fn backends(
         .collect();
     let mut lists = PortLists::new(spec);
     let all = found.iter().filter_map(|pod| backend(service, &mut lists, pod).transpose());
-    let backends: Vec<ServicePod> = all.collect::<Result<_, _>>()?;
+    let mut backends: Vec<ServicePod> = all.collect::<Result<_, _>>()?;
     let is_cut = backends.len() < found.len();
+    backends.extend(super::dns::responders(service, spec, nodes));
     Ok((backends, is_cut))
 }
 
@@ -259,7 +262,7 @@ fn backend(
 }
 
 /// `None` when no container has a port of the wanted name.
-fn backend_port(port: &ServicePort, numbers: &NamedPorts) -> Option<BackendPort> {
+pub fn backend_port(port: &ServicePort, numbers: &NamedPorts) -> Option<BackendPort> {
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let number = match &port.target_port {
         None | Some(TargetPort::Number(0)) => port.port,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::client::resource::{ENDPOINTS, PODS, SERVICES};
+use coracle_apimachinery::client::resource::{ENDPOINTS, NODES, PODS, SERVICES};
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
@@ -24,11 +24,12 @@ const MANAGER: &str = "endpoint-controller";
 pub fn start(term: &Term) {
     let queue = Arc::new(Queue::default());
     let (services, pods) = (term.informers.of(&SERVICES), term.informers.of(&PODS));
-    let endpoints = term.informers.of(&ENDPOINTS);
+    let (endpoints, nodes) = (term.informers.of(&ENDPOINTS), term.informers.of(&NODES));
     let again = queue.clone();
     let subscriptions = vec![
         enqueue_self(&queue, &services),
         enqueue_services(&queue, &services, &pods),
+        super::dns::enqueue(&queue, &services, &nodes),
         // Someone deleted them: the Service of that name wants them back.
         endpoints.subscribe(move |delta| {
             if let (Some(old), None) = (&delta.old, &delta.new) {
@@ -41,8 +42,9 @@ pub fn start(term: &Term) {
         services: services.clone(),
         pods: pods.clone(),
         endpoints: endpoints.clone(),
+        nodes: nodes.clone(),
     });
-    let needs = vec![services, pods, endpoints];
+    let needs = vec![services, pods, endpoints, nodes];
     term.start(Controller { name: "endpoint", queue, concurrency: 8, needs, subscriptions, reconcile });
 }
 
@@ -51,6 +53,7 @@ struct EndpointsOfServices {
     services: Arc<Informer>,
     pods: Arc<Informer>,
     endpoints: Arc<Informer>,
+    nodes: Arc<Informer>,
 }
 
 /// The subsets of a Service's backends: one per set of ports.
@@ -95,7 +98,7 @@ fn address(namespace: &str, backend: &ServicePod, ip: &str) -> EndpointAddress {
         ip: ip.to_owned(),
         hostname: backend.hostname.clone(),
         node_name: backend.node.clone(),
-        target_ref: Some(ObjectReference {
+        target_ref: (!backend.name.is_empty()).then(|| ObjectReference {
             kind: Some("Pod".to_owned()),
             namespace: Some(namespace.to_owned()),
             name: Some(backend.name.clone()),
@@ -136,7 +139,7 @@ impl EndpointsOfServices {
         if spec.kind == "ExternalName" {
             return Ok(Next::Done);
         }
-        let (backends, is_cut) = backends(&service, &spec, &self.pods)?;
+        let (backends, is_cut) = backends(&service, &spec, &self.pods, &self.nodes)?;
         let (subsets, truncated) = subsets(key.namespace(), &spec, &backends);
         let stored: Option<Endpoints> = current.as_ref().map(|current| current.decode()).transpose()?;
         let mut wanted = stored.clone().unwrap_or_else(|| Endpoints {

@@ -34,6 +34,7 @@ pub fn start(term: &Term) {
     let subscriptions = vec![
         enqueue_self(&queue, &services),
         enqueue_services(&queue, &services, &pods),
+        super::dns::enqueue(&queue, &services, &nodes),
         enqueue_service_of_slice(&queue, &slices, MANAGER),
         enqueue_on_zone_change(&queue, &services, &nodes),
     ];
@@ -142,7 +143,7 @@ fn endpoint(
         }),
         hostname: backend.hostname.clone(),
         node_name: backend.node.clone(),
-        target_ref: Some(ObjectReference {
+        target_ref: (!backend.name.is_empty()).then(|| ObjectReference {
             kind: Some("Pod".to_owned()),
             namespace: Some(namespace.to_owned()),
             name: Some(backend.name.clone()),
@@ -215,7 +216,7 @@ impl EndpointSlices {
         if spec.kind == "ExternalName" {
             return Ok(Next::Done);
         }
-        let (backends, is_cut) = backends(&service, &spec, &self.pods)?;
+        let (backends, is_cut) = backends(&service, &spec, &self.pods, &self.nodes)?;
         let warn = |message| self.events.record(&SERVICES, &service, EventType::Warning, "EndpointsLeftOut", message);
         if is_cut {
             warn(format!("some pods are omitted: their distinct port lists exceed the limit of {MAX_PORTS} ports"));

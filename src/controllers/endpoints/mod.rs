@@ -6,6 +6,7 @@
 //! | [`endpoint`] | Endpoints of Services with a selector |
 //! | [`mirroring`] | EndpointSlices from Endpoints that somebody else wrote |
 //! | [`backend`] | the pods behind a Service, with their addresses and ports |
+//! | [`dns`] | the nodes behind the metrics port of the cluster DNS |
 //! | [`slices`] | which slices to write so that the wanted endpoints are there |
 
 pub mod endpoint;
@@ -13,4 +14,5 @@ pub mod endpointslice;
 pub mod mirroring;
 
 mod backend;
+mod dns;
 mod slices;

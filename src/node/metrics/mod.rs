@@ -4,16 +4,18 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | here | [`Component`]: upstream's metrics ports and their paths |
-//! | [`port`] | the listener behind `--metrics-bind-address` |
+//! | [`opening`] | when a port is open, and to whom |
+//! | [`port`] | its connections |
 //! | `review` | who may scrape it |
 //! | [`process`] | CPU, memory and version of this process |
 
+pub mod opening;
 pub mod port;
 pub mod process;
 mod review;
 
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::metrics::{CONTROLLER_MANAGER_PORT, KUBELET_PORT, SCHEDULER_PORT, Text};
+use coracle_apimachinery::metrics::{CONTROLLER_MANAGER_PORT, DNS_METRICS_PORT, KUBELET_PORT, SCHEDULER_PORT, Text};
 use coracle_apimachinery::status::Status;
 use coracle_common::link::NodeLink;
 use http::Request;
@@ -21,18 +23,23 @@ use http::Request;
 /// Results of health checks (KEP-3466).
 pub const SLIS_PATH: &str = "/metrics/slis";
 const PATHS: [&str; 2] = ["/metrics", SLIS_PATH];
-const KUBELET_PATHS: [&str; 5] = ["/metrics", SLIS_PATH, "/metrics/cadvisor", "/metrics/probes", "/metrics/resource"];
+const KUBELET_PATHS: [&str; 8] = [
+    "/metrics",
+    SLIS_PATH,
+    "/metrics/cadvisor",
+    "/metrics/probes",
+    "/metrics/resource",
+    "/stats/summary",
+    "/pods",
+    "/healthz",
+];
 
 /// What is a process with a port of its own in upstream.
 pub enum Component {
     ControllerManager,
     Scheduler,
-    Kubelet {
-        node: String,
-        link: NodeLink,
-        /// Whether it reports the metrics of the process; on a server the API server does.
-        reports_process: bool,
-    },
+    Dns,
+    Kubelet { node: String, link: NodeLink },
 }
 
 impl Component {
@@ -40,6 +47,7 @@ impl Component {
         match self {
             Component::ControllerManager => CONTROLLER_MANAGER_PORT,
             Component::Scheduler => SCHEDULER_PORT,
+            Component::Dns => DNS_METRICS_PORT,
             Component::Kubelet { .. } => KUBELET_PORT,
         }
     }
@@ -50,20 +58,16 @@ impl Component {
 
     /// The metrics at one of [`Component::paths`]. The link also runs commands in containers, so no byte of a caller's request may
     /// reach it: hence `'static`.
-    async fn collect(&self, path: &'static str) -> Result<String, Status> {
+    async fn collect(&self, path: &'static str) -> Result<Text, Status> {
         let mut text = Text::default();
         match self {
             _ if path == SLIS_PATH => text.health_checks(&|_| vec![("ping".to_owned(), true)]),
             Component::ControllerManager => coracle_controller_runtime::metrics::write(&mut text),
             Component::Scheduler => coracle_scheduler::metrics::write(&mut text),
-            Component::Kubelet { link, reports_process, .. } => {
-                text.append(&from_kubelet(link, path).await?);
-                if *reports_process && path == "/metrics" {
-                    process::write(&mut text);
-                }
-            }
+            Component::Dns => coracle_network::dns::metrics::write(&mut text),
+            Component::Kubelet { link, .. } => text.append(&from_kubelet(link, path).await?),
         }
-        Ok(text.finish())
+        Ok(text)
     }
 }
 

@@ -1,30 +1,36 @@
-//! The metrics port of one component: HTTPS, GET of its metrics paths with a bearer token, and nothing else.
+//! The metrics port of one component: HTTPS, GET of its paths with a bearer token, and nothing else. That of the DNS is plain and
+//! anonymous, as in CoreDNS, and never public.
 //!
-//! A connection carries one request, so one deadline bounds everything that a client can delay. The certificate is self-signed, as
-//! upstream's components have it by default: one of the cluster's CA would let a node pass for a server.
+//! A connection carries one request, so one deadline bounds everything that a client can delay. An agent's certificate is self-signed,
+//! as upstream's components have it by default: one of the cluster's CA would let it pass for a server.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use anyhow::Context;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::clock;
 use coracle_apimachinery::metrics::MEDIA_TYPE;
 use coracle_apimachinery::status::Status;
 use coracle_auth::authn::bearer_token;
+use coracle_auth::pki::{LeafRequest, LiveKeys, Usage};
+use coracle_common::findings::Findings;
 use coracle_http::listener::Connections;
 use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
 use coracle_http::server::{self, Service, respond};
-use coracle_tasks::Task;
+use coracle_kubelet::metrics::Ports;
+use coracle_network::scrapers::{Consent, Scrapers};
 use futures::FutureExt;
 use http::{Method, Request, Response, StatusCode};
+use ipnet::IpNet;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 
-use super::{Component, review};
+use super::opening::Addresses;
+use super::{Component, process, review};
+use crate::NodeSettings;
 
 const CONNECTIONS: ConnectionLimits = ConnectionLimits { handshakes: 32, callers: 32, members: 0 };
 /// From accepting a connection to the last byte of its response.
@@ -34,47 +40,70 @@ const MAX_HEAD: usize = 16 * 1024;
 /// Concurrent reviews. They use the component's share of the API server, which strangers must not exhaust.
 const MAX_REVIEWS: usize = 2;
 
-struct Port {
-    component: Component,
+/// A port, whether open or not.
+pub struct Port {
+    pub(super) component: Component,
     /// The API under the component's own identity.
-    api: Client,
-    tls: Arc<rustls::ServerConfig>,
+    pub(super) api: Client,
+    pub(super) addresses: Addresses,
+    pub(super) findings: Findings,
+    /// `None` for a component of the control plane.
+    pub(super) node: Option<Arc<Ports>>,
+    /// The cluster's pod ranges.
+    pub(super) pods: Vec<IpNet>,
+    /// Those of the server in this process.
+    pub(super) keys: Option<LiveKeys>,
+    self_signed: OnceLock<Arc<rustls::ServerConfig>>,
     reviews: Semaphore,
 }
 
-/// Opens the port of a component on `ip` and serves it until `shutdown`.
-///
-/// # Errors
-/// The port is in use, or the machine does not have the address.
-pub async fn open(ip: IpAddr, component: Component, api: Client, shutdown: &CancellationToken) -> anyhow::Result<()> {
-    let address = SocketAddr::new(ip, component.port());
-    let socket = TcpListener::bind(address).await;
-    let socket = socket.with_context(|| format!("--metrics-bind-address {ip}: cannot listen on {address}"))?;
-    let tls = self_signed().context("create the certificate of a metrics port")?;
-    let port = Arc::new(Port { component, api, tls, reviews: Semaphore::new(MAX_REVIEWS) });
-    let task = Task::MetricsPort.until(shutdown).about(&address.to_string());
-    coracle_tasks::spawn(task.run_with((port, socket), |(port, socket)| Box::pin(port.clone().serve(socket))));
-    Ok(())
-}
-
-fn self_signed() -> anyhow::Result<Arc<rustls::ServerConfig>> {
-    let key = rcgen::KeyPair::generate()?;
-    let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_no_client_auth()
-        .with_single_cert(vec![certificate.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
-    Ok(Arc::new(config))
-}
-
 impl Port {
-    async fn serve(self: Arc<Self>, socket: &TcpListener) {
+    pub fn new(component: Component, settings: &NodeSettings, api: Client) -> Self {
+        let (addresses, findings) = (settings.metrics, settings.findings.clone());
+        let (node, pods, keys, self_signed) = Default::default();
+        Self {
+            component,
+            api,
+            addresses,
+            findings,
+            node,
+            pods,
+            keys,
+            self_signed,
+            reviews: Semaphore::new(MAX_REVIEWS),
+        }
+    }
+
+    fn scrapers(&self, test: impl Fn(&Scrapers) -> bool) -> bool {
+        self.node.as_ref().and_then(|node| node.scrapers.get()).is_some_and(|scrapers| test(&scrapers.borrow()))
+    }
+
+    /// A server issues a certificate for each connection, which so follows its address and its CA.
+    fn tls(&self, local: IpAddr) -> anyhow::Result<Arc<rustls::ServerConfig>> {
+        if let Some(config) = self.self_signed.get() {
+            return Ok(config.clone());
+        }
+        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth();
+        if let (Some(keys), Component::Kubelet { node, .. }) = (&self.keys, &self.component) {
+            let (keys, names) = (keys.current(), [node.clone(), local.to_string()]);
+            let request = LeafRequest { common_name: node, organization: None, names: &names, usage: Usage::Server };
+            let leaf = keys.server_ca.issue_own(&request, None, clock::now())?;
+            let chain = [vec![leaf.certificate.clone()], keys.server_intermediates()].concat();
+            return Ok(Arc::new(builder.with_single_cert(chain, leaf.key_der())?));
+        }
+        let key = rcgen::KeyPair::generate()?;
+        let chain = vec![rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?.der().clone()];
+        let config = builder.with_single_cert(chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
+        Ok(self.self_signed.get_or_init(|| Arc::new(config)).clone())
+    }
+
+    pub(super) async fn serve(self: &Arc<Self>, socket: &TcpListener, is_public: bool) {
         let serve = |stream, address: SocketAddr, slot| {
-            let port = self.clone();
+            let served = self.clone().serve_connection(stream, address.ip(), is_public, slot);
             async move {
-                if let Ok(Err(error)) =
-                    tokio::time::timeout(CONNECTION_TIMEOUT, port.serve_connection(stream, slot)).await
-                {
+                if let Ok(Err(error)) = tokio::time::timeout(CONNECTION_TIMEOUT, served).await {
                     tracing::debug!(%error, %address, "connection to a metrics port failed");
                 }
             }
@@ -83,28 +112,66 @@ impl Port {
         Connections::new(CONNECTIONS).accept(socket, &serve).await;
     }
 
-    async fn serve_connection(self: Arc<Self>, stream: TcpStream, slot: Arc<ConnectionSlot>) -> anyhow::Result<()> {
-        let stream = coracle_http::tls::accept(self.tls.clone(), Box::new(stream)).await?;
+    async fn serve_connection(
+        self: Arc<Self>,
+        stream: TcpStream,
+        peer: IpAddr,
+        is_public: bool,
+        slot: Arc<ConnectionSlot>,
+    ) -> anyhow::Result<()> {
+        let local = stream.local_addr()?.ip().to_canonical();
+        let is_inside = peer == local
+            || peer.is_loopback()
+            || self.pods.iter().any(|range| range.contains(&peer))
+            || self.scrapers(|scrapers| scrapers.nodes.contains(&peer));
+        anyhow::ensure!(is_inside || is_public, "the client is neither a pod nor a node");
+        let mut stream: coracle_http::Io = Box::new(stream);
+        if !matches!(self.component, Component::Dns) {
+            stream = coracle_http::tls::accept(self.tls(local)?, stream).await?;
+        }
         slot.promote(Rank::Stranger);
         let service = Service::new(move |request| {
             let (port, slot) = (self.clone(), slot.clone());
-            async move { port.answer(request.map(drop), &slot).await.unwrap_or_else(Status::into_response) }
+            async move { port.answer(request.map(drop), &slot, is_inside).await.unwrap_or_else(Status::into_response) }
         });
         let mut options = server::http1_options(None);
         Ok(server::http1(options.keep_alive(false).max_buf_size(MAX_HEAD), stream, service).await?)
     }
 
-    async fn answer(&self, request: Request<()>, slot: &ConnectionSlot) -> Result<Response<Body>, Status> {
-        let path = self.component.paths().iter().copied().find(|path| *path == request.uri().path());
-        let path = path.ok_or_else(Status::no_such_resource)?;
+    async fn answer(
+        &self,
+        request: Request<()>,
+        slot: &ConnectionSlot,
+        is_inside: bool,
+    ) -> Result<Response<Body>, Status> {
+        let is_wide = self.scrapers(|scrapers| scrapers.consent == Consent::Given);
+        let path =
+            self.component.paths().iter().copied().find(|path| *path == request.uri().path().trim_end_matches('/'));
+        let path = path.filter(|path| path.starts_with("/metrics") || is_wide && (is_inside || *path != "/pods"));
+        let mut path = path.ok_or_else(Status::no_such_resource)?;
         if request.method() != Method::GET {
             return Err(Status::method_not_allowed());
         }
-        let token = bearer_token(request.headers()).ok().flatten().ok_or_else(Status::unauthorized)?;
-        let permit = self.reviews.acquire().await.map_err(Status::internal)?;
-        review::check(&self.api, &self.component, &token, path).await?;
-        drop(permit);
-        slot.promote(Rank::Caller);
-        Ok(respond(StatusCode::OK, MEDIA_TYPE, self.component.collect(path).await?.into()))
+        if !matches!(self.component, Component::Dns) {
+            let token = bearer_token(request.headers()).ok().flatten().ok_or_else(Status::unauthorized)?;
+            let _permit = self.reviews.acquire().await.map_err(Status::internal)?;
+            review::check(&self.api, &self.component, &token, path).await?;
+            slot.promote(Rank::Caller);
+        }
+        let media_type = if matches!(path, "/pods" | "/stats/summary") { "application/json" } else { MEDIA_TYPE };
+        let (is_main, query) = (path == "/metrics", request.uri().query().unwrap_or_default());
+        if path == "/stats/summary" && query.contains("only_cpu_and_memory=true") {
+            path = "/stats/summary?only_cpu_and_memory=true";
+        } else if is_main && self.node.as_ref().is_some_and(|node| *node.dns.borrow()) {
+            path = "/metrics?dns=false";
+        }
+        let mut text = self.component.collect(path).await?;
+        match self.component {
+            Component::Dns => {}
+            Component::Kubelet { .. } if is_main && self.keys.is_none() => process::write(&mut text),
+            _ if is_main => process::write_standard(&mut text),
+            _ => {}
+        }
+        Ok(respond(StatusCode::OK, media_type, text.finish().into()))
     }
 }

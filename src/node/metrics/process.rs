@@ -1,13 +1,19 @@
-//! Metrics of the process. All components of a machine share it, so only one of them reports these.
+//! Metrics of the process. All components of a machine share it.
 
 use coracle_apimachinery::GIT_VERSION;
 use coracle_apimachinery::metrics::Text;
 
-/// Writes version, CPU time, memory and open files; see proc_pid_stat(5).
+/// Writes all of them, for the one component that stands for the process.
 pub fn write(text: &mut Text) {
-    text.gauge("kubernetes_build_info", "Always 1, labelled with the version.", &[("git_version", GIT_VERSION)], 1);
+    write_standard(text);
     let version = coracle_apimachinery::release::stamp().version.as_str();
     text.gauge("coracle_build_info", "Always 1, labelled with the running release.", &[("version", version)], 1);
+    crate::supervision::write_metrics(text);
+}
+
+/// Writes what dashboards expect of every component: version, CPU time, memory and open files; see proc_pid_stat(5).
+pub fn write_standard(text: &mut Text) {
+    text.gauge("kubernetes_build_info", "Always 1, labelled with the version.", &[("git_version", GIT_VERSION)], 1);
     let read = |file: &str| std::fs::read_to_string(format!("/proc/self/{file}")).unwrap_or_default();
     let stat = read("stat");
     // The name in brackets may hold anything.
@@ -44,5 +50,4 @@ pub fn write(text: &mut Text) {
     text.sample("process_resident_memory_bytes", &[], field(24) * page);
     text.metric("process_open_fds", "gauge", "Number of open file descriptors.");
     text.sample("process_open_fds", &[], open);
-    crate::supervision::write_metrics(text);
 }

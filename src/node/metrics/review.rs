@@ -17,21 +17,23 @@ pub async fn check(api: &Client, component: &Component, token: &str, path: &str)
         return Err(Status::unauthorized());
     }
     let user = &authentication["user"];
-    let (what, field, attributes) = match component {
-        Component::Kubelet { node, .. } => (
-            "nodes/metrics",
-            "resourceAttributes",
-            json!({"verb": "get", "version": "v1", "resource": "nodes", "subresource": "metrics", "name": node}),
-        ),
-        _ => (path, "nonResourceAttributes", json!({"verb": "get", "path": path})),
-    };
-    let spec = json!({
-        "user": user["username"], "uid": user["uid"], "groups": user["groups"], "extra": user["extra"], field: attributes,
-    });
-    if review(api, "authorization", "SubjectAccessReview", spec).await?["allowed"] != true {
-        return Err(Status::forbidden_message("", "", "", format!("User {} cannot get {what}", user["username"])));
+    let mut spec =
+        json!({"user": user["username"], "uid": user["uid"], "groups": user["groups"], "extra": user["extra"]});
+    let (own, mut what) = (path.split('/').nth(1).unwrap_or_default(), path.to_owned());
+    // KEP-2862: the older right still opens these two.
+    for subresource in [Some(own), matches!(own, "pods" | "healthz").then_some("proxy")].into_iter().flatten() {
+        if let Component::Kubelet { node, .. } = component {
+            what = format!("nodes/{own}");
+            spec["resourceAttributes"] =
+                json!({"verb": "get", "version": "v1", "resource": "nodes", "subresource": subresource, "name": node});
+        } else {
+            spec["nonResourceAttributes"] = json!({"verb": "get", "path": path});
+        }
+        if review(api, "authorization", "SubjectAccessReview", spec.clone()).await?["allowed"] == true {
+            return Ok(());
+        }
     }
-    Ok(())
+    Err(Status::forbidden_message("", "", "", format!("User {} cannot get {what}", user["username"])))
 }
 
 /// Creates a review and returns its `status`.

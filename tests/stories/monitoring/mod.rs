@@ -45,8 +45,8 @@ spec:
   volumes: [{name: config, configMap: {name: prometheus}}, {name: data, emptyDir: {}}, {name: program, hostPath: {path: PROGRAM}}]
 "#;
 
-/// Metrics of the cluster that come from more than one job. Each component has API requests of its own.
-const TWICE: &str = "count by (__name__) (group by (__name__, job) ({job!~'kubernetes-pods|',__name__!~'up|scrape_.+|rest_client_.+'})) > 1";
+/// Metrics of the cluster that come from more than one job. Each component has API requests and a process.
+const TWICE: &str = "count by (__name__) (group by (__name__, job) ({job!~'kubernetes-pods|',__name__!~'up|scrape_.+|rest_client_.+|process_.+|kubernetes_build_info'})) > 1";
 
 /// Starts Prometheus; so many targets must come up, each query must find one series, and nothing may be there twice.
 fn scrape(server: &Server, config: &str, targets: usize, queries: &[&str]) {
@@ -91,6 +91,55 @@ fn prometheus_finds_each_component_on_its_own_port_and_nothing_twice() {
         "kubelet_running_containers{container_state='running'} == 1",
         "kubelet_runtime_operations_total{operation_type='start_container'}",
         "kubelet_certificate_manager_client_ttl_seconds > 86400",
+        "kubernetes_build_info{job='kubelet'}",
+        "coredns_cache_entries{job='dns',type='success'}",
+        "container_network_receive_bytes_total{pod='prometheus',image!='',interface='eth0'} > 0",
+        "container_start_time_seconds{container='prometheus',image!='',id=~'/kubepods/.+'}",
+        "container_fs_limit_bytes{id='/'} > 0",
     ];
-    scrape(&Server::start(&["--metrics-bind-address=0.0.0.0"]), include_str!("ports.yml"), 5, &queries);
+    scrape(&Server::start(&["--metrics-bind-address=0.0.0.0"]), include_str!("ports.yml"), 6, &queries);
+}
+
+#[test]
+fn a_taken_port_is_reported_and_serves_the_summary_once_it_is_free() {
+    let host = crate::harness::Host::new();
+    let taken = host.listen_inside("0.0.0.0:10250");
+    let server = Server::start_on(host, &[]);
+    let reports = |expected: &str| {
+        assert_eventually!(60, expected, {
+            let status = server.coracle(&["status"]);
+            if status.contains(expected) { Ok(()) } else { Err(status) }
+        });
+    };
+    reports("cannot serve metrics on 0.0.0.0:10250");
+    assert_eventually!(60, "a pod", server.kubectl_try(&["run", "web", "--image=coracle.local/hello"]));
+    server.kubectl(&["wait", "pod/web", "--for=condition=Ready", "--timeout=120s"]);
+    let port = "jsonpath={.status.daemonEndpoints.kubeletEndpoint.Port}";
+    assert_eq!(server.kubectl(&["get", "node/n1", "-o", port]), "0");
+    drop(taken);
+    server.kubectl(&["wait", "node/n1", &format!("--for={port}=10250"), "--timeout=60s"]);
+
+    // kubectl verifies the certificate.
+    let account = "--serviceaccount=default:default";
+    server.kubectl(&["create", "clusterrolebinding", "b", "--clusterrole=system:kubelet-api-admin", account]);
+    let (url, token) =
+        (format!("https://{}:10250", server.host.address), server.kubectl(&["create", "token", "default"]));
+    let get = ["--server", &url, "--token", &token, "get", "--raw", "/stats/summary"];
+    let summary: Value = serde_json::from_str(&assert_eventually!(60, "a summary", server.kubectl_try(&get))).unwrap();
+    for pointer in [
+        "/node/cpu/usageNanoCores",
+        "/node/network/rxBytes",
+        "/node/systemContainers/1/memory/workingSetBytes",
+        "/pods/0/ephemeral-storage/usedBytes",
+        "/pods/0/containers/0/cpu/usageNanoCores",
+        "/pods/0/containers/0/rootfs/capacityBytes",
+    ] {
+        assert!(summary.pointer(pointer).is_some_and(Value::is_u64), "{pointer} in {summary}");
+    }
+    let started = server.kubectl(&["get", "pod/web", "-o", "jsonpath={..running.startedAt}"]);
+    assert_eq!(summary["pods"][0]["containers"][0]["startTime"], started);
+
+    server.kubectl(&["annotate", "namespace/kube-system", "defaults.coracle.io/kubelet-port-"]);
+    server.kubectl(&["-n", "kube-system", "create", "service", "clusterip", "kubelet", "--tcp=10250"]);
+    reports("defaults.coracle.io/kubelet-port=true");
 }

@@ -27,3 +27,7 @@ scrape_configs:
   tls_config: *self-signed
   authorization: *token
   kubernetes_sd_configs: [{role: node}]
+- job_name: dns
+  kubernetes_sd_configs: [{role: endpoints}]
+  relabel_configs:
+  - {source_labels: [__meta_kubernetes_service_label_k8s_app, __meta_kubernetes_endpoint_port_name], action: keep, regex: kube-dns;metrics}

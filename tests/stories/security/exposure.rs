@@ -190,7 +190,21 @@ fn a_stranger_finds_one_port_and_a_replaced_token_is_refused_there() {
     let sockets = String::from_utf8_lossy(&sockets);
     let local = sockets.lines().filter_map(|line| line.split_whitespace().nth(3)?.rsplit_once(':'));
     let reachable = local.filter(|(address, _)| ["*", "0.0.0.0", "[::]", &server.host.address].contains(address));
-    assert_eq!(reachable.map(|(_, port)| port).collect::<BTreeSet<_>>(), BTreeSet::from(["6443"]), "{sockets}");
+    let mut ports: BTreeSet<_> = reachable.map(|(_, port)| port).collect();
+    for (scheme, port) in [("https", "10250"), ("http", "9153")] {
+        let url = format!("{scheme}://{}:{port}/metrics", server.host.address);
+        let responds = |mut curl: std::process::Command| {
+            curl.args(["-sk", "--noproxy", "*", &url]).output().unwrap().status.success()
+        };
+        assert_eventually!(
+            60,
+            "the node reaches it",
+            responds(server.host.command("curl")).then_some(()).ok_or(url.clone())
+        );
+        assert!(!responds(server.host.outside("curl")), "{url}");
+        ports.remove(port);
+    }
+    assert_eq!(ports, BTreeSet::from(["6443"]), "{sockets}");
 
     let logins = || {
         ["token", "agent-token"].map(|name| {

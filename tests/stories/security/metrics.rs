@@ -22,14 +22,35 @@ fn metrics_ports_need_a_flag_a_token_and_a_role_and_serve_only_metrics() {
         kubectl(format!("create token {name}"))
     });
     let foreign = kubectl("create token root --audience=another".to_owned());
-    let code = |host: usize, port: u16, path: &str, token: &str| {
-        let mut curl = cluster.hosts[cluster.clients()[0]].command("curl");
+    let from = |client: usize, host: usize, port: u16, path: &str, token: &str| {
+        let mut curl = cluster.hosts[client].command("curl");
         curl.args(["-sk", "--path-as-is", "-o", "/dev/null", "-w", "%{http_code}"]);
         curl.args(["-H", &format!("Authorization: Bearer {token}")]);
         curl.arg(format!("https://{}:{port}{path}", cluster.hosts[host].address));
         String::from_utf8(curl.output().unwrap().stdout).unwrap()
     };
+    let code = |host: usize, port: u16, path: &str, token: &str| from(cluster.clients()[0], host, port, path, token);
+    let becomes = |host: usize, path: &str, expected: &str| {
+        assert_eventually!(60, format!("{path} gives a node {expected}"), {
+            let code = from(open, host, 10250, path, &root);
+            if code == expected { Ok(()) } else { Err(code) }
+        });
+    };
 
+    for path in ["/pods", "/stats/summary", "/healthz"] {
+        becomes(closed, path, "200");
+        assert_eq!(["", &scraper].map(|token| from(open, closed, 10250, path, token)), ["401", "403"], "{path}");
+    }
+    for path in ["/exec/default/p/c", "/containerLogs/default/p/c", "/coracle/usage"] {
+        becomes(closed, path, "404");
+    }
+    becomes(open, "/pods", "200");
+    assert_eq!([closed, open].map(|host| code(host, 10250, "/pods", &root)), ["000", "404"]);
+
+    // From here on, it is a cluster that an earlier release has created.
+    kubectl("annotate namespace kube-system defaults.coracle.io/kubelet-port-".to_owned());
+    becomes(closed, "/metrics", "000");
+    becomes(open, "/stats/summary", "404");
     assert_eq!(code(closed, 10250, "/metrics", &root), "000");
     for (host, port) in [(open, 10250), (0, 10257), (0, 10259)] {
         for (token, expected) in [("", "401"), ("guess", "401"), (&foreign, "401"), (&viewer, "403"), (&scraper, "200")]

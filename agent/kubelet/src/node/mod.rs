@@ -245,7 +245,7 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
         conditions: Some(conditions(input)),
         daemon_endpoints: Some(NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint {
-                port: if input.config.has_metrics_port { KUBELET_PORT.into() } else { 0 },
+                port: if *input.config.metrics_ports.kubelet.borrow() { KUBELET_PORT.into() } else { 0 },
             }),
         }),
         features: Some(NodeFeatures { supplemental_groups_policy: Some(true) }),
@@ -369,6 +369,7 @@ pub fn says(held: &NodeStatus, wanted: &NodeStatus) -> bool {
         && (wanted.addresses.is_none() || held.addresses == wanted.addresses)
         && held.images.as_deref().unwrap_or_default() == wanted.images.as_deref().unwrap_or_default()
         && held.volumes_in_use.iter().flatten().eq(wanted.volumes_in_use.iter().flatten())
+        && held.daemon_endpoints == wanted.daemon_endpoints
         && held.node_info == wanted.node_info
         && (wanted.runtime_handlers.is_none() || features(held) == features(wanted))
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use coracle_apimachinery::client::{ApiError, Backoff, PatchKind};
 use coracle_apimachinery::conditions::is_true;
+use coracle_apimachinery::metrics::DNS_METRICS_ANNOTATION;
 use coracle_common::findings::{self, Finding};
 use coracle_host::events::EventType;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -84,6 +85,8 @@ impl NodeSync {
             let mut volumes = self.context.volumes.csi.changes();
             let mut devices = self.context.devices.changes();
             let mut findings = self.context.config.findings.changes();
+            let ports = &self.context.config.metrics_ports;
+            let (mut kubelet_port, mut dns_port) = (ports.kubelet.subscribe(), ports.dns.subscribe());
             let mut not_ready = Backoff::new(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
             loop {
                 let wait = match self.turn().await {
@@ -111,6 +114,8 @@ impl NodeSync {
                     _ = volumes.changed() => {}
                     _ = devices.changed() => {}
                     _ = findings.changed() => {}
+                    _ = kubelet_port.changed() => {}
+                    _ = dns_port.changed() => {}
                     // Without anybody who follows them they stay as they are.
                     Ok(()) = addresses.changed() => {}
                 }
@@ -212,6 +217,11 @@ impl NodeSync {
         found.set("cloud-provider", cloud::finding(&self.context.config, &held));
         found.set_node_ready(is_true(&self.status.conditions, "Ready"));
         findings::publish(&self.context.api, &self.path(), found, Some(&held)).await?;
+        let is_open = *self.context.config.metrics_ports.dns.borrow();
+        if is_open != held.metadata.annotations.is_some_and(|all| all.contains_key(DNS_METRICS_ANNOTATION)) {
+            let body = json!({"metadata": {"annotations": {DNS_METRICS_ANNOTATION: is_open.then_some("true")}}});
+            let _: IgnoredAny = self.context.api.patch(&self.path(), PatchKind::Merge, &body).await?;
+        }
         refusal.map_or(Ok(()), Err)
     }
 

@@ -195,7 +195,10 @@ impl Index {
         }
         if let Some(slice) = slice {
             let owner = (key.0.clone(), slice.service.clone());
-            for (host, ips) in &slice.endpoints {
+            // The nodes behind the metrics port keep the reverse names that their network gives them.
+            let is_nodes = key.0 == "kube-system"
+                && matches!(slice.ports[..], [Port { port: coracle_apimachinery::metrics::DNS_METRICS_PORT, .. }]);
+            for (host, ips) in slice.endpoints.iter().filter(|_| !is_nodes) {
                 let name = self.endpoint_name(&owner, host);
                 for ip in ips {
                     self.reverse.entry(*ip).or_default().insert(name.clone());

@@ -1,4 +1,4 @@
-//! CoreDNS's main metrics, under its names and labels. Each node reports its own responder with the kubelet's metrics.
+//! CoreDNS's main metrics, under its names and labels. Each node reports its own responder.
 
 use std::net::SocketAddr;
 use std::sync::Weak;

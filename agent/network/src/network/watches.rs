@@ -14,6 +14,7 @@ use crate::feed::{Feed, Follower, Relist};
 use crate::ingress::{self, Sources};
 use crate::mailbox::Mailbox;
 use crate::nodes::{AddressTracker, Node};
+use crate::scrapers::Scrapers;
 use crate::{NetworkError, dns, overlay, policy, proxy, recall};
 
 impl Network {
@@ -41,14 +42,20 @@ impl Network {
         let own: Follower = Box::new(move |event| network.take_own_node(&event));
         let network = self.clone();
         let all: Follower = Box::new(move |event| network.inform_overlay(&overlay, event));
-        let addresses = self.inner.threads.proxy.clone().map(|proxy| {
-            let tracker = Mutex::new(AddressTracker::default());
-            Box::new(move |event: Event| {
-                if let Some(addresses) = tracker.lock().take(&event) {
-                    proxy.send(proxy::Input::Nodes(addresses));
-                }
-            }) as Follower
-        });
+        let (inner, tracker) = (self.inner.clone(), Mutex::new(AddressTracker::default()));
+        let addresses: Option<Follower> = Some(Box::new(move |event: Event| {
+            let Some(addresses) = tracker.lock().take(&event) else { return };
+            inner.scrapers.send_modify(|scrapers| scrapers.nodes.clone_from(&addresses.all));
+            if let Some(proxy) = &inner.threads.proxy {
+                proxy.send(proxy::Input::Nodes(addresses));
+            }
+        }));
+        let to_scrapers = |take: fn(&mut Scrapers, &Event) -> bool| -> Option<Follower> {
+            let sender = self.inner.scrapers.clone();
+            Some(Box::new(move |event| {
+                sender.send_if_modified(|scrapers| take(scrapers, &event));
+            }))
+        };
         let tracker = Arc::new(Mutex::new(ingress::Tracker::new(config.node_name.clone(), self.inner.ingress.clone())));
         let to_ingress = |take: fn(&mut ingress::Tracker, &Event) -> Option<Sources>| -> Option<Follower> {
             let (tracker, policy) = (tracker.clone(), self.inner.threads.policy.as_ref().map(|one| one.worker.clone()));
@@ -67,10 +74,11 @@ impl Network {
                     to_ingress(ingress::Tracker::service),
                     to_proxy(proxy::Input::Service),
                     to_dns(dns::Source::Services),
+                    to_scrapers(Scrapers::take_service),
                 ],
             ),
             (recall::SLICES, vec![to_proxy(proxy::Input::Slice), to_dns(dns::Source::Slices)]),
-            (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces)]),
+            (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces), to_scrapers(Scrapers::take_namespace)]),
             (
                 recall::NODES,
                 vec![Some(own), Some(all), addresses, to_ingress(ingress::Tracker::node), to_dns(dns::Source::Nodes)],

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use coracle_apimachinery::address::not_endpoint;
 use coracle_apimachinery::ingress_ports::PortHolders;
 use coracle_apimachinery::load_balancer::MACHINE_TCP_PORTS;
+use coracle_apimachinery::metrics::DNS_METRICS_PORT;
 use ipnet::IpNet;
 
 use super::desired::Endpoints;
@@ -84,7 +85,9 @@ impl Machine {
         if !is_node && (is_balancer || !is_own) {
             return Verdict::Serve;
         }
-        let is_reserved = MACHINE_TCP_PORTS.contains(&port.1) || self.api_ports.contains(&port.1);
+        // Prometheus sends its token there, also while the agent restarts.
+        let is_scraped = self.nodes.has_dns_metrics && port.1 == DNS_METRICS_PORT;
+        let is_reserved = is_scraped || MACHINE_TCP_PORTS.contains(&port.1) || self.api_ports.contains(&port.1);
         if is_node && port.0 == Protocol::Tcp && is_reserved {
             return Verdict::Refuse("that port is reserved for the machine itself");
         }

@@ -31,6 +31,7 @@ fn machine() -> Machine {
         Machine { ranges: vec!["10.42.0.0/15".parse().unwrap()], api_ports: [6443].into(), ..Machine::default() };
     machine.nodes.all = [ip(NODE), ip(PEER)].into();
     machine.nodes.internal.clone_from(&machine.nodes.all);
+    machine.nodes.has_dns_metrics = true;
     machine.sockets.addresses.insert(ip(NODE));
     machine.sockets.listeners.insert((Protocol::Tcp, 9100), [ip("::")].into());
     machine
@@ -89,6 +90,7 @@ fn no_service_takes_what_belongs_to_the_cluster_or_a_machine() {
             (NODE, 9100, false),
             (NODE, 30080, false),
             (PEER, 6443, false),
+            (PEER, 9153, false),
             (PEER, 9100, false),
         ] {
             let mut plan = plan();

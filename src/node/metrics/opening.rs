@@ -1,0 +1,188 @@
+//! When a metrics port is open, on which address, and to whom.
+
+use std::future::pending;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::client::Client;
+use coracle_apimachinery::defaults::WiderDefault;
+use coracle_auth::pki::LiveKeys;
+use coracle_common::findings::Finding;
+use coracle_common::link::NodeLink;
+use coracle_kubelet::AgentConfig;
+use coracle_network::scrapers::Consent;
+use coracle_tasks::Task;
+use serde_json::Value;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use super::Component;
+use super::port::Port;
+use crate::NodeSettings;
+
+/// Between attempts to bind, and between reads of the consent where no node watches it.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Where the ports accept any client.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Addresses {
+    /// `--metrics-bind-address`. The others stand for settings of k3s that earlier releases ignored, so they need [`Consent`].
+    pub all: Option<IpAddr>,
+    pub kubelet: Option<IpAddr>,
+    pub controller_manager: Option<IpAddr>,
+    pub scheduler: Option<IpAddr>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Opening {
+    Closed,
+    /// Closed for lack of consent, although something needs it.
+    Withheld,
+    /// To the cluster's pods and nodes.
+    Cluster,
+    Public(IpAddr),
+}
+
+impl Addresses {
+    /// `is_scraped`: an object of the cluster names the kubelet's port.
+    fn opening(&self, component: &Component, consent: Consent, is_scraped: bool) -> Opening {
+        let others = self.scheduler.or(self.controller_manager).filter(|ip| !ip.is_loopback());
+        let (own, is_wanted) = match component {
+            Component::Dns if consent == Consent::Given => return Opening::Cluster,
+            Component::Dns => return Opening::Closed,
+            Component::Kubelet { .. } => (self.kubelet.or(others), is_scraped),
+            Component::ControllerManager => (self.controller_manager, false),
+            Component::Scheduler => (self.scheduler, false),
+        };
+        match (self.all, own, consent) {
+            (Some(ip), ..) | (_, Some(ip), Consent::Given) => Opening::Public(ip),
+            (.., Consent::Given) if matches!(component, Component::Kubelet { .. }) => Opening::Cluster,
+            (.., Consent::Missing) if is_wanted || own.is_some() => Opening::Withheld,
+            _ => Opening::Closed,
+        }
+    }
+}
+
+/// Keeps the ports of a node until `shutdown`. `keys` are those of its server.
+pub fn start_node(
+    settings: &NodeSettings,
+    config: &AgentConfig,
+    link: NodeLink,
+    api: &Client,
+    keys: Option<&LiveKeys>,
+    shutdown: &CancellationToken,
+) {
+    let kubelet = Component::Kubelet { node: config.node_name.clone(), link };
+    for component in [Some(kubelet), config.dns.then_some(Component::Dns)].into_iter().flatten() {
+        let mut port = Port::new(component, settings, api.clone());
+        (port.node, port.pods) = (Some(config.metrics_ports.clone()), config.cluster_cidr.clone());
+        port.keys = keys.cloned();
+        port.start(shutdown);
+    }
+}
+
+impl Port {
+    /// Opens and closes the port as needed, until `shutdown`.
+    pub fn start(self, shutdown: &CancellationToken) {
+        if self.addresses.opening(&self.component, Consent::Given, false) != Opening::Closed {
+            let task = Task::MetricsPort.until(shutdown).about(&self.component.port().to_string());
+            coracle_tasks::spawn(task.run(Arc::new(self), Port::keep));
+        }
+    }
+
+    async fn keep(self: Arc<Self>) {
+        let mut opening = self.addresses.opening(&self.component, Consent::Refused, false);
+        loop {
+            let (served, changed) = (self.listen(opening), Box::pin(self.changed(opening)));
+            tokio::select! {
+                () = served => {}
+                next = changed => opening = next,
+            }
+        }
+    }
+
+    async fn changed(&self, current: Opening) -> Opening {
+        if let Some(node) = &self.node {
+            let (mut scrapers, mut next) = (node.scrapers.wait().await.clone(), current);
+            let changed = scrapers.wait_for(|scrapers| {
+                next = self.addresses.opening(&self.component, scrapers.consent, scrapers.service.is_some());
+                next != current
+            });
+            let has_changed = changed.await.is_ok();
+            return if has_changed { next } else { pending().await };
+        }
+        while self.addresses.all.is_none() {
+            if let Ok(namespace) = self.api.get::<Value>("/api/v1/namespaces/kube-system").await {
+                let next = self.addresses.opening(&self.component, Consent::of(&namespace), false);
+                if next != current {
+                    return next;
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        pending().await
+    }
+
+    /// Returns when binding is to be retried.
+    async fn listen(self: &Arc<Self>, opening: Opening) {
+        let port = self.component.port();
+        let ip = match opening {
+            Opening::Closed | Opening::Withheld => {
+                let what = format!("the metrics port {port} is closed, although a setting or a Service needs it");
+                let remedy = format!("{}, or =false to keep it closed", WiderDefault::KubeletPort.remedy());
+                self.report(false, (opening == Opening::Withheld).then(|| Finding::new(what, remedy)));
+                return pending().await;
+            }
+            // To k3s, 0.0.0.0 means both families.
+            Opening::Public(ip) if self.addresses.all.is_some() || ip != Ipv4Addr::UNSPECIFIED => ip,
+            _ if self.pods.iter().any(|range| range.addr().is_ipv6()) => Ipv6Addr::UNSPECIFIED.into(),
+            _ => Ipv4Addr::UNSPECIFIED.into(),
+        };
+        let address = SocketAddr::new(ip, port);
+        match TcpListener::bind(address).await {
+            Ok(socket) => {
+                self.report(true, None);
+                self.serve(&socket, opening != Opening::Cluster).await;
+            }
+            Err(error) => {
+                let what = format!("cannot serve metrics on {address}: {error}");
+                let remedy = format!("stop the program that `ss -ltnp sport = {port}` shows, or correct the address");
+                self.report(false, Some(Finding::new(what, remedy)));
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    fn report(&self, is_open: bool, finding: Option<Finding>) {
+        self.findings.set(&format!("metrics-port-{}", self.component.port()), finding);
+        if let Some(node) = &self.node {
+            let state = if matches!(self.component, Component::Dns) { &node.dns } else { &node.kubelet };
+            state.send_if_modified(|state| std::mem::replace(state, is_open) != is_open);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Opening::{Closed, Cluster, Public, Withheld};
+    use super::*;
+
+    #[test]
+    fn without_consent_only_the_own_flag_opens_a_port() {
+        let (ip, none) = (IpAddr::from([192, 0, 2, 1]), Addresses::default());
+        let (k3s, own) = (Addresses { scheduler: Some(ip), ..none }, Addresses { all: Some(ip), ..none });
+        let kubelet = Component::Kubelet { node: String::new(), link: coracle_common::link::node_link().0 };
+        let components = [kubelet, Component::Dns, Component::Scheduler, Component::ControllerManager];
+        for (addresses, consent, expected) in [
+            (none, Consent::Given, [Cluster, Cluster, Closed, Closed]),
+            (none, Consent::Missing, [Closed; 4]),
+            (k3s, Consent::Given, [Public(ip), Cluster, Public(ip), Closed]),
+            (k3s, Consent::Missing, [Withheld, Closed, Withheld, Closed]),
+            (k3s, Consent::Refused, [Closed; 4]),
+            (own, Consent::Missing, [Public(ip), Closed, Public(ip), Public(ip)]),
+        ] {
+            assert_eq!(components.each_ref().map(|one| addresses.opening(one, consent, false)), expected);
+        }
+    }
+}
