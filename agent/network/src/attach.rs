@@ -17,6 +17,7 @@ use ipnet::IpNet;
 use nix::sched::{CloneFlags, setns};
 
 use super::NetworkError;
+use super::bandwidth::{self, Bandwidth};
 use super::names::{POD_GATEWAY_V4, POD_GATEWAY_V6, POD_LINK};
 use super::netlink::message::Batch;
 use super::netlink::route::{Mac, Route, SCOPE_UNIVERSE, Veth};
@@ -37,7 +38,7 @@ const CARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 const CARRIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// What a pod's link looks like.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct PodLink {
     /// Name on the node's side.
     pub name: String,
@@ -51,6 +52,10 @@ pub struct PodLink {
     pub ips: Vec<IpAddr>,
     /// MTU of both sides.
     pub mtu: u32,
+    /// Its limits.
+    pub bandwidth: Bandwidth,
+    /// For a pod that may get further links: the cluster's ranges, which stay on this one, as do responses from its addresses.
+    pub pinned_ranges: Vec<IpNet>,
 }
 
 impl PodLink {
@@ -121,6 +126,7 @@ fn node_side(node: &mut Socket, link: &PodLink) -> Result<(), NetlinkError> {
     if found.alias != link.alias {
         batch.set_alias(found.index, &link.alias);
     }
+    bandwidth::limit(node, &mut batch, link, found.index)?;
     batch.set_up(found.index, &NODE_SIDE, link.has_ipv6());
     for ip in &link.ips {
         batch.add_neighbour(found.index, *ip, link.pod_mac);
@@ -142,7 +148,13 @@ fn pod_side(link: &PodLink) -> Result<(), NetlinkError> {
         let everything = IpNet::new_assert(if ip.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() }, 0);
         batch.add_address(found.index, IpNet::from(*ip), SCOPE_UNIVERSE);
         batch.add_neighbour(found.index, gateway, link.node_mac);
-        batch.add_route(&Route { via: Some(gateway), source: Some(*ip), ..Route::by(found.index, everything) });
+        for to in link.pinned_ranges.iter().filter(|range| everything.contains(*range)).chain([&everything]) {
+            batch.add_route(&Route { via: Some(gateway), source: Some(*ip), ..Route::by(found.index, *to) });
+        }
+        // Probes come from the node's address, which a macvlan link on the same network cannot reach.
+        if !link.pinned_ranges.is_empty() {
+            batch.route_by_source(*ip, found.index, gateway);
+        }
     }
     pod.apply(&mut batch)
 }

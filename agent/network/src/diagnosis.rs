@@ -384,7 +384,10 @@ impl ProbePod {
         })?;
         let (name, alias) = (names::link(&setup.instance_id, uid), names::link_alias(&setup.instance_id, uid));
         let (node_mac, pod_mac) = names::macs(&setup.instance_id, uid);
-        let pod = Self { namespace, link: PodLink { name, alias, node_mac, pod_mac, ips, mtu: setup.mtu } };
+        let pod = Self {
+            namespace,
+            link: PodLink { name, alias, node_mac, pod_mac, ips, mtu: setup.mtu, ..PodLink::default() },
+        };
         let path = PathBuf::from(format!("/proc/self/fd/{}", pod.namespace.as_raw_fd()));
         on_thread(|| attach::join(&pod.link, &path))?;
         Ok(pod)

@@ -49,6 +49,9 @@ pub struct Attachment {
     /// `hostPort`s.
     #[serde(default)]
     pub host_ports: Vec<HostPort>,
+    /// Limits of its link.
+    #[serde(default)]
+    pub bandwidth: crate::bandwidth::Bandwidth,
 }
 
 /// The node's ranges and what is taken of them.
@@ -260,6 +263,7 @@ mod tests {
 
     fn attachment(uid: &str, ips: &[IpAddr]) -> Attachment {
         Attachment {
+            bandwidth: Default::default(),
             uid: uid.into(),
             namespace: "n".into(),
             name: "p".into(),

@@ -91,6 +91,11 @@ pub fn link(instance_id: &str, uid: &str) -> String {
     format!("{LINK_PREFIX}{}", hex::encode(&digest[..5]))
 }
 
+/// The link that queues what the pod of `link` sends.
+pub fn egress_link(link: &str) -> String {
+    format!("{link}e")
+}
+
 /// Hardware addresses of the node's and the pod's end: locally administered, unicast.
 pub fn macs(instance_id: &str, uid: &str) -> (Mac, Mac) {
     let digest = digest(instance_id, uid, "mac");

@@ -22,7 +22,7 @@ use super::netlink::changes::{self, HOST_GROUPS};
 use super::netlink::route::is_loss;
 use super::netlink::rule::concerns_routing;
 use super::netlink::{NetlinkError, Socket};
-use super::{NetworkError, conflicts, host, routing};
+use super::{NetworkError, conflicts, host, names, routing};
 
 /// A read of the kernel begins when nothing new came for so long …
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
@@ -184,7 +184,9 @@ fn incomplete<'a>(
         socket.permanent_neighbours()?.into_iter().map(|(device, ip, _)| (device, ip)).gather();
     let is_whole = |pod: &AttachedPod| {
         let Some(device) = links.get(&pod.link.name) else { return false };
-        pod.link.ips.iter().all(|ip| routes.contains(&(*device, *ip)) && neighbours.contains(&(*device, *ip)))
+        let has_queue = pod.link.bandwidth.egress.is_none() || links.contains_key(&names::egress_link(&pod.link.name));
+        has_queue
+            && pod.link.ips.iter().all(|ip| routes.contains(&(*device, *ip)) && neighbours.contains(&(*device, *ip)))
     };
     Ok(pods.iter().filter(|(_, pod)| !is_whole(pod)).collect())
 }

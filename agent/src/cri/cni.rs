@@ -4,7 +4,6 @@
 //! when it has stopped the sandbox, so a runtime can clean up while no agent runs, and a late DEL cannot hit a later sandbox.
 
 use std::io::{self, Read};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +12,14 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Finding;
 use coracle_common::grpc::{self, Call, Code, GrpcError, Reply};
 use coracle_common::instance::Instance;
+pub(super) use coracle_network::cni::delegate::is_ours;
+use coracle_network::cni::delegate::{self, PLUGIN};
 use serde_json::{Value, json};
 
 use super::Remote;
 use super::leave::File;
 use super::traits::Traits;
 
-/// The name of the plug-in, and the first argument with which this program acts as one.
-const PLUGIN: &str = "coracle-cni";
 /// containerd calls this plug-in too. Attaching a pod sets its loopback interface up, so one that does nothing will do.
 const LOOPBACK: &str = "loopback";
 /// Runtimes use the first configuration in the order of names.
@@ -48,11 +47,7 @@ struct AttachResponse {
 
 /// What the runtime's folders must hold, the programs first.
 pub(super) fn files(traits: &Traits, instance: &Instance) -> io::Result<Vec<File>> {
-    let program = std::env::current_exe()?;
-    let program = program.as_os_str().as_bytes();
-    let program = String::from_utf8_lossy(program.strip_suffix(b" (deleted)").unwrap_or(program));
-    // Not a link: an installer that copies its `loopback` over one would overwrite this program.
-    let script = format!("#!/bin/sh\nexec '{}' {PLUGIN}\n", program.replace('\'', r"'\''"));
+    let script = delegate::script()?;
     let is_foreign = |path: PathBuf| path.metadata().is_ok() && !is_ours(&path);
     let has_loopback = traits.cni_bin_dirs.iter().any(|folder| is_foreign(folder.join(LOOPBACK)));
     let names = [PLUGIN].into_iter().chain((!has_loopback).then_some(LOOPBACK));
@@ -61,13 +56,6 @@ pub(super) fn files(traits: &Traits, instance: &Instance) -> io::Result<Vec<File
     let plugin = json!({"type": PLUGIN, "socket": instance.run_dir().join(SOCKET)});
     let text = json!({"cniVersion": "0.3.1", "name": "coracle", "plugins": [plugin]}).to_string();
     Ok(programs.chain([File { path: traits.cni_conf_dir.join(CONFIGURATION), text, mode: 0o644 }]).collect())
-}
-
-/// Whether a file is one of [`files`], which all name the plug-in, and has not been replaced.
-pub(super) fn is_ours(path: &Path) -> bool {
-    let mut text = String::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(8192).read_to_string(&mut text));
-    read.is_ok() && text.contains(PLUGIN)
 }
 
 impl Remote {
@@ -118,9 +106,9 @@ pub fn main_if_requested() {
     }
     let config: Value = serde_json::from_reader(io::stdin().take(MAX_CONFIGURATION)).unwrap_or_default();
     let (mut output, code) = match variable("CNI_COMMAND").as_str() {
-        "VERSION" => (json!({"supportedVersions": ["0.3.0", "0.3.1"]}), 0),
+        "VERSION" => (json!({"supportedVersions": ["0.3.0", "0.3.1", "0.4.0", "1.0.0"]}), 0),
         "ADD" if config["type"] == LOOPBACK => (json!({"interfaces": [{"name": "lo"}]}), 0),
-        "ADD" => match add(Path::new(config["socket"].as_str().unwrap_or_default())) {
+        "ADD" => match add(config["socket"].as_str()) {
             Ok(result) => (result, 0),
             Err(error) => (json!({"code": TRY_AGAIN, "msg": error.to_string()}), 1),
         },
@@ -135,17 +123,24 @@ fn variable(name: &str) -> String {
     std::env::var(name).unwrap_or_default()
 }
 
-fn add(socket: &Path) -> io::Result<Value> {
+fn request(socket: &Path) -> io::Result<Vec<String>> {
     let arguments = variable("CNI_ARGS");
     let uid = arguments.split(';').find_map(|pair| pair.strip_prefix("K8S_POD_UID=")).unwrap_or_default();
     let request = AttachRequest { uid: uid.to_owned(), netns: variable("CNI_NETNS") };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let response = runtime.block_on(grpc::call_unix(socket, SERVICE, "Attach", &request, TIMEOUT, grpc::SMALL));
     let AttachResponse { ips } = response.map_err(io::Error::other)?;
+    Ok(ips)
+}
+
+/// The configuration for the built-in runtime has no socket.
+fn add(socket: Option<&str>) -> io::Result<Value> {
+    let ips =
+        socket.map_or_else(|| delegate::request(&variable("CNI_CONTAINERID")), |path| request(Path::new(path)))?;
     let address = |ip: &String| {
         let (version, bits) = if ip.contains(':') { ("6", 128) } else { ("4", 32) };
         json!({"version": version, "address": format!("{ip}/{bits}"), "interface": 0})
     };
-    let interface = json!({"name": coracle_network::names::POD_LINK, "sandbox": request.netns});
+    let interface = json!({"name": coracle_network::names::POD_LINK, "sandbox": variable("CNI_NETNS")});
     Ok(json!({"interfaces": [interface], "ips": ips.iter().map(address).collect::<Vec<_>>()}))
 }

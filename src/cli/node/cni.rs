@@ -11,12 +11,13 @@ use crate::cli::settings::Faults;
 /// Where CNI plug-ins are found, and how long they may take.
 #[derive(Debug, Clone, Default, Args)]
 pub struct NodeCniArgs {
-    /// Directory with the CNI configuration that takes over pods with --flannel-backend none; may be repeated (default:
+    /// Directory with the CNI configuration that takes over pods with --flannel-backend none; may be repeated, and with other
+    /// backends the last one extends the built-in network (default:
     /// /etc/cni/net.d, /var/lib/rancher/k3s/agent/etc/cni/net.d)
     #[arg(long, env = "CORACLE_CNI_CONF_DIR", value_delimiter = ',', value_name = "DIR", help_heading = "Node")]
     pub cni_conf_dir: Vec<PathBuf>,
-    /// Directory with CNI plug-ins; may be repeated (default: /opt/cni/bin, /var/lib/rancher/k3s/data/cni, /usr/lib/cni,
-    /// /usr/libexec/cni)
+    /// Directory with CNI plug-ins; may be repeated (default: /opt/cni/bin, /var/lib/rancher/k3s/data/cni,
+    /// /var/lib/rancher/k3s/data/current/bin, /usr/lib/cni, /usr/libexec/cni)
     #[arg(long, env = "CORACLE_CNI_BIN_DIR", value_delimiter = ',', value_name = "DIR", help_heading = "Node")]
     pub cni_bin_dir: Vec<PathBuf>,
     /// Time after which a call of a CNI plug-in is killed (default: 2m)

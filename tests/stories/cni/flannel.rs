@@ -107,14 +107,14 @@ fn flannel_takes_over_the_pods_of_two_hosts() {
     }
     kubectl(&["expose", "pod/a1", "--port=80", "--target-port=8080", "--type=NodePort", "--cluster-ip=10.43.0.80"])
         .unwrap();
-    kubectl(&["wait", "pods", "--all", "--for=condition=Ready", "--timeout=120s"]).unwrap();
+    shows("NetworkNotReady", || kubectl(&["get", "events"]));
 
     import_image(&cluster, plugins[0].path("image"));
     cluster.apply(0, &manifest("s1", &plugins[0]));
     cluster.apply(0, &manifest("a1", &plugins[1]));
     for (node, plugins) in ["s1", "a1"].iter().zip(&plugins) {
         kubectl(&["rollout", "status", "-n", "kube-flannel", "daemonset", node, "--timeout=180s"]).unwrap();
-        shows("1", || get(&format!("pod/{node}"), ".status.containerStatuses[0].restartCount"));
+        shows("Running", || get(&format!("pod/{node}"), ".status.phase"));
         assert_eq!(plugins.leases(), [get(&format!("pod/{node}"), ".status.podIP").unwrap()]);
         let unavailable = r#".status.conditions[?(@.type=="NetworkUnavailable")].reason"#;
         shows("FlannelIsUp", || get(&format!("node/{node}"), unavailable));

@@ -2,10 +2,12 @@
 //!
 //! # Layout
 //! - `reference`: Debian's reference plug-ins
+//! - `delegate`: plug-ins beside the built-in network
 //! - `faulty`: plug-ins that hang, crash or return nonsense, and what every call receives
 //! - `kills`: kill -9 while plug-ins run
 //! - `flannel`: flannel's own manifest on two hosts
 
+mod delegate;
 mod faulty;
 mod flannel;
 mod kills;
@@ -145,7 +147,10 @@ fn traces(server: &Server, plugins: &Plugins) -> Vec<String> {
 /// The sandboxes that the node has a record of.
 fn sandboxes(server: &Server) -> Vec<String> {
     let records = fs::read_dir(server.data_dir().join("agent/cni")).into_iter().flatten().flatten();
-    records.map(|entry| entry.file_name().into_string().unwrap()).filter(|name| name != "active").collect()
+    records
+        .map(|entry| entry.file_name().into_string().unwrap())
+        .filter(|name| !["active", "awaited", "published"].contains(&name.as_str()))
+        .collect()
 }
 
 fn netns_of(sandbox: &str) -> PathBuf {

@@ -34,12 +34,17 @@ fn is_denied(uid: &str, url: &str) {
 fn a_configuration_takes_running_pods_over_and_services_policies_and_ingress_go_on() {
     let plugins = Plugins::new();
     plugins.write("net.d/87-podman-bridge.conflist", r#"{"cniVersion": "1.0.0", "name": "podman", "type": "bridge"}"#);
-    let mut server = plugins.server(&[]);
+    let mut server = plugins.server(&["--disable=cni"]);
+    shows("True", || {
+        server.kubectl_try(&["get", "node/n1", "-o=jsonpath={.status.conditions[?(@.type=='Ready')].status}"])
+    });
+    let [conf, bin] = plugins.flags();
+    server.restart_with(&["--flannel-backend=none", &conf, &bin]);
     server.apply(&format!("{}---{NODE_PORT}", plain_pod("early")));
     wait_ready(&server, "early");
     assert!(
         on_host(&server, "ip -br link").contains("\ncv"),
-        "without a configuration the network is the built-in one"
+        "without a configuration a node keeps the built-in network"
     );
     let early = field(&server, "pod/early", ".metadata.uid");
 
@@ -100,13 +105,15 @@ fn a_configuration_takes_running_pods_over_and_services_policies_and_ingress_go_
 #[test]
 fn dns_works_without_the_service_proxy_and_a_node_can_return_to_the_built_in_network() {
     let plugins = Plugins::new();
+    let mut server = plugins.server(&["--disable-kube-proxy", "--disable-network-policy"]);
+    server.apply(&plain_pod("client"));
+    shows("NetworkNotReady", || events(&server, "client"));
+    shows("pods cannot be attached", || Ok(server.coracle(&["status"])));
     let ipam = json!({"type": "host-local", "subnet": "10.42.0.0/24", "routes": [{"dst": "0.0.0.0/0"}], "dataDir": plugins.path("ipam")});
     plugins.write(
         "net.d/10.conf",
         &json!({"cniVersion": "0.3.1", "name": "pods", "type": "ptp", "ipam": ipam}).to_string(),
     );
-    let mut server = plugins.server(&["--disable-kube-proxy", "--disable-network-policy"]);
-    server.apply(&plain_pod("client"));
     wait_ready(&server, "client");
     assert_eq!(plugins.leases(), [field(&server, "pod/client", ".status.podIP")]);
     let client = field(&server, "pod/client", ".metadata.uid");

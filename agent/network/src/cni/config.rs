@@ -9,6 +9,8 @@ use serde_json::{Map, Value};
 
 /// The versions of the specification that are implemented, oldest first.
 const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+/// Those of configuration files.
+pub const EXTENSIONS: [&str; 3] = ["conflist", "conf", "json"];
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_PLUGINS: usize = 32;
 /// The reference plug-ins that run the program in `ipam.type`. Others may implement that type themselves.
@@ -159,7 +161,7 @@ fn is_name(text: &str) -> bool {
 /// join another network.
 pub fn find(folders: &[PathBuf]) -> Result<Option<Chain>, ConfigError> {
     for folder in folders {
-        for path in files(folder, &["conflist", "conf", "json"])?.iter().filter(|path| !is_foreign(path)) {
+        for path in files(folder, &EXTENSIONS)?.iter().filter(|path| !is_foreign(path)) {
             let chain = read_chain(folder, path)?;
             // CRI-O and many guides install such a file, which gives a pod no address.
             if chain.plugins.iter().any(|plugin| plugin.name() != "loopback") {
@@ -186,10 +188,13 @@ fn read_chain(folder: &Path, path: &Path) -> Result<Chain, ConfigError> {
 /// The networks of other container engines, whose packages use the same folder.
 fn is_foreign(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    name.contains("podman") || name.starts_with("nerdctl-") || path.ends_with(K3S_FLANNEL)
+    name.contains("podman")
+        || name.starts_with("nerdctl-")
+        || (path.ends_with(K3S_FLANNEL) && !super::delegate::is_ours(path))
 }
 
-fn files(folder: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>, ConfigError> {
+/// The files of a folder that have one of the extensions, by name.
+pub fn files(folder: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>, ConfigError> {
     let entries = match std::fs::read_dir(folder) {
         Ok(entries) => entries,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {

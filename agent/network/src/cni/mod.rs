@@ -7,6 +7,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `config` | which file counts, and what it says |
+//! | [`delegate`] | with any other backend: the built-in network as a plug-in |
 //! | `pod` | capability arguments; the addresses in a result (pure) |
 //! | `record`, `netns` | a sandbox on disk, and in `/var/run/netns` |
 //! | here | attaching and detaching pods |
@@ -15,10 +16,11 @@
 //!
 //! | task | owns | lives |
 //! | --- | --- | --- |
-//! | configuration | the findings `cni` and `cni-status` | until shutdown, with `--flannel-backend none` |
+//! | configuration | the findings `cni`, `cni-ignored` and `cni-status` | until shutdown |
 //! | cleanup | records that wait for DEL; CHECK and GC | from the time that the runtime knows its pods until shutdown |
 
 mod config;
+pub mod delegate;
 mod exec;
 mod netns;
 mod pod;
@@ -55,6 +57,8 @@ pub(crate) use upkeep::teardown;
 /// Below `DATA/agent`: the records, and the file that exists once plug-ins have taken over.
 const FOLDER: &str = "cni";
 const ACTIVE_FILE: &str = "active";
+/// Exists on a node that has never had the built-in network.
+const AWAITED_FILE: &str = "awaited";
 /// No pod is attached while so many sandboxes wait for DEL.
 const MAX_RELEASED: usize = 1000;
 
@@ -74,7 +78,13 @@ pub struct Options {
 impl Default for Options {
     /// The folders of upstream, k3s, Debian and Fedora.
     fn default() -> Self {
-        let bin_dirs = ["/opt/cni/bin", "/var/lib/rancher/k3s/data/cni", "/usr/lib/cni", "/usr/libexec/cni"];
+        let bin_dirs = [
+            "/opt/cni/bin",
+            "/var/lib/rancher/k3s/data/cni",
+            "/var/lib/rancher/k3s/data/current/bin",
+            "/usr/lib/cni",
+            "/usr/libexec/cni",
+        ];
         Self {
             is_enabled: true,
             conf_dirs: ["/etc/cni/net.d", "/var/lib/rancher/k3s/agent/etc/cni/net.d"].map(PathBuf::from).into(),
@@ -109,12 +119,17 @@ pub enum CniError {
         /// Why DEL fails.
         delete_error: String,
     },
+    /// The API refuses such an address.
+    #[error(
+        "the CNI plug-ins gave the pod {0}, outside the node's range; delegate to the network cbr0, or use --flannel-backend none"
+    )]
+    OutOfRange(std::net::IpAddr),
     /// Too many sandboxes wait for DEL.
     #[error("the CNI plug-ins have failed to release {MAX_RELEASED} earlier pods; see `coracle status`")]
     Backlog,
 }
 
-fn failed(error: impl Into<CniError>) -> NetworkError {
+pub(crate) fn failed(error: impl Into<CniError>) -> NetworkError {
     NetworkError::Cni(Box::new(error.into()))
 }
 
@@ -123,10 +138,32 @@ pub(crate) fn is_active(agent_dir: &Path) -> bool {
     agent_dir.join(FOLDER).join(ACTIVE_FILE).exists()
 }
 
+/// Records whether pods wait for plug-ins. Only those of a new node do: others may rely on the built-in network, with routes of a cloud.
+pub(crate) fn mark_awaited(config: &NetworkConfig, options: &Options) -> Result<(), NetworkError> {
+    let path = config.agent_dir.join(FOLDER).join(AWAITED_FILE);
+    if !options.is_enabled || config.backend != OverlayBackend::None {
+        return record::remove_file(path);
+    }
+    if config.agent_dir.join("ipam").exists() {
+        return Ok(());
+    }
+    coracle_common::files::write_durably(&path, b"", 0o600).map_err(|source| NetworkError::Storage {
+        step: "write",
+        path,
+        source,
+    })
+}
+
 /// The plug-ins of a node, and the pods that they have attached.
 pub(crate) struct Cni {
     options: Options,
     folder: PathBuf,
+    /// Plug-ins extend the built-in network, and never take over.
+    is_delegate: bool,
+    /// There is no pod network before they take over.
+    pub(crate) is_awaited: bool,
+    /// Held while a file is published.
+    publishing: Mutex<()>,
     is_ipv6_primary: bool,
     findings: Findings,
     recorder: Recorder,
@@ -149,7 +186,7 @@ impl std::fmt::Debug for Cni {
 }
 
 impl Cni {
-    /// None if plug-ins cannot take over and have no pods left.
+    /// None if plug-ins are disabled and have no pods left.
     pub(crate) fn open(
         config: &NetworkConfig,
         mut options: Options,
@@ -157,14 +194,22 @@ impl Cni {
     ) -> Result<Option<Self>, NetworkError> {
         let folder = config.agent_dir.join(FOLDER);
         let records = record::load(&folder)?;
-        options.is_enabled &= config.backend == OverlayBackend::None;
-        if !options.is_enabled {
+        let is_delegate = options.is_enabled && config.backend != OverlayBackend::None;
+        if is_delegate {
+            options.conf_dirs = Vec::from_iter(options.conf_dirs.pop());
+        } else {
+            delegate::withdraw(&config.agent_dir, !records.is_empty())?;
+        }
+        if is_delegate || !options.is_enabled {
             record::remove_file(folder.join(ACTIVE_FILE))?;
-            if records.is_empty() {
-                return Ok(None);
-            }
+        }
+        if !options.is_enabled && records.is_empty() {
+            return Ok(None);
         }
         let cni = Self {
+            is_delegate,
+            is_awaited: folder.join(AWAITED_FILE).exists(),
+            publishing: Mutex::default(),
             options,
             folder,
             is_ipv6_primary: config.cluster_cidrs.first().is_some_and(|range| range.addr().is_ipv6()),
@@ -187,6 +232,7 @@ impl Cni {
     /// Lets a usable configuration take over. Returns whether one has, now or earlier.
     pub(crate) fn activate(&self) -> Result<bool, NetworkError> {
         if !self.is_active()
+            && !self.is_delegate
             && let Ok(chain) = self.configuration()
         {
             let path = self.folder.join(ACTIVE_FILE);
@@ -202,7 +248,8 @@ impl Cni {
     /// The current configuration, all of whose plug-ins are installed.
     fn configuration(&self) -> Result<Chain, ConfigError> {
         let Options { is_enabled, conf_dirs, bin_dirs, .. } = &self.options;
-        let found = if *is_enabled { config::find(conf_dirs)? } else { None };
+        let counts = if self.is_delegate { self.is_published() } else { *is_enabled };
+        let found = if counts { config::find(conf_dirs)? } else { None };
         let chain = found.ok_or_else(|| ConfigError::Missing(config::joined(conf_dirs, ", ")))?;
         chain
             .plugins
@@ -215,13 +262,24 @@ impl Cni {
     /// The pods that use the network.
     pub(crate) fn attachments(&self) -> Vec<Attachment> {
         let records = self.records.lock();
-        records.values().filter(|record| record.state == State::Attached).map(|record| record.pod.clone()).collect()
+        records.values().filter(|record| record.is_taken_over()).map(|record| record.pod.clone()).collect()
     }
 
     /// Whether a pod that has addresses is on another network than new pods would be.
     pub(crate) fn is_outdated(&self, uid: &str) -> bool {
         let is_active = self.is_active();
-        is_active != self.records.lock().values().any(|record| record.state == State::Attached && record.pod.uid == uid)
+        is_active != self.records.lock().values().any(|record| record.is_taken_over() && record.pod.uid == uid)
+    }
+
+    /// Whether plug-ins have attached a pod with addresses of their own beside the built-in network.
+    pub(crate) fn has_undelegated(&self, uid: &str) -> bool {
+        self.records.lock().values().any(|record| record.is_undelegated && record.pod.uid == uid)
+    }
+
+    /// Records that for a sandbox.
+    pub(crate) async fn set_undelegated(&self, id: &str) -> Result<(), NetworkError> {
+        let Some(record) = self.records.lock().get(id).cloned() else { return Ok(()) };
+        self.save(&Record { is_undelegated: true, ..record }).await
     }
 
     /// Runs ADD, and DEL if that fails.
@@ -263,6 +321,7 @@ impl Cni {
             labels: request.labels.clone(),
             ips: Vec::new(),
             link: String::new(),
+            bandwidth: Default::default(),
             netns: request.netns.clone(),
             host_ports: if is_requested(pod::PORT_MAPPINGS) { Vec::new() } else { request.host_ports.clone() },
         };
@@ -275,6 +334,8 @@ impl Cni {
             bin_dirs,
             capabilities,
             result: Value::Null,
+            is_extension: self.is_delegate,
+            is_undelegated: false,
             failures: 0,
             add_error: None,
         })

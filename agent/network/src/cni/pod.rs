@@ -4,20 +4,18 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use coracle_apimachinery::ordering::Order;
-use coracle_apimachinery::quantity::Quantity;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::CniError;
 use super::exec::CallError;
+use crate::bandwidth::Bandwidth;
 use crate::names::POD_LINK;
 use crate::{HostPort, Protocol};
 
 /// The capability of plug-ins that forward host ports.
 pub const PORT_MAPPINGS: &str = "portMappings";
-/// The kubelet's bounds of the bandwidth annotations, in bits per second.
-const RATES: std::ops::RangeInclusive<i64> = 1_000..=1_000_000_000_000_000;
 
 /// What only CNI plug-ins need to know of a pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,11 +54,9 @@ pub fn capabilities(host_ports: &[HostPort], sandbox: &Sandbox) -> Result<Map<St
         all.insert(PORT_MAPPINGS.into(), ports.collect());
     }
     let mut bandwidth = Map::new();
-    for direction in ["ingress", "egress"] {
-        let annotation = format!("kubernetes.io/{direction}-bandwidth");
-        let Some(text) = annotations.get(&annotation) else { continue };
-        let rate = Quantity::parse(text).ok().map(|rate| rate.value()).filter(|rate| RATES.contains(rate));
-        let rate = rate.ok_or_else(|| CniError::Bandwidth { annotation, value: format!("{text:.64}") })?;
+    let Bandwidth { ingress, egress } = Bandwidth::of(annotations)?;
+    for (direction, rate) in [("ingress", ingress), ("egress", egress)] {
+        let Some(rate) = rate else { continue };
         bandwidth.insert(format!("{direction}Rate"), rate.into());
         // Plug-ins require a burst, for which Kubernetes has no setting. This is containerd's.
         bandwidth.insert(format!("{direction}Burst"), u32::MAX.into());

@@ -42,6 +42,12 @@ pub struct Record {
     pub capabilities: Map<String, Value>,
     /// Of the last plug-in; null until ADD has succeeded.
     pub result: Value,
+    /// The plug-ins extend the built-in network, which has its own record of the pod.
+    #[serde(default)]
+    pub is_extension: bool,
+    /// They did not call the built-in network for this pod.
+    #[serde(default)]
+    pub is_undelegated: bool,
     /// Attempts of DEL that failed in this process.
     #[serde(skip)]
     pub failures: u32,
@@ -51,6 +57,11 @@ pub struct Record {
 }
 
 impl Record {
+    /// Whether the pod uses a network that replaces the built-in one.
+    pub fn is_taken_over(&self) -> bool {
+        self.state == State::Attached && !self.is_extension
+    }
+
     /// Whether it waits for DEL.
     pub fn is_released(&self) -> bool {
         matches!(self.state, State::Released | State::Interrupted)

@@ -38,10 +38,15 @@ impl Cni {
         }
         let (mut last, mut had_failed, mut polls) = (None, false, 0_u32);
         loop {
-            let configuration = self.configuration();
-            let finding = match (&configuration, self.activate()) {
-                (_, Err(error)) => Some(Finding::new(explain(&error), "make the data directory writable")),
+            let (published, configuration) = (self.publish(), self.configuration());
+            let finding = match (&configuration, published.and(self.activate())) {
+                (_, Err(error)) => Some(Finding::new(explain(&error), "make its directory writable")),
+                // The node stays Ready, since installers wait for that before they apply the plug-in.
+                (Err(error), Ok(false)) if self.is_awaited => {
+                    Some(Finding { blocking: false, ..unusable(error, true) })
+                }
                 (Ok(_), _) | (Err(ConfigError::Missing(_)), Ok(false)) => None,
+                (Err(error), _) if self.is_delegate => Some(Finding { blocking: false, ..unusable(error, true) }),
                 (Err(error), Ok(is_active)) => Some(unusable(error, is_active)),
             };
             // A file that is being written is broken for a moment.
@@ -117,7 +122,9 @@ impl Cni {
         let _turn = self.turn(&record.pod.uid).await;
         let Some(record) = self.records.lock().get(&record.id).cloned() else { return Ok(()) };
         let Err(error) = self.delete(record.clone()).await else { return Ok(()) };
-        let is_replaced = !self.options.is_enabled || self.configuration().is_ok_and(|chain| chain != record.chain);
+        let is_replaced = !self.options.is_enabled
+            || self.is_delegate != record.is_extension
+            || self.configuration().is_ok_and(|chain| chain != record.chain);
         if is_replaced && record.failures + 1 >= MAX_FAILURES {
             let (pod, error) = (format!("{}/{}", record.pod.namespace, record.pod.name), explain(&error));
             tracing::warn!(pod, error, "giving up releasing a pod from a CNI configuration that has been replaced");
@@ -170,5 +177,5 @@ pub(crate) fn teardown(agent_dir: &Path, is_in_its_namespace: bool) -> Result<()
         }
         outcome = outcome.and(netns::unpin(&record.id)).and(record.remove(&folder));
     }
-    outcome.and(record::remove_file(folder.join(ACTIVE_FILE)))
+    outcome.and(record::remove_file(folder.join(ACTIVE_FILE))).and(super::delegate::withdraw(agent_dir, false))
 }

@@ -18,6 +18,7 @@ const RTM_NEWRULE: u16 = 32;
 const RTM_DELRULE: u16 = 33;
 const RTM_GETRULE: u16 = 34;
 const FRA_DST: u16 = 1;
+const FRA_SRC: u16 = 2;
 const FRA_IIFNAME: u16 = 3;
 const FRA_PRIORITY: u16 = 6;
 const FRA_SUPPRESS_PREFIXLEN: u16 = 14;
@@ -27,6 +28,7 @@ const FR_ACT_BLACKHOLE: u8 = 6;
 const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
 const RTA_GATEWAY: u16 = 5;
+const RTNH_F_ONLINK: u32 = 4;
 const RTN_UNICAST: u8 = 1;
 const RT_TABLE_MAIN: u8 = 254;
 const RT_TABLE_LOCAL: u8 = 255;
@@ -87,6 +89,24 @@ fn write(message: &mut Writer<'_>, rule: &Rule) {
 }
 
 impl Batch {
+    /// Sends all packets from `source` to `gateway`, through a table of their own, if the kernel has policy routing.
+    pub fn route_by_source(&mut self, source: IpAddr, device: u32, gateway: IpAddr) {
+        const TABLE: u8 = ROUTE_PROTOCOL;
+        let (family, bits) = (super::route::family(source), IpNet::from(source).prefix_len());
+        let tolerate = &[libc::EEXIST, libc::EOPNOTSUPP, libc::EAFNOSUPPORT];
+        self.push("add the route", tolerate, RTM_NEWROUTE, CREATE | EXCL | ACK, |message| {
+            message.raw(&[family, 0, 0, 0, TABLE, ROUTE_PROTOCOL, 0, RTN_UNICAST]);
+            message.raw(&RTNH_F_ONLINK.to_ne_bytes());
+            message.attr_u32(RTA_OIF, device);
+            message.attr(RTA_GATEWAY, &octets(gateway));
+        });
+        self.push("add the routing rule", tolerate, RTM_NEWRULE, CREATE | EXCL | ACK, |message| {
+            message.raw(&[family, 0, bits, 0, TABLE, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
+            message.attr(FRA_SRC, &octets(source));
+            message.attr_u32(FRA_PRIORITY, MAIN_PRIORITY - 1);
+        });
+    }
+
     /// Adds a rule; one that exists is fine.
     pub fn add_rule(&mut self, rule: &Rule) {
         self.push("add a routing rule", &[libc::EEXIST], RTM_NEWRULE, CREATE | EXCL | ACK, |out| write(out, rule));

@@ -1,7 +1,6 @@
 //! Attaches pods to the node's network, and detaches them.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::{Network, on_thread};
 use crate::attach::{self, PodLink};
+use crate::bandwidth::Bandwidth;
 use crate::cni::{self, Cni};
 use crate::host::HostFacts;
 use crate::ipam::{Attachment, Ipam};
@@ -41,11 +41,19 @@ impl Network {
         proxy.send(proxy::Input::Pod(uid.to_owned(), pod));
     }
 
-    async fn attach_pod(&self, request: &PodNetworkRequest) -> Result<PodAddresses, NetworkError> {
+    pub(super) async fn attach_pod(
+        &self,
+        request: &PodNetworkRequest,
+        has_more_links: bool,
+    ) -> Result<PodAddresses, NetworkError> {
         self.wait_for_range().await?;
         let attachment = self.reserve(request)?;
         let ips = attachment.ips.clone();
-        let link = pod_link(&self.inner.config, self.inner.facts, &attachment.uid, &ips);
+        let config = &self.inner.config;
+        let mut link = pod_link(config, self.inner.facts, &attachment);
+        if has_more_links {
+            link.pinned_ranges = [&config.cluster_cidrs[..], &config.service_cidrs].concat();
+        }
         let (pod, attached, uid) =
             (AttachedPod { link, netns: request.netns.clone() }, self.inner.attached.clone(), request.uid.clone());
         let join = move || {
@@ -81,6 +89,7 @@ impl Network {
 
     /// The attachment of a pod: what is known of it, else fresh addresses.
     fn reserve(&self, request: &PodNetworkRequest) -> Result<Attachment, NetworkError> {
+        let bandwidth = Bandwidth::of(&request.annotations).map_err(cni::failed)?;
         let mut ipam = self.inner.ipam.lock();
         let ips = ipam.addresses_for(&request.uid)?;
         let attachment = Attachment {
@@ -92,6 +101,7 @@ impl Network {
             link: names::link(&self.inner.config.instance_id, &request.uid),
             netns: request.netns.clone(),
             host_ports: request.host_ports.clone(),
+            bandwidth,
         };
         if ipam.get(&request.uid) != Some(&attachment) {
             ipam.insert(attachment.clone())?;
@@ -106,6 +116,7 @@ impl Network {
         on_thread(move || {
             attached.lock().remove(&own);
             let mut socket = Socket::route().map_err(NetlinkError::from)?;
+            attach::remove(&mut socket, &names::egress_link(&name))?;
             Ok(attach::remove(&mut socket, &name)?)
         })
         .await?;
@@ -132,7 +143,7 @@ impl Network {
 
 impl PodNetwork for Network {
     fn attach<'a>(&'a self, request: &'a PodNetworkRequest) -> BoxFuture<'a, Result<PodAddresses, NetworkError>> {
-        self.attach_pod(request).boxed()
+        self.attach_pod(request, false).boxed()
     }
 
     fn attach_sandbox<'a>(
@@ -143,6 +154,7 @@ impl PodNetwork for Network {
         Box::pin(async move {
             match &self.inner.threads.cni {
                 Some(cni) if cni.activate()? => Box::pin(self.attach_by_cni(cni, request, sandbox)).await,
+                Some(cni) if cni.is_extended()? => Box::pin(self.attach_as_delegate(cni, request, sandbox)).await,
                 _ => self.attach(request).await,
             }
         })
@@ -156,11 +168,16 @@ impl PodNetwork for Network {
         self.retain_pods(live).boxed()
     }
 
+    fn awaits_plugin(&self) -> bool {
+        self.inner.threads.cni.as_ref().is_some_and(|cni| cni.is_awaited && matches!(cni.activate(), Ok(false)))
+    }
+
     fn is_outdated(&self, uid: &str) -> bool {
         match &self.inner.threads.cni {
             Some(cni) if cni.is_outdated(uid) => true,
             Some(cni) if cni.is_active() => false,
             _ if self.is_out_of_range(uid) => true,
+            Some(cni) if cni.has_undelegated(uid) => false,
             // Without its record, no policy covers the pod and its address would be assigned again.
             _ => self.inner.ipam.lock().get(uid).is_none(),
         }
@@ -176,23 +193,25 @@ pub(super) fn attachments(ipam: &Ipam, cni: Option<&Cni>) -> Vec<Attachment> {
     ipam.attachments().cloned().chain(cni.into_iter().flat_map(Cni::attachments)).collect()
 }
 
-fn pod_link(config: &NetworkConfig, facts: HostFacts, uid: &str, ips: &[IpAddr]) -> PodLink {
-    let instance = &config.instance_id;
+fn pod_link(config: &NetworkConfig, facts: HostFacts, pod: &Attachment) -> PodLink {
+    let (instance, uid) = (&config.instance_id, &pod.uid);
     let (node_mac, pod_mac) = names::macs(instance, uid);
     PodLink {
         name: names::link(instance, uid),
         alias: names::link_alias(instance, uid),
         node_mac,
         pod_mac,
-        ips: ips.to_vec(),
+        ips: pod.ips.clone(),
         mtu: facts.mtu,
+        bandwidth: pod.bandwidth,
+        pinned_ranges: Vec::new(),
     }
 }
 
 /// The pods that an earlier start has attached.
 pub(crate) fn attached(config: &NetworkConfig, facts: HostFacts, ipam: &Ipam) -> Attached {
     let pods = ipam.attachments().map(|known| {
-        let link = pod_link(config, facts, &known.uid, &known.ips);
+        let link = pod_link(config, facts, known);
         (known.uid.clone(), AttachedPod { link, netns: known.netns.clone() })
     });
     Arc::new(Mutex::new(pods.collect()))

@@ -32,6 +32,7 @@ impl Network {
         if !parts.dns {
             config.cluster_dns.clear();
         }
+        cni::mark_awaited(&config, &cni)?;
         let (config, facts, ipam) = on_thread(move || {
             conflicts::check_new_node(&config.agent_dir, &config.cluster_cidrs, &config.service_cidrs, config.backend)?;
             if config.backend == coracle_common::overlay::OverlayBackend::WireguardNative {

@@ -8,15 +8,20 @@ use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Finding;
 use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
 
 use super::{Network, Threads, on_thread};
-use crate::cni::{Cni, Sandbox};
+use crate::cni::{self, Cni, CniError, Sandbox, delegate};
+use crate::ipam::Attachment;
 use crate::sysctl::Sysctls;
 use crate::{NetworkConfig, NetworkError, PodAddresses, PodNetworkRequest, host, overlay, policy, proxy, repair};
 
 /// There with the module `br_netfilter`.
 const BRIDGE_SETTINGS: &str = "/proc/sys/net/bridge";
+/// The annotation by which a pod requests further links from Multus.
+const NETWORKS: &str = "k8s.v1.cni.cncf.io/networks";
 
 impl Network {
     /// Follows the plug-ins until shutdown, and calls `on_takeover` when running pods may have become outdated. To be run after
@@ -81,8 +86,7 @@ impl Network {
         sandbox: Sandbox,
     ) -> Result<PodAddresses, NetworkError> {
         self.take_over().await;
-        let (cni, own) = (cni.clone(), request.clone());
-        let attachment = uninterrupted(async move { cni.add(&own, &sandbox).await }).await??;
+        let attachment = add(cni, request, sandbox).await?;
         // The plug-in does not know the addresses of pods that are still stopping on the built-in network.
         let in_the_way: Vec<String> = {
             let ipam = self.inner.ipam.lock();
@@ -99,11 +103,51 @@ impl Network {
         Ok(PodAddresses { ips: attachment.ips })
     }
 
+    /// Runs the plug-ins, and attaches the pod to the built-in network when they call the [`delegate`].
+    pub(super) async fn attach_as_delegate(
+        &self,
+        cni: &Arc<Cni>,
+        request: &PodNetworkRequest,
+        sandbox: Sandbox,
+    ) -> Result<PodAddresses, NetworkError> {
+        let (id, has_more_links) = (sandbox.id.clone(), sandbox.annotations.contains_key(NETWORKS));
+        let socket = delegate::SocketFile(delegate::socket(&self.inner.config.run_dir, &id));
+        let failed = |source| NetworkError::Storage { step: "listen at", path: socket.0.clone(), source };
+        let listener = coracle_common::grpc::listen(&socket.0).map_err(failed)?;
+        let mut added = add(cni, request, sandbox);
+        let mut stream = tokio::select! {
+            accepted = listener.accept() => accepted.map_err(failed)?.0,
+            attachment = &mut added => {
+                let (ips, ranges) = (attachment?.ips, self.inner.ranges.borrow().clone());
+                if let Some(ip) = ips.iter().find(|ip| !ranges.iter().any(|range| range.contains(*ip))) {
+                    return Err(cni::failed(CniError::OutOfRange(*ip)));
+                }
+                return cni.set_undelegated(&id).await.map(|()| PodAddresses { ips });
+            }
+        };
+        drop(listener);
+        let addresses = self.attach_pod(request, has_more_links).boxed().await?;
+        let lines: String = addresses.ips.iter().map(|ip| ip.to_string() + "\n").collect();
+        // A plug-in that is gone fails ADD.
+        let _ = stream.write_all(lines.as_bytes()).await;
+        drop(stream);
+        added.await.map(|_| addresses)
+    }
+
     pub(super) async fn detach_by_cni(&self, uid: &str) -> Result<(), NetworkError> {
         let Some(cni) = self.inner.threads.cni.clone() else { return Ok(()) };
         let uid = uid.to_owned();
         uninterrupted(async move { cni.remove(&uid).await }).await
     }
+}
+
+fn add(
+    cni: &Arc<Cni>,
+    request: &PodNetworkRequest,
+    sandbox: Sandbox,
+) -> BoxFuture<'static, Result<Attachment, NetworkError>> {
+    let (cni, request) = (cni.clone(), request.clone());
+    Box::pin(async move { uninterrupted(async move { cni.add(&request, &sandbox).await }).await? })
 }
 
 /// A call of plug-ins goes on when its caller is cancelled, so that the next call for the pod does not run beside it.

@@ -208,6 +208,7 @@ fn a_thousand_services_and_a_hundred_pods_are_programmed() {
             namespace: "n".into(),
             name: format!("p{n}"),
             labels: BTreeMap::new(),
+            annotations: Default::default(),
             netns: space.path.clone(),
             host_ports: Vec::new(),
         })

@@ -142,6 +142,7 @@ impl Host {
             uid: format!("uid-{name}"),
             namespace: "n".into(),
             name: name.into(),
+            annotations: Default::default(),
             netns: space.path.clone(),
             host_ports,
             labels: BTreeMap::new(),

@@ -53,6 +53,7 @@ impl Host {
             namespace,
             name,
             labels,
+            annotations: Default::default(),
             netns: space.path.clone(),
             host_ports: Vec::new(),
         })
