@@ -75,7 +75,14 @@ impl Embedded {
         let rootfs = folder.join("rootfs");
         fs::create_dir_all(&folder).map_err(step("create the container's directory"))?;
         let namespace = self.user_namespace(sandbox)?;
-        let edits = cdi::apply(&mut config, &self.inner.options.cdi_spec_dirs, &folder)?;
+        let mut edits = cdi::apply(&mut config, &self.inner.options.cdi_spec_dirs, &folder)?;
+        let capabilities = spec::capabilities(&config, self.inner.host_capabilities);
+        if let Some(wrapper) = &sandbox.wrapper {
+            let added =
+                wrapper.edits(&config, &image.config.env, capabilities, &folder).map_err(|error| error.to_string());
+            let applied = added.and_then(|added| edits.edit(&mut config, added, &folder));
+            applied.map_err(|why| RuntimeError::Create(format!("OCI runtime {}: {why}", wrapper.program.display())))?;
+        }
         let context = &config.linux.security_context;
         let labels =
             selinux::contexts(context.selinux.as_ref().filter(|_| self.inner.options.selinux), context.privileged)?;
@@ -87,8 +94,10 @@ impl Embedded {
         if let Some(namespace) = &namespace {
             userns::check_user(&user, namespace.ids)?;
         }
-        let capabilities = spec::capabilities(&config, self.inner.host_capabilities);
-        let profiles = self.inner.options.agent_dir.join("seccomp");
+        let [own, upstream] =
+            [&self.inner.options.agent_dir, &self.inner.options.kubelet_root].map(|root| root.join("seccomp"));
+        let is_own = matches!(&context.seccomp, crate::SecurityProfile::Localhost(path) if path.starts_with(&own));
+        let profiles = if is_own { own } else { upstream };
         let profile = seccomp::profile(&context.seccomp, &profiles, capabilities, context.privileged)?;
         config.mounts.iter().try_for_each(|mount| self.check_mount(mount))?;
         let owner = namespace.as_ref().map(|namespace| namespace.ids.first);

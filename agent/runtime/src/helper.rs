@@ -69,7 +69,7 @@ pub fn helper_main_if_requested() {
     match arguments.next().as_deref().and_then(OsStr::to_str) {
         Some(HELPER_NAME) => {}
         Some(hooks::RUNNER_NAME) => hooks::runner_main(arguments),
-        _ => return,
+        _ => return oci::wrapper::main_if_requested(),
     }
     let arguments: Vec<PathBuf> = arguments.map(PathBuf::from).collect();
     let [container, bundle, console] = arguments.as_slice() else { std::process::exit(2) };

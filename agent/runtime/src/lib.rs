@@ -132,6 +132,9 @@ pub enum RuntimeError {
     /// The container could not be created; the kubelet reports it as `CreateContainerError`.
     #[error("failed to create container: {0}")]
     Create(String),
+    /// The node waits for its first CNI configuration.
+    #[error("network is not ready: NetworkPluginNotReady: install a CNI plug-in on the node, or set --disable cni")]
+    NetworkNotReady,
     /// The program of the container could not be started; the kubelet reports it as `RunContainerError`.
     #[error("failed to start container: {0}")]
     Start(String),

@@ -39,6 +39,8 @@ pub struct SandboxRecord {
     pub stopped: bool,
     /// `None`: the built-in one.
     pub runtime: Option<super::oci::OciRuntime>,
+    /// Edits the containers of the built-in runtime.
+    pub wrapper: Option<super::oci::OciRuntime>,
 }
 
 /// `container.json`.

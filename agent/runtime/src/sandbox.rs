@@ -30,6 +30,9 @@ impl Embedded {
     pub(crate) async fn run_sandbox(&self, config: &PodSandboxConfig) -> RuntimeResult<String> {
         let id = record::new_id();
         let (handler, namespaces) = (&config.runtime_handler, config.linux.namespace_options);
+        if namespaces.network != NamespaceMode::Node && self.inner.network.awaits_plugin() {
+            return Err(RuntimeError::NetworkNotReady);
+        }
         let record = SandboxRecord {
             runtime: self.inner.options.handlers.choose(handler, namespaces, &self.sandbox_dir(&id))?,
             id,
@@ -69,6 +72,11 @@ impl Embedded {
         let options = record.config.linux.namespace_options;
         fs::create_dir_all(folder.join("shm")).map_err(step("create the sandbox's directory"))?;
         record.host_ids = self.take_host_ids(&folder, options)?;
+        if let Some(runtime) = &record.runtime
+            && Box::pin(runtime.lacks_runc()).await
+        {
+            record.wrapper = record.runtime.take();
+        }
         let config = &record.config;
         // Recorded first: whatever follows is found and cleaned up after a crash.
         record::save(&folder.join("sandbox.json"), &record).map_err(step("record the sandbox"))?;
@@ -422,8 +430,11 @@ pub fn network_request(config: &PodSandboxConfig, netns: &Path) -> PodNetworkReq
     });
     let mut labels = config.labels.clone();
     labels.retain(|key, _| ![POD_NAME, POD_NAMESPACE, POD_UID].contains(&key.as_str()));
+    let mut annotations = config.annotations.clone();
+    annotations.retain(|key, _| coracle_network::bandwidth::ANNOTATIONS.contains(&key.as_str()));
     PodNetworkRequest {
         labels,
+        annotations,
         uid: config.metadata.uid.clone(),
         namespace: config.metadata.namespace.clone(),
         name: config.metadata.name.clone(),

@@ -3,6 +3,8 @@
 //! The default profile allows what containerd's allows: everything except what can leave a container, and a few
 //! calls only with the capability that makes them harmless.
 
+mod enosys;
+
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read};
@@ -122,7 +124,7 @@ fn read_beneath(folder: &Path, path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn local_profile(folder: &Path, path: &Path) -> Result<Value, RuntimeError> {
-    let wrong = |why: String| RuntimeError::Invalid(format!("cannot load seccomp profile {:?}: {why}", path.display()));
+    let wrong = |why: String| RuntimeError::Create(format!("cannot load seccomp profile {:?}: {why}", path.display()));
     let text = read_beneath(folder, path).map_err(|error| wrong(error.to_string()))?;
     let mut value: Value = serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
     // The kubelet's profiles may have docker's extra fields, which are no part of the specification.
@@ -273,7 +275,11 @@ pub fn compile(profile: &Value) -> Result<Vec<u8>, RuntimeError> {
     drop(writer);
     let bytes = collector.join().unwrap_or_else(|_| Err(std::io::Error::other("the reader panicked")));
     exported.map_err(wrong)?;
-    bytes.map_err(|source| RuntimeError::Io { what: "compile the seccomp profile".to_owned(), source })
+    let mut bytes =
+        bytes.map_err(|source| RuntimeError::Io { what: "compile the seccomp profile".to_owned(), source })?;
+    let names = Vec::from_iter(profile.syscalls().iter().flatten().flat_map(|rule| rule.names()));
+    enosys::add(&mut bytes, &filter, default, &names);
+    Ok(bytes)
 }
 
 fn action(action: LinuxSeccompAction, errno: Option<u32>) -> ScmpAction {

@@ -73,11 +73,12 @@ impl Embedded {
         command: &[String],
         tty: bool,
         fds: Vec<OwnedFd>,
+        is_timed: bool,
     ) -> RuntimeResult<BoxFuture<'static, RuntimeResult<i32>>> {
         let (record, shim) = self.shim_of(id)?;
         let request = self.exec_request(&record, command, tty);
         if let Some(runtime) = self.oci_runtime(&record.sandbox) {
-            return self.oci_exec(runtime, &record, &request, fds);
+            return Box::pin(self.oci_exec(runtime, &record, &request, fds, is_timed)).await;
         }
         let exec = request.exec.clone();
         // The shim does nothing else until the command executes: in a container that stands still that would be never.
@@ -130,7 +131,7 @@ impl Embedded {
         let (mut stdout, stdout_fd) = output_pipe()?;
         let (mut stderr, stderr_fd) = output_pipe()?;
         let fds = vec![null()?, stdout_fd, stderr_fd];
-        let mut running = self.execute_command(id, command, false, fds).await?;
+        let mut running = self.execute_command(id, command, false, fds, timeout.is_some()).await?;
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let work = async {
             let mut output =
@@ -185,14 +186,15 @@ impl Embedded {
                 fds.push(null()?);
             }
         }
-        let exit = self.execute_command(&request.container_id, &request.command, false, fds).await?;
+        let exit = self.execute_command(&request.container_id, &request.command, false, fds, false).await?;
         let (resize, _) = mpsc::channel(1);
         Ok(StreamSession { stdin, stdout, stderr, resize, exit })
     }
 
     async fn start_terminal(&self, request: &ExecRequest) -> RuntimeResult<StreamSession> {
         let (ours, theirs) = UnixStream::pair().map_err(step("create a socket pair"))?;
-        let running = self.execute_command(&request.container_id, &request.command, true, vec![theirs.into()]).await?;
+        let running =
+            self.execute_command(&request.container_id, &request.command, true, vec![theirs.into()], false).await?;
         let mut receiver = Receiver::default();
         // The master was sent before the command executed, so it is there.
         receiver.receive(ours.as_raw_fd()).map_err(step("receive the terminal"))?;

@@ -174,3 +174,53 @@ fn fifty_kills_of_the_agent_leak_nothing() {
     let mut server = start(&[runsc(&folder)], &["runc", "runsc"]);
     survive_kills(&mut server, IMAGE, &[Some("runc"), Some("runsc")]);
 }
+
+/// Edits the bundle as NVIDIA's runtime does in its modes `cdi` and `legacy`, and does not see the machine's runc.
+const NVIDIA: &str = r#"if [ "$1" = prestart ]; then
+    set -e -- $(jq -r '.pid, .bundle')
+    set -- "$1" $(jq -r '.root.path, (.process.env[] | select(startswith("GPUS=")))' "$2/config.json")
+    exec nsenter -t "$1" -m sh -c "echo $3 >$2/dev/hooked"
+fi
+for word; do
+    [ "$last" != --bundle ] || { edited=$(jq --arg self "$0" '.process.env += ["DRIVER=1"]
+        | .mounts += [{source: $self, destination: "/lib/driver", options: ["ro", "nosuid", "rbind"]}]
+        | .linux.devices += [{path: "/dev/gpu", type: "c", major: 1, minor: 5}]
+        | .linux.resources.devices += [{allow: true, type: "c", major: 1, minor: 5, access: "rw"}]
+        | .hooks.prestart += [{path: $self, args: ["hook", "prestart"], env: ["PATH=" + env.PATH]}]' "$word/config.json") &&
+        printf %s "$edited" >"$word/config.json"; }
+    last=$word
+done
+case $(command -v runc) in /run/coracle/*) exec runc "$@" ;; *) exit 1 ;; esac"#;
+
+#[test]
+fn the_class_nvidia_works_without_runc_and_with_a_seccomp_profile_below_the_kubelets_root() {
+    let folder = tempfile::tempdir().unwrap();
+    let program = write_script(&folder.path().join("nvidia-container-runtime"), NVIDIA);
+    let root = format!("--kubelet-root-dir={}", folder.path().join("kubelet").display());
+    let mut server = start(&[format!("--runtime-handler=nvidia={program}"), root], &[]);
+    let mut web = container("web", IMAGE, "busybox sleep 1000");
+    web["env"] = json!([{"name": "GPUS", "value": "all"}]);
+    web["securityContext"] = json!({"seccompProfile": {"type": "Localhost", "localhostProfile": "a/b.json"}});
+    create_pod(
+        &server,
+        "gpu",
+        json!({"runtimeClassName": "nvidia", "terminationGracePeriodSeconds": 0, "containers": [web]}),
+    );
+    await_field(&server, "pod/gpu", "{.status.containerStatuses[0].state.waiting.reason}", "CreateContainerError");
+    let profile = br#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"}]}"#;
+    coracle_common::files::write(&folder.path().join("kubelet/seccomp/a/b.json"), profile, 0o644).unwrap();
+    await_field(&server, "pod/gpu", "{.status.phase}", "Running");
+    let script =
+        "[ -c /dev/gpu ] && [ -s /lib/driver ] && ! busybox mkdir /new && echo $DRIVER $(busybox cat /dev/hooked)";
+    assert_eq!(exec(&server, "gpu", script).as_deref(), Ok("1 GPUS=all"));
+
+    server.kubectl(&["delete", "pod/gpu", "runtimeclass/nvidia"]);
+    await_no_remains(&server);
+    server.kill9();
+    server.start_again();
+    assert_eq!(
+        server.kubectl(&["get", "runtimeclasses", "-o=name"]).lines().count(),
+        9,
+        "an existing cluster gets none"
+    );
+}

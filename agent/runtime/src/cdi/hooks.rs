@@ -79,6 +79,10 @@ pub(crate) fn runner_main(mut arguments: impl Iterator<Item = OsString>) -> ! {
         let record: ContainerRecord =
             record::load(&bundle.join("container.json")).map_err(|error| error.to_string())?;
         state["id"] = json!(record.id);
+        let wrapped = bundle.join(crate::oci::wrapper::BUNDLE);
+        if wrapped.exists() {
+            state["bundle"] = json!(wrapped);
+        }
         if place == "node" {
             return [Stage::Prestart, Stage::CreateRuntime]
                 .into_iter()
@@ -119,7 +123,7 @@ pub(crate) fn run(hooks: &[Hook], stage: Stage, state: &Value) -> Result<(), Str
     chosen.try_for_each(|hook| run_one(hook, state).map_err(|error| format!("CDI hook {:?}: {error}", hook.path)))
 }
 
-fn run_one(hook: &Hook, state: &Value) -> io::Result<()> {
+pub(crate) fn run_one(hook: &Hook, state: &Value) -> io::Result<()> {
     let (mut errors, errors_writer) = io::pipe()?;
     fcntl(&errors, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     // The state is far smaller than a pipe.

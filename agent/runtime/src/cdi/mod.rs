@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
+pub(crate) use self::specs::Edits;
 pub use self::specs::{Hook, Stage, is_qualified_name};
 use crate::mount_flags::RESTRICTION_OPTIONS;
 use crate::root_plan::{RootPlan, clean};
@@ -94,7 +95,12 @@ impl Applied {
         plan.before_hooks = early;
     }
 
-    fn edit(&mut self, config: &mut ContainerConfig, edits: specs::Edits, folder: &Path) -> Result<(), String> {
+    pub(crate) fn edit(
+        &mut self,
+        config: &mut ContainerConfig,
+        edits: specs::Edits,
+        folder: &Path,
+    ) -> Result<(), String> {
         for (field, value) in [("intelRdt", &edits.intel_rdt), ("netDevices", &edits.net_devices)] {
             if value.is_some() {
                 return Err(format!(

@@ -39,7 +39,7 @@ struct Device {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct Edits {
+pub(crate) struct Edits {
     pub env: Vec<String>,
     pub device_nodes: Vec<DeviceNode>,
     pub mounts: Vec<Mount>,
@@ -52,7 +52,7 @@ pub(super) struct Edits {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct DeviceNode {
+pub(crate) struct DeviceNode {
     pub path: String,
     pub host_path: String,
     #[serde(rename = "type")]
@@ -67,7 +67,7 @@ pub(super) struct DeviceNode {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct Mount {
+pub(crate) struct Mount {
     pub host_path: PathBuf,
     pub container_path: String,
     pub options: Vec<String>,

@@ -24,10 +24,13 @@ use crate::record::{self, ContainerRecord};
 
 /// For `kill` and `delete`. Afterwards the cgroup is killed anyway.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// Until `exec` has started its command.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl OciRuntime {
     /// Runs a command whose failure only means that there was nothing to do; returns whether it succeeded.
-    async fn attempt(&self, arguments: &[&str]) -> bool {
+    pub(super) async fn attempt(&self, arguments: &[&str]) -> bool {
         let mut command = self.command();
         command.args(arguments).process_group(0);
         let Ok(mut child) = tokio::process::Command::from(command).kill_on_drop(true).spawn() else { return false };
@@ -97,6 +100,18 @@ impl Execution {
         Ok(())
     }
 
+    /// The time that the runtime takes does not count against the timeout of a probe.
+    async fn started(&mut self) -> io::Result<()> {
+        let (child, begin) = (self.child.as_mut().ok_or(io::ErrorKind::NotFound)?, std::time::Instant::now());
+        while !self.pid_file.exists() && child.try_wait()?.is_none() {
+            if begin.elapsed() > START_TIMEOUT {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            tokio::time::sleep(START_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     async fn wait(mut self) -> io::Result<i32> {
         let status = self.child.as_mut().ok_or(io::ErrorKind::NotFound)?.wait().await?;
         self.child = None;
@@ -157,12 +172,13 @@ impl Embedded {
     }
 
     /// Has the runtime execute a command. `fds` are as for the shim; the future has the exit code.
-    pub(crate) fn oci_exec(
+    pub(crate) async fn oci_exec(
         &self,
         runtime: OciRuntime,
         record: &ContainerRecord,
         request: &coracle_shim::protocol::Exec,
         fds: Vec<OwnedFd>,
+        is_timed: bool,
     ) -> RuntimeResult<BoxFuture<'static, RuntimeResult<i32>>> {
         let (bundle, what) = (self.container_dir(record), format!("run {} exec", runtime.program.display()));
         let mut spec: Value = record::load(&bundle.join("config.json")).map_err(step(&what))?;
@@ -179,6 +195,9 @@ impl Embedded {
             child: None,
         };
         execution.start(process, request.tty, fds).map_err(step(&what))?;
+        if is_timed {
+            execution.started().await.map_err(step(&what))?;
+        }
         Ok(Box::pin(async move { execution.wait().await.map_err(step(what)) }))
     }
 }

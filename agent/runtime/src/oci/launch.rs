@@ -110,9 +110,13 @@ fn finish(command: &mut Command, verb: &str) -> Result<(), String> {
     if status.success() {
         return Ok(());
     }
+    Err(format!("{verb} failed: {}", logged_error(Path::new(LOG)).unwrap_or_else(|| status.to_string())))
+}
+
+pub(super) fn logged_error(path: &Path) -> Option<String> {
     let mut log = Vec::new();
-    let _ = fs::File::open(LOG).and_then(|file| file.take(MAX_LOG).read_to_end(&mut log));
-    Err(format!("{verb} failed: {}", last_error(&String::from_utf8_lossy(&log)).unwrap_or_else(|| status.to_string())))
+    let _ = fs::File::open(path).and_then(|file| file.take(MAX_LOG).read_to_end(&mut log));
+    last_error(&String::from_utf8_lossy(&log))
 }
 
 /// The last error in a log of JSON lines, on one line.

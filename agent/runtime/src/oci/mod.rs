@@ -10,6 +10,7 @@
 //! | `bundle` | the complete OCI specification of a container, as a pure function |
 //! | `launch` | the helper's part: `create` and `start` |
 //! | `calls` | the agent's part: `exec`, `kill` and `delete` |
+//! | `wrapper` | NVIDIA's runtime in front of the built-in one |
 //! | `gvisor` | the one gVisor kernel that the containers of a pod share |
 
 pub(crate) mod bundle;
@@ -17,6 +18,7 @@ mod calls;
 mod gvisor;
 mod handlers;
 pub(crate) mod launch;
+pub(crate) mod wrapper;
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
