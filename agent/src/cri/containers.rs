@@ -15,6 +15,8 @@ use super::{Remote, convert};
 
 /// Output of a command that is kept, as in the built-in runtime.
 const MAX_OUTPUT: usize = 64 << 10;
+/// A runtime that takes longer for the statistics of one container is stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Remote {
     async fn create(&self, sandbox: &str, config: &ContainerConfig) -> RuntimeResult<String> {
@@ -95,6 +97,22 @@ impl Remote {
         Ok(Some(status))
     }
 
+    /// containerd does not respond while a child of a killed command keeps its output open. That silence is the command's fault only if
+    /// the runtime and the container's shim respond to other calls all the while; otherwise this is an error, which no probe counts.
+    async fn overdue(&self, id: &str, timeout: Option<Duration>) -> RuntimeResult<()> {
+        let Some(timeout) = timeout else { return std::future::pending().await };
+        tokio::time::sleep(timeout).await;
+        let end = Instant::now() + QUERY_TIMEOUT;
+        while Instant::now() < end {
+            let next = Instant::now() + STALL_TIMEOUT;
+            match self.endpoint.call::<()>("ContainerStats", &Text::from(id), STALL_TIMEOUT).await {
+                Err(error) if Instant::now() >= next => return Err(error.into()),
+                _ => tokio::time::sleep_until(next.into()).await,
+            }
+        }
+        Ok(())
+    }
+
     async fn run_command(
         &self,
         id: &str,
@@ -104,16 +122,15 @@ impl Remote {
         let timeout = timeout.filter(|timeout| !timeout.is_zero());
         let seconds = timeout.map_or(0, |timeout| timeout.as_secs().max(1));
         let request = wire::ExecSyncRequest { container_id: id.to_owned(), cmd: command.to_vec(), timeout: seconds };
-        let limit = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_add(QUERY_TIMEOUT));
-        let begin = Instant::now();
-        let wire::ExecSyncResponse { mut stdout, mut stderr, exit_code } =
-            match self.endpoint.call("ExecSync", &request, limit).await {
-                // containerd does not respond while a child of the killed command keeps its output open.
-                Err(error) if error.cause.code() == Some(Code::DeadlineExceeded) || begin.elapsed() >= limit => {
-                    return Err(RuntimeError::Timeout { command: command.join(" ") });
-                }
-                response => response?,
-            };
+        let timed_out = || RuntimeError::Timeout { command: command.join(" ") };
+        let response = tokio::select! {
+            response = self.endpoint.call("ExecSync", &request, Duration::MAX) => response,
+            overdue = Box::pin(self.overdue(id, timeout)) => return overdue.and(Err(timed_out())),
+        };
+        let wire::ExecSyncResponse { mut stdout, mut stderr, exit_code } = match response {
+            Err(error) if error.cause.code() == Some(Code::DeadlineExceeded) => return Err(timed_out()),
+            response => response?,
+        };
         stdout.truncate(MAX_OUTPUT);
         stderr.truncate(MAX_OUTPUT);
         Ok(ExecSyncResponse { stdout, stderr, exit_code })

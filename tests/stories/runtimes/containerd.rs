@@ -80,13 +80,18 @@ fn fifty_kills_of_the_agent_leak_nothing() {
 
 #[test]
 #[ignore = "slow"]
-fn an_exec_probe_whose_child_hangs_fails() {
+fn an_exec_probe_fails_if_its_child_hangs_but_not_if_containerd_does() {
     let node = Node::start();
     let mut web = container("web", IMAGE, WEB);
     let command = ["/bin/busybox", "sh", "-c", "[ ! -e /hang ] || busybox sleep 600; true"];
     web["readinessProbe"] =
         json!({"exec": {"command": command}, "periodSeconds": 1, "timeoutSeconds": 3, "failureThreshold": 1});
     create_pod(&node.server, "web", json!({"terminationGracePeriodSeconds": 1, "containers": [web]}));
+    await_field(&node.server, "pod/web", "{.status.containerStatuses[0].ready}", "true");
+    let signal = |name: &str| run(Command::new("kill").args([name, &node.daemon.0.id().to_string()]));
+    signal("-STOP");
+    await_event(&node.server, "web", "probe errored and resulted in unknown state");
+    signal("-CONT");
     await_field(&node.server, "pod/web", "{.status.containerStatuses[0].ready}", "true");
     exec(&node.server, "web", "echo > /hang").unwrap();
     await_field(&node.server, "pod/web", "{.status.containerStatuses[0].ready}", "false");
