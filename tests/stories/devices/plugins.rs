@@ -25,7 +25,7 @@ fn allocations_follow_health_and_survive_restarts() {
     init["command"] = json!(["true"]);
     node.pod_with("first", json!({"initContainers": [init], "containers": [Node::container("c", gpus(2), "$IDS")]}));
     assert_eq!(node.output("first"), "c,b");
-    assert_eq!(plugin.take_calls(), ["Allocate c", "PreStart c", "Allocate c,b", "PreStart c,b"]);
+    assert_eq!(plugin.take_calls(), ["Allocate c", "Allocate c,b", "PreStart c", "PreStart c,b"]);
     assert!(node.exec("first", "cat /dev/fake-b").ends_with(ALLOWED));
     assert!(node.exec("first", "echo > /dev/fake-b").ends_with(DENIED), "only reading was granted");
 

@@ -38,14 +38,15 @@ pub enum AllocateError {
 }
 
 impl Devices {
-    /// The grants of a container for one start. Cancel safe. A resource that was never offered here is somebody else's to count.
+    /// The grants of a container for one start, or without `sandbox` for the one that is about to be created. Cancel safe.
+    /// A resource that was never offered here is somebody else's to count.
     ///
     /// # Errors
     /// See [`AllocateError`]. What was granted before the failure stays with the pod.
     pub async fn allocate(
         &self,
         uid: &str,
-        sandbox: &str,
+        sandbox: Option<&str>,
         container: &Container,
         kind: ContainerKind,
     ) -> Result<Vec<Grant>, AllocateError> {
@@ -60,7 +61,7 @@ impl Devices {
                 container: container.name.clone(),
                 resource: resource.clone(),
                 is_reusable: kind == ContainerKind::Init,
-                sandbox: sandbox.to_owned(),
+                sandbox: sandbox.unwrap_or_default().to_owned(),
                 ..Grant::default()
             };
             grants.push(Box::pin(self.obtain(uid, &wanted, count, &turn)).await?);
@@ -105,6 +106,7 @@ impl Devices {
             }
         };
         match self.plugin_of(&grant.resource) {
+            _ if wanted.sandbox.is_empty() => {}
             Some(plugin) => plugin.pre_start(&grant.ids).await?,
             None if grant.needs_plugin => return Err(AllocateError::NoPlugin(grant.resource)),
             None => {}
@@ -116,7 +118,8 @@ impl Devices {
     fn still_valid(&self, uid: &str, wanted: &Grant) -> Option<Grant> {
         let state = self.0.state.lock();
         let grant = state.pods.get(uid)?.iter().find(|grant| grant.has_place_of(wanted))?;
-        (grant.sandbox == wanted.sandbox && !grant.is_host).then(|| grant.clone())
+        let is_current = !wanted.sandbox.is_empty() && (grant.sandbox.is_empty() || grant.sandbox == wanted.sandbox);
+        (is_current && !grant.is_host).then(|| grant.clone())
     }
 
     fn plugin_of(&self, resource: &str) -> Option<Arc<Plugin>> {

@@ -23,7 +23,7 @@ pub struct Grant {
     pub(super) is_host: bool,
     /// Its plug-in must be called before every start.
     pub(super) needs_plugin: bool,
-    /// The sandbox in which `edits` hold. Before the next one the machine may have rebooted.
+    /// The sandbox in which `edits` hold; empty for the latest. Before the next one the machine may have rebooted.
     pub(super) sandbox: String,
     pub(super) edits: ContainerAllocateResponse,
 }

@@ -102,6 +102,8 @@ pub struct PodState {
     /// The phase in the durable copy; `None` when the copy is out of date.
     saved: Option<Option<String>>,
     retry: Backoff,
+    /// The last attempt lacked a plug-in, so the next one is as soon as that of a resize.
+    awaits_plugin: bool,
     /// The node failed: nothing is done before.
     retry_at: Option<Instant>,
 }
@@ -134,6 +136,7 @@ impl PodState {
             renew_at: None,
             saved: None,
             retry: Backoff::new(Duration::from_millis(500), Duration::from_secs(120)),
+            awaits_plugin: false,
             retry_at: None,
             resize_error: None,
             pending_resize: wanted.pending_resize,
@@ -232,6 +235,7 @@ impl PodState {
                 self.not_before.insert(name.clone(), facts.instant + delay);
                 self.failures.insert(name, reason);
             }
+            Event::Progress(Progress::AwaitsPlugin) => self.awaits_plugin = true,
             Event::Progress(Progress::ResizeFailed(why)) => self.resize_error = Some(why),
             Event::Ended(outcome) => self.end(outcome, facts),
             Event::Reported(answer) => {
@@ -279,7 +283,8 @@ impl PodState {
     }
 
     fn try_later(&mut self, facts: &Facts) {
-        let longest = if self.resize_error.is_some() { RESIZE_RETRY_DELAY } else { Duration::MAX };
+        let is_soon = std::mem::take(&mut self.awaits_plugin) || self.resize_error.is_some();
+        let longest = if is_soon { RESIZE_RETRY_DELAY } else { Duration::MAX };
         self.retry_at = Some(facts.instant + self.retry.delay().min(longest));
     }
 
