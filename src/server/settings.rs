@@ -90,6 +90,8 @@ pub struct Settings {
     pub audit: Option<audit::Settings>,
     /// Run the provisioner of the storage class `local-path`, and make the class.
     pub local_storage: bool,
+    /// Give a new cluster k3s's RuntimeClasses.
+    pub runtime_classes: bool,
     /// Serve Ingresses and Gateways. Cluster-wide.
     pub ingress: bool,
     /// The CA that issues missing certificates of routes while this server leads.
