@@ -84,6 +84,9 @@ pub fn start(term: &Term, monitor: NodeMonitor) {
 fn count_nodes(zones: &mut HashMap<Zone, Count>, delta: &Delta) {
     for (state, by) in [(&delta.old, -1), (&delta.new, 1)] {
         let Some(object) = state else { continue };
+        if object.labels.get("node.kubernetes.io/exclude-disruption").is_some() {
+            continue;
+        }
         let node: Option<Node> = object.decode().ok();
         let Some(ready) = node.as_ref().and_then(|node| condition(node, "Ready")) else { continue };
         let count = zones.entry(Zone::of(&object.labels)).or_default();
@@ -405,5 +408,11 @@ mod tests {
             count_nodes(&mut zones, &Delta { old: std::mem::replace(&mut old, new.clone()), new });
             assert_eq!(zones.values().next().map(|count| (count.ready, count.silent)), expected);
         }
+        let mut excluded = node("True", json!({}));
+        excluded.metadata.labels = Some([("node.kubernetes.io/exclude-disruption".to_owned(), String::new())].into());
+        let excluded =
+            coracle_apimachinery::client::object::parse(&NODES, &serde_json::to_vec(&excluded).unwrap(), false);
+        count_nodes(&mut zones, &Delta { old, new: Some(Arc::new(excluded.unwrap())) });
+        assert!(zones.is_empty());
     }
 }

@@ -61,7 +61,8 @@ impl EvictionRateLimiter {
     /// is evicted. True when that has just ended.
     pub fn observe(&mut self, zones: &HashMap<Zone, Count>) -> bool {
         let halted = zones.values().any(|count| count.silent > 0) && zones.values().all(|count| count.ready == 0);
-        self.next.retain(|zone, _| zones.contains_key(zone));
+        // A zone of excluded nodes has no count, but keeps its pace.
+        self.next.retain(|zone, next| zones.contains_key(zone) || *next > Instant::now());
         std::mem::replace(&mut self.halted, halted) && !halted
     }
 
