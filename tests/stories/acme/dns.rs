@@ -23,7 +23,7 @@ fn bind(host: &Host, dir: &Path, node: &str) -> Command {
     for (zone, writers) in [("home.test", "key acme"), ("cloud.test", "localhost"), ("web.test", "none")] {
         let records = format!(
             "$TTL 1\n@ SOA ns admin 1 60 60 60 1\n@ NS ns\nns A {address}\n* A {node}\n\
-             _acme-challenge TXT other\n_acme-challenge.alias CNAME delegated.home.test.\n"
+             _acme-challenge TXT other\n_acme-challenge.an.alias CNAME delegated\n"
         );
         std::fs::write(dir.join(zone), records).unwrap();
         config += &format!(
@@ -57,8 +57,7 @@ fn zones_and_resolvers_get_wildcards_and_a_bad_name_costs_no_other() {
                 "RFC2136_TSIG_ALGORITHM": "hmac-sha256", "RFC2136_TSIG_SECRET": secret});
             json!({"zone": name, "namespaces": ["default"], "provider": "rfc2136", "env": env})
         };
-        let all =
-            [zone("home.test", TSIG_SECRET), zone("alias.web.test", TSIG_SECRET), zone("bad.key.home.test", "AAAA")];
+        let all = [zone("home.test", TSIG_SECRET), zone("bad.key.home.test", "AAAA")];
         std::fs::write(&zones, json!(all).to_string()).unwrap();
         bind(host, dir.path(), &node)
     });
@@ -73,7 +72,7 @@ fn zones_and_resolvers_get_wildcards_and_a_bad_name_costs_no_other() {
         kubectl(&format!("create ingress {name}{rules}"));
     };
     cluster.apply(server, crate::web::WEB);
-    ingress("home", &["*.home.test", "home.test", "alias.web.test", "bad.key.home.test"]);
+    ingress("home", &["*.home.test", "home.test", "an.alias.home.test", "bad.key.home.test"]);
     ingress("web", &["good.web.test", "ns.web.test", "absent.ns.web.test"]);
     kubectl("-n kube-public create ingress other --rule=a.other.home.test/*=web:80,tls");
     for cause in ["NOTAUTH", "absent.ns.web.test has no DNS record", "does not list this namespace"] {
@@ -112,7 +111,7 @@ fn zones_and_resolvers_get_wildcards_and_a_bad_name_costs_no_other() {
             if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
         });
     };
-    for host in ["any.home.test", "home.test", "alias.web.test", "good.web.test", "a.cloud.test", "b.cloud.test"] {
+    for host in ["any.home.test", "home.test", "an.alias.home.test", "good.web.test", "a.cloud.test", "b.cloud.test"] {
         await_certificate(host);
     }
     cluster.apply(server, &route("default", "alpn.web.test", json!({"certResolver": "alpn"})));

@@ -173,11 +173,12 @@ impl<'a> Port<'a> {
         let route = find(&path::decode(path))?;
         let is_other_site =
             |name: &str| !self.sites.matches(name).next().is_some_and(|named| std::ptr::eq(named, scope.site));
+        let has_site = || server_name.is_some_and(|name| self.sites.matches(name).next().is_some());
         // Tunnels and CDNs in front of Ingresses commonly send one server name for all hosts.
         if server_name.is_some_and(|name| name != host && is_other_site(name))
-            && !route
-                .and_then(|route| route.stats.kind())
-                .is_some_and(|kind| kind.is_ingress() || kind == Kind::ConfigMap)
+            && route.map_or_else(has_site, |route| {
+                !route.stats.kind().is_some_and(|kind| kind.is_ingress() || kind == Kind::ConfigMap)
+            })
         {
             return Err(NoRoute::Refused(StatusCode::MISDIRECTED_REQUEST));
         }

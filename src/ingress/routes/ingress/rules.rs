@@ -245,6 +245,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         settings.skip_http |= crate::objects::annotation(self.ingress.object, "kubernetes.io/ingress.allow-http")
             == Some("false")
             && settings.https_redirect == HttpsRedirect::Never;
+        settings.skip_http |= tls::has_option(self.builder.objects, self.ingress, self.findings);
         settings.size += annotations.size;
         annotations.finish(self.findings);
         settings

@@ -40,6 +40,14 @@ pub(super) fn section(objects: &Objects, ingress: &Ingress<'_>) -> Value {
     json!({"certResolver": resolver, "domains": domains, "options": {"name": options}})
 }
 
+/// Whether it names a usable TLSOption. An unusable one closes the Ingress on the ports without TLS too.
+pub(super) fn has_option(objects: &Objects, ingress: &Ingress<'_>, findings: &mut Findings) -> bool {
+    annotation(ingress.object, OPTIONS).map(str::trim).filter(|name| !name.is_empty()).is_some_and(|name| {
+        let checked = tls::check_option(objects, ingress.namespace(), name);
+        findings.required(checked.map_err(|error| format!("annotation {OPTIONS}: {error}"))).is_some()
+    })
+}
+
 /// Attaches the certificates of all TLS entries. `hosts` are the hosts of the rules that the namespace may use.
 pub(super) fn add(builder: &mut Builder<'_>, ingress: &Ingress<'_>, hosts: &[Host], findings: &mut Findings) {
     let mut entries: Vec<Entry<'_>> =

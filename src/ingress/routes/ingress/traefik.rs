@@ -24,7 +24,7 @@ pub(super) fn read(annotations: &mut Annotations<'_>, settings: &mut Settings, f
     // `tls::section` reads them.
     let has_resolver = annotations.take(TRAEFIK, "router.tls.certresolver").is_some();
     let has_domains = annotations.take_all(&format!("{TRAEFIK}router.tls.domains"));
-    settings.skip_http |= annotations.take(TRAEFIK, "router.tls.options").is_some();
+    annotations.take(TRAEFIK, "router.tls.options");
     settings.skip_http |=
         findings.required(annotations.flag(TRAEFIK, "router.tls")).flatten().unwrap_or(has_resolver || has_domains);
     let priority = annotations.parse(TRAEFIK, "router.priority", "a whole number", |text| text.parse().ok());

@@ -20,6 +20,7 @@ use rustls::{CipherSuite, NamedGroup};
 use rustls_pki_types::CertificateDer;
 use serde_json::Value;
 
+pub(crate) use self::options::check as check_option;
 pub(crate) use self::router::{add, references, uses_resolver};
 use crate::builder::Builder;
 use crate::outlines::Outline;

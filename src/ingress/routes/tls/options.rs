@@ -43,6 +43,10 @@ pub(super) fn find<'a>(
 ) -> Result<Option<(Name, &'a Value)>, String> {
     let of_object = |(name, object): (&Name, &'a Value)| (name.clone(), &object["spec"]);
     if matches!(reference, "" | DEFAULT) {
+        // A route that names it may rely on a dormant one.
+        if reference == DEFAULT && !traefik_kinds::are_enabled(objects) {
+            traefik_kinds::find(objects, Kind::TlsOption, namespace, reference)?;
+        }
         let own = traefik_kinds::get(objects, Kind::TlsOption, &Name::new(namespace, DEFAULT));
         return Ok(own.filter(|_| traefik_kinds::are_ours(objects)).map(of_object));
     }
@@ -53,6 +57,10 @@ pub(super) fn find<'a>(
         return Ok(Some((Name::new(SYSTEM_NAMESPACE, name), spec)));
     }
     traefik_kinds::find(objects, Kind::TlsOption, namespace, reference).map(of_object).map(Some)
+}
+
+pub(crate) fn check(objects: &Objects, namespace: &str, reference: &str) -> Result<(), String> {
+    find(objects, namespace, reference)?.map_or(Ok(()), |(name, spec)| compile(objects, &name, spec).map(drop))
 }
 
 pub(super) fn references(name: &Name, spec: &Value, named: &mut Named) {

@@ -84,8 +84,15 @@ pub(crate) fn add(builder: &mut Builder<'_>, tls: &Value, hosts: &[Host], ports:
     builder.fragment.tls.ports = ports.into();
     let secret = Some(Spec::read(tls, None)?.secret).filter(|name| !name.is_empty());
     if let Some(certificate) = secret.and_then(|name| store::load(builder, Name::new(id.namespace(), name))) {
-        store::publish(builder, id.namespace(), &certificate, &|_| true);
-        for (host, port) in hosts.iter().flat_map(|host| ports.iter().map(move |port| (host.clone(), *port))) {
+        let names = store::publish(builder, id.namespace(), &certificate, &|_| true);
+        // As in Traefik, other names get the default. A certificate without names may still have the right common name.
+        let fits = |host: &&Host| {
+            let is_name = matches!(host, Host::Exact(name) if name.parse::<std::net::IpAddr>().is_err());
+            !is_name || names.is_empty() || host.covering().iter().take(2).any(|name| names.contains(name))
+        };
+        for (host, port) in
+            hosts.iter().filter(fits).flat_map(|host| ports.iter().map(move |port| (host.clone(), *port)))
+        {
             let tls = objects.cluster().entry_point(port).is_none_or(|entry| entry.tls);
             let listener = Listener { namespace: id.namespace().to_owned(), port, tls, host };
             builder.add_certificate(&listener, certificate.clone());

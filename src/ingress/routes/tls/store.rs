@@ -66,7 +66,7 @@ pub(super) fn add(builder: &mut Builder<'_>, namespace: &str, spec: &Value) {
     let default = default.or(resolve(builder, spec.generated.resolver, &spec.generated.domain.hosts()));
     for source in &spec.certificates {
         let Some(certificate) = load(builder, Name::new(namespace, source.secret)) else { continue };
-        [namespace, LAST_RESORT].iter().for_each(|scope| publish(builder, scope, &certificate, &|_| true));
+        [namespace, LAST_RESORT].iter().for_each(|scope| _ = publish(builder, scope, &certificate, &|_| true));
     }
     let Some(default) = default else { return };
     for scope in [namespace, LAST_RESORT] {
@@ -88,21 +88,24 @@ pub(super) fn load(builder: &mut Builder<'_>, secret: Name) -> Option<Arc<Certif
 }
 
 /// States that the names of a certificate need no other within `scope`, and offers it for those that `needs_slot` selects.
+/// Returns the names.
 pub(crate) fn publish(
     builder: &mut Builder<'_>,
     scope: &str,
     certificate: &Arc<Certificate>,
     needs_slot: &dyn Fn(&Host) -> bool,
-) {
-    let Ok(leaf) = CertificateDer::from_pem_slice(&certificate.chain) else { return };
-    let Ok(leaf) = webpki::EndEntityCert::try_from(&leaf) else { return };
-    for host in leaf.valid_dns_names().take(NAMES_MAX).map(Host::of_ingress) {
-        builder.fragment.facts.push(Input::Certified(scope, &host).token());
-        if needs_slot(&host) {
+) -> Vec<Host> {
+    let Ok(leaf) = CertificateDer::from_pem_slice(&certificate.chain) else { return Vec::new() };
+    let Ok(leaf) = webpki::EndEntityCert::try_from(&leaf) else { return Vec::new() };
+    let names: Vec<Host> = leaf.valid_dns_names().map(Host::of_ingress).collect();
+    for host in names.iter().take(NAMES_MAX) {
+        builder.fragment.facts.push(Input::Certified(scope, host).token());
+        if needs_slot(host) {
             let slot = Slot::Certificate { scope: scope.to_owned(), host: host.to_string() };
             builder.fragment.tls.settings.push((slot, Setting::Certificate(certificate.clone())));
         }
     }
+    names
 }
 
 /// Whether a certificate of the host's owner or of `kube-system` covers it. Those of others must not prevent an order.
