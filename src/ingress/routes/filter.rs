@@ -80,8 +80,8 @@ pub enum Filter {
         backend: Box<Backend>,
         numerator: u32,
         denominator: u32,
-        /// A request with a larger body is not copied. `None` copies requests without their bodies.
-        body_max: Option<usize>,
+        /// A request with a larger body is not copied.
+        body_max: usize,
     },
 }
 

@@ -217,7 +217,7 @@ fn the_annotations_of_nginx(server: &Server, client: &str) {
             ("n.test/external", "HTTP/1.1 302 | location: https://login.test/start?rd=http"),
             ("-H Origin:https://app.test n.test/cors", "access-control-allow-origin: https://app.test"),
             ("n.test/sticky", "set-cookie: route= | Path=/sticky"),
-            ("n.test/limited n.test/limited", "two /limited  | HTTP/1.1 503"),
+            ("n.test/limited n.test/limited n.test/limited", "two /limited  | HTTP/1.1 503"),
             ("n.test/single/1 n.test/single/2", "two /single/1  | two /single/2 "),
         ],
     );

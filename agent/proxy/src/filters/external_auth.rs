@@ -155,8 +155,9 @@ fn request(auth: &ExternalAuth, exchange: &Exchange, payload: Payload, is_truste
     for (name, value) in
         [("x-forwarded-host", exchange.authority()), ("x-forwarded-method", method), ("x-forwarded-uri", target)]
     {
-        // Without a trusted proxy, which may pass on what the client wrote, only a Middleware can have set it.
-        let earlier = original.headers.get(name).filter(|_| auth.options.keeps_forwarded && !is_trusted);
+        // A proxy in front may replace the host, but would only pass on a method or a target that the client wrote.
+        let is_kept = auth.options.keeps_forwarded && (!is_trusted || X_FORWARDED_HOST == name);
+        let earlier = original.headers.get(name).filter(|_| is_kept);
         set(HeaderName::from_static(name), earlier.and_then(|it| it.to_str().ok()).unwrap_or(value))?;
     }
     for (name, value) in [("x-original-method", method), ("x-original-uri", target), ("x-original-url", url.as_str())] {

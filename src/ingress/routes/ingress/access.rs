@@ -5,6 +5,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::address;
+use coracle_apimachinery::defaults::WiderDefault;
 use http::{HeaderName, HeaderValue, Method, Uri};
 use ipnet::IpNet;
 use serde_json::Value;
@@ -69,7 +70,14 @@ pub(super) fn users(objects: &Objects, name: &Name, format: UserFormat) -> Resul
             let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, read("password")?.as_bytes());
             vec![(read("username")?, format!("{{SHA}}{}", STANDARD.encode(digest)))]
         }
-        (UserFormat::Traefik, [key]) => htpasswd(&read(key)?),
+        (UserFormat::Traefik, [key]) => {
+            let file = read(key)?;
+            let is_odd = |line: &str| !line.is_empty() && line.split(':').count() != 2;
+            if objects.cluster().is_on(WiderDefault::ClassMatching) && file.lines().any(is_odd) {
+                return Err(format!("each line of Secret {name} must be USER:HASH, without comments"));
+            }
+            htpasswd(&file)
+        }
         (UserFormat::Traefik, _) => {
             return Err(format!("Secret {name} must have exactly one key, with an htpasswd file"));
         }

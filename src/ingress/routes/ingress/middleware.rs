@@ -1,5 +1,6 @@
 //! Finds the Middlewares that an Ingress names, and flattens their chains.
 
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::ordering::Order;
 use serde_json::Value;
 
@@ -132,6 +133,15 @@ impl<'a> Middlewares<'a> {
                 let found = self.get(&wanted);
                 found.ok_or_else(|| format!("Middleware {wanted} in the chain {name} does not exist"))?
             };
+            let cluster = self.0.cluster();
+            let is_foreign =
+                next.name.namespace != name.namespace && next.shared_with.is_none() && !link.name.contains('@');
+            if is_foreign && cluster.is_on(WiderDefault::ClassMatching) && !cluster.allow_cross_namespace {
+                return Err(format!(
+                    "the chain {name} needs allowCrossNamespace, or {SHARE_ANNOTATION} on {}",
+                    next.name
+                ));
+            }
             self.expand(user, next, steps, visited)?;
         }
         Ok(())

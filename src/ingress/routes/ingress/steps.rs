@@ -232,7 +232,7 @@ impl Step<'_, '_> {
         let pattern = Some(spec.response_pattern).filter(|text| !text.is_empty());
         auth.options = AuthOptions {
             set: Vec::new(),
-            keeps_forwarded: spec.trust_forward_header,
+            keeps_forwarded: spec.trust_forward_header && crate::traefik_kinds::are_enabled(self.builder.objects),
             body_limit: spec.forward_body.then(|| spec.max_body.0.unwrap_or(u64::MAX).min(FORWARDED_BODY_MAX)),
             response_limit: spec.max_response.0,
             response_pattern: pattern.map(|text| self.builder.pattern(text)).transpose()?,
