@@ -14,6 +14,8 @@ const LINE_PREFIX: usize = 48;
 pub(crate) struct Signals {
     /// A request had both lengths, or a length with so much padding that later requests cannot be checked.
     pub ambiguous: AtomicBool,
+    /// The path of a request had a `#`, at which hyper cuts it short.
+    pub fragment: AtomicBool,
     /// The connection no longer carries HTTP.
     pub upgraded: AtomicBool,
 }
@@ -33,11 +35,12 @@ pub(super) struct Framing {
     skip: u64,
     /// The beginning of a line that spans reads.
     partial: Vec<u8>,
+    is_after_path: bool,
 }
 
 impl Framing {
     pub(super) fn new(signals: Arc<Signals>) -> Self {
-        Self { signals, state: State::Start, skip: 0, partial: Vec::new() }
+        Self { signals, state: State::Start, skip: 0, partial: Vec::new(), is_after_path: false }
     }
 
     pub(super) fn is_inside_request(&self) -> bool {
@@ -54,6 +57,13 @@ impl Framing {
             self.skip -= skipped as u64;
             data = &data[skipped..];
             let end = memchr::memchr(b'\n', data);
+            if self.state == State::Start
+                && !self.is_after_path
+                && let Some(at) = memchr::memchr2(b'?', b'#', &data[..end.unwrap_or(data.len())])
+            {
+                self.is_after_path = true;
+                self.signals.fragment.fetch_or(data[at] == b'#', Relaxed);
+            }
             let line = &data[..end.unwrap_or(data.len()).min(LINE_PREFIX - self.partial.len())];
             let Some(end) = end else { return self.partial.extend_from_slice(line) };
             if self.partial.is_empty() {
@@ -68,6 +78,7 @@ impl Framing {
     }
 
     fn line(&mut self, line: &[u8]) {
+        self.is_after_path = false;
         if line.len() == LINE_PREFIX {
             let length = if self.state == State::ChunkSize { Some(line) } else { value(line, b"content-length:") };
             if length.is_some_and(|text| text.trim_ascii_start().iter().all(u8::is_ascii_hexdigit)) {
