@@ -23,6 +23,8 @@ pub enum WiderDefault {
     TraefikChart,
     /// Gateways and classes that are meant for another network leave the shared addresses.
     SeparateEntrances,
+    /// The classes `traefik` and `nginx` select requests as their controllers do, where those depart from the Ingress API.
+    ClassMatching,
 }
 
 impl WiderDefault {
@@ -34,6 +36,7 @@ impl WiderDefault {
         Self::KubeletPort,
         Self::TraefikChart,
         Self::SeparateEntrances,
+        Self::ClassMatching,
     ];
 
     /// The key, whose value `true` turns it on.
@@ -46,6 +49,7 @@ impl WiderDefault {
             Self::KubeletPort => "defaults.coracle.io/kubelet-port",
             Self::TraefikChart => "defaults.coracle.io/traefik-chart",
             Self::SeparateEntrances => "defaults.coracle.io/separate-entrances",
+            Self::ClassMatching => "defaults.coracle.io/class-matching",
         }
     }
 
