@@ -3,9 +3,10 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
+use coracle_common::child;
 use coracle_host::mounts;
 use k8s_openapi::api::core::v1::NFSVolumeSource;
 use nix::errno::Errno;
@@ -75,7 +76,7 @@ impl Nfs {
 /// Makes sure that rpc.statd runs. Locks that only this node sees would corrupt shared data, so they are never a fallback.
 fn start_statd() -> bool {
     let start = |script: &&str| {
-        let status = Command::new(script).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+        let status = child::command(script).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
         status.is_ok_and(|status| status.success())
     };
     START_STATD.iter().any(start) || Path::new(STATD_PID).exists()
