@@ -20,12 +20,12 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Mirror {
     upstream: Upstream,
     request: Outgoing,
-    body_max: Option<usize>,
+    body_max: usize,
 }
 
 impl Mirror {
-    pub(super) fn new(upstream: &Upstream, original: &Outgoing, body_max: Option<usize>) -> Self {
-        if let Some(upload) = original.payload.upload().filter(|_| body_max.is_some()) {
+    pub(super) fn new(upstream: &Upstream, original: &Outgoing, body_max: usize) -> Self {
+        if let Some(upload) = original.payload.upload() {
             upload.keep(MAX_BODY);
         }
         let mut request = Outgoing { payload: Payload::None, is_upgrade: false, ..original.clone() };
@@ -36,7 +36,7 @@ impl Mirror {
 
     pub(super) fn send(mut self, connection: &Connection, body: Option<&Bytes>) {
         let (shared, pool) = (connection.shared().clone(), connection.pool().clone());
-        let body = self.body_max.map_or(Some(Bytes::new()), |max| body.filter(|body| body.len() <= max).cloned());
+        let body = body.filter(|body| body.len() <= self.body_max).cloned();
         let (Some(body), Ok(permit)) = (body, shared.mirrors.clone().try_acquire_owned()) else {
             return shared.metrics.count(Event::MirrorSkipped);
         };

@@ -165,7 +165,7 @@ async fn cors_responds_to_preflights_and_marks_responses() {
 #[tokio::test]
 async fn mirrors_get_copies_and_cannot_delay_the_original() {
     let mirror = |service: &str, numerator: u32| Filter::Mirror {
-        body_max: Some(usize::MAX),
+        body_max: usize::MAX,
         backend: Box::new(backend(service)),
         numerator,
         denominator: 1,

@@ -66,6 +66,7 @@ pub struct Provider {
     /// If not empty, only those of this class.
     pub class: String,
     is_disabled: bool,
+    allows_external_names: bool,
     namespaces: Vec<String>,
     labels: Selector,
 }
@@ -171,6 +172,13 @@ impl Cluster {
 }
 
 impl Provider {
+    /// Whether routes may name a Service of type ExternalName. The error is a message for users.
+    pub(crate) fn check_external(&self, service: &Name, provider: &str) -> Result<(), String> {
+        let value = format!("providers.kubernetes{provider}.allowExternalNameServices");
+        let message = || format!("Service {service} is an ExternalName; set {value} in the HelmChartConfig traefik");
+        self.allows_external_names.then_some(()).ok_or_else(message)
+    }
+
     /// Whether an object's namespace and labels are selected.
     pub fn selects(&self, object: &Value) -> bool {
         let (metadata, none) = (&object["metadata"], Map::new());
@@ -185,7 +193,8 @@ impl Provider {
             "ingressclass" => self.class = value.to_owned(),
             "namespaces" => self.namespaces = list(value),
             "labelselector" => self.labels = Selector::parse(value).map_err(|_| Unset::Invalid("a label selector"))?,
-            "allowexternalnameservices" | "allowemptyservices" | "publishedservice.enabled" if flag(value)? => {}
+            "allowexternalnameservices" => self.allows_external_names = flag(value)?,
+            "allowemptyservices" | "publishedservice.enabled" if flag(value)? => {}
             _ => return Err(Unset::Ignored),
         }
         Ok(())

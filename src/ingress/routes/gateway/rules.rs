@@ -167,7 +167,7 @@ impl Compiler<'_, '_> {
                     let (numerator, denominator) = filters::mirrored_share(&filter.request_mirror);
                     // The API requires the rule to be served without an invalid mirror.
                     if backend.target.is_some() {
-                        compiled.push(Filter::Mirror { backend, numerator, denominator, body_max: Some(usize::MAX) });
+                        compiled.push(Filter::Mirror { backend, numerator, denominator, body_max: usize::MAX });
                     }
                 }
                 "ExtensionRef" => compiled.extend(self.extension(&filter.extension_ref)?),

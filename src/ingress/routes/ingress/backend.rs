@@ -42,6 +42,9 @@ pub(super) fn resolve<'a>(
     let number = port.and_then(|port| u16::try_from(port.number?).ok()).filter(|number| *number != 0);
     let port = number.map_or(by_name, PortRef::Number);
     let port = resolve::service_port(builder.objects, builder.options, &name, port)?;
+    if port.external_name.is_some() && super::paths::follows(builder, ingress, "traefik") {
+        builder.objects.cluster().ingresses.check_external(&name, "Ingress")?;
+    }
     let requested = builder.objects.derived(Kind::Service, &name, |service| traefik::read_service(&name.name, service));
     let requested = requested.ok_or_else(|| format!("Service {name} does not exist"))?;
     findings.closed.extend_from_slice(&requested.findings.closed);

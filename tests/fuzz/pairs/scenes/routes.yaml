@@ -81,6 +81,20 @@ routers:
     metadata: {name: a#}
     spec: {tls: {passthrough: true}, routes*: [{match: "HostSNI(`t#.OWN.test`)", middlewares*: [{name: a0}], services*: [{name: a0, port: 8080}]}]}
 
+routers-tls:
+  effect: {proxy: 503}
+  Service: *service
+  Secret: *certificate
+  ServersTransport: {spec: {rootCAsSecrets*: [a0], certificatesSecrets: [a0]}}
+  TLSOption: {spec: {clientAuth: {clientAuthType: VerifyClientCertIfGiven, secretNames*: [a0]}}}
+  TLSStore: {metadata: {name: default}, spec: {certificates*: [{secretName: a0}]}}
+  IngressRoute:
+    metadata: {name: a#}
+    spec:
+      tls: {secretName: a0, options: {name: a0}}
+      routes*: [{match: "Host(`h#.OWN.test`)", services*: [{name: a0, port: 8080, scheme: https, serversTransport: a0}]}]
+  Ingress: {spec: {rules: [*rule]}}
+
 classes:
   effect: {Gateway: "reason: Accepted"}
   IngressClass: {spec: {controller: coracle.io/ingress}}

@@ -128,7 +128,7 @@ impl Resolver<'_, '_> {
         let start = into.len();
         self.add(namespace, &inner, weight, into)?;
         let size = inner.mirror_size.and_then(|size| usize::try_from(size).ok()).unwrap_or(usize::MAX);
-        let body_max = (inner.mirror_body != Some(false)).then_some(size);
+        let body_max = if inner.mirror_body == Some(false) { 0 } else { size };
         let kept = (self.settings.timeouts, self.settings.cookie.take());
         for mirror in &inner.mirrors {
             let percent = u32::try_from(mirror.percent).ok().filter(|percent| *percent <= 100);
@@ -158,6 +158,10 @@ impl Resolver<'_, '_> {
         check_reference(self.builder.objects, namespace, Kind::Service, &name)?;
         let port = resolve::port_number(port).map(PortRef::Number).or_else(|| port.as_str().map(PortRef::Name));
         let port = port.ok_or_else(|| format!("the port of Service {name} must be a name, or from 1 to 65535"))?;
+        let found = resolve::service_port(self.builder.objects, self.builder.options, &name, port)?;
+        if found.external_name.is_some() {
+            self.builder.objects.cluster().crd.check_external(&name, "CRD")?;
+        }
         if self.is_tcp && !service.transport.is_empty() {
             return Err("ServersTransportTCP is not supported; set proxyProtocol or tls in the service".to_owned());
         }
@@ -176,7 +180,7 @@ impl Resolver<'_, '_> {
         let mut backend = transport::backend(self.builder, &wanted, &mut self.settings.timeouts, self.findings)?;
         // Traefik ignores the targetPort of an ExternalName.
         if let Some(Target::External { port: dialed, .. }) = &mut backend.target {
-            *dialed = resolve::service_port(self.builder.objects, self.builder.options, &name, port)?.number;
+            *dialed = found.number;
         }
         let mut filters = self.filters(&name.namespace, &service.middlewares);
         filters.append(&mut backend.filters);

@@ -106,6 +106,17 @@ fn a_guard_for_all_hosts_reports_those_that_it_skips() {
 }
 
 #[test]
+fn an_external_name_needs_the_value_of_the_chart() {
+    for (is_allowed, expected) in [(false, "503"), (true, "nas.test:80")] {
+        let value = json!({"allowExternalNameServices": is_allowed});
+        let mut cluster = new_cluster(json!({"providers": {"kubernetesCRD": value, "kubernetesIngress": value}}));
+        cluster.put(Kind::Service, "a/nas", json!({"spec": {"type": "ExternalName", "externalName": "nas.test"}}));
+        cluster.route("a/web", to("Host(`a.test`)", "nas")).ingress("a/b", rule("b.test/=nas").class("traefik"));
+        cluster.compile().expect(&[("a.test/", expected), ("b.test/", expected)]);
+    }
+}
+
+#[test]
 fn routes_lie_dormant_in_an_existing_cluster_and_beside_a_traefik() {
     let mut beside = new_cluster(json!({}));
     beside.put(Kind::IngressClass, "own", json!({"spec": {"controller": "traefik.io/ingress-controller"}}));
