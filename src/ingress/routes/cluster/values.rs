@@ -116,6 +116,11 @@ fn check(spec: &Value) -> Result<(), InvalidValue> {
         let key = "the size of ports, service and TLS settings".to_owned();
         return Err(InvalidValue { key, value: size.to_string(), expected: "at most 64 KiB" });
     }
+    let mut types = members(&spec["services"]).map(|(_, service)| text(&service["spec"], "type"));
+    if let Some(other) = types.find(|it| !matches!(*it, "LoadBalancer" | "NodePort" | "ClusterIP")) {
+        let expected = "LoadBalancer, NodePort or ClusterIP";
+        return Err(InvalidValue { key: "service.type".to_owned(), value: other.to_owned(), expected });
+    }
     for entry in Cluster::read(spec).all_entry_points {
         if let Some(redirection) = entry.redirection.filter(|it| it.port == 0) {
             let key = format!("the redirection of {}", entry.name);

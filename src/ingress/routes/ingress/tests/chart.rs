@@ -42,6 +42,7 @@ fn default_middlewares_and_invalid_values_fail_closed() {
     let has_guard = |filters: &[Filter]| format!("{filters:?}").contains("192.0.2.0/24");
     assert_eq!(["https://a.test/", "a.test/"].map(|url| has_guard(&served.route(url).filters)), [true, false]);
 
+    assert!(cluster::digest(&json!({"service": {"type": "Loadbalancer"}})).is_err());
     let invalid = json!({"ports": {"web": {"forwardedHeaders": {"trustedIPs": ["lan"]}}}});
     assert!(cluster::digest(&invalid).unwrap_err().to_string().contains("trustedips is \"lan\", but must be"));
     with(invalid).ingress("a/web", rule("a.test/=web")).compile().expect(&[("a.test/", "503")]);
