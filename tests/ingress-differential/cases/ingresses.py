@@ -50,12 +50,13 @@ def paths(reference: str) -> Iterator[Case]:
 
 
 def hosts(reference: str) -> Iterator[Case]:
-    names = [get(host=host) for host in [HOST, f"a.{HOST}", f"b.{HOST}", f"a.b.{HOST}"]]
+    names = [get(host=host) for host in [HOST, f"www.{HOST}", f"b.{HOST}", f"a.b.{HOST}"]]
     wildcard = ingress(reference, "", "Prefix / b", "CASE-any", f"*.{HOST}")
     for host in [HOST.upper(), f"{HOST}:80", f"{HOST}:8080", f"{HOST}.", f"x{HOST}", f"user@{HOST}", f"{HOST}/x", ""]:
         yield Case(f"host '{host}'", [ingress(reference)], [get(), get(host=host)])
     yield Case("wildcard", [wildcard], names)
-    yield Case("wildcard and exact host", [wildcard, ingress(reference, host=f"a.{HOST}")], names)
+    # With a label of one letter the rules would have one length, and Traefik leaves the order of those open.
+    yield Case("wildcard and exact host", [wildcard, ingress(reference, host=f"www.{HOST}")], names)
     yield Case("wildcard and path", [wildcard, ingress(reference, "", "Exact /app a", host=f"a.{HOST}")], gets("/ /app", host=f"a.{HOST}"))
     yield Case("no TLS entry", [ingress(reference)], BOTH_PORTS, group="no certificates")
     yield Case("missing certificate", [ingress(reference, tls=tls_entry("missing"))], BOTH_PORTS, group="no certificates")
