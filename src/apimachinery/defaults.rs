@@ -19,12 +19,20 @@ pub enum WiderDefault {
     ClasslessIngresses,
     /// The cluster's pods and nodes reach port 10250.
     KubeletPort,
+    /// The ConfigMap `local-path-config` also applies to storage classes without parameters.
+    LocalPathConfig,
+    /// `/metrics/cadvisor` has cAdvisor's cgroups, labels and meanings also where earlier releases had others.
+    CadvisorSeries,
+    /// Bandwidth annotations and Multus apply to the built-in network, and without an overlay a new node waits for a CNI plug-in.
+    PodNetwork,
     /// The HelmChartConfig `kube-system/traefik` takes effect, and Traefik's Services can lead to the proxy from outside.
     TraefikChart,
     /// Gateways and classes that are meant for another network leave the shared addresses.
     SeparateEntrances,
     /// The classes `traefik` and `nginx` select requests as their controllers do, where those depart from the Ingress API.
     ClassMatching,
+    /// Backends see the ingress proxy inside the pod range also on its own node.
+    ProxySource,
 }
 
 impl WiderDefault {
@@ -34,9 +42,13 @@ impl WiderDefault {
         Self::UnverifiedBackends,
         Self::ClasslessIngresses,
         Self::KubeletPort,
+        Self::LocalPathConfig,
+        Self::CadvisorSeries,
+        Self::PodNetwork,
         Self::TraefikChart,
         Self::SeparateEntrances,
         Self::ClassMatching,
+        Self::ProxySource,
     ];
 
     /// The key, whose value `true` turns it on.
@@ -47,9 +59,13 @@ impl WiderDefault {
             Self::UnverifiedBackends => "defaults.coracle.io/unverified-backends",
             Self::ClasslessIngresses => "defaults.coracle.io/classless-ingresses",
             Self::KubeletPort => "defaults.coracle.io/kubelet-port",
+            Self::LocalPathConfig => "defaults.coracle.io/local-path-config",
+            Self::CadvisorSeries => "defaults.coracle.io/cadvisor-series",
+            Self::PodNetwork => "defaults.coracle.io/pod-network",
             Self::TraefikChart => "defaults.coracle.io/traefik-chart",
             Self::SeparateEntrances => "defaults.coracle.io/separate-entrances",
             Self::ClassMatching => "defaults.coracle.io/class-matching",
+            Self::ProxySource => "defaults.coracle.io/proxy-source",
         }
     }
 

@@ -51,6 +51,9 @@ struct Inner {
     taken_over: tokio::sync::OnceCell<()>,
     ingress: watch::Sender<ingress::View>,
     scrapers: watch::Sender<Scrapers>,
+    /// The cluster is known to lack the default `pod-network`. Its pods may have invalid annotations, and its kernels no queues.
+    ignores_bandwidth: Mutex<bool>,
+    recorder: OnceLock<coracle_host::events::Recorder>,
     /// Cancelled when the last known objects are on disk, after shutdown.
     recorded: CancellationToken,
 }
@@ -105,6 +108,8 @@ impl Network {
                 taken_over,
                 ingress,
                 scrapers: watch::Sender::default(),
+                ignores_bandwidth: Mutex::default(),
+                recorder: OnceLock::new(),
                 recorded,
             }),
         }

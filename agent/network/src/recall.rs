@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::client::watch::{Event, RawObject};
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_common::findings::{Finding, Findings};
 use coracle_tasks::Task;
 use serde_json::{Map, Value};
@@ -53,6 +54,8 @@ pub const SERVICES: Collection = Collection {
         &["metadata", "creationTimestamp"],
         &["metadata", "annotations", coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION],
         &["metadata", "annotations", coracle_apimachinery::ingress_ports::HOLDERS_ANNOTATION],
+        &["metadata", "annotations", coracle_common::ingress::ENTRY_PORTS_ANNOTATION],
+        &["metadata", "annotations", coracle_common::ingress::FRONTS_ANNOTATION],
         &["metadata", "deletionTimestamp"],
     ],
 };
@@ -68,7 +71,12 @@ pub const NAMESPACES: Collection = Collection {
     path: "/api/v1/namespaces",
     is_strict: false,
     folder: "namespaces",
-    keep: &[&["metadata", "annotations", coracle_apimachinery::defaults::WiderDefault::KubeletPort.annotation()]],
+    keep: &[
+        &["metadata", "annotations", WiderDefault::KubeletPort.annotation()],
+        &["metadata", "annotations", WiderDefault::ProxySource.annotation()],
+        &["metadata", "annotations", WiderDefault::CadvisorSeries.annotation()],
+        &["metadata", "annotations", WiderDefault::PodNetwork.annotation()],
+    ],
 };
 /// Nodes.
 pub const NODES: Collection = Collection {
@@ -458,6 +466,15 @@ mod tests {
     fn files(root: &Path) -> Vec<(String, std::time::SystemTime)> {
         let entries = std::fs::read_dir(root.join("nodes")).unwrap().map(Result::unwrap);
         entries.map(|e| (e.file_name().into_string().unwrap(), e.metadata().unwrap().modified().unwrap())).collect()
+    }
+
+    #[test]
+    fn a_node_without_a_server_keeps_the_ports_of_entry_points() {
+        use coracle_common::ingress::{ENTRY_PORTS_ANNOTATION, FRONTS_ANNOTATION};
+        let annotations = serde_json::json!({ENTRY_PORTS_ANNOTATION: "853", FRONTS_ANNOTATION: "traefik"});
+        let service = serde_json::json!({"metadata": {"annotations": annotations}});
+        let kept = project(service.to_string().as_bytes(), SERVICES.keep).unwrap();
+        assert_eq!(serde_json::from_slice::<Value>(&kept).unwrap(), service);
     }
 
     #[test]

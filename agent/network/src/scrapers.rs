@@ -9,7 +9,7 @@ use coracle_apimachinery::json::{self, items};
 use coracle_apimachinery::metrics::KUBELET_PORT;
 use serde_json::Value;
 
-/// The state of [`WiderDefault::KubeletPort`].
+/// The state of a [`WiderDefault`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consent {
     Given,
@@ -22,8 +22,8 @@ pub enum Consent {
 
 impl Consent {
     /// Reads the Namespace `kube-system`.
-    pub fn of(namespace: &Value) -> Self {
-        match namespace["metadata"]["annotations"][WiderDefault::KubeletPort.annotation()].as_str() {
+    pub fn of(default: WiderDefault, namespace: &Value) -> Self {
+        match namespace["metadata"]["annotations"][default.annotation()].as_str() {
             Some("true") => Self::Given,
             Some("false") => Self::Refused,
             _ => Self::Missing,
@@ -34,7 +34,10 @@ impl Consent {
 /// Decides whether the ports are open, and to whom.
 #[derive(Debug, Default)]
 pub struct Scrapers {
+    /// To [`WiderDefault::KubeletPort`].
     pub consent: Consent,
+    /// The cluster is known to lack [`WiderDefault::CadvisorSeries`].
+    pub has_former_series: bool,
     /// The addresses of all nodes.
     pub nodes: BTreeSet<IpAddr>,
     /// A Service of `kube-system` with the kubelet's port, as the Prometheus operator creates one.
@@ -42,17 +45,6 @@ pub struct Scrapers {
 }
 
 impl Scrapers {
-    /// Returns whether something may have changed.
-    pub(crate) fn take_namespace(&mut self, event: &Event) -> bool {
-        match event {
-            Event::Applied(object) if object.name == NAMESPACE => {
-                self.consent = Consent::of(&json::from_slice::<Value>(&object.json).unwrap_or_default());
-                true
-            }
-            _ => false,
-        }
-    }
-
     /// Returns whether something may have changed.
     pub(crate) fn take_service(&mut self, event: &Event) -> bool {
         match event {

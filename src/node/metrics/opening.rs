@@ -58,7 +58,7 @@ impl Addresses {
         match (self.all, own, consent) {
             (Some(ip), ..) | (_, Some(ip), Consent::Given) => Opening::Public(ip),
             (.., Consent::Given) if matches!(component, Component::Kubelet { .. }) => Opening::Cluster,
-            (.., Consent::Missing) if is_wanted || own.is_some() => Opening::Withheld,
+            (.., Consent::Missing) if is_wanted || own.is_some_and(|ip| !ip.is_loopback()) => Opening::Withheld,
             _ => Opening::Closed,
         }
     }
@@ -114,7 +114,8 @@ impl Port {
         }
         while self.addresses.all.is_none() {
             if let Ok(namespace) = self.api.get::<Value>("/api/v1/namespaces/kube-system").await {
-                let next = self.addresses.opening(&self.component, Consent::of(&namespace), false);
+                let next =
+                    self.addresses.opening(&self.component, Consent::of(WiderDefault::KubeletPort, &namespace), false);
                 if next != current {
                     return next;
                 }
@@ -179,6 +180,8 @@ mod tests {
             (none, Consent::Missing, [Closed; 4]),
             (k3s, Consent::Given, [Public(ip), Cluster, Public(ip), Closed]),
             (k3s, Consent::Missing, [Withheld, Closed, Withheld, Closed]),
+            (Addresses { kubelet: Some(ip), ..none }, Consent::Missing, [Withheld, Closed, Closed, Closed]),
+            (Addresses { kubelet: Some(Ipv4Addr::LOCALHOST.into()), ..none }, Consent::Missing, [Closed; 4]),
             (k3s, Consent::Refused, [Closed; 4]),
             (own, Consent::Missing, [Public(ip), Closed, Public(ip), Public(ip)]),
         ] {

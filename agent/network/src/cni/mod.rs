@@ -44,6 +44,7 @@ use tokio::sync::{Notify, OwnedMutexGuard, RwLock, watch};
 
 use crate::ipam::Attachment;
 use crate::network::on_thread;
+use crate::scrapers::Consent;
 use crate::{NetworkConfig, NetworkError, PodNetworkRequest};
 use config::Chain;
 pub use config::ConfigError;
@@ -160,8 +161,8 @@ pub(crate) struct Cni {
     folder: PathBuf,
     /// Plug-ins extend the built-in network, and never take over.
     is_delegate: bool,
-    /// There is no pod network before they take over.
-    pub(crate) is_awaited: bool,
+    /// To the default `pod-network`.
+    consent: Mutex<Consent>,
     /// Held while a file is published.
     publishing: Mutex<()>,
     is_ipv6_primary: bool,
@@ -208,7 +209,7 @@ impl Cni {
         }
         let cni = Self {
             is_delegate,
-            is_awaited: folder.join(AWAITED_FILE).exists(),
+            consent: Mutex::default(),
             publishing: Mutex::default(),
             options,
             folder,
@@ -227,6 +228,21 @@ impl Cni {
 
     pub(crate) fn is_active(&self) -> bool {
         *self.active.borrow()
+    }
+
+    /// Whether there is no pod network before plug-ins take over.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.folder.join(AWAITED_FILE).exists()
+    }
+
+    /// Without consent a new node gets the built-in network like the cluster's others, and a later consent leaves it there.
+    pub(crate) fn set_consent(&self, consent: Consent) {
+        *self.consent.lock() = consent;
+        if consent != Consent::Given
+            && let Err(error) = record::remove_file(self.folder.join(AWAITED_FILE))
+        {
+            tracing::warn!(error = explain(&error), "failed to end the wait for a CNI plug-in");
+        }
     }
 
     /// Lets a usable configuration take over. Returns whether one has, now or earlier.
@@ -443,14 +459,19 @@ impl Cni {
     }
 
     fn warn(&self, pod: &Attachment, reason: &'static str, error: &dyn std::error::Error) {
-        let object = ObjectReference {
-            api_version: Some("v1".into()),
-            kind: Some("Pod".into()),
-            namespace: Some(pod.namespace.clone()),
-            name: Some(pod.name.clone()),
-            uid: Some(pod.uid.clone()),
-            ..ObjectReference::default()
-        };
-        self.recorder.record(object, EventType::Warning, reason, explain(error));
+        warn(&self.recorder, pod, reason, explain(error));
     }
+}
+
+/// Records an event of a pod.
+pub(crate) fn warn(recorder: &Recorder, pod: &Attachment, reason: &'static str, message: String) {
+    let object = ObjectReference {
+        api_version: Some("v1".into()),
+        kind: Some("Pod".into()),
+        namespace: Some(pod.namespace.clone()),
+        name: Some(pod.name.clone()),
+        uid: Some(pod.uid.clone()),
+        ..ObjectReference::default()
+    };
+    recorder.record(object, EventType::Warning, reason, message);
 }

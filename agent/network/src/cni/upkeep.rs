@@ -17,6 +17,8 @@ use crate::NetworkError;
 
 /// The folders need not exist, so they are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// On the built-in network while no installer has created the folder, as on most nodes. A new pod does not wait for a poll.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// While STATUS succeeds it is called in one of so many polls.
 const STATUS_EVERY: u32 = 10;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,7 +44,7 @@ impl Cni {
             let finding = match (&configuration, published.and(self.activate())) {
                 (_, Err(error)) => Some(Finding::new(explain(&error), "make its directory writable")),
                 // The node stays Ready, since installers wait for that before they apply the plug-in.
-                (Err(error), Ok(false)) if self.is_awaited => {
+                (Err(error), Ok(false)) if self.is_awaited() => {
                     Some(Finding { blocking: false, ..unusable(error, true) })
                 }
                 (Ok(_), _) | (Err(ConfigError::Missing(_)), Ok(false)) => None,
@@ -64,7 +66,8 @@ impl Cni {
                 self.findings.set("cni-status", finding);
             }
             polls += 1;
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let is_idle = self.is_delegate && self.extension_folder().is_none();
+            tokio::time::sleep(if is_idle { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
 

@@ -63,7 +63,7 @@ impl Network {
                 on_thread(move || Ok(proxy::start(&config, health, Box::new(move || relist.request())))).await?;
             let step = "start the service proxy, which needs nftables (modprobe nf_tables)";
             let proxy = started.map_err(|source| failed(step, source))?;
-            proxy.send(proxy::Input::Recorder(recorder));
+            proxy.send(proxy::Input::Recorder(recorder.clone()));
             Some(proxy)
         } else {
             None
@@ -75,6 +75,7 @@ impl Network {
         let repair = repair.map_err(|source| failed("start the thread that repairs the network", source))?;
         let threads = Threads { proxy, policy, overlay: Some(overlay.clone()), repair: Some(repair), cni };
         let network = Self::assemble(config, facts, ipam, attached, threads);
+        let _ = network.inner.recorder.set(recorder);
         network.announce_all();
         network.follow(parts, overlay, &client, &relist, shutdown)?;
         if let Err(error) = diagnosis::publish(&network.inner.config, parts.service_proxy, facts.mtu) {

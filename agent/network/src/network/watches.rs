@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_apimachinery::error_chain::explain;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -14,7 +15,7 @@ use crate::feed::{Feed, Follower, Relist};
 use crate::ingress::{self, Sources};
 use crate::mailbox::Mailbox;
 use crate::nodes::{AddressTracker, Node};
-use crate::scrapers::Scrapers;
+use crate::scrapers::Consent;
 use crate::{NetworkError, dns, overlay, policy, proxy, recall};
 
 impl Network {
@@ -50,12 +51,11 @@ impl Network {
                 proxy.send(proxy::Input::Nodes(addresses));
             }
         }));
-        let to_scrapers = |take: fn(&mut Scrapers, &Event) -> bool| -> Option<Follower> {
-            let sender = self.inner.scrapers.clone();
-            Some(Box::new(move |event| {
-                sender.send_if_modified(|scrapers| take(scrapers, &event));
-            }))
-        };
+        let (network, scrapers) = (self.clone(), self.inner.scrapers.clone());
+        let defaults: Follower = Box::new(move |event| network.take_defaults(&event));
+        let scraped: Follower = Box::new(move |event| {
+            scrapers.send_if_modified(|scrapers| scrapers.take_service(&event));
+        });
         let tracker = Arc::new(Mutex::new(ingress::Tracker::new(config.node_name.clone(), self.inner.ingress.clone())));
         let to_ingress = |take: fn(&mut ingress::Tracker, &Event) -> Option<Sources>| -> Option<Follower> {
             let (tracker, policy) = (tracker.clone(), self.inner.threads.policy.as_ref().map(|one| one.worker.clone()));
@@ -74,11 +74,11 @@ impl Network {
                     to_ingress(ingress::Tracker::service),
                     to_proxy(proxy::Input::Service),
                     to_dns(dns::Source::Services),
-                    to_scrapers(Scrapers::take_service),
+                    Some(scraped),
                 ],
             ),
             (recall::SLICES, vec![to_proxy(proxy::Input::Slice), to_dns(dns::Source::Slices)]),
-            (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces), to_scrapers(Scrapers::take_namespace)]),
+            (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces), Some(defaults)]),
             (
                 recall::NODES,
                 vec![Some(own), Some(all), addresses, to_ingress(ingress::Tracker::node), to_dns(dns::Source::Nodes)],
@@ -118,6 +118,27 @@ impl Network {
             let _ = self.inner.dns.set(responder);
         }
         Ok(())
+    }
+
+    fn take_defaults(&self, event: &Event) {
+        let Event::Applied(object) = event else { return };
+        if object.name != defaults::NAMESPACE {
+            return;
+        }
+        let namespace: serde_json::Value = coracle_apimachinery::json::from_slice(&object.json).unwrap_or_default();
+        self.inner.scrapers.send_modify(|scrapers| {
+            scrapers.consent = Consent::of(WiderDefault::KubeletPort, &namespace);
+            scrapers.has_former_series = Consent::of(WiderDefault::CadvisorSeries, &namespace) != Consent::Given;
+        });
+        if let Some(proxy) = &self.inner.threads.proxy {
+            let is_on = Consent::of(WiderDefault::ProxySource, &namespace) == Consent::Given;
+            proxy.send(proxy::Input::IngressTranslation(is_on));
+        }
+        let consent = Consent::of(WiderDefault::PodNetwork, &namespace);
+        *self.inner.ignores_bandwidth.lock() = consent != Consent::Given;
+        if let Some(cni) = &self.inner.threads.cni {
+            cni.set_consent(consent);
+        }
     }
 
     fn take_own_node(&self, event: &Event) {
