@@ -1,10 +1,13 @@
-//! The memory for bodies that are buffered or compressed. A namespace holds at most as much as stays free for the others.
+//! The memory for bodies that are buffered, compressed or paused. A namespace holds at most as much as stays free for the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::proxy::Shared;
 use crate::record::Record;
+
+/// Bytes that the buffers of a paused download count as.
+const PAUSED: usize = 512 << 10;
 
 /// Bytes in use.
 #[derive(Default)]
@@ -23,6 +26,12 @@ pub(crate) struct Share {
 impl Share {
     pub(crate) fn new(record: &Record) -> Self {
         Self { shared: record.connection.shared().clone(), namespace: record.namespace().to_owned(), bytes: 0 }
+    }
+
+    /// Paused downloads count as one namespace, since a connection can serve several.
+    pub(crate) fn for_pause(shared: &Arc<Shared>) -> Option<Self> {
+        let mut share = Self { shared: shared.clone(), namespace: String::new(), bytes: 0 };
+        share.grow(PAUSED).then_some(share)
     }
 
     /// Returns whether there was room.

@@ -23,6 +23,7 @@ use super::preamble::{self, Preamble};
 use super::proxy_protocol;
 use super::socket::Socket;
 use super::tls::{ACME_PROTOCOL, HTTP_PROTOCOLS, Hello, Session, Terms};
+use crate::memory::Share;
 use crate::metrics::Event;
 use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW, contains};
 use crate::proxy::Shared;
@@ -267,11 +268,13 @@ async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Ar
 async fn supervise(connection: &Connection, mut http: Pin<Box<dyn Serving>>, drain_idle: Duration) {
     let (mut draining, mut closing) = (pin!(connection.draining.cancelled()), pin!(connection.closing()));
     let mut timer = pin!(tokio::time::sleep(GRACE));
-    let (mut is_draining, mut is_shut_down) = (false, false);
+    let (mut is_draining, mut is_shut_down, mut pause) = (false, false, None);
     loop {
         let (idle, limit) = connection.idleness();
         let reading_limit = connection.reading_limit(limit);
-        if idle >= reading_limit {
+        let is_paused = idle >= GRACE + limit;
+        pause = if is_paused { pause.or_else(|| Share::for_pause(connection.shared())) } else { None };
+        if idle >= reading_limit || is_paused && pause.is_none() {
             return connection.shared().metrics.count(Event::ClientTimeout);
         }
         let allowed = if is_draining { drain_idle.min(limit) } else { limit };
