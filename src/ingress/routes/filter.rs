@@ -189,11 +189,13 @@ pub enum PathChange {
     StripRegex(Pattern),
     Prepend(String),
     /// If `pattern` matches, `replacement` becomes the whole path, or replaces only the matches; `$1` is a group.
-    /// The first reads the decoded path and redirects if it is a URL, as in nginx; the second reads the escaped path, as in Traefik.
+    /// The first redirects if it is a URL.
     Regex {
         pattern: Pattern,
         replacement: String,
         whole: bool,
+        /// Whether the first decodes `%2F` in groups, as nginx does, and the second reads the escaped path, as Traefik does.
+        is_exact: bool,
     },
 }
 
@@ -243,6 +245,8 @@ pub struct ExternalAuth {
 /// The optional parts of [`ExternalAuth`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AuthOptions {
+    /// Whether the server gets what its controller sends. Otherwise it gets the client's target in the headers of both controllers.
+    pub is_exact: bool,
     /// Headers for the server, with nginx's variables. An empty one is removed.
     pub set: Vec<(HeaderName, String)>,
     /// Whether the server gets the `X-Forwarded-Host`, `-Method` and `-Uri` of earlier filters, and the first of trusted proxies.

@@ -3,6 +3,7 @@
 use coracle_apimachinery::body::Body;
 use coracle_http::client::{self, Http1Options};
 use coracle_routes::filter::Dialect;
+use http::uri::PathAndQuery;
 use http::{Extensions, HeaderName, HeaderValue};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::OnceCell;
@@ -13,7 +14,8 @@ use crate::request::Exchange;
 pub(super) fn apply(dialect: Dialect, exchange: &mut Exchange) {
     exchange.outgoing.dialect = Some(dialect);
     if dialect == Dialect::Traefik {
-        return sanitize_path(exchange);
+        exchange.outgoing.target = sanitized(&exchange.outgoing.target);
+        return;
     }
     let (scheme, headers) = (HeaderValue::from_static(exchange.scheme()), &mut exchange.outgoing.headers);
     headers.insert(const { HeaderName::from_static("x-forwarded-scheme") }, scheme.clone());
@@ -24,15 +26,13 @@ pub(super) fn apply(dialect: Dialect, exchange: &mut Exchange) {
 }
 
 /// Traefik does this before any Middleware, so those that judge the path need it in every class.
-pub(super) fn sanitize_path(exchange: &mut Exchange) {
-    let target = &mut exchange.outgoing.target;
+pub(super) fn sanitized(target: &PathAndQuery) -> PathAndQuery {
     let escaped = path::encode(target.path());
-    if !path::is_plain(&escaped) {
-        let query = target.as_str().get(target.path().len()..).unwrap_or_default();
-        if let Ok(sanitized) = (path::canonical(&escaped) + query).try_into() {
-            *target = sanitized;
-        }
+    if path::is_plain(&escaped) {
+        return target.clone();
     }
+    let query = target.as_str().get(target.path().len()..).unwrap_or_default();
+    PathAndQuery::try_from(path::canonical(&escaped) + query).unwrap_or_else(|_| target.clone())
 }
 
 /// The header names of RFC 6455, which some devices compare by case. Only hyper's parser can create its record of a spelling.

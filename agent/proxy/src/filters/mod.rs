@@ -160,10 +160,8 @@ impl Chain {
                 }
                 Filter::Cors(cors) => cors::apply(cors, &exchange.outgoing, effects),
                 Filter::Redirect(_) | Filter::RedirectRegex { .. } | Filter::RewritePath(_) => {
-                    if preserves_method && matches!(filter, Filter::RedirectRegex { .. }) {
-                        dialect::sanitize_path(exchange);
-                    }
-                    rewrite::apply(filter, exchange, record).await
+                    let is_middleware = preserves_method && matches!(filter, Filter::RedirectRegex { .. });
+                    rewrite::apply(filter, is_middleware, exchange, record).await
                 }
                 Filter::RedirectScheme(to) => rewrite::redirect_scheme(to, exchange),
                 Filter::PassCertificates => {

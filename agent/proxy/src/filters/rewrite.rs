@@ -17,10 +17,20 @@ use crate::router::after_segments;
 const MAX_RESULT: usize = 64 << 10;
 
 /// Applies a rewrite or a redirect, and returns the response if there is one.
-pub(super) async fn apply(filter: &Filter, exchange: &mut Exchange, record: &mut Record) -> Option<Response> {
+pub(super) async fn apply(
+    filter: &Filter,
+    sanitizes: bool,
+    exchange: &mut Exchange,
+    record: &mut Record,
+) -> Option<Response> {
     let text = match filter {
+        Filter::RedirectRegex { .. } if sanitizes => {
+            exchange.url(&super::dialect::sanitized(&exchange.outgoing.target))
+        }
         Filter::RedirectRegex { .. } => exchange.url(&exchange.outgoing.target),
-        Filter::RewritePath(PathChange::Regex { whole: false, .. }) => path::canonical(exchange.outgoing.target.path()),
+        Filter::RewritePath(PathChange::Regex { whole: false, is_exact: true, .. }) => {
+            path::canonical(exchange.outgoing.target.path())
+        }
         _ if expression(filter).is_some() => path::decode(exchange.outgoing.target.path()).into_owned(),
         _ => String::new(),
     };
@@ -52,7 +62,7 @@ fn rewrite(change: &PathChange, replaced: Option<String>, exchange: &mut Exchang
             let location = with_query(replaced.as_deref()?, &request.target);
             return Some(response::redirect(StatusCode::FOUND, &location));
         }
-        PathChange::Regex { whole, .. } => !whole && replaced.is_some(),
+        PathChange::Regex { whole, is_exact, .. } => *is_exact && !whole && replaced.is_some(),
         other => matches!(other, PathChange::Full(_)) && request.dialect == Some(Dialect::Traefik),
     };
     if is_replaced && let Ok(path) = HeaderValue::try_from(request.target.path()) {
@@ -144,7 +154,7 @@ fn expression(filter: &Filter) -> Option<(&Pattern, &str, bool)> {
         _ => return None,
     };
     match change {
-        PathChange::Regex { pattern, replacement, whole } => Some((pattern, replacement, *whole)),
+        PathChange::Regex { pattern, replacement, whole, .. } => Some((pattern, replacement, *whole)),
         PathChange::StripRegex(pattern) => Some((pattern, "", true)),
         _ => None,
     }
@@ -155,7 +165,11 @@ fn replace(filter: &Filter, text: &str, steps: &mut Steps) -> Result<Option<Stri
     match expression(filter) {
         Some((Pattern(regex), "", true)) => Ok(regex.captures(text, steps)?.map(|groups| groups.get(0).to_owned())),
         Some((Pattern(regex), replacement, true)) => {
-            regex.captures(text, steps)?.map(|groups| expand_decoded(&groups, replacement, steps)).transpose()
+            let Some(groups) = regex.captures(text, steps)? else { return Ok(None) };
+            if matches!(filter, Filter::RewritePath(PathChange::Regex { is_exact: true, .. })) {
+                return expand_decoded(&groups, replacement, steps).map(Some);
+            }
+            groups.expand(replacement, steps).map(Some)
         }
         Some((Pattern(regex), replacement, false)) if regex.is_match(text, steps)? => {
             regex.replace_all(text, replacement, steps).map(Some)
@@ -208,6 +222,7 @@ mod tests {
             pattern: Pattern(coracle_apimachinery::regexp::compile(pattern).unwrap()),
             replacement: replacement.into(),
             whole,
+            is_exact: true,
         }
     }
 

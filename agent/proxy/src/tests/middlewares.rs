@@ -18,6 +18,10 @@ use crate::{Limits, Options};
 fn compiled(specs: &[Value]) -> Vec<Filter> {
     let mut objects = Objects::default();
     objects.insert(Kind::Settings, Arc::new(coracle_routes::cluster::of_new_cluster(&json!({}))));
+    compiled_in(objects, specs)
+}
+
+fn compiled_in(mut objects: Objects, specs: &[Value]) -> Vec<Filter> {
     let mut put = |kind, name: &str, annotations: Value, spec: Value| {
         let metadata = json!({"namespace": "shop", "name": name, "annotations": annotations});
         objects.insert(kind, Arc::new(json!({"metadata": metadata, "spec": spec})));
@@ -170,4 +174,41 @@ async fn a_paused_download_outlasts_idle_connections() {
         check(&stage.raw("GET / HTTP/1.1\r\nHost: a\r\n\r\n").await, 200, &[]);
     }
     soon(paused.read_exact(&mut vec![0; 32 << 20])).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_download_cannot_pause_without_memory() {
+    let options = Options { limits: Limits { idle: SHORT, bodies: 0, ..Limits::default() }, ..Options::default() };
+    let limit = Filter::ConcurrencyLimit { requests: 1, per_client: false, status: http::StatusCode::CONFLICT };
+    let stage = Stage::with(options, route(vec![limit])).await;
+    let mut paused = stage.connect().await;
+    paused.write_all(b"GET /endless HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    soon(paused.read_u8()).await.unwrap();
+    soon(async {
+        while !stage.get("/").await.starts_with("HTTP/1.1 200") {
+            tokio::time::sleep(SHORT).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_upgrade_changes_nothing_for_authentication_servers_and_backends() {
+    let specs = [
+        json!({"redirectRegex": {"regex": "never", "replacement": "/"}}),
+        json!({"buffering": {"maxResponseBodyBytes": 9}}),
+        json!({"headers": {"stsSeconds": 1, "accessControlAllowOriginList": ["https://*.test"]}}),
+        json!({"stripPrefix": {"prefixes": ["/admin"]}}),
+        json!({"forwardAuth": {"address": "http://auth", "authResponseHeaders": ["X-User"]}}),
+    ];
+    let stage = Stage::new(route(compiled_in(Objects::default(), &specs))).await;
+    let auth = Server::start("auth", None).await;
+    stage.endpoints("auth", &[auth.address]);
+    let rest = format!("Origin: https://a.test\r\nX-User: mine\r\nX-Auth-Request-Redirect: mine\r\n{}", chunked("hi"));
+    let parts = ["web PUT /a//b ", "=chunked\n", "Security: max-age=1", "Allow-Origin: https://a.test"];
+    check(&stage.send("PUT /admin/a//b", &rest).await, 200, &parts);
+    let seen = auth.seen.lock().requests[0].clone();
+    for part in ["forwarded-uri=/admin/a//b\n", "original-url=http://shop.test/admin/a//b\n"] {
+        assert!(seen.contains(part) && !seen.contains("mine"), "{part} in {seen}");
+    }
 }

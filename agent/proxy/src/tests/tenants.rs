@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::regexp;
 use coracle_common::ingress::{NAMESPACE, SERVICE};
+use coracle_routes::condition::Condition;
 use coracle_routes::filter::{Filter, HeaderChanges, PathChange};
 use coracle_routes::table::{Name, PathMatch, Pattern, Route, Target};
 use http::{HeaderValue, StatusCode};
@@ -37,8 +38,12 @@ async fn a_request_that_is_too_expensive_to_match_reaches_no_other_rule() {
 
 #[tokio::test]
 async fn the_rewrites_of_a_request_share_its_steps() {
-    let rewrite =
-        Filter::RewritePath(PathChange::Regex { pattern: expensive(), replacement: "${0}y".into(), whole: true });
+    let rewrite = Filter::RewritePath(PathChange::Regex {
+        pattern: expensive(),
+        replacement: "${0}y".into(),
+        whole: true,
+        is_exact: true,
+    });
     let stage = Stage::new(route(vec![rewrite.clone()])).await;
     check(&stage.get(&zeros(1001)).await, 200, &["0xy "]);
     stage.rules(vec![rule("", route(vec![rewrite; 6]))]);
@@ -83,4 +88,18 @@ async fn the_access_log_escapes_control_and_bidirectional_characters() {
     eventually(|| !log.lock().is_empty()).await;
     let line = log.lock().clone();
     assert!(line.contains(r#""/é\u009b2J\u202e""#), "{line:?}");
+}
+
+#[tokio::test]
+async fn an_earlier_client_evades_no_rule_for_addresses() {
+    let stage = Stage::new(route(Vec::new())).await;
+    for (blocked, direct, passed_on) in
+        [("127.0.0.0/8", 418, 403), ("192.0.2.0/24", 200, 403), ("10.0.0.0/8", 200, 200)]
+    {
+        let mut block = rule("/", route(vec![Filter::Respond(StatusCode::IM_A_TEAPOT)]));
+        block.matches.condition = Some(Condition::Client(vec![blocked.parse().unwrap()]).into());
+        stage.rules(vec![block, rule("/", route(Vec::new()))]);
+        check(&stage.get("/").await, direct, &[]);
+        check(&stage.send("GET /", "Coracle-Clients: 192.0.2.1\r\n\r\n").await, passed_on, &[]);
+    }
 }

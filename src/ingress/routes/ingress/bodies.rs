@@ -12,11 +12,13 @@ use crate::resolve::{self, PortRef};
 use crate::table::{Name, Timeouts};
 
 const DEFAULT_MIN_SIZE: u64 = 1024;
+/// Each copies the request's URL into the target of an error page.
+const URLS_MAX: usize = 4;
 
-pub(super) fn buffering(spec: &Buffering) -> Vec<Filter> {
+pub(super) fn buffering(spec: &Buffering, is_exact: bool) -> Vec<Filter> {
     let filters = [
         spec.max_request.0.map(Filter::BodyLimit),
-        Some(Filter::Buffer),
+        is_exact.then_some(Filter::Buffer),
         spec.max_response.0.map(Filter::ResponseLimit),
     ];
     filters.into_iter().flatten().collect()
@@ -64,6 +66,9 @@ pub(super) fn errors(
         return Err(format!(
             "Service {service} of another namespace needs providers.kubernetesCRD.allowCrossNamespace"
         ));
+    }
+    if spec.query.matches("{url}").count() > URLS_MAX {
+        return Err(format!("query can have {{url}} at most {URLS_MAX} times"));
     }
     let port = written
         .port

@@ -117,6 +117,9 @@ impl<'a> Middlewares<'a> {
             ));
         };
         let mut reader = Reader::default();
+        if !crate::traefik_kinds::are_enabled(self.0) {
+            reader.withholds = Some(super::upgraded::withholds);
+        }
         let options = Options::decode(kind, value, &mut reader).ok_or_else(|| "must be an object".to_owned());
         let options =
             reader.error.map_or(options, Err).map_err(|error| format!("Middleware {name}: {kind}: {error}"))?;

@@ -15,6 +15,7 @@
 //! | `outpost` | the path that authentik serves on the hosts of other namespaces |
 //! | `paths` | path types and regular expressions |
 //! | `tls` | certificates |
+//! | `upgraded` | what a cluster from an earlier release keeps |
 //! | `rules` | puts it together |
 //! | `routers` | IngressRoute and IngressRouteTCP |
 
@@ -41,6 +42,7 @@ mod tests;
 mod tls;
 mod traefik;
 mod transport;
+mod upgraded;
 
 use std::sync::Arc;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::duration;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 
@@ -9,6 +10,7 @@ use super::access::{self, UserFormat};
 use super::annotations::{Annotations, Findings, NGINX, boolean, list};
 use super::settings::{self, Cookie, HttpsRedirect, Matcher, PendingAuth, Settings};
 use super::spec::Ingress;
+use super::upgraded;
 use crate::builder::Builder;
 use crate::filter::{BasicAuth, Cors, Filter, HeaderChanges, RateLimit};
 use crate::objects::Kind;
@@ -24,6 +26,8 @@ const URL_VARIABLES: [(&str, &str); 4] =
 /// The variables that the proxy replaces for an authentication server, besides `http_*`.
 const AUTH_VARIABLES: &str = "scheme pass_access_scheme host server_name best_http_host request_method request_uri \
     escaped_request_uri uri args query_string is_args remote_addr";
+/// Each of them is expanded for every request.
+const AUTH_HEADERS_MAX: usize = 100;
 const DEFAULT_BODY_SIZE: u64 = 1 << 20;
 const CORS_METHODS: &str = "GET,PUT,POST,DELETE,PATCH,OPTIONS";
 const CORS_HEADERS: &str =
@@ -80,8 +84,9 @@ pub(super) fn read<'a>(
         reader.cors();
         reader.redirects(ingress.class == "nginx");
         reader.rewrites(uses_regex(ingress));
-        reader.upstream(super::paths::follows(reader.builder, ingress, "nginx").then_some(DEFAULT_BODY_SIZE));
-        reader.buffering_and_retries(ingress.class == "nginx");
+        let has_defaults = super::paths::follows(reader.builder, ingress, "nginx");
+        reader.upstream(has_defaults.then_some(DEFAULT_BODY_SIZE));
+        reader.buffering_and_retries(has_defaults);
         reader.affinity();
     }
     reader.basic_auth();
@@ -100,6 +105,15 @@ struct Reader<'r, 'b, 'a> {
 impl<'a> Reader<'_, '_, 'a> {
     fn take(&mut self, name: &str) -> Option<&'a str> {
         self.annotations.take(NGINX, name)
+    }
+
+    /// Closes the routes of an upgraded cluster if `is_used`. Returns whether it is such a cluster.
+    fn withhold(&mut self, what: &str, is_used: bool) -> bool {
+        let is_upgraded = !self.builder.objects.cluster().is_on(WiderDefault::ClassMatching);
+        if is_upgraded && is_used {
+            self.findings.closed.push(upgraded::needs(what, WiderDefault::ClassMatching));
+        }
+        is_upgraded
     }
 
     /// An invalid value is reported and ignored.
@@ -210,6 +224,8 @@ impl<'a> Reader<'_, '_, 'a> {
                 .filter(|_| ["/", "$", "http://", "https://"].iter().any(|start| text.starts_with(start)))
         };
         self.settings.rewrite = self.required("rewrite-target", expected, path).filter(|_| uses_regex);
+        let is_url = self.settings.rewrite.as_ref().is_some_and(|target| target.starts_with("http"));
+        self.withhold("a URL in rewrite-target", is_url);
         if uses_regex {
             self.settings.matcher = Matcher::NginxRegex;
         }
@@ -323,14 +339,16 @@ impl<'a> Reader<'_, '_, 'a> {
     /// The errors quote no value, which may be a credential.
     fn auth_headers(&mut self) -> Result<Vec<(HeaderName, String)>, String> {
         let (objects, namespace) = (self.builder.objects, self.namespace);
+        let snippet = self.take("auth-snippet").unwrap_or_default();
+        let expected = "a ConfigMap in the namespace of the Ingress";
+        let map = self.required("auth-proxy-set-headers", expected, |text| own_secret(namespace, text));
+        let is_used = map.is_some() || !upgraded::is_redundant(snippet);
+        if self.withhold("this auth-snippet or auth-proxy-set-headers", is_used) {
+            return Ok(Vec::new());
+        }
         let redirect = self.take("auth-request-redirect").unwrap_or("$request_uri");
         let mut all = vec![("x-sent-from", "nginx-ingress-controller"), ("x-auth-request-redirect", redirect)];
-        let snippet = self.take("auth-snippet").unwrap_or_default();
-        if let Some(name) =
-            self.required("auth-proxy-set-headers", "a ConfigMap in the namespace of the Ingress", |text| {
-                own_secret(namespace, text)
-            })
-        {
+        if let Some(name) = map {
             let map = objects.get(Kind::ConfigMap, &name).ok_or_else(|| format!("ConfigMap {name} does not exist"))?;
             all.extend(
                 map["data"]
@@ -346,6 +364,9 @@ impl<'a> Reader<'_, '_, 'a> {
             let (name, value) =
                 parts.ok_or_else(|| format!("annotation {NGINX}auth-snippet supports only proxy_set_header"))?;
             all.push((name, value.trim().trim_matches(['"', '\''])));
+        }
+        if all.len() > AUTH_HEADERS_MAX {
+            return Err(format!("auth-url gets {} headers, but can get {AUTH_HEADERS_MAX}", all.len()));
         }
         let known = |name: &str| {
             (name.starts_with("http_") || AUTH_VARIABLES.split(' ').any(|it| it == name)).then(String::new)

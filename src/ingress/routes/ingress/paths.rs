@@ -101,7 +101,13 @@ pub(super) fn compile(
             PathMatch::Regex(pattern) => pattern.clone(),
             _ => findings.required(builder.pattern("^"))?,
         };
-        (replacement != text).then_some(Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true }))
+        let is_exact = builder.objects.cluster().is_on(WiderDefault::ClassMatching);
+        (replacement != text).then_some(Filter::RewritePath(PathChange::Regex {
+            pattern,
+            replacement,
+            whole: true,
+            is_exact,
+        }))
     });
     let mut matches = Match { path: matched, ..Match::default() };
     let mut precedence = Precedence::of(&matches);
@@ -115,7 +121,10 @@ pub(super) fn compile(
         precedence.length = length(text.len());
     }
     let value = settings.priority.unwrap_or_else(|| traefik_offset(&path.host) + own);
-    matches.priority = (ingress.class != "nginx").then_some(Priority { value, is_traefik });
+    // After an upgrade, a wildcard must not start to take the requests of a host, which may be protected.
+    let is_on = builder.objects.cluster().is_on(WiderDefault::ClassMatching);
+    let competes = ingress.class != "nginx" && (is_on || crate::traefik_kinds::are_enabled(builder.objects));
+    matches.priority = competes.then_some(Priority { value, is_traefik: is_traefik && is_on });
     Matching { matches, precedence, rewrite }
 }
 

@@ -132,7 +132,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         let mut placed = Vec::new();
         for (draft, route) in drafts.iter().zip(&routes) {
             for entry in ports.iter().filter(|entry| !draft.is_redirected(entry, &settings)) {
-                placed.push((draft, *entry, self.behind(entry, route)));
+                placed.push((draft, *entry, self.behind(entry, route, settings.passthrough)));
             }
         }
         if !self.findings.closed.is_empty() || !settings.passthrough {
@@ -223,9 +223,12 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
     }
 
     /// The route behind the Middlewares of an entry point.
-    fn behind(&mut self, entry: &EntryPoint, route: &Arc<Route>) -> Arc<Route> {
+    fn behind(&mut self, entry: &EntryPoint, route: &Arc<Route>, passthrough: bool) -> Arc<Route> {
         let first = if self.findings.closed.is_empty() { entry::filters(self.builder, entry) } else { Ok(Vec::new()) };
         let Some(mut filters) = self.findings.required(first).filter(|it| !it.is_empty()) else { return route.clone() };
+        if passthrough && entry.tls && filters.iter().any(Filter::is_guard) {
+            self.findings.closed.push(format!("{NGINX}ssl-passthrough would bypass the Middlewares of {}", entry.name));
+        }
         filters.extend_from_slice(&route.filters);
         Arc::new(Route { filters, ..Route::clone(route) })
     }
@@ -234,7 +237,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         let mut settings = Settings::default();
         let mut annotations = Annotations::of(self.ingress.object);
         nginx::read(self.builder, self.ingress, &mut annotations, &mut settings, self.findings);
-        traefik::read(&mut annotations, &mut settings, self.findings);
+        traefik::read(self.builder.objects, &mut annotations, &mut settings, self.findings);
         if self.builder.closure.is_none() {
             for middleware in
                 self.findings.required(Middlewares(self.builder.objects).of(self.ingress)).unwrap_or_default()
@@ -335,6 +338,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
             return route;
         };
         route.filters.extend(match self.ingress.class {
+            class if !paths::follows(self.builder, self.ingress, class) => None,
             "nginx" => Some(Filter::Dialect(Dialect::Nginx)),
             "traefik" => Some(Filter::Dialect(Dialect::Traefik)),
             _ => None,
@@ -382,6 +386,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
             let host = url.parse::<http::Uri>().ok().and_then(|url| url.host()?.try_into().ok());
             auth.host = host.unwrap_or(auth.host);
         }
+        auth.options.is_exact = paths::follows(self.builder, self.ingress, self.ingress.class);
         auth.options.set.clone_from(&pending.set);
         auth.method = Some(pending.method.clone());
         auth.response_headers.clone_from(&pending.response_headers);

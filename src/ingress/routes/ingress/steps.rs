@@ -11,7 +11,7 @@ use super::annotations::Findings;
 use super::middleware::Middleware;
 use super::options::{self, Options, is_unset};
 use super::settings::{BackendTrust, Settings, scheme_redirect};
-use super::{bodies, headers, transport};
+use super::{bodies, headers, transport, upgraded};
 use crate::builder::Builder;
 use crate::decode::owned;
 use crate::filter::{AuthOptions, BasicAuth, Filter, PathChange, RateLimit, Redirect, Source};
@@ -20,8 +20,10 @@ use crate::references::{Keys, Named};
 use crate::table::{Name, Pattern, Retry};
 
 /// Fields that the proxy lacks and that restrict nothing.
-const HARMLESS_FIELDS: [&str; 16] = [
-    "accessControlAllowOrigin",
+const HARMLESS_FIELDS: [&str; 6] =
+    ["accessControlAllowOrigin", "publicKey", "redis", "retryExpression", "sslForceHost", "sslHost"];
+/// More of them, which keep a route closed without [`WiderDefault::TraefikKinds`].
+const WITHHELD_HARMLESS_FIELDS: [&str; 10] = [
     "allowEncodedNullCharacter",
     "caOptional",
     "disableRetryOnNetworkError",
@@ -29,12 +31,7 @@ const HARMLESS_FIELDS: [&str; 16] = [
     "ipv6Subnet",
     "maxRequestBodyBytes",
     "nativeLB",
-    "publicKey",
-    "redis",
-    "retryExpression",
     "retryNonIdempotentMethod",
-    "sslForceHost",
-    "sslHost",
     "status",
     "timeout",
 ];
@@ -118,11 +115,15 @@ impl Step<'_, '_> {
             }
             Options::StripPrefixRegex(spec) => {
                 let pattern = self.builder.pattern(&format!("^(?:{})", spec.regex.join("|")))?;
-                rewrite(PathChange::StripRegex(pattern))
+                rewrite(if is_exact {
+                    PathChange::StripRegex(pattern)
+                } else {
+                    PathChange::Regex { pattern, replacement: String::new(), whole: false, is_exact }
+                })
             }
             Options::ReplacePathRegex(spec) => {
                 let (pattern, replacement) = (self.pattern(spec.regex)?, spec.replacement.trim().to_owned());
-                rewrite(PathChange::Regex { pattern, replacement, whole: false })
+                rewrite(PathChange::Regex { pattern, replacement, whole: false, is_exact })
             }
             Options::RedirectScheme(spec) => redirect_scheme(spec, is_exact),
             Options::RedirectRegex(spec) => {
@@ -144,13 +145,13 @@ impl Step<'_, '_> {
                 Ok(vec![Filter::DenyEscapes(all.iter().filter(|it| !it.0).map(|it| it.1).collect())])
             }
             Options::BasicAuth(spec) => self.basic_auth(spec),
-            Options::ForwardAuth(spec) => self.forward_auth(spec),
+            Options::ForwardAuth(spec) => self.forward_auth(spec, is_exact),
             Options::Headers(spec) => {
                 let is_version_3 = is_exact && self.builder.objects.get(Kind::Middleware, self.name).is_some();
                 headers::translate(self.builder, spec, is_version_3, &mut self.skipped)
             }
             Options::PassCertificates(spec) => Ok(spec.pem.then_some(Filter::PassCertificates).into_iter().collect()),
-            Options::Buffering(spec) => Ok(bodies::buffering(spec)),
+            Options::Buffering(spec) => Ok(bodies::buffering(spec, is_exact)),
             Options::Compress(spec) => Ok(vec![bodies::compress(spec, &mut self.skipped)?]),
             Options::Errors(spec) => self.errors(spec),
             Options::RateLimit(spec) => Ok(count_by(spec.criterion.as_ref())?
@@ -170,6 +171,7 @@ impl Step<'_, '_> {
                 self.settings.retry = Some(Retry { attempts, codes: Vec::new(), backoff: spec.initial_interval.0 });
                 Ok(Vec::new())
             }
+            Options::Withheld => Ok(Vec::new()),
             Options::Chain(_) | Options::Harmless | Options::Unknown => {
                 Err("this type may restrict access and is not supported".to_owned())
             }
@@ -178,11 +180,21 @@ impl Step<'_, '_> {
 
     /// A field that is not known to be harmless is an error, because it may be a restriction or a misspelt one.
     fn skip_unknown(&mut self, middleware: &Middleware<'_>) -> Result<(), String> {
-        for &(field, _) in middleware.unknown.iter().filter(|(_, value)| !is_unset(value)) {
-            if !HARMLESS_FIELDS.contains(&field) {
+        let is_exact = crate::traefik_kinds::are_enabled(self.builder.objects);
+        let fields = middleware.unknown.iter().filter(|(_, value)| !is_unset(value)).map(|(field, _)| *field);
+        for field in fields.chain(matches!(middleware.options, Options::Withheld).then_some(middleware.kind)) {
+            let is_harmless = WITHHELD_HARMLESS_FIELDS.contains(&field);
+            if !is_exact && (is_harmless || upgraded::withholds(field)) {
+                let message = upgraded::needs(field, WiderDefault::TraefikKinds);
+                if !upgraded::ignores(field) {
+                    return Err(message);
+                }
+                self.findings.problems.push(("IgnoredMiddleware", format!("Middleware {}: {message}", self.name)));
+            } else if is_harmless || HARMLESS_FIELDS.contains(&field) {
+                self.skipped.push(field.to_owned());
+            } else {
                 return Err(format!("{field:.100} may restrict access and is not supported"));
             }
-            self.skipped.push(field.to_owned());
         }
         Ok(())
     }
@@ -191,16 +203,12 @@ impl Step<'_, '_> {
         self.builder.pattern(required("regex", regex)?.trim())
     }
 
-    /// An upgrade must neither publish a page nor close a route, so this waits for the other kinds of Traefik.
     fn errors(&mut self, spec: &options::Errors<'_>) -> Result<Vec<Filter>, String> {
-        if !crate::traefik_kinds::are_enabled(self.builder.objects) {
-            self.skipped.push(format!("service, until `{}`,", WiderDefault::TraefikKinds.remedy()));
-        } else if spec.service.kind == "TraefikService" {
+        if spec.service.kind == "TraefikService" {
             self.skipped.push("service of kind TraefikService".to_owned());
-        } else {
-            return Ok(vec![bodies::errors(self.builder, &self.name.namespace, spec, self.findings)?]);
+            return Ok(Vec::new());
         }
-        Ok(Vec::new())
+        Ok(vec![bodies::errors(self.builder, &self.name.namespace, spec, self.findings)?])
     }
 
     fn basic_auth(&mut self, spec: &options::BasicAuth<'_>) -> Result<Vec<Filter>, String> {
@@ -215,7 +223,7 @@ impl Step<'_, '_> {
         Ok(vec![Filter::BasicAuth(BasicAuth { realm, users, remove_header: spec.remove_header, user_header })])
     }
 
-    fn forward_auth(&mut self, spec: &options::ForwardAuth<'_>) -> Result<Vec<Filter>, String> {
+    fn forward_auth(&mut self, spec: &options::ForwardAuth<'_>, is_exact: bool) -> Result<Vec<Filter>, String> {
         let mut trust = self.trust(&spec.tls)?;
         trust.is_unverified = spec.tls.insecure_skip_verify
             && spec.address.starts_with("https:")
@@ -232,13 +240,14 @@ impl Step<'_, '_> {
         let pattern = Some(spec.response_pattern).filter(|text| !text.is_empty());
         auth.options = AuthOptions {
             set: Vec::new(),
-            keeps_forwarded: spec.trust_forward_header && crate::traefik_kinds::are_enabled(self.builder.objects),
+            is_exact,
+            keeps_forwarded: is_exact && spec.trust_forward_header,
             body_limit: spec.forward_body.then(|| spec.max_body.0.unwrap_or(u64::MAX).min(FORWARDED_BODY_MAX)),
             response_limit: spec.max_response.0,
             response_pattern: pattern.map(|text| self.builder.pattern(text)).transpose()?,
             cookies: owned(&spec.cookies),
             sign_in: (!spec.sign_in.is_empty()).then(|| spec.sign_in.to_owned()),
-            resolves_location: !spec.preserve_location,
+            resolves_location: is_exact && !spec.preserve_location,
         };
         if spec.preserve_request_method {
             auth.method = None;

@@ -159,6 +159,9 @@ pub(super) fn backend(
     findings: &mut Findings,
 ) -> Result<Backend, String> {
     let port = resolve::service_port(builder.objects, builder.options, wanted.service, wanted.port)?;
+    if port.external_name.is_some() {
+        builder.objects.cluster().crd.check_external(wanted.service, "CRD")?;
+    }
     let protocol = match wanted.scheme {
         "" => (Protocol::Http1, port.number == 443 || port.name.starts_with("https")),
         other => scheme(other).ok_or_else(|| format!("scheme \"{other:.100}\" must be http, https or h2c"))?,
@@ -178,7 +181,7 @@ pub(super) fn scheme(text: &str) -> Option<(Protocol, bool)> {
     }
 }
 
-/// With `trust` it uses TLS, by default for the external name or the endpoint's address.
+/// With `trust` it uses TLS, by default for the name that replaces `Host`.
 pub(super) fn assemble(
     objects: &Objects,
     service: &Name,
@@ -189,6 +192,8 @@ pub(super) fn assemble(
     findings: &mut Findings,
 ) -> Backend {
     let external = port.external_name.map(|host| host.trim_end_matches('.'));
+    let own_name = external.map_or_else(|| format!("{}.{}.svc", service.name, service.namespace), str::to_owned);
+    let by_address = external.is_none() && traefik_kinds::are_enabled(objects);
     let tls = trust.map(|mut trust| {
         let has_no_ca = trust.roots.is_none() && trust.server_name.is_none() && external.is_none();
         if trust.is_unverified {
@@ -206,10 +211,8 @@ pub(super) fn assemble(
                 ),
             ));
         }
-        Arc::new(trust.into_tls(external.unwrap_or_default()))
+        Arc::new(trust.into_tls(if by_address { "" } else { &own_name }))
     });
-    let own_name = external.map_or_else(|| format!("{}.{}.svc", service.name, service.namespace), str::to_owned);
-    let by_address = external.is_none() && traefik_kinds::are_enabled(objects);
     let host = if by_address { Some(http::HeaderValue::from_static("")) } else { host_header(&own_name) };
     let filters = host.filter(|_| !pass_host).map(Filter::RewriteHost).into_iter().collect();
     Backend { weight: 1, target: Some(port.target), protocol, tls, filters }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::filter::{Dialect, PathChange, Refusal};
+use crate::filter::{PathChange, Refusal};
 use crate::table::{Protocol, Trust};
 
 pub(super) const USERS: &str = "# staff\nann:$apr1$salt$hash\r\nbob:{SHA}hash:comment\n";
@@ -59,6 +59,8 @@ fn a_protection_that_cannot_be_applied_closes_its_paths_and_no_others() {
         (admin().nginx("auth-url", "http://localhost:9/"), "local to the node"),
         (admin().nginx("auth-url", "http://$http_x_server/"), "no variable"),
         (admin().nginx("auth-url", "http://auth.test/").nginx("auth-snippet", "return 403;"), "auth-snippet"),
+        (admin().nginx("auth-url", "http://a.test/").nginx("auth-snippet", "proxy_set_header A b;"), "class-matching"),
+        (admin().nginx("rewrite-target", "https://other.test/"), "class-matching"),
         (admin().nginx("proxy-body-size", "much"), "such as 8m"),
         (admin().nginx("ssl-passthrough", "true").nginx("auth-url", "http://auth.test/"), "ssl-passthrough"),
         (admin().traefik("router.entrypoints", "internal"), "only web and websecure"),
@@ -113,7 +115,7 @@ fn rewrites_use_the_groups_of_the_path() {
     let ingress = empty().and("ImplementationSpecific", "h.test/app(/|$)(.*)=app").nginx("rewrite-target", "/$2x");
     let served = compile(ingress.clone());
     served.expect(&[("h.test/APP/a", "app"), ("h.test/apple", "404")]);
-    let [Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true })] =
+    let [Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true, is_exact: false })] =
         &served.route("h.test/app").filters[..]
     else {
         panic!("no rewrite");
@@ -133,7 +135,7 @@ fn rewrites_use_the_groups_of_the_path() {
     cluster.compile().expect(&[("h.test/app/Admin/users/1", "admin")]);
 
     let served = compile(rule("h.test/app=app").class("traefik").nginx("rewrite-target", "/"));
-    assert_eq!(served.route("h.test/app").filters, [Filter::Dialect(Dialect::Traefik)]);
+    assert!(served.route("h.test/app").filters.is_empty());
     served.expect_problem("a/web", &["IgnoredAnnotation", "rewrite-target"]);
     compile(rule("h.test/*=app")).expect_problem("a/web", &["LiteralPath", "use-regex"]);
     compile(rule("h.test/*=app").class("traefik")).expect_problem("a/web", &["LiteralPath", "PathRegexp"]);
@@ -171,7 +173,6 @@ fn restrictions_precede_authentication_and_apply_under_every_class() {
     let ingress = ingress.nginx("auth-snippet", "proxy_set_header X-Forwarded-Host $http_host;\n");
     let served = cluster.ingress("a/web", ingress.nginx("auth-response-headers", "Remote-User, Remote-Name")).compile();
     let [
-        Filter::Dialect(Dialect::Traefik),
         Filter::AllowSources(ranges),
         Filter::RateLimit(rate),
         Filter::BasicAuth(basic),
@@ -304,4 +305,12 @@ fn a_mistyped_prefix_does_not_hide_an_annotation() {
 fn a_snippet_for_websocket_is_explained() {
     let served = compile(web().nginx("configuration-snippet", "proxy_set_header Upgrade $http_upgrade;"));
     served.expect_problem("a/web", &["RouteClosed", "WebSocket needs no snippet"]);
+}
+
+#[test]
+fn an_existing_cluster_gets_no_default_of_nginx() {
+    let served = compile(web().class("nginx").nginx("backend-protocol", "HTTPS"));
+    let route = served.route("h.test/");
+    assert!(route.filters.is_empty() && route.retry.is_none(), "{route:?}");
+    assert_eq!(route.backends[0].tls.as_ref().unwrap().server_name, "web.a.svc");
 }

@@ -16,6 +16,13 @@ fn with_spec(spec: Value) -> Served {
     apply(Cluster::default().put(Kind::Middleware, "a/m", json!({"spec": spec})), "a-m@kubernetescrd")
 }
 
+fn in_new_cluster(spec: Value) -> Served {
+    let mut cluster = Cluster::default();
+    cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&json!({}))));
+    cluster.put(Kind::Service, "a/far", json!({"spec": {"type": "ExternalName", "externalName": "far.test"}}));
+    apply(cluster.put(Kind::Middleware, "a/m", json!({"spec": spec})), "a-m@kubernetescrd")
+}
+
 fn prefix(path: &str) -> Value {
     json!({"spec": {"addPrefix": {"prefix": path}}})
 }
@@ -57,14 +64,16 @@ fn a_missing_unknown_or_malformed_middleware_closes_its_paths() {
         (with_spec(json!({"basicAuth": {"secret": "gone"}})), "a/gone does not exist"),
         (with_spec(json!({"ipAllowList": {"sourceRange": "10.0.0.0/8"}})), "list of strings"),
         (with_spec(json!({"ipAllowList": {"sourceRange": []}})), "CIDR"),
-        (with_spec(json!({"ipAllowList": {"sourceRange": ranges, "ipStrategy": {"dept": 1}}})), "dept may"),
-        (with_spec(json!({"headers": {"allowedHost": ["h.test"]}})), "allowedHost"),
-        (
-            with_spec(json!({"forwardAuth": {"address": "http://s.test", "authResponseHeadersRegex": "("}})),
-            "forwardAuth",
-        ),
-        (with_spec(json!({"forwardAuth": {"address": "http://s.test", "tls": {"ca": "x"}}})), "ca may"),
-        (with_spec(json!({"compress": {"encodings": ["lz4"]}})), "gzip, br or zstd"),
+        (with_spec(json!({"ipAllowList": {"sourceRange": ranges, "ipStrategy": {"depth": 1}}})), "ipStrategy"),
+        (with_spec(json!({"headers": {"allowedHosts": ["h.test"]}})), "allowedHosts"),
+        (with_spec(json!({"forwardAuth": {"address": "http://s.test", "authResponseHeadersRegex": "^X-"}})), "Regex"),
+        (with_spec(json!({"forwardAuth": {"address": "http://s.test", "tls": {"caOptional": true}}})), "caOptional"),
+        (with_spec(json!({"encodedCharacters": {}})), "traefik-kinds=true"),
+        (in_new_cluster(json!({"ipAllowList": {"sourceRange": ranges, "ipStrategy": {"dept": 1}}})), "dept may"),
+        (in_new_cluster(json!({"forwardAuth": {"address": "http://s.test", "tls": {"ca": "x"}}})), "ca may"),
+        (in_new_cluster(json!({"compress": {"encodings": ["lz4"]}})), "gzip, br or zstd"),
+        (in_new_cluster(json!({"errors": {"query": "{url}".repeat(5)}})), "at most 4"),
+        (in_new_cluster(json!({"errors": {"service": {"name": "far", "port": 80}}})), "allowExternalNameServices"),
         (with_spec(json!({"stripPrefix": {"prefixes": ["/a"], "regex": "b"}})), "regex may restrict"),
         (with_spec(json!({"rateLimit": {"average": "many"}})), "average must be a whole number"),
         (with_spec(json!({"headers": null})), "must be an object"),
@@ -74,9 +83,9 @@ fn a_missing_unknown_or_malformed_middleware_closes_its_paths() {
         served.expect(&[("h.test/admin", "503"), ("h.test/", "web")]);
         served.expect_problem("a/admin", &["RouteClosed", reason]);
     }
-    let served = with_spec(json!({"grpcWeb": {}}));
+    let served = with_spec(json!({"compress": {}}));
     served.expect(&[("h.test/admin", "web")]);
-    served.expect_problem("a/admin", &["IgnoredMiddleware", "grpcWeb"]);
+    served.expect_problem("a/admin", &["IgnoredMiddleware", "compress"]);
 }
 
 #[test]
@@ -117,7 +126,7 @@ fn the_common_types_become_filters() {
     assert_eq!(filters(json!({"stripPrefix": {"prefixes": ["/admin"], "forceSlash": false}})), [strip]);
     assert_eq!(
         filters(json!({"buffering": {"maxRequestBodyBytes": 9, "memRequestBodyBytes": 1}})),
-        [Filter::BodyLimit(9), Filter::Buffer]
+        [Filter::BodyLimit(9)]
     );
     let rate = filters(json!({"rateLimit": {"average": 6, "period": "1m", "burst": 2}}));
     assert!(matches!(rate[..], [Filter::RateLimit(limit)] if limit.interval.as_secs() == 10 && limit.burst == 2));
@@ -126,17 +135,12 @@ fn the_common_types_become_filters() {
         "customRequestHeaders": {"X-Old": "", "X-Forwarded-Proto": "https", "Content-Length": "0"},
         "frameDeny": true, "stsSeconds": 60, "stsPreload": true,
     }}));
-    let [
-        Filter::RequestHeaders(request),
-        Filter::ResponseHeaders(response),
-        Filter::HttpsResponseHeaders { changes, .. },
-    ] = &headers[..]
-    else {
+    let [Filter::RequestHeaders(request), Filter::ResponseHeaders(response)] = &headers[..] else {
         panic!("{headers:?}")
     };
     assert_eq!(format!("{:?} {:?}", request.remove, request.set), r#"["x-old"] [("x-forwarded-proto", "https")]"#);
     let expected = r#"[("x-frame-options", "DENY"), ("strict-transport-security", "max-age=60; preload")]"#;
-    assert_eq!(format!("{:?}", [&response.set[..], &changes.set].concat()), expected);
+    assert_eq!(format!("{:?}", response.set), expected);
 }
 
 #[test]
