@@ -26,23 +26,30 @@ impl Router {
         let (owner, wildcard) = (self.owner(name), wildcard(name));
         let policy = stream.map_or_else(|| self.of_host(port, name), |stats| self.required(port, stats));
         let (self_signed, mut identities): (Vec<_>, Vec<_>) = own.into_iter().partition(|it| it.is_self_signed());
-        let scopes = [owner, SYSTEM_NAMESPACE, LAST_RESORT];
-        let scopes = if identities.is_empty() { &scopes[..] } else { &scopes[..2] };
-        let find = |hosts: &[&str]| {
-            let mut slots = scopes.iter().flat_map(|scope| hosts.iter().map(move |host| (*scope, *host)));
-            slots.find_map(|(scope, host)| self.identity(&Slot::Certificate { scope: scope.into(), host: host.into() }))
-        };
-        let fallback = self.identity(&Slot::Fallback(port));
-        if fallback.is_some() && !name.is_empty() {
-            identities.extend(find(&[name, &wildcard]));
-        }
-        if policy.is_none_or(|policy| !policy.is_strict) {
-            // For a name without an owner, `own` comes from any namespace's route without a host.
-            let at = if owner.is_empty() { 0 } else { identities.len() };
-            identities.splice(at..at, fallback.as_ref().and_then(|_| find(&[""])));
-            if identities.is_empty() {
-                identities.extend(self_signed.into_iter().next().or(fallback));
+        let (fallback, is_strict) = (self.identity(&Slot::Fallback(port)), policy.is_some_and(|it| it.is_strict));
+        // Another namespace's certificate must not compete even with a default.
+        for scopes in [&[owner, SYSTEM_NAMESPACE][..], &[LAST_RESORT]].into_iter().filter(|_| fallback.is_some()) {
+            let find = |hosts: &[&str]| {
+                let mut slots = scopes.iter().flat_map(|scope| hosts.iter().map(move |host| (*scope, *host)));
+                slots.find_map(|(scope, host)| {
+                    self.identity(&Slot::Certificate { scope: scope.into(), host: host.into() })
+                })
+            };
+            if !name.is_empty() {
+                identities.extend(find(&[name, &wildcard]));
             }
+            if let Some(default) = find(&[""]).filter(|_| !is_strict) {
+                // For a name without an owner, `own` comes from any namespace's route without a host.
+                identities.insert(if owner.is_empty() { 0 } else { identities.len() }, default);
+            }
+            if !identities.is_empty() {
+                // Nor must it exclude clients by the type of its key.
+                identities.extend(fallback.clone().filter(|_| scopes == [LAST_RESORT] && !is_strict));
+                break;
+            }
+        }
+        if identities.is_empty() && !is_strict {
+            identities.extend(self_signed.into_iter().next().or(fallback));
         }
         Terms { identities, policy: policy.cloned() }
     }
@@ -108,4 +115,28 @@ impl Router {
 
 fn wildcard(name: &str) -> String {
     format!("*{}", name.find('.').map_or("", |dot| &name[dot..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_routes::table::{Certificate, Name};
+
+    use super::*;
+
+    #[test]
+    fn the_store_of_another_namespace_replaces_only_a_self_signed_certificate() {
+        let mut router = Router::default();
+        let mut offer = |slot| {
+            let pem = Certificate { secret: Name::default(), chain: Vec::new(), key: Vec::new() };
+            let identity = Arc::new(Identity::new(Arc::new(pem)));
+            Arc::make_mut(&mut router.tls).insert(slot, Setting::Identity(identity.clone()));
+            let served = router.terms(443, "a.test", Vec::new(), None).identities;
+            (Arc::as_ptr(&identity), served.iter().map(Arc::as_ptr).collect::<Vec<_>>())
+        };
+        let (fallback, _) = offer(Slot::Fallback(443));
+        let (foreign, served) = offer(Slot::Certificate { scope: LAST_RESORT.into(), host: "a.test".into() });
+        assert_eq!(served, [foreign, fallback]);
+        let (default, served) = offer(Slot::Certificate { scope: SYSTEM_NAMESPACE.into(), host: String::new() });
+        assert_eq!(served, [default]);
+    }
 }
