@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use super::Need;
 use super::dns::{Environment, Provider};
+use super::issued::Issued;
 use super::order::Failure;
 use super::settings::{AcmeSettings, ExternalAccount};
 use crate::records;
@@ -178,7 +179,11 @@ pub(super) async fn prune(client: &Client, needs: &[Need]) -> Result<(), ApiErro
     unused.retain(|(_, name)| name.starts_with(RESOLVED_PREFIX) && !is_needed(name));
     unused.order_by(|a, b| b.cmp(a));
     for (_, name) in unused.into_iter().skip(MAX_UNUSED) {
-        records::remove(client, &SECRETS, &records::own(name)).await?;
+        // A certificate that the administrator has put there is never among the needs, and cannot be ordered again.
+        let name = records::own(name);
+        if records::read(client, &SECRETS, &name).await?.as_ref().and_then(Issued::of).is_some() {
+            records::remove(client, &SECRETS, &name).await?;
+        }
     }
     Ok(())
 }

@@ -156,3 +156,35 @@ async fn hosts_that_fail_are_left_out_and_lose_their_certificate_late() {
         assert_eq!((&last.hosts, issuer.due(&last), issuer.wait(&last)), (&names(hosts), due, None));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn pruning_keeps_recent_needed_and_supplied_certificates() {
+    let name = |number| format!("coracle-resolved-{number:03}");
+    let names = (0..203).map(name).chain(["another".to_owned()]);
+    let items: Vec<_> = names.map(|name| json!({"metadata": {"name": name, "creationTimestamp": name}})).collect();
+    let responses = [json!({"items": items}), json!({"data": {}}), issued::tests::secret("a.test"), json!({})];
+    let (client, requests) = scripted(responses.map(|body| (200, body.to_string())).into());
+    let needs = [Need { secret: records::own(&name(0)), ..need(None) }];
+    tokio::time::timeout(Duration::from_secs(600), resolvers::prune(&client, &needs)).await.unwrap().unwrap();
+    let deleted: Vec<_> = requests.lock().iter().filter(|it| it.starts_with("DELETE ")).cloned().collect();
+    assert!(matches!(&deleted[..], [one] if one.contains(&name(1))), "{deleted:?}");
+}
+
+#[tokio::test]
+async fn a_resolver_takes_its_binding_and_its_dns_credentials_from_the_environment() {
+    let acme =
+        json!({"eab": {"kid": "$(CF_KID)", "hmacEncoded": "$(CF_KEY)"}, "dnsChallenge": {"provider": "cloudflare"}});
+    let values = json!({
+        "certificatesResolvers": {"le": {"acme": acme}},
+        "envFrom": [{"prefix": "CF_", "secretRef": {"name": "dns"}}],
+        "env": [{"name": "CF_KID", "value": "own"}],
+    });
+    let mut objects = coracle_routes::Objects::default();
+    objects.insert(coracle_routes::Kind::Settings, Arc::new(coracle_routes::cluster::of_new_cluster(&values)));
+    let value = BASE64_STANDARD.encode("AQID\n");
+    let secret = json!({"data": {"KID": value, "KEY": value, "DNS_API_TOKEN": value}});
+    let (client, issuers) = (scripted(vec![(200, secret.to_string())]).0, resolvers::issuers(&objects, None));
+    let settings = resolvers::complete(&client, &issuers["le"]).await.unwrap();
+    assert!(settings.provider("a.test").is_some());
+    assert_eq!(settings.external_account.map(|it| (it.id, it.key)), Some(("own".to_owned(), vec![1, 2, 3])));
+}
