@@ -42,11 +42,8 @@ pub(super) fn find<'a>(
     reference: &str,
 ) -> Result<Option<(Name, &'a Value)>, String> {
     let of_object = |(name, object): (&Name, &'a Value)| (name.clone(), &object["spec"]);
-    if matches!(reference, "" | DEFAULT) {
-        // A route that names it may rely on a dormant one.
-        if reference == DEFAULT && !traefik_kinds::are_enabled(objects) {
-            traefik_kinds::find(objects, Kind::TlsOption, namespace, reference)?;
-        }
+    // A route that names the default may rely on one that is dormant, or left to a real Traefik.
+    if reference.is_empty() || (reference == DEFAULT && traefik_kinds::are_ours(objects)) {
         let own = traefik_kinds::get(objects, Kind::TlsOption, &Name::new(namespace, DEFAULT));
         return Ok(own.filter(|_| traefik_kinds::are_ours(objects)).map(of_object));
     }

@@ -61,3 +61,41 @@ fn a_challenge_is_also_served_with_tls() {
         [Filter::Text("proof".into())]
     );
 }
+
+#[test]
+fn tls_annotations_neither_close_nor_open_a_path_in_an_upgraded_cluster() {
+    let mut cluster = Cluster::default();
+    cluster.ingress("a/web", rule("a.test/=web").traefik("router.tls.domains.0.main", "a.test"));
+    cluster.ingress("a/vault", rule("a.test/vault=web").traefik("router.tls.options", "default"));
+    let served = cluster.put(Kind::TlsOption, "a/default", json!({"spec": {}})).compile();
+    served.expect(&[("http://a.test/", "web"), ("http://a.test/vault", "503"), ("https://a.test/vault", "503")]);
+    served.expect_problem("a/web", &["router.tls.domains"]);
+}
+
+#[test]
+fn a_generated_certificate_is_ordered_and_becomes_the_default() {
+    let generated = json!({"resolver": "le", "domain": {"main": "*.home.test"}});
+    let mut cluster = cluster(json!({"tlsStore": {"default": {"defaultGeneratedCert": generated}}}));
+    assert_eq!(wanted(&cluster), ["kube-system *.home.test"]);
+    let secret = cluster.compile().0.certificates[0].secret.to_string();
+    cluster.certificate(&secret, "*.home.test").ingress("a/web", rule("web.home.test/=web").tls("", &[]));
+    assert_eq!(wanted(&cluster), ["kube-system *.home.test"]);
+    let default = Slot::Certificate { scope: "kube-system".into(), host: String::new() };
+    assert!(cluster.compile().0.table.tls.contains_key(&default));
+}
+
+#[test]
+fn resolved_names_and_client_cas_are_bounded() {
+    for (names, secrets, bytes, expected) in
+        [(500, 16, 1, "web"), (501, 1, 1, "503"), (1, 17, 1, "503"), (1, 1, 64 << 10, "503")]
+    {
+        let mut cluster = cluster(json!({}));
+        let ca = rcgen::generate_simple_self_signed(vec!["c".repeat(50); 1 + bytes / 50]).unwrap().cert.pem();
+        let option = json!({"spec": {"clientAuth": {"secretNames": vec!["ca"; secrets]}}});
+        cluster.secret("a/ca", &[("ca.crt", &ca)]).put(Kind::TlsOption, "a/default", option);
+        let names: Vec<_> = (0..names).map(|number| format!("{number}.test")).collect();
+        let ingress = rule("a.test/=web").traefik("router.tls.certresolver", "le");
+        cluster.ingress("a/web", ingress.traefik("router.tls.domains.0.sans", &names.join(",")));
+        cluster.compile().expect(&[("https://a.test/", expected)]);
+    }
+}
