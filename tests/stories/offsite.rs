@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::assert_eventually;
 use crate::cluster::hosts::{Cluster, Host, Role};
 use crate::harness::{Background, binary, run};
+use crate::publishing::containing;
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const ACCESS_KEY: &str = "backup-user";
@@ -295,8 +296,10 @@ fn scheduled_copies_are_pruned_and_every_server_reports_their_age_and_failures()
         let is_pruned = !copies.iter().any(|url| view["lastGood"]["path"] == **url);
         if is_pruned && copies.len() == 3 { Ok(()) } else { Err(format!("{copies:?}")) }
     });
-    let text = status(&cluster.hosts[second], "table");
-    assert!(text.contains("last off-site copy: ") && text.contains("without the cluster key"), "{text}");
+    assert_eventually!(60, "the table shows the other server's copy", {
+        let text = containing(status(&cluster.hosts[second], "table"), "last off-site copy: ")?;
+        containing(text, "without the cluster key")
+    });
 
     let cluster_id = &view["lastGood"]["path"].as_str().unwrap().rsplit('.').nth(1).unwrap()[..8];
     let former: Vec<_> = (10..33).map(|n| format!("scheduled-s1-{n}.{cluster_id}-000000{n}.sealed")).collect();
@@ -406,7 +409,9 @@ fn a_drill_does_not_become_the_newest_copy_and_a_recovery_does() {
     start(&mut cluster, 0, flags.clone());
     let restored = save(&cluster.hosts[0], &[]);
     cluster.hosts[0].coracle(&["snapshot", "prune", "--name=on-demand", "--keep=1"]).unwrap();
-    assert_eq!(copies(&cluster.hosts[0]), [original, recovered, restored.clone()]);
+    // Copies of different histories can have the same second, and then any order.
+    let kept = copies(&cluster.hosts[0]);
+    assert!(kept.len() == 3 && [&original, &recovered, &restored].iter().all(|url| kept.contains(url)), "{kept:?}");
     cluster.hosts[0].stop();
 
     // The original is out of reach, so this server cannot know that it is a drill.
@@ -468,8 +473,9 @@ fn a_secret_configures_s3_and_another_clusters_snapshot_is_refused() {
         cluster.get(0, root_ca).ok().filter(|(code, _)| *code == 200).map(drop).ok_or_else(String::new)
     });
     let without_secrets = cluster.hosts[0].coracle(&["snapshot", "save", "--s3=false"]).unwrap();
-    let status = status(&cluster.hosts[0], "json");
-    assert!(status.contains("kube-system has no such Secret"), "{status}");
+    assert_eventually!(60, "it is reported", {
+        containing(status(&cluster.hosts[0], "json"), "kube-system has no such Secret")
+    });
     assert_refused(cluster.hosts[0].coracle(&["snapshot", "save"]), "kube-system has no such Secret");
     let data = json!({
         "etcd-s3-endpoint": storage.endpoint, "etcd-s3-bucket": "backups",
