@@ -143,6 +143,7 @@ fn settings(family: Family, address: &str) -> Settings {
         has_cni: false,
         overlay_ip: None,
         ingress_source: None,
+        translates_ingress: false,
     }
 }
 

@@ -185,6 +185,13 @@ impl Kernel {
         changed
     }
 
+    /// Sets [`Settings::translates_ingress`] for the next rebuild; returns whether that is a change.
+    pub fn set_ingress_translation(&mut self, is_on: bool) -> bool {
+        let changed = self.families.iter().any(|settings| settings.translates_ingress != is_on);
+        self.families.iter_mut().for_each(|settings| settings.translates_ingress = is_on);
+        changed
+    }
+
     /// Has the next rebuild write the rules for pods of CNI plug-ins; returns whether that is a change.
     pub fn set_cni(&mut self) -> bool {
         let changed = self.families.iter().any(|settings| !settings.has_cni);

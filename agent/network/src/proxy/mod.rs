@@ -81,6 +81,8 @@ pub(crate) enum Input {
     NodeIps(Vec<IpAddr>),
     /// The node's pod ranges, and whether routes to other nodes can move between links.
     PodRanges(Vec<ipnet::IpNet>, bool),
+    /// Whether backends see the ingress proxy inside the pod range.
+    IngressTranslation(bool),
     /// CNI plug-ins have taken over the pods.
     Cni,
     /// The addresses of all nodes.
@@ -169,6 +171,7 @@ fn settings(config: &NetworkConfig) -> Vec<Settings> {
             has_cni: super::cni::is_active(&config.agent_dir),
             overlay_ip: None,
             ingress_source: None,
+            translates_ingress: false,
         }
     };
     families(config).into_iter().map(of).collect()
@@ -347,6 +350,7 @@ impl Worker {
                 (self.node_ips, self.built) = (ips, false);
             }
             Input::PodRanges(ranges, can_move) => self.built &= !self.kernel.set_pod_ranges(&ranges, can_move),
+            Input::IngressTranslation(is_on) => self.built &= !self.kernel.set_ingress_translation(is_on),
             Input::Cni => self.built &= !self.kernel.set_cni(),
             Input::Nodes(addresses) => self.machine.nodes = addresses,
             Input::IngressDisabled(is_disabled) => self.machine.is_ingress_disabled = is_disabled,

@@ -234,6 +234,8 @@ pub struct Settings {
     pub overlay_ip: Option<IpAddr>,
     /// What backends see as the ingress proxy. Applications that ran behind a pod trust only the pod range.
     pub ingress_source: Option<IpAddr>,
+    /// Whether it applies. The backends of an older cluster may trust only the node's address.
+    pub translates_ingress: bool,
 }
 
 impl Settings {
@@ -400,7 +402,9 @@ impl Settings {
             loopback.extend(stand_in());
             rules.push(loopback);
         }
-        if let Some((pods, source)) = self.cluster_cidr.zip(self.ingress_source).filter(|_| !self.has_cni) {
+        if let Some((pods, source)) =
+            self.cluster_cidr.zip(self.ingress_source).filter(|_| self.translates_ingress && !self.has_cni)
+        {
             rules.push(translate_ingress(pods, source));
             // For `hostNetwork` pods. Their responses are routed before they are translated, so the address must be the node's.
             if let Some((node, overlay)) = self.node_ip.zip(self.overlay_ip) {
