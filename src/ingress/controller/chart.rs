@@ -1,20 +1,32 @@
-//! Reports the values of the HelmChartConfig `kube-system/traefik` that have no effect.
+//! Reports the values of the HelmChartConfig `kube-system/traefik` that have no effect, and stores the valid ones.
 
-use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::client::resource::SECRETS;
+use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
+use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::json::text;
 use coracle_routes::Objects;
 use coracle_routes::cluster;
 use coracle_routes::cluster::services::{self, Balancer};
+use serde_json::Value;
 
 use crate::notices::{Notice, Severity};
 
 /// The HelmChartConfig then applies to that chart, and its IngressClass takes the routes over.
-fn install_traefik(version: &serde_json::Value) -> String {
+fn install_traefik(version: &Value) -> String {
     format!(
         "to run the real Traefik with these values: echo 'apiVersion: helm.cattle.io/v1;kind: HelmChart;metadata: {{name: traefik, \
          namespace: kube-system}};spec: {{chart: traefik, version: {version}.x, repo: \"https://traefik.github.io/charts\"}}' \
          | tr ';' '\\n' | coracle kubectl apply -f -"
     )
+}
+
+pub(crate) async fn save(client: &Client, secret: Option<&Value>) -> ApiResult<()> {
+    let Some(secret) = secret else { return Ok(()) };
+    let path = SECRETS.object(NAMESPACE, text(&secret["metadata"], "name"));
+    client
+        .patch::<_, Value>(&format!("{path}?fieldManager=coracle-ingress&force=true"), PatchKind::Apply, secret)
+        .await
+        .map(drop)
 }
 
 /// `refusal` is why the API has not accepted a Service of the chart.
@@ -28,12 +40,12 @@ pub(crate) fn notices(objects: &Objects, balancer: Balancer, refusal: &str) -> V
         }
     };
     if object["isDormant"] == true {
-        let remedy = WiderDefault::TraefikChart.remedy();
+        let remedy = format!("once all nodes are upgraded: {}", WiderDefault::TraefikChart.remedy());
         add("NotEnabled", "it has no effect", "the cluster was created by an earlier release", Some(&remedy));
     }
     let effect = match object["spec"]["isBroken"] == true {
         true => "routes respond with 503",
-        false => "the previous values apply until a server restarts, and then routes respond with 503",
+        false => "the previous values apply",
     };
     add("InvalidValues", effect, text(object, "error"), None);
     add("InvalidValues", "its Service was refused", refusal, None);

@@ -51,7 +51,7 @@ pub struct Settings {
     pub cluster_domain: String,
     /// The addresses for load balancers.
     pub pool: AddressPool,
-    /// If false, load balancers are left to another controller.
+    /// Without it and a pool, load balancers are left to another controller.
     pub has_service_lb: bool,
     pub acme: Option<AcmeSettings>,
     pub resolver: Resolver,

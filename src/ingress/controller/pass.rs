@@ -114,7 +114,9 @@ pub(crate) async fn run(settings: Settings, client: Client, events: Events, node
         nodes: Vec::new(),
         has_routes: false,
         is_clear: false,
-        gateways: gateways::Publisher::new(settings.has_service_lb.then(|| settings.pool.clone())),
+        gateways: gateways::Publisher::new(
+            (settings.has_service_lb || !settings.pool.is_empty()).then(|| settings.pool.clone()),
+        ),
         compiler: Compiler::new(Options { cluster_domain: settings.cluster_domain.clone() }),
         backlog: Backlog { gateway_services: true, ..Backlog::default() },
         entrances: Entrances::default(),
@@ -227,6 +229,7 @@ impl Pass<'_> {
             self.backlog.gateway_services = outcome.has_failed(self.gateways.sync(client, served, &self.nodes).await);
         }
         if self.settings.is_enabled {
+            outcome.note(chart::save(client, self.source.unsaved_settings()).await);
             let notices = chart::notices(self.source.objects(), self.balancer(), &refusal);
             self.notices.set(&coracle_routes::cluster::origin(), Topic::Status, notices);
         }
@@ -275,8 +278,8 @@ impl Pass<'_> {
 
     fn balancer(&self) -> Balancer {
         match (self.settings.has_service_lb, self.settings.pool.is_empty()) {
-            (false, _) => Balancer::External,
-            (true, false) => Balancer::Pool,
+            (false, true) => Balancer::External,
+            (_, false) => Balancer::Pool,
             (true, true) => Balancer::Nodes,
         }
     }

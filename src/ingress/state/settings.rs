@@ -14,6 +14,8 @@ use serde_json::{Value, json};
 
 /// Each takes a watch.
 const SECRETS_MAX: usize = 8;
+/// The Secret with the last valid digest, for a server that starts while the values are invalid.
+const RECORD: &str = "coracle-traefik-values";
 
 /// One watch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +27,8 @@ pub(crate) enum Input {
     Pods,
     /// An entry of `valuesSecrets`.
     Secret(String),
+    /// The Secret [`RECORD`].
+    Record,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +46,8 @@ pub(crate) struct Settings {
     objects: BTreeMap<(Input, Name), Value>,
     /// The last valid digest, which stays in effect while the values are invalid.
     valid: Option<Value>,
+    /// The Secret [`RECORD`], while the stored one differs.
+    pub unsaved: Option<Value>,
     pub watched: Vec<Input>,
     pub is_current: bool,
 }
@@ -57,8 +63,16 @@ impl Input {
             Self::Chart => one(all(HELM, "helmcharts"), NAME),
             Self::Pods => all("/api/v1", "pods").with_labels(format!("app.kubernetes.io/name={NAME}")),
             Self::Secret(name) => one(all("/api/v1", "secrets"), name),
+            Self::Record => one(all("/api/v1", "secrets"), RECORD),
         }
     }
+}
+
+fn record(uid: &Value, digest: &Value) -> Value {
+    let owner = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChartConfig", "name": NAME, "uid": uid});
+    let metadata = json!({"namespace": NAMESPACE, "name": RECORD, "ownerReferences": [owner]});
+    let data = json!({"digest": STANDARD.encode(digest.to_string())});
+    json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
 }
 
 impl Settings {
@@ -82,32 +96,58 @@ impl Settings {
         if config.is_null() && !has_routes {
             return vec![Input::Config];
         }
-        let secrets = items(&config["spec"]["valuesSecrets"]).take(SECRETS_MAX).map(|entry| text(entry, "name"));
-        let secrets = secrets.filter(|name| names::dns1123_subdomain(name).is_empty());
-        let fixed = [Input::Config, Input::Namespace, Input::Chart, Input::Pods];
-        fixed.into_iter().chain(secrets.map(|name| Input::Secret(name.to_owned()))).collect()
+        let mut inputs = vec![Input::Config, Input::Namespace, Input::Chart, Input::Pods];
+        if self.applies() {
+            let secrets = items(&config["spec"]["valuesSecrets"]).take(SECRETS_MAX).map(|entry| text(entry, "name"));
+            let secrets = secrets.filter(|name| names::dns1123_subdomain(name).is_empty());
+            inputs.extend(secrets.map(|name| Input::Secret(name.to_owned())).chain([Input::Record]));
+        }
+        inputs
+    }
+
+    /// Whether there is a HelmChartConfig that takes effect.
+    fn applies(&self) -> bool {
+        let annotations = &self.get(&Input::Namespace)["metadata"]["annotations"];
+        annotations[WiderDefault::TraefikChart.annotation()] == "true" && !self.get(&Input::Config).is_null()
     }
 
     /// The object, once all inputs have been listed. Beside those of [`cluster::digest`] it has the fields `error` and `isDormant`.
     pub(crate) fn digest(&mut self) -> Option<Value> {
         self.is_current = true;
+        if !self.watched.contains(&Input::Namespace) {
+            // Nothing is served, so invalid values that come next have no predecessor to fall back on.
+            (self.valid, self.unsaved) = (None, None);
+            return None;
+        }
         let annotations = self.get(&Input::Namespace)["metadata"]["annotations"].clone();
-        let (config, is_on) =
-            (self.get(&Input::Config), annotations[WiderDefault::TraefikChart.annotation()] == "true");
-        let metadata = json!({"namespace": NAMESPACE, "name": NAME, "uid": config["metadata"]["uid"]});
-        let digest = match is_on && !config.is_null() {
+        let (config, applies) = (self.get(&Input::Config), self.applies());
+        let (uid, is_dormant) = (config["metadata"]["uid"].clone(), !applies && !config.is_null());
+        let digest = match applies {
             true => self.values(&config["spec"]).and_then(|values| cluster::digest(&values).map_err(Error::Value)),
-            false => Ok(json!({"isDormant": !config.is_null()})),
+            false => Ok(json!({})),
         };
         let error = digest.map(|digest| self.valid = Some(digest)).err();
+        let recorded = self.recorded(&uid);
+        self.unsaved = self.valid.as_ref().filter(|_| applies && self.valid != recorded).map(|it| record(&uid, it));
+        self.valid = self.valid.take().or(recorded);
         let mut object = self.valid.clone().unwrap_or_else(|| json!({"spec": {"isBroken": true}}));
-        object["metadata"] = metadata;
+        object["metadata"] = json!({"namespace": NAMESPACE, "name": NAME, "uid": uid});
+        object["isDormant"] = is_dormant.into();
         object["error"] = error.map(|error| error.to_string()).into();
         object["spec"]["hasTraefik"] = [Input::Chart, Input::Pods].iter().any(|it| *self.get(it) == true).into();
         for key in WiderDefault::ALL.iter().map(|default| default.annotation()) {
             object["spec"]["defaults"][key] = annotations[key].clone();
         }
-        self.watched.contains(&Input::Namespace).then_some(object)
+        Some(object)
+    }
+
+    /// The stored digest of the HelmChartConfig with this UID.
+    fn recorded(&self, uid: &Value) -> Option<Value> {
+        let secret = self.get(&Input::Record);
+        let digest: Value = json::from_slice(&STANDARD.decode(text(&secret["data"], "digest")).ok()?).ok()?;
+        let is_well_formed =
+            digest.is_object() && digest.get("spec").is_none_or(|it| it.is_object() && it["defaults"].is_null());
+        (is_well_formed && secret["metadata"]["ownerReferences"][0]["uid"] == *uid).then_some(digest)
     }
 
     /// In the order in which the Helm controller passes them.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::{budget, json, names};
 use coracle_common::ingress::NAMESPACE;
 use coracle_routes::table::{Name, Origin};
@@ -132,6 +133,11 @@ impl Source {
         (&mut self.objects, &self.references)
     }
 
+    /// The Secret that the leader must apply, so that the last valid values of Traefik's chart outlast a restart.
+    pub fn unsaved_settings(&self) -> Option<&Value> {
+        self.settings.unsaved.as_ref()
+    }
+
     /// Takes the changes since the last call.
     pub fn take_batch(&mut self) -> Batch {
         std::mem::take(&mut self.batch)
@@ -202,10 +208,13 @@ impl Source {
             self.batch.touched.insert(origin);
         }
         self.want(Subject::Definitions, true);
+        let is_dormant = !self.objects.cluster().is_on(WiderDefault::TraefikKinds);
         for kind in Kind::ROUTING {
             let is_wanted = match kind {
                 Kind::Ingress | Kind::IngressClass => true,
-                _ if kind.is_traefik_route() => true,
+                // Dormant objects must not count against the feed's limits. Without any route, the setting is unknown.
+                _ if kind.is_traefik_route() => !is_dormant || !self.references.has_routes(),
+                _ if is_dormant && kind.current().legacy().is_some() && kind.current() != Kind::Middleware => false,
                 // Routes that have lost their Gateway still need their status.
                 _ if kind.names().0 == GATEWAY_GROUP => self.definitions.contains(&definition(kind)),
                 _ => self.references.has_routes(),

@@ -59,6 +59,27 @@ fn held(source: &Source, kind: Kind) -> Vec<&str> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_last_valid_values_of_the_chart_outlast_a_restart() {
+    let start = async |uid: &str, values: &str, secret: Option<&Value>| {
+        let annotations = json!({"defaults.coracle.io/traefik-chart": "true"});
+        let metadata = json!({"namespace": "kube-system", "name": "traefik", "uid": uid});
+        let collections = json!({
+            "namespaces": [{"metadata": {"name": "kube-system", "annotations": annotations}}],
+            "helmchartconfigs": [{"metadata": metadata, "spec": {"valuesContent": values}}],
+            "secrets": Vec::from_iter(secret),
+        });
+        let mut source = Source::new(api(collections, "").0);
+        source.changed().await;
+        (source.objects().cluster().entry_point(81).is_some(), source.unsaved_settings().cloned())
+    };
+    let valid = "ports: {web: {exposedPort: 81}}";
+    let (_, record) = start("1", valid, None).await;
+    for (uid, values, applies) in [("1", valid, true), ("1", "[", true), ("2", "[", false)] {
+        assert_eq!(start(uid, values, record.as_ref()).await, (applies, None), "{uid} {values}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_a_route_of_ours_only_what_could_make_one_is_watched() {
     let idle = "customresourcedefinitions helmchartconfigs ingressclasses ingresses ingressroutes ingressroutetcps";
     for (collections, settings) in [(json!({}), ""), (shop("haproxy"), "helmcharts namespaces pods")] {
@@ -106,5 +127,17 @@ async fn gateways_that_cannot_be_listed_are_overdue() {
         let mut source = Source::new(api(json!({"customresourcedefinitions": definitions}), stuck).0);
         source.changed().await;
         assert_eq!(source.is_gateway_api_overdue(), is_overdue);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn traefiks_kinds_are_held_and_awaited_only_where_they_are_on() {
+    for is_on in [false, true] {
+        let (mut all, annotations) = (shop("coracle"), json!({"defaults.coracle.io/traefik-kinds": is_on.to_string()}));
+        all["namespaces"] = json!([{"metadata": {"name": "kube-system", "annotations": annotations}}]);
+        all["ingressroutes"] = json!([named("route")]);
+        let mut source = Source::new(api(all, "tlsoptions").0);
+        let waits = tokio::time::timeout(std::time::Duration::from_secs(100), source.changed()).await.is_err();
+        assert_eq!((waits, held(&source, Kind::IngressRoute).len()), (is_on, usize::from(is_on)));
     }
 }

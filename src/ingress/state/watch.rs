@@ -9,6 +9,8 @@ use coracle_routes::Kind;
 use coracle_routes::table::Name;
 use tokio::sync::mpsc::Sender;
 
+use crate::settings::Input;
+
 /// After this time a custom resource or a Secret that cannot be listed no longer delays the other objects.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
@@ -21,8 +23,8 @@ pub(crate) enum Subject {
     All(Kind),
     /// A Secret or ConfigMap.
     One(Kind, Name),
-    /// Never overdue: without it, routes could be served without their protection.
-    Setting(crate::settings::Input),
+    /// Only the record can be overdue: without the others, routes could be served without their protection.
+    Setting(Input),
 }
 
 /// What a task sends.
@@ -54,7 +56,11 @@ pub(crate) async fn run(client: Client, subject: Subject, task: u64, sender: Sen
         while send(Update::Event(watcher.next().await)).await {}
     };
     let deadline = async {
-        if matches!(subject, Subject::One(..)) || matches!(subject, Subject::All(kind) if is_custom(kind)) {
+        // The default TLSOption protects routes that do not name it, so its absence would open them.
+        let is_optional = |kind: Kind| is_custom(kind) && kind.current() != Kind::TlsOption;
+        if matches!(subject, Subject::One(..) | Subject::Setting(Input::Record))
+            || matches!(subject, Subject::All(kind) if is_optional(kind))
+        {
             tokio::time::sleep(LIST_TIMEOUT).await;
             send(Update::Overdue).await;
         }
