@@ -43,6 +43,8 @@ pub struct EntryPoint {
     pub(super) container_port: u16,
     pub(super) host_port: u16,
     pub(super) node_port: u16,
+    /// To one address, which the proxy cannot do. Its `host_port` would be open on all of them.
+    pub(super) is_bound: bool,
     is_removed: bool,
 }
 
@@ -82,7 +84,9 @@ impl EntryPoint {
             "protocol" => self.is_removed |= !value.eq_ignore_ascii_case("tcp"),
             "address" => {
                 let (address, protocol) = value.split_once('/').unwrap_or((value, "tcp"));
-                self.container_port = port(address.rsplit(':').next().unwrap_or_default())?;
+                let (host, number) = address.rsplit_once(':').unwrap_or(("", address));
+                self.container_port = port(number)?;
+                self.set("hostip", host)?;
                 self.set("protocol", protocol)?;
             }
             "port" => self.container_port = port(value)?,
@@ -102,7 +106,7 @@ impl EntryPoint {
             // The proxy bounds stalls, and never the total time.
             "transport.respondingtimeouts.readtimeout" | "transport.respondingtimeouts.writetimeout"
                 if timeout(value)?.is_some_and(|it| it.is_zero() || it.as_secs() >= 60) => {}
-            "hostip" => return Err(Unset::Unsupported),
+            "hostip" => self.is_bound |= !matches!(value, "" | "0.0.0.0" | "::" | "[::]"),
             _ => return self.set_member(option, value),
         }
         Ok(())
@@ -156,7 +160,9 @@ pub(super) fn place(cluster: &mut Cluster) {
         if entry.public == 0 {
             entry.public = entry.container_port;
         }
-        if cluster.has_host_network {
+        if entry.is_bound {
+            entry.host_port = 0;
+        } else if cluster.has_host_network {
             entry.host_port = entry.container_port;
         }
         let is_public = services::has_address(service) && entry.exposed_by.iter().any(|key| key == services::DEFAULT);

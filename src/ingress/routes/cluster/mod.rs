@@ -111,6 +111,7 @@ impl Cluster {
         let has_defaults = all().any(|entry| entry.is_default);
         let is_named = |entry: &EntryPoint, name: &str| match (name, entry.name.as_str()) {
             ("http", "web") | ("https", "websecure") => all().all(|other| other.name != name),
+            (_, "web" | "websecure") => entry.name == name,
             _ => entry.name.eq_ignore_ascii_case(name),
         };
         let is_chosen = |entry: &&EntryPoint| match names {

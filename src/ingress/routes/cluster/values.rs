@@ -85,6 +85,8 @@ pub fn digest(values: &Value) -> Result<Value, InvalidValue> {
             Err(Unset::Ignored) => drop(ignored.insert(subject)),
         }
     }
+    let bound = trial.all_entry_points.iter().filter(|entry| entry.is_bound);
+    unsupported.extend(bound.map(|entry| format!("entrypoints.{} on one address", entry.name)));
     let resolvers: Vec<&str> = members(&object["resolvers"]).map(|(name, _)| name.as_str()).collect();
     spec["resolvers"] = resolvers.join(",").into();
     check(&spec)?;
@@ -120,6 +122,12 @@ fn check(spec: &Value) -> Result<(), InvalidValue> {
     if let Some(other) = types.find(|it| !matches!(*it, "LoadBalancer" | "NodePort" | "ClusterIP")) {
         let expected = "LoadBalancer, NodePort or ClusterIP";
         return Err(InvalidValue { key: "service.type".to_owned(), value: other.to_owned(), expected });
+    }
+    let is_range = |it: &Value| it.as_str().is_some_and(|it| super::entry_point::ranges(it).is_ok());
+    let mut sources = members(&spec["services"]).filter_map(|(_, it)| it["spec"].get("loadBalancerSourceRanges"));
+    if let Some(other) = sources.find(|it| !it.is_array() || !items(it).all(is_range)) {
+        let key = "service.loadBalancerSourceRanges".to_owned();
+        return Err(InvalidValue { key, value: other.to_string(), expected: "a list of CIDR ranges" });
     }
     for entry in Cluster::read(spec).all_entry_points {
         if let Some(redirection) = entry.redirection.filter(|it| it.port == 0) {

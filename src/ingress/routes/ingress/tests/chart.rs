@@ -41,11 +41,30 @@ fn default_middlewares_and_invalid_values_fail_closed() {
     let served = cluster.put(Kind::Middleware, "kube-system/lan", allow("192.0.2.0/24")).compile();
     let has_guard = |filters: &[Filter]| format!("{filters:?}").contains("192.0.2.0/24");
     assert_eq!(["https://a.test/", "a.test/"].map(|url| has_guard(&served.route(url).filters)), [true, false]);
+    cluster.ingress("b/web", rule("b.test/=web").nginx("ssl-passthrough", "true"));
+    cluster.ingress("c/web", rule("c.test/=web").traefik("router.entrypoints", "Web"));
+    cluster.compile().expect(&[("https://b.test/", "503"), ("c.test/", "503")]);
 
     assert!(cluster::digest(&json!({"service": {"type": "Loadbalancer"}})).is_err());
+    for ranges in [json!("192.0.2.0/24"), json!(["lan"])] {
+        assert!(cluster::digest(&json!({"service": {"loadBalancerSourceRanges": ranges}})).is_err());
+    }
     let invalid = json!({"ports": {"web": {"forwardedHeaders": {"trustedIPs": ["lan"]}}}});
     assert!(cluster::digest(&invalid).unwrap_err().to_string().contains("trustedips is \"lan\", but must be"));
     with(invalid).ingress("a/web", rule("a.test/=web")).compile().expect(&[("a.test/", "503")]);
+}
+
+#[test]
+fn a_host_port_for_one_address_is_not_opened_on_all() {
+    for (host, is_open) in [("0.0.0.0", true), ("192.0.2.1", false)] {
+        for values in [
+            json!({"ports": {"vpn": {"port": 81, "hostPort": 81, "hostIP": host}}}),
+            json!({"hostNetwork": true, "additionalArguments": [format!("--entrypoints.vpn.address={host}:81")]}),
+        ] {
+            assert_eq!(cluster::of_new_cluster(&values)["unsupported"] == "", is_open);
+            assert_eq!(with(values).objects.cluster().entry_point(81).is_some(), is_open);
+        }
+    }
 }
 
 #[test]
