@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::binding::annotated;
 use crate::servicelb::{CLOUD_FINALIZER, LoadBalancers, is_in_cloud};
+use crate::volume::PROVISIONED_BY;
 
 const K3S_FINALIZERS: [&str; 3] =
     ["svccontroller.k3s.cattle.io/daemonset", "wrangler.cattle.io/node", "wrangler.cattle.io/managed-etcd-controller"];
@@ -75,16 +76,19 @@ impl Reconcile for Finalizers {
 
 /// The uid of a volume's missing claim, if that was in another cluster: releasing such a volume could delete the data being moved.
 ///
-/// A provisioner's volume whose claim was deleted meanwhile is `Pending` too, but is newer than the claim and was not applied.
+/// A new volume whose claim was deleted meanwhile is `Pending` too, but a provisioner or the binder has written its `claimRef`.
+/// So `volume` needs its `managedFields`.
 pub fn former_claim(volume: &PersistentVolume) -> Option<&String> {
     let (metadata, claim) = (&volume.metadata, volume.spec.as_ref()?.claim_ref.as_ref()?);
     let uid = claim.uid.as_ref()?;
     if metadata.annotations.as_ref().and_then(|all| all.get(FORMER_CLAIM)) == Some(uid) {
         return Some(uid);
     }
-    let number = |version: &Option<String>| version.as_ref()?.parse::<u64>().ok();
-    let is_copy = number(&claim.resource_version)? > number(&metadata.resource_version)?
-        || annotated(metadata, "kubectl.kubernetes.io/last-applied-configuration");
+    let is_original = metadata.managed_fields.iter().flatten().any(|entry| {
+        entry.manager.as_deref().is_some_and(|name| name == "kube-controller-manager" || name.contains("provisioner"))
+            && entry.fields_v1.as_ref().is_some_and(|fields| fields.0["f:spec"]["f:claimRef"].is_object())
+    });
+    let is_copy = !is_original && (claim.resource_version.is_some() || annotated(metadata, PROVISIONED_BY));
     (is_copy && volume.status.as_ref()?.phase.as_deref() == Some("Pending")).then_some(uid)
 }
 
@@ -94,15 +98,16 @@ mod tests {
 
     #[test]
     fn only_a_claim_of_another_cluster_is_former() {
-        for (phase, version, recorded, expected) in [
-            ("Pending", "90", "", true),
-            ("Pending", "7", "", false),
-            ("Bound", "90", "x", false),
-            ("Bound", "7", "u", true),
+        for (phase, manager, recorded, expected) in [
+            ("Pending", "helm", "", true),
+            ("Pending", "csi-provisioner", "", false),
+            ("Bound", "helm", "x", false),
+            ("Bound", "helm", "u", true),
         ] {
-            let volume = json!({"metadata": {"resourceVersion": "10", "annotations": {FORMER_CLAIM: recorded}},
-                "spec": {"claimRef": {"uid": "u", "resourceVersion": version}}, "status": {"phase": phase}});
-            assert_eq!(former_claim(&serde_json::from_value(volume).unwrap()).is_some(), expected, "{phase} {version}");
+            let fields = json!([{"manager": manager, "fieldsV1": {"f:spec": {"f:claimRef": {}}}}]);
+            let volume = json!({"metadata": {"managedFields": fields, "annotations": {FORMER_CLAIM: recorded, PROVISIONED_BY: "p"}},
+                "spec": {"claimRef": {"uid": "u"}}, "status": {"phase": phase}});
+            assert_eq!(former_claim(&serde_json::from_value(volume).unwrap()).is_some(), expected, "{phase} {manager}");
         }
     }
 }

@@ -290,6 +290,9 @@ impl Binder {
                 if self.claim_exists(&volume).await? {
                     return Err(ReconcileError::NotYet("the cached claim of a volume is out of date".to_owned()));
                 }
+                // The cache has no managedFields. Both writes fail if it is out of date.
+                let volume =
+                    if object.phase() == "Pending" { self.api.get(&PERSISTENT_VOLUMES, key).await? } else { volume };
                 if let Some(uid) = exported::former_claim(&volume) {
                     let version = object.resource_version.to_string();
                     let patch = json!({"metadata": {"resourceVersion": version, "annotations": {exported::FORMER_CLAIM: uid}},

@@ -39,7 +39,9 @@ fn exported_volumes_bind_again_and_the_finalizers_of_k3s_block_no_deletion() {
     let wait = |object: &str, path: &str, value: &str| {
         server.kubectl(&["wait", object, &format!("--for=jsonpath={{{path}}}={value}"), "--timeout=60s"]);
     };
-    server.apply(VOLUME);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, VOLUME).unwrap();
+    server.kubectl(&["create", "-f", file.path().to_str().unwrap()]);
     wait("pv/pvc-old", ".status.phase", "Available");
     server.apply(OTHERS);
     wait("pvc/data", ".status.phase", "Bound");
