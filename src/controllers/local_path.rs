@@ -12,17 +12,18 @@
 //! tried again.
 
 mod config;
+mod overlap;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{
-    CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
+    CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Api, Informer, JSON, Key, Object, PatchKind};
+use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_apimachinery::{conditions, quantity};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
@@ -36,6 +37,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::config::{Config, ConfigError, Place, entry};
+use self::overlap::Overlap;
 use super::binding::{SELECTED_NODE, class_of};
 use super::volume::{PROVISIONED_BY, PROVISIONER};
 
@@ -62,7 +64,7 @@ const FOLDER_MAX: usize = 255;
 /// Starts both loops.
 pub fn start(term: &Term) {
     let (claims, volumes) = (term.informers.of(&PERSISTENT_VOLUME_CLAIMS), term.informers.of(&PERSISTENT_VOLUMES));
-    let classes = term.informers.of(&STORAGE_CLASSES);
+    let (classes, namespaces) = (term.informers.of(&STORAGE_CLASSES), term.informers.of(&NAMESPACES));
     let api = term.api("local-path-provisioner");
     let provisioner = Arc::new(Provisioner {
         events: term.recorder.events(&api, NAME),
@@ -71,6 +73,8 @@ pub fn start(term: &Term) {
         volumes: volumes.clone(),
         classes: classes.clone(),
         nodes: term.informers.of(&NODES),
+        namespaces: namespaces.clone(),
+        creation: tokio::sync::Mutex::default(),
     });
     let queue = Arc::new(Queue::default());
     term.start(Controller {
@@ -78,7 +82,7 @@ pub fn start(term: &Term) {
         subscriptions: vec![enqueue_self(&queue, &claims)],
         queue,
         concurrency: 4,
-        needs: vec![claims, volumes.clone(), classes],
+        needs: vec![claims, volumes.clone(), classes, namespaces],
         reconcile: Arc::new(Claims(provisioner.clone())),
     });
     let queue = Arc::new(Queue::default());
@@ -259,6 +263,9 @@ struct Provisioner {
     volumes: Arc<Informer>,
     classes: Arc<Informer>,
     nodes: Arc<Informer>,
+    namespaces: Arc<Informer>,
+    /// Held from the last check for overlaps until the new volume is in the cache.
+    creation: tokio::sync::Mutex<()>,
 }
 
 struct Claims(Arc<Provisioner>);
@@ -301,7 +308,13 @@ impl Provisioner {
             let message = format!("failed to provision volume with StorageClass {:?}: {why}", class_of(&claim));
             report(EventType::Warning, "ProvisioningFailed", message);
         };
-        let config = self.config(class_of(&claim)).await.inspect_err(|error| failed(&cause(error)))?;
+        let mut data = self.config_data().await.inspect_err(|error| failed(&cause(error)))?;
+        if !data.is_empty() && !self.is_configurable(&class) {
+            let message = format!("local-path-config has no effect until: {}", WiderDefault::LocalPathConfig.remedy());
+            report(EventType::Warning, "ConfigIgnored", message);
+            data.clear();
+        }
+        let config = Config::parse(&data, class_of(&claim)).inspect_err(|error| failed(&error.to_string()))?;
         let any = config.is_shared().then(|| self.ready_node("")).transpose()?;
         let Some(node) = annotation(SELECTED_NODE).or(any.as_ref()) else {
             // A class that does not wait for the first pod; a later choice of a node comes as a change of the claim.
@@ -333,10 +346,18 @@ impl Provisioner {
         }
     }
 
-    async fn config(&self, class: &str) -> Result<Config, ReconcileError> {
+    /// An upgrade must neither move nor refuse the new volumes of a class that worked: one without parameters.
+    fn is_configurable(&self, class: &StorageClass) -> bool {
+        let namespace = self.namespaces.get(&Key::new("", defaults::NAMESPACE));
+        let namespace: Value = namespace.and_then(|object| object.decode().ok()).unwrap_or_default();
+        class.parameters.as_ref().is_some_and(|all| !all.is_empty())
+            || namespace["metadata"]["annotations"][WiderDefault::LocalPathConfig.annotation()] == "true"
+    }
+
+    async fn config_data(&self) -> Result<BTreeMap<String, String>, ReconcileError> {
         let map: Option<ConfigMap> =
             optional(self.api.get(&CONFIG_MAPS, &Key::new("kube-system", "local-path-config")).await)?;
-        Ok(Config::parse(&map.and_then(|map| map.data).unwrap_or_default(), class)?)
+        Ok(map.and_then(|map| map.data).unwrap_or_default())
     }
 
     /// A node for work on a shared file system.
@@ -355,9 +376,8 @@ impl Provisioner {
         Ok((if is_shared(volume) { self.ready_node(node)? } else { node.to_owned() }, place))
     }
 
-    /// The folders of the other volumes that are, contain or lie in `place`, as a `pathPattern` allows. Those that are to be
-    /// deleted count only `with_released`.
-    fn overlapping(&self, own: &str, node: &str, place: &Place, with_released: bool) -> Vec<String> {
+    /// The other volumes whose folders are, contain or lie in `place`, as a `pathPattern` allows.
+    fn overlapping(&self, own: &str, node: &str, place: &Place) -> Vec<Overlap> {
         if !place.is_custom {
             return Vec::new();
         }
@@ -373,16 +393,7 @@ impl Provisioner {
             .filter(|other| other.key.name() != own && other.mentions(top))
             .cloned()
             .collect();
-        let overlaps = |other: &Arc<Object>| {
-            let volume: PersistentVolume = other.decode().ok()?;
-            let (on, other) = location(&volume).ok()?;
-            let is_nested = Path::new(&other.folder).starts_with(&place.folder)
-                || Path::new(&place.folder).starts_with(&other.folder);
-            let counts = with_released || plan_volume(&volume) != VolumePlan::Delete;
-            (counts && is_nested && other.base == place.base && (on == node || is_shared(&volume)))
-                .then_some(other.folder)
-        };
-        others.iter().filter_map(overlaps).collect()
+        others.iter().filter_map(|other| Overlap::of(&other.decode().ok()?, node, place)).collect()
     }
 
     async fn provision(
@@ -406,12 +417,19 @@ impl Provisioner {
         };
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let place = config.place(claim, class, name)?;
-        // A pod could replace a folder in its volume by a link, and a pending deletion would take the new data.
-        let [all, kept] = [true, false].map(|released| self.overlapping(&volume_name(claim), name, &place, released));
-        if all != kept || all.iter().any(|other| *other != place.folder) {
-            let why = format!("the directory {:?} overlaps with that of another volume", place.folder);
-            return Err(ReconcileError::NotYet(why));
-        }
+        // Only a pattern without variables is meant for several namespaces.
+        let is_common = entry(&class.parameters, "pathPattern").is_some_and(|pattern| !pattern.contains("{{"));
+        let namespace = claim.metadata.namespace.as_deref().filter(|_| !is_common);
+        let check_free = || {
+            if self.overlapping(&volume_name(claim), name, &place).iter().all(|other| other.admits(namespace)) {
+                return Ok(());
+            }
+            Err(ReconcileError::NotYet(format!(
+                "the directory {:?} overlaps with that of another volume",
+                place.folder
+            )))
+        };
+        check_free()?;
         let bytes = requested_size(claim).map_or(0, quantity::value);
         let answer = self.request(Method::POST, name, &place.target(&format!("bytes={bytes}"))).await?;
         let made: Provisioned = serde_json::from_slice(&answer)?;
@@ -419,8 +437,8 @@ impl Provisioner {
         check_path(&path, &place.folder).map_err(ReconcileError::NotYet)?;
         let mut volume = volume_for(claim, class, &node, &path).map_err(ReconcileError::NotYet)?;
         if place.is_custom {
-            volume["metadata"]["annotations"][BASE] = place.base.into();
-            volume["metadata"]["annotations"][FOLDER] = place.folder.into();
+            volume["metadata"]["annotations"][BASE] = place.base.as_str().into();
+            volume["metadata"]["annotations"][FOLDER] = place.folder.as_str().into();
         }
         if config.is_shared()
             && let Some(spec) = volume["spec"].as_object_mut()
@@ -429,6 +447,8 @@ impl Provisioner {
             spec.retain(|key, _| key != "local" && key != "nodeAffinity");
             spec.insert("hostPath".to_owned(), json!({"path": path, "type": "Directory"}));
         }
+        let _guard = self.creation.lock().await;
+        check_free()?;
         match self.api.create(&PERSISTENT_VOLUMES, "", &volume).await {
             Err(error) if !error.is_already_exists() => Err(error.into()),
             _ => Ok(made),
@@ -524,12 +544,12 @@ impl Provisioner {
         }
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         // The data goes with the last volume that has it.
-        if !self.overlapping(name, node, &place, false).is_empty() {
+        if self.overlapping(name, node, &place).iter().any(|other| !other.is_released) {
             return Ok(());
         }
         if !place.base.is_empty() {
             let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
-            let config = self.config(class.unwrap_or_default()).await?;
+            let config = Config::parse(&self.config_data().await?, class.unwrap_or_default())?;
             if config.has_custom_teardown {
                 let why = "the teardown script of local-path-config is not run, so the data is kept: remove the script or set Retain";
                 return Err(ReconcileError::NotYet(why.to_owned()));
