@@ -60,6 +60,7 @@ pub struct Csi {
 impl Csi {
     /// Reads the records of a previous agent, so that no status of the node ever lacks a mounted volume.
     pub fn load(root: PathBuf, pods_dir: PathBuf, memory_dir: PathBuf) -> Self {
+        unstage::remove_unfinished(&pods_dir);
         let volumes = watch::Sender::new(recorded(&pods_dir).collect());
         Self {
             root,

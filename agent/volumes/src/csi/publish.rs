@@ -219,10 +219,10 @@ async fn unpublish(host: &VolumeHost, key: &VolumeKey, volume: &Arc<CsiVolume>) 
     }
     volume.remove_target()?;
     if host.csi.other_users(key, volume).is_empty() {
-        if exists(&volume.staging) {
-            unstage::begin(host, volume.clone()).await?;
-        } else {
-            volume.remove_staging()?;
+        // A full disk has no room for a holder, and may stay full until this pod has gone.
+        let is_deferred = exists(&volume.staging) && unstage::begin(host, volume.clone()).await.is_ok();
+        if !is_deferred {
+            unstage::now(host, volume).await?;
         }
     }
     host.csi.remove_user(key)

@@ -4,6 +4,7 @@
 //! release treats it as a deleted pod, and unstages too.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use coracle_host::events::EventType;
 use tokio::task::JoinSet;
 
 use super::{Context, CsiVolume, VolumeKey, publish};
-use crate::{VolumeError, VolumeHost, remove_folder};
+use crate::{VolumeError, VolumeHost, record, remove_folder};
 
 const PREFIX: &str = "unstage-";
 
@@ -58,11 +59,25 @@ async fn unstage(host: &VolumeHost, key: &VolumeKey, volume: &CsiVolume) -> Resu
     let _guard = host.lock(&volume.unique_name()).lock_owned().await;
     // A new pod takes the volume over, and stages it again.
     if host.csi.other_users(key, volume).is_empty() {
-        if publish::exists(&volume.staging) {
-            host.csi.driver(&volume.source.driver)?.unstage(volume).await?;
-        }
-        volume.remove_staging()?;
+        now(host, volume).await?;
     }
     remove_folder(&host.pods_dir.join(&key.0))?;
     host.csi.remove_user(key)
+}
+
+/// The caller has the volume's lock, and is its last user.
+pub(super) async fn now(host: &VolumeHost, volume: &CsiVolume) -> Result<(), VolumeError> {
+    if publish::exists(&volume.staging) {
+        host.csi.driver(&volume.source.driver)?.unstage(volume).await?;
+    }
+    volume.remove_staging()
+}
+
+/// Removes the holders that a kill or a full disk has left without a record. No holder may be in the making.
+pub(super) fn remove_unfinished(pods_dir: &Path) {
+    for entry in std::fs::read_dir(pods_dir).into_iter().flatten().flatten() {
+        if is_holder(&entry.file_name().to_string_lossy()) && record::load(&entry.path()).is_empty() {
+            let _ = remove_folder(&entry.path());
+        }
+    }
 }
