@@ -32,14 +32,18 @@ use super::{agent, node_identity, s3, settings};
 
 /// Flags that a machine can do without. A bad value stops a first start; on a member of a cluster it is a finding, so that a
 /// configuration that once started the machine always does.
-const DISPENSABLE: [&str; 29] = [
+const DISPENSABLE: [&str; 33] = [
     "airgap-extra-registry",
     "alsologtostderr",
     "api-audiences",
     "default-not-ready-toleration-seconds",
     "default-unreachable-toleration-seconds",
     "event-ttl",
+    "eviction-max-pod-grace-period",
+    "eviction-minimum-reclaim",
     "eviction-pressure-transition-period",
+    "eviction-soft",
+    "eviction-soft-grace-period",
     "kube-reserved",
     "minimum-image-ttl-duration",
     "node-label",
