@@ -34,7 +34,9 @@ pub(super) fn claim(data_dir: &Path, node: &mut NodeSettings) {
         return;
     }
     let has_pods = fs::read_dir(Path::new(WELL_KNOWN).join("pods")).is_ok_and(|mut pods| pods.next().is_some());
-    if !data_dir.join(MARKER).exists() && (is_member(data_dir) || has_pods) {
+    // Not membership: a server that is restored onto a new machine is a new node, and one whose identity was reset is not.
+    let has_run = ["agent/pods", "agent/kubelet", "agent/logs/pods"].iter().any(|name| data_dir.join(name).exists());
+    if !data_dir.join(MARKER).exists() && (has_run || has_pods) {
         return;
     }
     if let Err(error) = write_claim(data_dir) {
