@@ -47,7 +47,7 @@ pub struct Subject<'a> {
     pub path: &'a str,
     pub request: Option<&'a Parts>,
     pub peer: Option<IpAddr>,
-    /// The clients of earlier passes through a proxy of the cluster, which must not lend them its address.
+    /// The clients of earlier passes through a proxy of the cluster, which can be forged. Conditions do not read them.
     pub earlier: &'a [IpAddr],
     pub alpn: &'a [Vec<u8>],
 }
@@ -56,7 +56,7 @@ impl Condition {
     /// # Errors
     /// The steps have run out.
     pub fn holds(&self, subject: &Subject<'_>, steps: &mut Steps) -> Result<bool, Exhausted> {
-        steps.spend(1 + ((subject.host.len() + subject.path.len()) / BYTES_PER_STEP + subject.earlier.len()) as u64)?;
+        steps.spend(1 + ((subject.host.len() + subject.path.len()) / BYTES_PER_STEP) as u64)?;
         Ok(match self {
             Self::All(parts) | Self::Any(parts) => {
                 let decisive = matches!(self, Self::Any(_));
@@ -74,8 +74,7 @@ impl Condition {
             Self::Host(Host::OneLabel(end)) => subject.host.strip_suffix(end).is_some_and(|label| !label.contains('.')),
             Self::PathPrefix(prefix) => subject.path.starts_with(prefix),
             Self::Client(ranges) => {
-                let is_within = |client: &IpAddr| ranges.iter().any(|range| range.contains(&client.to_canonical()));
-                subject.peer.as_ref().is_some_and(is_within) && subject.earlier.iter().all(is_within)
+                subject.peer.is_some_and(|peer| ranges.iter().any(|range| range.contains(&peer.to_canonical())))
             }
             Self::Value(field, wanted) => field.has(wanted, subject, steps)?,
         })

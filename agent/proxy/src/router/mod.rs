@@ -149,8 +149,26 @@ pub(crate) enum NoRoute {
 }
 
 impl<'a> Port<'a> {
-    /// The route of a request with a normalized path.
+    /// The route of a request with a normalized path. It must be that of each earlier client too, so that neither a second pass
+    /// nor a forged entry evades a rule with `ClientIP`.
     pub(crate) fn route(
+        &self,
+        server_name: Option<&str>,
+        subject: Subject<'_>,
+        request: &Parts,
+        steps: &mut Steps,
+    ) -> Result<&'a Arc<Route>, NoRoute> {
+        let route = self.route_of_peer(server_name, subject, request, steps)?;
+        for client in subject.earlier {
+            let subject = Subject { peer: Some(*client), ..subject };
+            if !Arc::ptr_eq(route, self.route_of_peer(server_name, subject, request, steps)?) {
+                return Err(NoRoute::Refused(StatusCode::FORBIDDEN));
+            }
+        }
+        Ok(route)
+    }
+
+    fn route_of_peer(
         &self,
         server_name: Option<&str>,
         subject: Subject<'_>,
