@@ -59,6 +59,10 @@ pub(super) fn of(kind: Kind, object: &Value) -> Option<Value> {
         _ => return None,
     };
     let mut metadata = only(&object["metadata"], &["name", "namespace", "creationTimestamp", "annotations"]);
+    // The `labelSelector` of a provider must still select it.
+    if let Some(labels) = object["metadata"].get("labels").filter(|_| kind.is_ingress()) {
+        metadata["labels"] = labels.clone();
+    }
     if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
         annotations.retain(|key, _| key.split_once('/').is_some_and(|(_, name)| MATCHING.contains(&name)));
     }

@@ -73,7 +73,7 @@ fn route(builder: &mut Builder<'_>, parsed: &Parsed<'_>, findings: &mut Findings
     let mut resolver = Resolver { builder, findings, settings: Settings::default(), is_tcp: false, visited: 0 };
     let backends = resolver.backends(&parsed.router);
     let links = if backends.is_empty() { &[][..] } else { &parsed.router.middlewares };
-    let filters = resolver.filters(&origin.name.namespace, links);
+    let filters = resolver.filters(&origin.name.namespace, &origin.name.namespace, links);
     let Settings { timeouts, retry, cookie, size, .. } = resolver.settings;
     (Route { origin, filters, backends, timeouts, retry, affinity: cookie.map(|cookie| cookie.affinity("/")) }, size)
 }

@@ -20,6 +20,7 @@ use crate::table::{Backend, Name, Protocol, Target};
 const SERVICES_MAX: usize = 32;
 /// The sum of the weights of a route.
 const WHOLE: u32 = 1 << 30;
+const MISPLACED: &str = "a TraefikService or TCP service cannot have middlewares; move them to the route";
 
 /// Resolves the services of one route.
 pub(super) struct Resolver<'r, 'b> {
@@ -45,9 +46,9 @@ impl Resolver<'_, '_> {
         backends
     }
 
-    pub(super) fn filters(&mut self, namespace: &str, links: &[Link<'_>]) -> Vec<Filter> {
+    pub(super) fn filters(&mut self, user: &str, namespace: &str, links: &[Link<'_>]) -> Vec<Filter> {
         for middleware in
-            self.findings.required(middlewares(self.builder.objects, namespace, links)).unwrap_or_default()
+            self.findings.required(middlewares(self.builder.objects, user, namespace, links)).unwrap_or_default()
         {
             steps::add(self.builder, &middleware, &mut self.settings, self.findings);
         }
@@ -90,8 +91,8 @@ impl Resolver<'_, '_> {
         }
         self.stick(service)?;
         let own = match (service.kind, service.name) {
-            _ if self.is_tcp && !service.middlewares.is_empty() => {
-                return Err("a TCP service has no middlewares".to_owned());
+            (kind, _) if (self.is_tcp || kind == "TraefikService") && !service.middlewares.is_empty() => {
+                return Err(MISPLACED.to_owned());
             }
             ("" | "Service", _) => {
                 return self.service(namespace, service).map(|it| into.push(Backend { weight, ..it }));
@@ -122,6 +123,9 @@ impl Resolver<'_, '_> {
     ) -> Result<(), String> {
         let (namespace, inner, is_weighted) = traefik_service(self.builder.objects, namespace, service)?;
         if is_weighted {
+            if !inner.middlewares.is_empty() {
+                return Err(MISPLACED.to_owned());
+            }
             self.stick(&inner)?;
             return self.weighted(namespace, &inner.services, weight, into);
         }
@@ -159,9 +163,6 @@ impl Resolver<'_, '_> {
         let port = resolve::port_number(port).map(PortRef::Number).or_else(|| port.as_str().map(PortRef::Name));
         let port = port.ok_or_else(|| format!("the port of Service {name} must be a name, or from 1 to 65535"))?;
         let found = resolve::service_port(self.builder.objects, self.builder.options, &name, port)?;
-        if found.external_name.is_some() {
-            self.builder.objects.cluster().crd.check_external(&name, "CRD")?;
-        }
         if self.is_tcp && !service.transport.is_empty() {
             return Err("ServersTransportTCP is not supported; set proxyProtocol or tls in the service".to_owned());
         }
@@ -182,7 +183,7 @@ impl Resolver<'_, '_> {
         if let Some(Target::External { port: dialed, .. }) = &mut backend.target {
             *dialed = found.number;
         }
-        let mut filters = self.filters(&name.namespace, &service.middlewares);
+        let mut filters = self.filters(namespace, &name.namespace, &service.middlewares);
         filters.append(&mut backend.filters);
         Ok(Backend { filters, ..backend })
     }
@@ -218,7 +219,7 @@ impl Resolver<'_, '_> {
 /// Adds the Services and Secrets of a route.
 pub(super) fn references(objects: &Objects, namespace: &str, router: &Router<'_>, is_tcp: bool, named: &mut Named) {
     if !is_tcp && !router.services.is_empty() {
-        middlewares(objects, namespace, &router.middlewares)
+        middlewares(objects, namespace, namespace, &router.middlewares)
             .iter()
             .flatten()
             .for_each(|it| steps::references(it, named));
@@ -235,7 +236,7 @@ fn visit(objects: &Objects, namespace: &str, services: &[Service<'_>], visited: 
             let name = name(namespace, service);
             if check_reference(objects, namespace, Kind::Service, &name).is_ok() {
                 transport::references(objects, &name.namespace, service.transport, named);
-                let own = middlewares(objects, &name.namespace, &service.middlewares);
+                let own = middlewares(objects, namespace, &name.namespace, &service.middlewares);
                 own.iter().flatten().for_each(|it| steps::references(it, named));
             }
             named.service(name);
@@ -270,13 +271,20 @@ fn traefik_service<'a>(
     }
 }
 
-fn middlewares<'a>(objects: &'a Objects, namespace: &str, links: &[Link<'_>]) -> Result<Vec<Middleware<'a>>, String> {
+/// Links without a namespace are in `namespace`. The rights are those of `user`, which has written them.
+fn middlewares<'a>(
+    objects: &'a Objects,
+    user: &str,
+    namespace: &str,
+    links: &[Link<'_>],
+) -> Result<Vec<Middleware<'a>>, String> {
     let mut names = Vec::new();
     for link in links.iter().take(STEPS_MAX + 1) {
-        let (name, _) = follow(objects, namespace, Kind::Middleware, link.name, link.namespace)?;
+        let namespace = link.namespace.filter(|it| !it.is_empty()).unwrap_or(namespace);
+        let (name, _) = follow(objects, user, Kind::Middleware, link.name, Some(namespace))?;
         names.push((name.name.as_str(), Some(name.namespace.as_str())));
     }
-    Middlewares(objects).linked(namespace, &names)
+    Middlewares(objects).linked(user, &names)
 }
 
 fn name(namespace: &str, service: &Service<'_>) -> Name {

@@ -14,8 +14,8 @@ use crate::ingress::settings::Settings;
 use crate::objects::Kind;
 use crate::table::{Host, Stream, Tcp};
 
-/// Of one client, without `inFlightConn`. Without a ClientHello, nothing else ends a loop through a router's public address.
-const PLAIN_CONNECTIONS: u32 = 1024;
+/// Of one client, without `inFlightConn`. Nothing else ends a loop through a router's public address if no ClientHello is passed on.
+const CONNECTIONS: u32 = 1024;
 const RANGES_MAX: usize = 256;
 
 /// The error is the limit that the object exceeds.
@@ -93,7 +93,8 @@ fn configure(builder: &Builder<'_>, router: &Router<'_>, stream: &mut Stream) ->
             .map_or_else(|| apply(middleware, stream), Err)
             .map_err(|error| format!("MiddlewareTCP {name}: {error}"))?;
     }
-    stream.tcp.connections = stream.tcp.connections.or(stream.tcp.is_plain.then_some(PLAIN_CONNECTIONS));
+    let can_loop = stream.tcp.is_plain || router.services.iter().any(|service| service.tls);
+    stream.tcp.connections = stream.tcp.connections.or(can_loop.then_some(CONNECTIONS));
     Ok(())
 }
 

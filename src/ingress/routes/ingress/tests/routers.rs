@@ -61,6 +61,7 @@ fn a_faulty_route_blocks_its_requests_and_no_others() {
         (with(admin(""), "middlewares", json!([{"name": "b-auth@kubernetescrd"}])), "allowCrossNamespace"),
         (with(admin(""), "services", json!([{"name": "web", "namespace": "b", "port": 80}])), "allowCrossNamespace"),
         (with(admin(""), "services", nested("loop")), "contains itself"),
+        (with(admin(""), "services", json!([{"kind": "TraefikService", "middlewares": [{}]}])), "move them"),
     ] {
         let mut cluster = new_cluster(json!({}));
         cluster
@@ -144,6 +145,18 @@ fn traefik_services_split_and_mirror() {
     assert!(
         matches!(backends[1].filters[0], Filter::Mirror { numerator, denominator, .. } if 5 * numerator == denominator)
     );
+}
+
+#[test]
+fn a_shared_service_lends_no_private_middleware() {
+    let mut cluster = new_cluster(json!({"providers": {"kubernetesCRD": {"allowCrossNamespace": true}}}));
+    let service = json!({"name": "api", "namespace": "b", "port": 80, "middlewares": [{"name": "token"}]});
+    cluster.route("b/api", to("Host(`b.test`)", "api"));
+    cluster.route("a/web", json!({"match": "Host(`a.test`)", "services": [service]}));
+    for (users, expected) in [("c", "503"), ("a", "api")] {
+        let token = json!({"metadata": {"annotations": {"coracle.io/share-with": users}}, "spec": {"headers": {}}});
+        cluster.put(Kind::Middleware, "b/token", token).compile().expect(&[("a.test/", expected)]);
+    }
 }
 
 #[test]
