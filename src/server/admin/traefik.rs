@@ -1,7 +1,7 @@
-//! The part of `coracle status` about Traefik's routes that nothing serves. It reads the store, so they need no watch.
+//! The part of `coracle status` about Traefik's routes that are not served as written. It reads the store, so they need no watch.
 
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
-use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::json::{items, text, text_at};
 use coracle_common::problem::Problem;
 use coracle_ingress_controller::CLASS;
 use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
@@ -16,7 +16,13 @@ pub(super) fn problems(objects: &Objects, classes: &[Value]) -> Result<Vec<Probl
     let setting = system["metadata"]["annotations"][default.annotation()].as_str();
     let runs_traefik = classes.iter().any(|class| text_at(class, "/spec/controller").starts_with("traefik.io/"));
     let is_enabled = classes.iter().any(|class| text_at(class, "/metadata/name") == CLASS);
-    if runs_traefik || !is_enabled || setting == Some("false") {
+    if runs_traefik || !is_enabled {
+        return Ok(problems);
+    }
+    if system["metadata"]["annotations"][WiderDefault::ClassMatching.annotation()].is_null() {
+        problems.extend(narrow_guard(objects)?);
+    }
+    if setting == Some("false") {
         return Ok(problems);
     }
     for group in ["traefik.io", "traefik.containo.us"] {
@@ -26,7 +32,7 @@ pub(super) fn problems(objects: &Objects, classes: &[Value]) -> Result<Vec<Probl
                     ("the ingress does not forward UDP", "give its Service the type LoadBalancer".to_owned())
                 }
                 (_, Some("true")) => continue,
-                _ => ("Traefik's kinds are off in a cluster that was created without them", default.remedy()),
+                _ => ("Traefik's kinds are off in a cluster that was created without them", choice(default)),
             };
             if let Some(row) = objects.rows(&prefix(group, &format!("{kind}s"), ""))?.first() {
                 let route: Value = decode(row)?;
@@ -36,4 +42,36 @@ pub(super) fn problems(objects: &Objects, classes: &[Value]) -> Result<Vec<Probl
         }
     }
     Ok(problems)
+}
+
+fn choice(default: WiderDefault) -> String {
+    format!("{}, or =false to keep it so", default.remedy())
+}
+
+fn narrow_guard(objects: &Objects) -> Result<Option<Problem>, ObjectError> {
+    for row in objects.rows(&prefix("networking.k8s.io", "ingresses", ""))? {
+        let ingress: Value = decode(&row)?;
+        if covers_less(&ingress) {
+            let (namespace, name) = (text_at(&ingress, "/metadata/namespace"), text_at(&ingress, "/metadata/name"));
+            let what =
+                format!("ingress {namespace}/{name} and its Middlewares match fewer requests than under Traefik");
+            return Ok(Some(problem(what, choice(WiderDefault::ClassMatching))));
+        }
+    }
+    Ok(None)
+}
+
+/// Under Traefik, a Middleware on `/admin` also covers `/admin.json`, and one on a wildcard can precede the rules of a host.
+fn covers_less(ingress: &Value) -> bool {
+    let annotations = &ingress["metadata"]["annotations"];
+    let has = |name: &str| !text(annotations, &format!("traefik.ingress.kubernetes.io/router.{name}")).is_empty();
+    let classes = [text(annotations, "kubernetes.io/ingress.class"), text(&ingress["spec"], "ingressClassName")];
+    let is_partial = |path: &Value| path["pathType"] == "Prefix" && !text(path, "path").ends_with('/');
+    let differs = |rule: &Value| {
+        let is_wide = text(rule, "host").bytes().next().is_none_or(|first| first == b'*');
+        (is_wide && has("priority")) || items(&rule["http"]["paths"]).any(is_partial)
+    };
+    has("middlewares")
+        && classes.iter().all(|class| matches!(*class, "" | "traefik"))
+        && items(&ingress["spec"]["rules"]).any(differs)
 }

@@ -50,6 +50,7 @@ fn ingress_routes_serve_requests_and_connections_unless_they_are_dormant() {
             json!({"spec": {"valuesContent": values}}),
         ),
         ingress("b", &["Prefix b.test/ one"], &[]),
+        ingress("c", &["Prefix c.test/admin one"], &[]),
         traefik("IngressRoute", "a", json!({"routes": [to("Host(`a.test`)", "one"), to(&inside, "two")]})),
         traefik("IngressRoute", "kube-system/guard", json!({"routes": [guard]})),
         traefik("IngressRouteTCP", "mail", json!({"entryPoints": ["mail"], "routes": [greeting]})),
@@ -75,7 +76,9 @@ fn ingress_routes_serve_requests_and_connections_unless_they_are_dormant() {
 
     server.kubectl(&["annotate", "namespace", "kube-system", "defaults.coracle.io/traefik-kinds-"]);
     expect(&server, &[("http://a.test/", " 404 "), ("http://b.test/metrics", "one /metrics")]);
-    for expected in ["traefik-kinds=true", "ingressrouteudp default/dns is not served"] {
+    server.kubectl(&["annotate", "namespace", "kube-system", "defaults.coracle.io/class-matching-"]);
+    server.kubectl(&["annotate", "ingress", "c", "traefik.ingress.kubernetes.io/router.middlewares=auth@file"]);
+    for expected in ["traefik-kinds=true", "class-matching=true", "ingressrouteudp default/dns is not served"] {
         wait_for(expected, || Ok(server.coracle(&["status"])));
     }
 }

@@ -30,3 +30,17 @@ fn nginx_redirects_to_a_final_slash_unless_a_rule_has_the_path() {
     let ingress = rule("h.test/a/=a").and("Prefix", "h.test/b/=b").and("Exact", "h.test/b=exact").class("nginx");
     check(ingress, &[("h.test/a", "a", "301"), ("h.test/a/", "a", "a"), ("h.test/b", "exact", "exact")]);
 }
+
+#[test]
+fn a_rule_without_a_host_overtakes_that_of_a_host_only_in_a_new_cluster() {
+    let overtakes = |served: Served| {
+        let hosts = &served.site(80, "h.test").unwrap().hosts;
+        let [own, wider] = [0, 1].map(|at| hosts[at].rules[0].matches.priority);
+        wider.zip(own).is_some_and(|(wider, own)| wider.overtakes(own))
+    };
+    let mut cluster = Cluster::default();
+    cluster.ingress("a/web", rule("h.test/=web")).ingress("a/all", rule("/=all").traefik("router.priority", "99"));
+    assert!(!overtakes(cluster.compile()));
+    cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&json!({}))));
+    assert!(overtakes(cluster.compile()));
+}
