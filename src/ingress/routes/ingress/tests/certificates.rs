@@ -68,7 +68,7 @@ fn tls_annotations_neither_close_nor_open_a_path_in_an_upgraded_cluster() {
     cluster.ingress("a/web", rule("a.test/=web").traefik("router.tls.domains.0.main", "a.test"));
     cluster.ingress("a/vault", rule("a.test/vault=web").traefik("router.tls.options", "default"));
     let served = cluster.put(Kind::TlsOption, "a/default", json!({"spec": {}})).compile();
-    served.expect(&[("http://a.test/", "web"), ("http://a.test/vault", "503"), ("https://a.test/vault", "503")]);
+    served.expect(&[("a.test/", "web"), ("a.test/vault", "503"), ("https://a.test/vault", "503")]);
     served.expect_problem("a/web", &["router.tls.domains"]);
 }
 
