@@ -56,6 +56,7 @@ const KUBELET: &[Row] = &[
         "Coracle manages its cgroups and processes itself",
     ),
     moot("make-iptables-util-chains hairpin-mode", "the pod network is built in"),
+    moot("containerd containerd-namespace", "statistics need no socket of their own"),
     moot("pod-infra-container-image", "pods need no pause container"),
     moot("protect-kernel-defaults", "Coracle does not set the kernel parameters that it protects"),
     moot("volume-plugin-dir", "there are no FlexVolume drivers"),
@@ -124,6 +125,7 @@ const PROXY: &[Row] = &[
     unsupported("ipvs-scheduler", "connections are spread evenly over the endpoints").unless("rr"),
     unsupported("metrics-bind-address healthz-bind-address", "the service proxy has no port of its own")
         .unless("127.0.0.1 127.0.0.1:10249 127.0.0.1:10256"),
+    unsupported("nodeport-addresses", "node ports are open on all addresses").unless("0.0.0.0/0 ::/0"),
     unsupported("conntrack-*", "set the sysctl net.netfilter.nf_conntrack_* on the host").unless("0 0s"),
 ];
 

@@ -84,6 +84,9 @@ fn flags_of_components_are_classed_by_name_and_value() {
         ("kube-controller-manager-arg", "node-monitor-grace-period", "20s", "node-monitor-grace-period"),
         ("kube-controller-manager-arg", "bind-address", "0.0.0.0", "controller-manager-bind-address"),
         ("kube-scheduler-arg", "bind-address", "127.0.0.1", "Moot"),
+        ("kubelet-arg", "containerd", "/run/k3s/containerd/containerd.sock", "Moot"),
+        ("kube-proxy-arg", "nodeport-addresses", "0.0.0.0/0", "Moot"),
+        ("kube-proxy-arg", "nodeport-addresses", "10.0.0.0/8", "Unsupported"),
         ("kube-proxy-arg", "metrics-bind-address", "0.0.0.0", "Unsupported"),
     ] {
         let component = components::ALL.iter().find(|component| component.key == key).unwrap();
