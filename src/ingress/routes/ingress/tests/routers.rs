@@ -154,7 +154,8 @@ fn a_shared_service_lends_no_private_middleware() {
     cluster.route("b/api", to("Host(`b.test`)", "api"));
     cluster.route("a/web", json!({"match": "Host(`a.test`)", "services": [service]}));
     for (users, expected) in [("c", "503"), ("a", "api")] {
-        let token = json!({"metadata": {"annotations": {"coracle.io/share-with": users}}, "spec": {"headers": {}}});
+        let spec = json!({"headers": {"customRequestHeaders": {"X-Token": "secret"}}});
+        let token = json!({"metadata": {"annotations": {"coracle.io/share-with": users}}, "spec": spec});
         cluster.put(Kind::Middleware, "b/token", token).compile().expect(&[("a.test/", expected)]);
     }
 }
