@@ -18,7 +18,7 @@
 //! | `resource_claim` | ResourceClaims of pods |
 //! | `local_path` | the provisioner of the storage class `local-path` |
 //! | `servicecidr` | ranges of Service addresses |
-//! | [`exported`] | finalizers and volumes that were exported from k3s |
+//! | `exported` | finalizers and volumes that were exported from k3s |
 //! | [`servicelb`] | addresses for Services of type LoadBalancer, and who announces them |
 //! | `node`, `nodecidr`, `eviction`, `disruption` | nodes and what has to leave them |
 #![forbid(unsafe_code)]
