@@ -297,7 +297,9 @@ impl Follower {
         let id = now.current_leader.filter(|id| *id != now.id || leading);
         let leader = Leader { term, id };
         self.watches.leader.send_if_modified(|known| std::mem::replace(known, leader) != leader);
-        self.watches.leader_id.send_if_modified(|known| std::mem::replace(known, id) != id);
+        if self.watches.leader_id.send_if_modified(|known| std::mem::replace(known, id) != id) && id.is_some() {
+            crate::metrics::LEADER_CHANGES.fetch_add(1, Ordering::Relaxed);
+        }
         // Not before the change that gave the vote is through: until then the others may not do without it.
         let settled = now.committed_membership_config.membership();
         let voter = settled.get_joint_config().len() == 1 && settled.voter_ids().any(|id| id == now.id);

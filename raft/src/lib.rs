@@ -34,6 +34,7 @@
 //! | `offline` | restore, reset, forget |
 //! | [`aside`] | bounded copies of the state that these replace |
 //! | `export` | a snapshot of a member that does not run |
+//! | [`metrics`] | syncs, leaders and failed proposals |
 //! | `files` | durable names |
 //! | [`foreign`] | every decoder, for tests that feed them anything |
 //!
@@ -71,6 +72,7 @@ mod majority;
 mod member;
 mod members;
 mod membership;
+pub mod metrics;
 mod node;
 mod offline;
 mod peers;

@@ -72,6 +72,9 @@ pub struct ControllerArgs {
     /// Address on which any client reaches the metrics ports 10259 and 10250, unless --metrics-bind-address is set
     #[arg(long, env = "CORACLE_SCHEDULER_BIND_ADDRESS", value_name = "IP")]
     pub scheduler_bind_address: Option<std::net::IpAddr>,
+    /// Let any client read the store's metrics on port 2381 of this server's address, without a token
+    #[arg(long, value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = clap::ArgAction::Set)]
+    pub etcd_expose_metrics: bool,
     /// Time without a heartbeat after which a node is NotReady; nodes send one every 10s (default: 50s)
     #[arg(long, value_parser = positive_duration, value_name = "TIME")]
     node_monitor_grace_period: Option<Duration>,

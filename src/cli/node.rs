@@ -135,6 +135,9 @@ pub struct NodeArgs {
     /// Address on which any client reaches port 10250, unless --metrics-bind-address is set
     #[arg(long, env = "CORACLE_KUBELET_BIND_ADDRESS", value_name = "IP", help_heading = "Node")]
     pub kubelet_bind_address: Option<IpAddr>,
+    /// Address on which any client reads the service proxy's metrics, without a token; the default port is 10249
+    #[arg(long, value_parser = coracle_node::metrics::opening::service_proxy_address, value_name = "IP[:PORT]", help_heading = "Node")]
+    pub service_proxy_metrics_address: Option<std::net::SocketAddr>,
     /// What its pods leave to the machine.
     #[command(flatten)]
     pub resources: super::node_resources::NodeResourceArgs,
@@ -258,6 +261,7 @@ impl NodeArgs {
             kubelet_root: self.kubelet_root_dir.clone().or(well_known),
             metrics: coracle_node::metrics::opening::Addresses {
                 all: self.metrics_bind_address,
+                service_proxy: self.service_proxy_metrics_address.filter(|_| !disabled("kube-proxy")),
                 kubelet: self.kubelet_bind_address.or(disabled("metrics-server").then_some(IpAddr::from([0u8; 4]))),
                 ..Default::default()
             },

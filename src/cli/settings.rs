@@ -88,6 +88,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     };
     node.metrics.controller_manager = args.controllers.controller_manager_bind_address;
     node.metrics.scheduler = args.controllers.scheduler_bind_address;
+    node.metrics.has_store = args.controllers.etcd_expose_metrics;
     let snapshots = coracle_backup::snapshots::Settings {
         schedule,
         name: args.snapshot_name.clone(),
@@ -117,6 +118,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         node_monitor: args.controllers.node_monitor(),
         terminated_pods_kept: args.controllers.terminated_pods_kept(),
         agent: !args.disable_agent,
+        metrics_deployment: !args.node.disable.iter().any(|name| name == "metrics-server"),
         runtime_classes: !args.node.disable.iter().any(|name| name == "runtimes"),
         snapshots,
         access,

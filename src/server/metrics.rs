@@ -2,6 +2,7 @@
 //! other two processes serve on ports of their own. Each figure is in one of them only, so that nobody who scrapes all three sees
 //! anything twice.
 
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_apimachinery::body::Body;
@@ -11,7 +12,7 @@ use coracle_apiserver::routing::query::Query;
 use coracle_apiserver::{ApiServer, metrics};
 use coracle_controller_runtime::INFORMER_USER;
 use coracle_http::server::respond;
-use coracle_node::metrics::{Component, SLIS_PATH, port, process};
+use coracle_node::metrics::{Component, Member, SLIS_PATH, port, process};
 use coracle_raft::Node;
 use futures::FutureExt;
 use http::{Request, Response, StatusCode, Uri};
@@ -51,12 +52,27 @@ fn answer(api: &ApiServer, node: &Node, uri: &Uri) -> Response<Body> {
     respond(StatusCode::OK, MEDIA_TYPE, text.finish().into())
 }
 
-/// Keeps the ports of controller manager and scheduler.
-pub fn start_ports(api: &ApiServer, settings: &coracle_node::NodeSettings) {
+struct Store(Node);
+
+impl Member for Store {
+    fn address(&self) -> Option<IpAddr> {
+        let own = self.0.members().into_iter().find(|member| member.id == self.0.id())?;
+        Some(own.address.parse::<SocketAddr>().ok()?.ip())
+    }
+
+    fn write(&self, text: &mut Text) {
+        coracle_storage::metrics::write_member(text, &self.0);
+    }
+}
+
+/// Keeps the ports of controller manager, scheduler and store.
+pub fn start_ports(api: &ApiServer, node: &Node, settings: &coracle_node::NodeSettings) {
     let client_for = identities::client_for(api);
-    for (component, user) in
-        [(Component::ControllerManager, INFORMER_USER), (Component::Scheduler, coracle_scheduler::USER)]
-    {
+    for (component, user) in [
+        (Component::ControllerManager, INFORMER_USER),
+        (Component::Scheduler, coracle_scheduler::USER),
+        (Component::Store(Box::new(Store(node.clone()))), INFORMER_USER),
+    ] {
         port::Port::new(component, settings, client_for(user)).start(&api.shutdown());
     }
 }

@@ -21,6 +21,27 @@ pub(crate) fn observe(operation: &str, begin: Instant, failed: bool) {
 pub fn write(text: &mut Text, node: &Node) {
     DURATION.write(text);
     ERRORS.write(text);
+    write_state(text, node);
+    if let Ok(bytes) = node.store().size() {
+        text.gauge(
+            "apiserver_storage_size_bytes",
+            "Size of the store on disk.",
+            &[("storage_cluster_id", "etcd-0")],
+            bytes,
+        );
+    }
+}
+
+/// Writes what etcd serves on its own port.
+pub fn write_member(text: &mut Text, node: &Node) {
+    write_state(text, node);
+    coracle_raft::metrics::write(text);
+    if let Ok(bytes) = node.store().size() {
+        text.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the store on disk.", &[], bytes);
+    }
+}
+
+fn write_state(text: &mut Text, node: &Node) {
     let (store, has_leader) = (node.store(), node.has_majority() && node.leader().borrow().is_some());
     text.gauge("etcd_server_has_leader", "1 if this server knows a leader.", &[], has_leader.into());
     text.gauge("etcd_server_is_leader", "1 if this server is the leader.", &[], node.is_leader().into());
@@ -31,12 +52,4 @@ pub fn write(text: &mut Text, node: &Node) {
         &[],
         store.compacted_revision(),
     );
-    if let Ok(bytes) = store.size() {
-        text.gauge(
-            "apiserver_storage_size_bytes",
-            "Size of the store on disk.",
-            &[("storage_cluster_id", "etcd-0")],
-            bytes,
-        );
-    }
 }

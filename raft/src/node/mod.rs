@@ -124,6 +124,7 @@ impl Node {
         }
         let grants = matches!(command, Command::LeaseGrant { .. });
         let answer = self.inner.proposer.propose(&command).await;
+        crate::metrics::FAILED_PROPOSALS.fetch_add(answer.is_err().into(), std::sync::atomic::Ordering::Relaxed);
         if grants {
             self.inner.lease_granted.notify_one();
         }

@@ -70,7 +70,7 @@ impl Node {
     /// # Errors
     /// The data directory is unusable, in use or damaged; see [`StartError`].
     pub async fn start(options: Options) -> Result<Node, StartError> {
-        Node::start_on(options, Arc::new(|file| file.sync_data())).await
+        Node::start_on(options, Arc::new(crate::metrics::measured_sync)).await
     }
 
     /// As [`Node::start`], with the log made durable by `sync`.

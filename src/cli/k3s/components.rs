@@ -123,8 +123,8 @@ const PROXY: &[Row] = &[
     moot("proxy-mode ipvs-strict-arp", "Services are programmed with nftables"),
     moot("iptables-sync-period iptables-min-sync-period ipvs-sync-period ipvs-min-sync-period", TUNING),
     unsupported("ipvs-scheduler", "connections are spread evenly over the endpoints").unless("rr"),
-    unsupported("metrics-bind-address healthz-bind-address", "the service proxy has no port of its own")
-        .unless("127.0.0.1 127.0.0.1:10249 127.0.0.1:10256"),
+    flag("metrics-bind-address", "service-proxy-metrics-address"),
+    unsupported("healthz-bind-address", "the service proxy has no health port").unless("127.0.0.1 127.0.0.1:10256"),
     unsupported("nodeport-addresses", "node ports are open on all addresses").unless("0.0.0.0/0 ::/0"),
     unsupported("conntrack-*", "set the sysctl net.netfilter.nf_conntrack_* on the host").unless("0 0s"),
 ];

@@ -87,7 +87,7 @@ fn flags_of_components_are_classed_by_name_and_value() {
         ("kubelet-arg", "containerd", "/run/k3s/containerd/containerd.sock", "Moot"),
         ("kube-proxy-arg", "nodeport-addresses", "0.0.0.0/0", "Moot"),
         ("kube-proxy-arg", "nodeport-addresses", "10.0.0.0/8", "Unsupported"),
-        ("kube-proxy-arg", "metrics-bind-address", "0.0.0.0", "Unsupported"),
+        ("kube-proxy-arg", "metrics-bind-address", "0.0.0.0", "service-proxy-metrics-address"),
     ] {
         let component = components::ALL.iter().find(|component| component.key == key).unwrap();
         let found = match (component.own_flag(name, server), component.meaning(name, value)) {

@@ -14,6 +14,8 @@ pub mod port;
 pub mod process;
 mod review;
 
+use std::net::IpAddr;
+
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::metrics::{CONTROLLER_MANAGER_PORT, DNS_METRICS_PORT, KUBELET_PORT, SCHEDULER_PORT, Text};
 use coracle_apimachinery::status::Status;
@@ -22,6 +24,8 @@ use http::Request;
 
 /// Results of health checks (KEP-3466).
 pub const SLIS_PATH: &str = "/metrics/slis";
+const SERVICE_PROXY_PORT: u16 = 10249;
+const STORE_PORT: u16 = 2381;
 const PATHS: [&str; 2] = ["/metrics", SLIS_PATH];
 const KUBELET_PATHS: [&str; 8] = [
     "/metrics",
@@ -40,15 +44,32 @@ pub enum Component {
     Scheduler,
     Dns,
     Kubelet { node: String, link: NodeLink },
+    ServiceProxy { port: u16 },
+    Store(Box<dyn Member>),
+}
+
+/// A server's member of the store.
+pub trait Member: Send + Sync {
+    /// Where the other members reach it. As in k3s, its port serves no other address but loopback.
+    fn address(&self) -> Option<IpAddr>;
+    /// Writes only what etcd would show.
+    fn write(&self, text: &mut Text);
 }
 
 impl Component {
+    /// Whether the replaced program serves plain HTTP, and needs no token.
+    fn is_anonymous(&self) -> bool {
+        matches!(self, Component::Dns | Component::ServiceProxy { .. } | Component::Store(_))
+    }
+
     fn port(&self) -> u16 {
         match self {
             Component::ControllerManager => CONTROLLER_MANAGER_PORT,
             Component::Scheduler => SCHEDULER_PORT,
             Component::Dns => DNS_METRICS_PORT,
             Component::Kubelet { .. } => KUBELET_PORT,
+            Component::ServiceProxy { port } => *port,
+            Component::Store(_) => STORE_PORT,
         }
     }
 
@@ -65,6 +86,8 @@ impl Component {
             Component::ControllerManager => coracle_controller_runtime::metrics::write(&mut text),
             Component::Scheduler => coracle_scheduler::metrics::write(&mut text),
             Component::Dns => coracle_network::dns::metrics::write(&mut text),
+            Component::ServiceProxy { .. } => coracle_network::proxy::metrics::write(&mut text),
+            Component::Store(member) => member.write(&mut text),
             Component::Kubelet { link, .. } => text.append(&from_kubelet(link, path).await?),
         }
         Ok(text)

@@ -17,8 +17,8 @@ use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::Component;
 use super::port::Port;
+use super::{Component, SERVICE_PROXY_PORT};
 use crate::NodeSettings;
 
 /// Between attempts to bind, and between reads of the consent where no node watches it.
@@ -32,6 +32,19 @@ pub struct Addresses {
     pub kubelet: Option<IpAddr>,
     pub controller_manager: Option<IpAddr>,
     pub scheduler: Option<IpAddr>,
+    /// This port and the next are anonymous, so `all` does not open them.
+    pub service_proxy: Option<SocketAddr>,
+    pub has_store: bool,
+}
+
+/// Reads kube-proxy's `--metrics-bind-address`.
+///
+/// # Errors
+/// What would be accepted.
+pub fn service_proxy_address(text: &str) -> Result<SocketAddr, &'static str> {
+    let text = if text.is_empty() { "127.0.0.1" } else { text };
+    let address = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, SERVICE_PROXY_PORT)).or_else(|_| text.parse());
+    address.map_err(|_| "expected an address such as 0.0.0.0, 0.0.0.0:10249 or [::]:10249")
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +58,10 @@ enum Opening {
 }
 
 impl Addresses {
+    fn shared(&self, component: &Component) -> Option<IpAddr> {
+        self.all.filter(|_| !component.is_anonymous())
+    }
+
     /// `is_scraped`: an object of the cluster names the kubelet's port.
     fn opening(&self, component: &Component, consent: Consent, is_scraped: bool) -> Opening {
         let others = self.scheduler.or(self.controller_manager).filter(|ip| !ip.is_loopback());
@@ -54,8 +71,14 @@ impl Addresses {
             Component::Kubelet { .. } => (self.kubelet.or(others), is_scraped),
             Component::ControllerManager => (self.controller_manager, false),
             Component::Scheduler => (self.scheduler, false),
+            Component::ServiceProxy { .. } => (self.service_proxy.map(|address| address.ip()), false),
+            Component::Store(member) => {
+                let is_ipv6 = member.address().is_some_and(|ip| ip.is_ipv6());
+                let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+                (self.has_store.then_some(any), false)
+            }
         };
-        match (self.all, own, consent) {
+        match (self.shared(component), own, consent) {
             (Some(ip), ..) | (_, Some(ip), Consent::Given) => Opening::Public(ip),
             (.., Consent::Given) if matches!(component, Component::Kubelet { .. }) => Opening::Cluster,
             (.., Consent::Missing) if is_wanted || own.is_some_and(|ip| !ip.is_loopback()) => Opening::Withheld,
@@ -74,7 +97,8 @@ pub fn start_node(
     shutdown: &CancellationToken,
 ) {
     let kubelet = Component::Kubelet { node: config.node_name.clone(), link };
-    for component in [Some(kubelet), config.dns.then_some(Component::Dns)].into_iter().flatten() {
+    let proxy = settings.metrics.service_proxy.map(|address| Component::ServiceProxy { port: address.port() });
+    for component in [Some(kubelet), proxy, config.dns.then_some(Component::Dns)].into_iter().flatten() {
         let mut port = Port::new(component, settings, api.clone());
         (port.node, port.pods) = (Some(config.metrics_ports.clone()), config.cluster_cidr.clone());
         port.keys = keys.cloned();
@@ -112,7 +136,7 @@ impl Port {
             let has_changed = changed.await.is_ok();
             return if has_changed { next } else { pending().await };
         }
-        while self.addresses.all.is_none() {
+        while self.addresses.shared(&self.component).is_none() {
             if let Ok(namespace) = self.api.get::<Value>("/api/v1/namespaces/kube-system").await {
                 let next =
                     self.addresses.opening(&self.component, Consent::of(WiderDefault::KubeletPort, &namespace), false);
@@ -136,7 +160,9 @@ impl Port {
                 return pending().await;
             }
             // To k3s, 0.0.0.0 means both families.
-            Opening::Public(ip) if self.addresses.all.is_some() || ip != Ipv4Addr::UNSPECIFIED => ip,
+            Opening::Public(ip) if self.addresses.shared(&self.component).is_some() || ip != Ipv4Addr::UNSPECIFIED => {
+                ip
+            }
             _ if self.pods.iter().any(|range| range.addr().is_ipv6()) => Ipv6Addr::UNSPECIFIED.into(),
             _ => Ipv4Addr::UNSPECIFIED.into(),
         };
@@ -158,7 +184,11 @@ impl Port {
     fn report(&self, is_open: bool, finding: Option<Finding>) {
         self.findings.set(&format!("metrics-port-{}", self.component.port()), finding);
         if let Some(node) = &self.node {
-            let state = if matches!(self.component, Component::Dns) { &node.dns } else { &node.kubelet };
+            let state = match self.component {
+                Component::Dns => &node.dns,
+                Component::Kubelet { .. } => &node.kubelet,
+                _ => return,
+            };
             state.send_if_modified(|state| std::mem::replace(state, is_open) != is_open);
         }
     }
@@ -168,6 +198,19 @@ impl Port {
 mod tests {
     use super::Opening::{Closed, Cluster, Public, Withheld};
     use super::*;
+
+    #[test]
+    fn an_anonymous_port_needs_its_own_setting_and_consent() {
+        let (proxy, none) = (Component::ServiceProxy { port: 1 }, Addresses::default());
+        let address = service_proxy_address("192.0.2.1").unwrap();
+        assert_eq!((address.port(), service_proxy_address("[::]:9").unwrap().port()), (10249, 9));
+        assert!(service_proxy_address("all").is_err());
+        let all = Addresses { all: Some(Ipv4Addr::UNSPECIFIED.into()), ..none };
+        let both = Addresses { service_proxy: Some(address), ..all };
+        assert_eq!(all.opening(&proxy, Consent::Given, true), Closed);
+        assert_eq!(both.opening(&proxy, Consent::Missing, false), Withheld);
+        assert_eq!(both.opening(&proxy, Consent::Given, false), Public(address.ip()));
+    }
 
     #[test]
     fn without_consent_only_the_own_flag_opens_a_port() {

@@ -1,5 +1,5 @@
-//! The metrics port of one component: HTTPS, GET of its paths with a bearer token, and nothing else. That of the DNS is plain and
-//! anonymous, as in CoreDNS, and never public.
+//! The metrics port of one component: HTTPS, GET of its paths with a bearer token, and nothing else. Those of DNS, service proxy
+//! and store are plain and anonymous, as in the programs that they replace.
 //!
 //! A connection carries one request, so one deadline bounds everything that a client can delay. An agent's certificate is self-signed,
 //! as upstream's components have it by default: one of the cluster's CA would let it pass for a server.
@@ -125,8 +125,11 @@ impl Port {
             || self.pods.iter().any(|range| range.contains(&peer))
             || self.scrapers(|scrapers| scrapers.nodes.contains(&peer));
         anyhow::ensure!(is_inside || is_public, "the client is neither a pod nor a node");
+        if let Component::Store(member) = &self.component {
+            anyhow::ensure!(local.is_loopback() || member.address() == Some(local), "the address is not the member's");
+        }
         let mut stream: coracle_http::Io = Box::new(stream);
-        if !matches!(self.component, Component::Dns) {
+        if !self.component.is_anonymous() {
             stream = coracle_http::tls::accept(self.tls(local)?, stream).await?;
         }
         slot.promote(Rank::Stranger);
@@ -152,7 +155,7 @@ impl Port {
         if request.method() != Method::GET {
             return Err(Status::method_not_allowed());
         }
-        if !matches!(self.component, Component::Dns) {
+        if !self.component.is_anonymous() {
             let token = bearer_token(request.headers()).ok().flatten().ok_or_else(Status::unauthorized)?;
             let _permit = self.reviews.acquire().await.map_err(Status::internal)?;
             review::check(&self.api, &self.component, &token, path).await?;
@@ -168,6 +171,7 @@ impl Port {
         let mut text = self.component.collect(path).await?;
         match self.component {
             Component::Dns => {}
+            Component::Store(_) if is_main => process::write_usage(&mut text),
             Component::Kubelet { .. } if is_main && self.keys.is_none() => process::write(&mut text),
             _ if is_main => process::write_standard(&mut text),
             _ => {}

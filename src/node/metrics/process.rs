@@ -11,9 +11,14 @@ pub fn write(text: &mut Text) {
     crate::supervision::write_metrics(text);
 }
 
-/// Writes what dashboards expect of every component: version, CPU time, memory and open files; see proc_pid_stat(5).
+/// Writes what dashboards expect of every component of Kubernetes.
 pub fn write_standard(text: &mut Text) {
     text.gauge("kubernetes_build_info", "Always 1, labelled with the version.", &[("git_version", GIT_VERSION)], 1);
+    write_usage(text);
+}
+
+/// Writes CPU time, memory and open files; see proc_pid_stat(5).
+pub(super) fn write_usage(text: &mut Text) {
     let read = |file: &str| std::fs::read_to_string(format!("/proc/self/{file}")).unwrap_or_default();
     let stat = read("stat");
     // The name in brackets may hold anything.

@@ -10,6 +10,7 @@
 //! | [`tables`] | the fixed maps, chains and rules |
 //! | [`health`] | `healthCheckNodePort` |
 //! | [`kernel`] | transactions on the tables of this instance |
+//! | [`metrics`] | their number and duration |
 //!
 //! | task | owns | lives |
 //! | --- | --- | --- |
@@ -24,6 +25,7 @@ pub mod grants;
 pub mod health;
 pub mod kernel;
 pub mod machine;
+pub mod metrics;
 pub mod model;
 pub mod plan;
 pub mod tables;
@@ -454,11 +456,13 @@ impl Worker {
             && let Err(error) = self.kernel.apply(&diff)
         {
             tracing::warn!(error = %explain(&error), "nftables rejected an update; rebuilding");
+            metrics::FAILURES.add(&[]);
             self.built = false;
         }
         if !self.built {
             let everything = self.plan.everything();
             if let Err(error) = self.kernel.rebuild(&everything) {
+                metrics::FAILURES.add(&[]);
                 self.set_refused(Some(&error));
                 return;
             }
@@ -470,6 +474,7 @@ impl Worker {
             }
             self.sysctls.take().inspect(host::set_conntrack_timeouts);
         }
+        metrics::count_sync(started.elapsed());
         let health = self.plan.health();
         self.health.send_if_modified(|known| (*known != health).then(|| *known = health).is_some());
         self.end_stale_connections();
