@@ -7,6 +7,10 @@ use std::collections::BTreeMap;
 
 /// The Namespace that has the annotations.
 pub const NAMESPACE: &str = "kube-system";
+/// Its URL path.
+pub const NAMESPACE_PATH: &str = "/api/v1/namespaces/kube-system";
+/// In the selector of the Deployments that a new cluster has there for its built-in components.
+pub const BUILT_IN_LABEL: &str = "coracle.io/built-in";
 
 /// A behaviour of k3s that new clusters have, and that the administrator of an existing one can turn on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +37,12 @@ pub enum WiderDefault {
     ClassMatching,
     /// Backends see the ingress proxy inside the pod range also on its own node.
     ProxySource,
+    /// NFS 3 with locks, for which rpc.statd and the kernel open ports.
+    NfsLocks,
+    /// Soft eviction thresholds and minimum reclaims take effect.
+    SoftEviction,
+    /// An object in the manifests directory is applied without its unknown fields.
+    ManifestFields,
 }
 
 impl WiderDefault {
@@ -49,6 +59,9 @@ impl WiderDefault {
         Self::SeparateEntrances,
         Self::ClassMatching,
         Self::ProxySource,
+        Self::NfsLocks,
+        Self::SoftEviction,
+        Self::ManifestFields,
     ];
 
     /// The key, whose value `true` turns it on.
@@ -66,6 +79,9 @@ impl WiderDefault {
             Self::SeparateEntrances => "defaults.coracle.io/separate-entrances",
             Self::ClassMatching => "defaults.coracle.io/class-matching",
             Self::ProxySource => "defaults.coracle.io/proxy-source",
+            Self::NfsLocks => "defaults.coracle.io/nfs-locks",
+            Self::SoftEviction => "defaults.coracle.io/soft-eviction",
+            Self::ManifestFields => "defaults.coracle.io/manifest-fields",
         }
     }
 
@@ -73,6 +89,18 @@ impl WiderDefault {
     #[must_use]
     pub fn is_on(self, annotations: Option<&BTreeMap<String, String>>) -> bool {
         annotations.and_then(|all| all.get(self.annotation())).is_some_and(|value| value == "true")
+    }
+
+    /// As [`Self::is_on`], for the Namespace as JSON.
+    #[must_use]
+    pub fn is_on_in(self, namespace: &serde_json::Value) -> bool {
+        namespace["metadata"]["annotations"][self.annotation()] == "true"
+    }
+
+    /// The remedy of a finding that either value ends.
+    #[must_use]
+    pub fn choice(self) -> String {
+        format!("{}, or =false to keep it so", self.remedy())
     }
 
     /// The command that turns it on.

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::address::not_endpoint;
 use crate::metrics::{CONTROLLER_MANAGER_PORT, KUBELET_PORT, SCHEDULER_PORT};
 
+/// The CustomResourceDefinition that shows that MetalLB is installed.
+pub const METALLB_DEFINITION: &str = "ipaddresspools.metallb.io";
 /// The prefix of the provider IDs of nodes without a cloud provider, whose load balancers Coracle serves.
 pub const OWN_PROVIDER: &str = "coracle://";
 /// Counts as `spec.loadBalancerSourceRanges`, separated by commas, where that is empty.
