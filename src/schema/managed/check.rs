@@ -58,6 +58,30 @@ pub(super) fn validate(schema: &Schema, id: TypeId, value: &Value) -> Result<(),
     if faults.texts.is_empty() { Ok(()) } else { Err(faults.texts) }
 }
 
+/// Removes the fields that an apply would refuse as not declared, and passes their paths to `removed`.
+pub fn remove_undeclared(schema: &Schema, id: TypeId, value: &mut Value, removed: &mut dyn FnMut(&dyn fmt::Display)) {
+    prune(schema, id, value, &Path::Root, removed);
+}
+
+fn prune(schema: &Schema, id: TypeId, value: &mut Value, path: &Path<'_>, removed: &mut dyn FnMut(&dyn fmt::Display)) {
+    match (schema.kind(id), value) {
+        (Kind::List, Value::Array(items)) => {
+            for (index, item) in (0..).zip(items) {
+                prune(schema, schema.node(id).item, item, &Path::Item(path, &Element::Index(index)), removed);
+            }
+        }
+        (Kind::Struct | Kind::Map, Value::Object(map)) => map.retain(|key, value| {
+            let (path, declared) = (Path::Key(path, key), child(schema, id, key));
+            match declared {
+                Some(id) => prune(schema, id, value, &path, removed),
+                None => removed(&path),
+            }
+            declared.is_some()
+        }),
+        _ => {}
+    }
+}
+
 fn check(schema: &Schema, id: TypeId, value: &Value, path: &Path<'_>, faults: &mut Faults) {
     if value.is_null() || faults.is_full() {
         return;

@@ -17,6 +17,7 @@ use serde_json::{Map, Value, json};
 
 use super::node::{Schema, TypeId};
 use super::{default, typed};
+pub use check::remove_undeclared;
 pub use configuration::merge_configuration;
 use managers::{ManagerId, Managers, Verb};
 pub use set::{Element, Set};

@@ -7,6 +7,7 @@
 //! A file that fails is also a finding, until it is corrected or removed.
 
 pub mod document;
+mod fields;
 mod message;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::defaults::{NAMESPACE_PATH, WiderDefault};
 use coracle_apimachinery::names;
 use coracle_apiserver::{ApiServer, client};
 use coracle_auth::Identity;
@@ -157,9 +159,13 @@ impl Manifests {
         all.extend(refs.iter().cloned());
         self.record(name, path, all).await?;
         let mut errors = Vec::new();
-        for ((line, object), place) in objects.iter().zip(places) {
+        for ((line, mut object), place) in objects.into_iter().zip(places) {
+            let place = match place {
+                Ok(place) => self.drop_unknown_fields(name, &place, &mut object).await.map(|()| place),
+                failed => failed,
+            };
             let error = match place {
-                Ok(place) => match objects::apply(&self.client, &place.path(), object).await {
+                Ok(place) => match objects::apply(&self.client, &place.path(), &object).await {
                     Ok(()) => continue,
                     Err(error) => format!("{place}: {}", plain_words(&error.to_string())),
                 },
@@ -169,6 +175,20 @@ impl Manifests {
         }
         anyhow::ensure!(errors.is_empty(), "{}", errors.join("; "));
         Ok(refs)
+    }
+
+    /// As k3s. In an upgraded cluster that would create objects that were refused so far.
+    async fn drop_unknown_fields(&self, name: &str, place: &ObjectRef, object: &mut Value) -> anyhow::Result<()> {
+        let Some(fields) = fields::remove_unknown(&self.api, place, object) else { return Ok(()) };
+        let (default, system) = (WiderDefault::ManifestFields, objects::get(&self.client, NAMESPACE_PATH).await?);
+        anyhow::ensure!(
+            default.is_on_in(&system.unwrap_or_default()),
+            "{place}: {fields}: field not declared in schema (to ignore such fields: {})",
+            default.remedy()
+        );
+        tracing::warn!(object = %place, fields, manifest = name, "ignoring unknown fields");
+        self.event(name, "Warning", "UnknownFields", &format!("{place}: ignoring {fields}")).await;
+        Ok(())
     }
 
     /// Deletes what the file had and no file has any more.

@@ -122,3 +122,19 @@ fn a_file_that_only_a_follower_has_is_a_finding() {
     world.put("", "configmaps", json!({"metadata": {"name": "manifest-app.yaml", "namespace": "kube-system"}}));
     assert_eq!(unapplied(dir.path(), &world.objects), None);
 }
+
+#[tokio::test]
+async fn unknown_fields_are_dropped_with_an_event_unless_the_cluster_was_upgraded() {
+    let mut folder = Folder::new().await;
+    folder.write("a.yaml", map("typo") + "lables: {a: b}\n");
+    assert!(folder.step().await[0].contains("manifest-fields=true"));
+    assert_eq!(folder.data("typo").await, Value::Null);
+    let on = json!({"metadata": {"annotations": {WiderDefault::ManifestFields.annotation(): "true"}}});
+    folder.api.send("PATCH", NAMESPACE_PATH, &[("content-type", "application/merge-patch+json")], on).await;
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {containers: [{name: c, image: i, port: 1}]}}";
+    folder.write("a.yaml", map("typo") + "lables: {a: b}\n---\n" + pod);
+    assert_eq!(folder.step().await, [""; 0]);
+    assert_eq!(folder.data("typo").await, json!({"a": "one"}));
+    let events = folder.api.get(EVENTS).await.1.to_string();
+    assert!(events.contains("v1 pods default/p: ignoring .spec.containers[0].port"), "{events}");
+}
