@@ -7,7 +7,8 @@ use coracle_apimachinery::client::{Client, PatchKind};
 use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_common::overlay::OverlayBackend;
 use coracle_controllers::local_path;
-use coracle_system_controllers::objects::{create, get};
+use coracle_strategy::built_in::{self, Component};
+use coracle_system_controllers::objects::{create, delete, get};
 use serde_json::{Value, json};
 
 use super::Settings;
@@ -33,10 +34,10 @@ pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
 
 /// Makes what is missing. Repeatable. What is behind the `kubernetes` Service is [`coracle_system_controllers::api_endpoints`]'s to write.
 pub async fn ensure(client: &Client, settings: &Settings) -> anyhow::Result<()> {
+    let is_new = get(client, "/apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical").await?.is_none();
+    built_in_deployments(client, settings, is_new).await?;
     // Only in a new cluster: the class `nvidia` opens a node's GPUs to every pod.
-    if settings.runtime_classes
-        && get(client, "/apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical").await?.is_none()
-    {
+    if settings.runtime_classes && is_new {
         let classes = RUNTIME_CLASSES.split(' ').map(|name| {
             let class = json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": name}, "handler": name});
             create(client, "/apis/node.k8s.io/v1/runtimeclasses", class)
@@ -77,6 +78,31 @@ pub async fn ensure(client: &Client, settings: &Settings) -> anyhow::Result<()> 
     }
     if settings.backend == OverlayBackend::None || !settings.node.dns {
         label_dns_service(client, settings.node.dns).await?;
+    }
+    Ok(())
+}
+
+/// Gives a new cluster the Deployments of its components, and frees the names of disabled ones.
+async fn built_in_deployments(client: &Client, settings: &Settings, is_new: bool) -> anyhow::Result<()> {
+    const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/kube-system/deployments";
+    for (component, is_enabled) in [
+        (built_in::DNS, settings.node.dns),
+        (built_in::INGRESS, settings.ingress),
+        (built_in::STORAGE, settings.local_storage),
+        (built_in::METRICS, settings.metrics_deployment),
+    ] {
+        let path = format!("{DEPLOYMENTS}/{}", component.name);
+        let result = if is_enabled && is_new {
+            create(client, DEPLOYMENTS, component.deployment()).await
+        } else if !is_enabled && get(client, &path).await?.as_ref().and_then(Component::of).is_some() {
+            delete(client, &path).await
+        } else {
+            continue;
+        };
+        // A webhook whose pods wait for this server must not keep it from starting.
+        if let Err(error) = result {
+            tracing::warn!(error = format!("{error:#}"), "failed to write the Deployment of a built-in component");
+        }
     }
     Ok(())
 }

@@ -92,6 +92,8 @@ pub struct Settings {
     pub local_storage: bool,
     /// Give a new cluster k3s's RuntimeClasses.
     pub runtime_classes: bool,
+    /// The Deployment `metrics-server` stands for the built-in metrics API.
+    pub metrics_deployment: bool,
     /// Serve Ingresses and Gateways. Cluster-wide.
     pub ingress: bool,
     /// The CA that issues missing certificates of routes while this server leads.

@@ -8,6 +8,7 @@
 //! | [`address`] | IPAddresses, ServiceCIDRs |
 //! | [`api_service`] | APIServices |
 //! | [`autoscaler`] | HorizontalPodAutoscalers |
+//! | [`built_in`] | the Deployments that stand for built-in components |
 //! | [`certificate`] | CertificateSigningRequests |
 //! | [`config`] | ConfigMaps, Secrets, Namespaces |
 //! | [`device`] | kinds of `resource.k8s.io` |
@@ -40,6 +41,7 @@ pub mod address;
 pub mod admission;
 pub mod api_service;
 pub mod autoscaler;
+pub mod built_in;
 pub mod catalog;
 pub mod certificate;
 pub mod config;

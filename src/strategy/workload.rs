@@ -27,7 +27,7 @@ macro_rules! workload {
                     return status(new, $status);
                 }
                 let mut errors = $check(&Field::new(&new["spec"], "spec"));
-                errors.extend(same_selector(new, old));
+                errors.extend(same_selector(new, old).filter(|_| crate::built_in::Component::of(old).is_none()));
                 errors
             },
             warnings: warnings::pod::workload,

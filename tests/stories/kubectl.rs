@@ -65,3 +65,36 @@ fn a_pod_tells_its_logs_and_takes_commands() {
     let status = server.kubectl_try(&["exec", "web", "--", "/bin/false"]).unwrap_err();
     assert!(status.contains("exit code 1"), "{status}");
 }
+
+#[test]
+fn scripts_for_the_deployments_of_k3s_work_and_the_real_programs_replace_them() {
+    let server = Server::start(&["--disable-agent", "--disable=local-storage"]);
+    let run = |line: &str| server.kubectl_try(&Vec::from_iter(line.split(' ').chain(["-nkube-system"])));
+    assert_eq!(run("get deploy -ojsonpath={.items[*].metadata.name}").unwrap(), "coredns metrics-server traefik");
+    let argument = r#"--type=json -p [{"op":"add","path":"/spec/template/spec/containers/0/args/-","value":"--a"}]"#;
+    for line in [
+        "rollout restart deploy/coredns",
+        "scale deploy/coredns --replicas=2",
+        "rollout status deploy/coredns --timeout=60s",
+        &format!("patch deploy/metrics-server {argument}"),
+        "wait deploy --all --for=condition=Available --timeout=60s",
+    ] {
+        run(line).unwrap();
+    }
+    assert!(run(&format!("patch deploy/traefik {argument}")).unwrap_err().contains("use the HelmChartConfig"));
+    assert_eq!(run("get deploy -ojsonpath={.items[*].spec.replicas}").unwrap(), "0 0 0");
+
+    for (name, container, is_server_side) in [("coredns", "other", true), ("metrics-server", "metrics-server", false)] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let manifest = serde_json::json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": {
+            "selector": {"matchLabels": {"own": name}},
+            "template": {"metadata": {"labels": {"own": name}}, "spec": {"containers": [{"name": container, "image": "own"}]}},
+        }});
+        std::fs::write(file.path(), manifest.to_string()).unwrap();
+        run(&format!("apply --server-side={is_server_side} -f {}", file.path().display())).unwrap();
+        run(&format!("wait deploy/{name} --for=jsonpath={{.status.replicas}}=1 --timeout=60s")).unwrap();
+        let spec = run(&format!("get deploy/{name} -ojsonpath={{.spec}}")).unwrap();
+        assert!(!spec.contains("built-in"), "{spec}");
+        assert_eq!(run(&format!("get replicasets -oname -lcoracle.io/built-in={name}")).unwrap(), "");
+    }
+}

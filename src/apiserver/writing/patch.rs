@@ -12,6 +12,7 @@ use coracle_schema as schema;
 use coracle_schema::managed;
 use coracle_schema::patch::PatchKind;
 use coracle_storage::object::meta;
+use coracle_strategy::built_in::Component;
 use http::{HeaderMap, Response, header};
 use serde_json::Value;
 use std::borrow::Cow;
@@ -155,7 +156,9 @@ pub fn merge_applied(
         now,
         reset: &call.reset_fields(kind, node),
     };
-    Ok(managed::apply(kind.schema, node, current, configuration, &operation, request.options.force)?)
+    // The real program must install as if its name were free.
+    let force = request.options.force || current.and_then(Component::of).is_some();
+    Ok(managed::apply(kind.schema, node, current, configuration, &operation, force)?)
 }
 
 /// An applied configuration names the object of the URL, or leaves that to it.

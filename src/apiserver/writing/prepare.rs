@@ -11,7 +11,7 @@ use coracle_admission::{Operation, Request};
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_storage::object::{meta, metadata_mut};
-use coracle_strategy::{Context, internal, warnings};
+use coracle_strategy::{Context, built_in, internal, warnings};
 use serde_json::Value;
 use std::collections::HashSet;
 
@@ -36,6 +36,9 @@ pub async fn prepare(
         Some(old) => {
             confine(call, &mut object, old);
             carry_over(&mut object, old);
+            if let Some(component) = built_in::Component::of(old) {
+                call.warn(component.update(&mut object, old)?);
+            }
         }
     }
     call.warn(dedup_owners(&mut object, ""));

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, PODS, REPLICA_SETS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Subscription};
+use coracle_apimachinery::defaults::{BUILT_IN_LABEL, NAMESPACE};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner, enqueue_self,
 };
@@ -78,6 +79,15 @@ impl Deployments {
             let message = "This deployment is selecting all pods. A non-empty selector is required.".to_owned();
             self.events.record(&DEPLOYMENTS, &object, EventType::Warning, "SelectingAll", message);
             return Ok(Next::Done);
+        }
+        if key.namespace() == NAMESPACE {
+            // Left by a built-in component that the real program has replaced. Released, they would stay forever.
+            let is_left =
+                |set: &&Arc<Object>| set.labels.get(BUILT_IN_LABEL).is_some() && !selector.matches(&set.labels);
+            let left: Vec<Arc<Object>> = self.sets.read().controlled_by(&object.uid).filter(is_left).cloned().collect();
+            for set in left {
+                self.api.delete(&REPLICA_SETS, &set.key, &set.uid).await?;
+            }
         }
         let claimed = claim_all(&self.api, &DEPLOYMENTS, &object, selector, &self.sets).await?;
         let sets: Vec<ReplicaSet> = claimed.iter().map(|set| set.decode()).collect::<Result<_, _>>()?;
