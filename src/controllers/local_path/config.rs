@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde::Deserialize;
 
-use super::{folder, volume_name};
+use super::volume::{folder, volume_name};
 
 const OTHER_NODES: &str = "DEFAULT_PATH_FOR_NON_LISTED_NODES";
 /// Without a ConfigMap, these values of `nodePath` mean the node's own storage folder.
@@ -39,14 +39,6 @@ pub(super) struct Config {
     shared_file_system_path: String,
     /// Only the part for one class is decoded.
     storage_class_configs: serde_json::Value,
-    setup_command: String,
-    teardown_command: String,
-    /// The administrator expects a script to run, which does more than create the folder.
-    #[serde(skip)]
-    pub has_custom_setup: bool,
-    /// The same for its removal; the script may be meant to keep the data.
-    #[serde(skip)]
-    pub has_custom_teardown: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -82,9 +74,6 @@ impl Config {
         let Some(text) = data.get("config.json") else { return Ok(Self::default()) };
         let decode = |text: &str| coracle_apimachinery::json::from_slice::<Self>(text.as_bytes());
         let mut config = decode(text)?;
-        let is_custom = |key: &str, command| data.get(key).is_some_and(|script| !is_stock(script, command));
-        let has_custom_setup = !config.setup_command.is_empty() || is_custom("setup", "mkdir ");
-        let has_custom_teardown = !config.teardown_command.is_empty() || is_custom("teardown", "rm -");
         if let Some(classes) = config.storage_class_configs.as_object().filter(|classes| !classes.is_empty()) {
             let own = classes.get(class).ok_or_else(|| ConfigError::Lacks("the storage class", class.to_owned()))?;
             config = decode(&own.to_string())?;
@@ -92,7 +81,7 @@ impl Config {
         if config.node_path_map.is_empty() != config.is_shared() {
             return Err(ConfigError::Ambiguous);
         }
-        Ok(Self { has_custom_setup, has_custom_teardown, ..config })
+        Ok(config)
     }
 
     /// Whether all nodes mount the same file system.
@@ -188,21 +177,6 @@ fn expand(pattern: &str, claim: &PersistentVolumeClaim) -> Result<String, Config
     Ok(text.trim().to_owned())
 }
 
-/// Whether a script only parses its arguments and runs `command`, as those of the provisioner's releases do.
-fn is_stock(script: &str, command: &str) -> bool {
-    let mut lines = script.lines().map(str::trim);
-    lines.clone().any(|line| line.starts_with(command))
-        && lines.all(|line| {
-            let word = line.split(' ').next().unwrap_or_default();
-            let is_known = ["", "set", "while", "do", "case", ";;", "esac", "done", "chmod", "echo"].contains(&word);
-            is_known
-                || line.starts_with(command)
-                || word.starts_with('#')
-                || word.ends_with(')')
-                || word.ends_with("=$OPTARG")
-        })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -247,11 +221,5 @@ mod tests {
         {
             assert_eq!(of(pattern, "true"), None, "{pattern}");
         }
-    }
-
-    #[test]
-    fn a_script_that_keeps_data_is_not_the_stock_one() {
-        assert!(is_stock("#!/bin/sh\nset -e\nrm -rf $VOL_DIR", "rm -"));
-        assert!(!is_stock("cp -a $VOL_DIR /old\nrm -rf $VOL_DIR", "rm -") && !is_stock("# rm -rf $VOL_DIR", "rm -"));
     }
 }

@@ -5,7 +5,8 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use super::config::{Place, entry};
-use super::{FOLDER, NODE, VolumePlan, is_ours, plan_volume};
+use super::reclaim::{VolumePlan, plan_volume};
+use super::{FOLDER, NODE, is_ours};
 
 /// A volume whose folder is, contains or lies in a [`Place`].
 pub(super) struct Overlap {
@@ -44,8 +45,9 @@ impl Overlap {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{NAME, PROVISIONED_BY};
     use super::*;
+    use crate::local_path::NAME;
+    use crate::volume::PROVISIONED_BY;
 
     #[test]
     fn a_folder_is_shared_only_whole_and_within_its_namespace() {

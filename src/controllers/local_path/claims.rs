@@ -1,0 +1,208 @@
+//! Provisions and expands the volumes of claims.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use coracle_apimachinery::client::{Key, Object, PatchKind};
+use coracle_apimachinery::defaults::{self, WiderDefault};
+use coracle_apimachinery::quantity;
+use coracle_controller_runtime::{EventType, Next, ReconcileError};
+use http::Method;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::config::{Config, entry};
+use super::volume::{check_path, is_ours, refusal, requested_size, volume_for, volume_name};
+use super::{BASE, FOLDER, NAME, Provisioner, cause, script};
+use crate::binding::{SELECTED_NODE, class_of};
+use crate::volume::PROVISIONER;
+
+/// When a refused claim is tried again, because the ConfigMap is not watched.
+const CONFIG_INTERVAL: Duration = Duration::from_secs(300);
+
+/// A node's answer about a folder that it has created.
+#[derive(Deserialize)]
+struct Provisioned {
+    path: String,
+    /// A project quota enforces the claim's size.
+    #[serde(default)]
+    limited: bool,
+}
+
+impl Provisioner {
+    pub(super) async fn sync_claim(&self, key: &Key) -> Result<Next, ReconcileError> {
+        let Some(object) = self.claims.get(key).filter(|claim| claim.deleting.is_none()) else { return Ok(Next::Done) };
+        let claim: PersistentVolumeClaim = object.decode()?;
+        let chosen = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
+        if !chosen.is_empty() {
+            return self.expand(&object, &claim, chosen).await;
+        }
+        let annotation = |name: &str| claim.metadata.annotations.as_ref().and_then(|all| all.get(name));
+        // How the binder requests a volume, after it has found none that exists.
+        let requested = PROVISIONER.iter().all(|name| annotation(name).is_some_and(|by| by == NAME));
+        let made = self.volumes.get(&Key::new("", &volume_name(&claim))).is_some();
+        let Some(class) = self.classes.get(&Key::new("", class_of(&claim))).filter(|_| requested && !made) else {
+            return Ok(Next::Done);
+        };
+        let class: StorageClass = class.decode()?;
+        if class.provisioner != NAME {
+            return Ok(Next::Done);
+        }
+        let report =
+            |kind, reason, message| self.events.record(&PERSISTENT_VOLUME_CLAIMS, &object, kind, reason, message);
+        let failed = |why: &str| {
+            let message = format!("failed to provision volume with StorageClass {:?}: {why}", class_of(&claim));
+            report(EventType::Warning, "ProvisioningFailed", message);
+        };
+        let mut data = self.config_data().await.inspect_err(|error| failed(&cause(error)))?;
+        if !data.is_empty() && !self.is_configurable(&class) {
+            let message = format!("local-path-config has no effect until: {}", WiderDefault::LocalPathConfig.remedy());
+            report(EventType::Warning, "ConfigIgnored", message);
+            data.clear();
+        }
+        let config = Config::parse(&data, class_of(&claim)).inspect_err(|error| failed(&error.to_string()))?;
+        let any = config.is_shared().then(|| self.ready_node("")).transpose()?;
+        let Some(node) = annotation(SELECTED_NODE).or(any.as_ref()) else {
+            // A class that does not wait for the first pod; a later choice of a node comes as a change of the claim.
+            failed("configuration error, no node was specified");
+            return Ok(Next::After(CONFIG_INTERVAL));
+        };
+        if let Some(why) = refusal(&claim, config.is_shared()) {
+            failed(&why);
+            return Ok(Next::After(CONFIG_INTERVAL));
+        }
+        if script::SETUP.is_custom(&data) {
+            let message = "the setup script of local-path-config is not run: the directory gets mode 0777";
+            report(EventType::Warning, "SetupIgnored", message.to_owned());
+        }
+        let message = format!("External provisioner is provisioning volume for claim \"{key}\"");
+        report(EventType::Normal, "Provisioning", message);
+        match self.provision(&claim, &class, &config, node).await {
+            Ok(Provisioned { limited, .. }) => {
+                let note =
+                    if limited { "" } else { " (its size is not enforced: the file system has no project quotas)" };
+                let message = format!("Successfully provisioned volume {}{note}", volume_name(&claim));
+                report(EventType::Normal, "ProvisioningSucceeded", message);
+                Ok(Next::Done)
+            }
+            Err(error) => {
+                failed(&cause(&error));
+                Err(error)
+            }
+        }
+    }
+
+    /// An upgrade must neither move nor refuse the new volumes of a class that worked: one without parameters.
+    fn is_configurable(&self, class: &StorageClass) -> bool {
+        let namespace = self.namespaces.get(&Key::new("", defaults::NAMESPACE));
+        let namespace: Value = namespace.and_then(|object| object.decode().ok()).unwrap_or_default();
+        class.parameters.as_ref().is_some_and(|all| !all.is_empty())
+            || WiderDefault::LocalPathConfig.is_on_in(&namespace)
+    }
+
+    async fn provision(
+        &self,
+        claim: &PersistentVolumeClaim,
+        class: &StorageClass,
+        config: &Config,
+        node: &str,
+    ) -> Result<Provisioned, ReconcileError> {
+        let node: Node = match self.api.get(&NODES, &Key::new("", node)).await {
+            Ok(node) => node,
+            Err(error) if error.is_not_found() => {
+                // The scheduler chooses again.
+                let (namespace, name) = (claim.metadata.namespace.as_deref(), claim.metadata.name.as_deref());
+                let key = Key::new(namespace.unwrap_or_default(), name.unwrap_or_default());
+                let patch = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
+                self.api.patch(&PERSISTENT_VOLUME_CLAIMS, &key, "", PatchKind::Merge, &patch).await?;
+                return Err(ReconcileError::NotYet(format!("node {node:?} does not exist")));
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let place = config.place(claim, class, name)?;
+        // Only a pattern without variables is meant for several namespaces.
+        let is_common = entry(&class.parameters, "pathPattern").is_some_and(|pattern| !pattern.contains("{{"));
+        let namespace = claim.metadata.namespace.as_deref().filter(|_| !is_common);
+        let check_free = || {
+            if self.overlapping(&volume_name(claim), name, &place).iter().all(|other| other.admits(namespace)) {
+                return Ok(());
+            }
+            Err(ReconcileError::NotYet(format!(
+                "the directory {:?} overlaps with that of another volume",
+                place.folder
+            )))
+        };
+        check_free()?;
+        let bytes = requested_size(claim).map_or(0, quantity::value);
+        let answer = self.request(Method::POST, name, &place.target(&format!("bytes={bytes}"))).await?;
+        let made: Provisioned = serde_json::from_slice(&answer)?;
+        let path = if place.base.is_empty() { made.path.clone() } else { format!("{}/{}", place.base, place.folder) };
+        check_path(&path, &place.folder).map_err(ReconcileError::NotYet)?;
+        let mut volume = volume_for(claim, class, &node, &path).map_err(ReconcileError::NotYet)?;
+        if place.is_custom {
+            volume["metadata"]["annotations"][BASE] = place.base.as_str().into();
+            volume["metadata"]["annotations"][FOLDER] = place.folder.as_str().into();
+        }
+        if config.is_shared()
+            && let Some(spec) = volume["spec"].as_object_mut()
+        {
+            // A `local` volume requires a node affinity.
+            spec.retain(|key, _| key != "local" && key != "nodeAffinity");
+            spec.insert("hostPath".to_owned(), json!({"path": path, "type": "Directory"}));
+        }
+        let _guard = self.creation.lock().await;
+        check_free()?;
+        match self.api.create(&PERSISTENT_VOLUMES, "", &volume).await {
+            Err(error) if !error.is_already_exists() => Err(error.into()),
+            _ => Ok(made),
+        }
+    }
+
+    /// Grows a volume to what its claim requests. The API shows the new size only once the node allows it.
+    async fn expand(
+        &self,
+        object: &Object,
+        claim: &PersistentVolumeClaim,
+        volume: &str,
+    ) -> Result<Next, ReconcileError> {
+        let Some(volume_object) = self.volumes.get(&Key::new("", volume)) else { return Ok(Next::Done) };
+        let volume: PersistentVolume = volume_object.decode()?;
+        if object.phase() != "Bound" || !is_ours(&volume) {
+            return Ok(Next::Done);
+        }
+        let Some(wanted) = requested_size(claim) else { return Ok(Next::Done) };
+        let smaller = |capacity: Option<&BTreeMap<String, Quantity>>| {
+            capacity
+                .and_then(|capacity| capacity.get("storage"))
+                .is_none_or(|size| quantity::value(size) < quantity::value(wanted))
+        };
+        if smaller(volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref())) {
+            let (node, place) = self.locate(&volume)?;
+            let target = place.target(&format!("bytes={}&expand=true", quantity::value(wanted)));
+            self.request(Method::POST, &node, &target).await.inspect_err(|error| {
+                let message = cause(error);
+                self.events.record(
+                    &PERSISTENT_VOLUME_CLAIMS,
+                    object,
+                    EventType::Warning,
+                    "VolumeResizeFailed",
+                    message,
+                );
+            })?;
+            let patch = json!({"spec": {"capacity": {"storage": wanted}}});
+            self.api.patch(&PERSISTENT_VOLUMES, &volume_object.key, "", PatchKind::Merge, &patch).await?;
+        }
+        if smaller(claim.status.as_ref().and_then(|status| status.capacity.as_ref())) {
+            let patch = json!({"status": {"capacity": {"storage": wanted}}});
+            self.api.patch(&PERSISTENT_VOLUME_CLAIMS, &object.key, "status", PatchKind::Merge, &patch).await?;
+            let message = "Resize volume succeeded".to_owned();
+            self.events.record(&PERSISTENT_VOLUME_CLAIMS, object, EventType::Normal, "VolumeResizeSuccessful", message);
+        }
+        Ok(Next::Done)
+    }
+}

@@ -1,0 +1,189 @@
+//! The provisioner of the storage class `local-path`: folders of nodes as PersistentVolumes, compatible with k3s's
+//! `rancher.io/local-path`, in process and without helper pods.
+//!
+//! | when | what |
+//! | --- | --- |
+//! | the scheduler has chosen a node for a claim | the node makes the folder, then the volume is created, for this claim |
+//! | a claim is gone and its volume's policy is Delete | the node removes the folder, then the volume is deleted |
+//! | a bound claim requests more | the node raises the folder's quota, if it has one; then volume and claim show the new size |
+//!
+//! Nodes are reached through `nodes/proxy`, over the link that serves `kubectl logs`: a node needs no rights for volumes that no
+//! pod of its own uses, nobody watches for what seldom happens, and a failure is known here, where it becomes an event and is
+//! tried again.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | `claims` | provisioning and expansion |
+//! | `reclaim` | deletion |
+//! | `volume` | the PersistentVolume of a claim |
+//! | `config`, `script` | `local-path-config` and the parameters of classes |
+//! | `overlap` | volumes that share a folder |
+
+mod claims;
+mod config;
+mod overlap;
+mod reclaim;
+mod script;
+mod volume;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::client::error::optional;
+use coracle_apimachinery::client::resource::{
+    CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
+};
+use coracle_apimachinery::client::{Api, Informer, JSON, Key, Object};
+use coracle_apimachinery::conditions;
+use coracle_controller_runtime::{Controller, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
+use futures::future::{BoxFuture, FutureExt};
+use http::Method;
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
+use serde_json::Value;
+
+use self::config::{ConfigError, Place};
+use self::overlap::Overlap;
+pub use self::volume::is_ours;
+use self::volume::{is_shared, location};
+
+/// The name that storage classes refer to.
+pub const NAME: &str = "rancher.io/local-path";
+/// On a volume: the node that has the folder.
+const NODE: &str = "local.path.provisioner/selected-node";
+/// On a volume: its [`Place`], unless that is the default.
+const BASE: &str = "coracle.io/local-path-base";
+const FOLDER: &str = "coracle.io/local-path-folder";
+/// Keeps a volume that somebody deletes until its folder is gone; upstream's name.
+const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
+/// How long a node may take to make or remove a folder before the request is repeated; removing goes on meanwhile.
+const NODE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Starts both loops.
+pub fn start(term: &Term) {
+    let (claims, volumes) = (term.informers.of(&PERSISTENT_VOLUME_CLAIMS), term.informers.of(&PERSISTENT_VOLUMES));
+    let (classes, namespaces) = (term.informers.of(&STORAGE_CLASSES), term.informers.of(&NAMESPACES));
+    let api = term.api("local-path-provisioner");
+    let provisioner = Arc::new(Provisioner {
+        events: term.recorder.events(&api, NAME),
+        api,
+        claims: claims.clone(),
+        volumes: volumes.clone(),
+        classes: classes.clone(),
+        nodes: term.informers.of(&NODES),
+        namespaces: namespaces.clone(),
+        creation: tokio::sync::Mutex::default(),
+    });
+    let queue = Arc::new(Queue::default());
+    term.start(Controller {
+        name: "local-path-claims",
+        subscriptions: vec![enqueue_self(&queue, &claims)],
+        queue,
+        concurrency: 4,
+        needs: vec![claims, volumes.clone(), classes, namespaces],
+        reconcile: Arc::new(Claims(provisioner.clone())),
+    });
+    let queue = Arc::new(Queue::default());
+    term.start(Controller {
+        name: "local-path-volumes",
+        subscriptions: vec![enqueue_self(&queue, &volumes)],
+        queue,
+        // Large folders take their time.
+        concurrency: 4,
+        needs: vec![volumes],
+        reconcile: Arc::new(Volumes(provisioner)),
+    });
+}
+
+impl From<ConfigError> for ReconcileError {
+    fn from(error: ConfigError) -> Self {
+        Self::NotYet(error.to_string())
+    }
+}
+
+struct Provisioner {
+    api: Api,
+    events: Events,
+    claims: Arc<Informer>,
+    volumes: Arc<Informer>,
+    classes: Arc<Informer>,
+    nodes: Arc<Informer>,
+    namespaces: Arc<Informer>,
+    /// Held from the last check for overlaps until the new volume is in the cache.
+    creation: tokio::sync::Mutex<()>,
+}
+
+struct Claims(Arc<Provisioner>);
+struct Volumes(Arc<Provisioner>);
+
+impl Reconcile for Claims {
+    fn reconcile<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Next, ReconcileError>> {
+        self.0.sync_claim(key).boxed()
+    }
+}
+
+impl Reconcile for Volumes {
+    fn reconcile<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Next, ReconcileError>> {
+        self.0.sync_volume(key).boxed()
+    }
+}
+
+impl Provisioner {
+    async fn config_data(&self) -> Result<BTreeMap<String, String>, ReconcileError> {
+        let map: Option<ConfigMap> =
+            optional(self.api.get(&CONFIG_MAPS, &Key::new("kube-system", "local-path-config")).await)?;
+        Ok(map.and_then(|map| map.data).unwrap_or_default())
+    }
+
+    /// A node for work on a shared file system.
+    fn ready_node(&self, preferred: &str) -> Result<String, ReconcileError> {
+        let nodes = self.nodes.read();
+        let is_ready =
+            |node: &&Arc<Object>| node.decode::<Value>().is_ok_and(|node| conditions::is_true_json(&node, "Ready"));
+        let name =
+            nodes.get(preferred).into_iter().chain(nodes.iter()).find(is_ready).map(|node| node.key.name().to_owned());
+        name.ok_or_else(|| ReconcileError::NotYet("no node is ready".to_owned()))
+    }
+
+    /// The node that works on the folder of a volume, and the folder.
+    fn locate(&self, volume: &PersistentVolume) -> Result<(String, Place), ReconcileError> {
+        let (node, place) = location(volume)?;
+        Ok((if is_shared(volume) { self.ready_node(node)? } else { node.to_owned() }, place))
+    }
+
+    /// The other volumes whose folders are, contain or lie in `place`, as a `pathPattern` allows.
+    fn overlapping(&self, own: &str, node: &str, place: &Place) -> Vec<Overlap> {
+        if !place.is_custom {
+            return Vec::new();
+        }
+        let top = place
+            .folder
+            .split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-')
+            .next()
+            .unwrap_or_default();
+        let others: Vec<_> = self
+            .volumes
+            .read()
+            .iter()
+            .filter(|other| other.key.name() != own && other.mentions(top))
+            .cloned()
+            .collect();
+        others.iter().filter_map(|other| Overlap::of(&other.decode().ok()?, node, place)).collect()
+    }
+
+    /// Has the kubelet of a node create or resize (POST) or remove (DELETE) a folder; `target` is its name and the query.
+    async fn request(&self, method: Method, node: &str, target: &str) -> Result<Vec<u8>, ReconcileError> {
+        let path = format!("{}/proxy/coracle/local-path/{target}", NODES.object("", node));
+        let answer = self.api.send(method, &path, JSON, Vec::new());
+        let late = |_| ReconcileError::NotYet(format!("node {node:?} has not responded within {NODE_TIMEOUT:?}"));
+        Ok(tokio::time::timeout(NODE_TIMEOUT, answer).await.map_err(late)??.to_vec())
+    }
+}
+
+/// An error for people: without what the loop was doing.
+fn cause(error: &ReconcileError) -> String {
+    match error {
+        ReconcileError::Api(error) => error.to_string(),
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,150 @@
+//! Removes released volumes and their folders.
+
+use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUMES};
+use coracle_apimachinery::client::{Key, Object, PatchKind};
+use coracle_controller_runtime::{EventType, Next, ReconcileError};
+use http::Method;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use serde_json::{Value, json};
+
+use super::config::{Config, ConfigError};
+use super::{FINALIZER, Provisioner, cause, is_ours, script};
+
+/// What is to be done about a volume.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum VolumePlan {
+    Nothing,
+    /// Remove the folder, then the volume.
+    Delete,
+    /// The volume is being deleted, the folder stays.
+    Release,
+}
+
+pub(super) fn plan_volume(volume: &PersistentVolume) -> VolumePlan {
+    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
+    let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+    let finalizers = volume.metadata.finalizers.iter().flatten();
+    let guarded = finalizers.into_iter().any(|finalizer| finalizer == FINALIZER);
+    match (phase, policy) {
+        _ if !is_ours(volume) => VolumePlan::Nothing,
+        ("Released", Some("Delete")) => VolumePlan::Delete,
+        ("Bound", _) => VolumePlan::Nothing,
+        _ if guarded && volume.metadata.deletion_timestamp.is_some() => VolumePlan::Release,
+        _ => VolumePlan::Nothing,
+    }
+}
+
+impl Provisioner {
+    pub(super) async fn sync_volume(&self, key: &Key) -> Result<Next, ReconcileError> {
+        let Some(object) = self.volumes.get(key) else { return Ok(Next::Done) };
+        match plan_volume(&object.decode()?) {
+            VolumePlan::Nothing => {}
+            VolumePlan::Release => self.drop_finalizer(&object).await?,
+            VolumePlan::Delete => {
+                // Data is at stake: the last word has the API, not the cache.
+                let volume: PersistentVolume = match self.api.get(&PERSISTENT_VOLUMES, key).await {
+                    Err(error) if error.is_not_found() => return Ok(Next::Done),
+                    found => found?,
+                };
+                if plan_volume(&volume) != VolumePlan::Delete {
+                    return Err(ReconcileError::NotYet("the cached volume is out of date".to_owned()));
+                }
+                if let Err(error) = self.remove_folder(&volume).await {
+                    let message = cause(&error);
+                    self.events.record(&PERSISTENT_VOLUMES, &object, EventType::Warning, "VolumeFailedDelete", message);
+                    return Err(error);
+                }
+                self.api.delete(&PERSISTENT_VOLUMES, key, &object.uid).await?;
+                if let Some(object) = self.volumes.get(key) {
+                    self.drop_finalizer(&object).await?;
+                }
+            }
+        }
+        Ok(Next::Done)
+    }
+
+    /// Has the node remove the folder of a volume. One on a node that has left the cluster is out of reach, and left to it.
+    async fn remove_folder(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
+        let (node, place) = self.locate(volume)?;
+        let (node, folder) = (node.as_str(), place.folder.as_str());
+        match self.api.get::<Value>(&NODES, &Key::new("", node)).await {
+            Ok(_) => {}
+            Err(error) if error.is_not_found() => {
+                tracing::info!(
+                    node,
+                    folder,
+                    "the node no longer exists; the directory of a deleted volume remains on it"
+                );
+                return Ok(());
+            }
+            Err(error) => return Err(error.into()),
+        }
+        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        // The data goes with the last volume that has it.
+        if self.overlapping(name, node, &place).iter().any(|other| !other.is_released) {
+            return Ok(());
+        }
+        let data = self.config_data().await?;
+        if script::TEARDOWN.is_custom(&data) {
+            let why = "the teardown script of local-path-config is not run, so the data is kept: remove the script or set Retain";
+            return Err(ReconcileError::NotYet(why.to_owned()));
+        }
+        if !place.base.is_empty() {
+            let class = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
+            let config = Config::parse(&data, class.unwrap_or_default())?;
+            // Annotations alone must not name any folder of a node.
+            if !folder.starts_with("pvc-") && !config.bases(node)?.contains(&place.base) {
+                return Err(ConfigError::Lacks("the path", place.base).into());
+            }
+        }
+        self.request(Method::DELETE, node, &place.target("")).await?;
+        Ok(())
+    }
+
+    async fn drop_finalizer(&self, object: &Object) -> Result<(), ReconcileError> {
+        let left: Vec<&str> = object.finalizers.iter().map(|one| &**one).filter(|one| *one != FINALIZER).collect();
+        if left.len() == object.finalizers.len() {
+            return Ok(());
+        }
+        let version = object.resource_version.to_string();
+        let patch = json!({"metadata": {"resourceVersion": version, "uid": &*object.uid, "finalizers": left}});
+        match self.api.patch(&PERSISTENT_VOLUMES, &object.key, "", PatchKind::Merge, &patch).await {
+            Err(error) if !error.is_not_found() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::local_path::NAME;
+    use crate::volume::PROVISIONED_BY;
+
+    fn volume(phase: &str, policy: &str, deleted: bool) -> PersistentVolume {
+        let at = deleted.then_some("2026-01-01T00:00:00Z");
+        serde_json::from_value(json!({
+            "metadata": {"name": "v", "annotations": {PROVISIONED_BY: NAME}, "finalizers": [FINALIZER], "deletionTimestamp": at},
+            "spec": {"persistentVolumeReclaimPolicy": policy}, "status": {"phase": phase},
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn a_folder_goes_only_when_its_claim_is_gone_and_the_policy_says_so() {
+        for (phase, policy, deleted, expected) in [
+            ("Bound", "Delete", false, VolumePlan::Nothing),
+            ("Bound", "Delete", true, VolumePlan::Nothing),
+            ("Released", "Delete", false, VolumePlan::Delete),
+            ("Released", "Delete", true, VolumePlan::Delete),
+            ("Released", "Retain", false, VolumePlan::Nothing),
+            ("Released", "Retain", true, VolumePlan::Release),
+            ("Available", "Delete", true, VolumePlan::Release),
+        ] {
+            assert_eq!(plan_volume(&volume(phase, policy, deleted)), expected, "{phase} {policy} {deleted}");
+        }
+        let mut foreign = volume("Released", "Delete", false);
+        foreign.metadata.annotations = None;
+        assert_eq!(plan_volume(&foreign), VolumePlan::Nothing);
+    }
+}
