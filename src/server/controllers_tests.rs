@@ -452,3 +452,37 @@ async fn a_pod_that_fails_at_once_is_replaced_only_after_a_delay() {
     };
     tokio::join!(replaced("replicasets"), replaced("statefulsets"), replaced("daemonsets"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_address_from_another_load_balancer_stays() {
+    const SERVICES: &str = "/api/v1/namespaces/default/services";
+    let cluster = &Cluster::start().await;
+    let has = |name: &'static str, ip: &'static str| async move {
+        let is_assigned = |service: &Value| service["status"]["loadBalancer"]["ingress"][0]["ip"] == ip;
+        cluster.eventually(&format!("{SERVICES}/{name}"), is_assigned).await;
+    };
+    let create = |name: &str, port: u16| {
+        let metadata = json!({"name": name, "annotations": {"metallb.io/ip-allocated-from-pool": "lan"}});
+        cluster
+            .post(SERVICES, json!({"metadata": metadata, "spec": {"type": "LoadBalancer", "ports": [{"port": port}]}}))
+    };
+    let addresses = json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}});
+    cluster.merge("/api/v1/nodes/one/status", addresses).await;
+    create("a", 80).await;
+    has("a", "192.0.2.1").await;
+    let foreign = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.50"}]}}});
+    cluster.merge(&format!("{SERVICES}/a/status"), foreign).await;
+    create("b", 81).await;
+    has("b", "192.0.2.1").await;
+    has("a", "192.0.2.50").await;
+
+    // With MetalLB, it no longer holds the port of the nodes.
+    let definition = json!({"metadata": {"name": "ipaddresspools.metallb.io"}, "spec": {
+        "group": "metallb.io", "scope": "Namespaced", "names": {"plural": "ipaddresspools", "kind": "IPAddressPool"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}],
+    }});
+    cluster.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition).await;
+    create("c", 80).await;
+    has("c", "192.0.2.1").await;
+    has("a", "192.0.2.50").await;
+}

@@ -4,10 +4,12 @@
 //! | --- | --- |
 //! | `nodes` | the nodes' own addresses, as k3s's ServiceLB gives them |
 //! | `holders` | the Services that had a port before the ingress proxy |
+//! | `contest` | Services that another controller also serves |
 //! | `pool` | addresses of `--loadbalancer-pool` |
 //! | [`announce`] | which node answers for an address of the pool |
 
 pub mod announce;
+mod contest;
 mod holders;
 mod nodes;
 mod pool;
@@ -18,10 +20,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, NODES, SERVICES};
+use coracle_apimachinery::client::resource::{CUSTOM_RESOURCE_DEFINITIONS, ENDPOINT_SLICES, NODES, SERVICES};
 use coracle_apimachinery::client::{Api, Informer, Key, Object, Subscription};
 use coracle_apimachinery::conditions::is_true;
-use coracle_apimachinery::load_balancer::{AddressPool, OWN_PROVIDER};
+use coracle_apimachinery::load_balancer::{AddressPool, METALLB_DEFINITION, OWN_PROVIDER};
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
@@ -29,8 +31,10 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 use serde_json::json;
+use tokio::time::Instant;
 
 use self::announce::Announcers;
+use self::contest::{REWRITE_DELAY, Written};
 
 /// Upstream's label for nodes that load balancers leave out.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -72,12 +76,13 @@ pub fn start(term: &Term, source: &LoadBalancers) {
     let (services, nodes, slices) =
         (term.informers.of(&SERVICES), term.informers.of(&NODES), term.informers.of(&ENDPOINT_SLICES));
     let api = term.api("service-controller");
-    let subscriptions = [&services, &nodes, &slices].map(|informer| enqueue_all(&queue, informer)).into();
+    let definitions = term.informers.of(&CUSTOM_RESOURCE_DEFINITIONS);
+    let subscriptions = [&services, &nodes, &slices, &definitions].map(|informer| enqueue_all(&queue, informer)).into();
     term.start(Controller {
         name: "service-lb",
         queue,
         concurrency: 1,
-        needs: vec![services.clone(), nodes.clone(), slices.clone()],
+        needs: vec![services.clone(), nodes.clone(), slices.clone(), definitions.clone()],
         subscriptions,
         reconcile: Arc::new(ServiceLb {
             events: term.recorder.events(&api, "service-controller"),
@@ -85,6 +90,8 @@ pub fn start(term: &Term, source: &LoadBalancers) {
             services,
             nodes,
             slices,
+            definitions,
+            written: Mutex::default(),
             source: source.clone(),
             refused: Mutex::default(),
             held: Mutex::default(),
@@ -104,6 +111,9 @@ struct ServiceLb {
     services: Arc<Informer>,
     nodes: Arc<Informer>,
     slices: Arc<Informer>,
+    definitions: Arc<Informer>,
+    /// By uid; empty with a pool, whose addresses must match what nodes announce.
+    written: Mutex<HashMap<Box<str>, Written>>,
     source: LoadBalancers,
     /// The last refusal of each Service, by uid: an event is recorded when it changes.
     refused: Mutex<HashMap<Box<str>, String>>,
@@ -221,8 +231,13 @@ impl ServiceLb {
                 result = Err(error.into());
             }
         }
+        if self.uses_nodes() && self.definitions.get(&Key::new("", METALLB_DEFINITION)).is_some() {
+            let own = self.node_addresses()?;
+            balanced.retain(|(_, service)| !contest::is_metallbs(service, &|ip| own.contains(ip)));
+        }
         if balanced.is_empty() {
             self.refused.lock().clear();
+            self.written.lock().clear();
             return result;
         }
         balanced.sort_by_cached_key(|(object, service)| rank(object, service, self.held.lock().get(&object.uid)));
@@ -230,13 +245,29 @@ impl ServiceLb {
         let placed = balanced.iter().zip(&assigned).filter(|(_, addresses)| addresses.is_ok());
         *self.held.lock() = placed.map(|((object, service), _)| (object.uid.clone(), ports(service))).collect();
         for ((object, service), addresses) in balanced.iter().zip(assigned) {
-            if let Err(error) = self.write(object, service, addresses).await {
-                result = Err(error);
+            match self.write(object, service, addresses).await {
+                Ok(Next::Done) => {}
+                other => result = result.and(other),
             }
         }
         let alive: BTreeSet<&str> = balanced.iter().map(|(object, _)| &*object.uid).gather();
         self.refused.lock().retain(|uid, _| alive.contains(&**uid));
+        self.written.lock().retain(|uid, _| alive.contains(&**uid));
         result
+    }
+
+    fn uses_nodes(&self) -> bool {
+        matches!(self.source, LoadBalancers::Nodes { .. })
+    }
+
+    fn node_addresses(&self) -> Result<BTreeSet<IpAddr>, serde_json::Error> {
+        let nodes: Vec<Arc<Object>> = self.nodes.read().iter().cloned().collect();
+        let mut all = BTreeSet::new();
+        for node in &nodes {
+            let node: Node = node.decode()?;
+            all.extend(["InternalIP", "ExternalIP"].into_iter().flat_map(|kind| addresses(&node, kind)));
+        }
+        Ok(all)
     }
 
     /// The addresses of each Service, or why it has none.
@@ -251,12 +282,7 @@ impl ServiceLb {
                     .iter()
                     .map(|(object, service)| pool::Request::of(object.key.to_string(), service))
                     .collect();
-                let mut taken = BTreeSet::new();
-                for node in &nodes {
-                    let node: Node = node.decode()?;
-                    taken.extend(["InternalIP", "ExternalIP"].into_iter().flat_map(|kind| addresses(&node, kind)));
-                }
-                return Ok(pool::assign(pool, &taken, &requests));
+                return Ok(pool::assign(pool, &self.node_addresses()?, &requests));
             }
             LoadBalancers::Nodes { api_port } => i32::from(*api_port),
             LoadBalancers::Foreign => return Ok(Vec::new()),
@@ -278,7 +304,7 @@ impl ServiceLb {
         object: &Arc<Object>,
         service: &Service,
         addresses: Result<Vec<IpAddr>, String>,
-    ) -> Result<(), ReconcileError> {
+    ) -> Result<Next, ReconcileError> {
         let addresses = match addresses {
             Ok(addresses) => {
                 self.refused.lock().remove(&object.uid);
@@ -294,18 +320,29 @@ impl ServiceLb {
             }
         };
         let before = ingress(service);
+        let remember = || {
+            if self.uses_nodes() {
+                let written = Written { addresses: addresses.clone(), at: Instant::now() };
+                self.written.lock().insert(object.uid.clone(), written);
+            }
+        };
         if before == addresses {
-            return Ok(());
+            remember();
+            return Ok(Next::Done);
+        }
+        if self.written.lock().get(&object.uid).is_some_and(|written| written.yields(&before, &addresses)) {
+            return Ok(if before.is_empty() { Next::After(REWRITE_DELAY) } else { Next::Done });
         }
         let list: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip.to_string(), "ipMode": "VIP"})).collect();
         let status =
             if list.is_empty() { json!({"loadBalancer": {}}) } else { json!({"loadBalancer": {"ingress": list}}) };
         self.api.update_status(&SERVICES, object, &status).await?;
+        remember();
         if !addresses.is_empty() {
             let text = format!("Ensured load balancer with addresses {addresses:?}");
             self.events.record(&SERVICES, object, EventType::Normal, "EnsuredLoadBalancer", text);
         }
-        Ok(())
+        Ok(Next::Done)
     }
 }
 

@@ -277,7 +277,7 @@ impl Pass<'_> {
     }
 
     fn balancer(&self) -> Balancer {
-        match (self.settings.has_service_lb, self.settings.pool.is_empty()) {
+        match (self.settings.has_service_lb && !self.source.has_metallb(), self.settings.pool.is_empty()) {
             (false, true) => Balancer::External,
             (_, false) => Balancer::Pool,
             (true, true) => Balancer::Nodes,

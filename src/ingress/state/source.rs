@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::load_balancer::METALLB_DEFINITION;
 use coracle_apimachinery::{budget, json, names};
 use coracle_common::ingress::NAMESPACE;
 use coracle_routes::table::{Name, Origin};
@@ -58,7 +59,7 @@ pub struct Source {
     watches: BTreeMap<Subject, Watch>,
     started: u64,
     objects: Objects,
-    /// The names of the CustomResourceDefinitions that define routing kinds.
+    /// The names of the CustomResourceDefinitions that define routing kinds, and MetalLB's.
     definitions: BTreeSet<Name>,
     /// All Services as JSON.
     services: BTreeMap<Name, Box<[u8]>>,
@@ -136,6 +137,11 @@ impl Source {
     /// The Secret that the leader must apply, so that the last valid values of Traefik's chart outlast a restart.
     pub fn unsaved_settings(&self) -> Option<&Value> {
         self.settings.unsaved.as_ref()
+    }
+
+    /// Whether MetalLB is installed.
+    pub fn has_metallb(&self) -> bool {
+        self.definitions.iter().any(|definition| definition.name == METALLB_DEFINITION)
     }
 
     /// Takes the changes since the last call.
@@ -332,13 +338,16 @@ impl Source {
 
     /// Any change of a definition can change which versions are served.
     fn set_definition(&mut self, name: Name, exists: bool) {
-        let Some(kind) = Kind::ROUTING.into_iter().find(|kind| definition(*kind) == name) else { return };
+        let kind = Kind::ROUTING.into_iter().find(|kind| definition(*kind) == name);
+        if kind.is_none() && name.name != METALLB_DEFINITION {
+            return;
+        }
         if exists {
             self.definitions.insert(name);
         } else {
             self.definitions.remove(&name);
         }
-        if self.watches.contains_key(&Subject::All(kind)) {
+        if let Some(kind) = kind.filter(|kind| self.watches.contains_key(&Subject::All(*kind))) {
             self.start(Subject::All(kind));
         }
         (self.is_stale, self.is_changed) = (true, true);
