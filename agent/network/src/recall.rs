@@ -76,6 +76,7 @@ pub const NAMESPACES: Collection = Collection {
         &["metadata", "annotations", WiderDefault::ProxySource.annotation()],
         &["metadata", "annotations", WiderDefault::CadvisorSeries.annotation()],
         &["metadata", "annotations", WiderDefault::PodNetwork.annotation()],
+        &["metadata", "annotations", WiderDefault::SoftEviction.annotation()],
     ],
 };
 /// Nodes.

@@ -38,6 +38,8 @@ pub struct Scrapers {
     pub consent: Consent,
     /// The cluster is known to lack [`WiderDefault::CadvisorSeries`].
     pub has_former_series: bool,
+    /// To [`WiderDefault::SoftEviction`], which the kubelet takes from the same watch.
+    pub soft_eviction: Consent,
     /// The addresses of all nodes.
     pub nodes: BTreeSet<IpAddr>,
     /// A Service of `kube-system` with the kubelet's port, as the Prometheus operator creates one.

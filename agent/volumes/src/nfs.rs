@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use coracle_apimachinery::defaults::{NAMESPACE_PATH, WiderDefault};
 use coracle_common::child;
 use coracle_host::mounts;
 use k8s_openapi::api::core::v1::NFSVolumeSource;
@@ -14,6 +15,7 @@ use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 
+use super::host::VolumeHost;
 use super::nfs_options::Options;
 use super::{Mounted, Usage, Volume, VolumeError, usage};
 
@@ -33,12 +35,15 @@ pub struct Nfs {
     address: IpAddr,
     /// `mountOptions` of the PersistentVolume.
     options: Vec<String>,
+    /// The cluster has [`WiderDefault::NfsLocks`].
+    #[serde(skip)]
+    may_lock: bool,
 }
 
 impl Nfs {
     /// The export of `source`, whose server has `address`, at `path`.
     pub fn new(path: PathBuf, source: NFSVolumeSource, address: IpAddr, options: Vec<String>) -> Self {
-        Self { path, source, address, options }
+        Self { path, source, address, options, may_lock: false }
     }
 
     /// The record of any other mount that is only to be detached. Earlier releases do the same with it after a rollback.
@@ -46,10 +51,15 @@ impl Nfs {
         Self::new(path, NFSVolumeSource::default(), [0_u8; 4].into(), Vec::new())
     }
 
-    /// Checks that the server accepts connections, unless the export is mounted.
-    pub(crate) async fn probe(&self) -> Result<(), VolumeError> {
-        let port = Options::parse(&self.options).tcp_port();
-        let (Some(port), false) = (port, mounts::is_mounted(&self.path)?) else { return Ok(()) };
+    /// Reads the cluster's default and checks that the server accepts connections, unless the export is mounted.
+    pub(crate) async fn prepare(&mut self, host: &VolumeHost) -> Result<(), VolumeError> {
+        if mounts::is_mounted(&self.path)? {
+            return Ok(());
+        }
+        // Version 4 must mount without this, and a failed mount is retried.
+        let system: serde_json::Value = host.shared_reads().get(NAMESPACE_PATH).await.unwrap_or_default();
+        self.may_lock = WiderDefault::NfsLocks.is_on_in(&system);
+        let Some(port) = Options::parse(&self.options).tcp_port() else { return Ok(()) };
         let server = SocketAddr::new(self.address, port);
         let result = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await;
         let result = result.unwrap_or_else(|late| Err(late.into()));
@@ -96,7 +106,13 @@ impl Volume for Nfs {
         fs::create_dir_all(&self.path).map_err(VolumeError::io("create", &self.path))?;
         let mut message = format!("mount {}:{} with {:?}", self.source.server, self.source.path, self.options);
         for version in options.versions() {
-            if version == "3" && options.has_remote_locks() && !start_statd() {
+            let needs_statd = version == "3" && options.has_remote_locks();
+            if needs_statd && !self.may_lock {
+                message += "; the locks of version 3 open ports: set the mount option nolock, or run: ";
+                message += &WiderDefault::NfsLocks.remedy();
+                break;
+            }
+            if needs_statd && !start_statd() {
                 message +=
                     "; version 3 needs rpc.statd: install nfs-common or nfs-utils, or set the mount option nolock";
                 break;
@@ -127,6 +143,13 @@ impl Volume for Nfs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_upgraded_cluster_starts_no_lock_daemon() {
+        let (dir, options) = (tempfile::tempdir().unwrap(), vec!["vers=3".to_owned()]);
+        let volume = Nfs::new(dir.path().join("v"), NFSVolumeSource::default(), [127_u8, 0, 0, 1].into(), options);
+        assert!(volume.set_up().unwrap_err().to_string().ends_with("nfs-locks=true"));
+    }
 
     #[test]
     fn a_server_may_be_an_address_of_version_6() {

@@ -259,13 +259,13 @@ impl PodVolumes {
 }
 
 /// Waits for the volume's driver or server without a thread, and then takes the pod's turn for the blocking part.
-async fn make(host: &VolumeHost, pod: &Pod, name: &str, record: Record) -> Result<Mounted, VolumeError> {
+async fn make(host: &VolumeHost, pod: &Pod, name: &str, mut record: Record) -> Result<Mounted, VolumeError> {
     let (plugin, begin) = (record.plugin(), std::time::Instant::now());
     let make = async {
         let mut _guard = None;
-        match &record {
+        match &mut record {
             Record::Csi(wanted) => return Box::pin(csi::set_up(host, pod, name, wanted.clone())).await,
-            Record::Nfs(wanted) => Box::pin(wanted.probe()).await?,
+            Record::Nfs(wanted) => Box::pin(wanted.prepare(host)).await?,
             Record::HostPath(wanted) => csi::root::share(&host.csi, Path::new(&wanted.source.path))?,
             // Of pods that start together, only the first applies its `fsGroup`.
             Record::Local(wanted) => _guard = Some(host.lock(&wanted.path.to_string_lossy()).lock_owned().await),

@@ -129,7 +129,11 @@ impl EvictionManager {
 
     /// Acts on a measurement: the node's conditions, and at most one pod, whose uid is the answer.
     async fn relieve(&self, observations: &Observations, conditions: &mut Conditions) -> Option<String> {
-        conditions.history.observe(&self.thresholds, observations, Instant::now());
+        let config = &self.context.config;
+        let consent = config.metrics_ports.scrapers.get().map(|all| all.borrow().soft_eviction);
+        let (thresholds, finding) = policy::in_effect(&self.thresholds, consent.unwrap_or_default());
+        config.findings.set("soft-eviction", finding);
+        conditions.history.observe(&thresholds, observations, Instant::now());
         let shortages: Vec<_> = conditions.history.0.iter().map(|met| met.shortage).collect();
         let pressure = conditions.observe(&shortages, Instant::now(), self.context.config.pressure_transition);
         self.context.pressure.send_if_modified(|known| std::mem::replace(known, pressure) != pressure);

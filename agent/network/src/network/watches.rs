@@ -128,6 +128,7 @@ impl Network {
         let namespace: serde_json::Value = coracle_apimachinery::json::from_slice(&object.json).unwrap_or_default();
         self.inner.scrapers.send_modify(|scrapers| {
             scrapers.consent = Consent::of(WiderDefault::KubeletPort, &namespace);
+            scrapers.soft_eviction = Consent::of(WiderDefault::SoftEviction, &namespace);
             scrapers.has_former_series = Consent::of(WiderDefault::CadvisorSeries, &namespace) != Consent::Given;
         });
         if let Some(proxy) = &self.inner.threads.proxy {
