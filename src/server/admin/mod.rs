@@ -12,6 +12,7 @@
 //! | `workloads` | its part about nodes, pods and volumes |
 //! | `endpoints`, `leftovers` | its parts about Services without ready endpoints, and objects whose add-on is missing |
 //! | `charts` | its part about HelmCharts |
+//! | `defaults` | its part about defaults that an upgraded cluster lacks |
 //! | `clocks` | its part about the clocks of agents |
 //! | `ingress`, `traefik` | its part about routes and their certificates |
 //! | `network` | its part about the data path |
@@ -23,6 +24,7 @@
 pub mod certificates;
 mod charts;
 mod clocks;
+mod defaults;
 mod delegation;
 pub mod disk_usage;
 mod endpoints;

@@ -32,7 +32,7 @@ pub(super) fn problems(objects: &Objects, classes: &[Value]) -> Result<Vec<Probl
                     ("the ingress does not forward UDP", "give its Service the type LoadBalancer".to_owned())
                 }
                 (_, Some("true")) => continue,
-                _ => ("Traefik's kinds are off in a cluster that was created without them", choice(default)),
+                _ => ("Traefik's kinds are off in a cluster that was created without them", default.choice()),
             };
             if let Some(row) = objects.rows(&prefix(group, &format!("{kind}s"), ""))?.first() {
                 let route: Value = decode(row)?;
@@ -44,10 +44,6 @@ pub(super) fn problems(objects: &Objects, classes: &[Value]) -> Result<Vec<Probl
     Ok(problems)
 }
 
-fn choice(default: WiderDefault) -> String {
-    format!("{}, or =false to keep it so", default.remedy())
-}
-
 fn narrow_guard(objects: &Objects) -> Result<Option<Problem>, ObjectError> {
     for row in objects.rows(&prefix("networking.k8s.io", "ingresses", ""))? {
         let ingress: Value = decode(&row)?;
@@ -55,7 +51,7 @@ fn narrow_guard(objects: &Objects) -> Result<Option<Problem>, ObjectError> {
             let (namespace, name) = (text_at(&ingress, "/metadata/namespace"), text_at(&ingress, "/metadata/name"));
             let what =
                 format!("ingress {namespace}/{name} and its Middlewares match fewer requests than under Traefik");
-            return Ok(Some(problem(what, choice(WiderDefault::ClassMatching))));
+            return Ok(Some(problem(what, WiderDefault::ClassMatching.choice())));
         }
     }
     Ok(None)

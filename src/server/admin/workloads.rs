@@ -110,6 +110,7 @@ pub fn problems(objects: &Objects, now: i64, own_node: Option<&str>) -> Result<V
     }
     problems.extend(super::endpoints::problems(objects, now)?);
     problems.extend(super::ingress::problems(objects, now)?);
+    problems.extend(super::defaults::problems(objects)?);
     problems.extend(super::leftovers::problems(objects, now)?);
     Ok(problems)
 }
