@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::incremental::inputs::{Index, Input};
 use crate::incremental::tally::Tally;
+use crate::ingress::outpost;
 use crate::names::Domain;
 use crate::objects::{Id, Kind, Objects, annotation};
 use crate::table::{Host, Name};
@@ -56,7 +57,7 @@ pub(crate) struct Claim {
     pub shared_with: Arc<[String]>,
     /// Whether it keeps the name from the routes that a Gateway admits from other namespaces.
     pub is_exclusive: bool,
-    /// Whether every other claim precedes it.
+    /// Whether it is that of an [outpost]. It yields to the other claims that the record ranks equally.
     pub yields: bool,
 }
 
@@ -64,6 +65,11 @@ impl Claim {
     /// An estimate of its bytes, with the copies of its host in [`Owners`].
     pub(crate) fn size(&self) -> usize {
         256 + 4 * self.host.to_string().len() + self.namespace.len()
+    }
+
+    /// The entries of an owner's lists that admit it.
+    fn users(&self) -> impl Iterator<Item = String> {
+        self.yields.then(|| outpost::entry(&self.namespace)).into_iter().chain([self.namespace.clone()])
     }
 }
 
@@ -118,9 +124,9 @@ impl Owner {
 /// Orders claims: the least wins.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    yields: bool,
     is_new: bool,
     is_borrowed: bool,
+    yields: bool,
     has_new_guest: bool,
     created: String,
     id: Id,
@@ -174,12 +180,21 @@ impl Owners {
 
     /// The problem of a rule that is meant to protect all hosts, if it cannot.
     pub(crate) fn unreached(&self, namespace: &str) -> Option<(&'static str, String)> {
-        let message = format!(
-            "its rule for all hosts skips those of other namespaces; to apply it there, annotate the Namespace \
-             {SYSTEM_NAMESPACE} with {SHARE_ANNOTATION}={namespace}"
-        );
-        (!self.trusts(namespace) && self.first_tenants.iter().any(|it| it != namespace))
-            .then_some(("HostConflict", message))
+        let what = "its rule for all hosts skips those of other namespaces";
+        self.is_tenant(namespace).then(|| ("HostConflict", format!("{what}; {}", self.how_to_trust(namespace))))
+    }
+
+    /// Whether other namespaces have names that `namespace` may not use.
+    pub(crate) fn is_tenant(&self, namespace: &str) -> bool {
+        !self.trusts(namespace) && self.first_tenants.iter().any(|it| it != namespace)
+    }
+
+    /// A remedy whose command keeps the namespaces that may use all names already.
+    pub(crate) fn how_to_trust(&self, namespace: &str) -> String {
+        Input::Tenancy.read();
+        let others = self.trusted.iter().map(String::as_str).filter(|it| *it != SYSTEM_NAMESPACE);
+        let command = trust_command(&Vec::from_iter(others.chain([namespace])).join(","));
+        format!("to let its namespace use all hosts: {command}")
     }
 
     /// Whether `namespace` is the owner of a name itself, or may use all names.
@@ -320,9 +335,10 @@ impl Owners {
         match self.of(host) {
             Some(owner) if owner.admits(through, namespace) => Ok(()),
             Some(owner) => Err(format!(
-                "host {host} belongs to namespace {}; to share it, annotate the Ingress or Gateway there with \
-                 {SHARE_ANNOTATION}={namespace}",
-                owner.namespace
+                "host {host} belongs to namespace {}; to share it, annotate its route or Gateway there with \
+                 {SHARE_ANNOTATION}={namespace}, or if all namespaces trust each other: {}",
+                owner.namespace,
+                trust_command("'*'")
             )),
             None if *host == Host::Any => Ok(()),
             None => Err(format!("host {host} is not served: a namespace can have at most {HOSTS_MAX} host names")),
@@ -388,7 +404,7 @@ impl Owners {
         let wider: Vec<_> = host.covering().iter().skip(1).filter_map(|name| self.by_host.get(name)).collect();
         let grantable = claims.iter().filter_map(|(id, claim)| {
             let rank = self.rank(id, claim);
-            let earlier = wider.iter().find(|wider| (rank.is_new || rank.yields) && wider.1 < rank);
+            let earlier = wider.iter().find(|wider| rank.is_new && wider.1 < rank);
             let is_free = earlier
                 .is_none_or(|it| it.0.permits(&claim.namespace) && it.0.admits(&claim.namespace, id.namespace()));
             (is_free && !self.claimants.get(id.namespace())?.excess.contains(host)).then_some((rank, &claim.namespace))
@@ -404,12 +420,12 @@ impl Owners {
             lender: self.recorded_owner(&host.0).filter(|_| rank.is_borrowed).map(str::to_owned),
             trusted: self.trusted.clone(),
         };
-        let users: BTreeSet<&String> = claims.iter().map(|(_, claim)| &claim.namespace).gather();
-        let borrows = |user: &&String| match owner.lender {
-            Some(_) => self.is_recorded(&(line(&host.0, user) + BORROWED)),
+        let users: BTreeSet<String> = claims.iter().flat_map(|(_, claim)| claim.users()).gather();
+        let borrows = |user: &String| match owner.lender {
+            Some(_) => self.has_borrowed(&host.0, user),
             None => !owner.holds(user) && owner.admits(user, user),
         };
-        owner.borrowers = users.into_iter().filter(borrows).take(SHARES_MAX).cloned().collect();
+        owner.borrowers = users.into_iter().filter(borrows).take(SHARES_MAX).collect();
         owner.shared_with.extend(owner.lender.is_some().then(|| Arc::from(&owner.borrowers[..])));
         owner.is_exclusive = claims.iter().any(|(_, claim)| claim.is_exclusive && owner.holds(&claim.namespace));
         Some((Arc::new(owner), rank))
@@ -418,7 +434,7 @@ impl Owners {
     fn rank(&self, id: &Id, claim: &Claim) -> Rank {
         let line = line(&claim.host, &claim.namespace);
         let is_owner = self.is_recorded(&line);
-        let is_borrowed = !is_owner && self.is_recorded(&format!("{line}{BORROWED}"));
+        let is_borrowed = !is_owner && claim.users().any(|user| self.has_borrowed(&claim.host, &user));
         let is_new = !is_owner && !is_borrowed;
         let is_guest = id.namespace() != claim.namespace;
         let has_new_guest = !is_new && is_guest && !self.is_recorded(&format!("{line} {}", id.namespace()));
@@ -438,6 +454,10 @@ impl Owners {
         from.iter().map_while(|line| line.strip_prefix(&start)).find(|rest| !rest.contains(' '))
     }
 
+    fn has_borrowed(&self, host: &Host, user: &str) -> bool {
+        self.is_recorded(&(line(host, user) + BORROWED))
+    }
+
     fn is_recorded(&self, line: &str) -> bool {
         self.recorded.binary_search_by(|other| other[..].cmp(line)).is_ok()
     }
@@ -447,6 +467,10 @@ impl Owners {
 fn line(host: &Host, namespace: &str) -> String {
     let star = if matches!(host, Host::Suffix(_)) { "*" } else { "" };
     format!("{star}{host} {namespace}")
+}
+
+fn trust_command(namespaces: &str) -> String {
+    format!("kubectl annotate --overwrite namespace {SYSTEM_NAMESPACE} {SHARE_ANNOTATION}={namespaces}")
 }
 
 fn lists(list: &[String], namespace: &str) -> bool {

@@ -170,8 +170,7 @@ impl<'a> Annotations<'a> {
     pub(super) fn finish(self, findings: &mut Findings) {
         for (key, value) in self.unread {
             let name = name_of(key);
-            let is_off = matches!(value, "off" | "none") || boolean(value) == Some(false);
-            if value.is_empty() || ALWAYS_TRUE.contains(&(name, value)) || (is_off && is_protective(name)) {
+            if value.is_empty() || ALWAYS_TRUE.contains(&(name, value)) || (is_off(value) && is_protective(name)) {
                 continue;
             }
             let hint = hint(key, value);
@@ -210,6 +209,10 @@ fn hint(key: &str, value: &str) -> &'static str {
     } else {
         ""
     }
+}
+
+pub(super) fn is_off(value: &str) -> bool {
+    matches!(value, "off" | "none") || boolean(value) == Some(false)
 }
 
 fn is_protective(name: &str) -> bool {

@@ -78,6 +78,9 @@ pub(super) fn read<'a>(
     let mut reader = Reader { builder, namespace: ingress.namespace(), annotations, settings, findings };
     // Manifests for Traefik often carry a `rewrite-target` that never applied. Only restrictions count there.
     let changes_behaviour = ingress.class != "traefik";
+    if super::paths::follows(reader.builder, ingress, "") {
+        reader.skip_leftovers(ingress);
+    }
     reader.source_ranges();
     reader.limits();
     if changes_behaviour {
@@ -133,6 +136,19 @@ impl<'a> Reader<'_, '_, 'a> {
     fn secret(&mut self, name: &str) -> Option<Name> {
         let namespace = self.namespace;
         self.required(name, "a Secret in the namespace of the Ingress", |text| own_secret(namespace, text))
+    }
+
+    /// Under k3s, Traefik serves an Ingress without a class and ignores these, which manifests copy from examples. The redirects
+    /// would loop behind a tunnel, and the rewrite would send every path to `/`.
+    fn skip_leftovers(&mut self, ingress: &Ingress<'_>) {
+        let is_set = |name: &&str| value(ingress, name).and_then(boolean) == Some(true);
+        let rewrite = Some("rewrite-target").filter(|name| value(ingress, name) == Some("/"));
+        for name in ["ssl-redirect", "force-ssl-redirect"].into_iter().filter(is_set).chain(rewrite) {
+            self.take(name);
+            self.findings.unsupported(format!(
+                "as in Traefik, annotation {NGINX}{name} has no effect; to apply it, set ingressClassName: nginx"
+            ));
+        }
     }
 
     fn source_ranges(&mut self) {
@@ -215,7 +231,7 @@ impl<'a> Reader<'_, '_, 'a> {
 
     fn rewrites(&mut self, uses_regex: bool) {
         // These two are reported if invalid; their values were read before, for all Ingresses of a host.
-        self.flag("use-regex");
+        let is_explicit = self.flag("use-regex") == Some(true);
         self.flag("canary");
         let expected = "a path or URL with no other variables than $1 to $9";
         let group = |name: &str| name.starts_with(|c: char| c.is_ascii_digit()).then(|| format!("${{{name}}}"));
@@ -223,10 +239,12 @@ impl<'a> Reader<'_, '_, 'a> {
             substitute(text, &group)
                 .filter(|_| ["/", "$", "http://", "https://"].iter().any(|start| text.starts_with(start)))
         };
-        self.settings.rewrite = self.required("rewrite-target", expected, path).filter(|_| uses_regex);
+        let target = self.annotations.parse(NGINX, "rewrite-target", expected, path);
+        let has_target = target != Ok(None);
+        self.settings.rewrite = self.findings.required(target).flatten().filter(|_| uses_regex);
         let is_url = self.settings.rewrite.as_ref().is_some_and(|target| target.starts_with("http"));
         self.withhold("a URL in rewrite-target", is_url);
-        if uses_regex {
+        if uses_regex && (is_explicit || has_target) {
             self.settings.matcher = Matcher::NginxRegex;
         }
         let literal = |text: &str| HeaderValue::from_str(text).ok().filter(|_| !text.contains('$'));

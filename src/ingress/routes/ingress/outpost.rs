@@ -47,6 +47,6 @@ pub(super) fn check(builder: &mut Builder<'_>, host: &Host, is_outpost: bool) ->
 }
 
 /// No namespace has such a name.
-fn entry(namespace: &str) -> String {
+pub(crate) fn entry(namespace: &str) -> String {
     format!("{namespace}{PATH}")
 }

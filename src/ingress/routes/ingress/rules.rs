@@ -137,7 +137,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         }
         if !self.findings.closed.is_empty() || !settings.passthrough {
             tls::add(self.builder, ingress, self.hosts, self.findings);
-        } else if crate::objects::annotation(ingress.object, tls::OPTIONS).is_some_and(|name| !name.is_empty()) {
+        } else if tls::option(self.builder.objects, ingress.object).is_some() {
             self.findings.closed.push(format!("annotation {} cannot apply with {NGINX}ssl-passthrough", tls::OPTIONS));
         }
         let closed = (!self.findings.closed.is_empty()).then(|| closed_route(&origin));
@@ -415,7 +415,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         let mut streams = Vec::new();
         for (draft, route) in candidates {
             let host = draft.host.clone();
-            if !self.owns(&host) {
+            if host == Host::Any || !self.builder.owners.controls(self.ingress.namespace(), &host) {
                 self.findings
                     .closed
                     .push(format!("{NGINX}ssl-passthrough needs a host of this namespace, and {host} is not one"));

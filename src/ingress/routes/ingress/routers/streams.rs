@@ -59,16 +59,22 @@ fn check(builder: &Builder<'_>, entry: &EntryPoint, host: &Host, is_plain: bool)
     let (namespace, owners, name) = (builder.id.namespace(), builder.owners, &entry.name);
     if *host != Host::Any {
         let is_own = !is_common(entry) || owners.controls(namespace, host);
-        return is_own
-            .then_some(())
-            .ok_or_else(|| format!("on {name}, only the owner of {host} can forward it as TCP"));
+        return is_own.then_some(()).ok_or_else(|| {
+            format!("on {name}, only the owner of {host} can forward it as TCP; {}", owners.how_to_trust(namespace))
+        });
     }
     if let Some(owner) = owners.of(&Host::of_port(entry.port)).filter(|owner| !owner.admits(namespace, namespace)) {
         return Err(format!("the entry point {name} is in use by namespace {}; choose another", owner.namespace));
     }
     owners.check(namespace, &Host::of_port(entry.port))?;
-    if is_plain && !entry.tls && is_common(entry) && !owners.trusts(namespace) {
-        return Err(format!("it would take all hosts of the entry point {name}; name another in entryPoints"));
+    // Tunnels and CDNs send the requests for every host without a server name, or with one that nobody owns.
+    let takes_others =
+        if entry.tls { !is_plain && owners.is_tenant(namespace) } else { is_plain && !owners.trusts(namespace) };
+    if takes_others && is_common(entry) {
+        let remedy = owners.how_to_trust(namespace);
+        return Err(format!(
+            "it could take all hosts of the entry point {name}; name another in entryPoints, or {remedy}"
+        ));
     }
     Ok(())
 }

@@ -44,3 +44,22 @@ fn a_rule_without_a_host_overtakes_that_of_a_host_only_in_a_new_cluster() {
     cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&json!({}))));
     assert!(overtakes(cluster.compile()));
 }
+
+#[test]
+fn without_a_class_the_leftovers_of_nginx_are_ignored_but_not_its_protections() {
+    for name in ["ssl-redirect", "force-ssl-redirect"] {
+        let ingress = || rule("h.test/=web").tls("key", &["h.test"]).nginx(name, "true");
+        check(ingress(), &[("h.test/", "308", "web")]);
+        check(ingress().class("nginx"), &[("h.test/", "308", "308")]);
+        check(ingress().nginx("auth-type", "basic"), &[("h.test/", "503", "503")]);
+    }
+    // A rewrite makes the path an expression that ignores case.
+    check(rule("h.test/a=web").nginx("rewrite-target", "/"), &[("h.test/A", "web", "404")]);
+    check(rule("h.test/a(.*)=web").nginx("rewrite-target", "/$1"), &[("h.test/A", "web", "web")]);
+}
+
+#[test]
+fn the_tls_option_none_is_a_name_only_in_a_new_cluster() {
+    let ingress = rule("h.test/=web").traefik("router.tls.options", "none");
+    check(ingress, &[("h.test/", "web", "503"), ("https://h.test/", "web", "503")]);
+}

@@ -170,8 +170,29 @@ fn a_stream_takes_no_port_or_host_of_another_namespace() {
     cluster.router(Kind::IngressRouteTcp, "d/tcp", with(all(&["websecure"]), "tls", json!({"passthrough": true})));
     let served = cluster.compile();
     let streams = |port, host| served.site(port, host).map_or(0, |site| site.streams.len());
-    assert_eq!([streams(2222, ""), streams(80, ""), streams(443, "h.test"), streams(443, "free.test")], [1, 0, 0, 1]);
+    assert_eq!([streams(2222, ""), streams(80, ""), streams(443, "h.test"), streams(443, "free.test")], [1, 0, 0, 0]);
     served.expect_problem("c/tcp", &["in use by namespace b", "all hosts of the entry point web"]);
+    for (trusted, streams, problem) in [("x", 0, "kube-system coracle.io/share-hosts-with=x,d"), ("x,d", 1, "")] {
+        let system = json!({"metadata": {"annotations": {SHARE_ANNOTATION: trusted}}});
+        let served = cluster.put(Kind::Namespace, "kube-system", system).compile();
+        assert_eq!(served.site(443, "").map_or(0, |site| site.streams.len()), streams);
+        served.expect_problem("d/tcp", &[problem]);
+    }
+}
+
+#[test]
+fn one_command_lets_all_namespaces_share_their_hosts() {
+    let mut cluster = new_cluster(json!({}));
+    cluster.ingress("a/web", rule("*.test/=a")).ingress("b/web", rule("h.test/b=b"));
+    let route = to("Host(`h.test`) && Path(`/c`)", "c");
+    cluster.router(Kind::IngressRoute, "c/c", json!({"routes": [route], "tls": {"certResolver": "le"}}));
+    cluster.ingress("d/web", rule("d.test/=d").nginx("ssl-passthrough", "true"));
+    cluster.compile().expect_problem("b/web", &["namespace kube-system coracle.io/share-hosts-with='*'"]);
+    let system = json!({"metadata": {"annotations": {SHARE_ANNOTATION: "*"}}});
+    let served = cluster.put(Kind::Namespace, "kube-system", system).compile();
+    served.expect(&[("h.test/", "a"), ("h.test/b", "b"), ("https://h.test/c", "c")]);
+    assert_eq!(served.problems("d/web"), "");
+    assert_eq!(served.0.certificates[0].hosts, ["h.test"]);
 }
 
 #[test]
@@ -188,10 +209,22 @@ fn an_owner_gets_a_shared_host_back_from_its_guests() {
 fn an_outpost_gets_only_its_path_of_the_hosts_that_it_protects() {
     let (mut cluster, path) = (new_cluster(json!({})), "h.test/outpost.goauthentik.io");
     let outpost = rule(&format!("{path}=outpost")).tls("key", &["h.test"]).default_backend("outpost");
-    cluster.certificate("sso/key", "h.test").ingress("sso/outpost", outpost).record();
+    cluster.certificate("sso/key", "h.test").ingress("sso/outpost", outpost);
     cluster.ingress("a/app", rule("h.test/a=app")).compile().expect(&[("h.test/a", "app"), (path, "404")]);
     cluster.ingress("a/app", rule("h.test/a=app").nginx("auth-url", "http://outpost.sso.svc/auth")).record();
     let served = cluster.ingress("sso/more", rule("h.test/b=outpost")).compile();
     served.expect(&[(path, "outpost"), ("h.test/a", "app"), ("h.test/b", "404")]);
     assert!(served.secrets("h.test").is_empty());
+}
+
+#[test]
+fn an_outpost_keeps_its_own_host_and_returns_that_of_an_application() {
+    let (mut cluster, path) = (new_cluster(json!({})), "h.test/outpost.goauthentik.io");
+    let app = |host: &str| rule(&format!("{host}/=app")).nginx("auth-url", "http://outpost.sso.svc/auth");
+    let outpost = rule(&format!("{path}=outpost")).and("Prefix", "sso.test/outpost.goauthentik.io=outpost");
+    cluster.ingress("a/app", app("h.test")).ingress("sso/outpost", outpost).record();
+    cluster.objects.remove(Kind::Ingress, &Name::new("a", "app"));
+    cluster.record().record().ingress("b/one", app("sso.test")).ingress("b/two", app("h.test"));
+    cluster.record().compile().expect(&[("sso.test/", "404"), ("h.test/", "404"), (path, "outpost")]);
+    cluster.ingress("a/app", app("h.test")).compile().expect(&[("h.test/", "app"), (path, "outpost")]);
 }
