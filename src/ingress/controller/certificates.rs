@@ -79,6 +79,7 @@ pub(crate) fn survey(situation: &Situation<'_>) -> Survey {
             }
             if let Some(user) = first.filter(|_| !hosts.is_empty()) {
                 let (about, settings) = (notices::reference(situation.objects, &user.owner), acme.clone());
+                let permitted = users.iter().filter(|user| possible(&[**user], acme).1.is_some());
                 survey.needs.push(Need {
                     secret: name.clone(),
                     hosts,
@@ -86,7 +87,8 @@ pub(crate) fn survey(situation: &Situation<'_>) -> Survey {
                     about,
                     settings,
                     depth: 0,
-                    drops_name: false,
+                    omitted: Vec::new(),
+                    users: permitted.map(|user| user.owner.name.namespace.clone()).collect(),
                 });
                 survey.notices.extend(ignored_options(user, acme));
             }

@@ -258,7 +258,8 @@ impl<'a> Builder<'a> {
     }
 
     pub(crate) fn add_certificate(&mut self, listener: &Listener, certificate: Arc<Certificate>) {
-        self.part(listener, None).certificates.push(certificate);
+        let previous = self.certificates(&certificate.secret).and_then(|[_, previous]| previous.as_ref().ok().cloned());
+        self.part(listener, None).certificates.extend([certificate].into_iter().chain(previous));
     }
 
     /// Counts rules or streams before they are added. After an error, which is a message for users, the fragment is discarded.
@@ -318,9 +319,15 @@ impl<'a> Builder<'a> {
 
     /// The certificate in a Secret, which is parsed once for each version.
     pub(crate) fn certificate(&self, name: &Name) -> Result<Arc<Certificate>, CertificateError> {
-        let parsed =
-            self.objects.derived(Kind::Secret, name, |secret| resolve::certificate(name, secret).map(Arc::new));
-        parsed.cloned().unwrap_or_else(|| Err(CertificateError::Missing(name.clone())))
+        self.certificates(name)
+            .map_or_else(|| Err(CertificateError::Missing(name.clone())), |[current, _]| current.clone())
+    }
+
+    fn certificates(&self, name: &Name) -> Option<&[Result<Arc<Certificate>, CertificateError>; 2]> {
+        self.objects.derived(Kind::Secret, name, |secret| {
+            [crate::tls::CURRENT, crate::tls::PREVIOUS]
+                .map(|members| resolve::certificate(name, secret, members).map(Arc::new))
+        })
     }
 
     pub(crate) fn want_certificate(&mut self, wanted: WantedCertificate) {

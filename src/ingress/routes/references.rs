@@ -37,7 +37,7 @@ impl Keys {
         match self {
             Self::All => true,
             Self::Withheld => false,
-            Self::Certificate => matches!(key, "tls.crt" | "tls.key"),
+            Self::Certificate => crate::tls::CURRENT.contains(&key) || crate::tls::PREVIOUS.contains(&key),
             Self::Authority => key == "ca.crt",
             Self::Roots => matches!(key, "ca.crt" | "tls.ca" | "tls.crt"),
             Self::ClientCertificate => object["data"]["ca.crt"].is_string() && Self::Certificate.include(object, key),

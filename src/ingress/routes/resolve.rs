@@ -180,11 +180,10 @@ impl fmt::Display for CertificateError {
     }
 }
 
-/// Reads `tls.crt` and `tls.key` of a Secret, and checks that they belong together.
-pub(crate) fn certificate(name: &Name, secret: &Value) -> Result<Certificate, CertificateError> {
+/// Reads a certificate and its key from these `members` of a Secret, and checks that they belong together.
+pub(crate) fn certificate(name: &Name, secret: &Value, members: [&str; 2]) -> Result<Certificate, CertificateError> {
     let invalid = |reason| CertificateError::Invalid(name.clone(), reason);
-    let chain = secret_data(secret, "tls.crt").unwrap_or_default();
-    let key = secret_data(secret, "tls.key").unwrap_or_default();
+    let [chain, key] = members.map(|member| secret_data(secret, member).unwrap_or_default());
     let certificates = parse_certificates(&chain).ok_or_else(|| invalid("tls.crt has no certificates in PEM"))?;
     let private_key = PrivateKeyDer::from_pem_slice(&key).ok().filter(|_| key.len() <= PEM_MAX);
     let private_key = private_key.ok_or_else(|| invalid("tls.key has no unencrypted private key in PEM"))?;

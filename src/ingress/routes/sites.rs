@@ -206,7 +206,8 @@ impl Sites {
         let namespaces: BTreeSet<&String> = parts().map(|part| &part.namespace).gather();
         let mut secrets = BTreeSet::new();
         let certificates = parts().flat_map(|part| part.certificates.iter().map(move |it| (&part.namespace, it)));
-        let certificates = certificates.filter(|&(_, certificate)| secrets.insert(&certificate.secret));
+        let certificates =
+            certificates.filter(|&(_, certificate)| secrets.insert((&certificate.secret, &certificate.key)));
         let head = Head {
             isolated: parts().any(|part| part.isolated),
             namespaces: namespaces.into_iter().cloned().collect(),

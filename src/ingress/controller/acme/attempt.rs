@@ -160,6 +160,7 @@ impl Issuer<'_> {
             return Ok(None);
         }
         let mut secret = stored.unwrap_or_else(|| records::new(&SECRETS, &need.secret));
+        issued::keep_previous(&mut secret, &need.omitted, now());
         issued::store(&mut secret, &need.settings.directory, &chain, &key);
         records::write(client, &SECRETS, &secret).await?;
         let message = format!("stored a certificate for {} in the Secret {}", need.hosts.join(", "), need.secret);

@@ -2,6 +2,7 @@
 
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use coracle_apimachinery::json::text;
+use coracle_routes::tls::{CURRENT, PREVIOUS};
 use instant_acme::CertificateIdentifier;
 use serde_json::{Value, json};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
@@ -102,6 +103,20 @@ pub(super) fn store(secret: &mut Value, directory: &str, chain: &str, key: &str)
     secret["data"]["tls.key"] = json!(BASE64_STANDARD.encode(key));
 }
 
+/// Before the certificate of a Secret is replaced by one without the `omitted` hosts, keeps the one that has the most of them.
+pub(super) fn keep_previous(secret: &mut Value, omitted: &[String], now: i64) {
+    let count = |members: &[&str; 2]| {
+        let leaf = member(secret, members[0]).and_then(|chain| Leaf::parse(&chain)).filter(|it| it.not_after >= now);
+        leaf.map_or(0, |leaf| omitted.iter().filter(|host| leaf.hosts.contains(host)).count())
+    };
+    let best = [PREVIOUS, CURRENT].into_iter().max_by_key(count).filter(|members| count(members) > 0);
+    let kept = best.map(|members| members.map(|key| secret["data"][key].clone()));
+    if let Some(data) = secret.get_mut("data").and_then(Value::as_object_mut) {
+        data.retain(|key, _| !PREVIOUS.contains(&key.as_str()));
+        data.extend(PREVIOUS.map(str::to_owned).into_iter().zip(kept.into_iter().flatten()));
+    }
+}
+
 /// The first half of the SHA-256, in hex.
 pub(super) fn digest(bytes: &[u8]) -> String {
     hex::encode(&ring::digest::digest(&ring::digest::SHA256, bytes).as_ref()[..16])
@@ -130,6 +145,22 @@ pub(crate) mod tests {
         adopted["metadata"]["annotations"][CERT_MANAGER] = json!("web");
         users["metadata"] = json!({});
         assert_eq!([replaced, adopted, users].map(|secret| Issued::of(&secret)), [None, None, None]);
+    }
+
+    #[test]
+    fn a_certificate_is_kept_while_it_is_valid_for_an_omitted_host() {
+        let (first, omitted) = (secret("a.test"), ["a.test".to_owned()]);
+        let mut stored = first.clone();
+        for _ in 0..2 {
+            keep_previous(&mut stored, &omitted, 0);
+            store(&mut stored, "ca", "another", "another");
+            assert_eq!(PREVIOUS.map(|key| member(&stored, key)), CURRENT.map(|key| member(&first, key)));
+        }
+        for (omitted, now) in [(&omitted[..], i64::MAX), (&omitted[..0], 0)] {
+            let mut stored = stored.clone();
+            keep_previous(&mut stored, omitted, now);
+            assert_eq!(stored["data"].as_object().unwrap().len(), 2);
+        }
     }
 
     #[test]

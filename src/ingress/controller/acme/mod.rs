@@ -72,8 +72,10 @@ pub(crate) struct Need {
     pub settings: Arc<AcmeSettings>,
     /// Not zero for a [subset](subsets).
     pub depth: u8,
-    /// Whether it omits a wanted host of the current certificate.
-    pub drops_name: bool,
+    /// The wanted hosts that a subset leaves out.
+    pub omitted: Vec<String>,
+    /// All namespaces that may order it. Only the Secret of a resolver has several.
+    pub users: BTreeSet<String>,
 }
 
 impl Need {
@@ -81,7 +83,7 @@ impl Need {
         issued::digest((self.hosts.join(",") + &self.settings.resolver.version()).as_bytes())
     }
 
-    /// The one whose limits apply.
+    /// That of its oldest route.
     fn namespace(&self) -> &str {
         self.about.namespace.as_ref().unwrap_or(&self.secret.namespace)
     }
@@ -315,22 +317,26 @@ impl<'a> Issuer<'a> {
         self.renewed(need).filter(|_| !has_order).map_or(0, |issued| {
             // A host that fails keeps its certificate for as long as the others can afford.
             let issued::Leaf { not_before, not_after, .. } = issued.leaf;
-            let latest = if need.drops_name { not_after - (not_after - not_before) / 5 } else { 0 };
+            let drops_name = need.omitted.iter().any(|host| issued.leaf.hosts.contains(host));
+            let latest = if drops_name { not_after - (not_after - not_before) / 5 } else { 0 };
             issued.renewal(self.info(issued).window).max(latest)
         })
     }
 
+    /// It counts for a user that has orders left, so that no namespace holds up a shared certificate by using up its own.
     fn placed(&self, need: &Need) -> Placed {
         let (namespace, is_renewal) = (need.namespace().to_owned(), self.is_renewal(need));
         let is_refused = self.ledger.entry(&need.key(), &need.names()).is_some_and(|entry| entry.wait.failures > 0);
-        Placed {
+        let first = Placed {
             at: now(),
             is_retry: is_refused && !is_renewal,
             namespace,
             names: need.names(),
             is_renewal,
             is_issued: false,
-        }
+        };
+        let mut all = need.users.iter().map(|user| Placed { namespace: user.clone(), ..first.clone() });
+        all.find(|placed| self.ledger.limit(placed).is_none()).unwrap_or(first)
     }
 
     /// The longest of the waits that apply. It stays the obstacle after its end, until an attempt has another result.

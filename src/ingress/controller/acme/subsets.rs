@@ -21,14 +21,15 @@ impl Issuer<'_> {
         let entries = [&self.ledger, &self.faults].into_iter().filter_map(|ledger| ledger.entry(&key, &names));
         let culprits = entries.fold(0, |all, entry| all | entry.wait.culprits);
         let is_certified = |host| need.current.as_ref().is_some_and(|issued| issued.leaf.hosts.contains(host));
-        let mut hosts = Vec::new();
+        let (mut hosts, mut omitted) = (Vec::new(), need.omitted.clone());
         for (at, host) in need.hosts.iter().enumerate() {
             if culprits >> at & 1 == 0 && (is_certified(host) || (culprits != 0 && depth < MAX_DEPTH)) {
                 hosts.push(host.clone());
+            } else {
+                omitted.push(host.clone());
             }
         }
-        let drops_name = need.drops_name || need.hosts.iter().any(|host| is_certified(host) && !hosts.contains(host));
-        (1..need.hosts.len()).contains(&hosts.len()).then(|| Need { hosts, depth, drops_name, ..need.clone() })
+        (1..need.hosts.len()).contains(&hosts.len()).then(|| Need { hosts, depth, omitted, ..need.clone() })
     }
 }
 

@@ -38,7 +38,8 @@ fn need(current: Option<Issued>) -> Need {
         secret: Name::new("a", "tls"),
         settings,
         depth: 0,
-        drops_name: false,
+        omitted: Vec::new(),
+        users: BTreeSet::new(),
         hosts: vec!["a.test".into()],
         current,
         about: <_>::default(),
@@ -187,4 +188,15 @@ async fn a_resolver_takes_its_binding_and_its_dns_credentials_from_the_environme
     let settings = resolvers::complete(&client, &issuers["le"]).await.unwrap();
     assert!(settings.provider("a.test").is_some());
     assert_eq!(settings.external_account.map(|it| (it.id, it.key)), Some(("own".to_owned(), vec![1, 2, 3])));
+}
+
+#[tokio::test]
+async fn a_namespace_at_its_limit_holds_up_no_shared_certificate() {
+    let fixture = Fixture::new(scripted(vec![]).0);
+    let mut issuer = fixture.issuer(View::default());
+    issuer.ledger.placed = vec![Placed { at: now(), namespace: "a".to_owned(), ..Placed::default() }; 30];
+    let waits = |users: &str| {
+        issuer.wait(&Need { users: users.split(' ').map(str::to_owned).collect(), ..need(None) }).is_some()
+    };
+    assert_eq!(["a", "a b"].map(waits), [true, false]);
 }

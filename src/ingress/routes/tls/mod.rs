@@ -34,6 +34,10 @@ const DEFAULT: &str = "default";
 pub const LAST_RESORT: &str = "*";
 /// The Secrets of resolvers begin with it. They are in `kube-system`, so that a route gives its namespace no key.
 pub const RESOLVED_PREFIX: &str = "coracle-resolved-";
+/// The members of a Secret with a certificate and its key.
+pub const CURRENT: [&str; 2] = ["tls.crt", "tls.key"];
+/// Those with the certificate that ACME has replaced by one without a failing name. It still serves that name.
+pub const PREVIOUS: [&str; 2] = ["coracle-previous.crt", "coracle-previous.key"];
 
 /// What a [`Setting`] applies to. Host names are as users write them. The slots of policies sort first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -134,11 +134,12 @@ pub(super) fn resolved(resolver: &str, host: &Host) -> Name {
 
 /// Requests a resolver's certificates for the names that have no other, and returns the first that is issued.
 pub(super) fn resolve(builder: &mut Builder<'_>, resolver: &str, hosts: &[Host]) -> Option<Arc<Certificate>> {
-    let mut first = None;
+    let (mut first, owners, id) = (None, builder.owners, builder.id);
+    let namespace = id.namespace();
     for host in hosts.iter().filter(|_| !resolver.is_empty()) {
+        let is_foreign = owners.of(host).is_some_and(|owner| !owner.admits(namespace, namespace));
         if let Host::Exact(name) = host {
             // Routes of many namespaces commonly repeat one wildcard together with its domain.
-            let is_foreign = builder.owners.of(host).is_some_and(|owner| !owner.permits(builder.id.namespace()));
             if hosts.contains(&host.covering()[1])
                 || (is_foreign && !hosts.contains(&Host::OneLabel(format!(".{name}"))))
             {
@@ -148,7 +149,16 @@ pub(super) fn resolve(builder: &mut Builder<'_>, resolver: &str, hosts: &[Host])
         let secret = resolved(resolver, host);
         match builder.certificate(&secret) {
             Ok(certificate) => {
-                publish(builder, SYSTEM_NAMESPACE, &certificate, &|_| true);
+                // One of several resolvers is commonly a staging CA, which a tenant must not choose for the names of others.
+                let is_only = builder.objects.cluster().resolvers.iter().all(|it| it.eq_ignore_ascii_case(resolver));
+                if is_only || owners.trusts(namespace) {
+                    publish(builder, SYSTEM_NAMESPACE, &certificate, &|_| true);
+                } else {
+                    let owner = owners.of(host).filter(|_| !is_foreign && matches!(host, Host::Exact(_)));
+                    for scope in [owner.map_or(namespace, |owner| owner.namespace.as_str()), LAST_RESORT] {
+                        publish(builder, scope, &certificate, &|_| true);
+                    }
+                }
                 first.get_or_insert(certificate);
             }
             Err(_) if is_covered(builder, host) => continue,

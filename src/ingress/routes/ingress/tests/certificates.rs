@@ -99,3 +99,33 @@ fn resolved_names_and_client_cas_are_bounded() {
         cluster.compile().expect(&[("https://a.test/", expected)]);
     }
 }
+
+#[test]
+fn a_tenant_does_not_choose_the_resolver_of_another() {
+    let acme = json!({"acme": {"email": "a@home.test"}});
+    for (resolvers, chosen, orders) in
+        [(json!({"le": acme}), "le", 1), (json!({"le": acme, "staging": acme}), "staging", 2)]
+    {
+        let mut cluster = cluster(json!({"certificatesResolvers": resolvers}));
+        let ingress = rule("b.home.test/=web").traefik("router.tls.certresolver", chosen);
+        cluster.ingress("b/web", ingress.traefik("router.tls.domains.0.main", "*.home.test"));
+        let secret = cluster.compile().0.certificates[0].secret.to_string();
+        cluster.certificate(&secret, "*.home.test");
+        cluster.ingress("a/web", rule("a.home.test/=web").traefik("router.tls.certresolver", "le"));
+        assert_eq!(wanted(&cluster), ["kube-system a.home.test", "kube-system *.home.test"][2 - orders..]);
+    }
+}
+
+#[test]
+fn the_previous_certificate_of_a_secret_is_offered_after_the_current_one() {
+    let pems = ["new.test", "old.test"].map(|host| {
+        let made = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
+        [made.cert.pem(), made.signing_key.serialize_pem()]
+    });
+    let members = crate::tls::CURRENT.into_iter().chain(crate::tls::PREVIOUS);
+    let mut cluster = Cluster::default();
+    cluster.secret("a/key", &Vec::from_iter(members.zip(pems.iter().flatten().map(String::as_str))));
+    let served = cluster.ingress("a/web", rule("old.test/=web").tls("key", &["new.test", "old.test"])).compile();
+    let chains = Vec::from_iter(served.site(443, "old.test").unwrap().certificates.iter().map(|it| &it.chain[..]));
+    assert_eq!(chains, [pems[0][0].as_bytes(), pems[1][0].as_bytes()]);
+}
