@@ -22,6 +22,9 @@ pub(crate) struct Settings {
     pub trusted_proxies: Vec<String>,
     #[serde(default)]
     pub pod_ranges: Vec<String>,
+    /// Whether the node translates Services in netfilter, where the proxy can read the original destination.
+    #[serde(default)]
+    pub has_service_proxy: bool,
     pub cluster_dns: Vec<IpAddr>,
     pub cluster_domain: String,
 }

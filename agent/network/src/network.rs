@@ -213,6 +213,11 @@ impl Network {
         }
     }
 
+    /// Otherwise Services are left to a plug-in.
+    pub fn has_service_proxy(&self) -> bool {
+        self.inner.threads.proxy.is_some()
+    }
+
     /// The ranges of the pods of all nodes.
     pub fn cluster_cidrs(&self) -> &[IpNet] {
         &self.inner.config.cluster_cidrs

@@ -9,6 +9,8 @@ use coracle_routes::cluster::EntryPoint;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use ipnet::IpNet;
+use nix::sys::socket::{getsockopt, sockopt};
+use tokio::net::TcpStream;
 
 use crate::Proxy;
 use crate::headers::split_authority;
@@ -27,7 +29,19 @@ pub(crate) struct Entrance {
     pub is_replaced: AtomicBool,
 }
 
+/// Ports that clients outside the cluster reach only through a Service.
+#[derive(Default)]
+pub(crate) struct PrivatePorts {
+    ports: Vec<u16>,
+    pods: Vec<IpNet>,
+}
+
 impl Proxy {
+    /// Closes `ports` to all but nodes, `pods`, and connections whose destination port the kernel has translated.
+    pub fn set_private_ports(&self, ports: Vec<u16>, pods: Vec<IpNet>) {
+        *self.0.private_ports.write() = PrivatePorts { ports, pods };
+    }
+
     /// Replaces the entry points. Each comes with the only peers besides nodes that may connect to it, or `None` for all.
     pub fn set_entry_points(&self, entries: Vec<(EntryPoint, Option<Vec<IpNet>>)>) {
         let mut current = self.0.entrances.write();
@@ -43,6 +57,23 @@ impl Proxy {
 }
 
 impl Shared {
+    /// Whether a client outside the cluster has connected to a private port itself.
+    pub(crate) fn bypasses_service(&self, port: u16, stream: &TcpStream, peer: IpAddr) -> bool {
+        let private = self.private_ports.read();
+        if !private.ports.contains(&port) || contains(&private.pods, peer) || self.is_node(peer) {
+            return false;
+        }
+        let original = match peer {
+            IpAddr::V4(_) => getsockopt(stream, sockopt::OriginalDst).map(|address| address.sin_port),
+            IpAddr::V6(_) => getsockopt(stream, sockopt::Ip6tOriginalDst).map(|address| address.sin6_port),
+        };
+        original.map_or(port, u16::from_be) == port
+    }
+
+    fn is_node(&self, peer: IpAddr) -> bool {
+        peer.is_loopback() || self.resolver.nodes.has(peer)
+    }
+
     pub(crate) fn entrance(&self, port: u16) -> Option<Arc<Entrance>> {
         self.entrances.read().iter().find(|entrance| entrance.entry.port == port).cloned()
     }
@@ -60,9 +91,7 @@ impl Connection {
 
 impl Entrance {
     pub(crate) fn admits(&self, shared: &Shared, peer: IpAddr) -> bool {
-        self.sources
-            .as_ref()
-            .is_none_or(|it| contains(it, peer) || peer.is_loopback() || shared.resolver.nodes.has(peer))
+        self.sources.as_ref().is_none_or(|it| contains(it, peer) || shared.is_node(peer))
     }
 
     /// Whether a peer is named as a proxy. Trusting everyone names none.

@@ -10,7 +10,7 @@ use coracle_routes::table::{Change, Target};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
-use crate::entrance::Entrance;
+use crate::entrance::{Entrance, PrivatePorts};
 use crate::filters::{Limiter, MAX_MIRRORS, Passwords};
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -28,6 +28,7 @@ pub(crate) struct Shared {
     pub options: Options,
     router: RwLock<Arc<Router>>,
     pub entrances: RwLock<Vec<Arc<Entrance>>>,
+    pub private_ports: RwLock<PrivatePorts>,
     linked: Mutex<Linked>,
     pub registry: Mutex<Registry>,
     pub resolver: Resolver,
@@ -58,6 +59,7 @@ impl Proxy {
         Self(Arc::new(Shared {
             router: RwLock::default(),
             entrances: RwLock::default(),
+            private_ports: RwLock::default(),
             linked: Mutex::default(),
             registry: Mutex::default(),
             resolver: Resolver::new(&options),

@@ -6,6 +6,7 @@ use super::{HOST, SHOP, output, via, wait_for};
 use crate::cluster::hosts::{Cluster, Role};
 
 const ADDRESS: &str = "10.80.0.205";
+const INTERNAL: &str = "10.80.0.206";
 
 #[test]
 fn the_values_of_traefiks_chart_apply_until_a_real_traefik_takes_its_service() {
@@ -19,8 +20,9 @@ fn the_values_of_traefiks_chart_apply_until_a_real_traefik_takes_its_service() {
     let metadata = json!({"namespace": "kube-system", "name": "traefik"});
     let configure = |more: &str| {
         let values = format!(
-            "ports: {{web: {{redirectTo: websecure}}, extra: {{port: 8081, exposedPort: 81, expose: true}}}}\n\
-             service:\n  spec: {{loadBalancerIP: {ADDRESS}}}\n{more}"
+            "ports: {{web: {{redirectTo: websecure}}, extra: {{port: 8081, exposedPort: 81, expose: true}}, \
+             lan: {{port: 65100, exposedPort: 80, expose: {{lan: true}}}}}}\n\
+             service:\n  spec: {{loadBalancerIP: {ADDRESS}}}\n  additionalServices: {{lan: {{loadBalancerIP: {INTERNAL}}}}}\n{more}"
         );
         let config = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChartConfig", "metadata": metadata, "spec": {"valuesContent": values}});
         cluster.apply(0, &config.to_string());
@@ -31,6 +33,8 @@ fn the_values_of_traefiks_chart_apply_until_a_real_traefik_takes_its_service() {
     wait_for("Hello from shop", || get(ADDRESS, 81));
     wait_for(&format!("https://{HOST}/?b"), || get(ADDRESS, 80));
     wait_for(ADDRESS, || kubectl("get ingress shop"));
+    wait_for("Hello from shop", || get(INTERNAL, 80));
+    assert!(get(&node, 65100).unwrap_err().contains("curl: (5"));
 
     configure("broken: [");
     wait_for("the previous values apply", findings);

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use coracle_apimachinery::address::parse_ip;
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::json::items;
 use coracle_common::ingress::{NAMESPACE, SERVICE};
-use coracle_routes::cluster::{EntryPoint, services};
+use coracle_routes::cluster::{EntryPoint, NAME, PRIVATE_PORTS_START, services};
 use coracle_routes::gateway::SERVICE_LABEL;
 use coracle_routes::table::Origin;
 use coracle_routes::{Kind, Objects};
@@ -32,6 +33,29 @@ pub(super) fn after(objects: &Objects, changed: &BTreeSet<Origin>) -> Option<BTr
         }
     }
     Some(all)
+}
+
+/// The ports behind the own addresses of Gateways and entry points, which the shared addresses must not lead to.
+pub(super) fn private_ports(objects: &Objects) -> Vec<u16> {
+    if !objects.cluster().is_on(WiderDefault::SeparateEntrances) {
+        return Vec::new();
+    }
+    let entries = objects.cluster().all_entry_points.iter().filter(|entry| entry.port != entry.public);
+    let mut ports: Vec<u16> = entries.map(|entry| entry.port).filter(|port| *port >= PRIVATE_PORTS_START).collect();
+    for service in services::leading(objects) {
+        // With this policy, a node without a proxy translates the port and passes the connection on from its own address.
+        if service["metadata"]["name"] == NAME || service["spec"]["externalTrafficPolicy"] == "Cluster" {
+            let targets = services::targets(objects, service);
+            ports.retain(|port| targets.iter().all(|(_, target)| target != port));
+        }
+    }
+    let names = objects.names(Kind::Service).filter(|name| name.namespace == NAMESPACE);
+    let all = names.filter_map(|name| objects.get(Kind::Service, name));
+    for service in all.filter(|it| !it["metadata"]["labels"][SERVICE_LABEL].is_null()) {
+        let translated = items(&service["spec"]["ports"]).filter(|port| port["port"] != port["targetPort"]);
+        ports.extend(translated.filter_map(|port| u16::try_from(port["targetPort"].as_u64()?).ok()));
+    }
+    ports
 }
 
 /// Passes the entry points to the proxy. Pods may connect to all of them.

@@ -36,6 +36,7 @@ struct Process {
     proxy: Proxy,
     compiler: Compiler,
     pod_ranges: Vec<String>,
+    has_service_proxy: bool,
     release_memory: fn(),
     agent: Option<Link>,
     feed: Option<Lines<BufReader<UnixStream>>>,
@@ -73,6 +74,7 @@ pub(super) async fn run(launch: Launch, inherited: Inherited, release_memory: fn
         proxy,
         compiler: Compiler::new(coracle_routes::Options { cluster_domain: settings.cluster_domain }),
         pod_ranges: settings.pod_ranges,
+        has_service_proxy: settings.has_service_proxy,
         release_memory,
         agent: None,
         feed: None,
@@ -200,6 +202,10 @@ impl Process {
         if let Some(addresses) = frontends::after(&self.mirror.objects, &changes.objects) {
             self.proxy.set_frontends(addresses);
             frontends::set_entry_points(&self.proxy, &self.mirror.objects, &self.pod_ranges);
+            if self.has_service_proxy {
+                let pods = self.pod_ranges.iter().filter_map(|range| range.parse().ok());
+                self.proxy.set_private_ports(frontends::private_ports(&self.mirror.objects), pods.collect());
+            }
         }
         let (lost, others): (Vec<_>, Vec<_>) = changes.endpoints.into_iter().partition(|(_, list)| list.is_empty());
         others.into_iter().for_each(|(target, addresses)| self.proxy.set_endpoints(&target, addresses));

@@ -208,6 +208,7 @@ impl Supervisor {
             proxy_protocol_from: own.proxy_protocol_from.iter().map(ToString::to_string).collect(),
             trusted_proxies: own.trusted_proxies.iter().map(ToString::to_string).collect(),
             pod_ranges: self.config.network.cluster_cidrs().iter().map(ToString::to_string).collect(),
+            has_service_proxy: self.config.network.has_service_proxy(),
             cluster_dns: self.config.cluster_dns.clone(),
             cluster_domain: self.config.cluster_domain.clone(),
         }

@@ -108,7 +108,7 @@ fn dispatch(listener: &Arc<Listener>, own: &Arc<Worker>, stream: TcpStream, peer
     let shared = &listener.shared;
     let worker = shared.workers.choose().unwrap_or_else(|_| own.clone());
     let entrance = shared.entrance(listener.port).unwrap_or_default();
-    if !entrance.admits(shared, peer) {
+    if !entrance.admits(shared, peer) || shared.bypasses_service(listener.port, &stream, peer) {
         return;
     }
     let client = client_key(&shared.options, peer).filter(|_| !entrance.stands_for_many(peer));

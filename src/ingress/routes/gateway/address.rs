@@ -19,7 +19,7 @@ use super::api;
 use super::condition::Fault;
 use super::spec::{self, Gateway};
 use crate::cluster;
-use crate::objects::{Kind, Objects};
+use crate::objects::{Kind, Objects, annotation};
 use crate::resolve::port_number;
 use crate::table::Name;
 
@@ -30,6 +30,8 @@ pub const SERVICE_NAMESPACE: &str = "kube-system";
 /// Names the Gateway for people; a label's value is too short.
 const GATEWAY_ANNOTATION: &str = "coracle.io/gateway";
 const REQUEST_ANNOTATIONS: [&str; 2] = ["metallb.io/loadBalancerIPs", "kube-vip.io/loadbalancerIPs"];
+/// The ends of the annotations with which MetalLB, PureLB and Cilium give Services of equal values one address.
+const SHARING_KEYS: [&str; 2] = ["/allow-shared-ip", "/sharing-key"];
 const SEPARATE: &str = "its name, class or infrastructure calls for its own address";
 /// Above the node ports and Linux's default range for outgoing connections.
 pub(crate) const PRIVATE_PORTS: RangeInclusive<u16> = 61000..=65535;
@@ -92,6 +94,12 @@ pub(super) fn assigned(objects: &Objects, gateway: &Gateway<'_>) -> Result<Vec<I
     }
     let name = service_name(gateway);
     let Some(service) = objects.get(Kind::Service, &name) else {
+        if let Some((address, holder)) = taken_address(objects, gateway) {
+            return Err(Fault::new(
+                "AddressNotUsable",
+                format!("{address} belongs to Service {holder}; request another"),
+            ));
+        }
         let mut message =
             "an address for one Gateway must come from --loadbalancer-pool, or with --disable servicelb from MetalLB"
                 .to_owned();
@@ -100,12 +108,42 @@ pub(super) fn assigned(objects: &Objects, gateway: &Gateway<'_>) -> Result<Vec<I
         }
         return Err(Fault::new(reason, message));
     };
-    let entries = items(&service["status"]["loadBalancer"]["ingress"]);
-    let addresses: Vec<_> = entries.filter_map(|entry| parse_ip(text(entry, "ip"))).collect();
+    let addresses = received_by(service);
     if addresses.is_empty() || !requested.iter().all(|address| addresses.contains(address)) {
         return Err(Fault::new(reason, format!("Service {name} has not received the address; see its events")));
     }
     Ok(addresses)
+}
+
+/// A requested address that belongs to the cluster's own Services or to another namespace's Gateway, and its Service. Other load
+/// balancers see them all in one namespace, and kube-vip gives an address to every Service that requests it.
+fn taken_address<'a>(objects: &'a Objects, gateway: &Gateway<'_>) -> Option<(IpAddr, &'a Name)> {
+    let mut wanted = requested_by(&service(gateway, &requested(&gateway.spec).ok()?, Vec::new()));
+    let own = objects.get(Kind::Service, &service_name(gateway)).map(received_by).unwrap_or_default();
+    wanted.retain(|address| !own.contains(address));
+    wanted.first()?;
+    objects.names(Kind::Service).filter(|name| name.namespace == SERVICE_NAMESPACE).find_map(|name| {
+        let other = objects.get(Kind::Service, name)?;
+        let held = match annotation(other, GATEWAY_ANNOTATION).and_then(|it| it.split_once('/')) {
+            Some((namespace, _)) if namespace == gateway.name.namespace => return None,
+            Some(_) => received_by(other),
+            None => [received_by(other), requested_by(other)].concat(),
+        };
+        Some((held.into_iter().find(|address| wanted.contains(address))?, name))
+    })
+}
+
+fn requested_by(service: &Value) -> Vec<IpAddr> {
+    let annotations = service["metadata"]["annotations"].as_object().into_iter().flatten();
+    let lists =
+        annotations.filter(|(key, _)| cluster::services::selects_address(key)).filter_map(|(_, it)| it.as_str());
+    let entries = lists.flat_map(|list| list.split(',')).chain([text(&service["spec"], "loadBalancerIP")]);
+    // kube-vip takes 0.0.0.0 as a request for DHCP.
+    entries.filter_map(|entry| parse_ip(entry.trim())).filter(|address| !address.is_unspecified()).collect()
+}
+
+fn received_by(service: &Value) -> Vec<IpAddr> {
+    items(&service["status"]["loadBalancer"]["ingress"]).filter_map(|entry| parse_ip(text(entry, "ip"))).collect()
 }
 
 /// For a Gateway that an upgrade has left on the shared addresses.
@@ -143,6 +181,7 @@ pub fn wanted_services(
         let requested = requested(&gateway.spec).unwrap_or_default();
         if !is_one_per_family(&requested)
             || !requested.iter().all(|address| pool.is_none_or(|pool| pool.contains(*address)))
+            || (pool.is_none() && taken_address(objects, gateway).is_some())
         {
             continue;
         }
@@ -176,6 +215,11 @@ fn allocate(used: &mut BTreeSet<u16>) -> Option<u16> {
 fn service(gateway: &Gateway<'_>, requested: &[IpAddr], ports: Vec<Value>) -> Value {
     let mut labels = gateway.spec.infrastructure.labels.cloned().unwrap_or_default();
     let mut annotations = gateway.spec.infrastructure.annotations.cloned().unwrap_or_default();
+    for (_, value) in annotations.iter_mut().filter(|(key, _)| SHARING_KEYS.iter().any(|end| key.ends_with(end))) {
+        if let Some(key) = value.as_str().filter(|key| !key.is_empty() && gateway.name.namespace != SERVICE_NAMESPACE) {
+            *value = format!("{}/{key}", gateway.name.namespace).into();
+        }
+    }
     labels.insert(SERVICE_LABEL.to_owned(), "true".into());
     annotations.insert(GATEWAY_ANNOTATION.to_owned(), gateway.name.to_string().into());
     if !requested.is_empty() {

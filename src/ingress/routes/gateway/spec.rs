@@ -140,7 +140,7 @@ fn check(gateway: &api::Gateway<'_>) -> Result<(), Fault> {
         let message = "spec.infrastructure.parametersRef: this controller takes no parameters; remove the field";
         return Err(Fault::new("InvalidParameters", message));
     }
-    // It would restrict only the Gateway's own address, while its private ports are open on the nodes' addresses.
+    // It would restrict only the Gateway's own address, while its private ports can be open on the nodes' addresses.
     if infrastructure.annotations.is_some_and(|all| all.contains_key(SOURCE_RANGES_ANNOTATION)) {
         let message = format!("{SOURCE_RANGES_ANNOTATION} is not supported; give the routes an ipAllowList Middleware");
         return Err(Fault::new("Invalid", message));

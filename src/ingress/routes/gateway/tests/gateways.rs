@@ -175,3 +175,26 @@ fn listeners_and_routes_do_not_copy_the_namespaces_that_a_gateway_shares_with() 
     });
     assert!(Arc::ptr_eq(&one.claims[0].shared_with, &two.claims[0].shared_with));
 }
+
+#[test]
+fn a_gateway_neither_takes_nor_shares_the_address_of_another_namespace() {
+    const SHARING: &str = "metallb.io/allow-shared-ip";
+    let mut world = World::new();
+    world.put(Kind::Settings, "kube-system/traefik", crate::cluster::of_new_cluster(&json!({})));
+    world.put(Kind::Service, "kube-system/traefik", json!({"spec": {"loadBalancerIP": "192.0.2.1"}}));
+    let spec = |address: &str| {
+        let annotations = json!({"metallb.io/loadBalancerIPs": address, SHARING: "key"});
+        json!({"infrastructure": {"annotations": annotations}, "listeners": [http("l", 80, None)]})
+    };
+    world.gateway("a/edge", spec("192.0.2.2"));
+    let mut service = wanted_services(&world.objects, &BTreeMap::new(), None).remove(0);
+    assert_eq!(service["metadata"]["annotations"][SHARING], "a/key");
+    service["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.2"}]}});
+    let name = format!("kube-system/{}", text(&service["metadata"], "name"));
+    world.put(Kind::Service, &name, service);
+    for (address, services) in [("192.0.2.1", 1), ("192.0.2.2", 1), ("192.0.2.3", 2)] {
+        world.gateway("b/edge", spec(address));
+        assert_eq!(wanted_services(&world.objects, &BTreeMap::new(), None).len(), services, "{address}");
+        assert_eq!(world.status(Kind::Gateway, "b/edge").to_string().contains("belongs to Service"), services == 1);
+    }
+}
