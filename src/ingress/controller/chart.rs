@@ -57,7 +57,7 @@ pub(crate) fn notices(objects: &Objects, balancer: Balancer, refusal: &str) -> V
     );
     add("IgnoredValues", "these values have no effect on the built-in proxy", text(object, "ignored"), None);
     if balancer == Balancer::Nodes {
-        let remedy = "set loadbalancer-pool, or for MetalLB or kube-vip add servicelb to --disable";
+        let remedy = "set loadbalancer-pool, install MetalLB, or for kube-vip add servicelb to --disable";
         add(
             "NoAddress",
             "these Services need an address of their own",
