@@ -51,7 +51,7 @@ pub(super) fn files(traits: &Traits, instance: &Instance) -> io::Result<Vec<File
     let is_foreign = |path: PathBuf| path.metadata().is_ok() && !is_ours(&path);
     let has_loopback = traits.cni_bin_dirs.iter().any(|folder| is_foreign(folder.join(LOOPBACK)));
     let names = [PLUGIN].into_iter().chain((!has_loopback).then_some(LOOPBACK));
-    let folder = traits.cni_bin_dirs.first().ok_or(io::ErrorKind::NotFound)?;
+    let folder = delegate::writable_folder(&traits.cni_bin_dirs).ok_or(io::ErrorKind::NotFound)?;
     let programs = names.map(|name| File { path: folder.join(name), text: script.clone(), mode: 0o755 });
     let plugin = json!({"type": PLUGIN, "socket": instance.run_dir().join(SOCKET)});
     let text = json!({"cniVersion": "0.3.1", "name": "coracle", "plugins": [plugin]}).to_string();

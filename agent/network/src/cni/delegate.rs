@@ -32,6 +32,16 @@ pub fn script() -> io::Result<String> {
     Ok(format!("#!/bin/sh\nexec '{}' {PLUGIN}\n", program.replace('\'', r"'\''")))
 }
 
+/// The folder for the plug-in's program: the first that is not on a read-only file system, such as Nix's store, or else the first.
+#[must_use]
+pub fn writable_folder(folders: &[PathBuf]) -> Option<&PathBuf> {
+    let is_writable = |folder: &&PathBuf| {
+        let existing = folder.ancestors().find(|path| path.exists());
+        existing.is_some_and(|path| path.is_dir() && nix::unistd::access(path, nix::unistd::AccessFlags::W_OK).is_ok())
+    };
+    folders.iter().find(is_writable).or(folders.first())
+}
+
 /// The socket of a sandbox, which is removed with this value.
 pub(crate) struct SocketFile(pub PathBuf);
 
@@ -120,7 +130,8 @@ impl Cni {
         for folder in all.iter().filter(|folder| folder.is_dir() && !folder.starts_with("/usr")) {
             is_installed |= self.write(folder.join(PLUGIN), &script, 0o755).is_ok();
         }
-        all.first().filter(|_| !is_installed).map_or(Ok(()), |first| self.write(first.join(PLUGIN), &script, 0o755))
+        let fallback = writable_folder(all).filter(|_| !is_installed);
+        fallback.map_or(Ok(()), |folder| self.write(folder.join(PLUGIN), &script, 0o755))
     }
 
     fn write(&self, path: PathBuf, text: &str, mode: u32) -> Result<(), NetworkError> {
@@ -161,4 +172,15 @@ fn published(folder: &Path) -> String {
 
 fn is_listed(list: &str, path: &Path) -> bool {
     list.lines().any(|line| Path::new(line) == path)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_folder_that_cannot_be_written_is_passed_over() {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::write(root.path().join("file"), "").unwrap();
+        let folders = ["file/bin", "new/bin"].map(|name| root.path().join(name));
+        assert_eq!(super::writable_folder(&folders), Some(&folders[1]));
+    }
 }
