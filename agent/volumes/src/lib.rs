@@ -12,6 +12,7 @@
 //! | [`record`] | the record of each volume on disk: one line for each kind |
 //! | [`empty_dir`] | scratch space on disk or in memory |
 //! | [`host_path`] | files and folders of the node |
+//! | [`k3s_paths`] | hostPaths that name k3s's files |
 //! | [`image`] | the files of an image |
 //! | [`projection`] | files of configMap, secret, downwardAPI and projected volumes |
 //! | [`local`], [`nfs`] | PersistentVolumes: folders of the node, exports of NFS servers |
@@ -46,6 +47,7 @@ pub mod env_file;
 pub mod host;
 pub mod host_path;
 pub mod image;
+pub mod k3s_paths;
 pub mod local;
 pub mod local_path;
 pub mod memory_share;

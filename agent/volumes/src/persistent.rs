@@ -138,7 +138,8 @@ async fn record(
         return Err(VolumeError::Unsupported(format!("volumeMode Block of persistent volume {name:?}")));
     }
     let options = spec.mount_options.clone().filter(|_| !block).unwrap_or_default();
-    if let Some(source) = spec.host_path {
+    if let Some(mut source) = spec.host_path {
+        source.path = super::k3s_paths::resolve(host, source.path)?;
         return Ok(Record::HostPath(HostPath { source, read_only, options }));
     }
     if let Some(source) = spec.local {

@@ -196,7 +196,8 @@ impl PodVolumes {
             let projection = Projection::new(files_dir(host, pod, volume), group, files);
             return Ok(Record::Projection(projection.in_memory(volume.config_map.is_none())));
         }
-        if let Some(source) = volume.host_path.clone() {
+        if let Some(mut source) = volume.host_path.clone() {
+            source.path = super::k3s_paths::resolve(host, source.path)?;
             return Ok(Record::HostPath(HostPath { source, read_only: false, options: Vec::new() }));
         }
         if let Some(source) = &volume.empty_dir {
