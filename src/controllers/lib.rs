@@ -75,6 +75,8 @@ pub struct Settings {
     pub cluster_cidrs: Vec<IpNet>,
     /// How large those of nodes are.
     pub node_mask_sizes: NodeMaskSizes,
+    /// Ranges of Services, of which no node gets a part.
+    pub service_cidrs: Vec<IpNet>,
     /// When a silent node is NotReady.
     pub node_monitor: NodeMonitor,
     /// How many ended pods are kept.
@@ -103,7 +105,7 @@ pub fn start(term: &Term, settings: &Settings) {
     garbage::start(term, &discovery);
     autoscaler::start(term, &discovery);
     node::start(term, settings.node_monitor);
-    nodecidr::start(term, &settings.cluster_cidrs, settings.node_mask_sizes);
+    nodecidr::start(term, &settings.cluster_cidrs, &settings.service_cidrs, settings.node_mask_sizes);
     eviction::start(term);
     podgc::start(term, settings.terminated_pods_kept);
     job::start(term);

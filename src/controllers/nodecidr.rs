@@ -31,13 +31,13 @@ impl Default for NodeMaskSizes {
 }
 
 /// Starts the loop, unless the cluster has no ranges.
-pub fn start(term: &Term, cluster: &[IpNet], masks: NodeMaskSizes) {
+pub fn start(term: &Term, cluster: &[IpNet], services: &[IpNet], masks: NodeMaskSizes) {
     if cluster.is_empty() {
         return;
     }
     let queue = Arc::new(Queue::default());
     let nodes = term.informers.of(&NODES);
-    let assigned: Arc<Mutex<Assigned>> = Arc::new(Mutex::new(Assigned { masks, ..Assigned::default() }));
+    let assigned: Arc<Mutex<Assigned>> = Arc::new(Mutex::new(Assigned::new(masks, services)));
     let subscriptions = vec![follow_ranges(&nodes, assigned.clone()), enqueue_self(&queue, &nodes)];
     let api = term.api("node-controller");
     let reconcile = Arc::new(NodeCidrs {
@@ -61,6 +61,13 @@ struct Assigned {
 }
 
 impl Assigned {
+    /// The ranges of Services may lie inside the cluster's, so they are held under a name that no node has.
+    fn new(masks: NodeMaskSizes, services: &[IpNet]) -> Self {
+        let mut assigned = Assigned { masks, ..Assigned::default() };
+        assigned.observe(&Key::new("", ""), &[], Some(services));
+        assigned
+    }
+
     /// Takes in the ranges of a node before and after a change; `None` when it is gone.
     fn observe(&mut self, node: &Key, old: &[IpNet], new: Option<&[IpNet]>) {
         let is_settled = new.is_none_or(|ranges| !ranges.is_empty());

@@ -77,6 +77,7 @@ impl Cluster {
         let client_for = move |user: &str| client(&server, Identity::task(user));
         let settings = Settings {
             cluster_cidrs: vec!["10.42.0.0/16".parse().unwrap()],
+            service_cidrs: Vec::new(),
             node_mask_sizes: coracle_controllers::NodeMaskSizes::default(),
             root_ca_pem: tokio::sync::watch::channel("PEM".into()).1,
             node_monitor: coracle_controllers::NodeMonitor::default(),

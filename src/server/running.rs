@@ -193,6 +193,7 @@ impl Running {
         settings::remember_kubeconfig(&settings)?;
         let wanted = coracle_controllers::Settings {
             cluster_cidrs: settings.cluster_cidr.clone(),
+            service_cidrs: settings.service_cidr.clone(),
             node_mask_sizes: settings.node_mask_sizes,
             root_ca_pem: cluster.keyring.root_ca.subscribe(),
             node_monitor: settings.node_monitor,

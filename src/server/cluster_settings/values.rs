@@ -20,7 +20,9 @@ pub fn conflicts(settings: &Agreement) -> Vec<String> {
     let (pods, services) = (&settings.cluster_cidr, &settings.service_cidr);
     let mut faults = Vec::new();
     for (pods, services) in pods.iter().flat_map(|pods| services.iter().map(move |services| (pods, services))) {
-        if pods.contains(services) || services.contains(pods) {
+        // k3s's manual long had 2001:cafe:42:1::/112 inside 2001:cafe:42::/56. Nodes get the other parts.
+        let leaves_room = pods.addr().is_ipv6() && pods.prefix_len() < settings.node_cidr_mask_size_ipv6;
+        if (pods.contains(services) && !leaves_room) || services.contains(pods) {
             faults.push(format!(
                 "--cluster-cidr {pods} and --service-cidr {services} overlap; choose two separate ranges"
             ));

@@ -135,6 +135,7 @@ async fn start() -> (Client, Client, watch::Sender<bool>) {
         Context { client_for: Arc::new(move |_: &str| own.clone()), leadership, shutdown: Default::default() };
     let settings = Settings {
         cluster_cidrs: Vec::new(),
+        service_cidrs: Vec::new(),
         node_mask_sizes: Default::default(),
         node_monitor: coracle_controllers::NodeMonitor::default(),
         terminated_pods_kept: 100,
