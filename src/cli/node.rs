@@ -58,6 +58,10 @@ pub struct NodeArgs {
     /// File containing the join token
     #[arg(long, env = "CORACLE_TOKEN_FILE", value_name = "FILE", help_heading = "Cluster")]
     pub token_file: Option<PathBuf>,
+    /// Port on 127.0.0.1 at which this node relays to the API; 0 for none (default: 6444 with --flannel-backend none or
+    /// without kube-proxy)
+    #[arg(long, env = "CORACLE_LB_SERVER_PORT", value_name = "PORT", help_heading = "Cluster")]
+    pub lb_server_port: Option<u16>,
     /// Name of this node (default: its registered name, else the host name)
     #[arg(long, env = "CORACLE_NODE_NAME", value_name = "NAME", help_heading = "Node")]
     pub node_name: Option<String>,
@@ -265,6 +269,7 @@ impl NodeArgs {
                 kubelet: self.kubelet_bind_address.or(disabled("metrics-server").then_some(IpAddr::from([0u8; 4]))),
                 ..Default::default()
             },
+            local_api_port: self.lb_server_port.or((!super::k3s::defaults::apply(&self.data_dir)).then_some(0)),
             logs,
             images,
             dns: !disabled("coredns"),

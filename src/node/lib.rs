@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`clock`] | persists the last known time, and reports a wrong system clock |
 //! | [`disk`] | the reserve, and recovery from a full or read-only disk |
+//! | [`local_api`] | the API on a loopback port of the node |
 //! | [`lock`] | one process for each data folder |
 //! | [`metrics`] | the metrics common to servers and agents |
 //! | [`process`] | resource limits and restart of this process |
@@ -18,6 +19,7 @@
 
 pub mod clock;
 pub mod disk;
+pub mod local_api;
 pub mod lock;
 pub mod metrics;
 pub mod process;
@@ -106,6 +108,8 @@ pub struct NodeSettings {
     pub kubelet_root: Option<PathBuf>,
     /// Where the metrics ports accept any client.
     pub metrics: opening::Addresses,
+    /// The loopback port of the API; 0 for none.
+    pub local_api_port: Option<u16>,
     /// Where containers log.
     pub logs: LogOptions,
     /// Where images come from and when they go.
@@ -263,6 +267,7 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     let (servers, keys) = (membership.servers.clone(), membership.keys.clone());
     let pool = Pool::new(servers.clone());
     let client = pool.client();
+    local_api::start(settings.node.local_api_port, &config, local_api::Upstream::Pool(pool.clone()), &shutdown);
     tasks.spawn(Task::ServerPool.observing(&shutdown).run((pool, shutdown.clone()), |(pool, stop)| pool.run(stop)));
     let changed = CancellationToken::new();
     let arguments =

@@ -21,6 +21,7 @@ use coracle_host::key_generation::KeyGeneration;
 use coracle_host::secret_file::Seal;
 use coracle_kubelet::AgentConfig;
 use coracle_kubelet::node::address::ServerAddress;
+use coracle_node::local_api::{self, Upstream};
 use coracle_node::metrics::opening;
 use coracle_system_controllers::objects::get;
 use coracle_tasks::Task;
@@ -72,6 +73,8 @@ pub async fn run(
     let client = coracle_apiserver::client(api, Identity::node(&settings.node.name));
     let (link, listener) = coracle_common::link::node_link();
     opening::start_node(&settings.node, &config, link.clone(), &client, Some(&security.keys), shutdown);
+    let upstream = Upstream::Own((settings.bind_address, settings.port).into());
+    local_api::start(settings.node.local_api_port, &config, upstream, shutdown);
     let _registration = api.links().register(&settings.node.name, link);
     let keys = KeyGeneration::default();
     let servers = other_servers(&config, &security.keys, &keys, own, shutdown)

@@ -101,6 +101,19 @@ impl Dialer {
         &self.identity
     }
 
+    /// A connection to `address` for a client that speaks TLS itself.
+    pub(super) async fn dial_tcp(&self, address: &str) -> std::io::Result<TcpStream> {
+        let mut outcome = Err(std::io::ErrorKind::NotFound.into());
+        for ip in self.resolver.resolve(address).await.map_err(std::io::Error::other)? {
+            let connected = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(ip)).await;
+            outcome = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+
     /// A connection to `address` (`host:port`) after its handshake.
     ///
     /// # Errors

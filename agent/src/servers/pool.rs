@@ -22,10 +22,12 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{Backoff, Client, WaitForServer};
 use coracle_apimachinery::error_chain::explain;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use http::{Method, Request, Response};
 use hyper::body::Incoming;
 use rand::seq::SliceRandom;
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -114,6 +116,20 @@ impl Pool {
             State::Connected(channel) => Some(channel.address.clone()),
             _ => None,
         }
+    }
+
+    /// A plain connection to the server in use, and a future that ends when the pool has moved to another.
+    ///
+    /// # Errors
+    /// No server is in use, or it does not accept the connection.
+    pub async fn connect_tcp(&self) -> std::io::Result<(TcpStream, BoxFuture<'static, ()>)> {
+        let address = self.server().ok_or(std::io::ErrorKind::NotConnected)?;
+        let stream = self.inner.servers.dialer.dial_tcp(&address).await?;
+        let mut state = self.inner.state.subscribe();
+        let replaced = async move {
+            let _ = state.wait_for(|state| matches!(state, State::Connected(other) if other.address != address)).await;
+        };
+        Ok((stream, Box::pin(replaced)))
     }
 
     async fn answer(self, request: Request<Body>) -> Result<Response<Body>, PoolError> {

@@ -8,6 +8,7 @@ use coracle_schema::yaml::{self, Content, Entry, Node};
 
 use super::sources::find_flag;
 use super::value::{Layer, Origin, Value};
+use crate::cli::k3s::keys;
 
 /// What the files hold.
 #[derive(Debug, Default)]
@@ -105,6 +106,9 @@ impl Files {
         for (line, item) in items.into_iter().filter(|(_, item)| !item.is_null()) {
             if let Content::Scalar { text, value } = &item.content {
                 values.push(Value { text: text.clone(), number: value.as_i64(), ..at(line) });
+            } else if find_flag(server, key).is_none() && keys::find(key).is_none() {
+                // It is reported as unknown, whatever its form.
+                values.push(at(line));
             } else {
                 let expected = "expected a value or a list of values, such as [a=1, b=2]";
                 self.faults

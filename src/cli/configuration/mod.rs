@@ -1,5 +1,5 @@
 //! What a server or an agent is started with. The command line wins over the environment, that over the drop-ins, and those over the
-//! configuration file; a list is replaced as a whole.
+//! configuration file; a list is replaced as a whole, except for the flags of components.
 //!
 //! | file | what it holds |
 //! | --- | --- |
@@ -26,13 +26,13 @@ use self::sources::{Environment, find_flag};
 use self::translate::{Fault, Translation};
 use self::value::{Layer, Origin, Value};
 use super::args::{CONFIG, Cli, Command, DATA_DIR};
-use super::k3s::{Class, keys};
+use super::k3s::{Class, defaults, keys};
 use super::node::NodeArgs;
 use super::{agent, node_identity, s3, settings};
 
 /// Flags that a machine can do without. A bad value stops a first start; on a member of a cluster it is a finding, so that a
 /// configuration that once started the machine always does.
-const DISPENSABLE: [&str; 33] = [
+const DISPENSABLE: [&str; 34] = [
     "airgap-extra-registry",
     "alsologtostderr",
     "api-audiences",
@@ -45,6 +45,7 @@ const DISPENSABLE: [&str; 33] = [
     "eviction-soft",
     "eviction-soft-grace-period",
     "kube-reserved",
+    "lb-server-port",
     "minimum-image-ttl-duration",
     "node-label",
     "node-monitor-grace-period",
@@ -136,8 +137,15 @@ impl Configuration {
             translation.note(&value, Class::Unsupported, "only the first YAML document of a file is read");
         }
         let mut settings = files.settings;
-        settings.extend(given);
-        let data_dir = last_path(&settings, "data-dir").unwrap_or_else(|| DATA_DIR.into());
+        let strongest = if given.contains_key("data-dir") { &given } else { &settings };
+        let data_dir = last_path(strongest, "data-dir").unwrap_or_else(|| DATA_DIR.into());
+        for (name, values) in given {
+            // As in k3s: one flag of a component must not cancel the others, such as its audit log.
+            let is_added = name.ends_with("-arg") && defaults::apply(&data_dir);
+            let known = settings.entry(name).or_default();
+            known.retain(|_| is_added);
+            known.extend(values);
+        }
         translation.run(&settings, &data_dir);
         let is_member = is_member(&data_dir);
         let (mut faults, mut dropped) = (Vec::new(), Vec::new());

@@ -320,3 +320,77 @@ fn forms_of_public_configurations_work_or_are_refused_before_the_start() {
     assert!(server("write-kubeconfig-mode: 420").err().unwrap().contains("write the mode in octal"));
     assert!(server("token: two words").err().unwrap().contains("a secret must not contain whitespace"));
 }
+
+#[test]
+fn an_unknown_name_is_a_finding_unless_it_is_a_misspelling() {
+    let machine =
+        Machine::with("disable-servicelb: true\netcd: {a: b}\ncluster_init: true\ndisable: [klipper, servicelb]");
+    machine.write("data/server/manifests/traefik.yaml.skip", "");
+    assert_eq!(machine.findings(Role::Server).unwrap().len(), 5);
+    assert!(!machine.server(&[], &[]).unwrap().service_lb);
+    for key in ["tls-sans", "secret-encryption", "encrypt-secrets", "Bind_Address", "tokn", "kube-apiserver-args"] {
+        assert!(server(&format!("{key}: x")).unwrap_err().contains("unknown key"), "{key}");
+    }
+    machine.write("data/server/manifests/app.yaml", "");
+    for flag in ["--disable=treafik", "--disable=app", "--disable=traefik servicelb"] {
+        assert!(machine.server(&[flag], &[]).unwrap_err().contains("no such component"), "{flag}");
+    }
+}
+
+const TEMPLATE: &str = r#"{{ template "base" . }}
+[plugins."io.containerd.grpc.v1.cri"]
+  device_ownership_from_security_context = true
+  cni = { bin_dir = "/nix/store/cni", conf_dir = "/etc/net.d" }
+[plugins."io.containerd.grpc.v1.cri".containerd]
+  default_runtime_name = "nvidia"
+  runtimes.nvidia.runtime_type = "io.containerd.runc.v2"
+  runtimes.nvidia.options = { BinaryName = "/opt/nvidia", SystemdCgroup = {{ .SystemdCgroup }} }
+  runtimes.sandboxed.runtime_type = "io.containerd.runsc.v1"
+  runtimes.kata.runtime_type = "io.containerd.kata.v2"
+"#;
+
+#[test]
+fn containerds_template_configures_the_runtime_and_yields_to_flags() {
+    let machine = Machine::with("");
+    machine.write("data/agent/etc/containerd/config.toml.tmpl", TEMPLATE);
+    let handlers = |flags: &[&str]| {
+        let found = machine.server(flags, &[]).unwrap().node.runtime.handlers;
+        format!("{} {:?}", found.default, found.programs)
+    };
+    assert_eq!(handlers(&[]), r#"nvidia {"nvidia": "/opt/nvidia", "sandboxed": "runsc"}"#);
+    let flags = ["--default-runtime=crun", "--runtime-handler=nvidia=/n"];
+    assert_eq!(handlers(&flags), r#"crun {"nvidia": "/n", "sandboxed": "runsc"}"#);
+    assert_eq!(handlers(&["--container-runtime-endpoint=/socket"]), " {}");
+    let node = machine.server(&[], &[]).unwrap().node;
+    assert!(node.nonroot_devices && node.cni.conf_dirs == [PathBuf::from("/etc/net.d")]);
+    assert_eq!(node.cni.bin_dirs[..2], ["/nix/store/cni", "/opt/cni/bin"].map(PathBuf::from));
+    let findings = machine.findings(Role::Agent).unwrap();
+    assert!(findings.len() == 1 && findings[0].contains("line 10: containerd.runtimes.kata"), "{findings:?}");
+
+    machine.write("data/agent/etc/containerd/config-v3.toml.tmpl", "imports = ['more/*.toml']");
+    let table = "[plugins.'io.containerd.cri.v1.runtime'.containerd]";
+    machine
+        .write("data/agent/etc/containerd/more/1.toml", &format!("{table}\nruntimes.runc.options.BinaryName = 'crun'"));
+    assert_eq!(handlers(&[]), r#"runc {"runc": "crun"}"#);
+    machine.write(
+        "data/agent/etc/containerd/config-v3.toml.d/1.toml",
+        &format!("{table}\ndefault_runtime_name = 'youki'"),
+    );
+    assert_eq!(handlers(&[]), r#"youki {"runc": "crun"}"#);
+}
+
+#[test]
+fn a_machine_of_an_earlier_release_keeps_its_defaults() {
+    for (is_new, expected) in [(true, ("nvidia", 7, None)), (false, ("", 110, Some(0)))] {
+        let machine = Machine::with("kubelet-arg: [max-pods=7]");
+        machine.write("data/agent/etc/containerd/config.toml.tmpl", TEMPLATE);
+        if is_new {
+            defaults::record(&machine.0.path().join("data"));
+        }
+        machine.write("data/server/admin.kubeconfig", "");
+        defaults::record(&machine.0.path().join("data"));
+        let node = machine.server(&["--kubelet-arg=v=1"], &[]).unwrap().node;
+        assert_eq!((node.runtime.handlers.default.as_str(), node.max_pods, node.local_api_port), expected);
+        assert_eq!(machine.findings(Role::Server).unwrap()[0].contains("touch"), !is_new);
+    }
+}

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::Arg;
+use coracle_server::cluster_settings::named::NONE;
+use coracle_server::join::agreement::CLUSTER_COMPONENTS;
+use coracle_volumes::k3s_paths::MARKER;
 
 use super::file::files_in;
 use super::sources::find_flag;
@@ -11,13 +14,15 @@ use super::value::{Layer, Origin, Value, is_list};
 use super::{Note, Role};
 use crate::cli::k3s::components::{self, Component};
 use crate::cli::k3s::keys::{self, Key, SERVERS_ONLY};
-use crate::cli::k3s::{Class, Meaning, kubelet_config};
-use crate::cli::node::ABSENT;
+use crate::cli::k3s::{Class, Meaning, containerd, defaults, kubelet_config};
+use crate::cli::node::{ABSENT, MACHINE_COMPONENTS, TRAEFIK};
 
 /// Flags that take a list as one text with commas.
 const RANGES: [&str; 2] = ["cluster-cidr", "service-cidr"];
 /// Keys of k3s for further ports of the API.
 const PORTS: [&str; 2] = ["advertise-port", "supervisor-port"];
+/// An unknown key with one of these words is an error, however it is spelled.
+const PROTECTIVE: [&str; 5] = ["admission", "audit", "auth", "encrypt", "oidc"];
 /// Where k3s looks for drop-ins of the kubelet's configuration, below the data folder.
 const KUBELET_DROP_INS: &str = "agent/etc/kubelet.conf.d";
 
@@ -65,13 +70,68 @@ impl<'a> Translation<'a> {
             values.retain(|value| !value.text.trim().is_empty());
             self.component(component, &values, data_dir);
         }
-        let disabled = self.flags.get("disable").cloned().unwrap_or_default();
-        for value in
-            disabled.iter().filter(|value| value.text != "metrics-server" && ABSENT.contains(&value.text.as_str()))
-        {
-            let named = Value { key: format!("disable {}", value.text), ..value.clone() };
-            self.note(&named, Class::Moot, "Coracle runs no pods for this component");
+        self.disabled(data_dir);
+        self.containerd(data_dir);
+    }
+
+    /// k3s takes any name in `disable`. One that may mean a component or a manifest is left for the check of the flag to refuse.
+    fn disabled(&mut self, data_dir: &Path) {
+        let manifests = data_dir.join("server/manifests");
+        let components = [&CLUSTER_COMPONENTS[..], &MACHINE_COMPONENTS, &[TRAEFIK, NONE, ""]].concat();
+        let mut values = self.flags.remove("disable").unwrap_or_default();
+        values.retain(|value| {
+            let name = value.text.as_str();
+            let named = Value { key: format!("disable {name}"), ..value.clone() };
+            let is_meant = components.iter().any(|known| name.split(' ').any(|word| resembles(word, known)))
+                || ["", ".yaml", ".yml", ".json"].iter().any(|end| manifests.join(format!("{name}{end}")).exists());
+            if ABSENT.contains(&name) {
+                if name != "metrics-server" {
+                    self.note(&named, Class::Moot, "Coracle runs no pods for this component");
+                }
+            } else if !is_meant {
+                self.note(&named, Class::Unsupported, "no component has this name; `coracle server --help` lists them");
+                return false;
+            }
+            true
+        });
+        for name in [TRAEFIK, "coredns", "local-storage"] {
+            let path = manifests.join(format!("{name}.yaml.skip"));
+            if path.exists() && values.iter().all(|value| value.text != name) {
+                let value = Value::new(&format!("skipping {name}"), "", Origin::File { path, line: 1 });
+                self.note(&value, Class::Unsupported, "the component is built in; list it in `disable`");
+            }
         }
+        self.flags.insert("disable".to_owned(), values);
+    }
+
+    /// containerd's configuration is the weakest source. As in k3s, it does not apply to an external runtime.
+    fn containerd(&mut self, data_dir: &Path) {
+        let paths = containerd::files(data_dir);
+        if paths.is_empty() || self.flags.contains_key("container-runtime-endpoint") {
+            return;
+        }
+        if !defaults::apply(data_dir) {
+            let reason = format!("it applies to this machine after `touch {}`", data_dir.join(MARKER).display());
+            // What k3s has left in its own folder was not meant for an earlier release.
+            for path in paths.into_iter().filter(|path| path.starts_with(data_dir)) {
+                self.note(&Value::new("containerd", "", Origin::File { path, line: 1 }), Class::Unsupported, &reason);
+            }
+            return;
+        }
+        let settings = containerd::read(&paths).unwrap_or_else(|error| {
+            self.faults.push(Fault { flag: None, text: format!("containerd configuration {error}") });
+            Vec::new()
+        });
+        let handlers = self.flags.remove("runtime-handler").unwrap_or_default();
+        let stronger: Vec<String> = self.flags.keys().cloned().collect();
+        for (meaning, value) in settings {
+            match meaning {
+                Meaning::Flag(name) if stronger.iter().all(|known| known != name) => self.set_weakly(name, &value),
+                Meaning::NoEffect(class, reason) => self.note(&value, class, reason),
+                _ => {}
+            }
+        }
+        self.flags.entry("runtime-handler".to_owned()).or_default().extend(handlers);
     }
 
     /// Records that a setting has no effect. Of several values the gravest counts.
@@ -152,6 +212,7 @@ impl<'a> Translation<'a> {
         given.map(|value| value.text.as_str()).or_else(default).unwrap_or_default()
     }
 
+    /// k3s skips any unknown key. A misspelling stays an error here, since the intended key may protect something.
     fn unknown(&mut self, name: &str, value: &Value) {
         let typed = name.trim_start_matches('-').to_lowercase();
         let likeness = |known: &&str| (strsim::jaro_winkler(&typed, known) * 1e6) as u32;
@@ -159,13 +220,17 @@ impl<'a> Translation<'a> {
         for key in keys::all() {
             known.push(key.name);
         }
-        let nearest = known.into_iter().max_by_key(likeness).unwrap_or_default();
+        let meant = known.iter().copied().filter(|known| resembles(name, known)).max_by_key(likeness);
+        let nearest = meant.or(known.into_iter().max_by_key(likeness)).unwrap_or_default();
         let command = self.command.get_name();
-        let text = format!(
-            "{}: unknown key; the nearest is {nearest:?}, and `coracle {command} --help` lists all keys",
-            value.place()
-        );
-        self.faults.push(Fault { flag: Some(name.to_owned()), text });
+        let reason = format!("unknown key; the nearest is {nearest:?}, and `coracle {command} --help` lists all keys");
+        let is_moot = find_flag(self.server, nearest).is_none()
+            && keys::find(nearest).is_some_and(|key| matches!(key.row.meaning(""), Meaning::NoEffect(Class::Moot, _)));
+        if (meant.is_some() && !is_moot) || PROTECTIVE.iter().any(|word| typed.contains(word)) {
+            self.faults.push(Fault { flag: Some(name.to_owned()), text: format!("{}: {reason}", value.place()) });
+        } else {
+            self.note(value, Class::Unsupported, &reason);
+        }
     }
 
     /// Of several values for one flag the last counts, as in the component; its configuration files come first.
@@ -219,6 +284,12 @@ impl<'a> Translation<'a> {
         }
         fields.into_iter().chain(flags).collect()
     }
+}
+
+/// Whether they differ only in case, separators and two letters; one for a short name.
+fn resembles(typed: &str, known: &str) -> bool {
+    let [typed, known] = [typed, known].map(|name| name.to_lowercase().replace(['-', '_', ' ', '.'], ""));
+    strsim::osa_distance(&typed, &known) <= (known.len() / 4).min(2)
 }
 
 /// The name and the value in `[--]NAME[=VALUE]`.

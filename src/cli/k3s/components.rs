@@ -1,12 +1,10 @@
 //! Flags of upstream's components, as `kubelet-arg` and its like pass them. A name that ends in `*` is a prefix; the first row that
 //! fits counts. A flag without a row is unsupported.
 
-use super::{Class, Meaning, Row, flag, moot, unsupported};
+use super::{Class, Meaning, NO_EQUIVALENT, Row, TUNING, flag, moot, unsupported};
 
-const NO_EQUIVALENT: &str = "Coracle has no equivalent setting";
 const METRICS: &str = "the metrics ports are fixed";
 const LOOPBACK: &str = "127.0.0.1 ::1";
-const TUNING: &str = "it tunes a mechanism that Coracle does not have";
 
 /// What all components have.
 const COMMON: &[Row] = &[
@@ -25,10 +23,20 @@ const COMMON: &[Row] = &[
     unsupported("cloud-provider", "only external providers exist; see docs/clouds.md").unless("external"),
     unsupported("cloud-config", "give it to the provider's cloud controller manager"),
     unsupported("feature-gates", "feature gates are fixed; see docs/compatibility.md").unless(
-        "DevicePluginCDIDevices=true DevicePlugins=true DynamicResourceAllocation=true KubeletPodResources=true \
-         EphemeralContainers=true GracefulNodeShutdown=true ImageVolume=true InPlacePodVerticalScaling=true \
-         MixedProtocolLBService=true MutatingAdmissionPolicy=true RotateKubeletServerCertificate=true \
-         SidecarContainers=true TTLAfterFinished=true UserNamespacesSupport=true ValidatingAdmissionPolicy=true",
+        "+AnonymousAuthConfigurableEndpoints +AnyVolumeDataSource +CRDValidationRatcheting +ContainerRestartRules \
+         +CronJobTimeZone +CustomResourceFieldSelectors +DevicePluginCDIDevices +DevicePlugins \
+         +DynamicResourceAllocation +EnvFiles +EphemeralContainers +ExecProbeTimeout +GRPCContainerProbe \
+         +GracefulNodeShutdown +HPAConfigurableTolerance +HPAContainerMetrics +HostnameOverride +IPv6DualStack \
+         +ImageVolume +InPlacePodVerticalScaling +JobBackoffLimitPerIndex +JobPodFailurePolicy \
+         +JobPodReplacementPolicy +JobSuccessPolicy +KubeletCredentialProviders +KubeletPodResources \
+         +MatchLabelKeysInPodAffinity +MatchLabelKeysInPodTopologySpread +MixedProtocolLBService \
+         +MutatingAdmissionPolicy +NFTablesProxyMode +NodeSwap +PodDeletionCost +PodLevelResources \
+         +PodLifecycleSleepAction +PodSchedulingReadiness +PodSecurity +ProcMountType +ReadWriteOncePod \
+         +RecursiveReadOnlyMounts +RotateKubeletServerCertificate +SeccompDefault +ServerSideApply \
+         +ServiceInternalTrafficPolicy +ServiceTrafficDistribution +SidecarContainers +StatefulSetAutoDeletePVC \
+         +StructuredAuthenticationConfiguration +StructuredAuthorizationConfiguration +SupplementalGroupsPolicy \
+         +TTLAfterFinished +UserNamespacesSupport +ValidatingAdmissionPolicy +WatchList -AllAlpha -EventedPLEG \
+         -KubeletInUserNamespace -MemoryQoS -NodeLogQuery",
     ),
 ];
 
@@ -48,11 +56,12 @@ const KUBELET: &[Row] = &[
         "sync-frequency file-check-frequency http-check-frequency housekeeping-interval node-status-update-frequency \
          node-status-report-frequency runtime-request-timeout volume-stats-agg-period event-qps event-burst \
          event-record-qps registry-qps registry-pull-qps registry-burst serialize-image-pulls max-parallel-image-pulls \
-         streaming-connection-idle-timeout container-log-max-workers container-log-monitor-interval max-open-files",
+         streaming-connection-idle-timeout container-log-max-workers container-log-monitor-interval max-open-files \
+         image-pull-progress-deadline cpu-manager-reconcile-period",
         TUNING,
     ),
     moot(
-        "cgroup-driver kubelet-cgroups runtime-cgroups oom-score-adj",
+        "cgroup-driver kubelet-cgroups runtime-cgroups kube-reserved-cgroup system-reserved-cgroup oom-score-adj",
         "Coracle manages its cgroups and processes itself",
     ),
     moot("make-iptables-util-chains hairpin-mode", "the pod network is built in"),
@@ -61,6 +70,8 @@ const KUBELET: &[Row] = &[
     moot("protect-kernel-defaults", "Coracle does not set the kernel parameters that it protects"),
     moot("volume-plugin-dir", "there are no FlexVolume drivers"),
     unsupported("fail-swap-on fail-cgroupv1", "Coracle starts on such machines").unless("false"),
+    unsupported("memory-swap", "containers do not swap").unless("swapBehavior=NoSwap"),
+    unsupported("image-maximum-gc-age", "unused images are removed when the disk fills").unless("0 0s"),
     unsupported("enforce-node-allocatable", "only the total of all pods is limited").unless("pods"),
     unsupported("cgroups-per-qos cpu-cfs-quota register-node enable-controller-attach-detach", "it is always on")
         .unless("true"),
@@ -80,7 +91,8 @@ const API_SERVER: &[Row] = &[
     flag("service-cluster-ip-range", "service-cidr"),
     moot(
         "watch-cache* default-watch-cache-size delete-collection-workers goaway-chance etcd-compaction-interval \
-         etcd-count-metric-poll-period http2-max-streams-per-connection storage-backend storage-media-type",
+         etcd-count-metric-poll-period http2-max-streams-per-connection storage-backend storage-media-type \
+         etcd-healthcheck-timeout etcd-readycheck-timeout etcd-db-metric-poll-interval",
         TUNING,
     ),
     moot("kubelet-* enable-aggregator-routing", "servers reach nodes and pods over the nodes' own connections"),
@@ -93,7 +105,9 @@ const API_SERVER: &[Row] = &[
         "service-account-key-file service-account-signing-key-file client-ca-file tls-cert-file tls-private-key-file",
         "the cluster manages its own keys; see `coracle certificate`",
     ),
-    unsupported("runtime-config", "the served API versions are fixed"),
+    unsupported("runtime-config", "the served API versions are fixed").unless(
+        "+admissionregistration.k8s.io/v1beta1 +admissionregistration.k8s.io/v1 +resource.k8s.io/v1 +api/ga -api/alpha",
+    ),
     unsupported("secure-port", "set https-listen-port instead"),
 ];
 
@@ -102,7 +116,7 @@ const CONTROLLER_MANAGER: &[Row] = &[
     flag("node-cidr-mask-size", "node-cidr-mask-size"),
     flag("node-cidr-mask-size-ipv4", "node-cidr-mask-size-ipv4"),
     flag("node-cidr-mask-size-ipv6", "node-cidr-mask-size-ipv6"),
-    moot("concurrent-* min-resync-period", TUNING),
+    moot("concurrent-* min-resync-period attach-detach-reconcile-sync-period pvclaimbinder-sync-period", TUNING),
     moot("pod-eviction-timeout", "Kubernetes has removed it; see default-unreachable-toleration-seconds"),
     moot("flex-volume-plugin-dir", "there are no FlexVolume drivers"),
     unsupported("allocate-node-cidrs use-service-account-credentials", "it is always on").unless("true"),

@@ -19,7 +19,7 @@ pub(super) const NODE: &[Row] = &[
     switch("disable-network-policy", "disable", "network-policy"),
     Row::new("kube-proxy-arg=", Meaning::Component),
     moot("disable-selinux", "it is off unless --selinux is given"),
-    moot("disable-apiserver-lb lb-server-port=", "agents connect to the servers without a local load balancer port"),
+    moot("disable-apiserver-lb", "agents connect to the servers directly"),
     moot("pause-image=", "pods need no pause container"),
     moot("prefer-bundled-bin", "Coracle bundles no programs"),
     moot("protect-kernel-defaults", "Coracle does not set the kernel parameters that it protects"),
@@ -57,7 +57,8 @@ pub(super) const SERVER: &[Row] = &[
     moot("supervisor-metrics", "these metrics are in /metrics of the API"),
     moot("etcd-snapshot-compress", "snapshots are always compressed"),
     moot("etcd-snapshot-reconcile-interval=", "`coracle snapshot list` reads the directory directly"),
-    moot("apiserver-bind-address= apiserver-port=", "the API server has no internal port"),
+    flag("apiserver-port=", "lb-server-port").unless("0"),
+    moot("apiserver-bind-address=", "the local port of the API is on 127.0.0.1"),
     moot(
         "disable-cloud-controller kube-cloud-controller-arg= kube-cloud-controller-manager-arg=",
         "Coracle has no cloud controller of its own",

@@ -5,12 +5,21 @@
 //! | [`keys`] | flags and configuration keys of k3s |
 //! | [`components`] | values of `kubelet-arg` and its like |
 //! | [`kubelet_config`] | the fields of a `KubeletConfiguration`, as flags of the kubelet |
+//! | [`containerd`] | containerd's configuration, as flags of the built-in runtime |
+//! | `template` | the syntax of that file |
+//! | [`defaults`] | whether this machine follows k3s where earlier releases did not |
 
 pub mod components;
+pub mod containerd;
+pub mod defaults;
 pub mod keys;
 pub mod kubelet_config;
+mod template;
 
 use coracle_schema::text::parse_bool;
+
+const NO_EQUIVALENT: &str = "Coracle has no equivalent setting";
+const TUNING: &str = "it tunes a mechanism that Coracle does not have";
 
 /// How much it matters that a setting has no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +52,7 @@ pub struct Row {
     names: &'static str,
     meaning: Meaning,
     /// Values that describe what Coracle does anyway, separated by blanks. One that ends in `:` is the scheme of a URL.
+    /// One that begins with `+` or `-` is a gate that is on or off.
     harmless: &'static str,
 }
 
@@ -61,6 +71,10 @@ impl Row {
             let same = |known: &str| match known {
                 "true" | "false" => parse_bool(item) == parse_bool(known),
                 _ if known.ends_with(':') => item.trim().starts_with(known),
+                _ if known.starts_with(['+', '-']) => {
+                    let (name, state) = item.split_once('=').unwrap_or((item, "true"));
+                    name.trim() == &known[1..] && parse_bool(state.trim()) == Some(known.starts_with('+'))
+                }
                 _ => known.eq_ignore_ascii_case(item.trim()),
             };
             self.harmless.split_whitespace().any(same)

@@ -44,7 +44,10 @@ fn every_key_of_k3s_has_a_class() {
 
 #[test]
 fn what_stands_for_a_setting_is_a_flag() {
-    for row in keys::NODE.iter().chain(keys::SERVER).chain(components::ALL.iter().flat_map(|component| component.rows))
+    for row in [keys::NODE, keys::SERVER, super::containerd::ROWS]
+        .into_iter()
+        .chain(components::ALL.map(|it| it.rows))
+        .flatten()
     {
         if let Meaning::Flag(flag) | Meaning::Switch(flag, _) = row.meaning {
             assert!(is_flag(flag), "{flag}");
@@ -74,6 +77,10 @@ fn flags_of_components_are_classed_by_name_and_value() {
         ("kubelet-arg", "fail-swap-on", "False", "Moot"),
         ("kubelet-arg", "feature-gates", "SidecarContainers=true, ImageVolume=true", "Moot"),
         ("kubelet-arg", "feature-gates", "SidecarContainers=true,Other=true", "Unsupported"),
+        ("kubelet-arg", "feature-gates", "NodeSwap=True,EventedPLEG=false", "Moot"),
+        ("kubelet-arg", "feature-gates", "ImageVolume=false", "Unsupported"),
+        ("kube-apiserver-arg", "runtime-config", "admissionregistration.k8s.io/v1beta1", "Moot"),
+        ("kube-apiserver-arg", "runtime-config", "api/alpha=true", "Unsupported"),
         ("kubelet-arg", "never-heard-of", "", "Unsupported"),
         ("kube-apiserver-arg", "audit-log-batch-buffer-size", "1", "audit-log-batch-buffer-size"),
         ("kube-apiserver-arg", "max-requests-inflight", "1", "max-requests-inflight"),

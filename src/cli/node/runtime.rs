@@ -72,8 +72,10 @@ fn handler(name: &str) -> Result<String, &'static str> {
 }
 
 fn program(text: &str) -> Result<(String, PathBuf), &'static str> {
-    let pair = text.split_once('=').filter(|(_, path)| path.starts_with('/'));
-    let (name, path) = pair.ok_or("expected a handler and an absolute path, such as sysbox=/usr/bin/sysbox-runc")?;
+    let pair =
+        text.split_once('=').filter(|(_, path)| path.starts_with('/') || !(path.is_empty() || path.contains('/')));
+    let (name, path) =
+        pair.ok_or("expected a handler and an absolute path or a name in PATH, such as sysbox=/usr/bin/sysbox-runc")?;
     Ok((handler(name)?, path.into()))
 }
 
@@ -88,9 +90,9 @@ mod tests {
     }
 
     #[test]
-    fn a_handler_has_a_name_and_an_absolute_path() {
+    fn a_handler_has_a_name_and_a_program() {
         assert_eq!(program("a-1=/bin/x=y"), Ok(("a-1".to_owned(), "/bin/x=y".into())));
-        for text in ["a", "a=runc", "=/bin/x", "A=/bin/x"] {
+        for text in ["a", "a=", "a=bin/runc", "=/bin/x", "A=/bin/x"] {
             assert!(program(text).is_err(), "{text}");
         }
     }

@@ -24,11 +24,14 @@ fn url(ip: &str, port: &str) -> String {
     if ip.contains(':') { format!("http://[{ip}]:{port}/") } else { format!("http://{ip}:{port}/") }
 }
 
+const LOCAL_API: &str = "--lb-server-port=6444";
+
 #[test]
 fn pods_and_services_of_both_families_are_reached_on_every_node() {
     let mut cluster = Cluster::empty();
-    let families = ["--cluster-cidr=10.42.0.0/16,fd42::/48", "--service-cidr=10.43.0.0/16,fd43::/112"];
-    let hosts = [cluster.add(Role::Server, &families), cluster.add(Role::Agent, &[])];
+    // The IPv6 Services lie where the second node's pods would.
+    let families = ["--cluster-cidr=10.42.0.0/16,fd42::/56", "--service-cidr=10.43.0.0/16,fd42:0:0:1::/112", LOCAL_API];
+    let hosts = [cluster.add(Role::Server, &families), cluster.add(Role::Agent, &[LOCAL_API])];
     let nodes: Vec<[String; 2]> =
         hosts.iter().map(|host| [cluster.hosts[*host].address.to_string(), six(&cluster.hosts[*host])]).collect();
     cluster.start(hosts[0]);
@@ -43,6 +46,12 @@ fn pods_and_services_of_both_families_are_reached_on_every_node() {
     assert_eq!(registered, nodes.iter().flatten().cloned().collect(), "found without --node-ip");
     let ranges: Vec<String> = items(&get("nodes", "{range .items[*].spec.podCIDRs[*]}{@} {end}"));
     assert_eq!(ranges.len(), 4, "{ranges:?}");
+    assert!(ranges.contains(&"fd42:0:0:2::/64".to_owned()), "{ranges:?}");
+    for host in hosts {
+        let mut kubectl = cluster.hosts[host].command("kubectl");
+        kubectl.arg("--kubeconfig").arg(cluster.hosts[0].kubeconfig()).arg("--server=https://127.0.0.1:6444");
+        assert_eq!(crate::harness::run(kubectl.args(["get", "--raw", "/livez"])).stdout, b"ok");
+    }
 
     cluster.apply(0, WEB);
     let one: Vec<String> = items(&get("service/web", "{.spec.ipFamilies[*]} {.spec.clusterIPs[*]}"));

@@ -37,6 +37,12 @@ pub struct Handlers {
 }
 
 impl Handlers {
+    /// Whether the program of `handler` is searched for without a setting.
+    #[must_use]
+    pub fn is_known(handler: &str) -> bool {
+        known_program(handler).is_some()
+    }
+
     /// The handlers whose program exists now.
     pub(crate) fn available(&self) -> Vec<String> {
         self.available_in(&search_path())
@@ -80,10 +86,8 @@ impl Handlers {
     }
 
     fn find(&self, search_path: &str, handler: &str) -> Option<PathBuf> {
-        if let Some(program) = self.programs.get(handler) {
-            return is_executable(program).then(|| program.clone());
-        }
-        let name = known_program(handler)?;
+        // An absolute path replaces the folder that it is joined to.
+        let name = self.programs.get(handler).map(PathBuf::as_path).or(known_program(handler).map(Path::new))?;
         let folders = search_path.split(':').map(Path::new).filter(|folder| folder.is_absolute());
         folders.map(|folder| folder.join(name)).find(|program| is_executable(program))
     }
