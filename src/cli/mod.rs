@@ -165,7 +165,7 @@ fn run() -> anyhow::Result<ExitCode> {
             |argument: &std::ffi::OsString| argument.to_str().map(str::to_owned).context("an argument is not UTF-8");
         return start::run(role, &argv[2..].iter().map(text).collect::<Result<Vec<_>, _>>()?);
     }
-    match instance::parse(argv)?.command {
+    match instance::parse(k3s::commands::rewrite(argv))?.command {
         Command::Server(_) | Command::Agent(_) => anyhow::bail!("the command must be the first argument"),
         Command::ShowConfig(args) => return start::show_config(&args),
         Command::Images(args) => return images::run(args),

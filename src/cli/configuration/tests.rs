@@ -394,3 +394,10 @@ fn a_machine_of_an_earlier_release_keeps_its_defaults() {
         assert_eq!(machine.findings(Role::Server).unwrap()[0].contains("touch"), !is_new);
     }
 }
+
+#[test]
+fn a_prepared_ca_is_not_overwritten() {
+    let machine = Machine::with("");
+    machine.write("data/server/tls/server-ca.key", "");
+    assert!(machine.server(&[], &[]).unwrap_err().contains("a custom CA: not supported"));
+}

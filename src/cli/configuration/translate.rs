@@ -72,6 +72,12 @@ impl<'a> Translation<'a> {
         }
         self.disabled(data_dir);
         self.containerd(data_dir);
+        // A first start would overwrite the certificate beside it.
+        let path = data_dir.join("server/tls/server-ca.key");
+        if self.role == Role::Server && path.exists() && defaults::apply(data_dir) {
+            let value = Value::new("a custom CA", "", Origin::File { path, line: 1 });
+            self.note(&value, Class::Misleading, "the cluster creates its own CAs");
+        }
     }
 
     /// k3s takes any name in `disable`. One that may mean a component or a manifest is left for the check of the flag to refuse.

@@ -7,8 +7,10 @@
 //! | [`kubelet_config`] | the fields of a `KubeletConfiguration`, as flags of the kubelet |
 //! | [`containerd`] | containerd's configuration, as flags of the built-in runtime |
 //! | `template` | the syntax of that file |
+//! | [`commands`] | `k3s ctr images` and its like |
 //! | [`defaults`] | whether this machine follows k3s where earlier releases did not |
 
+pub mod commands;
 pub mod components;
 pub mod containerd;
 pub mod defaults;
