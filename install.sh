@@ -30,6 +30,7 @@
 #   INSTALL_CORACLE_FORCE_RESTART     true: restart the service even if nothing changed
 #   INSTALL_CORACLE_TIMEOUT           seconds to wait for each of the API, the node and the example (default: 300)
 #   INSTALL_CORACLE_SKIP_SYSTEMD      true: start Coracle as a background process, even with systemd or OpenRC
+#   INSTALL_CORACLE_AS_K3S            true: read K3S_* and INSTALL_K3S_*, and use k3s's directories, command and service name
 #   CORACLE_*                         server or agent settings (CORACLE_DATA_DIR, CORACLE_NODE_NAME, ...), saved for the service
 #   HTTP_PROXY, HTTPS_PROXY, NO_PROXY proxy settings, saved for the service, as is ALL_PROXY; also with the prefix CONTAINERD_
 #   AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_PROFILE, AWS_SHARED_CREDENTIALS_FILE and
@@ -209,6 +210,48 @@ choose() {
 	ENV_FILE=$UNIT.env
 }
 
+# --- in the place of k3s -----------------------------------------------------------------------------------------------
+
+as_k3s() { is "${INSTALL_CORACLE_AS_K3S:-}"; }
+
+# Those that choose a release of k3s have no counterpart.
+adopt_k3s_variables() {
+	pattern='K3S_[A-Z0-9_]+|INSTALL_K3S_(EXEC|NAME|BIN_DIR|SYSTEMD_DIR|SKIP_ENABLE|SKIP_START|FORCE_RESTART)'
+	for theirs in $(env | sed -En "s/^($pattern)=.+/\1/p"); do
+		ours=${theirs%%K3S_*}CORACLE_${theirs#*K3S_}
+		if as_k3s; then
+			eval "export $ours=\"\${$ours:-\${$theirs:-}}\""
+			unset "$theirs"
+		else
+			say "warning: $theirs is ignored: set $ours, or INSTALL_CORACLE_AS_K3S=true"
+		fi
+	done
+	BIN_DIR=${INSTALL_CORACLE_BIN_DIR:-$BIN_DIR} SYSTEMD_DIR=${INSTALL_CORACLE_SYSTEMD_DIR:-$SYSTEMD_DIR}
+}
+
+# Provisioning scripts fill these directories before and after the installation.
+link_k3s_directories() {
+	for trace in /var/lib/rancher/k3s/server/cred /var/lib/rancher/k3s/agent/client-ca.crt; do
+		[ ! -e "$trace" ] || die "k3s is installed here ($trace): INSTALL_CORACLE_AS_K3S needs a machine without it; nothing was installed"
+	done
+	for root in /etc /var/lib; do
+		[ ! -e $root/coracle ] || [ "$(readlink $root/coracle)" = rancher/k3s ] ||
+			die "$root/coracle exists: INSTALL_CORACLE_AS_K3S needs a new installation; nothing was installed"
+	done
+	for root in /etc /var/lib; do
+		mkdir -p $root/rancher/k3s
+		ln -sfn rancher/k3s $root/coracle
+	done
+}
+
+link_k3s_names() {
+	[ "$COMMAND" = agent ] || [ "$KUBECONFIG_FILE" = /etc/rancher/k3s/k3s.yaml ] || ln -sf "$KUBECONFIG_FILE" /etc/rancher/k3s/k3s.yaml
+	! is "${INSTALL_CORACLE_BIN_DIR_READ_ONLY:-}" || return 0
+	for name in k3s kubectl; do
+		have $name || [ -e "$BIN_DIR/$name" ] || ln -sf coracle "$BIN_DIR/$name"
+	done
+}
+
 # --- settings and machine ----------------------------------------------------------------------------------------------
 
 # Who only installs may prepare an image for another machine, or write the configuration later.
@@ -231,6 +274,7 @@ read_config() {
 	if has_command "$CANDIDATE" show-config; then
 		CONFIG=$(eval "show_config $ARGS") || refuse "the settings are invalid (see the errors above)"
 	fi
+	printf '%s\n' "$CONFIG" | sed -n 's/^unsupported=/warning: ignoring /p'
 	DATA_DIR=$(shown data-dir "$DATA_DIR")
 	KUBECONFIG_FILE=$(shown write-kubeconfig "$KUBECONFIG_FILE")
 	PORT=$(shown https-listen-port "$PORT")
@@ -597,7 +641,7 @@ write_unit() {
 	$(settings)
 	SETTINGS
 	write_if_changed "$UNIT" 0644 <<-UNIT
-	$(unit_text)
+	$(unit_text && if as_k3s; then say "Alias=k3s${SERVICE#coracle}.service"; fi)
 	UNIT
 	write_if_changed "$SYSTEMD_DIR/$SERVICE-pods.service" 0644 <<-UNIT
 	$(pods_unit_text --data-dir "$DATA_DIR")
@@ -909,6 +953,7 @@ keep_s3_secret() { # flag, value
 
 main() {
 	QUICKSTART=false CHANGED=false
+	adopt_k3s_variables
 	# shellcheck disable=SC2031
 	TOKEN=${CORACLE_TOKEN:-} AGENT_TOKEN=${CORACLE_AGENT_TOKEN:-} HAS_TOKEN_FILE=${CORACLE_TOKEN_FILE:-} flag=
 	# From here on they are in no service's environment and no list of processes.
@@ -969,10 +1014,12 @@ main() {
 	fi
 	choose_folder
 	get_binary
+	! as_k3s || link_k3s_directories
 	read_config
 	try_machine
 	place
 	place_kubectl
+	! as_k3s || link_k3s_names
 	start_service
 	if is "$QUICKSTART"; then
 		quickstart

@@ -114,7 +114,14 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     }
     match layout.package.as_ref().map(Package::remove_command) {
         Some(Some(command)) if whole => println!("the binary and the services belong to a package: run `{command}`"),
-        None if whole => remove(layout.binary, &mut errors),
+        None if whole => {
+            for link in ["k3s", super::kubectl::NAME].map(|name| layout.binary.with_file_name(name)) {
+                if link.read_link().is_ok_and(|target| target == Path::new("coracle")) {
+                    remove(&link, &mut errors);
+                }
+            }
+            remove(layout.binary, &mut errors);
+        }
         _ => {}
     }
     // Shared by all instances: it goes with the last one.

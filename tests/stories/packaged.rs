@@ -50,6 +50,27 @@ fn uninstall_and_the_installer_leave_the_files_of_a_package() {
 }
 
 #[test]
+fn the_installer_takes_the_place_of_k3s_on_request() {
+    let output = with_package(
+        &Machine::new(),
+        r#"rm -rf /usr/lib/coracle /usr/bin/coracle /etc/init.d/coracle /etc/coracle
+        mount -t tmpfs t /var/lib
+        ln -s "$0" /usr/local/bin/coracle
+        mkdir -p /etc/rancher/k3s /var/lib/rancher/k3s/server/cred
+        echo 'cni: none' >/etc/rancher/k3s/config.yaml
+        export INSTALL_CORACLE_AS_K3S=true INSTALL_CORACLE_SKIP_DOWNLOAD=true K3S_TOKEN='a$b' INSTALL_K3S_EXEC=--disable-agent
+        sh "$2" || rmdir /var/lib/rancher/k3s/server/cred
+        trap '/usr/local/bin/coracle uninstall --yes; test ! -L /usr/local/bin/k3s' EXIT
+        sh "$2"
+        cat /var/lib/rancher/k3s/server/node-token
+        /usr/local/bin/k3s kubectl --kubeconfig /etc/rancher/k3s/k3s.yaml get --raw /livez"#,
+    );
+    for part in ["k3s is installed here", "warning: ignoring cni: unknown key", "::server:a$b\nok"] {
+        assert!(output.contains(part), "{part} is missing in: {output}");
+    }
+}
+
+#[test]
 fn an_instance_that_was_uninstalled_with_keep_data_starts_again() {
     let mut server = Server::start(&[]);
     web::deploy(&server);
