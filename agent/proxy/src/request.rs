@@ -210,7 +210,9 @@ impl Exchange {
                 route
             }
         };
-        if !later.as_ref().unwrap_or(&router).permits(connection, &host, &route.stats) {
+        let router = later.as_ref().unwrap_or(&router);
+        router.identify(connection, &host, &mut request.headers);
+        if !router.permits(connection, &host, &route.stats) {
             return Err(StatusCode::MISDIRECTED_REQUEST);
         }
 
@@ -281,12 +283,21 @@ impl Exchange {
             self.outgoing.spelling = Box::pin(websocket_spelling()).await;
         }
         let mut policy = Policy::new(&route.timeouts, record.started);
-        (policy.retry, policy.sticky) = (route.retry.as_ref(), sticky.map(|(_, token)| token));
+        let named = sticky.map(|(_, token)| token);
+        policy.sticky = named.or_else(|| effects.key.as_deref().and_then(|key| backend.upstream.token_for(key)));
+        policy.retry = route.retry.as_deref();
         let connection = &record.connection;
         if self.upload().is_none() {
             effects.send_mirrors(connection, Some(&bytes::Bytes::new()));
         }
-        let result = forward(connection.shared(), connection.pool(), &backend.upstream, &self.outgoing, &policy).await;
+        let mut result =
+            forward(connection.shared(), connection.pool(), &backend.upstream, &self.outgoing, &policy).await;
+        if let Some(other) = effects.fallback(result.as_ref().map(|reply| reply.response.status()))
+            && self.upload().is_none_or(|upload| upload.rewind().is_some())
+        {
+            drop(result);
+            result = Box::pin(forward(connection.shared(), connection.pool(), other, &self.outgoing, &policy)).await;
+        }
         effects.send_mirrors(connection, self.upload().and_then(|upload| upload.take_kept()).as_ref());
         let mut reply = match result {
             Ok(reply) => reply,
@@ -308,7 +319,7 @@ impl Exchange {
             response.headers_mut().insert(UPGRADE, protocol);
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         }
-        if let Some(affinity) = route.affinity.as_ref().filter(|_| policy.sticky != Some(token))
+        if let Some(affinity) = route.affinity.as_ref().filter(|_| named != Some(token))
             && let Ok(cookie) =
                 HeaderValue::try_from(format!("{}={token:016x}{}", affinity.cookie, affinity.attributes))
         {

@@ -30,7 +30,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage};
 
-pub use self::clients::client_verifier;
+pub use self::clients::{client_verifier, subject_and_issuer};
 pub use self::roots::{SYSTEM_BUNDLE, certificates, system_certificates};
 pub use self::stream::{ClientStream, Encrypted, ServerStream, accept, accept_after, connect};
 pub use self::time::{ClocksDiffer, CredentialTime};

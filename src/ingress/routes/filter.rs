@@ -37,6 +37,13 @@ pub enum Filter {
     ResponseLimit(u64),
     Compress(Box<Compression>),
     ErrorPages(Box<ErrorPages>),
+    /// Gets the requests that end with one of `statuses`, or without any those for a backend without endpoints.
+    Fallback {
+        backend: Box<Backend>,
+        statuses: Vec<RangeInclusive<u16>>,
+    },
+    /// Requests for which this text with nginx's variables is the same prefer the same endpoint.
+    HashBy(String),
     /// What the next filter, a limit, takes for the client.
     CountBy(Source),
     /// In bytes; a larger body gets 413.
@@ -154,6 +161,8 @@ pub struct ErrorPages {
     pub query: String,
     /// `None` means all.
     pub request_headers: Option<Vec<HeaderName>>,
+    /// The headers that name the route. With them it follows ingress-nginx, where the page also determines the status.
+    pub route_headers: Vec<(&'static str, String)>,
 }
 
 /// A limit for each client of the route's object.
@@ -219,6 +228,8 @@ pub struct BasicAuth {
     pub remove_header: bool,
     /// Receives the user's name.
     pub user_header: Option<HeaderName>,
+    /// Clients that need no password.
+    pub exempt: Box<[IpNet]>,
 }
 
 impl std::fmt::Debug for BasicAuth {
@@ -247,6 +258,8 @@ pub struct ExternalAuth {
 pub struct AuthOptions {
     /// Whether the server gets what its controller sends. Otherwise it gets the client's target in the headers of both controllers.
     pub is_exact: bool,
+    /// Clients that are admitted without the server.
+    pub exempt: Box<[IpNet]>,
     /// Headers for the server, with nginx's variables. An empty one is removed.
     pub set: Vec<(HeaderName, String)>,
     /// Whether the server gets the `X-Forwarded-Host`, `-Method` and `-Uri` of earlier filters, and the first of trusted proxies.

@@ -36,6 +36,7 @@ pub enum Kind {
     LegacyTraefikService,
     ServersTransport,
     LegacyServersTransport,
+    ServersTransportTcp,
     TlsOption,
     LegacyTlsOption,
     TlsStore,
@@ -69,7 +70,7 @@ const TRAEFIK: [(Kind, Kind); 8] = [
 
 impl Kind {
     /// The kinds that are watched as a whole. Secrets and ConfigMaps are watched by name.
-    pub const ROUTING: [Self; 27] = [
+    pub const ROUTING: [Self; 28] = [
         Self::Ingress,
         Self::IngressClass,
         Self::Middleware,
@@ -84,6 +85,7 @@ impl Kind {
         Self::LegacyTraefikService,
         Self::ServersTransport,
         Self::LegacyServersTransport,
+        Self::ServersTransportTcp,
         Self::TlsOption,
         Self::LegacyTlsOption,
         Self::TlsStore,
@@ -110,6 +112,11 @@ impl Kind {
         TRAEFIK.iter().find(|(current, _)| *current == self).map(|(_, legacy)| *legacy)
     }
 
+    /// Whether it is in one of Traefik's groups.
+    pub fn is_traefik(self) -> bool {
+        self == Self::ServersTransportTcp || self.current().legacy().is_some()
+    }
+
     /// Whether it is an IngressRoute or IngressRouteTCP.
     pub fn is_traefik_route(self) -> bool {
         matches!(self.current(), Self::IngressRoute | Self::IngressRouteTcp)
@@ -123,7 +130,7 @@ impl Kind {
     /// The API versions that can be read, the preferred one first.
     pub fn versions(self) -> &'static [&'static str] {
         match self {
-            _ if self.current().legacy().is_some() => &["v1alpha1"],
+            _ if self.is_traefik() => &["v1alpha1"],
             Self::ReferenceGrant => &["v1", "v1beta1"],
             Self::TlsRoute => &["v1", "v1alpha3", "v1alpha2"],
             Self::BackendTlsPolicy => &["v1", "v1alpha3"],
@@ -144,6 +151,7 @@ impl Kind {
             Self::MiddlewareTcp | Self::LegacyMiddlewareTcp => (traefik, "MiddlewareTCP", "middlewaretcps"),
             Self::TraefikService | Self::LegacyTraefikService => (traefik, "TraefikService", "traefikservices"),
             Self::ServersTransport | Self::LegacyServersTransport => (traefik, "ServersTransport", "serverstransports"),
+            Self::ServersTransportTcp => (traefik, "ServersTransportTCP", "serverstransporttcps"),
             Self::TlsOption | Self::LegacyTlsOption => (traefik, "TLSOption", "tlsoptions"),
             Self::TlsStore | Self::LegacyTlsStore => (traefik, "TLSStore", "tlsstores"),
             Self::GatewayClass => (GATEWAY, "GatewayClass", "gatewayclasses"),

@@ -39,7 +39,7 @@ impl Keys {
             Self::Withheld => false,
             Self::Certificate => crate::tls::CURRENT.contains(&key) || crate::tls::PREVIOUS.contains(&key),
             Self::Authority => key == "ca.crt",
-            Self::Roots => matches!(key, "ca.crt" | "tls.ca" | "tls.crt"),
+            Self::Roots => matches!(key, "ca.crt" | "ca.crl" | "tls.ca" | "tls.crt"),
             Self::ClientCertificate => object["data"]["ca.crt"].is_string() && Self::Certificate.include(object, key),
             Self::AuthFile => key == "auth",
             Self::TraefikUsers if object["type"] == "kubernetes.io/basic-auth" => {

@@ -61,6 +61,10 @@ impl<'a> ServiceSpec<'a> {
         self.ports.iter().flatten().any(|port| port.name == Some(name))
     }
 
+    pub(crate) fn first_port(&self) -> Option<u16> {
+        Some(self.ports.as_ref()?.first()?.port)
+    }
+
     fn tcp_port(&self, port: PortRef<'_>) -> Option<&DeclaredPort<'a>> {
         let mut tcp = self.ports.iter().flatten().filter(|port| matches!(port.protocol, None | Some("" | "TCP")));
         tcp.find(|declared| match port {

@@ -66,7 +66,7 @@ pub(crate) fn find<'a>(
 /// The input under which [`find`] finds an object.
 pub(crate) fn term(Origin { kind, name }: &Origin) -> Option<Token> {
     let kind = kind.current();
-    kind.legacy().map(|_| Input::Traefik(kind, &normalize(&name.to_string())).token())
+    kind.is_traefik().then(|| Input::Traefik(kind, &normalize(&name.to_string())).token())
 }
 
 /// Traefik turns each run of other characters than letters and digits into one hyphen.

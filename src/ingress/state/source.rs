@@ -220,7 +220,8 @@ impl Source {
                 Kind::Ingress | Kind::IngressClass => true,
                 // Dormant objects must not count against the feed's limits. Without any route, the setting is unknown.
                 _ if kind.is_traefik_route() => !is_dormant || !self.references.has_routes(),
-                _ if is_dormant && kind.current().legacy().is_some() && kind.current() != Kind::Middleware => false,
+                _ if is_dormant && kind.is_traefik() && kind.current() != Kind::Middleware => false,
+                Kind::ServersTransportTcp => self.objects.names(Kind::IngressRouteTcp).next().is_some(),
                 // Routes that have lost their Gateway still need their status.
                 _ if kind.names().0 == GATEWAY_GROUP => self.definitions.contains(&definition(kind)),
                 _ => self.references.has_routes(),

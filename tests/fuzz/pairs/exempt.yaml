@@ -4,8 +4,7 @@ Binding: It is not stored, and the scheduler writes one for each pod that it pla
 CertificateSigningRequest: It refers to no object; the fuzz target `signing_request` covers its content.
 HelmChart: &helm Its writer is cluster-admin, and its Job needs an image from a registry.
 HelmChartConfig: *helm
-IngressRouteUDP: &unread No route is compiled from it.
-ServersTransportTCP: *unread
+IngressRouteUDP: No route is compiled from it.
 LocalSubjectAccessReview: &review It is not stored, and costs one authorization, as each request in the scene `roles` does.
 SelfSubjectAccessReview: *review
 SubjectAccessReview: *review

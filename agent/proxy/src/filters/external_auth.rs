@@ -211,7 +211,7 @@ fn refusal_by_status(
 }
 
 /// Replaces nginx's variables, which the compiler lists too. Unknown ones stay.
-fn expand(template: &str, exchange: &Exchange) -> String {
+pub(super) fn expand(template: &str, exchange: &Exchange) -> String {
     let mut parts = template.split('$');
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {

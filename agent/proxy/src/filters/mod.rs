@@ -26,11 +26,12 @@ mod rewrite;
 mod source;
 
 use std::borrow::Cow;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_routes::filter::{Compression, Dialect, Encoding, ErrorPages, Filter, HeaderChanges, Source};
-use http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use http::{HeaderMap, StatusCode};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -60,6 +61,9 @@ pub(crate) struct Effects<'a> {
     /// Applied in reverse, and also to the proxy's own responses.
     response: Vec<Effect<'a>>,
     mirrors: Vec<Mirror>,
+    fallback: Option<(&'a [RangeInclusive<u16>], &'a Upstream)>,
+    /// Selects the endpoint.
+    pub key: Option<String>,
 }
 
 enum Effect<'a> {
@@ -76,7 +80,7 @@ impl Chain {
             let backend = match filter {
                 Filter::ExternalAuth(auth) => Some(&auth.backend),
                 Filter::ErrorPages(pages) => Some(&pages.backend),
-                Filter::Mirror { backend, .. } => Some(&**backend),
+                Filter::Mirror { backend, .. } | Filter::Fallback { backend, .. } => Some(&**backend),
                 _ => None,
             };
             (filter.clone(), backend.map(|backend| registry.upstream(backend)))
@@ -108,10 +112,7 @@ impl Chain {
                     dialect::apply(*dialect, exchange);
                     exchange.oddities.refusal(*dialect).map(response::status)
                 }
-                Filter::AllowSources(ranges) => refuse_unless(
-                    source::is_allowed(ranges, &Source::Client, &exchange.outgoing, &record.connection),
-                    StatusCode::FORBIDDEN,
-                ),
+                Filter::AllowSources(ranges) => refuse_unless(is_from(ranges, exchange, record), StatusCode::FORBIDDEN),
                 Filter::AllowBy { source, ranges, status } => {
                     refuse_unless(source::is_allowed(ranges, source, &exchange.outgoing, &record.connection), *status)
                 }
@@ -150,6 +151,15 @@ impl Chain {
                     _ => None,
                 },
                 Filter::LiteralCors(cors) => cors::apply_literal(cors, exchange, effects),
+                // Backends take these headers for verified.
+                Filter::BasicAuth(auth) if is_from(&auth.exempt, exchange, record) => {
+                    exchange.outgoing.headers.remove(AUTHORIZATION);
+                    None
+                }
+                Filter::ExternalAuth(auth) if is_from(&auth.options.exempt, exchange, record) => {
+                    auth.response_headers.iter().for_each(|it| remove_with_aliases(&mut exchange.outgoing.headers, it));
+                    None
+                }
                 Filter::BasicAuth(auth) => {
                     let passwords = &record.connection.shared().passwords;
                     Box::pin(basic_auth::check(auth, passwords, record.namespace(), &mut exchange.outgoing.headers))
@@ -191,6 +201,14 @@ impl Chain {
                 Filter::ErrorPages(pages) => {
                     upstream.as_ref().and_then(|upstream| effects.defer(Effect::ErrorPages(pages, upstream)))
                 }
+                Filter::Fallback { statuses, .. } => {
+                    effects.fallback = upstream.as_ref().map(|upstream| (&statuses[..], upstream));
+                    None
+                }
+                Filter::HashBy(template) => {
+                    effects.key = Some(external_auth::expand(template, exchange));
+                    None
+                }
                 Filter::Mirror { numerator, denominator, body_max, .. } => {
                     if rand::random_range(0..(*denominator).max(1)) < *numerator {
                         effects.mirrors.extend(
@@ -228,6 +246,14 @@ impl<'a> Effects<'a> {
         self.response.push(Effect::Headers(Cow::Owned(changes)));
     }
 
+    /// The backend that gets the request after this outcome.
+    pub(crate) fn fallback(&self, outcome: Result<StatusCode, &Failure>) -> Option<&'a Upstream> {
+        let (statuses, upstream) = self.fallback?;
+        let status = outcome.unwrap_or_else(Failure::status).as_u16();
+        let is_listed = statuses.iter().any(|range| range.contains(&status));
+        (is_listed || (statuses.is_empty() && matches!(outcome, Err(Failure::NoEndpoint)))).then_some(upstream)
+    }
+
     pub(crate) fn change_responses(&self) -> bool {
         !self.response.is_empty()
     }
@@ -241,7 +267,7 @@ impl<'a> Effects<'a> {
                 Effect::Compress(settings, encoding) => compress::apply(settings, *encoding, response, record),
                 Effect::ErrorPages(pages, upstream) => {
                     if pages.statuses.iter().any(|range| range.contains(&status.as_u16())) {
-                        *response = Box::pin(error_pages::fetch(pages, upstream, status, exchange, record)).await;
+                        Box::pin(error_pages::replace(pages, upstream, response, exchange, record)).await;
                     }
                 }
                 Effect::Limit(bytes) => {
@@ -269,6 +295,10 @@ async fn buffer(upload: &Arc<Upload>, record: &mut Record) -> Result<bool, Statu
         record.connection.shared().metrics.warn("failed to buffer a whole request body", origin, &Overload::Memory);
     }
     Ok(is_whole)
+}
+
+fn is_from(ranges: &[ipnet::IpNet], exchange: &Exchange, record: &Record) -> bool {
+    source::is_allowed(ranges, &Source::Client, &exchange.outgoing, &record.connection)
 }
 
 fn has_host(hosts: &[String], names: &[http::HeaderName], headers: &HeaderMap) -> bool {

@@ -128,8 +128,8 @@ impl Linker<'_> {
             filters: Chain::new(&route.filters, self.registry),
             backends: self.backends(&route.backends),
             timeouts: route.timeouts,
-            retry: route.retry.clone(),
-            affinity: route.affinity.clone(),
+            retry: route.retry.clone().map(Box::new),
+            affinity: route.affinity.clone().map(Box::new),
             stats: self.metrics.of(&route.origin),
         });
         self.linked.changes += 1;

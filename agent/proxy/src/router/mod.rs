@@ -83,8 +83,8 @@ pub(crate) struct Route {
     pub filters: Chain,
     pub backends: Backends,
     pub timeouts: table::Timeouts,
-    pub retry: Option<table::Retry>,
-    pub affinity: Option<table::Affinity>,
+    pub retry: Option<Box<table::Retry>>,
+    pub affinity: Option<Box<table::Affinity>>,
     pub stats: Arc<Stats>,
 }
 
@@ -142,6 +142,8 @@ impl Router {
     }
 }
 
+type Routed<'a> = Result<&'a Arc<Route>, NoRoute>;
+
 pub(crate) enum NoRoute {
     Refused(StatusCode),
     /// The steps ran out at a rule of this object.
@@ -153,28 +155,22 @@ impl<'a> Port<'a> {
     /// nor a forged entry evades a rule with `ClientIP`.
     pub(crate) fn route(
         &self,
-        server_name: Option<&str>,
+        sni: Option<&str>,
         subject: Subject<'_>,
         request: &Parts,
         steps: &mut Steps,
-    ) -> Result<&'a Arc<Route>, NoRoute> {
-        let route = self.route_of_peer(server_name, subject, request, steps)?;
+    ) -> Routed<'a> {
+        let route = self.route_of_peer(sni, subject, request, steps)?;
         for client in subject.earlier {
             let subject = Subject { peer: Some(*client), ..subject };
-            if !Arc::ptr_eq(route, self.route_of_peer(server_name, subject, request, steps)?) {
+            if !Arc::ptr_eq(route, self.route_of_peer(sni, subject, request, steps)?) {
                 return Err(NoRoute::Refused(StatusCode::FORBIDDEN));
             }
         }
         Ok(route)
     }
 
-    fn route_of_peer(
-        &self,
-        server_name: Option<&str>,
-        subject: Subject<'_>,
-        request: &Parts,
-        steps: &mut Steps,
-    ) -> Result<&'a Arc<Route>, NoRoute> {
+    fn route_of_peer(&self, sni: Option<&str>, subject: Subject<'_>, request: &Parts, steps: &mut Steps) -> Routed<'a> {
         let host = subject.host;
         let scope = Scope::new(*self, host).ok_or(NoRoute::Refused(StatusCode::NOT_FOUND))?;
         if self.is_tls && scope.stream(&mut |it| it.takes(false, &subject, steps).unwrap_or(true)).is_some() {
@@ -191,9 +187,9 @@ impl<'a> Port<'a> {
         let route = find(&path::decode(path))?;
         let is_other_site =
             |name: &str| !self.sites.matches(name).next().is_some_and(|named| std::ptr::eq(named, scope.site));
-        let has_site = || server_name.is_some_and(|name| self.sites.matches(name).next().is_some());
+        let has_site = || sni.is_some_and(|name| self.sites.matches(name).next().is_some());
         // Tunnels and CDNs in front of Ingresses commonly send one server name for all hosts.
-        if server_name.is_some_and(|name| name != host && is_other_site(name))
+        if sni.is_some_and(|name| name != host && is_other_site(name))
             && route.map_or_else(has_site, |route| {
                 !route.stats.kind().is_some_and(|kind| kind.is_ingress() || kind == Kind::ConfigMap)
             })

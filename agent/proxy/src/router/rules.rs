@@ -1,5 +1,6 @@
 //! The rules of one host, indexed by the literal beginning of their paths.
 
+use std::borrow::Cow;
 use std::cell::OnceCell;
 
 use coracle_apimachinery::regexp::{Exhausted, Steps};
@@ -88,7 +89,8 @@ impl<T> Rules<T> {
 
     /// Each prefix of a path is a prefix of the last node that sorts before it.
     fn candidates(&self, path: &str) -> impl Iterator<Item = &Node> {
-        let folded = fold(path);
+        let is_folded = path.bytes().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase());
+        let folded: Cow<'_, [u8]> = if is_folded { path.as_bytes().into() } else { fold(path).into() };
         let after = self.index.partition_point(|node| *node.prefix <= *folded);
         let nodes = ancestors(&self.index, after.checked_sub(1)).map(|node| &self.index[node]);
         nodes.filter(move |node| folded.starts_with(&node.prefix))

@@ -9,7 +9,7 @@ use coracle_routes::tls::{LAST_RESORT, Policy, Slot};
 
 use super::Router;
 use crate::metrics::Stats;
-use crate::server::{Connection, Identity, Terms};
+use crate::server::{ClientIdentity, Connection, Identity, Terms};
 
 /// The settings of the table's slots.
 pub(super) type Settings = BTreeMap<Slot, Setting>;
@@ -63,8 +63,7 @@ impl Router {
     /// another server name, or by a connection that precedes it.
     pub(crate) fn permits(&self, connection: &Connection, host: &str, route: &Stats) -> bool {
         let Some(session) = &connection.session else { return true };
-        let has_policies = matches!(self.tls.first_key_value(), Some((_, Setting::Policy(_))));
-        if !has_policies || route.kind() == Some(Kind::ConfigMap) {
+        if !self.has_policies() || route.kind() == Some(Kind::ConfigMap) {
             return true;
         }
         let (needed, used) = (self.required(connection.port(), route), session.policy.as_ref());
@@ -84,6 +83,22 @@ impl Router {
                     && (is_named || !needed.is_strict)
                     && session.suite.is_some_and(|suite| needed.suites.contains(&suite))
             })
+    }
+
+    /// The backends of a host with `auth-tls-secret` trust these headers, so they must not arrive by another port either.
+    pub(crate) fn identify(&self, connection: &Connection, host: &str, headers: &mut http::HeaderMap) {
+        if let Some(session) = connection.session.as_ref().filter(|session| !session.client.is_empty()) {
+            session.client.write(headers);
+        } else if connection.port() != 443
+            && self.has_policies()
+            && self.of_host(443, host).is_some_and(|policy| policy.description.is_some())
+        {
+            ClientIdentity::default().write(headers);
+        }
+    }
+
+    fn has_policies(&self) -> bool {
+        matches!(self.tls.first_key_value(), Some((_, Setting::Policy(_))))
     }
 
     fn owner(&self, name: &str) -> &str {

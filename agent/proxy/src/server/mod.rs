@@ -7,11 +7,12 @@
 //! | `workers` | the threads |
 //! | `socket` | a stream whose first bytes can be inspected |
 //! | `preamble` | what the backend of a stream receives first |
-//! | `proxy_protocol`, `tls` | what may precede HTTP |
+//! | `proxy_protocol`, `tls`, `client_identity` | what may precede HTTP |
 //! | `connection` | protocol detection and timeouts of one connection |
 //! | `passthroughs` | detects TLS streams that loop |
 //! | `framing` | detects requests with two lengths |
 
+mod client_identity;
 mod connection;
 mod framing;
 mod listener;
@@ -22,6 +23,7 @@ mod socket;
 mod tls;
 mod workers;
 
+pub(crate) use client_identity::ClientIdentity;
 pub(crate) use connection::Connection;
 pub(crate) use listener::Admission;
 pub use listener::Serving;

@@ -15,6 +15,7 @@ use rustls::server::{
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CipherSuite, ServerConfig};
 
+use super::ClientIdentity;
 use super::socket::Socket;
 
 /// Tiny records could stretch a ClientHello to many times its size.
@@ -35,6 +36,7 @@ pub(crate) struct Session {
     pub suite: Option<CipherSuite>,
     /// The client's, in base64 and separated by commas.
     pub certificates: Option<http::HeaderValue>,
+    pub client: ClientIdentity,
 }
 
 /// A certificate. Its key is loaded by the first handshake, so that a new table costs little.
@@ -148,7 +150,10 @@ impl TlsServer {
         let certificates = stream.session().peer_certificates().and_then(|chain| {
             chain.iter().map(|der| BASE64_STANDARD.encode(der)).collect::<Vec<_>>().join(",").try_into().ok()
         });
-        Ok((Socket::new(stream), Session { policy: terms.policy, suite, certificates }))
+        let client =
+            ClientIdentity::new(terms.policy.as_deref(), stream.session().peer_certificates().unwrap_or_default());
+        let client = client.ok_or_else(|| io::Error::other("the client's chain exceeds auth-tls-verify-depth"))?;
+        Ok((Socket::new(stream), Session { policy: terms.policy, suite, certificates, client }))
     }
 }
 

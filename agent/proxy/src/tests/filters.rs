@@ -104,7 +104,13 @@ async fn sources_and_body_sizes_are_limited() {
 async fn basic_authentication_admits_listed_users() {
     use base64::Engine;
     let users = vec![("ann".to_owned(), bcrypt::hash("se:cret", 4).unwrap())];
-    let auth = BasicAuth { realm: "a \"shop\"".into(), users, remove_header: true, user_header: "x-user".parse().ok() };
+    let auth = BasicAuth {
+        realm: "a \"shop\"".into(),
+        users,
+        remove_header: true,
+        user_header: "x-user".parse().ok(),
+        exempt: Box::default(),
+    };
     let stage = Stage::new(route(vec![Filter::BasicAuth(auth)])).await;
     let login = |credentials: &str| {
         let encoded = base64::engine::general_purpose::STANDARD.encode(credentials);

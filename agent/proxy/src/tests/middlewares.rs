@@ -212,3 +212,27 @@ async fn an_upgrade_changes_nothing_for_authentication_servers_and_backends() {
         assert!(seen.contains(part) && !seen.contains("mine"), "{part} in {seen}");
     }
 }
+
+#[tokio::test]
+async fn a_key_stays_with_one_endpoint() {
+    let stage = Stage::new(route(vec![Filter::HashBy("$uri".into())])).await;
+    let other = Server::start("other", None).await;
+    stage.endpoints("web", &[stage.web.address, other.address]);
+    for key in 0..40 {
+        let (first, second) = (stage.get(&format!("/{key}?a")).await, stage.get(&format!("/{key}?b")).await);
+        assert_eq!(first.contains("other GET"), second.contains("other GET"));
+    }
+    assert!((1..80).contains(&other.seen.lock().begun));
+}
+
+#[tokio::test]
+async fn a_fallback_gets_the_whole_body_or_no_request() {
+    let filter = Filter::Fallback { backend: Box::new(backend("other")), statuses: vec![404..=404, 500..=599] };
+    let (stage, other) = (Stage::new(route(vec![filter])).await, Server::start("other", None).await);
+    stage.endpoints("other", &[other.address]);
+    for (status, size, server) in [(200, 10, "web PUT"), (500, 10, "other PUT"), (500, 100_000, "web PUT")] {
+        let body = "x".repeat(size);
+        let response = stage.send("PUT /", &format!("X-Status: {status}\r\n{}", chunked(&body))).await;
+        check(&response, status, &[server, &format!("body={body}.")]);
+    }
+}

@@ -1,6 +1,7 @@
 //! What backends have in common across tables: the endpoints of each target, and TLS settings.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,6 +148,15 @@ fn client_config(settings: &BackendTls) -> Result<Arc<ClientConfig>, tls::Config
     };
     let own = settings.client_certificate.as_ref().map(|own| OwnCertificate::from_pem(&own.chain, &own.key));
     tls::config_for_names(trust, own.transpose()?.as_ref(), &settings.subject_alt_names)
+}
+
+impl Upstream {
+    /// Rendezvous hashing: all nodes agree, and an endpoint that goes moves only its own keys.
+    pub(crate) fn token_for(&self, key: &str) -> Option<u64> {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let (key, rotation) = (hasher.hash_one(key), self.endpoints.as_ref()?.rotation.lock());
+        rotation.all.iter().map(|endpoint| endpoint.token).max_by_key(|token| hasher.hash_one(key ^ *token))
+    }
 }
 
 impl Endpoints {

@@ -206,6 +206,8 @@ fn hint(key: &str, value: &str) -> &'static str {
         "; a slash must follow kubernetes.io"
     } else if key.ends_with("-snippet") && value.to_ascii_lowercase().contains("upgrade") {
         "; WebSocket needs no snippet"
+    } else if key.ends_with("/custom-http-errors") {
+        "; it needs the annotation default-backend"
     } else {
         ""
     }

@@ -21,7 +21,7 @@ pub(super) struct Resolved<'a> {
 /// Adds a Service, and what its ServersTransport names.
 pub(super) fn references(objects: &Objects, name: Name, named: &mut Named) {
     if let Some(requested) = objects.derived(Kind::Service, &name, |it| traefik::read_service(&name.name, it)) {
-        transport::references(objects, &name.namespace, &requested.transport, named);
+        transport::references(objects, Kind::ServersTransport, &name.namespace, &requested.transport, named);
     }
     named.service(name);
 }
@@ -60,7 +60,14 @@ pub(super) fn resolve<'a>(
         let has_own = trust.roots.is_some()
             || trust.server_name.is_some()
             || (trust.is_unverified && requested.transport.is_empty());
-        match transport::read(builder, &name.namespace, &requested.transport, timeouts, findings) {
+        match transport::read(
+            builder,
+            Kind::ServersTransport,
+            &name.namespace,
+            &requested.transport,
+            timeouts,
+            findings,
+        ) {
             Ok(_) if has_own => {}
             Ok(other) => trust = other,
             Err(error) if crate::traefik_kinds::are_enabled(builder.objects) => return Err(error),

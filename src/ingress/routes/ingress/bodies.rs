@@ -8,6 +8,7 @@ use super::steps::{header_names, status};
 use super::transport::{self, Wanted};
 use crate::builder::Builder;
 use crate::filter::{Compression, Encoding, ErrorPages, Filter};
+use crate::objects::Kind;
 use crate::resolve::{self, PortRef};
 use crate::table::{Name, Timeouts};
 
@@ -79,6 +80,7 @@ pub(super) fn errors(
         port: port.ok_or("service.port must be a number or a name")?,
         scheme: written.scheme,
         transport: written.transport,
+        kind: Kind::ServersTransport,
         pass_host: written.pass_host.unwrap_or(true),
     };
     let (backend, mut rewrites) = (transport::backend(builder, &wanted, &mut timeouts, findings)?, Vec::new());
@@ -88,6 +90,7 @@ pub(super) fn errors(
     Ok(Filter::ErrorPages(Box::new(ErrorPages {
         statuses: spec.statuses.iter().map(|text| range(text)).collect::<Result<_, _>>()?,
         rewrites,
+        route_headers: Vec::new(),
         backend,
         timeouts,
         query: format!("/{}", spec.query.strip_prefix('/').unwrap_or(spec.query)),
@@ -99,7 +102,7 @@ pub(super) fn errors(
     })))
 }
 
-fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
+pub(super) fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = first.parse().and_then(|first| Ok(first..=last.parse()?));
     range.map_err(|_| format!("status \"{text:.100}\" must be a number or a range such as 500-599"))

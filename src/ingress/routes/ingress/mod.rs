@@ -8,6 +8,7 @@
 //! | `annotations` | reading values, and judging the annotations that nothing has read |
 //! | `settings` | what the annotations of one Ingress amount to |
 //! | `nginx`, `traefik` | the annotations of each |
+//! | `client_certificates`, `default_backend` | `auth-tls-*` and the error pages of ingress-nginx |
 //! | `middleware`, `options`, `steps`, `headers`, `bodies` | finding, decoding and translating Traefik's Middlewares |
 //! | `extension` | Middlewares for the routes of the Gateway API |
 //! | `access` | source ranges and authentication, for both |
@@ -24,6 +25,8 @@ mod annotations;
 mod backend;
 mod bodies;
 pub(crate) mod class;
+mod client_certificates;
+mod default_backend;
 mod entry;
 mod extension;
 mod headers;

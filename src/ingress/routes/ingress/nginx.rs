@@ -8,6 +8,7 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::access::{self, UserFormat};
 use super::annotations::{Annotations, Findings, NGINX, boolean, list};
+use super::default_backend::DefaultBackend;
 use super::settings::{self, Cookie, HttpsRedirect, Matcher, PendingAuth, Settings};
 use super::spec::Ingress;
 use super::upgraded;
@@ -40,9 +41,12 @@ fn value<'a>(ingress: &Ingress<'a>, name: &str) -> Option<&'a str> {
 
 pub(super) fn references(ingress: &Ingress<'_>, named: &mut Named) {
     let users = if value(ingress, "auth-secret-type") == Some("auth-map") { Keys::All } else { Keys::AuthFile };
-    for (name, keys) in
-        [("auth-secret", users), ("proxy-ssl-secret", Keys::Roots), ("proxy-ssl-secret", Keys::ClientCertificate)]
-    {
+    for (name, keys) in [
+        ("auth-secret", users),
+        ("auth-tls-secret", Keys::Roots),
+        ("proxy-ssl-secret", Keys::Roots),
+        ("proxy-ssl-secret", Keys::ClientCertificate),
+    ] {
         if let Some(secret) = value(ingress, name).and_then(|text| own_secret(ingress.namespace(), text)) {
             named.add(Kind::Secret, secret, keys);
         }
@@ -50,6 +54,9 @@ pub(super) fn references(ingress: &Ingress<'_>, named: &mut Named) {
     if let Some(name) = value(ingress, "auth-proxy-set-headers").and_then(|text| own_secret(ingress.namespace(), text))
     {
         named.add(Kind::ConfigMap, name, Keys::All);
+    }
+    if let Some(service) = value(ingress, "default-backend") {
+        named.service(Name::new(ingress.namespace(), service));
     }
     if let Some(service) = value(ingress, "auth-url").and_then(|url| access::service_of_url(url, ingress.namespace())) {
         named.service(service);
@@ -91,9 +98,12 @@ pub(super) fn read<'a>(
         reader.upstream(has_defaults.then_some(DEFAULT_BODY_SIZE));
         reader.buffering_and_retries(has_defaults);
         reader.affinity();
+        reader.hash();
+        reader.default_backend();
     }
     reader.basic_auth();
     reader.external_auth();
+    reader.satisfy();
     reader.backend_trust(ingress.class);
 }
 
@@ -115,6 +125,16 @@ impl<'a> Reader<'_, '_, 'a> {
         let is_upgraded = !self.builder.objects.cluster().is_on(WiderDefault::ClassMatching);
         if is_upgraded && is_used {
             self.findings.closed.push(upgraded::needs(what, WiderDefault::ClassMatching));
+        }
+        is_upgraded
+    }
+
+    /// Reports an annotation that an upgraded cluster keeps ignoring. Returns whether it is such a cluster.
+    fn keeps_ignoring(&mut self, name: &str) -> bool {
+        let is_upgraded = self.withhold(name, false);
+        if is_upgraded {
+            self.findings
+                .unsupported(upgraded::needs(&format!("annotation {NGINX}{name}"), WiderDefault::ClassMatching));
         }
         is_upgraded
     }
@@ -311,6 +331,49 @@ impl<'a> Reader<'_, '_, 'a> {
         self.settings.cookie = Some(cookie);
     }
 
+    fn hash(&mut self) {
+        let read =
+            |text: &str| Some(text.replace("binary_remote_addr", "remote_addr")).filter(|it| has_known_variables(it));
+        let key = self.optional("upstream-hash-by", "a text with variables such as $request_uri or $http_*", read);
+        if let Some(key) = key.filter(|_| !self.keeps_ignoring("upstream-hash-by")) {
+            self.settings.filters.push(Filter::HashBy(key));
+        }
+    }
+
+    fn default_backend(&mut self) {
+        let find = |name: &str| DefaultBackend::find(self.builder, &Name::new(self.namespace, name));
+        let found =
+            self.annotations.parse(NGINX, "default-backend", "a Service of this namespace with a TCP port", find);
+        let found = self.findings.optional(found);
+        let Some(mut found) = found.filter(|_| !self.keeps_ignoring("default-backend")) else { return };
+        let status = |text: &str| text.parse::<u16>().ok().filter(|it| (300..600).contains(it)).map(|it| it..=it);
+        let read = |text: &str| list(text).map(status).collect::<Option<Vec<_>>>();
+        found.statuses = self.optional("custom-http-errors", "statuses from 300 to 599", read).unwrap_or_default();
+        self.settings.default_backend = Some(found);
+    }
+
+    /// With `any`, an allowlist exempts its clients from authentication, and keeps no others out.
+    fn satisfy(&mut self) {
+        let mode = self.optional("satisfy", "all or any", |text| matches!(text, "all" | "any").then_some(text));
+        if mode != Some("any") || self.keeps_ignoring("satisfy") {
+            return;
+        }
+        let Settings { filters, external_auth, allowed_sources, .. } = &mut *self.settings;
+        let denies = filters.iter().any(|filter| matches!(filter, Filter::DenySources(_)));
+        let basic = filters.iter_mut().find_map(|it| if let Filter::BasicAuth(auth) = it { Some(auth) } else { None });
+        let exempt = match (basic, external_auth) {
+            (None, None) => return,
+            (Some(auth), None) if !denies => &mut auth.exempt,
+            (None, Some(auth)) if !denies => &mut auth.exempt,
+            _ => {
+                let limit = "combines only an allowlist with either auth-type or auth-url, so all restrictions apply";
+                return self.findings.unsupported(format!("annotation {NGINX}satisfy {limit}"));
+            }
+        };
+        *exempt = std::mem::take(allowed_sources).into();
+        filters.retain(|filter| !matches!(filter, Filter::AllowSources(_)));
+    }
+
     fn basic_auth(&mut self) {
         if self.required("auth-type", "basic", |text| (text == "basic").then_some(())).is_none() {
             return;
@@ -331,6 +394,7 @@ impl<'a> Reader<'_, '_, 'a> {
                 users,
                 remove_header: true,
                 user_header: None,
+                exempt: Box::default(),
             }));
         }
     }
@@ -351,6 +415,7 @@ impl<'a> Reader<'_, '_, 'a> {
             response_headers: response_headers.unwrap_or_default(),
             sign_in,
             set,
+            exempt: Box::default(),
         });
     }
 
@@ -386,15 +451,10 @@ impl<'a> Reader<'_, '_, 'a> {
         if all.len() > AUTH_HEADERS_MAX {
             return Err(format!("auth-url gets {} headers, but can get {AUTH_HEADERS_MAX}", all.len()));
         }
-        let known = |name: &str| {
-            (name.starts_with("http_") || AUTH_VARIABLES.split(' ').any(|it| it == name)).then(String::new)
-        };
         all.into_iter()
             .map(|(name, value)| {
                 self.settings.size += name.len() + value.len();
-                let header = HeaderName::try_from(name)
-                    .ok()
-                    .filter(|_| value.split(' ').all(|word| substitute(word, &known).is_some()));
+                let header = HeaderName::try_from(name).ok().filter(|_| has_known_variables(value));
                 let invalid =
                     || format!("header {name:.100} for auth-url can have only the variables http_* {AUTH_VARIABLES}");
                 Ok((header.ok_or_else(invalid)?, value.to_owned()))
@@ -428,10 +488,16 @@ impl<'a> Reader<'_, '_, 'a> {
 }
 
 /// `NAME` or `NAMESPACE/NAME`. Secrets of other namespaces are out of reach.
-fn own_secret(namespace: &str, text: &str) -> Option<Name> {
+pub(super) fn own_secret(namespace: &str, text: &str) -> Option<Name> {
     let (written, name) = text.split_once('/').unwrap_or((namespace, text));
     let is_valid = coracle_apimachinery::names::dns1123_subdomain(name).is_empty();
     (written == namespace && is_valid).then(|| Name::new(namespace, name))
+}
+
+fn has_known_variables(text: &str) -> bool {
+    let known =
+        |name: &str| (name.starts_with("http_") || AUTH_VARIABLES.split(' ').any(|it| it == name)).then(String::new);
+    text.split(' ').all(|word| substitute(word, &known).is_some())
 }
 
 /// Bytes, with an optional `k`, `m` or `g`. The spellings `Mi` and `MB` are common mistakes whose meaning is clear.

@@ -15,7 +15,7 @@ use super::middleware::Middlewares;
 use super::paths::{self, Matching};
 use super::settings::{BackendTrust, HttpsRedirect, Matcher, PendingAuth, Settings, scheme_redirect};
 use super::spec::{Ingress, Path};
-use super::{access, backend, entry, nginx, steps, tls, traefik};
+use super::{access, backend, client_certificates, entry, nginx, steps, tls, traefik};
 use crate::builder::{Builder, Listener, Precedence};
 use crate::closing::Form;
 use crate::cluster::EntryPoint;
@@ -109,13 +109,19 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
     fn run(mut self) -> Result<(), String> {
         let (ingress, origin) = (self.ingress, self.builder.id.origin.clone());
         let settings = self.settings();
+        let faults = self.findings.closed.len();
         let ports = self.entry_points(&settings);
+        // Without an entry point it does not exist in Traefik, so it must not displace a working Ingress with the same path.
+        let yields = self.findings.closed.len() > faults && paths::follows(self.builder, ingress, "traefik");
         if settings.priority.is_some() && !settings.late_filters.is_empty() && self.hosts.contains(&Host::Any) {
             self.findings.problems.extend(self.builder.owners.unreached(ingress.namespace()));
         }
         let for_hosts = usize::from(ingress.default_backend.is_some()) + usize::from(settings.app_root.is_some());
         self.builder.reserve_bytes(settings.size.saturating_mul(ingress.paths.len() + for_hosts * self.hosts.len()))?;
-        let drafts = self.drafts(&settings, &ports);
+        let mut drafts = self.drafts(&settings, if yields { &[] } else { &ports[..] });
+        for Draft { matching, .. } in drafts.iter_mut().filter(|_| yields) {
+            matching.precedence = Precedence { length: matching.precedence.length.saturating_sub(1), ..FIRST };
+        }
         self.reserve(drafts.len() * ports.len())?;
 
         let mut routes = Vec::new();
@@ -249,6 +255,12 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
             == Some("false")
             && settings.https_redirect == HttpsRedirect::Never;
         settings.skip_http |= tls::has_option(self.builder.objects, self.ingress, self.findings);
+        // Otherwise the annotations stay unread, which closes the hosts too.
+        if self.builder.closure.is_none() && !settings.passthrough {
+            let required = client_certificates::require(self.builder, self.ingress, self.hosts, &mut annotations);
+            self.findings.closes_hosts |= required.is_err();
+            self.findings.required(required);
+        }
         settings.size += annotations.size;
         annotations.finish(self.findings);
         settings
@@ -361,6 +373,9 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
                 route.filters.push(Filter::Respond(StatusCode::SERVICE_UNAVAILABLE));
             }
         }
+        if let Some(default) = &settings.default_backend {
+            default.add_to(&mut route, backend);
+        }
         route
     }
 
@@ -388,6 +403,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         }
         auth.options.is_exact = paths::follows(self.builder, self.ingress, self.ingress.class);
         auth.options.set.clone_from(&pending.set);
+        auth.options.exempt.clone_from(&pending.exempt);
         auth.method = Some(pending.method.clone());
         auth.response_headers.clone_from(&pending.response_headers);
         auth.refusal = Refusal::Status { sign_in: pending.sign_in.clone() };

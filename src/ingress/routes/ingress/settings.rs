@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::{HeaderValue, StatusCode};
 use ipnet::IpNet;
 
+use super::default_backend::DefaultBackend;
 use crate::filter::{Filter, Redirect};
 use crate::table::{Affinity, BackendTls, Certificate, Protocol, Retry, Timeouts, Trust};
 
@@ -30,6 +31,7 @@ pub(super) struct Settings {
     pub timeouts: Timeouts,
     pub retry: Option<Retry>,
     pub cookie: Option<Cookie>,
+    pub default_backend: Option<DefaultBackend>,
     /// The protocol towards backends, and whether it uses TLS.
     pub protocol: Option<(Protocol, bool)>,
     pub trust: BackendTrust,
@@ -67,6 +69,7 @@ pub(super) struct PendingAuth {
     pub sign_in: Option<String>,
     /// Headers for the server, with variables.
     pub set: Vec<(http::HeaderName, String)>,
+    pub exempt: Box<[IpNet]>,
 }
 
 /// How the certificate of a backend is verified, and which one is presented to it.

@@ -58,7 +58,7 @@ pub(super) fn references(middleware: &Middleware<'_>, named: &mut Named) {
         }
         Options::Errors(spec) => {
             named.service(bodies::page_service(spec, namespace));
-            transport::references(middleware.objects, namespace, spec.service.transport, named);
+            transport::references(middleware.objects, Kind::ServersTransport, namespace, spec.service.transport, named);
         }
         _ => {}
     }
@@ -220,7 +220,13 @@ impl Step<'_, '_> {
             "" => None,
             name => Some(HeaderName::try_from(name).map_err(|_| "headerField must be a header name")?),
         };
-        Ok(vec![Filter::BasicAuth(BasicAuth { realm, users, remove_header: spec.remove_header, user_header })])
+        Ok(vec![Filter::BasicAuth(BasicAuth {
+            realm,
+            users,
+            remove_header: spec.remove_header,
+            user_header,
+            exempt: Box::default(),
+        })])
     }
 
     fn forward_auth(&mut self, spec: &options::ForwardAuth<'_>, is_exact: bool) -> Result<Vec<Filter>, String> {
@@ -239,6 +245,7 @@ impl Step<'_, '_> {
         auth.response_headers = header_names("authResponseHeaders", &spec.response_headers)?;
         let pattern = Some(spec.response_pattern).filter(|text| !text.is_empty());
         auth.options = AuthOptions {
+            exempt: Box::default(),
             set: Vec::new(),
             is_exact,
             keeps_forwarded: is_exact && spec.trust_forward_header,

@@ -1,4 +1,4 @@
-//! Traefik's ServersTransport, and backends as its kinds name them.
+//! Traefik's ServersTransport and ServersTransportTCP, and backends as its kinds name them.
 
 use std::sync::Arc;
 
@@ -18,8 +18,16 @@ use crate::resolve::{self, PortRef, ServicePort};
 use crate::table::{Backend, Name, Protocol, Timeouts};
 use crate::traefik_kinds;
 
-/// Fields that only tune the pool of connections.
-const HARMLESS_FIELDS: [&str; 4] = ["idleConnTimeout", "maxIdleConnsPerHost", "pingTimeout", "readIdleTimeout"];
+/// Fields that only tune connections.
+const HARMLESS_FIELDS: [&str; 7] = [
+    "dialKeepAlive",
+    "dialTimeout",
+    "terminationDelay",
+    "idleConnTimeout",
+    "maxIdleConnsPerHost",
+    "pingTimeout",
+    "readIdleTimeout",
+];
 
 structs! {
     Spec<'a> {
@@ -33,6 +41,8 @@ structs! {
         /// Only gRPC uses HTTP/2 over TLS, and it cannot do without.
         "disableHTTP2" => disable_http2: bool,
     }
+    TcpSpec<'a> { "tls" => tls: Spec<'a>, "proxyProtocol" => proxy_protocol: Option<ProxyProtocol> }
+    ProxyProtocol { "version" => version: i64 }
     Root<'a> { "secret" => secret: &'a str, "configMap" => config_map: &'a str }
     Forwarding { "dialTimeout" => dial: Option<Period>, "responseHeaderTimeout" => head: Option<Period> }
 }
@@ -47,6 +57,8 @@ pub(super) struct Wanted<'a> {
     pub scheme: &'a str,
     /// Empty is the default ServersTransport.
     pub transport: &'a str,
+    /// That of `transport`.
+    pub kind: Kind,
     pub pass_host: bool,
 }
 
@@ -62,25 +74,37 @@ impl Spec<'_> {
 /// `None` is the default one. A client certificate is a credential, so other namespaces need its owner's consent.
 fn find<'a>(
     objects: &'a Objects,
+    kind: Kind,
     user: &str,
     reference: &str,
     reader: &mut Reader<'a>,
-) -> Result<Option<(&'a Name, Spec<'a>)>, String> {
+) -> Result<Option<(&'a Name, TcpSpec<'a>)>, String> {
     if matches!(reference, "" | "default@internal") {
         return Ok(None);
     }
-    let (name, object) = traefik_kinds::find(objects, Kind::ServersTransport, user, reference)?;
-    let mut spec = Spec::default();
-    reader.field("spec", &object["spec"], &mut spec);
-    let users = annotation(object, SHARE_ANNOTATION).unwrap_or(if spec.certificates.is_empty() { "*" } else { "" });
-    if name.namespace != user && !list(users).any(|one| one == user || one == "*") {
-        return Err(format!("the annotation {SHARE_ANNOTATION} of ServersTransport {name} must list namespace {user}"));
+    let (name, object) = traefik_kinds::find(objects, kind, user, reference)?;
+    let (what, mut spec) = (kind.names().1, TcpSpec::default());
+    match kind {
+        Kind::ServersTransportTcp => reader.field("spec", &object["spec"], &mut spec),
+        _ => reader.field("spec", &object["spec"], &mut spec.tls),
     }
-    reader.error.take().map_or(Ok(Some((name, spec))), |error| Err(format!("ServersTransport {name}: {error}")))
+    let users = annotation(object, SHARE_ANNOTATION).unwrap_or(if spec.tls.certificates.is_empty() { "*" } else { "" });
+    if name.namespace != user && !list(users).any(|one| one == user || one == "*") {
+        return Err(format!("the annotation {SHARE_ANNOTATION} of {what} {name} must list namespace {user}"));
+    }
+    reader.error.take().map_or(Ok(Some((name, spec))), |error| Err(format!("{what} {name}: {error}")))
 }
 
-pub(super) fn references(objects: &Objects, namespace: &str, reference: &str, named: &mut Named) {
-    let Ok(Some((name, spec))) = find(objects, namespace, reference, &mut Reader::default()) else { return };
+/// That of a ServersTransportTCP. Its faults are reported with the backend.
+pub(super) fn proxy_protocol(objects: &Objects, namespace: &str, reference: &str) -> Option<ProxyProtocol> {
+    find(objects, Kind::ServersTransportTcp, namespace, reference, &mut Reader::default()).ok()??.1.proxy_protocol
+}
+
+pub(super) fn references(objects: &Objects, kind: Kind, namespace: &str, reference: &str, named: &mut Named) {
+    let Ok(Some((name, TcpSpec { tls: spec, .. }))) = find(objects, kind, namespace, reference, &mut Reader::default())
+    else {
+        return;
+    };
     spec.roots(&name.namespace).into_iter().for_each(|(kind, name)| named.add(kind, name, Keys::Roots));
     if let Some(secret) = spec.certificates.first() {
         named.add(Kind::Secret, Name::new(&name.namespace, secret), Keys::Certificate);
@@ -90,24 +114,26 @@ pub(super) fn references(objects: &Objects, namespace: &str, reference: &str, na
 /// Sets the `timeouts` that are unset. The error is a message for users.
 pub(super) fn read(
     builder: &mut Builder<'_>,
+    kind: Kind,
     namespace: &str,
     reference: &str,
     timeouts: &mut Timeouts,
     findings: &mut Findings,
 ) -> Result<BackendTrust, String> {
-    let (objects, mut reader) = (builder.objects, Reader::default());
-    let Some((name, spec)) = find(objects, namespace, reference, &mut reader)? else {
+    let (objects, what, mut reader) = (builder.objects, kind.names().1, Reader::default());
+    let Some((name, TcpSpec { tls: spec, .. })) = find(objects, kind, namespace, reference, &mut reader)? else {
         let cluster = objects.cluster();
         timeouts.connect = timeouts.connect.or(cluster.dial_timeout);
         timeouts.head = timeouts.head.or(cluster.response_header_timeout);
-        return Ok(BackendTrust { is_unverified: cluster.insecure_skip_verify, ..BackendTrust::default() });
+        let is_unverified = cluster.insecure_skip_verify && kind == Kind::ServersTransport;
+        return Ok(BackendTrust { is_unverified, ..BackendTrust::default() });
     };
-    let mut skip = |field: &str| findings.unsupported(format!("ServersTransport {name}: {field} has no effect"));
+    let mut skip = |field: &str| findings.unsupported(format!("{what} {name}: {field} has no effect"));
     for (field, value) in reader.unknown.iter().filter(|(_, value)| !is_unset(value)) {
         match (*field, value.as_str()) {
             ("minVersion", Some("VersionTLS12")) | ("maxVersion", Some("VersionTLS13")) => {}
             _ if HARMLESS_FIELDS.contains(field) => skip(field),
-            _ => return Err(format!("ServersTransport {name}: {field:.100} may restrict access and is not supported")),
+            _ => return Err(format!("{what} {name}: {field:.100} may restrict access and is not supported")),
         }
     }
     if spec.certificates.len() > 1 {
@@ -124,9 +150,7 @@ pub(super) fn read(
     builder.reserve_bytes(spec.peer_uri.len())?;
     if !spec.server_name.is_empty() {
         let checked = rustls_pki_types::ServerName::try_from(spec.server_name);
-        checked.map_err(|_| {
-            format!("ServersTransport {name}: serverName \"{:.100}\" must be a host name", spec.server_name)
-        })?;
+        checked.map_err(|_| format!("{what} {name}: serverName \"{:.100}\" must be a host name", spec.server_name))?;
         trust.server_name = Some(spec.server_name.to_owned());
     }
     for (kind, root) in spec.roots(&name.namespace) {
@@ -166,7 +190,7 @@ pub(super) fn backend(
         "" => (Protocol::Http1, port.number == 443 || port.name.starts_with("https")),
         other => scheme(other).ok_or_else(|| format!("scheme \"{other:.100}\" must be http, https or h2c"))?,
     };
-    let trust = read(builder, wanted.namespace, wanted.transport, timeouts, findings)?;
+    let trust = read(builder, wanted.kind, wanted.namespace, wanted.transport, timeouts, findings)?;
     let trust = protocol.1.then_some(trust);
     Ok(assemble(builder.objects, wanted.service, port, protocol.0, trust, wanted.pass_host, findings))
 }
@@ -213,7 +237,11 @@ pub(super) fn assemble(
         }
         Arc::new(trust.into_tls(if by_address { "" } else { &own_name }))
     });
-    let host = if by_address { Some(http::HeaderValue::from_static("")) } else { host_header(&own_name) };
+    let host = match traefik_kinds::are_enabled(objects) {
+        _ if by_address => Some(http::HeaderValue::from_static("")),
+        true => host_header(&format!("{own_name}:{}", port.number)),
+        false => host_header(&own_name),
+    };
     let filters = host.filter(|_| !pass_host).map(Filter::RewriteHost).into_iter().collect();
     Backend { weight: 1, target: Some(port.target), protocol, tls, filters }
 }

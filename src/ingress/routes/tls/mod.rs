@@ -20,8 +20,8 @@ use rustls::{CipherSuite, NamedGroup};
 use rustls_pki_types::CertificateDer;
 use serde_json::Value;
 
-pub(crate) use self::options::check as check_option;
-pub(crate) use self::router::{add, references, uses_resolver};
+pub(crate) use self::options::{check as check_option, compile as compile_option};
+pub(crate) use self::router::{add, references, require, uses_resolver};
 use crate::builder::Builder;
 use crate::outlines::Outline;
 use crate::owners::SYSTEM_NAMESPACE;
@@ -75,6 +75,16 @@ pub struct Policy {
     pub is_strict: bool,
     pub protocols: Option<Vec<String>>,
     pub has_tickets: bool,
+    pub description: Option<Description>,
+}
+
+/// Backends get the client's identity in `Ssl-Client-*`, as from ingress-nginx.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Description {
+    /// The intermediate certificates that a client may present.
+    pub depth: usize,
+    /// Whether they get the certificate too.
+    pub has_certificate: bool,
 }
 
 /// The request for a client's certificate.

@@ -81,7 +81,7 @@ pub(super) fn add_default(builder: &mut Builder<'_>, name: &Name, spec: &Value) 
     builder.fragment.tls.settings.push((Slot::DefaultPolicy, Setting::Policy(policy)));
 }
 
-pub(super) fn compile(objects: &Objects, name: &Name, spec: &Value) -> Result<Arc<Policy>, String> {
+pub(crate) fn compile(objects: &Objects, name: &Name, spec: &Value) -> Result<Arc<Policy>, String> {
     let policy = decode(spec).and_then(|spec| {
         Ok(Policy {
             name: name.clone(),
@@ -91,6 +91,7 @@ pub(super) fn compile(objects: &Objects, name: &Name, spec: &Value) -> Result<Ar
             is_strict: spec.is_strict,
             protocols: spec.protocols.as_deref().map(owned),
             has_tickets: !spec.has_no_tickets,
+            description: None,
         })
     });
     policy.map(Arc::new).map_err(|error| format!("TLSOption {name}: {error}"))

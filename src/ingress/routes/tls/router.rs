@@ -1,9 +1,11 @@
 //! The TLS section of an IngressRoute, or the same from the annotations of an Ingress.
 
+use std::sync::Arc;
+
 use serde_json::Value;
 
 use super::store::{self, Domain};
-use super::{Setting, Slot, options};
+use super::{Policy, Setting, Slot, options};
 use crate::builder::{Builder, Listener};
 use crate::cluster::EntryPoint;
 use crate::decode::{Reader, structs};
@@ -105,14 +107,15 @@ pub(crate) fn add(builder: &mut Builder<'_>, tls: &Value, hosts: &[Host], ports:
         }
         // A route beyond a limit refuses its requests anyway.
         if let Some((name, option)) = spec.option(objects, id.namespace())?.filter(|_| builder.closure.is_none()) {
-            require(builder, &name, option, hosts, port)?;
+            require(builder, &options::compile(objects, &name, option)?, hosts, port);
         }
     }
     Ok(())
 }
 
-fn require(builder: &mut Builder<'_>, name: &Name, option: &Value, hosts: &[Host], port: u16) -> Result<(), String> {
-    let (policy, id) = (options::compile(builder.objects, name, option)?, builder.id);
+/// Of several policies of one object for a port, the first applies.
+pub(crate) fn require(builder: &mut Builder<'_>, policy: &Arc<Policy>, hosts: &[Host], port: u16) {
+    let (name, id) = (&policy.name, builder.id);
     let mut slots = vec![Slot::Route(id.origin.clone(), port)];
     // Without a host the policy would apply to the handshakes of other namespaces.
     for (host, owner) in hosts.iter().filter_map(|host| Some((host, builder.owners.of(host)?))).collect::<Vec<_>>() {
@@ -129,5 +132,4 @@ fn require(builder: &mut Builder<'_>, name: &Name, option: &Value, hosts: &[Host
         builder.fragment.facts.extend(facts.map(Input::token));
     }
     builder.fragment.tls.settings.extend(slots.into_iter().map(|slot| (slot, Setting::Policy(policy.clone()))));
-    Ok(())
 }

@@ -73,13 +73,14 @@ routers:
   Secret: *users
   Middleware: {spec: {basicAuth: {secret: a0}}}
   MiddlewareTCP: {spec: {ipAllowList: {sourceRange*: [10.0.0.0/8]}}}
+  ServersTransportTCP: {spec: {proxyProtocol: {version: 2}}}
   TraefikService: {spec: {mirroring: {name: a0, port: 8080, mirrors*: [{name: a0, port: 8080, percent: 1}]}}}
   IngressRoute:
     metadata: {name: a#}
     spec: {routes*: [{match: "Host(`h#.OWN.test`)", middlewares*: [{name: a0}], services*: [{kind: TraefikService, name: a0}]}]}
   IngressRouteTCP:
     metadata: {name: a#}
-    spec: {tls: {passthrough: true}, routes*: [{match: "HostSNI(`t#.OWN.test`)", middlewares*: [{name: a0}], services*: [{name: a0, port: 8080}]}]}
+    spec: {tls: {passthrough: true}, routes*: [{match: "HostSNI(`t#.OWN.test`)", middlewares*: [{name: a0}], services*: [{name: a0, port: 8080, serversTransport: a0}]}]}
 
 routers-tls:
   effect: {proxy: 503}

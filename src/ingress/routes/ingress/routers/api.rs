@@ -3,6 +3,8 @@
 use serde_json::{Map, Value};
 
 use crate::decode::{Decode, Reader, structs};
+use crate::ingress::options::Size;
+use crate::ingress::transport::ProxyProtocol;
 
 structs! {
     Spec<'a> {
@@ -22,7 +24,7 @@ structs! {
         "observability" => observability: Option<&'a Value>,
     }
     Link<'a> { "name" => name: &'a str, "namespace" => namespace: Option<&'a str> }
-    /// Also a mirror, and each type of TraefikService.
+    /// Also a mirror, and a weighted or mirroring TraefikService.
     Service<'a> {
         "name" => name: &'a str,
         "namespace" => namespace: Option<&'a str>,
@@ -51,7 +53,6 @@ structs! {
         "maxBodySize" => mirror_size: Option<i64>,
         "percent" => percent: i64,
     }
-    ProxyProtocol { "version" => version: i64 }
     Sticky<'a> { "cookie" => cookie: Option<StickyCookie<'a>> }
     StickyCookie<'a> {
         "name" => name: &'a str,
@@ -62,7 +63,13 @@ structs! {
         "secure" => secure: bool,
         "httpOnly" => http_only: bool,
     }
-    TraefikService<'a> { "weighted" => weighted: Option<Service<'a>>, "mirroring" => mirroring: Option<Service<'a>> }
+    TraefikService<'a> {
+        "weighted" => weighted: Option<Service<'a>>,
+        "mirroring" => mirroring: Option<Service<'a>>,
+        "failover" => failover: Option<Failover<'a>>,
+    }
+    Failover<'a> { "service" => service: Service<'a>, "fallback" => fallback: Service<'a>, "errors" => errors: Errors<'a> }
+    Errors<'a> { "status" => statuses: Vec<&'a str>, "maxRequestBodyBytes" => max_body: Size }
     MiddlewareTcp<'a> {
         "ipAllowList" => allow_list: Option<Ranges<'a>>,
         "ipWhiteList" => white_list: Option<Ranges<'a>>,

@@ -51,6 +51,7 @@ struct Parsed<'a> {
     hosts: Vec<Host>,
     priority: i64,
     error: Option<String>,
+    is_open: bool,
 }
 
 impl<'a> Document<'a> {
@@ -96,7 +97,7 @@ impl<'a> Document<'a> {
             };
             let kind = (!matches!(router.kind, "" | "Rule")).then(|| "kind must be Rule".to_owned());
             let error = error.or(kind).or(invalid.map(|invalid| format!("match: {invalid}")));
-            routes.push(Parsed { router, condition: Arc::new(condition), hosts, priority, error });
+            routes.push(Parsed { router, condition: Arc::new(condition), hosts, priority, error, is_open: false });
         }
         routes
     }
@@ -187,10 +188,11 @@ pub(crate) fn add(builder: &mut Builder<'_>) {
         route.hosts.retain(|host| hosts.binary_search(host).is_ok());
         let mut findings = Findings::default();
         findings.closed.extend(route.error.take().filter(|_| !is_closed));
-        let is_open = !is_closed && findings.closed.is_empty();
+        route.is_open = !is_closed && findings.closed.is_empty();
         let add = if document.syntax.is_tcp { streams::add } else { requests::add };
         let reserved = builder.reserve(route.hosts.len().max(1) * document.entry_points.len());
-        if reserved.and_then(|()| add(builder, &document, route, is_open, &mut findings)).is_err() {
+        let resolver = services::Resolver::new(builder, &mut findings, document.syntax.is_tcp);
+        if reserved.and_then(|()| add(resolver, &document, route)).is_err() {
             return;
         }
         publish(builder, &document, &format!("routes[{at}]: "), findings);

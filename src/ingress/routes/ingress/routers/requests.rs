@@ -6,9 +6,8 @@ use http::StatusCode;
 
 use super::services::Resolver;
 use super::{Document, Parsed, open, syntax};
-use crate::builder::{Builder, Precedence};
+use crate::builder::Precedence;
 use crate::filter::{Dialect, Filter};
-use crate::ingress::annotations::Findings;
 use crate::ingress::settings::Settings;
 use crate::ingress::{entry, outpost, paths};
 use crate::table::{Host, Match, PathMatch, Priority, Route, Rule};
@@ -17,15 +16,10 @@ use crate::table::{Host, Match, PathMatch, Priority, Route, Rule};
 const START_MAX: usize = 128;
 
 /// The error is the limit that the object exceeds.
-pub(super) fn add(
-    builder: &mut Builder<'_>,
-    document: &Document<'_>,
-    parsed: &Parsed<'_>,
-    is_open: bool,
-    findings: &mut Findings,
-) -> Result<(), String> {
+pub(super) fn add(mut resolver: Resolver<'_, '_>, document: &Document<'_>, parsed: &Parsed<'_>) -> Result<(), String> {
+    let (route, size) = parsed.is_open.then(|| route(&mut resolver, parsed)).unzip();
+    let Resolver { builder, findings, .. } = resolver;
     let closed = Arc::new(Route::closed(&builder.id.origin, StatusCode::SERVICE_UNAVAILABLE));
-    let (route, size) = is_open.then(|| route(builder, parsed, findings)).unzip();
     let route = route.filter(|_| findings.closed.is_empty());
     let start = syntax::path_start(&parsed.condition);
     let matches = Match {
@@ -68,12 +62,11 @@ pub(super) fn add(
 }
 
 /// With the bytes of its settings.
-fn route(builder: &mut Builder<'_>, parsed: &Parsed<'_>, findings: &mut Findings) -> (Route, usize) {
-    let origin = builder.id.origin.clone();
-    let mut resolver = Resolver { builder, findings, settings: Settings::default(), is_tcp: false, visited: 0 };
+fn route(resolver: &mut Resolver<'_, '_>, parsed: &Parsed<'_>) -> (Route, usize) {
+    let origin = resolver.builder.id.origin.clone();
     let backends = resolver.backends(&parsed.router);
     let links = if backends.is_empty() { &[][..] } else { &parsed.router.middlewares };
     let filters = resolver.filters(&origin.name.namespace, &origin.name.namespace, links);
-    let Settings { timeouts, retry, cookie, size, .. } = resolver.settings;
+    let Settings { timeouts, retry, cookie, size, .. } = std::mem::take(&mut resolver.settings);
     (Route { origin, filters, backends, timeouts, retry, affinity: cookie.map(|cookie| cookie.affinity("/")) }, size)
 }

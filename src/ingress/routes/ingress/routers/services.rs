@@ -3,14 +3,14 @@
 use http::StatusCode;
 use serde_json::Value;
 
-use super::api::{self, Link, Router, Service, StickyCookie, TraefikService};
+use super::api::{self, Failover, Link, Router, Service, StickyCookie, TraefikService};
 use super::{check_reference, follow};
 use crate::builder::Builder;
 use crate::filter::Filter;
 use crate::ingress::annotations::Findings;
 use crate::ingress::middleware::{Middleware, Middlewares, STEPS_MAX};
 use crate::ingress::settings::{self, Cookie, Settings};
-use crate::ingress::{steps, transport};
+use crate::ingress::{bodies, steps, transport};
 use crate::objects::{Kind, Objects};
 use crate::references::Named;
 use crate::resolve::{self, PortRef};
@@ -28,19 +28,23 @@ pub(super) struct Resolver<'r, 'b> {
     pub findings: &'r mut Findings,
     /// Collects the timeouts, retries, cookie and size.
     pub settings: Settings,
-    pub is_tcp: bool,
-    pub visited: usize,
+    is_tcp: bool,
+    visited: usize,
 }
 
-impl Resolver<'_, '_> {
+impl<'r, 'b> Resolver<'r, 'b> {
+    pub(super) fn new(builder: &'r mut Builder<'b>, findings: &'r mut Findings, is_tcp: bool) -> Self {
+        Self { builder, findings, settings: Settings::default(), is_tcp, visited: 0 }
+    }
+
     pub(super) fn backends(&mut self, router: &Router<'_>) -> Vec<Backend> {
-        let (namespace, mut backends) = (self.builder.id.namespace(), Vec::new());
+        let namespace = self.builder.id.namespace();
         let result = match &router.services[..] {
             // Traefik ignores the weight of a single one.
-            [only] => self.add(namespace, only, WHOLE, &mut backends),
-            all => self.weighted(namespace, all, WHOLE, &mut backends),
+            [only] => self.resolve(namespace, only, WHOLE),
+            all => self.weighted(namespace, all, WHOLE),
         };
-        self.findings.required(result);
+        let mut backends = self.findings.required(result).unwrap_or_default();
         self.ignores("observability", router.observability.is_some());
         backends.shrink_to_fit();
         backends
@@ -55,36 +59,21 @@ impl Resolver<'_, '_> {
         std::mem::take(&mut self.settings.late_filters)
     }
 
-    fn weighted(
-        &mut self,
-        namespace: &str,
-        all: &[Service<'_>],
-        share: u32,
-        into: &mut Vec<Backend>,
-    ) -> Result<(), String> {
+    fn weighted(&mut self, namespace: &str, all: &[Service<'_>], share: u32) -> Result<Vec<Backend>, String> {
         let weight = |service: &Service<'_>| service.weight.unwrap_or(1).clamp(0, WHOLE.into());
         let total: i64 = all.iter().map(weight).sum();
         if total == 0 {
             return Err("services must have an entry with a positive weight".to_owned());
         }
+        let mut backends = Vec::new();
         for service in all {
-            self.add(
-                namespace,
-                service,
-                u32::try_from(i64::from(share) * weight(service) / total).unwrap_or(share),
-                into,
-            )?;
+            let share = u32::try_from(i64::from(share) * weight(service) / total).unwrap_or(share);
+            backends.append(&mut self.resolve(namespace, service, share)?);
         }
-        Ok(())
+        Ok(backends)
     }
 
-    fn add(
-        &mut self,
-        namespace: &str,
-        service: &Service<'_>,
-        weight: u32,
-        into: &mut Vec<Backend>,
-    ) -> Result<(), String> {
+    fn resolve(&mut self, namespace: &str, service: &Service<'_>, weight: u32) -> Result<Vec<Backend>, String> {
         self.visited += 1;
         if self.visited > SERVICES_MAX {
             return Err(format!("more than {SERVICES_MAX} services apply, or a TraefikService contains itself"));
@@ -95,7 +84,7 @@ impl Resolver<'_, '_> {
                 return Err(MISPLACED.to_owned());
             }
             ("" | "Service", _) => {
-                return self.service(namespace, service).map(|it| into.push(Backend { weight, ..it }));
+                return self.service(namespace, service).map(|it| vec![Backend { weight, ..it }]);
             }
             (kind, _) if kind != "TraefikService" || self.is_tcp => {
                 return Err(format!("kind {kind:.60} must be Service, or in an IngressRoute TraefikService"));
@@ -108,37 +97,55 @@ impl Resolver<'_, '_> {
                 self.findings.problems.push(("NotServed", message));
                 Filter::Respond(StatusCode::NOT_FOUND)
             }
-            _ => return self.nested(namespace, service, weight, into),
+            _ => return self.nested(namespace, service, weight),
         };
-        into.push(Backend { weight, target: None, protocol: Protocol::Http1, tls: None, filters: vec![own] });
-        Ok(())
+        Ok(vec![Backend { weight, target: None, protocol: Protocol::Http1, tls: None, filters: vec![own] }])
     }
 
-    fn nested(
-        &mut self,
-        namespace: &str,
-        service: &Service<'_>,
-        weight: u32,
-        into: &mut Vec<Backend>,
-    ) -> Result<(), String> {
-        let (namespace, inner, is_weighted) = traefik_service(self.builder.objects, namespace, service)?;
-        if is_weighted {
-            if !inner.middlewares.is_empty() {
-                return Err(MISPLACED.to_owned());
+    fn nested(&mut self, namespace: &str, service: &Service<'_>, weight: u32) -> Result<Vec<Backend>, String> {
+        let (name, spec) = traefik_service(self.builder.objects, namespace, service)?;
+        match (&spec.weighted, &spec.mirroring, &spec.failover) {
+            (Some(inner), ..) if !inner.middlewares.is_empty() => Err(MISPLACED.to_owned()),
+            (Some(inner), ..) => {
+                self.stick(inner).and_then(|()| self.weighted(&name.namespace, &inner.services, weight))
             }
-            self.stick(&inner)?;
-            return self.weighted(namespace, &inner.services, weight, into);
+            (_, Some(inner), _) => self.mirroring(&name.namespace, inner, weight),
+            (.., Some(inner)) => self.failover(&name.namespace, inner, weight),
+            _ => Err(format!("TraefikService {name} must be weighted, mirroring or failover")),
         }
-        let start = into.len();
-        self.add(namespace, &inner, weight, into)?;
+    }
+
+    fn failover(&mut self, namespace: &str, spec: &Failover<'_>, weight: u32) -> Result<Vec<Backend>, String> {
+        let mut backends = self.resolve(namespace, &spec.service, weight)?;
+        let mut others = self.resolve(namespace, &spec.fallback, weight)?;
+        // The fallback gets the request as the filters of the first backend have left it.
+        let fits = |it: &Backend| {
+            backends.iter().all(|first| first.filters == it.filters)
+                && it.filters.iter().all(|filter| matches!(filter, Filter::RewriteHost(_)))
+        };
+        let fallback = others.pop().filter(|it| others.is_empty() && fits(it) && !spec.errors.statuses.is_empty());
+        let fallback = fallback
+            .ok_or("failover needs errors.status, one Service as fallback, equal passHostHeader and no middlewares")?;
+        let statuses = spec.errors.statuses.iter().map(|text| bodies::range(text)).collect::<Result<Vec<_>, _>>()?;
+        self.settings.size += size_of_val(&statuses[..]) * backends.len();
+        let filter = Filter::Fallback { backend: Box::new(fallback), statuses };
+        for backend in &mut backends {
+            backend.filters.extend(spec.errors.max_body.0.map(Filter::BodyLimit));
+            backend.filters.push(filter.clone());
+        }
+        Ok(backends)
+    }
+
+    fn mirroring(&mut self, namespace: &str, inner: &Service<'_>, weight: u32) -> Result<Vec<Backend>, String> {
+        let mut backends = self.resolve(namespace, inner, weight)?;
         let size = inner.mirror_size.and_then(|size| usize::try_from(size).ok()).unwrap_or(usize::MAX);
         let body_max = if inner.mirror_body == Some(false) { 0 } else { size };
         let kept = (self.settings.timeouts, self.settings.cookie.take());
         for mirror in &inner.mirrors {
             let percent = u32::try_from(mirror.percent).ok().filter(|percent| *percent <= 100);
-            let mut copies = Vec::new();
-            self.add(namespace, mirror, WHOLE / 100 * percent.ok_or("percent must be from 0 to 100")?, &mut copies)?;
-            for copy in copies {
+            for copy in
+                self.resolve(namespace, mirror, WHOLE / 100 * percent.ok_or("percent must be from 0 to 100")?)?
+            {
                 // Filters do not run for copies, and one may remove a credential.
                 if copy.filters.iter().any(|filter| !matches!(filter, Filter::RewriteHost(_))) {
                     self.ignores("a mirror with middlewares or mirrors", true);
@@ -150,11 +157,11 @@ impl Resolver<'_, '_> {
                     body_max,
                     backend: Box::new(copy),
                 };
-                into[start..].iter_mut().for_each(|backend| backend.filters.insert(0, filter.clone()));
+                backends.iter_mut().for_each(|backend| backend.filters.insert(0, filter.clone()));
             }
         }
         (self.settings.timeouts, self.settings.cookie) = kept;
-        Ok(())
+        Ok(backends)
     }
 
     fn service(&mut self, namespace: &str, service: &Service<'_>) -> Result<Backend, String> {
@@ -163,10 +170,17 @@ impl Resolver<'_, '_> {
         let port = resolve::port_number(port).map(PortRef::Number).or_else(|| port.as_str().map(PortRef::Name));
         let port = port.ok_or_else(|| format!("the port of Service {name} must be a name, or from 1 to 65535"))?;
         let found = resolve::service_port(self.builder.objects, self.builder.options, &name, port)?;
-        if self.is_tcp && !service.transport.is_empty() {
-            return Err("ServersTransportTCP is not supported; set proxyProtocol or tls in the service".to_owned());
+        check_unqualified(self.builder.objects, service.transport)?;
+        if service.health_check.is_some() && found.external_name.is_none() {
+            return Err(format!(
+                "healthCheck needs an ExternalName; give the pods of Service {name} a readiness probe"
+            ));
         }
-        self.ignores("strategy", !matches!(service.strategy, "" | "wrr" | "RoundRobin"));
+        match service.strategy {
+            "" | "wrr" | "RoundRobin" | "hrw" => {}
+            "p2c" | "leasttime" => self.ignores("a strategy other than wrr and hrw", true),
+            other => return Err(format!("strategy {other:.60} must be wrr, hrw, p2c or leasttime")),
+        }
         self.ignores("healthCheck", service.health_check.is_some());
         self.ignores("passiveHealthCheck", service.passive_health_check.is_some());
         self.ignores("terminationDelay", service.termination_delay.is_some());
@@ -176,8 +190,8 @@ impl Resolver<'_, '_> {
             false => service.scheme,
         };
         let (transport, pass_host) = (service.transport, service.pass_host != Some(false));
-        let wanted =
-            transport::Wanted { namespace: &name.namespace, service: &name, port, scheme, transport, pass_host };
+        let (kind, scope) = transport_scope(self.is_tcp, namespace, &name);
+        let wanted = transport::Wanted { kind, namespace: scope, service: &name, port, scheme, transport, pass_host };
         let mut backend = transport::backend(self.builder, &wanted, &mut self.settings.timeouts, self.findings)?;
         // Traefik ignores the targetPort of an ExternalName.
         if let Some(Target::External { port: dialed, .. }) = &mut backend.target {
@@ -185,6 +199,7 @@ impl Resolver<'_, '_> {
         }
         let mut filters = self.filters(namespace, &name.namespace, &service.middlewares);
         filters.append(&mut backend.filters);
+        filters.extend((service.strategy == "hrw").then(|| Filter::HashBy("$remote_addr".to_owned())));
         Ok(Backend { filters, ..backend })
     }
 
@@ -224,51 +239,56 @@ pub(super) fn references(objects: &Objects, namespace: &str, router: &Router<'_>
             .flatten()
             .for_each(|it| steps::references(it, named));
     }
-    visit(objects, namespace, &router.services, &mut 0, named);
+    let mut visited = 0;
+    router.services.iter().for_each(|service| visit(objects, namespace, service, is_tcp, &mut visited, named));
 }
 
-fn visit(objects: &Objects, namespace: &str, services: &[Service<'_>], visited: &mut usize, named: &mut Named) {
-    for service in services {
-        *visited += 1;
-        if *visited > SERVICES_MAX {
-            return;
-        } else if service.kind != "TraefikService" {
-            let name = name(namespace, service);
-            if check_reference(objects, namespace, Kind::Service, &name).is_ok() {
-                transport::references(objects, &name.namespace, service.transport, named);
-                let own = middlewares(objects, namespace, &name.namespace, &service.middlewares);
-                own.iter().flatten().for_each(|it| steps::references(it, named));
-            }
-            named.service(name);
-        } else if let Ok((namespace, inner, is_weighted)) = traefik_service(objects, namespace, service) {
-            visit(
-                objects,
-                namespace,
-                if is_weighted { &inner.services } else { std::slice::from_ref(&inner) },
-                visited,
-                named,
-            );
-            if !is_weighted {
-                visit(objects, namespace, &inner.mirrors, visited, named);
-            }
+fn visit(objects: &Objects, user: &str, service: &Service<'_>, is_tcp: bool, visited: &mut usize, named: &mut Named) {
+    *visited += 1;
+    if *visited > SERVICES_MAX {
+        return;
+    }
+    if service.kind != "TraefikService" {
+        let name = name(user, service);
+        if check_reference(objects, user, Kind::Service, &name).is_ok() {
+            let (kind, scope) = transport_scope(is_tcp, user, &name);
+            transport::references(objects, kind, scope, service.transport, named);
+            let own = middlewares(objects, user, &name.namespace, &service.middlewares);
+            own.iter().flatten().for_each(|it| steps::references(it, named));
         }
+        named.service(name);
+    } else if let Ok((name, spec)) = traefik_service(objects, user, service) {
+        let members: Vec<&Service<'_>> = match (&spec.weighted, &spec.mirroring, &spec.failover) {
+            (Some(inner), ..) => inner.services.iter().collect(),
+            (_, Some(inner), _) => std::iter::once(inner).chain(&inner.mirrors).collect(),
+            (.., Some(inner)) => vec![&inner.service, &inner.fallback],
+            _ => Vec::new(),
+        };
+        members.into_iter().for_each(|member| visit(objects, &name.namespace, member, is_tcp, visited, named));
     }
 }
 
-/// Its namespace, its content, and whether that is `weighted` and not `mirroring`.
+/// The kind that `serversTransport` names, and its namespace.
+fn transport_scope<'a>(is_tcp: bool, user: &'a str, service: &'a Name) -> (Kind, &'a str) {
+    if is_tcp { (Kind::ServersTransportTcp, user) } else { (Kind::ServersTransport, service.namespace.as_str()) }
+}
+
+/// Traefik refuses such a name even for an object of the route's own namespace.
+fn check_unqualified(objects: &Objects, reference: &str) -> Result<(), String> {
+    if reference.ends_with("@kubernetescrd") && !objects.cluster().allow_cross_namespace {
+        return Err(format!("{reference:.100} needs providers.kubernetesCRD.allowCrossNamespace; use the plain name"));
+    }
+    Ok(())
+}
+
 fn traefik_service<'a>(
     objects: &'a Objects,
     namespace: &str,
     service: &Service<'_>,
-) -> Result<(&'a str, Service<'a>, bool), String> {
+) -> Result<(&'a Name, TraefikService<'a>), String> {
     let (name, object) = follow(objects, namespace, Kind::TraefikService, service.name, service.namespace)?;
-    let (TraefikService { weighted, mirroring }, error) = api::read("spec", &object["spec"]);
-    let is_weighted = weighted.is_some();
-    match (weighted.or(mirroring), error) {
-        (None, _) => Err(format!("TraefikService {name} must be weighted or mirroring")),
-        (_, Some(error)) => Err(format!("TraefikService {name}: {error}")),
-        (Some(inner), None) => Ok((&name.namespace, inner, is_weighted)),
-    }
+    let (spec, error) = api::read::<TraefikService<'_>>("spec", &object["spec"]);
+    error.map_or(Ok((name, spec)), |error| Err(format!("TraefikService {name}: {error}")))
 }
 
 /// Links without a namespace are in `namespace`. The rights are those of `user`, which has written them.
@@ -281,6 +301,7 @@ fn middlewares<'a>(
     let mut names = Vec::new();
     for link in links.iter().take(STEPS_MAX + 1) {
         let namespace = link.namespace.filter(|it| !it.is_empty()).unwrap_or(namespace);
+        check_unqualified(objects, link.name)?;
         let (name, _) = follow(objects, user, Kind::Middleware, link.name, Some(namespace))?;
         names.push((name.name.as_str(), Some(name.namespace.as_str())));
     }

@@ -7,10 +7,8 @@ use super::services::Resolver;
 use super::{Document, Parsed, follow, is_common, open};
 use crate::builder::Builder;
 use crate::cluster::EntryPoint;
-use crate::ingress::access;
-use crate::ingress::annotations::Findings;
 use crate::ingress::middleware::STEPS_MAX;
-use crate::ingress::settings::Settings;
+use crate::ingress::{access, transport};
 use crate::objects::Kind;
 use crate::table::{Host, Stream, Tcp};
 
@@ -19,24 +17,18 @@ const CONNECTIONS: u32 = 1024;
 const RANGES_MAX: usize = 256;
 
 /// The error is the limit that the object exceeds.
-pub(super) fn add(
-    builder: &mut Builder<'_>,
-    document: &Document<'_>,
-    parsed: &Parsed<'_>,
-    is_open: bool,
-    findings: &mut Findings,
-) -> Result<(), String> {
-    let (is_plain, mut stream) = (document.spec.tls.is_none(), Stream::closed(&Host::Any, &builder.id.origin));
+pub(super) fn add(mut resolver: Resolver<'_, '_>, document: &Document<'_>, parsed: &Parsed<'_>) -> Result<(), String> {
+    let (is_plain, mut stream) = (document.spec.tls.is_none(), Stream::closed(&Host::Any, &resolver.builder.id.origin));
     stream.tcp =
         Tcp { condition: Some(parsed.condition.clone()), priority: parsed.priority, is_plain, ..Tcp::default() };
     if is_plain && parsed.hosts.iter().any(|host| *host != Host::Any) {
-        findings.closed.push("without spec.tls, HostSNI must be `*`".to_owned());
-    } else if is_open {
-        findings.required(configure(builder, &parsed.router, &mut stream));
-        let mut resolver = Resolver { builder, findings, settings: Settings::default(), is_tcp: true, visited: 0 };
+        resolver.findings.closed.push("without spec.tls, HostSNI must be `*`".to_owned());
+    } else if parsed.is_open {
+        resolver.findings.required(configure(resolver.builder, &parsed.router, &mut stream));
         stream.backends = resolver.backends(&parsed.router);
-        stream.backends.retain(|_| findings.closed.is_empty());
+        stream.backends.retain(|_| resolver.findings.closed.is_empty());
     }
+    let Resolver { builder, findings, .. } = resolver;
     for entry in &document.entry_points {
         for host in &parsed.hosts {
             if let Err(message) = check(builder, entry, host, is_plain) {
@@ -80,7 +72,11 @@ fn check(builder: &Builder<'_>, entry: &EntryPoint, host: &Host, is_plain: bool)
 }
 
 fn configure(builder: &Builder<'_>, router: &Router<'_>, stream: &mut Stream) -> Result<(), String> {
-    let version = |service: &Service<'_>| match service.proxy_protocol.as_ref().map(|it| it.version) {
+    let written = |service: &Service<'_>| match service.transport {
+        "" => service.proxy_protocol.as_ref().map(|it| it.version),
+        name => transport::proxy_protocol(builder.objects, builder.id.namespace(), name).map(|it| it.version),
+    };
+    let version = |service: &Service<'_>| match written(service) {
         None => Some(0),
         Some(1) if !service.tls => Some(1),
         Some(0 | 2) if !service.tls => Some(2),

@@ -92,6 +92,34 @@ fn a_protection_of_the_whole_host_closes_the_whole_host() {
 }
 
 #[test]
+fn client_certificates_close_the_host_unless_all_their_checks_apply() {
+    let ca = rcgen::generate_simple_self_signed(["ca.test".to_owned()]).unwrap().cert.pem();
+    let mutual = || web().class("nginx").nginx("auth-tls-secret", "a/ca");
+    for (ingress, key, expected) in [
+        (mutual(), "other", "api"),
+        (mutual(), "ca.crl", "503"),
+        (mutual().nginx("auth-tls-match-cn", "CN=jane"), "other", "503"),
+        (mutual().nginx("auth-tls-verify-client", "optional_no_ca"), "other", "503"),
+        (mutual().nginx("ssl-passthrough", "true"), "other", "503"),
+        (mutual().class("coracle"), "other", "503"),
+    ] {
+        let mut cluster = super::routers::new_cluster(json!({}));
+        cluster.secret("a/ca", &[("ca.crt", &ca), (key, "x")]).ingress("a/api", rule("h.test/api=api").class("nginx"));
+        cluster.ingress("a/web", ingress).compile().expect(&[("https://h.test/api", expected)]);
+    }
+}
+
+#[test]
+fn satisfy_any_widens_nothing_in_an_upgraded_cluster() {
+    let either = web().nginx("allowlist-source-range", "10.0.0.0/8").nginx("auth-url", "http://auth.test/");
+    for (mut cluster, guards) in [(Cluster::default(), 2), (super::routers::new_cluster(json!({})), 1)] {
+        let served = cluster.ingress("a/web", either.clone().nginx("satisfy", "any")).compile();
+        assert_eq!(served.route("h.test/").filters.iter().filter(|it| it.is_guard()).count(), guards);
+        assert_eq!(served.problems("a/web").contains("class-matching"), guards == 2);
+    }
+}
+
+#[test]
 fn other_unknown_or_invalid_annotations_are_reported_and_the_route_serves() {
     let served = compile(
         web().nginx("proxy-buffer-size", "8k").nginx("proxy-read-timeout", "soon").nginx("auth-cache-key", "k"),

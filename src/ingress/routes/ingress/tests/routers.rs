@@ -3,7 +3,7 @@
 use super::*;
 use crate::owners::SHARE_ANNOTATION;
 
-fn new_cluster(values: Value) -> Cluster {
+pub(super) fn new_cluster(values: Value) -> Cluster {
     let mut cluster = Cluster::default();
     cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&values)));
     cluster
@@ -61,6 +61,8 @@ fn a_faulty_route_blocks_its_requests_and_no_others() {
         (with(admin(""), "middlewares", json!([{"name": "b-auth@kubernetescrd"}])), "allowCrossNamespace"),
         (with(admin(""), "services", json!([{"name": "web", "namespace": "b", "port": 80}])), "allowCrossNamespace"),
         (with(admin(""), "services", nested("loop")), "contains itself"),
+        (with(admin(""), "services", json!([{"name": "web", "port": 80, "healthCheck": {}}])), "readiness probe"),
+        (with(admin(""), "services", json!([{"name": "web", "port": 80, "strategy": "best"}])), "must be wrr"),
         (with(admin(""), "services", json!([{"kind": "TraefikService", "middlewares": [{}]}])), "move them"),
     ] {
         let mut cluster = new_cluster(json!({}));
@@ -145,6 +147,15 @@ fn traefik_services_split_and_mirror() {
     assert!(
         matches!(backends[1].filters[0], Filter::Mirror { numerator, denominator, .. } if 5 * numerator == denominator)
     );
+}
+
+#[test]
+fn a_misspelt_entry_point_closes_no_other_ingress_with_its_path() {
+    let mut cluster = new_cluster(json!({}));
+    let bad = rule("h.test/=web").and("Prefix", "h.test/a=web").class("traefik").traefik("router.entrypoints", "webs");
+    let served = cluster.ingress("a/bad", bad).ingress("a/good", rule("h.test/=web").class("traefik")).compile();
+    served.expect(&[("h.test/", "web"), ("h.test/a", "503")]);
+    assert_eq!(served.problems("a/good"), "");
 }
 
 #[test]
