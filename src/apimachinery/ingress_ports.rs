@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub const NAMESPACE: &str = "kube-system";
 /// The Service that exists while there are routes, and lists their ports. Nodes run a proxy only while it exists.
 pub const SERVICE: &str = "coracle-ingress";
+/// Marks the objects that the ingress controller writes in place of those of Traefik.
+pub const TRAEFIK_LABEL: &str = "coracle.io/traefik-service";
 /// The annotation in which a Node reports the ports that it serves and refuses.
 pub const REPORT_ANNOTATION: &str = "coracle.io/ingress";
 /// The annotation of [`SERVICE`] that holds the [`PortHolders`].

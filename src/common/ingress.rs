@@ -11,6 +11,8 @@ pub const NODE_LABEL: &str = "node-restriction.kubernetes.io/ingress";
 pub const ENTRY_PORTS_ANNOTATION: &str = "coracle.io/entry-ports";
 /// On [`SERVICE`]: the other Services of its namespace whose endpoints are the proxies, separated by commas.
 pub const FRONTS_ANNOTATION: &str = "coracle.io/fronts";
+/// On [`SERVICE`]: the file of the access log that Traefik's chart enables; empty without one.
+pub const ACCESS_LOG_ANNOTATION: &str = "coracle.io/access-log";
 /// Where a server streams routes, endpoints and the Secrets that routes name to a node.
 pub const FEED_PATH: &str = "/coracle/ingress/feed";
 /// The user and group of the proxy: outside the ranges of Debian and systemd, and inside that of a container with 65,536 ids.

@@ -59,6 +59,8 @@ pub(crate) enum Message {
     Feed,
     /// From the agent, with a socket to which to write the metrics.
     Metrics,
+    /// From the agent, with the two files of the access log of Traefik's chart, or without any to end it.
+    ChartLog,
     /// From the agent: accept no more connections, and exit after the present ones.
     Drain,
 }

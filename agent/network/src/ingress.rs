@@ -7,7 +7,8 @@ use coracle_apimachinery::client::watch::{Event, RawObject};
 use coracle_apimachinery::ingress_ports::{HOLDERS_ANNOTATION, PortHolders};
 use coracle_apimachinery::json::items;
 use coracle_common::ingress::{
-    ENTRY_PORTS_ANNOTATION, FRONTS_ANNOTATION, NAMESPACE, REPORT_ANNOTATION, SERVICE, is_selected,
+    ACCESS_LOG_ANNOTATION, ENTRY_PORTS_ANNOTATION, FRONTS_ANNOTATION, NAMESPACE, REPORT_ANNOTATION, SERVICE,
+    is_selected,
 };
 use serde_json::Value;
 use tokio::sync::watch;
@@ -29,6 +30,8 @@ pub struct View {
     pub entry_ports: Vec<u16>,
     /// The Services in `kube-system` that lead to the proxies, and so take no port from them.
     pub fronts: Vec<String>,
+    /// The file of the access log that Traefik's chart enables; empty without one.
+    pub access_log: String,
     /// The labels of the Nodes leave this one without a proxy.
     pub is_excluded: bool,
     /// The Services that have node ports or external addresses.
@@ -131,6 +134,7 @@ impl Tracker {
             };
             let entry_ports: Vec<u16> = list(ENTRY_PORTS_ANNOTATION).filter_map(|port| port.parse().ok()).collect();
             let fronts: Vec<String> = list(FRONTS_ANNOTATION).map(str::to_owned).collect();
+            let access_log = Vec::from_iter(list(ACCESS_LOG_ANNOTATION)).join(",");
             let ports = service.map(|service| {
                 items(&service["spec"]["ports"]).filter_map(|port| u16::try_from(port["port"].as_u64()?).ok()).collect()
             });
@@ -138,7 +142,9 @@ impl Tracker {
                 let changed = view.ports != ports
                     || view.holders != holders
                     || view.entry_ports != entry_ports
-                    || view.fronts != fronts;
+                    || view.fronts != fronts
+                    || view.access_log != access_log;
+                view.access_log = access_log;
                 (view.ports, view.holders, view.entry_ports, view.fronts) = (ports, holders, entry_ports, fronts);
                 changed
             });

@@ -55,6 +55,7 @@ pub const SERVICES: Collection = Collection {
         &["metadata", "annotations", coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION],
         &["metadata", "annotations", coracle_apimachinery::ingress_ports::HOLDERS_ANNOTATION],
         &["metadata", "annotations", coracle_common::ingress::ENTRY_PORTS_ANNOTATION],
+        &["metadata", "annotations", coracle_common::ingress::ACCESS_LOG_ANNOTATION],
         &["metadata", "annotations", coracle_common::ingress::FRONTS_ANNOTATION],
         &["metadata", "deletionTimestamp"],
     ],

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use coracle_routes::cluster::EntryPoint;
 use http::request::Parts;
@@ -27,6 +27,8 @@ pub(crate) struct Entrance {
     sources: Option<Vec<IpNet>>,
     /// Its connections were admitted and trusted under settings that no longer hold.
     pub is_replaced: AtomicBool,
+    /// Those that are open, also under earlier settings of the port.
+    pub connections: Arc<AtomicUsize>,
 }
 
 /// Ports that clients outside the cluster reach only through a Service.
@@ -47,9 +49,11 @@ impl Proxy {
         let mut current = self.0.entrances.write();
         let mut earlier = std::mem::take(&mut *current);
         for (entry, sources) in entries {
+            let same_port = earlier.iter().find(|it| it.entry.port == entry.port);
+            let connections = same_port.map(|it| it.connections.clone()).unwrap_or_default();
             current.push(match earlier.iter().position(|it| it.entry == entry && it.sources == sources) {
                 Some(at) => earlier.swap_remove(at),
-                None => Arc::new(Entrance { entry, sources, ..Entrance::default() }),
+                None => Arc::new(Entrance { entry, sources, connections, ..Entrance::default() }),
             });
         }
         earlier.iter().for_each(|entrance| entrance.is_replaced.store(true, Relaxed));

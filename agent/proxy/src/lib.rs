@@ -17,6 +17,7 @@
 //! | `upstream` | endpoints, pooled connections, timeouts and retries |
 //! | `upload`, `response`, `tunnel` | bodies in both directions, and connections that are forwarded as bytes |
 //! | `record`, `metrics` | the access log and Prometheus metrics |
+//! | `traefik` | the same under Traefik's names, when its chart's values or a monitor need them |
 //!
 //! # Tasks
 //! A connection stays on one thread together with the backend connections that it uses, so a request wakes no other thread.
@@ -48,6 +49,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 mod timer;
+mod traefik;
 mod tunnel;
 mod upload;
 mod upstream;

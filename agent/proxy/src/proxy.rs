@@ -17,6 +17,7 @@ use crate::options::Options;
 use crate::queue::Queue;
 use crate::router::{Linked, Linker, Router};
 use crate::server::{Admission, Passthroughs, Serving, TlsServer, Workers};
+use crate::traefik::Telemetry;
 use crate::upstream::{Registry, Resolver, is_permitted};
 
 /// Serves a table on threads of its own, which start as ports and connections need them. Clones are the same proxy.
@@ -45,6 +46,7 @@ pub(crate) struct Shared {
     pub keeps_case: AtomicBool,
     pub mirrors: Arc<Semaphore>,
     pub metrics: Metrics,
+    pub telemetry: Telemetry,
 }
 
 impl Shared {
@@ -74,6 +76,7 @@ impl Proxy {
             passwords: Passwords::default(),
             mirrors: Arc::new(Semaphore::new(MAX_MIRRORS)),
             metrics: Metrics::default(),
+            telemetry: Telemetry::default(),
             options,
         }))
     }
@@ -89,6 +92,7 @@ impl Proxy {
         let previous = std::mem::replace(&mut *self.0.router.write(), Arc::new(router));
         drop(previous);
         linker.prune();
+        self.0.telemetry.count_reload();
     }
 
     /// May precede the table that names the target. An empty list forgets it. Loopback and link-local addresses are omitted.

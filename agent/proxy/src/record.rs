@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::filters::Permit;
 use crate::metrics::Stats;
 use crate::server::Connection;
+use crate::traefik::{Line, Trace};
 use crate::upload::Upload;
 use crate::upstream::Failure;
 use crate::work::Overload;
@@ -36,6 +37,7 @@ pub(crate) struct Record {
     pub sent: u64,
     /// Of concurrency limits.
     pub permits: Vec<Permit>,
+    pub trace: Option<Box<Trace>>,
     is_busy: bool,
     /// Only with an access log.
     fields: Option<Map<String, Value>>,
@@ -58,6 +60,7 @@ impl Record {
             received: 0,
             sent: 0,
             permits: Vec::new(),
+            trace: None,
             is_busy: true,
             fields,
         }
@@ -66,6 +69,7 @@ impl Record {
     /// Queries are not logged, also not that of the referrer: they carry tokens.
     pub(crate) fn of_request(connection: Arc<Connection>, request: &Parts) -> Self {
         let mut record = Self::new(connection, CLIENT_CLOSED);
+        record.trace = Trace::begin(&record.connection, request);
         if record.fields.is_some() {
             let header = |name: http::HeaderName| request.headers.get(name).map(|value| text(value.as_bytes()));
             record.set("method", Some(request.method.as_str()));
@@ -90,6 +94,11 @@ impl Record {
         if let (Some(fields), Some(value)) = (&mut self.fields, value) {
             fields.insert(name.to_owned(), value.chars().take(MAX_FIELD).collect::<String>().into());
         }
+    }
+
+    /// Its entry in Traefik's access log.
+    pub(crate) fn line(&mut self) -> Option<&mut Line> {
+        self.trace.as_mut()?.line.as_mut()
     }
 
     pub(crate) fn fail(&mut self, failure: &Failure) {
@@ -124,7 +133,7 @@ impl Record {
 }
 
 /// The start of a header value, with `\xNN` for each byte that is not UTF-8.
-fn text(value: &[u8]) -> String {
+pub(crate) fn text(value: &[u8]) -> String {
     let mut text = String::new();
     for chunk in value[..value.len().min(MAX_FIELD * size_of::<char>())].utf8_chunks() {
         text.push_str(chunk.valid());
@@ -137,8 +146,12 @@ impl Drop for Record {
     fn drop(&mut self) {
         let now = Instant::now();
         self.connection.progress(self.is_busy, false, now);
+        let trace = self.trace.take();
         let (shared, duration) = (self.connection.shared(), now - self.started);
         let received = self.received + self.upload.as_ref().map_or(0, |upload| upload.received());
+        if let Some(mut trace) = trace {
+            trace.finish(self, received);
+        }
         let stats = self.stats.as_deref().unwrap_or(&shared.metrics.unrouted);
         stats.count(self.status, duration, [received, self.sent]);
         let (Some(mut fields), Some(log)) = (self.fields.take(), &shared.options.access_log) else { return };

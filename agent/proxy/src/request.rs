@@ -68,6 +68,13 @@ struct Upgraded {
 
 async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -> http::Response<Body> {
     let (parts, body) = request.into_parts();
+    if connection.entrance().entry.is_for_metrics() {
+        connection.progress(false, false, tokio::time::Instant::now());
+        let mut response = crate::traefik::scrape(connection.shared(), parts.uri.path());
+        // So that each scrape is admitted under the current settings.
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        return response.map(Body::new);
+    }
     let (is_http1, is_head) = (parts.version < Version::HTTP_2, parts.method == Method::HEAD);
     let is_grpc = !is_http1 && headers::is_grpc(&parts.headers);
     let has_body = !body.is_end_stream();
@@ -81,6 +88,9 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
         let responding = pin!(async {
             let (mut exchange, route) = Exchange::new(&connection, parts, payload, &mut record).await?;
             record.stats = Some(route.stats.clone());
+            if let Some(trace) = &mut record.trace {
+                trace.route.clone_from(&route.label);
+            }
             let mut effects = Effects::default();
             let mut response = exchange.run(&route, &mut effects, &mut record, &mut upgraded).await;
             if effects.change_responses() {
@@ -100,6 +110,9 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
         }
     };
     record.status = response.status().as_u16();
+    if let Some(trace) = &mut record.trace {
+        trace.respond(&response);
+    }
     if let Some(Upgraded { client, backend, idle }) = upgraded {
         connection.mark_upgraded();
         tokio::spawn(tunnel::forward_upgraded(client, backend, idle, record));
@@ -190,6 +203,9 @@ impl Exchange {
         }
         let (client, is_https) = describe_client(connection, &mut request.headers, &authority, port);
         record.client = client;
+        if let Some(line) = record.line() {
+            line.headers("request", &request.headers);
+        }
 
         let router = connection.shared().router();
         let listener = router.port(connection.port()).ok_or(StatusCode::NOT_FOUND)?;
@@ -286,6 +302,9 @@ impl Exchange {
         let named = sticky.map(|(_, token)| token);
         policy.sticky = named.or_else(|| effects.key.as_deref().and_then(|key| backend.upstream.token_for(key)));
         policy.retry = route.retry.as_deref();
+        if let Some(trace) = &mut record.trace {
+            trace.forward(backend);
+        }
         let connection = &record.connection;
         if self.upload().is_none() {
             effects.send_mirrors(connection, Some(&bytes::Bytes::new()));
@@ -299,6 +318,9 @@ impl Exchange {
             result = Box::pin(forward(connection.shared(), connection.pool(), other, &self.outgoing, &policy)).await;
         }
         effects.send_mirrors(connection, self.upload().and_then(|upload| upload.take_kept()).as_ref());
+        if let Some(trace) = &mut record.trace {
+            trace.receive(result.as_ref().map_or_else(Failure::status, |reply| reply.response.status()), &policy);
+        }
         let mut reply = match result {
             Ok(reply) => reply,
             Err(failure) => return failed(record, &failure),
@@ -315,6 +337,9 @@ impl Exchange {
             *upgraded = Some(Upgraded { client, backend: Box::new(TokioIo::new(backend)), idle: policy.read });
         }
         let mut response = reply.into_response(&policy);
+        if let Some(line) = record.line() {
+            line.headers("origin", response.headers());
+        }
         if let Some(protocol) = protocol {
             response.headers_mut().insert(UPGRADE, protocol);
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));

@@ -49,6 +49,10 @@ pub(crate) fn text(status: StatusCode, text: String) -> Response {
     response
 }
 
+pub(crate) fn bytes(text: Bytes) -> Response {
+    Response::new(ResponseBody { text, ..ResponseBody::default() })
+}
+
 pub(crate) fn empty(status: StatusCode) -> Response {
     let mut response = Response::default();
     *response.status_mut() = status;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{ENDPOINTS, NODES, PODS, SERVICES};
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
+use coracle_apimachinery::ingress_ports;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
@@ -133,6 +134,11 @@ impl EndpointsOfServices {
             return Ok(Next::Done);
         };
         if service.selector.is_none() || service.deleting.is_some() {
+            return Ok(Next::Done);
+        }
+        // The ingress proxies stand in for the pods that it selects.
+        let mark = current.as_ref().and_then(|current| current.labels.get(ingress_ports::TRAEFIK_LABEL));
+        if mark == Some("true") && key.namespace() == ingress_ports::NAMESPACE {
             return Ok(Next::Done);
         }
         let spec = ServiceSpec::of(&service)?;

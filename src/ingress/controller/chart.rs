@@ -33,7 +33,8 @@ pub(crate) async fn save(client: &Client, secret: Option<&Value>) -> ApiResult<(
 pub(crate) fn notices(objects: &Objects, balancer: Balancer, refusal: &str) -> Vec<Notice> {
     let (object, mut notices) = (cluster::object(objects), Vec::new());
     let mut add = |reason, what: &str, detail: &str, remedy: Option<&str>| {
-        let severity = if reason == "IgnoredValues" { Severity::Ignored } else { Severity::NotReady };
+        let severity =
+            if matches!(reason, "IgnoredValues" | "AccessLogMoved") { Severity::Ignored } else { Severity::NotReady };
         let (origin, message, remedy) = (cluster::origin(), format!("{what}: {detail}"), remedy.map(str::to_owned));
         if !detail.is_empty() && !objects.cluster().has_traefik {
             notices.push(Notice { origin, severity, reason, message, remedy });
@@ -56,6 +57,9 @@ pub(crate) fn notices(objects: &Objects, balancer: Balancer, refusal: &str) -> V
         Some(&install_traefik(&object["chart"])),
     );
     add("IgnoredValues", "these values have no effect on the built-in proxy", text(object, "ignored"), None);
+    if objects.cluster().access_log.file() == Some(cluster::telemetry::NO_FILE) {
+        add("AccessLogMoved", "no pod has the access log", "each node writes DATA/agent/logs/traefik.log", None);
+    }
     if balancer == Balancer::Nodes {
         let remedy = "set loadbalancer-pool, install MetalLB, or for kube-vip add servicelb to --disable";
         add(

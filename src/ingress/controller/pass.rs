@@ -110,7 +110,7 @@ pub(crate) async fn run(settings: Settings, client: Client, events: Events, node
         settings: &settings,
         client: &client,
         events: &events,
-        source: Source::new(client.clone()),
+        source: Source::new(client.clone()).with_monitors(),
         nodes: Vec::new(),
         has_routes: false,
         is_clear: false,
@@ -284,12 +284,20 @@ impl Pass<'_> {
         }
     }
 
-    /// Adds the ports that only redirect, and writes the Services. Returns why one of Traefik's chart is invalid.
+    /// Adds the ports that only redirect or serve metrics, and writes the Services. Returns why one of Traefik's chart is invalid.
     async fn publish_ports(&self, ports: &mut BTreeSet<u16>, outcome: &mut Outcome) -> String {
         let objects = self.source.objects();
         let entries = objects.cluster().all_entry_points.iter().filter(|_| !objects.cluster().has_traefik);
         ports.extend(entries.filter(|entry| entry.redirection.is_some()).map(|entry| entry.port));
-        let wanted = services::wanted(objects, self.balancer(), ports);
+        ports.extend(services::scraped(objects).map(|entry| entry.port));
+        let mut wanted = services::wanted(objects, self.balancer(), ports);
+        let monitors = self.source.monitors();
+        let has_monitors = monitors.as_ref().is_some_and(|all| !all.is_empty());
+        for service in coracle_routes::cluster::monitors::services(objects, has_monitors) {
+            if wanted.iter().all(|other| other["metadata"]["name"] != service["metadata"]["name"]) {
+                wanted.push(service);
+            }
+        }
         let has_address = |it: &Value| {
             it["metadata"]["name"] == coracle_routes::cluster::NAME && it["spec"]["type"] == "LoadBalancer"
         };
@@ -299,6 +307,9 @@ impl Pass<'_> {
         let result = traefik::sync(self.client, objects, wanted, &self.nodes).await;
         let refusal = result.as_ref().err().filter(|error| !error.is_conflict()).map(|error| explain(error));
         outcome.note(result);
+        if let Some(monitors) = monitors {
+            outcome.note(coracle_ingress_state::monitors::sync(self.client, monitors).await);
+        }
         refusal.unwrap_or_default()
     }
 
@@ -347,6 +358,9 @@ impl Pass<'_> {
     async fn clear(&self) -> Result<(), ApiError> {
         let none = Objects::default();
         traefik::sync(self.client, &none, Vec::new(), &[]).await?;
+        if self.source.monitors().is_some() {
+            coracle_ingress_state::monitors::sync(self.client, Vec::new()).await?;
+        }
         service::Publisher::new(false, &none).sync(self.client, None, &[]).await?;
         let self_signed = (&SECRETS, coracle_routes::self_signed::secret());
         for (resource, name) in

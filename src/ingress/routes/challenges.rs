@@ -59,6 +59,7 @@ pub(crate) fn read(objects: &Objects) -> BTreeMap<Domain, Vec<Rule>> {
             timeouts: Timeouts::default(),
             retry: None,
             affinity: None,
+            label: None,
         };
         let matches = Match { path: PathMatch::Exact(format!("{PATH}{token}")), ..Match::default() };
         let rule = Rule { matches, route: Arc::new(route), through: None };

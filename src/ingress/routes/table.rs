@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use crate::cluster::telemetry::RouteLabel;
 use crate::condition::Condition;
 use crate::filter::Filter;
 use crate::owners::Owner;
@@ -301,13 +302,22 @@ pub struct Route {
     pub timeouts: Timeouts,
     pub retry: Option<Retry>,
     pub affinity: Option<Affinity>,
+    pub label: Option<Arc<RouteLabel>>,
 }
 
 impl Route {
     /// A route that responds to every request itself.
     pub(crate) fn closed(origin: &Arc<Origin>, status: http::StatusCode) -> Self {
         let (origin, filters) = (origin.clone(), vec![Filter::Respond(status)]);
-        Self { origin, filters, backends: Vec::new(), timeouts: Timeouts::default(), retry: None, affinity: None }
+        Self {
+            origin,
+            filters,
+            backends: Vec::new(),
+            timeouts: Timeouts::default(),
+            retry: None,
+            affinity: None,
+            label: None,
+        }
     }
 }
 
@@ -347,6 +357,8 @@ pub struct Affinity {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Backend {
     pub weight: u32,
+    /// Traefik's name for it, unless that is the [service of its route](RouteLabel::service).
+    pub label: Option<Arc<str>>,
     /// `None` is a reference that is invalid or not permitted: its share gets 500 (gRPC: UNAVAILABLE), or is disconnected.
     pub target: Option<Target>,
     pub protocol: Protocol,

@@ -8,10 +8,12 @@
 //! | `source` | [`Source`]: the objects that routes are compiled from, kept current |
 //! | [`service`] | from the leader to the nodes: which ports to serve |
 //! | [`gateways`], [`traefik`] | further Services that lead to the proxies |
+//! | [`monitors`] | the objects of the Prometheus operator that lead to them |
 //! | [`report`] | from the nodes to the leader: which ports are served |
 #![forbid(unsafe_code)]
 
 pub mod gateways;
+pub mod monitors;
 pub mod report;
 pub mod service;
 mod settings;

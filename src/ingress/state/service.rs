@@ -12,7 +12,7 @@ use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, SERVICES};
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::ingress::{ENTRY_PORTS_ANNOTATION, FRONTS_ANNOTATION, NAMESPACE, SERVICE};
+use coracle_common::ingress::{ACCESS_LOG_ANNOTATION, ENTRY_PORTS_ANNOTATION, FRONTS_ANNOTATION, NAMESPACE, SERVICE};
 use coracle_routes::cluster::{PRIVATE_PORTS_START, services};
 use coracle_routes::table::Name;
 use coracle_routes::{HTTP_PORT, HTTPS_PORT, Kind, Objects};
@@ -55,8 +55,13 @@ impl Publisher {
     pub fn new(has_pool: bool, objects: &Objects) -> Self {
         let ports: Vec<_> = objects.cluster().all_entry_points.iter().map(|entry| entry.port.to_string()).collect();
         let fronts: Vec<_> = services::leading(objects).into_iter().map(|it| text(&it["metadata"], "name")).collect();
+        let log = objects.cluster().access_log.file().filter(|_| !objects.cluster().has_traefik);
         Self {
-            annotations: json!({ENTRY_PORTS_ANNOTATION: ports.join(","), FRONTS_ANNOTATION: fronts.join(",")}),
+            annotations: json!({
+                ENTRY_PORTS_ANNOTATION: ports.join(","),
+                FRONTS_ANNOTATION: fronts.join(","),
+                ACCESS_LOG_ANNOTATION: log.unwrap_or_default(),
+            }),
             has_pool,
         }
     }

@@ -50,6 +50,8 @@ pub(crate) struct Settings {
     pub unsaved: Option<Value>,
     pub watched: Vec<Input>,
     pub is_current: bool,
+    /// Whether anything has led to Traefik's metrics. It stays set, so that no monitor can have all routes compiled repeatedly.
+    pub is_scraped: bool,
 }
 
 impl Input {
@@ -134,6 +136,7 @@ impl Settings {
         object["metadata"] = json!({"namespace": NAMESPACE, "name": NAME, "uid": uid});
         object["isDormant"] = is_dormant.into();
         object["error"] = error.map(|error| error.to_string()).into();
+        object["spec"]["isScraped"] = self.is_scraped.into();
         object["spec"]["hasTraefik"] = [Input::Chart, Input::Pods].iter().any(|it| *self.get(it) == true).into();
         for key in WiderDefault::ALL.iter().map(|default| default.annotation()) {
             object["spec"]["defaults"][key] = annotations[key].clone();

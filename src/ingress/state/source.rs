@@ -15,6 +15,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::monitors::{self, Substitutes};
 use crate::settings::Settings;
 use crate::watch::{self, Message, Subject, Update};
 
@@ -59,12 +60,14 @@ pub struct Source {
     watches: BTreeMap<Subject, Watch>,
     started: u64,
     objects: Objects,
-    /// The names of the CustomResourceDefinitions that define routing kinds, and MetalLB's.
+    /// The names of the CustomResourceDefinitions that define routing kinds or monitors, and MetalLB's.
     definitions: BTreeSet<Name>,
     /// All Services as JSON.
     services: BTreeMap<Name, Box<[u8]>>,
     references: References,
     settings: Settings,
+    /// Only the leader needs them.
+    substitutes: Option<Substitutes>,
     /// The changes that `references` has not followed yet.
     unfollowed: BTreeSet<Origin>,
     batch: Batch,
@@ -101,12 +104,32 @@ impl Source {
             services: BTreeMap::new(),
             references: References::default(),
             settings: Settings::default(),
+            substitutes: None,
             unfollowed: BTreeSet::new(),
             batch: Batch::default(),
             listing: BTreeSet::new(),
             is_stale: true,
             is_changed: true,
         }
+    }
+
+    /// Also follows the monitors of Traefik's pods, while there are routes and their kinds are defined.
+    #[must_use]
+    pub fn with_monitors(self) -> Self {
+        Self { substitutes: Some(Substitutes::default()), ..self }
+    }
+
+    /// The objects that lead the Prometheus operator to the proxies; `None` without its kinds.
+    pub fn monitors(&self) -> Option<Vec<Value>> {
+        self.definitions.get(&monitors::definition(monitors::WATCHED[0]))?;
+        let mut all = coracle_routes::cluster::monitors::of_chart(&self.objects);
+        all.extend(self.substitutes.as_ref()?.0.values().cloned());
+        Some(if self.stands_for_traefik() { all } else { Vec::new() })
+    }
+
+    fn stands_for_traefik(&self) -> bool {
+        let cluster = self.objects.cluster();
+        self.references.has_routes() && cluster.is_on(WiderDefault::TraefikChart) && !cluster.has_traefik
     }
 
     /// The objects, without their managed fields. They are complete only right after [`Source::changed`] has returned.
@@ -172,6 +195,8 @@ impl Source {
                 let is_long =
                     self.references.has_routes() || self.unfollowed.iter().any(|it| it.kind != Kind::IngressClass);
                 blocking(is_long, || self.adjust());
+            } else if self.is_changed && self.has_listed() && self.is_newly_scraped() {
+                (self.settings.is_scraped, self.settings.is_current, self.is_stale) = (true, false, true);
             } else if self.is_changed && self.has_listed() {
                 self.is_changed = false;
                 return;
@@ -191,6 +216,12 @@ impl Source {
                 blocking(is_long, || batch.into_iter().for_each(|message| self.receive(message)));
             }
         }
+    }
+
+    fn is_newly_scraped(&self) -> bool {
+        !self.settings.is_scraped
+            && self.batch.content.iter().any(|origin| origin.name.namespace == NAMESPACE)
+            && coracle_routes::cluster::services::scraped(&self.objects).is_some()
     }
 
     fn has_listed(&self) -> bool {
@@ -214,6 +245,10 @@ impl Source {
             self.batch.touched.insert(origin);
         }
         self.want(Subject::Definitions, true);
+        for resource in monitors::WATCHED {
+            let is_wanted = self.substitutes.is_some() && self.definitions.contains(&monitors::definition(resource));
+            self.want(Subject::Monitors(resource), is_wanted && self.stands_for_traefik());
+        }
         let is_dormant = !self.objects.cluster().is_on(WiderDefault::TraefikKinds);
         for kind in Kind::ROUTING {
             let is_wanted = match kind {
@@ -269,6 +304,10 @@ impl Source {
     fn names(&self, subject: &Subject) -> BTreeSet<Name> {
         match subject {
             Subject::Definitions => self.definitions.clone(),
+            Subject::Monitors(resource) => {
+                let all = self.substitutes.iter().flat_map(|it| it.0.keys());
+                all.filter(|(other, _)| other == resource).map(|(_, name)| name.clone()).collect()
+            }
             Subject::Setting(input) => self.settings.names(input),
             Subject::All(Kind::Service) => self.services.keys().cloned().collect(),
             Subject::All(kind) => self.objects.names(*kind).cloned().collect(),
@@ -316,6 +355,10 @@ impl Source {
     fn set(&mut self, subject: &Subject, name: Name, json: Option<&[u8]>) {
         let kind = match subject {
             Subject::Definitions => return self.set_definition(name, json.is_some()),
+            Subject::Monitors(resource) => {
+                self.is_changed |= self.substitutes.as_mut().is_some_and(|all| all.set(resource, name, json));
+                return;
+            }
             Subject::Setting(input) => {
                 (self.is_stale, self.is_changed) = (true, true);
                 return self.settings.set(input, name, json);
@@ -340,7 +383,9 @@ impl Source {
     /// Any change of a definition can change which versions are served.
     fn set_definition(&mut self, name: Name, exists: bool) {
         let kind = Kind::ROUTING.into_iter().find(|kind| definition(*kind) == name);
-        if kind.is_none() && name.name != METALLB_DEFINITION {
+        let resource = monitors::WATCHED.into_iter().find(|resource| monitors::definition(resource) == name);
+        let subject = kind.map(Subject::All).or(resource.map(Subject::Monitors));
+        if subject.is_none() && name.name != METALLB_DEFINITION {
             return;
         }
         if exists {
@@ -348,8 +393,8 @@ impl Source {
         } else {
             self.definitions.remove(&name);
         }
-        if let Some(kind) = kind.filter(|kind| self.watches.contains_key(&Subject::All(*kind))) {
-            self.start(Subject::All(kind));
+        if let Some(subject) = subject.filter(|subject| self.watches.contains_key(subject)) {
+            self.start(subject);
         }
         (self.is_stale, self.is_changed) = (true, true);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::error::optional;
-use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, SERVICES};
+use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, ENDPOINTS, SERVICES};
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::ordering::Gather;
@@ -28,6 +28,14 @@ pub async fn sync(client: &Client, objects: &Objects, wanted: Vec<Value>, nodes:
     // Kubernetes copies the labels of a Service with a selector to slices that are not ours.
     let stored = list(client, &ENDPOINT_SLICES, &format!("{LABEL}%3Dtrue")).await?;
     let mut outcome = write(client, &ENDPOINT_SLICES, stored, &slices).await;
+    let scraped: Vec<_> =
+        services::leading(objects).into_iter().filter_map(|it| endpoints(objects, it, nodes)).collect();
+    let mut stored = list(client, &ENDPOINTS, &format!("{LABEL}%3Dtrue")).await?;
+    // Labels that the endpoints controller has copied earlier are no difference.
+    for object in stored.values_mut() {
+        object["metadata"]["labels"] = endpoints_labels();
+    }
+    outcome = outcome.and(write(client, &ENDPOINTS, stored, &scraped).await);
     let mut stored = list(client, &SERVICES, LABEL).await?;
     for service in wanted {
         stored.remove(text(&service["metadata"], "name"));
@@ -73,6 +81,22 @@ fn slices(objects: &Objects, service: &Value, nodes: &[Node]) -> Vec<Value> {
         Some(slice)
     };
     items(&service["spec"]["ipFamilies"]).filter_map(Value::as_str).filter_map(of_family).collect()
+}
+
+/// The Endpoints of a Service with the metrics port. By default Prometheus reads no EndpointSlices.
+fn endpoints(objects: &Objects, service: &Value, nodes: &[Node]) -> Option<Value> {
+    let metrics = services::scraped(objects)?.port;
+    let has_metrics = |slice: &Value| items(&slice["ports"]).any(|it| it["port"] == metrics);
+    let slice = slices(objects, service, nodes).into_iter().find(has_metrics)?;
+    let address = |it: &Value| json!({"ip": it["addresses"][0], "nodeName": it["nodeName"]});
+    let addresses: Value = items(&slice["endpoints"]).map(address).collect();
+    let metadata = json!({"name": service["metadata"]["name"], "labels": endpoints_labels()});
+    let subset = json!({"addresses": addresses, "ports": slice["ports"]});
+    Some(json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata, "subsets": [subset]}))
+}
+
+fn endpoints_labels() -> Value {
+    json!({LABEL: "true", "endpointslice.kubernetes.io/skip-mirror": "true"})
 }
 
 /// The addresses of the Service through which clients are meant to reach a port of the nodes. Empty if they need none.

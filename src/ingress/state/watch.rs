@@ -25,6 +25,8 @@ pub(crate) enum Subject {
     One(Kind, Name),
     /// Only the record can be overdue: without the others, routes could be served without their protection.
     Setting(Input),
+    /// A resource of the Prometheus operator.
+    Monitors(&'static str),
 }
 
 /// What a task sends.
@@ -58,7 +60,7 @@ pub(crate) async fn run(client: Client, subject: Subject, task: u64, sender: Sen
     let deadline = async {
         // The default TLSOption protects routes that do not name it, so its absence would open them.
         let is_optional = |kind: Kind| is_custom(kind) && kind.current() != Kind::TlsOption;
-        if matches!(subject, Subject::One(..) | Subject::Setting(Input::Record))
+        if matches!(subject, Subject::One(..) | Subject::Monitors(_) | Subject::Setting(Input::Record))
             || matches!(subject, Subject::All(kind) if is_optional(kind))
         {
             tokio::time::sleep(LIST_TIMEOUT).await;
@@ -80,6 +82,10 @@ async fn target(client: &Client, subject: &Subject) -> Option<Target> {
         Subject::Setting(input) => {
             let target = input.target();
             (target.path.starts_with("/api/") || exists(client, &target.path).await).then_some(target)
+        }
+        Subject::Monitors(resource) => {
+            let path = format!("/apis/{}/{resource}", coracle_routes::cluster::monitors::API_VERSION);
+            exists(client, &path).await.then(|| Target::all(path))
         }
         Subject::All(kind) => {
             let (group, _, plural) = kind.names();

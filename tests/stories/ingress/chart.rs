@@ -6,6 +6,27 @@ use super::{HOST, SHOP, output, via, wait_for};
 use crate::cluster::hosts::{Cluster, Role};
 
 const ADDRESS: &str = "10.80.0.205";
+const POD_MONITOR: &str = "
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata: {name: edge, labels: {release: stack}}
+spec:
+  namespaceSelector: {matchNames: [kube-system]}
+  selector: {matchLabels: {app.kubernetes.io/name: traefik}}
+  podMetricsEndpoints: [{port: metrics}]
+";
+
+fn define_monitors(cluster: &Cluster) {
+    for kind in ["PodMonitor", "ServiceMonitor"] {
+        let (group, plural) = ("monitoring.coreos.com", format!("{}s", kind.to_lowercase()));
+        let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+        let spec = json!({"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]});
+        let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "metadata": {"name": format!("{plural}.{group}")}, "spec": spec});
+        cluster.apply(0, &definition.to_string());
+    }
+}
 const INTERNAL: &str = "10.80.0.206";
 
 #[test]
@@ -28,6 +49,7 @@ fn the_values_of_traefiks_chart_apply_until_a_real_traefik_takes_its_service() {
         cluster.apply(0, &config.to_string());
     };
     let findings = || kubectl("-n kube-system get configmap coracle-ingress-problems -o jsonpath={.data}");
+    define_monitors(&cluster);
     configure("");
     cluster.apply(0, SHOP);
     wait_for("Hello from shop", || get(ADDRESS, 81));
@@ -35,6 +57,20 @@ fn the_values_of_traefiks_chart_apply_until_a_real_traefik_takes_its_service() {
     wait_for(ADDRESS, || kubectl("get ingress shop"));
     wait_for("Hello from shop", || get(INTERNAL, 80));
     assert!(get(&node, 65100).unwrap_err().contains("curl: (5"));
+
+    cluster.apply(0, POD_MONITOR);
+    wait_for("default/edge", || kubectl("get servicemonitors -l release=stack -o yaml"));
+    wait_for(&format!("{node}:65420"), || kubectl("-n kube-system get endpoints traefik-proxies"));
+    wait_for(r#"service="default-shop-80@kubernetes""#, || {
+        get(ADDRESS, 81)?;
+        cluster.fetch(0, &format!("http://{node}:65420/metrics"))
+    });
+    wait_for("curl: (5", || get(&node, 65420));
+    configure("logs: {access: {enabled: true}}");
+    wait_for(r#""default-shop-shop-example-com@kubernetes""#, || {
+        get(ADDRESS, 81)?;
+        std::fs::read_to_string(cluster.hosts[0].data_dir().join("agent/logs/traefik.log")).map_err(|it| it.to_string())
+    });
 
     configure("broken: [");
     wait_for("the previous values apply", findings);

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -38,6 +39,14 @@ pub(crate) fn open(path: &Path) -> io::Result<Files> {
 }
 
 impl Files {
+    pub(crate) fn into_descriptors(self) -> Vec<OwnedFd> {
+        vec![self.current.into(), self.previous.into()]
+    }
+
+    pub(super) fn from_descriptors(mut both: Vec<OwnedFd>) -> Option<Self> {
+        Some(Self { previous: both.pop()?.into(), current: both.pop()?.into() })
+    }
+
     fn append(&mut self, lines: &[u8], size_max: u64) -> io::Result<()> {
         let size = self.current.metadata()?.len();
         if size + lines.len() as u64 > size_max {

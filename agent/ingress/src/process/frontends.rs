@@ -64,5 +64,7 @@ pub(super) fn set_entry_points(proxy: &coracle_proxy::Proxy, objects: &Objects, 
         let pods = pod_ranges.iter().filter_map(|range| range.parse().ok());
         (entry.clone(), services::sources(objects, entry).map(|sources| sources.into_iter().chain(pods).collect()))
     };
-    proxy.set_entry_points(objects.cluster().all_entry_points.iter().map(with_sources).collect());
+    let (cluster, scraped) = (objects.cluster(), services::scraped(objects));
+    proxy.set_telemetry(scraped.map(|_| &cluster.prometheus), &cluster.access_log);
+    proxy.set_entry_points(cluster.all_entry_points.iter().chain(scraped).map(with_sources).collect());
 }

@@ -153,6 +153,12 @@ impl Process {
                     coracle_tasks::spawn(async move { reader.write_all(text.as_bytes()).await });
                 }
             }
+            Message::ChartLog => {
+                match access_log::Files::from_descriptors(sockets).map(access_log::Files::into_sink).transpose() {
+                    Ok(sink) => self.proxy.set_traefik_log(sink),
+                    Err(error) => tracing::warn!(%error, "failed to start the access log"),
+                }
+            }
             Message::Drain => self.drain(),
             Message::Greeted | Message::Ready | Message::Log { .. } => {}
         }

@@ -36,6 +36,7 @@ use coracle_host::secret_file::Seal;
 use coracle_network::Network;
 use coracle_network::autonomy::Slices;
 use coracle_network::ingress::View;
+use coracle_routes::cluster::telemetry::is_log_file;
 use futures::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -58,6 +59,7 @@ const EXITS_REPORTED: u32 = 3;
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
 const PROCESS_FINDING: &str = "ingress-proxy";
 const ACCESS_LOG_FINDING: &str = "ingress-access-log";
+const CHART_LOG_FINDING: &str = "ingress-chart-log";
 
 /// What the supervisor is given.
 #[derive(Clone)]
@@ -98,6 +100,8 @@ struct Supervisor {
     current: Option<Worker>,
     /// Whether `current` is of this binary and these settings.
     is_up_to_date: bool,
+    /// The access log of Traefik's chart that `current` has been sent.
+    chart_log: Option<String>,
     /// Its successor, which has no routing table yet.
     next: Option<Worker>,
     /// When `current` last changed.
@@ -121,6 +125,7 @@ pub async fn run(config: Config) {
         is_disabled: false,
         current: None,
         is_up_to_date: false,
+        chart_log: None,
         next: None,
         since: Instant::now(),
         failures: 0,
@@ -242,6 +247,7 @@ impl Supervisor {
         if self.failures > 0 && is_serving && now >= self.since + STABLE_AFTER {
             self.forget_failures();
         }
+        self.send_chart_log();
         let poll_at = self.reconcile_ports(&wanted, now);
         let deadlines = [
             poll_at,
@@ -292,6 +298,23 @@ impl Supervisor {
         }
     }
 
+    /// A process of an earlier release does not know the message.
+    fn send_chart_log(&mut self) {
+        let wanted = self.view.borrow().access_log.clone();
+        let is_due = self.is_up_to_date && self.chart_log.as_ref() != Some(&wanted);
+        let Some(current) = self.current.as_ref().filter(|_| is_due) else { return };
+        let path =
+            if is_log_file(&wanted) { PathBuf::from(&wanted) } else { self.config.agent_dir.join("logs/traefik.log") };
+        let files = (!wanted.is_empty()).then(|| crate::process::access_log::open(&path)).transpose();
+        let fault = files.as_ref().err().map(|error| {
+            let what = format!("the access log {path:?} of the HelmChartConfig traefik cannot be opened: {error}");
+            Finding::new(what, "make it a regular file in a writable directory, and restart")
+        });
+        self.config.findings.set(CHART_LOG_FINDING, fault);
+        current.send(Message::ChartLog, files.ok().flatten().map(|it| it.into_descriptors()).unwrap_or_default());
+        self.chart_log = Some(wanted);
+    }
+
     fn set_report(&self, wanted: Wanted) {
         self.report.send_if_modified(|known| std::mem::replace(known, wanted) != *known);
     }
@@ -299,6 +322,7 @@ impl Supervisor {
     fn set_current(&mut self, worker: Option<Worker>) -> Option<Worker> {
         self.config.metrics.set_source(worker.as_ref().map(Worker::commands));
         self.since = Instant::now();
+        self.chart_log = None;
         std::mem::replace(&mut self.current, worker)
     }
 
@@ -325,6 +349,7 @@ impl Supervisor {
         }
         let previous = self.set_current(Some(next));
         self.is_up_to_date = true;
+        self.send_chart_log();
         self.ports.open().into_iter().for_each(|port| self.send_sockets(port));
         tracing::info!(replaces = previous.is_some(), "started the ingress proxy");
         if let Some(previous) = previous {
@@ -363,7 +388,7 @@ impl Supervisor {
             relay::forget(&self.config);
         }
         self.forget_failures();
-        for key in [report::FINDING, ACCESS_LOG_FINDING, relay::FEED_FINDING] {
+        for key in [report::FINDING, ACCESS_LOG_FINDING, CHART_LOG_FINDING, relay::FEED_FINDING] {
             self.config.findings.set(key, None);
         }
         self.set_report(Wanted::Absent);

@@ -133,7 +133,7 @@ pub(super) async fn check(
     None
 }
 
-fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
+pub(super) fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
     let mut values = headers.get_all(AUTHORIZATION).iter();
     // The backend might trust the user of a second one.
     let (Some(value), None) = (values.next(), values.next()) else { return None };

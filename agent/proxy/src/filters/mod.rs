@@ -161,6 +161,11 @@ impl Chain {
                     None
                 }
                 Filter::BasicAuth(auth) => {
+                    if let Some(line) = record.line()
+                        && let Some((name, _)) = basic_auth::credentials(&exchange.outgoing.headers)
+                    {
+                        line.user(&name);
+                    }
                     let passwords = &record.connection.shared().passwords;
                     Box::pin(basic_auth::check(auth, passwords, record.namespace(), &mut exchange.outgoing.headers))
                         .await

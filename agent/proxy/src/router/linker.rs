@@ -125,6 +125,7 @@ impl Linker<'_> {
             return linked;
         }
         let linked = Arc::new(Route {
+            label: route.label.clone(),
             filters: Chain::new(&route.filters, self.registry),
             backends: self.backends(&route.backends),
             timeouts: route.timeouts,
@@ -140,6 +141,7 @@ impl Linker<'_> {
     fn backends(&mut self, backends: &[table::Backend]) -> Backends {
         let all = backends.iter().filter(|backend| backend.weight > 0).map(|backend| Backend {
             weight: backend.weight,
+            label: backend.label.clone(),
             upstream: self.registry.upstream(backend),
             filters: Chain::new(&backend.filters, self.registry),
         });

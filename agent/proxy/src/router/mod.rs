@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use coracle_apimachinery::regexp::{Exhausted, Steps};
 use coracle_routes::Kind;
+use coracle_routes::cluster::telemetry::RouteLabel;
 use coracle_routes::condition::Subject;
 use coracle_routes::owners::Owner;
 use coracle_routes::table;
@@ -80,6 +81,7 @@ struct Rule {
 }
 
 pub(crate) struct Route {
+    pub label: Option<Arc<RouteLabel>>,
     pub filters: Chain,
     pub backends: Backends,
     pub timeouts: table::Timeouts,
@@ -106,6 +108,7 @@ pub(crate) struct Backends {
 
 pub(crate) struct Backend {
     weight: u32,
+    pub label: Option<Arc<str>>,
     pub upstream: Upstream,
     pub filters: Chain,
 }

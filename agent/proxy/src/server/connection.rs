@@ -45,6 +45,8 @@ pub(crate) struct Connection {
     slot: Slot,
     /// The socket's peer, or the client that its PROXY protocol header names.
     pub peer: IpAddr,
+    /// Always the socket's.
+    pub peer_port: u16,
     pub peer_header: HeaderValue,
     pub local: SocketAddr,
     /// Whether the peer's forwarding headers count.
@@ -245,6 +247,7 @@ async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Ar
     };
     let connection = Connection {
         peer,
+        peer_port,
         peer_header: HeaderValue::try_from(peer.to_string()).map_err(io::Error::other)?,
         local,
         is_trusted: contains(&shared.options.forwarded_headers_from, peer)

@@ -116,6 +116,7 @@ fn dispatch(listener: &Arc<Listener>, own: &Arc<Worker>, stream: TcpStream, peer
         return shared.metrics.count(Event::ConnectionLimit);
     }
     worker.connections.fetch_add(1, Relaxed);
+    entrance.connections.fetch_add(1, Relaxed);
     let tracked = listener.connections.token();
     let slot = Slot { listener: listener.clone(), worker: worker.clone(), entrance, client, _tracked: tracked };
     let _runtime = worker.runtime.enter();
@@ -192,6 +193,7 @@ pub(crate) struct Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         self.worker.connections.fetch_sub(1, Relaxed);
+        self.entrance.connections.fetch_sub(1, Relaxed);
         self.listener.shared.admission.leave(self.client);
     }
 }

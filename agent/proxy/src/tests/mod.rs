@@ -9,5 +9,6 @@ mod oddities;
 mod owners;
 mod protocols;
 mod support;
+mod telemetry;
 mod tenants;
 mod tls;

@@ -53,7 +53,14 @@ pub fn target(service: &str) -> Target {
 }
 
 pub fn backend(service: &str) -> Backend {
-    Backend { weight: 1, target: Some(target(service)), protocol: Protocol::Http1, tls: None, filters: Vec::new() }
+    Backend {
+        weight: 1,
+        label: None,
+        target: Some(target(service)),
+        protocol: Protocol::Http1,
+        tls: None,
+        filters: Vec::new(),
+    }
 }
 
 pub fn origin() -> Arc<Origin> {
@@ -63,7 +70,7 @@ pub fn origin() -> Arc<Origin> {
 /// A route to the Service `web`.
 pub fn route(filters: Vec<Filter>) -> Route {
     let (origin, backends) = (origin(), vec![backend("web")]);
-    Route { origin, filters, backends, timeouts: Timeouts::default(), retry: None, affinity: None }
+    Route { origin, filters, backends, timeouts: Timeouts::default(), retry: None, affinity: None, label: None }
 }
 
 pub fn http2_route() -> Route {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -76,6 +77,8 @@ pub(crate) struct Policy<'a> {
     pub retry: Option<&'a Retry>,
     /// The token of the preferred endpoint.
     pub sticky: Option<u64>,
+    /// Those that were made.
+    pub retries: AtomicU32,
 }
 
 /// The head of a backend's response.
@@ -123,6 +126,7 @@ impl Policy<'_> {
             deadline: started + limit(timeouts.request, FOREVER),
             retry: None,
             sticky: None,
+            retries: AtomicU32::new(0),
         }
     }
 }
@@ -253,6 +257,7 @@ pub(crate) async fn forward(
         (body, endpoint, may_reuse) = (rewound, next, result.is_ok() || is_unreachable);
         drop(result);
         shared.metrics.count(Event::Retry);
+        policy.retries.fetch_add(1, Relaxed);
         if !backoff.is_zero() {
             Box::pin(tokio::time::sleep(backoff)).await;
         }

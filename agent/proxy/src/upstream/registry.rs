@@ -151,6 +151,10 @@ fn client_config(settings: &BackendTls) -> Result<Arc<ClientConfig>, tls::Config
 }
 
 impl Upstream {
+    pub(crate) fn has_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
     /// Rendezvous hashing: all nodes agree, and an endpoint that goes moves only its own keys.
     pub(crate) fn token_for(&self, key: &str) -> Option<u64> {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();

@@ -3,6 +3,7 @@
 use coracle_apimachinery::load_balancer::MACHINE_TCP_PORTS;
 use ipnet::IpNet;
 
+use super::telemetry::{METRICS, METRICS_PORT};
 use super::{Cluster, Unset, flag, list, services, timeout};
 use crate::{HTTP_PORT, HTTPS_PORT};
 
@@ -65,6 +66,11 @@ impl EntryPoint {
         self.redirection.as_ref().is_some_and(|it| it.priority.is_none_or(|own| own >= priority))
     }
 
+    /// Whether it serves Traefik's metrics instead of routes.
+    pub fn is_for_metrics(&self) -> bool {
+        self.name == METRICS
+    }
+
     pub(super) fn of_chart() -> Vec<Self> {
         let entry = |name: &str, public, container_port| Self {
             name: name.to_owned(),
@@ -74,7 +80,8 @@ impl EntryPoint {
             exposed_by: list(services::DEFAULT),
             ..Self::default()
         };
-        vec![entry("web", HTTP_PORT, 8000), entry("websecure", HTTPS_PORT, 8443)]
+        let metrics = Self { exposed_by: Vec::new(), ..entry(METRICS, METRICS_PORT, METRICS_PORT) };
+        vec![entry("web", HTTP_PORT, 8000), entry("websecure", HTTPS_PORT, 8443), metrics]
     }
 
     fn set(&mut self, option: &str, value: &str) -> Result<(), Unset> {
@@ -140,11 +147,13 @@ impl EntryPoint {
 
 /// Sets an option of the entry point `name`, which is added if necessary.
 pub(super) fn set(all: &mut Vec<EntryPoint>, name: &str, option: &str, value: &str) -> Result<(), Unset> {
-    // They serve Traefik's own dashboard and metrics.
-    if matches!(name, "traefik" | "metrics") {
+    // It serves Traefik's own dashboard.
+    if name == "traefik" {
         return Err(Unset::Ignored);
     }
-    if all.len() < COUNT_MAX && all.iter().all(|entry| entry.name != name) {
+    if all.iter().filter(|entry| !entry.is_for_metrics()).count() < COUNT_MAX
+        && all.iter().all(|entry| entry.name != name)
+    {
         all.push(EntryPoint { name: name.to_owned(), ..EntryPoint::default() });
     }
     let entry = all.iter_mut().find(|entry| entry.name == name);
@@ -166,6 +175,7 @@ pub(super) fn place(cluster: &mut Cluster) {
             entry.host_port = entry.container_port;
         }
         let is_public = services::has_address(service) && entry.exposed_by.iter().any(|key| key == services::DEFAULT);
+        let is_public = is_public && !(entry.is_for_metrics() && entry.public == METRICS_PORT);
         // Derived from its own port, so that another entry point does not inherit it while Services still lead there.
         let private = (0..=u16::MAX).map(|step| PRIVATE_PORTS_START | entry.container_port.wrapping_add(step));
         let mut ports = is_public.then_some(entry.public).into_iter().chain([entry.host_port]).chain(private);

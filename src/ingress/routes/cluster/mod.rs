@@ -8,9 +8,13 @@
 //! | `values` | from the spellings of all chart versions to Traefik's options |
 //! | `entry_point` | [`EntryPoint`]: a named port |
 //! | [`services`] | the Services that lead to entry points |
+//! | [`telemetry`] | the options of metrics and access log |
+//! | [`monitors`] | the objects that lead Prometheus to the proxies |
 
 mod entry_point;
+pub mod monitors;
 pub mod services;
+pub mod telemetry;
 mod values;
 
 use std::collections::BTreeMap;
@@ -39,6 +43,12 @@ pub struct Cluster {
     /// Whether `kube-system` has the HelmChart or a pod of a real Traefik.
     pub has_traefik: bool,
     pub all_entry_points: Vec<EntryPoint>,
+    /// It has no routes, and is not among the others.
+    metrics_entry: Option<EntryPoint>,
+    /// Whether routes get the names for metrics and access log, which cost memory.
+    pub(crate) labels_routes: bool,
+    pub prometheus: telemetry::Prometheus,
+    pub access_log: telemetry::AccessLog,
     pub ingresses: Provider,
     pub crd: Provider,
     /// Another name of the class `traefik`.
@@ -142,7 +152,21 @@ impl Cluster {
         members(&spec["options"]).for_each(|(key, value)| _ = cluster.set(key, value.as_str().unwrap_or_default()));
         entry_point::place(&mut cluster);
         cluster.all_entry_points.iter_mut().for_each(|entry| entry.is_closed = spec["isBroken"] == true);
+        cluster.labels_routes = spec["isScraped"] == true || cluster.access_log.file().is_some();
+        let metrics = cluster.all_entry_points.iter().position(EntryPoint::is_for_metrics);
+        let is_served = cluster.is_on(WiderDefault::TraefikChart)
+            && !cluster.has_traefik
+            && cluster.prometheus.is_enabled != Some(false)
+            && !cluster.guards_metrics();
+        cluster.metrics_entry = metrics.map(|at| cluster.all_entry_points.remove(at)).filter(|_| is_served);
         cluster
+    }
+
+    /// Whether Traefik may protect its metrics, which the proxy cannot.
+    fn guards_metrics(&self) -> bool {
+        let is_guarded =
+            |it: &EntryPoint| it.is_for_metrics() && (it.is_closed || it.tls || !it.middlewares.is_empty());
+        self.prometheus.is_manual || self.all_entry_points.iter().any(is_guarded)
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), Unset> {
@@ -152,6 +176,8 @@ impl Cluster {
             ["providers", "kubernetescrd", ref option @ ..] => self.crd.set(&option.concat(), value)?,
             ["providers", "kubernetesingress", "strictprefixmatching"] => self.has_strict_prefixes = flag(value)?,
             ["providers", "kubernetesingress", ref option @ ..] => self.ingresses.set(&option.concat(), value)?,
+            ["metrics", "prometheus", ref option @ ..] => self.prometheus.set(&option.concat(), value)?,
+            ["accesslog", ref option @ ..] => self.access_log.set(&option.join("."), value)?,
             ["core", "defaultrulesyntax"] => self.is_v2_syntax = value == "v2",
             ["ingressclass", "name"] => self.class_name = value.to_owned(),
             ["hostnetwork"] => self.has_host_network = flag(value)?,

@@ -15,10 +15,10 @@ use crate::objects::{Kind, Objects};
 use crate::resolve::port_number;
 
 /// Marks the Services that stand for those of the chart. Its value is a hash of what the leader has written.
-pub const LABEL: &str = "coracle.io/traefik-service";
+pub const LABEL: &str = coracle_apimachinery::ingress_ports::TRAEFIK_LABEL;
 /// The key of the Service `traefik`.
 pub(super) const DEFAULT: &str = "default";
-const POD_LABELS: [(&str, &str); 2] =
+pub(super) const POD_LABELS: [(&str, &str); 2] =
     [("app.kubernetes.io/name", NAME), ("app.kubernetes.io/instance", "traefik-kube-system")];
 /// The fields of `spec` that the API refuses without the type LoadBalancer.
 const BALANCER_FIELDS: [&str; 4] =
@@ -118,7 +118,7 @@ pub fn wanted(objects: &Objects, balancer: Balancer, ports: &BTreeSet<u16>) -> V
             list.push(port);
         }
         for &port in ports.range(..PRIVATE_PORTS.start()).filter(|_| is_balancer && key == DEFAULT) {
-            if cluster.entry_point(port).is_none() && list.iter().all(|known| known["port"] != port) {
+            if entries(objects).all(|entry| entry.port != port) && list.iter().all(|known| known["port"] != port) {
                 list.push(json!({"name": format!("tcp-{port}"), "port": port, "protocol": "TCP"}));
             }
         }
@@ -133,7 +133,7 @@ pub fn wanted(objects: &Objects, balancer: Balancer, ports: &BTreeSet<u16>) -> V
 }
 
 /// With that of k3s's release, by which Helm adopts the Service for a real Traefik instead of failing.
-fn metadata(name: &str, values: &Value) -> Value {
+pub(super) fn metadata(name: &str, values: &Value) -> Value {
     let mut metadata = json!({"name": name, "labels": values["labels"], "annotations": values["annotations"]});
     for (key, value) in POD_LABELS.into_iter().chain([("app.kubernetes.io/managed-by", "Helm")]) {
         metadata["labels"][key] = value.into();
@@ -169,8 +169,7 @@ pub fn targets<'a>(objects: &Objects, service: &'a Value) -> Vec<(&'a str, u16)>
     let target = |port: &'a Value| {
         let (name, target) = (text(port, "name"), &port["targetPort"]);
         let shared = port_number(target).filter(|number| is_own(service) && name == format!("tcp-{number}"));
-        let mut entries = objects.cluster().all_entry_points.iter();
-        let entry = entries.find(|entry| *target == *entry.name || *target == entry.container_port);
+        let entry = entries(objects).find(|entry| *target == *entry.name || *target == entry.container_port);
         Some((name, shared.or(entry.map(|entry| entry.port))?))
     };
     items(&service["spec"]["ports"]).filter(|port| port["protocol"] == "TCP").filter_map(target).collect()
@@ -196,8 +195,19 @@ pub fn sources(objects: &Objects, entry: &EntryPoint) -> Option<Vec<IpNet>> {
     Some(sources)
 }
 
+/// The entry point of the metrics, if anything leads to it. Otherwise its port stays closed, and nothing is counted.
+pub fn scraped(objects: &Objects) -> Option<&EntryPoint> {
+    let entry = objects.cluster().metrics_entry.as_ref()?;
+    let leads = |service: &Value| targets(objects, service).iter().any(|(_, port)| *port == entry.port);
+    (entry.host_port != 0 || leading(objects).into_iter().any(leads)).then_some(entry)
+}
+
+fn entries(objects: &Objects) -> impl Iterator<Item = &EntryPoint> {
+    objects.cluster().all_entry_points.iter().chain(&objects.cluster().metrics_entry)
+}
+
 fn exposed<'a>(objects: &'a Objects, key: &'a str) -> impl Iterator<Item = &'a EntryPoint> {
-    objects.cluster().all_entry_points.iter().filter(move |entry| entry.exposed_by.iter().any(|other| other == key))
+    entries(objects).filter(move |entry| entry.exposed_by.iter().any(|other| other == key))
 }
 
 fn name(key: &str) -> String {

@@ -6,7 +6,8 @@ use std::fmt;
 use coracle_apimachinery::json::{items, text};
 use serde_json::{Value, json};
 
-use super::{Cluster, EntryPoint, Unset, members, services};
+use super::telemetry::NO_FILE;
+use super::{Cluster, EntryPoint, Unset, members, monitors, services};
 
 /// Bytes of the part that every proxy holds.
 const SPEC_MAX: usize = 64 << 10;
@@ -85,6 +86,8 @@ pub fn digest(values: &Value) -> Result<Value, InvalidValue> {
             Err(Unset::Ignored) => drop(ignored.insert(subject)),
         }
     }
+    object["prometheus"] = values["metrics"]["prometheus"].clone();
+    unsupported.extend(trial.guards_metrics().then(|| "metrics behind routes, Middlewares or TLS".to_owned()));
     let bound = trial.all_entry_points.iter().filter(|entry| entry.is_bound);
     unsupported.extend(bound.map(|entry| format!("entrypoints.{} on one address", entry.name)));
     let resolvers: Vec<&str> = members(&object["resolvers"]).map(|(name, _)| name.as_str()).collect();
@@ -148,6 +151,13 @@ fn options(values: &Value, ignored: &mut BTreeSet<String>) -> Options {
             "certificatesResolvers" | "core" | "experimental" | "hostNetwork" | "ingressClass" | "providers" => {
                 flatten(key, value, &mut options);
             }
+            "metrics" => add_metrics(value, &mut options),
+            "accessLog" => add_access_log(value, &mut options),
+            "logs" => {
+                add_access_log(&value["access"], &mut options);
+                ignored
+                    .extend(members(value).filter(|(key, _)| *key != "access").map(|(key, _)| format!("logs.{key}")));
+            }
             "extraObjects" => flatten(key, &items(value).next().is_some().into(), &mut options),
             "additionalArguments" | "globalArguments" | "env" | "envFrom" | "service" | "tlsOptions" | "tlsStore" => {}
             _ => drop(ignored.insert(key.clone())),
@@ -166,7 +176,40 @@ fn options(values: &Value, ignored: &mut BTreeSet<String>) -> Options {
         options.insert(key, earlier.unwrap_or_default() + value);
     }
     options.retain(|_, value| !value.is_empty());
+    if let Some(path) = options.get_mut("accesslog.filepath") {
+        *path = on_node(values, path).unwrap_or_else(|| NO_FILE.to_owned());
+    }
     options
+}
+
+fn add_metrics(metrics: &Value, options: &mut Options) {
+    for (name, exporter) in members(metrics) {
+        if name != "prometheus" {
+            flatten(&format!("metrics.{name}"), exporter, options);
+            continue;
+        }
+        flatten("metrics.prometheus", &(!exporter.is_null() && *exporter != false).into(), options);
+        for (key, value) in members(exporter).filter(|(key, _)| !monitors::VALUES.contains(&key.as_str())) {
+            flatten(&format!("metrics.prometheus.{key}"), value, options);
+        }
+    }
+}
+
+fn add_access_log(log: &Value, options: &mut Options) {
+    let mut own = Options::new();
+    flatten("accesslog", log, &mut own);
+    for (key, value) in own.into_iter().filter(|_| log["enabled"] == true) {
+        options.insert(key.replace("accesslog.enabled", "accesslog").replace("fields.general.", "fields."), value);
+    }
+}
+
+/// Where a file of Traefik's pod is on the node, if it is in a `hostPath` volume.
+fn on_node(values: &Value, path: &str) -> Option<String> {
+    items(&values["additionalVolumeMounts"]).find_map(|mount| {
+        let rest = path.strip_prefix(text(mount, "mountPath").trim_end_matches('/'))?;
+        let volume = items(&values["deployment"]["additionalVolumes"]).find(|it| it["name"] == mount["name"])?;
+        Some(format!("{}{rest}", volume["hostPath"]["path"].as_str()?.trim_end_matches('/')))
+    })
 }
 
 fn add_port(name: &str, port: &Value, options: &mut Options) {

@@ -145,6 +145,7 @@ impl Compiler<'_, '_> {
             ));
         }
         Ok(Route {
+            label: None,
             origin: self.origin.clone(),
             filters: filters?,
             backends: backends.into_iter().collect::<Result<_, _>>()?,
@@ -204,7 +205,8 @@ impl Compiler<'_, '_> {
             .weight
             .filter(|weight| *weight >= 0)
             .map_or(1, |weight| u32::try_from(weight).unwrap_or(u32::MAX));
-        let mut backend = Backend { weight, target: None, protocol: Protocol::Http1, tls: None, filters: Vec::new() };
+        let mut backend =
+            Backend { weight, label: None, target: None, protocol: Protocol::Http1, tls: None, filters: Vec::new() };
         if let Err(fault) = self.connect(reference, &mut backend) {
             self.output.unresolved.push(fault);
         }

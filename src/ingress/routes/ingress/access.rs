@@ -169,7 +169,14 @@ pub(super) fn external_auth(
     let target = resolve::host_target(builder.objects, builder.options, qualified.as_deref().unwrap_or(host), port)?;
     let tls = is_tls.then(|| Arc::new(trust.clone().into_tls(host.trim_matches(['[', ']']))));
     Ok(ExternalAuth {
-        backend: Backend { weight: 1, target: Some(target), protocol: Protocol::Http1, tls, filters: Vec::new() },
+        backend: Backend {
+            weight: 1,
+            label: None,
+            target: Some(target),
+            protocol: Protocol::Http1,
+            tls,
+            filters: Vec::new(),
+        },
         host: HeaderValue::from_str(authority.as_str()).map_err(|_| invalid())?,
         path_and_query: uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path())),
         method: Some(Method::GET),

@@ -19,6 +19,7 @@ use super::{access, backend, client_certificates, entry, nginx, steps, tls, trae
 use crate::builder::{Builder, Listener, Precedence};
 use crate::closing::Form;
 use crate::cluster::EntryPoint;
+use crate::cluster::telemetry::{self, INGRESS, RouteLabel};
 use crate::filter::{Dialect, Filter, Refusal};
 use crate::incremental::inputs::Input;
 use crate::is_ingress_port;
@@ -42,6 +43,17 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
+    fn label(&self, origin: &Origin, is_shared: bool) -> Option<RouteLabel> {
+        let service = self.backend?.service.as_ref()?;
+        let port = service.port.as_ref()?;
+        let port = port.name.clone().or_else(|| port.number.map(|number| number.to_string()))?;
+        Some(RouteLabel {
+            router: telemetry::name(&format!("{}-{}{}", origin.name, self.host, self.path), INGRESS),
+            service: telemetry::name(&format!("{}-{}-{port}", origin.name.namespace, service.name), INGRESS),
+            is_shared,
+        })
+    }
+
     fn is_redirected(&self, entry: &EntryPoint, settings: &Settings) -> bool {
         // Traefik's default priority is the length of its rule.
         let length = || format!("Host(`{}`) && PathPrefix(`{}`)", self.host, self.path).len() as i64;
@@ -127,6 +139,9 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         let mut routes = Vec::new();
         for draft in &drafts {
             let mut route = self.route(&origin, &settings, draft);
+            if self.builder.objects.cluster().labels_routes {
+                route.label = draft.label(&origin, ports.len() > 1).map(Arc::new);
+            }
             let cookie = route.affinity.as_ref().map_or(0, |it| it.cookie.len() + it.attributes.len());
             self.builder.reserve_bytes(cookie + draft.matching.matches.size())?;
             self.findings.trim();
@@ -344,6 +359,7 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
             timeouts: settings.timeouts,
             retry: settings.retry.clone(),
             affinity: None,
+            label: None,
         };
         let Some(backend) = draft.backend else {
             route.filters.extend(draft.matching.rewrite.as_ref().or(settings.app_root.as_ref()).cloned());

@@ -243,5 +243,5 @@ pub(super) fn assemble(
         false => host_header(&own_name),
     };
     let filters = host.filter(|_| !pass_host).map(Filter::RewriteHost).into_iter().collect();
-    Backend { weight: 1, target: Some(port.target), protocol, tls, filters }
+    Backend { weight: 1, label: None, target: Some(port.target), protocol, tls, filters }
 }

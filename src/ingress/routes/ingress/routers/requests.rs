@@ -7,6 +7,7 @@ use http::StatusCode;
 use super::services::Resolver;
 use super::{Document, Parsed, open, syntax};
 use crate::builder::Precedence;
+use crate::cluster::telemetry::{self, CRD, RouteLabel};
 use crate::filter::{Dialect, Filter};
 use crate::ingress::settings::Settings;
 use crate::ingress::{entry, outpost, paths};
@@ -20,7 +21,10 @@ pub(super) fn add(mut resolver: Resolver<'_, '_>, document: &Document<'_>, parse
     let (route, size) = parsed.is_open.then(|| route(&mut resolver, parsed)).unzip();
     let Resolver { builder, findings, .. } = resolver;
     let closed = Arc::new(Route::closed(&builder.id.origin, StatusCode::SERVICE_UNAVAILABLE));
-    let route = route.filter(|_| findings.closed.is_empty());
+    let mut route = route.filter(|_| findings.closed.is_empty());
+    if let Some(route) = route.as_mut().filter(|_| builder.objects.cluster().labels_routes) {
+        label(route, parsed, document.entry_points.len() > 1);
+    }
     let start = syntax::path_start(&parsed.condition);
     let matches = Match {
         path: PathMatch::Characters(start[..start.floor_char_boundary(START_MAX)].to_owned()),
@@ -61,6 +65,23 @@ pub(super) fn add(mut resolver: Resolver<'_, '_>, document: &Document<'_>, parse
     Ok(())
 }
 
+/// A single Service takes the name of its router, which ends in a hash of the rule.
+fn label(route: &mut Route, parsed: &Parsed<'_>, is_shared: bool) {
+    let (own, digest) =
+        (&route.origin.name, ring::digest::digest(&ring::digest::SHA256, parsed.router.rule.as_bytes()));
+    let hash = digest.as_ref().iter().take(10).fold(0u128, |hash, byte| (hash << 8) | u128::from(*byte));
+    let router = telemetry::name(&format!("{own}-{hash:020x}"), CRD);
+    let mut service = router.clone();
+    match &parsed.router.services[..] {
+        [only] if only.kind == "TraefikService" => {
+            service = telemetry::name(&format!("{}-{}", only.namespace.unwrap_or(&own.namespace), only.name), CRD);
+        }
+        [_] => route.backends.iter_mut().for_each(|backend| backend.label = None),
+        _ => {}
+    }
+    route.label = Some(Arc::new(RouteLabel { router, service, is_shared }));
+}
+
 /// With the bytes of its settings.
 fn route(resolver: &mut Resolver<'_, '_>, parsed: &Parsed<'_>) -> (Route, usize) {
     let origin = resolver.builder.id.origin.clone();
@@ -68,5 +89,16 @@ fn route(resolver: &mut Resolver<'_, '_>, parsed: &Parsed<'_>) -> (Route, usize)
     let links = if backends.is_empty() { &[][..] } else { &parsed.router.middlewares };
     let filters = resolver.filters(&origin.name.namespace, &origin.name.namespace, links);
     let Settings { timeouts, retry, cookie, size, .. } = std::mem::take(&mut resolver.settings);
-    (Route { origin, filters, backends, timeouts, retry, affinity: cookie.map(|cookie| cookie.affinity("/")) }, size)
+    (
+        Route {
+            origin,
+            label: None,
+            filters,
+            backends,
+            timeouts,
+            retry,
+            affinity: cookie.map(|cookie| cookie.affinity("/")),
+        },
+        size,
+    )
 }

@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::api::{self, Failover, Link, Router, Service, StickyCookie, TraefikService};
 use super::{check_reference, follow};
 use crate::builder::Builder;
+use crate::cluster::telemetry;
 use crate::filter::Filter;
 use crate::ingress::annotations::Findings;
 use crate::ingress::middleware::{Middleware, Middlewares, STEPS_MAX};
@@ -99,7 +100,14 @@ impl<'r, 'b> Resolver<'r, 'b> {
             }
             _ => return self.nested(namespace, service, weight),
         };
-        Ok(vec![Backend { weight, target: None, protocol: Protocol::Http1, tls: None, filters: vec![own] }])
+        Ok(vec![Backend {
+            weight,
+            label: None,
+            target: None,
+            protocol: Protocol::Http1,
+            tls: None,
+            filters: vec![own],
+        }])
     }
 
     fn nested(&mut self, namespace: &str, service: &Service<'_>, weight: u32) -> Result<Vec<Backend>, String> {
@@ -200,7 +208,8 @@ impl<'r, 'b> Resolver<'r, 'b> {
         let mut filters = self.filters(namespace, &name.namespace, &service.middlewares);
         filters.append(&mut backend.filters);
         filters.extend((service.strategy == "hrw").then(|| Filter::HashBy("$remote_addr".to_owned())));
-        Ok(Backend { filters, ..backend })
+        let label = || telemetry::name(&format!("{name}-{}", service.port.unwrap_or(&Value::Null)), telemetry::CRD);
+        Ok(Backend { filters, label: self.builder.objects.cluster().labels_routes.then(label), ..backend })
     }
 
     /// The outermost cookie names an endpoint, and thereby its service.

@@ -115,3 +115,34 @@ fn only_a_new_cluster_serves_ingresses_without_a_class_and_gets_a_load_balancer(
         assert_eq!(services::wanted(&cluster.objects, Balancer::External, &[80].into())[0]["spec"]["type"], kind);
     }
 }
+
+#[test]
+fn the_metrics_port_opens_for_a_service_unless_traefik_would_refuse_it() {
+    let port = json!({"name": "m", "port": 9100, "targetPort": "metrics", "protocol": "TCP"});
+    let service = json!({"spec": {"selector": {"app.kubernetes.io/name": "traefik"}, "ports": [port]}});
+    for (values, is_open) in [
+        (json!({}), true),
+        (json!({"metrics": {"prometheus": null}}), false),
+        (json!({"metrics": {"prometheus": {"manualRouting": true}}}), false),
+        (json!({"ports": {"metrics": {"middlewares": ["a-b@kubernetescrd"]}}}), false),
+    ] {
+        let mut cluster = with(values);
+        assert_eq!(services::scraped(&cluster.objects), None);
+        cluster.put(Kind::Service, "kube-system/m", service.clone());
+        let found = services::scraped(&cluster.objects).map(|it| (it.port, services::sources(&cluster.objects, it)));
+        assert_eq!(found, is_open.then_some((65420, Some(Vec::new()))));
+    }
+}
+
+#[test]
+fn the_access_log_follows_a_host_path_only_into_traefiks_directory() {
+    for (directory, file) in [("/var/log/traefik", "/var/log/traefik/a"), ("/var/log/traefik/..", "-"), ("/etc", "-")] {
+        let cluster = with(json!({
+            "additionalArguments": ["--accesslog.filePath=/logs/a"],
+            "additionalVolumeMounts": [{"name": "v", "mountPath": "/logs"}],
+            "deployment": {"additionalVolumes": [{"name": "v", "hostPath": {"path": directory}}]},
+        }));
+        assert_eq!(cluster.objects.cluster().access_log.file(), Some(file));
+    }
+    assert_eq!(with(json!({"logs": {"access": {"format": "json"}}})).objects.cluster().access_log.file(), None);
+}
