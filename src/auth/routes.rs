@@ -89,6 +89,7 @@ pub const ROUTES: &[Route] = &[
     row(Protocol, "*", "coracle-peer/1", Servers),
     row(Protocol, "*", "coracle-link/1", Nodes),
     row(Api, "GET", "/coracle/ingress/feed", Nodes),
+    row(Api, "POST", "/coracle/kubelet/certificate", Nodes),
     row(Api, "GET", "/coracle/v1/certificates", Readers),
     row(Api, "GET", "/coracle/v1/certificates/rotation", Readers),
     row(Api, "GET", "/coracle/v1/holder", Readers),

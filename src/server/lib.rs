@@ -33,6 +33,7 @@
 //! | [`kubeconfigs`] | issues and revokes credentials for other machines |
 //! | [`identities`] | in-process clients under their own identities |
 //! | `ingress_feed` | what nodes read for their ingress proxies |
+//! | `kubelet_certificates` | the serving certificates of agents |
 //! | [`load_balancer`] | requests to nodes that announce load balancers |
 //! | [`reset`] | resets the membership, or restores a snapshot of [`coracle_backup`] |
 //! | [`recovery`] | verifies snapshots, merges servers that were restored separately, isolates drills |
@@ -90,6 +91,7 @@ mod ingress_feed;
 pub mod join;
 pub mod keys;
 pub mod kubeconfigs;
+mod kubelet_certificates;
 mod lifecycle;
 pub mod load_balancer;
 pub mod metrics;

@@ -133,6 +133,7 @@ impl Server {
         flow_objects::attach(&api);
         metrics::attach(&api, &cluster.node);
         crate::ingress_feed::attach(&api, &settings.node.findings);
+        crate::kubelet_certificates::attach(&admin, &security.keys);
         metrics::start_ports(&api, &cluster.node, &settings.node);
         let listen = Critical::ApiListener.run(Box::pin(listener.serve(service, shutdown.clone())));
         let mut tasks = vec![("listener", coracle_tasks::spawn(listen))];

@@ -171,6 +171,15 @@ impl Peers {
         tokio::time::timeout(DIAL_TIMEOUT, work).await.unwrap_or_else(late)
     }
 
+    /// Whether a client that connects to `name` accepts the certificate of the server with this id.
+    pub(crate) async fn covers(&self, id: u64, address: &str, name: &ServerName<'_>) -> io::Result<bool> {
+        let stream = self.reach(id, address, PeerProtocol::Http).await?;
+        let leaf = stream.session().peer_certificates().and_then(|chain| chain.first());
+        let leaf = leaf.ok_or_else(|| io::Error::other("it has shown no certificate"))?;
+        let leaf = rustls::server::ParsedCertificate::try_from(leaf).map_err(io::Error::other)?;
+        Ok(rustls::client::verify_server_name(&leaf, name).is_ok())
+    }
+
     /// One request to the server with this id.
     ///
     /// # Errors

@@ -6,9 +6,11 @@
 //! | here | [`Component`]: upstream's metrics ports and their paths |
 //! | [`opening`] | when a port is open, and to whom |
 //! | [`port`] | its connections |
+//! | [`certificate`] | what it shows in a handshake |
 //! | `review` | who may scrape it |
 //! | [`process`] | CPU, memory and version of this process |
 
+pub mod certificate;
 pub mod opening;
 pub mod port;
 pub mod process;

@@ -1,20 +1,18 @@
 //! The metrics port of one component: HTTPS, GET of its paths with a bearer token, and nothing else. Those of DNS, service proxy
 //! and store are plain and anonymous, as in the programs that they replace.
 //!
-//! A connection carries one request, so one deadline bounds everything that a client can delay. An agent's certificate is self-signed,
-//! as upstream's components have it by default: one of the cluster's CA would let it pass for a server.
+//! A connection carries one request, so one deadline bounds everything that a client can delay.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Client;
-use coracle_apimachinery::clock;
 use coracle_apimachinery::metrics::MEDIA_TYPE;
 use coracle_apimachinery::status::Status;
 use coracle_auth::authn::bearer_token;
-use coracle_auth::pki::{LeafRequest, LiveKeys, Usage};
+use coracle_auth::pki::LiveKeys;
 use coracle_common::findings::Findings;
 use coracle_http::listener::Connections;
 use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
@@ -24,12 +22,11 @@ use coracle_network::scrapers::{Consent, Scrapers};
 use futures::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use ipnet::IpNet;
-use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 
 use super::opening::Addresses;
-use super::{Component, process, review};
+use super::{Component, certificate, process, review};
 use crate::NodeSettings;
 
 const CONNECTIONS: ConnectionLimits = ConnectionLimits { handshakes: 32, callers: 32, members: 0 };
@@ -53,14 +50,14 @@ pub struct Port {
     pub(super) pods: Vec<IpNet>,
     /// Those of the server in this process.
     pub(super) keys: Option<LiveKeys>,
-    self_signed: OnceLock<Arc<rustls::ServerConfig>>,
+    certificate: Mutex<certificate::Held>,
     reviews: Semaphore,
 }
 
 impl Port {
     pub fn new(component: Component, settings: &NodeSettings, api: Client) -> Self {
         let (addresses, findings) = (settings.metrics, settings.findings.clone());
-        let (node, pods, keys, self_signed) = Default::default();
+        let (node, pods, keys, certificate) = Default::default();
         Self {
             component,
             api,
@@ -69,7 +66,7 @@ impl Port {
             node,
             pods,
             keys,
-            self_signed,
+            certificate,
             reviews: Semaphore::new(MAX_REVIEWS),
         }
     }
@@ -78,25 +75,18 @@ impl Port {
         self.node.as_ref().and_then(|node| node.scrapers.get()).is_some_and(|scrapers| test(&scrapers.borrow()))
     }
 
-    /// A server issues a certificate for each connection, which so follows its address and its CA.
-    fn tls(&self, local: IpAddr) -> anyhow::Result<Arc<rustls::ServerConfig>> {
-        if let Some(config) = self.self_signed.get() {
-            return Ok(config.clone());
+    async fn tls(&self, local: IpAddr) -> anyhow::Result<Arc<rustls::ServerConfig>> {
+        let mut held = self.certificate.lock().await;
+        match (&self.component, &self.keys) {
+            (Component::Kubelet { node, .. }, Some(keys)) => return certificate::of_server(keys, node, local),
+            (Component::Kubelet { node, .. }, None) if self.is_wide() => held.renew(&self.api, node).await,
+            _ => {}
         }
-        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth();
-        if let (Some(keys), Component::Kubelet { node, .. }) = (&self.keys, &self.component) {
-            let (keys, names) = (keys.current(), [node.clone(), local.to_string()]);
-            let request = LeafRequest { common_name: node, organization: None, names: &names, usage: Usage::Server };
-            let leaf = keys.server_ca.issue_own(&request, None, clock::now())?;
-            let chain = [vec![leaf.certificate.clone()], keys.server_intermediates()].concat();
-            return Ok(Arc::new(builder.with_single_cert(chain, leaf.key_der())?));
-        }
-        let key = rcgen::KeyPair::generate()?;
-        let chain = vec![rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?.der().clone()];
-        let config = builder.with_single_cert(chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
-        Ok(self.self_signed.get_or_init(|| Arc::new(config)).clone())
+        held.config()
+    }
+
+    fn is_wide(&self) -> bool {
+        self.scrapers(|scrapers| scrapers.consent == Consent::Given)
     }
 
     pub(super) async fn serve(self: &Arc<Self>, socket: &TcpListener, is_public: bool) {
@@ -130,7 +120,7 @@ impl Port {
         }
         let mut stream: coracle_http::Io = Box::new(stream);
         if !self.component.is_anonymous() {
-            stream = coracle_http::tls::accept(self.tls(local)?, stream).await?;
+            stream = coracle_http::tls::accept(self.tls(local).await?, stream).await?;
         }
         slot.promote(Rank::Stranger);
         let service = Service::new(move |request| {
@@ -147,7 +137,7 @@ impl Port {
         slot: &ConnectionSlot,
         is_inside: bool,
     ) -> Result<Response<Body>, Status> {
-        let is_wide = self.scrapers(|scrapers| scrapers.consent == Consent::Given);
+        let is_wide = self.is_wide();
         let path =
             self.component.paths().iter().copied().find(|path| *path == request.uri().path().trim_end_matches('/'));
         let path = path.filter(|path| path.starts_with("/metrics") || is_wide && (is_inside || *path != "/pods"));

@@ -3,13 +3,15 @@
 use crate::assert_eventually;
 use crate::cluster::agents::node_is;
 use crate::cluster::hosts::{Cluster, Role};
+use crate::ingress::{output, wait_for};
 
 const OPEN: &str = "--metrics-bind-address=0.0.0.0";
+const PROXY: &str = "--kube-proxy-arg=metrics-bind-address=0.0.0.0";
 
 #[test]
 fn metrics_ports_need_a_flag_a_token_and_a_role_and_serve_only_metrics() {
-    let mut cluster = Cluster::of(1, 1, &["--disable-agent", OPEN]);
-    let [open, closed] = [cluster.add(Role::Agent, &[OPEN]), cluster.add(Role::Agent, &[])];
+    let mut cluster = Cluster::of(1, 1, &["--disable-agent", "--etcd-expose-metrics", "--tls-san=10.80.0.3", OPEN]);
+    let [open, closed] = [cluster.add(Role::Agent, &[OPEN]), cluster.add(Role::Agent, &[PROXY])];
     for agent in [open, closed] {
         cluster.start(agent);
         node_is(&mut cluster, 0, agent, "True");
@@ -47,10 +49,26 @@ fn metrics_ports_need_a_flag_a_token_and_a_role_and_serve_only_metrics() {
     becomes(open, "/pods", "200");
     assert_eq!([closed, open].map(|host| code(host, 10250, "/pods", &root)), ["000", "404"]);
 
+    let ca = cluster.hosts[0].config.with_extension("crt");
+    std::fs::write(&ca, kubectl(r"get configmap kube-root-ca.crt -o jsonpath={.data.ca\.crt}".to_owned())).unwrap();
+    let get = |client: usize, scheme: &str, host: usize, port: u16| {
+        let url = format!("{scheme}://{}:{port}/metrics", cluster.hosts[host].address);
+        output(cluster.hosts[client].command("curl").args(["-sS", &url, "--cacert"]).arg(&ca))
+    };
+    wait_for("Unauthorized", || get(open, "https", closed, 10250));
+    // The server's certificate has the address of this agent.
+    wait_for("curl: (60)", || get(closed, "https", open, 10250));
+    let anonymous = |host: usize, port: u16| get(cluster.clients()[0], "http", host, port);
+    wait_for("etcd_disk_wal_fsync_duration_seconds_count", || anonymous(0, 2381));
+    wait_for("kubeproxy_sync_proxy_rules_duration_seconds_count", || anonymous(closed, 10249));
+    wait_for("curl: (7)", || anonymous(open, 10249));
+
     // From here on, it is a cluster that an earlier release has created.
     kubectl("annotate namespace kube-system defaults.coracle.io/kubelet-port-".to_owned());
     becomes(closed, "/metrics", "000");
     becomes(open, "/stats/summary", "404");
+    wait_for("curl: (7)", || anonymous(0, 2381));
+    wait_for("curl: (7)", || anonymous(closed, 10249));
     assert_eq!(code(closed, 10250, "/metrics", &root), "000");
     for (host, port) in [(open, 10250), (0, 10257), (0, 10259)] {
         for (token, expected) in [("", "401"), ("guess", "401"), (&foreign, "401"), (&viewer, "403"), (&scraper, "200")]

@@ -102,7 +102,7 @@ fn every_route_serves_only_its_callers() {
         ("a role that names paths", with_role("named", &named), vec![status]),
         ("a role with nodes/proxy", with_role("system-proxy", "--verb=* --resource=nodes/proxy"), vec![]),
         ("a token holder", holder, JOIN.to_vec()),
-        // The feed also requires a registered Node.
+        // The feed and the serving certificate also require a registered Node.
         ("a node", node, vec![JOIN[0], JOIN[1], "/coracle/v1/join/holder", "coracle-link/1"]),
     ];
     for (source, (name, caller, own)) in callers.iter().enumerate() {

@@ -1,0 +1,77 @@
+//! The certificates of the ports. Each is made when a client connects, so a port that nobody scrapes costs nothing.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coracle_apimachinery::client::Client;
+use coracle_apimachinery::clock;
+use coracle_auth::pki::{LeafRequest, LiveKeys, Usage};
+use rustls::ServerConfig;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use serde_json::Value;
+
+/// Where a server signs an agent's request.
+pub const PATH: &str = "/coracle/kubelet/certificate";
+/// Also how long a certificate lags behind a new CA or address.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A scrape waits for it.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The certificate of a port that has no CA in its process.
+#[derive(Default)]
+pub(super) struct Held {
+    config: Option<Arc<ServerConfig>>,
+    due: Option<Instant>,
+    has_failed: bool,
+}
+
+impl Held {
+    /// Requests one of the cluster's CA, when that is due. After a failure the previous one stays.
+    pub(super) async fn renew(&mut self, api: &Client, node: &str) {
+        if self.due.is_some_and(|due| Instant::now() < due) {
+            return;
+        }
+        let result = Box::pin(request(api, node)).await;
+        self.due = Some(Instant::now() + if result.is_ok() { RENEWAL_INTERVAL } else { RETRY_DELAY });
+        match (std::mem::replace(&mut self.has_failed, result.is_err()), result) {
+            (_, Ok(config)) => self.config = Some(config),
+            (false, Err(error)) => tracing::warn!(%error, "failed to get a certificate for port 10250; retrying"),
+            (true, Err(_)) => {}
+        }
+    }
+
+    /// Self-signed unless a server has issued one, as upstream's components have it by default.
+    pub(super) fn config(&mut self) -> anyhow::Result<Arc<ServerConfig>> {
+        if let Some(config) = &self.config {
+            return Ok(config.clone());
+        }
+        let key = rcgen::KeyPair::generate()?;
+        let chain = vec![rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?.der().clone()];
+        Ok(self.config.insert(config(chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into())?).clone())
+    }
+}
+
+/// A server issues a certificate for each connection, which so follows its address and its CA.
+pub(super) fn of_server(keys: &LiveKeys, node: &str, local: IpAddr) -> anyhow::Result<Arc<ServerConfig>> {
+    let (keys, names) = (keys.current(), [node.to_owned(), local.to_string()]);
+    let request = LeafRequest { common_name: node, organization: None, names: &names, usage: Usage::Server };
+    let leaf = keys.server_ca.issue_own(&request, None, clock::now())?;
+    config([vec![leaf.certificate.clone()], keys.server_intermediates()].concat(), leaf.key_der())
+}
+
+async fn request(api: &Client, node: &str) -> anyhow::Result<Arc<ServerConfig>> {
+    let (key, mut params) = (rcgen::KeyPair::generate()?, rcgen::CertificateParams::default());
+    params.distinguished_name.push(rcgen::DnType::CommonName, format!("system:node:{node}"));
+    let request = Value::from(params.serialize_request(&key)?.pem()?);
+    let pem: Value = tokio::time::timeout(REQUEST_TIMEOUT, api.create(PATH, &request)).await??;
+    let chain = CertificateDer::pem_slice_iter(pem.as_str().unwrap_or_default().as_bytes()).flatten().collect();
+    config(chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into())
+}
+
+fn config(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> anyhow::Result<Arc<ServerConfig>> {
+    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    Ok(Arc::new(builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)?))
+}
