@@ -1,6 +1,6 @@
 //! What the kubelet counts of its own work, under upstream's names.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Instant;
 
 use coracle_apimachinery::client::metrics::ClientMetrics;
@@ -19,6 +19,8 @@ const OPERATION: &[&str] = &["operation_type"];
 pub static API_REQUESTS: ClientMetrics = ClientMetrics::empty();
 /// When the node's client certificate expires, in seconds since the epoch; 0 without one.
 pub static CERTIFICATE_EXPIRY: AtomicI64 = AtomicI64::new(0);
+/// Failed attempts to renew it.
+pub static RENEWAL_ERRORS: AtomicU64 = AtomicU64::new(0);
 /// Evictions because the node ran short.
 pub static EVICTIONS: Counter = Counter::new("kubelet_evictions", "Evicted pods, by signal.", &["eviction_signal"]);
 /// Pods that were running already when the agent started are not counted.
@@ -75,11 +77,15 @@ pub fn write(text: &mut Text, node: &str, statuses: &PodStatuses) {
     for counter in [&EVICTIONS, &RUNTIME_CALLS, &RUNTIME_ERRORS] {
         counter.write(text);
     }
-    for histogram in [&POD_START, &POD_WORKER, &STORAGE, &RUNTIME_DURATION] {
+    for histogram in [&POD_START, &POD_WORKER, &STORAGE, &RUNTIME_DURATION, &coracle_runtime::cgroup::metrics::DURATION]
+    {
         histogram.write(text);
     }
     let expiry = CERTIFICATE_EXPIRY.load(Ordering::Relaxed);
     if expiry != 0 {
+        let name = "kubelet_certificate_manager_client_expiration_renew_errors";
+        text.metric(name, "counter", "Failed renewals of the node's certificate.");
+        text.sample(name, &[], RENEWAL_ERRORS.load(Ordering::Relaxed));
         let left = u64::try_from(expiry - jiff::Timestamp::now().as_second()).unwrap_or(0);
         text.gauge(
             "kubelet_certificate_manager_client_ttl_seconds",

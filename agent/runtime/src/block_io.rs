@@ -40,6 +40,8 @@ fn value<'a>(mut items: impl Iterator<Item = &'a str>, prefix: &str) -> u64 {
 
 fn parse_v2(stat: &str) -> BlockIo {
     let device = |(device, fields): (&str, &str)| {
+        // Some kernels end no line after a device without counters, so the counters are those of the last one.
+        let device = fields.rsplit(' ').find(|word| word.contains(':')).unwrap_or(device);
         let [reads, writes, read_bytes, written_bytes] =
             ["rios=", "wios=", "rbytes=", "wbytes="].map(|key| value(fields.split(' '), key));
         (device.to_owned(), DeviceIo { reads, writes, read_bytes, written_bytes })
@@ -65,6 +67,7 @@ mod tests {
         let totals =
             BlockIo::from([("8:0".to_owned(), DeviceIo { reads: 1, writes: 2, read_bytes: 30, written_bytes: 40 })]);
         assert_eq!(parse_v2("8:0 rbytes=30 wbytes=40 rios=1 wios=2 dbytes=0 dios=0\n"), totals);
+        assert_eq!(parse_v2("7:1 7:0 8:0 rbytes=30 wbytes=40 rios=1 wios=2\n"), totals);
         assert_eq!(
             parse_v1("8:0 Read 1\n8:0 Write 2\n8:0 Total 3\nTotal 3\n", "8:0 Read 30\n8:0 Write 40\nTotal 70\n"),
             totals

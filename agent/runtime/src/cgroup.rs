@@ -7,11 +7,13 @@
 //! | here | finding the hierarchies; creating, emptying and removing cgroups |
 //! | `delegation` | version 2: enabling controllers, also in a container's cgroup namespace |
 //! | `limits` | limits as files; which ones the kernel cannot enforce |
+//! | [`metrics`] | how long changes take |
 //! | [`slices`] | cgroups that belong to systemd |
 //! | `usage` | statistics |
 
 mod delegation;
 mod limits;
+pub mod metrics;
 pub mod slices;
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
@@ -111,6 +113,7 @@ impl Hierarchy {
     /// Makes a cgroup with all above it. `inner` hands the controllers down to children (version 2: such a group holds
     /// no processes itself).
     pub fn create(&self, path: &str, inner: bool) -> io::Result<()> {
+        let _timer = metrics::time("create");
         match self {
             Hierarchy::V1(controllers) => {
                 let cpuset = controllers.get("cpuset");
@@ -193,6 +196,7 @@ impl Hierarchy {
 
     /// Removes the cgroup and those below it. Busy ones stay and are reported.
     pub fn remove(&self, path: &str) -> io::Result<()> {
+        let _timer = metrics::time("destroy");
         let mut result = Ok(());
         for folder in self.folders(path) {
             result = result.and(remove_tree(&folder));

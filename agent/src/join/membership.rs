@@ -218,7 +218,10 @@ impl Membership {
                             if clock::is_behind() { SKEWED_RENEWAL_INTERVAL.1 } else { SKEWED_RENEWAL_INTERVAL.0 };
                     }
                 }
-                Some(Err(error)) => tracing::warn!(error, "failed to renew the node certificate; retrying"),
+                Some(Err(error)) => {
+                    coracle_kubelet::metrics::RENEWAL_ERRORS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+                    tracing::warn!(error, "failed to renew the node certificate; retrying");
+                }
                 None => admission_delay.reset(),
             }
             // Also after a success, in case the new certificate is refused as well.

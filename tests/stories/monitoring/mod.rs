@@ -91,6 +91,8 @@ fn prometheus_finds_each_component_on_its_own_port_and_nothing_twice() {
         "kubelet_running_containers{container_state='running'} == 1",
         "kubelet_runtime_operations_total{operation_type='start_container'}",
         "kubelet_certificate_manager_client_ttl_seconds > 86400",
+        "kubelet_cgroup_manager_duration_seconds_count{operation_type='create'} > 0",
+        "kubelet_certificate_manager_client_expiration_renew_errors == 0",
         "kubernetes_build_info{job='kubelet'}",
         "coredns_cache_entries{job='dns',type='success'}",
         "container_network_receive_bytes_total{pod='prometheus',image!='',interface='eth0'} > 0",

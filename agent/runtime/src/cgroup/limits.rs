@@ -29,6 +29,7 @@ impl Hierarchy {
 
     /// Writes the limits that the kernel has files for. A [slice](slices) is started with them, which blocks.
     pub fn apply_supported(&self, path: &str, resources: &LinuxContainerResources) -> io::Result<()> {
+        let _timer = super::metrics::time("update");
         if let Some(unit) = slices::unit(path) {
             slices::start(unit, self.is_v2(), resources)?;
             // systemd manages only some hierarchies of version 1.
