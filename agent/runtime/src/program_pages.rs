@@ -1,12 +1,25 @@
 //! Keeps the pages of the program that are in use resident, and gives up those that only the start needed.
 
 use std::ops::Range;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use nix::errno::Errno;
 
 /// Nodes register and controllers fill their caches within this time.
 const START: Duration = Duration::from_secs(10);
+/// The size of the smallest folios that are worth splitting.
+const SPLIT_STEP: usize = 16 << 10;
+
+// From linux/userfaultfd.h.
+const UFFD_API: u8 = 0xAA;
+const UFFD_USER_MODE_ONLY: libc::c_int = 1;
+const UFFD_FEATURE_WP_ASYNC: u64 = 1 << 15;
+const UFFDIO_REGISTER_MODE_WP: u64 = 2;
+
+/// Closing it would end its registrations.
+static USERFAULTFD: LazyLock<nix::Result<OwnedFd>> = LazyLock::new(open_userfaultfd);
 
 /// Locks the pages that are or become resident; none is read in for it. Needs no cgroup controller.
 ///
@@ -39,11 +52,46 @@ fn lock(pages: &CleanPages) -> nix::Result<()> {
 
 /// The pages stay in the page cache until the kernel needs the memory. It refuses to unmap locked ones.
 fn unmap_and_lock(pages: &CleanPages) -> nix::Result<()> {
+    if let Err(error) = disable_fault_around(pages) {
+        tracing::debug!(%error, "failed to disable fault-around");
+    }
     // SAFETY: the call changes no content.
     Errno::result(unsafe { libc::munlock(pages.start, pages.length) })?;
+    split_folios(pages);
     // SAFETY: each page equals the file's, so it reads the same when it is mapped again.
     let unmapped = Errno::result(unsafe { libc::madvise(pages.start, pages.length, libc::MADV_DONTNEED) });
     unmapped.and(lock(pages))
+}
+
+/// One locked page keeps its whole folio in the page cache, up to 2 MiB on ext4 and XFS. Advice for a part of a folio splits it, if it is
+/// clean and mapped by this process alone.
+fn split_folios(pages: &CleanPages) {
+    for offset in (0..pages.length).step_by(SPLIT_STEP) {
+        // SAFETY: the call changes no content.
+        unsafe { libc::madvise(pages.start.wrapping_byte_add(offset), 1, libc::MADV_COLD) };
+    }
+}
+
+/// A fault maps, and so locks, the 64 KiB around it, most of which never runs. The only switch for one mapping is to register it for
+/// write protection, which files permit from Linux 6.7 on. No page is protected, and in asynchronous mode no fault waits for a handler.
+fn disable_fault_around(pages: &CleanPages) -> nix::Result<()> {
+    let descriptor = USERFAULTFD.as_ref().map_err(|error| *error)?;
+    let mut register = [pages.start.addr() as u64, pages.length as u64, UFFDIO_REGISTER_MODE_WP, 0];
+    let request = nix::request_code_readwrite!(UFFD_API, 0x00, size_of_val(&register));
+    // SAFETY: the request is `UFFDIO_REGISTER`, and the array has the layout of `struct uffdio_register`.
+    Errno::result(unsafe { libc::ioctl(descriptor.as_raw_fd(), request, &raw mut register) }).map(drop)
+}
+
+fn open_userfaultfd() -> nix::Result<OwnedFd> {
+    // SAFETY: the call takes no pointers.
+    let number = Errno::result(unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC | UFFD_USER_MODE_ONLY) })?;
+    // SAFETY: the descriptor is new and has no other owner.
+    let descriptor = unsafe { OwnedFd::from_raw_fd(number as libc::c_int) };
+    let mut api = [u64::from(UFFD_API), UFFD_FEATURE_WP_ASYNC, 0];
+    let request = nix::request_code_readwrite!(UFFD_API, 0x3F, size_of_val(&api));
+    // SAFETY: the request is `UFFDIO_API`, and the array has the layout of `struct uffdio_api`.
+    Errno::result(unsafe { libc::ioctl(descriptor.as_raw_fd(), request, &raw mut api) })?;
+    Ok(descriptor)
 }
 
 struct Mapping<'a> {
@@ -114,10 +162,17 @@ mod tests {
         assert_eq!(*std::hint::black_box(middle), 7);
         for_each_range(lock);
         for_each_range(unmap_and_lock);
-        let mut entry = [0; 8];
-        let offset = std::ptr::from_ref(middle).addr() as u64 / page * 8;
-        std::fs::File::open("/proc/self/pagemap").unwrap().read_exact_at(&mut entry, offset).unwrap();
-        assert_eq!(u64::from_ne_bytes(entry) >> 63, 0, "the page is present");
+        let is_present = |number: u64| {
+            let mut entry = [0; 8];
+            std::fs::File::open("/proc/self/pagemap").unwrap().read_exact_at(&mut entry, number * 8).unwrap();
+            u64::from_ne_bytes(entry) >> 63 == 1
+        };
+        let number = std::ptr::from_ref(middle).addr() as u64 / page;
+        assert!(!is_present(number));
         assert_eq!(*std::hint::black_box(middle), 7);
+        match &*USERFAULTFD {
+            Ok(_) => assert_eq!([number - 1, number, number + 1].map(is_present), [false, true, false]),
+            Err(error) => eprintln!("this kernel cannot disable fault-around: {error}"),
+        }
     }
 }
