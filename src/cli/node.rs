@@ -295,15 +295,25 @@ impl NodeArgs {
     }
 
     fn check_components(&self, faults: &mut Faults) {
-        let components = [&CLUSTER_COMPONENTS[..], &MACHINE_COMPONENTS].concat();
-        for name in self.disable.iter().filter(|name| !["", NONE, TRAEFIK].contains(&name.as_str())) {
-            if !ABSENT.contains(&name.as_str()) && !components.contains(&name.as_str()) {
-                faults
-                    .0
-                    .push(format!("--disable {name:?}: no such component; expected one of {}", components.join(", ")));
-            }
+        let components = [&CLUSTER_COMPONENTS[..], &MACHINE_COMPONENTS].concat().join(", ");
+        for name in self.disable.iter().filter(|name| !is_component(name) && !is_manifest(&self.data_dir, name)) {
+            faults.0.push(format!("--disable {name:?}: no such component; expected one of {components}"));
         }
     }
+}
+
+/// Whether a name in `--disable` has a fixed meaning. It then never means a manifest, which may install the replacement.
+pub(super) fn is_component(name: &str) -> bool {
+    [&CLUSTER_COMPONENTS[..], &MACHINE_COMPONENTS, &ABSENT, &["", NONE, TRAEFIK]].concat().contains(&name)
+}
+
+/// Whether it names a file or folder in the manifests directory.
+pub(super) fn is_manifest(data_dir: &std::path::Path, name: &str) -> bool {
+    // Neither `.` nor `/` may disable all of them.
+    !name.starts_with(['.', '/'])
+        && ["", ".yaml", ".yml", ".json"]
+            .iter()
+            .any(|end| data_dir.join(format!("server/manifests/{name}{end}")).exists())
 }
 
 /// The value of `--<flag>`, or what the file of `--<flag>-file` holds.

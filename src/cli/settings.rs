@@ -33,7 +33,9 @@ impl Faults {
 pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let mut faults = Faults::default();
     let node = args.node.check(&mut faults)?;
-    let named = args.cluster.check(&args.node.disable, &mut faults);
+    let (components, disabled_manifests): (Vec<String>, Vec<String>) =
+        args.node.disable.iter().cloned().partition(|name| super::node::is_component(name));
+    let named = args.cluster.check(&components, &mut faults);
     let server = args.node.check_server(&mut faults);
     // With stored settings, or those of a cluster to join, the named ones are compared once the store is open.
     let stored = cluster_settings::last_known(&args.node.data_dir);
@@ -118,6 +120,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         node_monitor: args.controllers.node_monitor(),
         terminated_pods_kept: args.controllers.terminated_pods_kept(),
         agent: !args.disable_agent,
+        disabled_manifests,
         metrics_deployment: !args.node.disable.iter().any(|name| name == "metrics-server"),
         runtime_classes: !args.node.disable.iter().any(|name| name == "runtimes"),
         snapshots,

@@ -237,7 +237,7 @@ impl Running {
             }
             housekeeping::start(term, &api, &node);
             metrics_services::start(term, &own, &node, has_metrics_ports);
-            manifests::start(term, &api, &data_dir, &findings);
+            manifests::start(term, &api, &data_dir, &settings.disabled_manifests, &findings);
             if let Some(helm) = &helm {
                 coracle_helm::start(term, helm.clone());
             }

@@ -94,6 +94,8 @@ pub struct Settings {
     pub runtime_classes: bool,
     /// The Deployment `metrics-server` stands for the built-in metrics API.
     pub metrics_deployment: bool,
+    /// The files and folders of the manifests directory that `--disable` names.
+    pub disabled_manifests: Vec<String>,
     /// Serve Ingresses and Gateways. Cluster-wide.
     pub ingress: bool,
     /// The CA that issues missing certificates of routes while this server leads.

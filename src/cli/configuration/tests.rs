@@ -332,7 +332,8 @@ fn an_unknown_name_is_a_finding_unless_it_is_a_misspelling() {
         assert!(server(&format!("{key}: x")).unwrap_err().contains("unknown key"), "{key}");
     }
     machine.write("data/server/manifests/app.yaml", "");
-    for flag in ["--disable=treafik", "--disable=app", "--disable=traefik servicelb"] {
+    assert_eq!(machine.server(&["--disable=app,traefik"], &[]).unwrap().disabled_manifests, ["app"]);
+    for flag in ["--disable=treafik", "--disable=traefik servicelb"] {
         assert!(machine.server(&[flag], &[]).unwrap_err().contains("no such component"), "{flag}");
     }
 }

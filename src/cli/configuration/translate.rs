@@ -80,7 +80,7 @@ impl<'a> Translation<'a> {
         }
     }
 
-    /// k3s takes any name in `disable`. One that may mean a component or a manifest is left for the check of the flag to refuse.
+    /// k3s takes any name in `disable`. One that may mean a component or a manifest is left for the check of the flag.
     fn disabled(&mut self, data_dir: &Path) {
         let manifests = data_dir.join("server/manifests");
         let components = [&CLUSTER_COMPONENTS[..], &MACHINE_COMPONENTS, &[TRAEFIK, NONE, ""]].concat();
@@ -89,7 +89,7 @@ impl<'a> Translation<'a> {
             let name = value.text.as_str();
             let named = Value { key: format!("disable {name}"), ..value.clone() };
             let is_meant = components.iter().any(|known| name.split(' ').any(|word| resembles(word, known)))
-                || ["", ".yaml", ".yml", ".json"].iter().any(|end| manifests.join(format!("{name}{end}")).exists());
+                || crate::cli::node::is_manifest(data_dir, name);
             if ABSENT.contains(&name) {
                 if name != "metrics-server" {
                     self.note(&named, Class::Moot, "Coracle runs no pods for this component");

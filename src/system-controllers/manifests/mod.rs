@@ -50,15 +50,17 @@ pub fn folder(data_dir: &Path) -> PathBuf {
     data_dir.join("server/manifests")
 }
 
-/// Applies the files for a term of leadership.
-pub fn start(term: &Term, api: &ApiServer, data_dir: &Path, findings: &Findings) {
+/// Applies the files for a term of leadership. The `disabled` ones count as empty.
+pub fn start(term: &Term, api: &ApiServer, data_dir: &Path, disabled: &[String], findings: &Findings) {
     let (api, folder, findings) = (api.clone(), folder(data_dir), findings.clone());
     if let Err(error) = std::fs::create_dir_all(&folder) {
         tracing::warn!(%error, folder = %folder.display(), "failed to create the manifests directory");
     }
+    let disabled: Vec<PathBuf> = disabled.iter().map(|name| folder.join(name)).collect();
     term.start_task("manifests", move || {
         // A new leader applies everything once: its files are the ones that count now.
         let mut manifests = Manifests::new(&api, findings.clone());
+        manifests.disabled.clone_from(&disabled);
         let folder = folder.clone();
         async move {
             loop {
@@ -87,6 +89,8 @@ struct Manifests {
     client: Client,
     findings: Findings,
     files: BTreeMap<PathBuf, Applied>,
+    /// Folders, and files with or without their extension.
+    disabled: Vec<PathBuf>,
 }
 
 /// The findings end with the term: the next leader has files of its own.
@@ -106,7 +110,13 @@ struct Applied {
 
 impl Manifests {
     fn new(api: &ApiServer, findings: Findings) -> Manifests {
-        Manifests { api: api.clone(), client: client(api, Identity::apiserver()), findings, files: BTreeMap::new() }
+        Manifests {
+            api: api.clone(),
+            client: client(api, Identity::apiserver()),
+            findings,
+            files: BTreeMap::new(),
+            disabled: Vec::new(),
+        }
     }
 
     async fn step(&mut self, folder: &Path) {
@@ -121,6 +131,9 @@ impl Manifests {
         let (mut changed, mut owners) = (Vec::new(), BTreeMap::new());
         for (path, mut source) in files {
             let name = record_name(path.strip_prefix(folder).unwrap_or(&path));
+            if self.disabled.iter().any(|named| path.starts_with(named) || path.with_extension("") == *named) {
+                source = Ok(String::new());
+            }
             // Files that shared a record would delete each other's objects.
             let owner = owners.entry(name.clone()).or_insert_with(|| path.clone());
             if *owner != path {

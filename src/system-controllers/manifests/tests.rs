@@ -138,3 +138,14 @@ async fn unknown_fields_are_dropped_with_an_event_unless_the_cluster_was_upgrade
     let events = folder.api.get(EVENTS).await.1.to_string();
     assert!(events.contains("v1 pods default/p: ignoring .spec.containers[0].port"), "{events}");
 }
+
+#[tokio::test]
+async fn a_disabled_file_loses_its_objects() {
+    let mut folder = Folder::new().await;
+    folder.write("app.yaml", map("one"));
+    folder.write("app-db.yaml", map("two"));
+    folder.step().await;
+    folder.manifests.disabled = vec![folder.dir.path().join("app")];
+    assert_eq!(folder.step().await, [""; 0]);
+    assert_eq!([folder.data("one").await, folder.data("two").await], [Value::Null, json!({"a": "one"})]);
+}
