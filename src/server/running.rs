@@ -212,6 +212,7 @@ impl Running {
         let (node, ports) = (cluster.node.clone(), settings.node.metrics);
         let has_metrics_ports = [ports.controller_manager, ports.scheduler].map(|own| own.or(ports.all).is_some());
         let (data_dir, findings) = (settings.data_dir.clone(), settings.node.findings.clone());
+        let disabled_manifests = settings.disabled_manifests.clone();
         let ranges = settings.service_cidr.iter().chain(&settings.cluster_cidr).map(ToString::to_string);
         let no_proxy = ranges.chain([".svc".to_owned(), format!(".{}", settings.cluster_domain)]).collect();
         let helm = settings.helm.clone().map(|helm| coracle_helm::Settings { no_proxy, ..helm });
@@ -237,7 +238,7 @@ impl Running {
             }
             housekeeping::start(term, &api, &node);
             metrics_services::start(term, &own, &node, has_metrics_ports);
-            manifests::start(term, &api, &data_dir, &settings.disabled_manifests, &findings);
+            manifests::start(term, &api, &data_dir, &disabled_manifests, &findings);
             if let Some(helm) = &helm {
                 coracle_helm::start(term, helm.clone());
             }
