@@ -3,7 +3,7 @@
 
 # With the tests, the linters and the first build of its tools, each turn must fit 70 minutes on two slow cores.
 turns=(conformance clients conformance-rotating 'dashboard flannel')
-tool_builder=
+tool_builders=()
 
 # In UTC. Unlike the clock, the commit selects the same tests when a run is repeated.
 commit_day() { echo $(($(git log -1 --no-show-signature --format=%ct 2>/dev/null || date +%s) / 86400)); }
@@ -20,18 +20,20 @@ start_tool_builds() { # parts
 		set +m
 		chrt --idle --pid 0 $BASHPID
 		for name; do if declare -F "tools_for_$name"; then "tools_for_$name"; fi; done
-	) >"$log/tools.log" 2>&1 </dev/null &
-	tool_builder=$!
+	) >>"$log/tools.log" 2>&1 </dev/null &
+	tool_builders+=($!)
 	set +m
 }
 
 wait_for_tool_builds() {
-	local start=$SECONDS
-	[ -n "$tool_builder" ] || return 0
+	local start=$SECONDS pid
+	[ ${#tool_builders[@]} != 0 ] || return 0
 	echo "== tools"
-	wait "$tool_builder" || { tail -n 5 "$log/tools.log"; echo "the tools are incomplete; their parts will retry"; }
-	tool_builder=
+	for pid in "${tool_builders[@]}"; do
+		wait "$pid" || { tail -n 5 "$log/tools.log"; echo "the tools are incomplete; their parts will retry"; }
+	done
+	tool_builders=()
 	echo "== tools: waited $((SECONDS - start)) s"
 }
 
-stop_tool_builds() { [ -z "$tool_builder" ] || kill -- "-$tool_builder" 2>/dev/null || true; }
+stop_tool_builds() { [ ${#tool_builders[@]} = 0 ] || kill -- "${tool_builders[@]/#/-}" 2>/dev/null || true; }
