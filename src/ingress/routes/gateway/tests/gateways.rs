@@ -195,6 +195,8 @@ fn a_gateway_neither_takes_nor_shares_the_address_of_another_namespace() {
     for (address, services) in [("192.0.2.1", 1), ("192.0.2.2", 1), ("192.0.2.3", 2)] {
         world.gateway("b/edge", spec(address));
         assert_eq!(wanted_services(&world.objects, &BTreeMap::new(), None).len(), services, "{address}");
-        assert_eq!(world.status(Kind::Gateway, "b/edge").to_string().contains("belongs to Service"), services == 1);
+        // The leader has all Services of kube-system, also those that no route names.
+        let reports = compile(&world.objects, &Options::default()).reports;
+        assert_eq!(format!("{reports:?}").contains("belongs to Service"), services == 1);
     }
 }
