@@ -6,6 +6,11 @@
   field: (backend|auth|errors|mirror)\.header\.coracle-hops
   reference: \(absent\)
   coracle: 1
+- reason: An ExternalName can lead back to a proxy, whose source ranges must still judge the client.
+  case: traefik/values/ExternalName
+  field: backend\.header\.coracle-clients
+  reference: \(absent\)
+  coracle: 10\.81\.29\.10
 - reason: X-Forwarded-Server is the name of Traefik's pod. Coracle's proxy is no pod.
   case: traefik/.*
   field: (backend|auth|errors|mirror)\.header\.x-forwarded-server
@@ -44,6 +49,18 @@
   request: .*server_name.*
   field: outcome
   reference: closed
+  coracle: 421
+- reason: Both refuse a client without a valid certificate. Coracle does so in the handshake, as for a TLSOption.
+  case: nginx/mutual/.*
+  request: (?!.*'client').*'tls'.*
+  field: outcome
+  reference: 400
+  coracle: closed
+- reason: A handshake for another name has requested no certificate, so the client must connect again (RFC 9110, 15.5.20).
+  case: nginx/mutual/.*
+  request: .*server_name.*
+  field: outcome
+  reference: 400|200 b
   coracle: 421
 - reason: Backends disagree about these requests, so they could evade a protection (docs/ingress-proxy.md, "Paths").
   case: \w+/(ingress/protected path, (suffixes|escaped slashes)|message/(target, (hidden dots|null)|length and chunks))
@@ -131,12 +148,17 @@
   case: nginx/(auth|manifest)/.*
   field: auth\.header\.x-(forwarded-(host|method|port|proto|scheme|uri)|original-uri|scheme)
   reference: \(absent\)|forged\.test|8443
-  coracle: (?!forged|8443|\(absent).+
+  coracle: (?!forged)[\w.-]+\.[a-z]+|[A-Z]+|80|443|https?|/.*
 - reason: These servers always get the client's address and port.
   case: traefik/(auth/(trustForwardHeader. false|authRequestHeaders.*)|(middleware|order)/.*errors.*|manifest/.*)
   field: auth\.header\.x-(real-ip|forwarded-port)|errors\.header\.x-forwarded-for
   reference: \(absent\)
   coracle: 10\.81\.29\.[12]0|80|443
+- reason: The server of an error page gets the same description of the client as a backend.
+  case: nginx/annotation/custom-http-errors
+  field: errors\.header\.x-(real-ip|forwarded-(host|port|proto|scheme)|scheme)
+  reference: \(absent\)
+  coracle: 10\.81\.29\.[12]0|CASE\.example\.test|80|http
 - reason: The HTTP client of Go adds headers of its own.
   case: traefik/(auth/authRequestHeaders|manifest/).*
   field: auth\.header\.(accept-encoding|user-agent)

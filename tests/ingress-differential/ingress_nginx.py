@@ -27,7 +27,8 @@ TRANSLATED = {*SETTINGS, *(f"cors-{name}" for name in CORS), *"""
     temporal-redirect temporal-redirect-code app-root use-regex rewrite-target x-forwarded-prefix upstream-vhost backend-protocol
     allowlist-source-range whitelist-source-range denylist-source-range auth-type auth-secret auth-secret-type auth-realm auth-url
     auth-method auth-response-headers auth-signin auth-signin-redirect-param auth-always-set-cookie auth-request-redirect auth-snippet
-    proxy-ssl-secret proxy-ssl-verify proxy-ssl-name proxy-ssl-server-name limit-rpm limit-burst-multiplier""".split()}
+    proxy-ssl-secret proxy-ssl-verify proxy-ssl-name proxy-ssl-server-name limit-rpm limit-burst-multiplier default-backend
+    custom-http-errors auth-tls-secret auth-tls-verify-client auth-tls-verify-depth auth-tls-pass-certificate-to-upstream""".split()}
 CLIENT_HEADERS = {"X-Request-ID": "$req_id", "X-Real-IP": "$remote_addr", "X-Forwarded-For": "$remote_addr"}
 BACKEND_HEADERS = CLIENT_HEADERS | {
     "Upgrade": "$http_upgrade", "Connection": "$connection_upgrade", "X-Forwarded-Host": "$http_host", "X-Forwarded-Port": "$server_port",
@@ -38,6 +39,8 @@ AUTH_HEADERS = CLIENT_HEADERS | {
     "Content-Length": "", "X-Forwarded-Proto": "", "X-Original-URL": "$scheme://$http_host$request_uri",
     "X-Original-Method": "$request_method", "X-Sent-From": "nginx-ingress-controller",
 }
+CERTIFICATE_HEADERS = {"ssl-client-verify": "$ssl_client_verify", "ssl-client-subject-dn": "$ssl_client_s_dn",
+                       "ssl-client-issuer-dn": "$ssl_client_i_dn"}
 HSTS = "add_header Strict-Transport-Security $hsts always;"
 
 
@@ -48,6 +51,7 @@ class Location:
     path: str
     kind: str
     service: Object
+    ingress: str
 
     @property
     def rewrites(self) -> bool:
@@ -69,6 +73,12 @@ class Translator:
         yield f'server {{ listen {address}:80 {default}; listen {address}:443 ssl http2 {default}; {HSTS}'
         yield f"server_name {quoted('~^[^.]+' + re.escape(host[1:]) + '$' if host.startswith('*') else host or '_')};"
         yield "ssl_certificate {0}.crt; ssl_certificate_key {0}.key;".format(self.directory / (certificate or "generated"))
+        identity = ""
+        if mutual := next((each.notes for each in locations if "auth-tls-secret" in each.notes), None):
+            yield f"ssl_client_certificate {self.directory}/ca.crt; ssl_verify_depth {int(mutual.get('auth-tls-verify-depth', 1))};"
+            yield f"ssl_verify_client {quoted(mutual.get('auth-tls-verify-client', 'on'))};"
+            passes = mutual.get("auth-tls-pass-certificate-to-upstream") == "true"
+            identity = set_headers(CERTIFICATE_HEADERS | ({"ssl-client-cert": "$ssl_client_escaped_cert"} if passes else {}))
         is_regex = any(location.is_regex for location in locations)
         blocks: dict[str, Location] = {}
         for location in sorted(expanded(locations), key=lambda each: (len(each.path), each.path), reverse=True):
@@ -78,7 +88,11 @@ class Translator:
             if root := location.notes.get("app-root"):
                 yield f"if ($uri = /) {{ return 302 {quoted('$scheme://$http_host' + root)}; }}"
             yield from auth_locations(location.notes, number)
-            yield from [f"location {match} {{ {HSTS}", *cors(location.notes), *self.access(location, number)]
+            codes = [int(code) for code in listed(location.notes.get("custom-http-errors", ""))]
+            yield from (f"location @error{number}_{code} {{ {self.error_page(location, code)} }}" for code in codes)
+            yield from [f"location {match} {{ {HSTS}", identity, *cors(location.notes), *self.access(location, number)]
+            yield from (f"error_page {code} = @error{number}_{code};" for code in codes)
+            yield "proxy_intercept_errors on;" if codes else ""
             yield from [*redirects(location.notes, certificate is not None), *self.forwarding(location), "}"]
         yield "}" if '"/"' in blocks else "location / { return 404; } }"
 
@@ -107,7 +121,7 @@ class Translator:
             yield set_headers({"Authorization": ""})
 
     def forwarding(self, location: Location) -> Iterator[str]:
-        notes, port = location.notes, self.endpoint(location)
+        notes, port = location.notes, self.endpoint(location) or self.default_endpoint(location)
         for name, (directive, default) in SETTINGS.items():
             yield f"{directive} {' '.join(map(quoted, notes.get(name, default).split()))};"
         yield set_headers({"Host": notes.get("upstream-vhost", "$http_host")} | BACKEND_HEADERS)
@@ -125,6 +139,18 @@ class Translator:
                 yield set_headers({"X-Forwarded-Prefix": prefix})
         yield f"proxy_pass {'https' if notes.get('backend-protocol', '').upper() == 'HTTPS' else 'http'}://{BACKEND}:{port};"
 
+    def error_page(self, location: Location, code: int) -> str:
+        headers = {
+            "X-Code": str(code), "X-Format": "$http_accept", "X-Original-URI": "$request_uri", "X-Namespace": location.namespace,
+            "X-Ingress-Name": location.ingress, "X-Service-Name": location.service["name"], "X-Request-ID": "$req_id",
+            "X-Service-Port": str(*location.service["port"].values()), "X-Forwarded-For": "$remote_addr", "Host": "$http_host"}
+        port = self.default_endpoint(location)
+        return f"{set_headers(headers)} rewrite (.*) / break; proxy_pass http://{BACKEND}:{port};" if port else "return 404;"
+
+    def default_endpoint(self, location: Location) -> int | None:
+        endpoints = self.items.get(("EndpointSlice", location.namespace, location.notes.get("default-backend")))
+        return endpoints["ports"][0]["port"] if endpoints and endpoints["endpoints"] else None
+
     def endpoint(self, location: Location) -> int | None:
         service, endpoints = (self.items.get((kind, location.namespace, location.service["name"])) for kind in ["Service", "EndpointSlice"])
         if not service or not endpoints or not endpoints["endpoints"]:
@@ -139,12 +165,12 @@ def configuration(directory: Path, items: list[Object], targets: set[str]) -> st
     hosts: dict[str, list[Location]] = defaultdict(list, {"": []})
     certificates: dict[str, str] = {}
     for item in (item for item in items if item["kind"] == "Ingress"):
-        namespace, spec, notes = item["metadata"]["namespace"], item["spec"], notes_of(item)
+        namespace, owner, spec, notes = item["metadata"]["namespace"], item["metadata"]["name"], item["spec"], notes_of(item)
         for rule in spec.get("rules", [{}]):
             paths = rule.get("http", {}).get("paths", [])
             fallback = [{"pathType": "Prefix", "backend": spec["defaultBackend"]}] if "defaultBackend" in spec else []
             for path in paths + fallback:
-                location = Location(namespace, notes, path.get("path") or "/", path["pathType"], path["backend"]["service"])
+                location = Location(namespace, notes, path.get("path") or "/", path["pathType"], path["backend"]["service"], owner)
                 hosts[rule.get("host", "")].append(location)
         for entry in spec.get("tls", []):
             name = entry["secretName"] if ("Secret", namespace, entry.get("secretName")) in translator.items else ""

@@ -15,7 +15,7 @@ from cases.common import IDENTITY
 from model import STRANGER, Case, Object, Request, get, respond
 
 ROUTES = ["Ingress", "IngressRoute", "IngressRouteTCP"]
-KINDS = [*ROUTES, "Middleware", "MiddlewareTCP", "TraefikService", "ServersTransport", "TLSOption", "TLSStore"]
+KINDS = [*ROUTES, "Middleware", "MiddlewareTCP", "TraefikService", "ServersTransport", "ServersTransportTCP", "TLSOption", "TLSStore"]
 CLASS = "kubernetes.io/ingress.class"
 NGINX = objects.PREFIXES["nginx"]
 # Variables of Flux, envsubst and Jinja, but not the groups of a regular expression.

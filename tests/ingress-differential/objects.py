@@ -94,7 +94,8 @@ def issue_certificates(directory: Path) -> None:
     for name, (host, is_signed) in CERTIFICATES.items():
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", f"{name}.key", "-out", f"{name}.crt"]
         issuer = ["-CA", "ca.crt", "-CAkey", "ca.key", "-addext", "basicConstraints=CA:false"] if is_signed else []
-        output("openssl", "req", "-x509", *key, *issuer, "-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{host}", cwd=directory)
+        subject = f"/C=DE/O=Shop, Inc./CN={name}/emailAddress=a@b.test"
+        output("openssl", "req", "-x509", *key, *issuer, "-subj", subject, "-addext", f"subjectAltName=DNS:{host}", cwd=directory)
 
 
 def shared(directory: Path) -> Iterator[Object]:

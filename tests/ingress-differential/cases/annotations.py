@@ -17,7 +17,9 @@ NGINX = [
         f"whitelist-source-range: {CLIENT}", f"allowlist-source-range: '192.0.2.0/24, {NETWORK}.0/28'",
         f"denylist-source-range: {STRANGER}", f"allowlist-source-range: {NETWORK}.0/24, denylist-source-range: {STRANGER}/32"]),
     (LOGINS, [BASIC, "auth-type: basic, auth-secret: shop/users"]),
-    ([*SOURCES, get("/", basic()), get("/", basic(), source=STRANGER)], [f"{BASIC}, allowlist-source-range: {CLIENT}"]),
+    ([*SOURCES, get("/", basic()), get("/", basic(), source=STRANGER)], [
+        f"{BASIC}, allowlist-source-range: {CLIENT}", f"{BASIC}, allowlist-source-range: {CLIENT}, satisfy: any",
+        f"{BASIC}, satisfy: any", f"allowlist-source-range: {CLIENT}, satisfy: any"]),
     ([*ORIGINS, get("/", basic())], [
         "enable-cors: true", "enable-cors: true, cors-allow-origin: 'https://app.test, https://*.app.test'",
         "enable-cors: true, cors-allow-credentials: false, cors-allow-methods: PUT, cors-allow-headers: X-Token, cors-max-age: 5",
@@ -40,7 +42,7 @@ VERIFIED = "proxy-ssl-secret: shop/client, proxy-ssl-verify: on, proxy-ssl-serve
 
 
 def cases() -> Iterator[Case]:
-    for case in nginx():
+    for case in [*nginx(), *error_pages(), *client_certificates()]:
         case.reference = "nginx"
         yield case
     yield from traefik()
@@ -61,10 +63,34 @@ def nginx() -> Iterator[Case]:
         yield Case(f"auth/{notes}", [ingress("nginx", f"auth-url: {AUTH_URL}, {notes}")], AUTHENTICATIONS)
     guarded = ingress("nginx", f"auth-url: '{AUTH_URL}?a=b', auth-response-headers: X-User, ssl-redirect: false", tls=tls_entry())
     yield from (Case(f"auth/{name}", [guarded], [get(), *requests]) for name, requests in VERDICTS.items())
+    either = ingress("nginx", f"auth-url: {AUTH_URL}, auth-response-headers: X-User, allowlist-source-range: {CLIENT}, satisfy: any")
+    yield Case("auth/satisfy: any", [either], [get("/", "X-User: forged", source=source, auth=respond(status))
+                                               for source in [CLIENT, STRANGER] for status in [200, 401, 403, 500]])
     paths = "Exact /signed signed, Exact /self self-signed, Exact /mutual mutual, Exact /plain a"
     for notes in ["", "proxy-ssl-secret: shop/client", VERIFIED + "backend.test", VERIFIED + "wrong.test"]:
         yield Case(f"transport/HTTPS {notes}", [ingress("nginx", f"backend-protocol: HTTPS, {notes}", paths)],
                    gets("/signed /self /mutual /plain"), may_serve_nothing="wrong" in notes)
+
+
+def error_pages() -> Iterator[Case]:
+    paths = "Prefix / a, Prefix /empty empty, Prefix /down down"
+    yield Case("annotation/default-backend", [ingress("nginx", "default-backend: b", paths)],
+               [*gets("/ /empty/x?q /down"), get(backend=respond(503)), get("/empty", method="PUT", body=b"x" * 100_000)])
+    notes = f"default-backend: errors, custom-http-errors: '401,403, 404,502', denylist-source-range: {STRANGER}"
+    yield Case("annotation/custom-http-errors", [ingress("nginx", notes, paths)], [
+        *(get("/a?b=c", "Accept: text/html", "X-Code: 1", backend=respond(status, "X-A: 1")) for status in [200, 404, 500]),
+        get("/down", method="DELETE"), get(source=STRANGER), get(backend=respond(401, "WWW-Authenticate: Bearer"))])
+
+
+def client_certificates() -> Iterator[Case]:
+    forged = ("Ssl-Client-Verify: SUCCESS", "Ssl-Client-Subject-Dn: CN=root")
+    requests = [get(path, *forged, **options) for path in ["/", "/other"] for options in [
+        {}, {"tls": True}, {"tls": True, "certificate": "client"}, {"tls": True, "certificate": "intruder"}]]
+    other = ingress("nginx", "ssl-redirect: false", "Prefix /other b", "CASE-2")
+    for notes in ["auth-tls-verify-depth: 2", "auth-tls-pass-certificate-to-upstream: true", "auth-tls-verify-client: optional",
+                  "auth-tls-verify-client: off"]:
+        fronted = [] if "off" in notes else [get("/other", tls=True, server_name="unknown.test")]
+        yield Case(f"mutual/{notes}", [other, ingress("nginx", f"auth-tls-secret: shop/ca, {notes}", tls=tls_entry())], requests + fronted)
 
 
 def traefik() -> Iterator[Case]:
@@ -76,6 +102,8 @@ def traefik() -> Iterator[Case]:
                   "router.middlewares: shop-missing@kubernetescrd", "router.middlewares: auth@file", "router.middlewares: shop-CASE"]:
         items = [ingress("traefik", notes, tls=tls_entry()), custom("Middleware", "addPrefix: {prefix: /v1}")]
         yield Case(f"invalid/{notes}", items, BOTH_PORTS, may_serve_nothing=True)
+    yield Case("annotation/unknown entry point beside a good Ingress",
+               [ingress("traefik", "router.entrypoints: webs"), ingress("traefik", "", "Prefix / b", "CASE-2")], [get()])
     for matcher, path in [("Path", "/app"), ("PathPrefix", "/app"), ("PathRegexp", "/[xy]$")]:
         item = ingress("traefik", f"router.pathmatcher: {matcher}", f"ImplementationSpecific {path} a")
         yield Case(f"annotation/router.pathmatcher: {matcher}", [item], PATHS)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import yaml
-from model import CLIENT, HOST, PROXIES, STRANGER, Case, Object, Request, get, post
+from model import BACKEND, CLIENT, HOST, PROXIES, SERVERS, STRANGER, Case, Object, Request, get, post
 from objects import AUTH_URL, custom, flow, ingress, resource, route, rule, tls_entry
 
 from cases.common import BOTH_PORTS, FORGED, PATHS
@@ -35,8 +35,16 @@ def cases() -> Iterator[Case]:
                       route(rule(target="b", options="namespace: other", middlewares=[flow("name: CASE, namespace: other")]))], [get()])
     yield configured("strictPrefixMatching", "providers: {kubernetesIngress: {strictPrefixMatching: true}}",
                      ["--providers.kubernetesingress.strictPrefixMatching=true"], [ingress("traefik", "", "Prefix /app a")], PATHS)
+    stream = route(rule(f"HostSNI(`tcp{HOST}`)", "self-signed", "tls: true"), kind="IngressRouteTCP",
+                   spec="entryPoints: [websecure], tls: {secretName: wildcard}")
     yield configured("insecureSkipVerify", "", ["--serversTransport.insecureSkipVerify=true"],
-                     [route(rule(target="self-signed", options="scheme: https"))], [get()])
+                     [route(rule(target="self-signed", options="scheme: https")), stream], [get(), get(tls=True, host=f"tcp{HOST}")])
+    port = SERVERS["a"]
+    external = [custom("Service", f"type: ExternalName, externalName: {BACKEND}, ports: [{{port: {port}}}]"),
+                route(rule(target="CASE", options=f"port: {port}, passHostHeader: false")),
+                ingress("traefik", "", f"Prefix /a CASE:{port}")]
+    flags = [f"--providers.kubernetes{name}.allowExternalNameServices=true" for name in ["crd", "ingress"]]
+    yield configured("ExternalName", "", flags, external, [get(), get("/a")])
     values = "ports: {extra: {port: 2222, exposedPort: 2222, expose: {default: true}, protocol: TCP}}"
     for name, items in {"HTTP": [route(spec="entryPoints: [extra]")], "every route": site,
                         "TCP": [route(rule("HostSNI(`*`)"), spec="entryPoints: [extra]", kind="IngressRouteTCP")]}.items():

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import product
 from random import Random
 
-from model import BACKEND, CLIENT, HOST, NETWORK, SERVERS, STRANGER, Case, Object, get, gets, post
+from model import BACKEND, CLIENT, HOST, NETWORK, SERVERS, STRANGER, Case, Object, get, gets, post, respond
 from objects import HOST_RULE, custom, flow, ingress, route, rule
 
 from cases.common import BOTH_PORTS, PATHS
@@ -55,7 +55,7 @@ def rules() -> Iterator[Case]:
     for match in ["!PathPrefix(`/admin`)", "PathPrefix(`/x/`)", r"PathRegexp(`\.css$`)", "Query(`public`, `1`)", "!Query(`admin`, `1`)"]:
         items = [guard, route(rule(f"{HOST_RULE} && {match}"), rule(target="b", middlewares=[{"name": "CASE"}]))]
         targets = "/x/a.css?public=1 //admin /x//../admin /x/%2e%2e/admin /%61dmin /admin?.css /a.css%0A /?admin=0&admin=1 /?%61dmin=1"
-        yield Case(f"rule/exception {match}", items, gets(targets))
+        yield Case(f"rule/exception {match}", items, gets(f"{targets} /?a=b;admin=1"))
     hosts = [HOST, f"{HOST.upper()}:80", f"a.{HOST}", f"B.{HOST}", f"a.b.{HOST}"]
     for match in HOST_RULES:
         yield Case(f"rule/{match!r}", [route(rule(match))], [get(path, host=host) for host, path in product(hosts, ["/", "/app"])])
@@ -83,9 +83,10 @@ def references() -> Iterator[Case]:
         yield Case(f"route/{spec}", [route(spec=spec)], BOTH_PORTS, may_serve_nothing=points == "web", group="no certificates")
     for options in ["port: http", "namespace: shop, kind: Service", "passHostHeader: false", "strategy: p2c", "strategy: RoundRobin",
                     "sticky: {cookie: {name: sticky, httpOnly: true, secure: true, sameSite: lax, maxAge: 60}}", "name: empty",
-                    "name: down", "responseForwarding: {flushInterval: 1ms}", "weight: 0"]:
+                    "name: down", "responseForwarding: {flushInterval: 1ms}", "weight: 0", "strategy: hrw"]:
         yield Case(f"route/service {options}", [route(rule(options=options), rule(f"{HOST_RULE} && Path(`/b`)", "b"))], gets("/ /b"))
-    for options in ["name: missing", "port: 81", "name: b, namespace: other", NESTED, "scheme: ftp", "serversTransport: missing"]:
+    for options in ["name: missing", "port: 81", "name: b, namespace: other", NESTED, "scheme: ftp", "serversTransport: missing",
+                    "strategy: best", "healthCheck: {path: /}"]:
         yield Case(f"invalid/service {options}", [route(rule(options=options))], [get()], may_serve_nothing=True)
     external = custom("Service", f"type: ExternalName, externalName: {BACKEND}, ports: [{{port: {SERVERS['a']}}}]")
     for item in [route(rule(HOST_RULE, "CASE", f"port: {SERVERS['a']}")), ingress("traefik", "", f"Prefix / CASE:{SERVERS['a']}")]:
@@ -93,6 +94,10 @@ def references() -> Iterator[Case]:
     foreign = custom("Middleware", "addPrefix: {prefix: /v1}", namespace="other")
     for name in ["name: CASE", "name: CASE, namespace: other", "name: other-CASE@kubernetescrd", "name: auth@file"]:
         yield Case(f"invalid/reference {name}", [foreign, route(rule(middlewares=[flow(name)]))], [get()], may_serve_nothing=True)
+    own = "shop-CASE@kubernetescrd"
+    for item, user in [(custom("Middleware", "addPrefix: {prefix: /v1}"), rule(middlewares=[{"name": own}])),
+                       (custom("ServersTransport", "insecureSkipVerify: true"), rule(options=f"serversTransport: {own}"))]:
+        yield Case(f"invalid/qualified {item['kind']}", [item, route(user)], [get()], may_serve_nothing=True)
     redirect = [custom("Middleware", "redirectScheme: {scheme: https}"),
                 route(rule(HOST_RULE, "noop@internal", NESTED, middlewares=[{"name": "CASE"}]))]
     yield Case("route/noop@internal", redirect, BOTH_PORTS, group="no certificates")
@@ -111,6 +116,10 @@ def services() -> Iterator[Case]:
         for name, items in {"weighted": [entry, custom("TraefikService", f"weighted: {{{both}}}")],
                             "listed": [route(rule(**flow(both)))]}.items():
             yield Case(f"{'invalid' if is_invalid else 'service'}/{name} {second}", [inner, *items], many, may_serve_nothing=is_invalid)
+    for first in ["a", "down", "empty"]:
+        errors = "errors: {status: [502-504, '404'], maxRequestBodyBytes: 200}"
+        item = custom("TraefikService", f"failover: {{service: {{name: {first}, port: 80}}, fallback: {{name: b, port: 80}}, {errors}}}")
+        yield Case(f"service/failover from {first}", [entry, item], [post(201), *(post(99, backend=respond(it)) for it in [200, 404, 500])])
     mirror = "mirrors: [{name: mirror, port: 80, percent: 100}]"
     for fields in [mirror, f"{mirror}, mirrorBody: false", f"{mirror}, maxBodySize: 10", "mirrors: [{name: mirror, port: 80}]"]:
         item = custom("TraefikService", f"mirroring: {{name: a, port: 80, {fields}}}")
@@ -128,6 +137,13 @@ def streams() -> Iterator[Case]:
         yield Case(f"tcp/passthrough {match}", [stream(passthrough, rule(match, "signed"))], requests, group="no certificates")
     for options in ["", "proxyProtocol: {version: 1}", "proxyProtocol: {version: 2}", "port: http"]:
         yield Case(f"tcp/terminated {options}", [stream(terminated, rule(sni, "a", options))], requests)
+    trust = "rootCAs: [{secret: ca}], certificatesSecrets: [client], serverName:"
+    for target, spec in [("a", "proxyProtocol: {version: 1}"), ("a", "proxyProtocol: {version: 2}, terminationDelay: 1s"),
+                         ("self-signed", "tls: {insecureSkipVerify: true}"), ("mutual", f"tls: {{{trust} backend.test}}"),
+                         ("mutual", f"tls: {{{trust} wrong.test}}")]:
+        items = [stream(terminated, rule(sni, target, f"serversTransport: CASE, tls: {'tls' in spec}")),
+                 custom("ServersTransportTCP", spec)]
+        yield Case(f"tcp/ServersTransportTCP {spec}", items, [get(tls=True)], may_serve_nothing="wrong" in spec)
     guarded = stream(passthrough, rule(sni, "signed", middlewares=[{"name": "CASE"}]))
     for spec in [f"ipAllowList: {{sourceRange: [{CLIENT}]}}", f"ipWhiteList: {{sourceRange: [{CLIENT}]}}", "inFlightConn: {amount: 9}"]:
         yield Case(f"tcp/{spec}", [guarded, custom("MiddlewareTCP", spec)], requests)
