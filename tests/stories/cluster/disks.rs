@@ -4,8 +4,10 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
 use nix::libc;
+use tempfile::TempDir;
 
 use crate::harness::run;
 
@@ -19,20 +21,17 @@ pub struct Disk {
     /// How often its power came back.
     lives: u32,
     pub at: PathBuf,
+    /// Contains the mount point, so it can be removed only after the disk, which may outlive its cluster.
+    _dir: Arc<TempDir>,
 }
 
 impl Disk {
-    /// Makes a disk and mounts it at a folder that it makes.
-    pub fn new(image: &Path, at: &Path) -> Disk {
-        Disk::of_size(image, at, 1 << 30)
-    }
-
-    /// As [`Disk::new`], with a size in bytes.
-    pub fn of_size(image: &Path, at: &Path, size: u64) -> Disk {
+    /// Makes a disk of `size` bytes and mounts it at a new folder below `dir`.
+    pub fn new(dir: Arc<TempDir>, image: &Path, at: &Path, size: u64) -> Disk {
         File::create(image).unwrap().set_len(size).unwrap();
         run(Command::new("mkfs.ext4").args(["-q", "-F", "-E", "lazy_itable_init=1,nodiscard"]).arg(image));
         std::fs::create_dir_all(at).unwrap();
-        let disk = Disk { image: image.to_owned(), lives: 0, at: at.to_owned() };
+        let disk = Disk { image: image.to_owned(), lives: 0, at: at.to_owned(), _dir: dir };
         disk.mount();
         disk
     }

@@ -141,7 +141,10 @@ fn a_server_waits_for_a_disk_that_it_cannot_free_and_loses_nothing() {
     cluster.wait_ready(0);
     let names = cluster.kubectl(0, &["get", "configmaps"]).unwrap();
     assert!((0..acknowledged).all(|number| names.contains(&format!("c{number} "))), "{acknowledged}: {names}");
+    let host_dir = disk.at.parent().unwrap().to_owned();
     drop(cluster);
+    drop(disk);
+    assert!(!host_dir.exists(), "{} is left behind", host_dir.display());
 }
 
 #[test]

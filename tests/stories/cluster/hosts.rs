@@ -5,6 +5,7 @@ use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -180,7 +181,7 @@ fn said(output: &Output) -> Result<String, String> {
 pub struct Cluster {
     pub hosts: Vec<Host>,
     pub switch: Switch,
-    dir: tempfile::TempDir,
+    dir: Arc<tempfile::TempDir>,
 }
 
 impl Cluster {
@@ -205,7 +206,7 @@ impl Cluster {
 
     pub fn empty() -> Cluster {
         let dir = tempfile::Builder::new().prefix("coracle-cluster-").tempdir().unwrap();
-        Cluster { hosts: Vec::new(), switch: Switch::new(), dir }
+        Cluster { hosts: Vec::new(), switch: Switch::new(), dir: Arc::new(dir) }
     }
 
     /// Plugs in one more machine; returns its index.
@@ -251,13 +252,13 @@ impl Cluster {
     /// Gives a host that has not started a disk of its own.
     pub fn disk(&self, host: usize) -> Disk {
         let host = &self.hosts[host];
-        Disk::new(&host.dir.join("disk.img"), &host.data_dir())
+        Disk::new(self.dir.clone(), &host.dir.join("disk.img"), &host.data_dir(), 1 << 30)
     }
 
     /// As [`Cluster::disk`], and quick to fill.
     pub fn small_disk(&self, host: usize) -> Disk {
         let host = &self.hosts[host];
-        Disk::of_size(&host.dir.join("disk.img"), &host.data_dir(), 200 << 20)
+        Disk::new(self.dir.clone(), &host.dir.join("disk.img"), &host.data_dir(), 200 << 20)
     }
 
     /// The next start of a stopped server is the first after a reboot. Only for hosts without a node: a private mount
