@@ -245,7 +245,7 @@ link_k3s_directories() {
 }
 
 link_k3s_names() {
-	[ "$COMMAND" = agent ] || [ "$KUBECONFIG_FILE" = /etc/rancher/k3s/k3s.yaml ] || ln -sf "$KUBECONFIG_FILE" /etc/rancher/k3s/k3s.yaml
+	[ "$COMMAND" = agent ] || [ "$KUBECONFIG_FILE" = /etc/rancher/k3s/k3s.yaml ] || ln -sf "${KUBECONFIG_FILE#/etc/coracle/}" /etc/rancher/k3s/k3s.yaml
 	! is "${INSTALL_CORACLE_BIN_DIR_READ_ONLY:-}" || return 0
 	for name in k3s kubectl; do
 		have $name || [ -e "$BIN_DIR/$name" ] || ln -sf coracle "$BIN_DIR/$name"
