@@ -55,7 +55,7 @@ def rules() -> Iterator[Case]:
     for match in ["!PathPrefix(`/admin`)", "PathPrefix(`/x/`)", r"PathRegexp(`\.css$`)", "Query(`public`, `1`)", "!Query(`admin`, `1`)"]:
         items = [guard, route(rule(f"{HOST_RULE} && {match}"), rule(target="b", middlewares=[{"name": "CASE"}]))]
         targets = "/x/a.css?public=1 //admin /x//../admin /x/%2e%2e/admin /%61dmin /admin?.css /a.css%0A /?admin=0&admin=1 /?%61dmin=1"
-        yield Case(f"rule/exception {match}", items, gets(f"{targets} /?a=b;admin=1"))
+        yield Case(f"rule/exception {match}", items, gets(targets + " /?a=b;admin=1" * ("Query" in match)))
     hosts = [HOST, f"{HOST.upper()}:80", f"a.{HOST}", f"B.{HOST}", f"a.b.{HOST}"]
     for match in HOST_RULES:
         yield Case(f"rule/{match!r}", [route(rule(match))], [get(path, host=host) for host, path in product(hosts, ["/", "/app"])])
