@@ -276,6 +276,9 @@ fn a_backup_tool_restores_into_a_volume_on_the_disk_that_its_class_names() {
     for (view, file) in [(&*format!("local-volume/{volume}"), "/a/file"), ("empty-dir/b", "/b/file")] {
         std::fs::write(views.join(format!("volumes/kubernetes.io~{view}/file")), view).unwrap();
         assert_eq!(server.kubectl(&["exec", "user", "--", "cat", file]), view);
+        let point = format!(" {}/volumes/kubernetes.io~{view} ", views.display());
+        let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
+        assert!(mounts.lines().any(|line| line.contains(&point) && line.contains(" shared:")), "{point} is private");
     }
     server.kubectl(&["delete", "pod/user", "--timeout=60s"]);
     let folder = disks.path().join("ssd/default/data");

@@ -69,7 +69,8 @@ fn bind_all(csi: &Csi, pod_dir: &Path, folder: &Path, names: &BTreeMap<String, S
         record::save(pod_dir, &format!("{name}{SUFFIX}"), &Record::Nfs(Nfs::mount_point(view.clone())))?;
         root::create_folder(&view).map_err(VolumeError::io("create", &view))?;
         // As a peer of its source, the view would take later mounts below the source with it when it is detached.
-        for flags in [MsFlags::MS_BIND, MsFlags::MS_PRIVATE] {
+        // It gets a peer group of its own, since Velero mounts it with `HostToContainer`.
+        for flags in [MsFlags::MS_BIND, MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
             mount(Some(&source.path), &view, None::<&str>, flags, None::<&str>)
                 .map_err(|errno| VolumeError::io("bind", &view)(errno.into()))?;
         }
