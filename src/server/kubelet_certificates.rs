@@ -27,6 +27,9 @@ use crate::admin::Admin;
 /// Short, because the address may pass to a server.
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const BODY_MAX: usize = 8 << 10;
+/// DER of `CN=system:node`. Without a DNS name, OpenSSL compares a host with every common name, and a requested subject may have one
+/// in an encoding that our parser skips.
+const SUBJECT: &[u8] = b"\x30\x16\x31\x14\x30\x12\x06\x03\x55\x04\x03\x0c\x0bsystem:node";
 
 pub(crate) fn attach(admin: &Admin, keys: &LiveKeys) {
     let shared = Arc::new((admin.clone(), keys.clone()));
@@ -47,7 +50,7 @@ async fn issue(admin: &Admin, keys: &LiveKeys, request: Request<Body>) -> Result
     check_node(admin, node, ip)?;
     let wanted: Value = json::from_slice(&body).unwrap_or_default();
     let wanted = CertificateRequest::from_pem(wanted.as_str().unwrap_or_default().as_bytes());
-    let granted = restrict(wanted.map_err(|error| Status::bad_request(error.to_string()))?, node, ip)?;
+    let granted = restrict(wanted.map_err(|error| Status::bad_request(error.to_string()))?, ip);
     check_servers(admin, ip).await?;
     let keys = keys.current();
     let leaf = sign::sign(&keys.server_ca, &granted, &["digital signature", "server auth"], LIFETIME, clock::now());
@@ -66,6 +69,9 @@ fn check_node(admin: &Admin, node: &str, ip: IpAddr) -> Result<(), Status> {
         return Err(refusal(&format!("it needs: {}", WiderDefault::KubeletPort.remedy())));
     }
     let node = get("nodes", node)?;
+    if items(&node["status"]["addresses"]).next().is_none() {
+        return Err(refusal("the node has not registered its addresses yet"));
+    }
     let is_own = items(&node["status"]["addresses"]).any(|it| text(it, "address").parse::<IpAddr>() == Ok(ip));
     let mut ranges = admin.settings.service_cidr.iter().chain(&admin.settings.cluster_cidr);
     if !is_own || ip.is_loopback() || ranges.any(|range| range.contains(&ip)) {
@@ -87,16 +93,14 @@ async fn check_servers(admin: &Admin, ip: IpAddr) -> Result<(), Status> {
     if is_taken { Err(refusal(&format!("{ip} is in the certificate of a server"))) } else { Ok(()) }
 }
 
-fn restrict(wanted: CertificateRequest, node: &str, ip: IpAddr) -> Result<CertificateRequest, Status> {
-    // Some clients compare a host with the common name if there is no DNS name.
-    if wanted.common_name.strip_prefix("system:node:") != Some(node) {
-        return Err(refusal(&format!("the common name must be system:node:{node}")));
-    }
+/// Keeps only the key.
+fn restrict(wanted: CertificateRequest, ip: IpAddr) -> CertificateRequest {
     let ip_addresses = vec![match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     }];
-    Ok(CertificateRequest { ip_addresses, dns_names: Vec::new(), emails: Vec::new(), uris: Vec::new(), ..wanted })
+    let (dns_names, emails, uris) = Default::default();
+    CertificateRequest { subject: SUBJECT.to_vec(), ip_addresses, dns_names, emails, uris, ..wanted }
 }
 
 fn refusal(reason: &str) -> Status {
@@ -113,9 +117,8 @@ mod tests {
     fn a_node_gets_none_of_the_names_that_it_requests() {
         let mut wanted = CertificateRequest::from_pem(FreshKey::make("a1").unwrap().csr.as_bytes()).unwrap();
         (wanted.dns_names, wanted.ip_addresses) = (vec!["kubernetes".to_owned()], vec![vec![10, 43, 0, 1]]);
-        let ip = IpAddr::from([192, 0, 2, 1]);
-        assert!(restrict(wanted.clone(), "a2", ip).is_err());
-        let granted = restrict(wanted, "a1", ip).unwrap();
+        let granted = restrict(wanted, IpAddr::from([192, 0, 2, 1]));
+        assert_eq!(granted.subject, SUBJECT);
         assert_eq!((granted.dns_names.len(), granted.ip_addresses), (0, vec![vec![192, 0, 2, 1]]));
     }
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::clock;
 use coracle_auth::pki::{LeafRequest, LiveKeys, Usage};
 use rustls::ServerConfig;
@@ -16,7 +16,8 @@ use serde_json::Value;
 pub const PATH: &str = "/coracle/kubelet/certificate";
 /// Also how long a certificate lags behind a new CA or address.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(300);
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Short at first, because the port opens before the Node is registered.
+const RETRY_DELAY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// A scrape waits for it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -25,22 +26,43 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) struct Held {
     config: Option<Arc<ServerConfig>>,
     due: Option<Instant>,
-    has_failed: bool,
+    backoff: Option<Backoff>,
+    /// The last one that was logged.
+    failure: String,
 }
 
 impl Held {
     /// Requests one of the cluster's CA, when that is due. After a failure the previous one stays.
-    pub(super) async fn renew(&mut self, api: &Client, node: &str) {
-        if self.due.is_some_and(|due| Instant::now() < due) {
+    pub(super) async fn renew(&mut self, api: &Client) {
+        if !self.begin_attempt(Instant::now()) {
             return;
         }
-        let result = Box::pin(request(api, node)).await;
-        self.due = Some(Instant::now() + if result.is_ok() { RENEWAL_INTERVAL } else { RETRY_DELAY });
-        match (std::mem::replace(&mut self.has_failed, result.is_err()), result) {
-            (_, Ok(config)) => self.config = Some(config),
-            (false, Err(error)) => tracing::warn!(%error, "failed to get a certificate for port 10250; retrying"),
-            (true, Err(_)) => {}
+        match Box::pin(request(api)).await {
+            Ok(config) => {
+                *self = Self { config: Some(config), due: Some(Instant::now() + RENEWAL_INTERVAL), ..Self::default() };
+            }
+            Err(error) => {
+                // Counted from its end, so that connections that have waited do not each wait for another attempt.
+                self.delay(Instant::now());
+                let previous = std::mem::replace(&mut self.failure, error.to_string());
+                if previous != self.failure {
+                    tracing::warn!(%error, "failed to get a certificate for port 10250; retrying");
+                }
+            }
         }
+    }
+
+    /// Whether one is due. It also counts if its connection is evicted, or anonymous clients could cause any number of requests.
+    fn begin_attempt(&mut self, now: Instant) -> bool {
+        let is_due = self.due.is_none_or(|due| due <= now);
+        if is_due {
+            self.due = Some(now + REQUEST_TIMEOUT);
+        }
+        is_due
+    }
+
+    fn delay(&mut self, now: Instant) {
+        self.due = Some(now + self.backoff.get_or_insert(RETRY_DELAY).delay());
     }
 
     /// Self-signed unless a server has issued one, as upstream's components have it by default.
@@ -62,9 +84,8 @@ pub(super) fn of_server(keys: &LiveKeys, node: &str, local: IpAddr) -> anyhow::R
     config([vec![leaf.certificate.clone()], keys.server_intermediates()].concat(), leaf.key_der())
 }
 
-async fn request(api: &Client, node: &str) -> anyhow::Result<Arc<ServerConfig>> {
-    let (key, mut params) = (rcgen::KeyPair::generate()?, rcgen::CertificateParams::default());
-    params.distinguished_name.push(rcgen::DnType::CommonName, format!("system:node:{node}"));
+async fn request(api: &Client) -> anyhow::Result<Arc<ServerConfig>> {
+    let (key, params) = (rcgen::KeyPair::generate()?, rcgen::CertificateParams::default());
     let request = Value::from(params.serialize_request(&key)?.pem()?);
     let pem: Value = tokio::time::timeout(REQUEST_TIMEOUT, api.create(PATH, &request)).await??;
     let chain = CertificateDer::pem_slice_iter(pem.as_str().unwrap_or_default().as_bytes()).flatten().collect();
@@ -74,4 +95,20 @@ async fn request(api: &Client, node: &str) -> anyhow::Result<Arc<ServerConfig>> 
 fn config(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> anyhow::Result<Arc<ServerConfig>> {
     let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     Ok(Arc::new(builder.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_are_spaced_and_a_first_failure_is_retried_within_a_second() {
+        let (mut held, start) = (Held::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        assert_eq!([0, 1].map(|seconds| held.begin_attempt(at(seconds))), [true, false]);
+        held.delay(start);
+        assert_eq!([0, 1].map(|seconds| held.begin_attempt(at(seconds))), [false, true]);
+        (0..10).for_each(|_| held.delay(start));
+        assert_eq!([14, 30].map(|seconds| held.begin_attempt(at(seconds))), [false, true]);
+    }
 }

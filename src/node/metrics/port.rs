@@ -79,7 +79,7 @@ impl Port {
         let mut held = self.certificate.lock().await;
         match (&self.component, &self.keys) {
             (Component::Kubelet { node, .. }, Some(keys)) => return certificate::of_server(keys, node, local),
-            (Component::Kubelet { node, .. }, None) if self.is_wide() => held.renew(&self.api, node).await,
+            (Component::Kubelet { .. }, None) if self.is_wide() => held.renew(&self.api).await,
             _ => {}
         }
         held.config()

@@ -56,6 +56,10 @@ fn metrics_ports_need_a_flag_a_token_and_a_role_and_serve_only_metrics() {
         output(cluster.hosts[client].command("curl").args(["-sS", &url, "--cacert"]).arg(&ca))
     };
     wait_for("Unauthorized", || get(open, "https", closed, 10250));
+    let url = format!("https://{}:10250", cluster.hosts[closed].address);
+    let shown = cluster.hosts[open].command("curl").args(["-skv", &url]).output().unwrap().stderr;
+    let shown = String::from_utf8_lossy(&shown);
+    assert!(shown.contains("subject: CN=system:node\n"), "an agent does not choose its subject: {shown}");
     // The server's certificate has the address of this agent.
     wait_for("curl: (60)", || get(closed, "https", open, 10250));
     let anonymous = |host: usize, port: u16| get(cluster.clients()[0], "http", host, port);
