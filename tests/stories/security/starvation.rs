@@ -118,7 +118,7 @@ fn others_are_served(server: &Server, token: &str, control: &Control, while_what
 
 fn resident(server: &Server) -> usize {
     let pid = std::fs::read_to_string(server.data_dir().join("server/coracle.pid")).unwrap();
-    let size = status_of(pid.trim().parse().unwrap(), "VmRSS");
+    let size = status_of(pid.trim().parse().unwrap(), "RssAnon");
     size.trim_end_matches(" kB").parse::<usize>().unwrap() / 1024
 }
 
