@@ -48,6 +48,8 @@ const COMPONENT: &str = "scheduler";
 const TURN: usize = 32;
 /// A turn also ends after this time: the bindings of all namespaces wait for its end.
 const TURN_TIME: Duration = Duration::from_millis(100);
+/// How often a report is repeated because the pod has changed.
+const REPORT_RETRIES: usize = 8;
 
 /// Starts the scheduler for a term of leadership.
 pub fn start(term: &Term) {
@@ -588,6 +590,7 @@ impl Scheduler {
 
 // ---- writing
 
+/// A later attempt can bind the pod first, so the report holds only for a version without a node.
 async fn report_unschedulable(
     api: &Api,
     object: &Object,
@@ -596,8 +599,25 @@ async fn report_unschedulable(
     nominated: Option<&str>,
 ) -> Result<(), ApiError> {
     // Many reports can wait at once, so none keeps its decoded pod.
-    let (generation, status) =
-        object.decode().map(|pod: Pod| (pod.metadata.generation, pod.status.unwrap_or_default()))?;
+    let patch_for = |pod: Pod| unschedulable_patch(pod, &object.uid, reason, message, nominated);
+    let (mut next, mut retries) = (object.decode().map(patch_for)?, 0);
+    while let Some(patch) = next {
+        match api.patch(&PODS, &object.key, "status", PatchKind::Strategic, &patch).await {
+            Err(error) if error.is_conflict() && retries < REPORT_RETRIES => retries += 1,
+            result => return result.map(drop),
+        }
+        next = api.get(&PODS, &object.key).await.map(patch_for)?;
+    }
+    Ok(())
+}
+
+/// `None` if the pod has been bound or replaced, or says so already.
+fn unschedulable_patch(pod: Pod, uid: &str, reason: &str, message: &str, nominated: Option<&str>) -> Option<Value> {
+    let (metadata, status) = (pod.metadata, pod.status.unwrap_or_default());
+    let is_bound = pod.spec.and_then(|spec| spec.node_name).is_some_and(|node| !node.is_empty());
+    if is_bound || metadata.uid.as_deref() != Some(uid) {
+        return None;
+    }
     let present = status.conditions.iter().flatten().find(|condition| condition.type_ == "PodScheduled").cloned();
     let same = present.as_ref().is_some_and(|condition| {
         condition.status == "False"
@@ -605,18 +625,18 @@ async fn report_unschedulable(
             && condition.message.as_deref() == Some(message)
     });
     if same && status.nominated_node_name.as_deref() == nominated {
-        return Ok(());
+        return None;
     }
     let since = present.filter(|condition| condition.status == "False").and_then(|c| c.last_transition_time);
     let since = since.unwrap_or(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(Timestamp::now()));
     let mut patch = json!({
-        "metadata": {"uid": &*object.uid},
+        "metadata": {"uid": uid, "resourceVersion": metadata.resource_version},
         "status": {"conditions": [{"type": "PodScheduled", "status": "False", "reason": reason,
             "message": message, "lastProbeTime": Value::Null, "lastTransitionTime": since,
-            "observedGeneration": generation}]},
+            "observedGeneration": metadata.generation}]},
     });
     patch["status"]["nominatedNodeName"] = json!(nominated);
-    api.patch(&PODS, &object.key, "status", PatchKind::Strategic, &patch).await.map(drop)
+    Some(patch)
 }
 
 async fn preempt(

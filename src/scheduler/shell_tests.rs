@@ -1,4 +1,4 @@
-//! The scheduler past its budget.
+//! The scheduler past its budget, and its late reports.
 
 use coracle_apimachinery::client::object::parse;
 use coracle_apimachinery::client::testing::scripted;
@@ -58,5 +58,22 @@ async fn a_pod_over_budget_gets_one_event_and_waits_for_a_change_while_others_ar
     assert!(quarantine::set_aside(COMPONENT).is_empty());
     for path in ["/namespaces/undecided/events", "/namespaces/unread/events"] {
         assert_eq!(requests.lock().iter().filter(|request| request.contains(path)).count(), 1, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_report_is_repeated_for_a_changed_pod_unless_it_is_bound() {
+    let pod = |node: Option<&str>| {
+        let metadata = json!({"namespace": "n", "name": "p", "uid": "u", "resourceVersion": "7"});
+        json!({"metadata": metadata, "spec": {"nodeName": node, "containers": []}}).to_string()
+    };
+    let object = parse(&PODS, pod(None).as_bytes(), false).unwrap();
+    let patch = unschedulable_patch(object.decode().unwrap(), "u", "Unschedulable", "full", None).unwrap();
+    assert_eq!(patch["metadata"]["resourceVersion"], "7");
+    for (node, patches) in [(None, 2), (Some("one"), 1)] {
+        let (client, requests) = scripted(vec![(409, "{}".to_owned()), (200, pod(node)), (200, pod(node))]);
+        let api = Api::new(client, Informers::new(scripted(Vec::new()).0, Default::default(), Default::default()));
+        report_unschedulable(&api, &object, "Unschedulable", "full", None).await.unwrap();
+        assert_eq!(requests.lock().iter().filter(|request| request.starts_with("PATCH")).count(), patches);
     }
 }
