@@ -1,6 +1,6 @@
 //! Priority: the number behind a pod's priority class, and at most one class that is the default.
 
-use super::{Request, World};
+use super::{Operation, Request, World};
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
 use serde_json::Value;
@@ -59,6 +59,13 @@ pub fn mutate(world: &World, request: &mut Request<'_>) -> Result<(), Status> {
 }
 
 pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
+    // A server that starts without these takes the cluster for a new one.
+    if request.is(GROUP, "priorityclasses")
+        && request.operation == Operation::Delete
+        && request.name.starts_with("system-")
+    {
+        return Err(request.forbidden(format_args!("this is a system priority class and cannot be deleted")));
+    }
     let concerned = request.is(GROUP, "priorityclasses") && (request.creates() || request.updates());
     if !concerned || request.object["globalDefault"] != true {
         return Ok(());
