@@ -29,6 +29,12 @@ pub struct ObjectRef {
 }
 
 impl ObjectRef {
+    /// Whether both name one stored object, which every version of its group serves.
+    pub fn is_same(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|it| it.api_version.split_once('/').map(|(group, _)| group));
+        self.name == other.name && self.namespace == other.namespace && self.plural == other.plural && own == others
+    }
+
     /// Its URL path.
     pub fn path(&self) -> String {
         let root = if self.api_version.contains('/') { "/apis" } else { "/api" };

@@ -106,6 +106,8 @@ struct Applied {
     /// What went wrong, and when it is tried again.
     failure: Option<(String, Instant)>,
     delay: Backoff,
+    /// The unknown fields that have been reported.
+    ignored: Vec<String>,
 }
 
 impl Manifests {
@@ -143,26 +145,30 @@ impl Manifests {
             let known = self.files.get(&path).filter(|known| known.source == source);
             let is_due = known.is_none_or(|known| known.failure.as_ref().is_some_and(|(_, at)| *at <= Instant::now()));
             if is_due {
-                let applied = self.apply(&name, &path, &source).await;
-                self.note(&name, path, source, applied.as_ref().err().map(|error| format!("{error:#}"))).await;
-                changed.extend(applied.ok().map(|objects| (name, objects)));
+                let mut ignored = Vec::new();
+                let applied = self.apply(&name, &path, &source, &mut ignored).await;
+                changed.push((name, path, source, applied, ignored));
             }
         }
         // After all were applied: an object may have moved from one file to another.
-        for (name, objects) in changed {
-            if let Err(error) = self.prune(&name, &objects).await {
-                tracing::warn!(
-                    error = format!("{error:#}"),
-                    manifest = name,
-                    "failed to delete objects that were removed from a manifest"
-                );
-            }
+        for (name, path, source, applied, ignored) in changed {
+            let result = match applied {
+                Ok(objects) => self.prune(&name, &objects).await,
+                Err(error) => Err(error),
+            };
+            self.note(&name, path, source, result.err().map(|error| format!("{error:#}")), ignored).await;
         }
     }
 
     /// Applies what a file describes and returns what that is. An object that fails does not hold back the others: it may be
-    /// of a kind that they define.
-    async fn apply(&self, name: &str, path: &Path, source: &Source) -> anyhow::Result<Vec<ObjectRef>> {
+    /// of a kind that they define. The unknown fields of the first objects are added to `ignored`.
+    async fn apply(
+        &self,
+        name: &str,
+        path: &Path,
+        source: &Source,
+        ignored: &mut Vec<String>,
+    ) -> anyhow::Result<Vec<ObjectRef>> {
         let text = source.clone()?;
         let objects = coracle_tasks::spawn_blocking(move || parse(&text)).await??;
         let places: Vec<_> = objects.iter().map(|(_, object)| self.locate(object)).collect();
@@ -174,7 +180,7 @@ impl Manifests {
         let mut errors = Vec::new();
         for ((line, mut object), place) in objects.into_iter().zip(places) {
             let place = match place {
-                Ok(place) => self.drop_unknown_fields(name, &place, &mut object).await.map(|()| place),
+                Ok(place) => self.drop_unknown_fields(&place, &mut object, ignored).await.map(|()| place),
                 failed => failed,
             };
             let error = match place {
@@ -191,7 +197,12 @@ impl Manifests {
     }
 
     /// As k3s. In an upgraded cluster that would create objects that were refused so far.
-    async fn drop_unknown_fields(&self, name: &str, place: &ObjectRef, object: &mut Value) -> anyhow::Result<()> {
+    async fn drop_unknown_fields(
+        &self,
+        place: &ObjectRef,
+        object: &mut Value,
+        ignored: &mut Vec<String>,
+    ) -> anyhow::Result<()> {
         let Some(fields) = fields::remove_unknown(&self.api, place, object) else { return Ok(()) };
         let (default, system) = (WiderDefault::ManifestFields, objects::get(&self.client, NAMESPACE_PATH).await?);
         anyhow::ensure!(
@@ -199,8 +210,7 @@ impl Manifests {
             "{place}: {fields}: field not declared in schema (to ignore such fields: {})",
             default.remedy()
         );
-        tracing::warn!(object = %place, fields, manifest = name, "ignoring unknown fields");
-        self.event(name, "Warning", "UnknownFields", &format!("{place}: ignoring {fields}")).await;
+        ignored.extend((ignored.len() < MAX_ERRORS).then(|| format!("{place}: ignoring {fields}")));
         Ok(())
     }
 
@@ -210,8 +220,14 @@ impl Manifests {
         let records = list.as_ref().and_then(|list| list["items"].as_array()).into_iter().flatten();
         let (own, others): (Vec<&Value>, Vec<&Value>) = records.partition(|record| record["metadata"]["name"] == name);
         let (own, others) = (objects_of(&own), objects_of(&others));
-        let gone = own.iter().filter(|object| !objects.contains(object));
-        for object in gone.filter(|object| !others.contains(object)) {
+        for object in &own {
+            // The API refuses to delete these, which would hold back the remaining objects for good.
+            let is_permanent = object.api_version == "v1"
+                && object.plural == "namespaces"
+                && ["default", "kube-system", "kube-public"].contains(&object.name.as_str());
+            if is_permanent || objects.iter().chain(&others).any(|kept| kept.is_same(object)) {
+                continue;
+            }
             tracing::info!(%object, manifest = name, "deleting objects that were removed from the manifest");
             objects::delete(&self.client, &object.path()).await?;
         }
@@ -260,8 +276,14 @@ impl Manifests {
     }
 
     /// Remembers how it went; what is new goes to the log and becomes an event.
-    async fn note(&mut self, name: &str, path: PathBuf, source: Source, error: Option<String>) {
+    async fn note(&mut self, name: &str, path: PathBuf, source: Source, error: Option<String>, ignored: Vec<String>) {
         let before = self.files.remove(&path).filter(|before| before.source == source);
+        if before.as_ref().is_none_or(|before| before.ignored != ignored) {
+            for fields in &ignored {
+                tracing::warn!(fields, manifest = name, "a manifest has unknown fields");
+                self.event(name, "Warning", "UnknownFields", fields).await;
+            }
+        }
         let (known, mut delay) = match before {
             Some(before) => (before.failure.map(|(error, _)| error), before.delay),
             None => (None, Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1)),
@@ -285,7 +307,7 @@ impl Manifests {
         });
         self.findings.set(&finding_key(&path), finding);
         let failure = error.map(|error| (error, Instant::now() + delay.delay()));
-        self.files.insert(path, Applied { source, failure, delay });
+        self.files.insert(path, Applied { source, failure, delay, ignored });
     }
 
     async fn event(&self, name: &str, kind: &str, reason: &str, message: &str) {

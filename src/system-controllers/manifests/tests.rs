@@ -137,15 +137,46 @@ async fn unknown_fields_are_dropped_with_an_event_unless_the_cluster_was_upgrade
     assert_eq!(folder.data("typo").await, json!({"a": "one"}));
     let events = folder.api.get(EVENTS).await.1.to_string();
     assert!(events.contains("v1 pods default/p: ignoring .spec.containers[0].port"), "{events}");
+
+    // A retry reports nothing twice.
+    folder.manifests.files.values_mut().for_each(|file| file.failure = Some((String::new(), Instant::now())));
+    folder.step().await;
+    assert_eq!(folder.api.get(EVENTS).await.1.to_string().matches("UnknownFields").count(), 2);
 }
 
 #[tokio::test]
 async fn a_disabled_file_loses_its_objects() {
     let mut folder = Folder::new().await;
-    folder.write("app.yaml", map("one"));
+    folder.write("app.yaml", map("one") + "---\n{apiVersion: v1, kind: Namespace, metadata: {name: kube-system}}");
     folder.write("app-db.yaml", map("two"));
     folder.step().await;
     folder.manifests.disabled = vec![folder.dir.path().join("app")];
     assert_eq!(folder.step().await, [""; 0]);
     assert_eq!([folder.data("one").await, folder.data("two").await], [Value::Null, json!({"a": "one"})]);
+}
+
+#[tokio::test]
+async fn an_object_survives_a_change_of_its_api_version() {
+    let mut folder = Folder::new().await;
+    for version in ["v1", "v2"] {
+        let scaler = json!({
+            "apiVersion": format!("autoscaling/{version}"), "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a"},
+            "spec": {"maxReplicas": 2, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"}},
+        });
+        folder.write("a.json", scaler.to_string());
+        assert_eq!(folder.step().await, [""; 0]);
+        assert_eq!(folder.api.get("/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers/a").await.0, 200);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_deletion_is_a_finding_and_is_retried() {
+    let mut folder = Folder::new().await;
+    let class = json!({"apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass",
+        "metadata": {"name": "system-node-critical"}, "value": 2_000_001_000});
+    folder.write("a.yaml", class.to_string());
+    assert_eq!(folder.step().await, [""; 0]);
+    folder.write("a.yaml", "");
+    assert!(folder.step().await[0].ends_with("this is a system priority class and cannot be deleted"));
+    assert!(folder.manifests.files.values().all(|file| file.failure.is_some()));
 }
