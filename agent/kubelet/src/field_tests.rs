@@ -181,3 +181,19 @@ async fn rules_and_policy_of_a_container_decide_its_restart() {
         assert_eq!(!has_failed(&node), restarts, "{operator} {code}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_group_of_a_persistent_volume_is_a_supplemental_group() {
+    for (gid, expected) in [("1234", &[5_i64, 1234][..]), ("5", &[5]), ("staff", &[5])] {
+        let (node, folder) = (TestNode::new(), tempfile::tempdir().unwrap());
+        let claim = json!({"spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
+        node.api.put("/api/v1/namespaces/default/persistentvolumeclaims/claim", claim);
+        let metadata = json!({"annotations": {"pv.beta.kubernetes.io/gid": gid}});
+        let volume = json!({"metadata": metadata, "spec": {"hostPath": {"path": folder.path()}}});
+        node.api.put("/api/v1/persistentvolumes/pv", volume);
+        let spec = json!({"securityContext": {"supplementalGroups": [5]},
+            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "claim"}}]});
+        let config = configured(&node, with(spec, json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]}))).await;
+        assert_eq!(config.linux.security_context.supplemental_groups, expected);
+    }
+}

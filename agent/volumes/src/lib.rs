@@ -124,6 +124,8 @@ pub struct Mounted {
     pub is_write_protected: bool,
     /// The message of the event `AlreadyMountedVolume`.
     pub group_conflict: Option<String>,
+    /// The group that its PersistentVolume gives to all containers of the pod.
+    pub supplemental_group: Option<u32>,
     /// It is a device, for `volumeDevices`.
     pub block: bool,
     /// Mount options besides `ro` that the mounts in containers need.

@@ -19,6 +19,9 @@ use super::nfs_options::Options;
 use super::record::Record;
 use super::{VolumeError, mount_options, ownership};
 
+/// On a PersistentVolume: a supplemental group for the pods that use it.
+const GROUP_ANNOTATION: &str = "pv.beta.kubernetes.io/gid";
+
 /// A claim as a pod uses it.
 pub struct Use<'a> {
     /// Its name.
@@ -33,11 +36,11 @@ pub struct Use<'a> {
     pub path: PathBuf,
 }
 
-/// Follows a claim to its volume.
+/// Follows a claim to its volume, and the supplemental group of that.
 ///
 /// # Errors
 /// When it is not bound, belongs to another pod, or its volume is of a kind the node cannot mount.
-pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<Record, VolumeError> {
+pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<(Record, Option<u32>), VolumeError> {
     let (reads, namespace) = (host.reads(pod), containers::namespace(pod));
     let claim = wanted.claim;
     let path = PERSISTENT_VOLUME_CLAIMS.object(namespace, claim);
@@ -61,7 +64,16 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<Re
     let Some(name) = name else { return Err(VolumeError::Invalid("PVC is not bound".to_owned())) };
     let volume: PersistentVolume = reads.get(&PERSISTENT_VOLUMES.object("", &name)).await?;
     let mut spec = volume.spec.unwrap_or_default();
-    if let Some(list) = volume.metadata.annotations.unwrap_or_default().get(mount_options::ANNOTATION) {
+    let annotations = volume.metadata.annotations.unwrap_or_default();
+    // As upstream, an invalid one does not keep the pod from starting.
+    let group = annotations.get(GROUP_ANNOTATION).and_then(|value| {
+        let group = value.parse::<u32>().ok();
+        if group.is_none() {
+            tracing::warn!(volume = %name, %value, "ignoring {GROUP_ANNOTATION}: expected a numeric group ID");
+        }
+        group
+    });
+    if let Some(list) = annotations.get(mount_options::ANNOTATION) {
         spec.mount_options = Some(list.split(',').map(|option| option.trim().to_owned()).collect());
     }
     let claim_uid = spec.claim_ref.as_ref().and_then(|reference| reference.uid.clone());
@@ -69,7 +81,7 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<Re
         return Err(VolumeError::Invalid(format!("PV {name} is bound to another claim")));
     }
     check_node(host, pod, &spec, &name).await?;
-    record(host, pod, spec, &name, wanted).await
+    Ok((record(host, pod, spec, &name, wanted, group).await?, group))
 }
 
 /// A pod that names its node has passed no scheduler: the same path on another node is not its data.
@@ -127,12 +139,13 @@ async fn record(
     spec: PersistentVolumeSpec,
     name: &str,
     wanted: Use<'_>,
+    group: Option<u32>,
 ) -> Result<Record, VolumeError> {
     let read_only = wanted.read_only;
     let block = spec.volume_mode.as_deref() == Some("Block");
     check_mode(pod, wanted.volume, block)?;
     if spec.csi.is_some() {
-        return Ok(Record::Csi(Box::pin(CsiVolume::persistent(host, pod, name, spec, &wanted)).await?.into()));
+        return Ok(Record::Csi(Box::pin(CsiVolume::persistent(host, pod, name, spec, &wanted, group)).await?.into()));
     }
     if block && spec.local.is_none() {
         return Err(VolumeError::Unsupported(format!("volumeMode Block of persistent volume {name:?}")));

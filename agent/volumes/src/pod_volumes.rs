@@ -48,6 +48,8 @@ pub struct PodVolumes {
     tokens: Tokens,
     /// Ids of the images of image volumes, by volume name.
     images: BTreeMap<String, String>,
+    /// The supplemental groups of claims that are being mounted, by volume name.
+    groups: BTreeMap<String, u32>,
     /// What the computed files of each volume have taken of [`payload::budget`].
     sizes: BTreeMap<String, usize>,
     /// The part of `sizes` that is in memory.
@@ -160,8 +162,9 @@ impl PodVolumes {
 
     /// Keeps a mounted volume, or returns the failure.
     fn finish(&mut self, name: String, result: Result<Mounted, VolumeError>) -> Option<(String, VolumeError)> {
+        let supplemental_group = self.groups.remove(&name);
         match result {
-            Ok(mounted) => self.mounted.insert(name, mounted).and(None),
+            Ok(mounted) => self.mounted.insert(name, Mounted { supplemental_group, ..mounted }).and(None),
             Err(error) => Some((name, error)),
         }
     }
@@ -223,7 +226,9 @@ impl PodVolumes {
         let path = path("nfs");
         let used = Use { claim, volume: &volume.name, read_only, ephemeral: volume.ephemeral.is_some(), path };
         // Boxed, so that the futures of pods without claims stay small.
-        Box::pin(persistent::resolve(host, pod, used)).await
+        let (record, group) = Box::pin(persistent::resolve(host, pod, used)).await?;
+        self.groups.extend(group.map(|group| (volume.name.clone(), group)));
+        Ok(record)
     }
 
     async fn fetch(

@@ -362,6 +362,11 @@ fn security_context(
     let privileged = own.privileged == Some(true);
     let mut groups = shared.supplemental_groups.unwrap_or_default();
     groups.extend(shared.fs_group);
+    for group in input.volumes.values().filter_map(|volume| volume.supplemental_group).map(i64::from) {
+        if !groups.contains(&group) {
+            groups.push(group);
+        }
+    }
     // As upstream, only the user of the image's `USER user:group` counts: the group is the one in /etc/passwd, else 0.
     let run_as_user = own.run_as_user.or(shared.run_as_user).or(input.image.config.uid());
     let unmasked = own.proc_mount.as_deref() == Some("Unmasked");

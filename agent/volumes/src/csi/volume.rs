@@ -40,6 +40,9 @@ pub struct CsiVolume {
     pub(super) driver_applies_group: bool,
     /// `fsGroupChangePolicy: OnRootMismatch`
     only_on_mismatch: bool,
+    /// Recorded, because the PersistentVolume of a published volume is not read again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    supplemental_group: Option<u32>,
 }
 
 impl CsiVolume {
@@ -50,6 +53,7 @@ impl CsiVolume {
         name: &str,
         spec: PersistentVolumeSpec,
         wanted: &Use<'_>,
+        supplemental_group: Option<u32>,
     ) -> Result<Self, VolumeError> {
         // A pod may name one claim twice. Both share the target, which is writable if either is.
         let mut uses = containers::spec(pod).volumes.iter().flatten().flat_map(|one| &one.persistent_volume_claim);
@@ -64,6 +68,7 @@ impl CsiVolume {
             mount_options: spec.mount_options.unwrap_or_default(),
             block: spec.volume_mode.as_deref() == Some("Block"),
             read_only: wanted.read_only,
+            supplemental_group,
             ..Self::default()
         };
         volume.complete(host, pod, name).await
@@ -163,7 +168,11 @@ impl Volume for CsiVolume {
     fn mounted(&self) -> Mounted {
         let read_only = self.read_only || self.is_published_read_only();
         let options = if self.block { &[] } else { &self.mount_options[..] };
-        Mounted { block: self.block, ..Mounted::of_mount(self.target.clone(), read_only, options) }
+        Mounted {
+            block: self.block,
+            supplemental_group: self.supplemental_group,
+            ..Mounted::of_mount(self.target.clone(), read_only, options)
+        }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {
