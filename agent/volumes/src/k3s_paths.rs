@@ -39,10 +39,12 @@ pub(crate) fn resolve(host: &super::host::VolumeHost, path: String) -> Result<St
 fn counterpart(path: &Path, k3s: &Path, data_dir: &Path, storage: &Path) -> Result<Option<PathBuf>, VolumeError> {
     for (theirs, ours) in PATHS {
         let Ok(rest) = path.strip_prefix(k3s.join(theirs)) else { continue };
-        if k3s.join(theirs).symlink_metadata().is_ok() || !data_dir.join(MARKER).exists() {
+        let mut target = if theirs == STORAGE { storage.to_owned() } else { data_dir.join(ours) };
+        // A volume keeps its data when k3s's folder appears later.
+        let is_in_use = path.symlink_metadata().is_err() && target.join(rest).exists();
+        if (k3s.join(theirs).symlink_metadata().is_ok() && !is_in_use) || !data_dir.join(MARKER).exists() {
             break;
         }
-        let mut target = if theirs == STORAGE { storage.to_owned() } else { data_dir.join(ours) };
         if !target.exists() {
             if theirs.ends_with("token") || theirs.starts_with('/') {
                 break;
@@ -72,5 +74,7 @@ mod tests {
         assert_eq!(["storage2", "server/token", "agent/etc/cni/net.d"].map(find), [None, None, None]);
         std::fs::create_dir_all(k3s.join(STORAGE)).unwrap();
         assert_eq!(find("storage/a"), None);
+        std::fs::create_dir(storage.join("a")).unwrap();
+        assert_eq!(find("storage/a"), Some(storage.join("a")));
     }
 }
