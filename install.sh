@@ -58,6 +58,7 @@ WAIT_TIMEOUT=${INSTALL_CORACLE_TIMEOUT:-300}
 TMP=
 STAGED=
 KUBECTL=
+NEW_LINKS=
 
 say() { printf '%s\n' "$*"; }
 die() { printf 'install.sh: %s\n' "$*" >&2; exit 1; }
@@ -66,6 +67,7 @@ have() { command -v "$1" >/dev/null 2>&1; }
 cleanup() {
 	[ -z "$TMP" ] || rm -rf "$TMP"
 	[ -z "$STAGED" ] || rm -f "$STAGED"
+	for link in $NEW_LINKS; do rm -f "$link"; done
 }
 trap cleanup EXIT
 trap 'exit 130' INT TERM
@@ -208,11 +210,20 @@ choose() {
 	fi
 	UNIT=$SYSTEMD_DIR/$SERVICE.service
 	ENV_FILE=$UNIT.env
+	ALIAS=k3s${SERVICE#coracle}.service
 }
 
 # --- in the place of k3s -----------------------------------------------------------------------------------------------
 
-as_k3s() { is "${INSTALL_CORACLE_AS_K3S:-}"; }
+is_linked() { [ "$(readlink "$1/coracle")" = rancher/k3s ]; } # /etc or /var/lib
+# An upgrade keeps the choice.
+as_k3s() { is "${INSTALL_CORACLE_AS_K3S:-}" || { is_linked /etc && is_linked /var/lib; }; }
+
+refuse_k3s() { # its files
+	for trace; do
+		[ ! -e "$trace" ] || die "k3s is installed here ($trace): INSTALL_CORACLE_AS_K3S needs a machine without it; nothing was installed"
+	done
+}
 
 # Those that choose a release of k3s have no counterpart.
 adopt_k3s_variables() {
@@ -231,17 +242,44 @@ adopt_k3s_variables() {
 
 # Provisioning scripts fill these directories before and after the installation.
 link_k3s_directories() {
-	for trace in /var/lib/rancher/k3s/server/cred /var/lib/rancher/k3s/agent/client-ca.crt; do
-		[ ! -e "$trace" ] || die "k3s is installed here ($trace): INSTALL_CORACLE_AS_K3S needs a machine without it; nothing was installed"
+	refuse_k3s /var/lib/rancher/k3s/server/cred /var/lib/rancher/k3s/agent/client-ca.crt
+	# It may have another data directory, or not have started yet.
+	for program in "$BIN_DIR/k3s" "$(command -v k3s || true)"; do
+		[ "$(readlink "$program")" = coracle ] || refuse_k3s "$program"
 	done
 	for root in /etc /var/lib; do
-		[ ! -e $root/coracle ] || [ "$(readlink $root/coracle)" = rancher/k3s ] ||
+		! is_linked $root || continue
+		if [ -e $root/coracle ] || [ -L $root/coracle ]; then
 			die "$root/coracle exists: INSTALL_CORACLE_AS_K3S needs a new installation; nothing was installed"
-	done
-	for root in /etc /var/lib; do
+		fi
 		mkdir -p $root/rancher/k3s
-		ln -sfn rancher/k3s $root/coracle
+		NEW_LINKS="$NEW_LINKS $root/coracle"
+		ln -s rancher/k3s $root/coracle
 	done
+}
+
+# Continues the section [Install] of the unit. systemd does not follow a link to find the mounts.
+k3s_unit_text() {
+	cat <<-UNIT
+	Alias=$ALIAS
+
+	[Unit]
+	RequiresMountsFor=/var/lib/rancher/k3s
+
+	[Service]
+	EnvironmentFile=-$SYSTEMD_DIR/$ALIAS.env
+	UNIT
+}
+
+prepare_k3s_environment() {
+	file=$SYSTEMD_DIR/$ALIAS.env
+	if as_k3s && on_systemd; then
+		# Playbooks add lines to it, such as the token, and fail if it is missing.
+		mkdir -p "$SYSTEMD_DIR"
+		(umask 077 && : >>"$file")
+	elif [ -s "$file" ]; then
+		say "warning: $file is ignored: it needs systemd and INSTALL_CORACLE_AS_K3S=true"
+	fi
 }
 
 link_k3s_names() {
@@ -641,7 +679,7 @@ write_unit() {
 	$(settings)
 	SETTINGS
 	write_if_changed "$UNIT" 0644 <<-UNIT
-	$(unit_text && if as_k3s; then say "Alias=k3s${SERVICE#coracle}.service"; fi)
+	$(unit_text && if as_k3s; then k3s_unit_text; fi)
 	UNIT
 	write_if_changed "$SYSTEMD_DIR/$SERVICE-pods.service" 0644 <<-UNIT
 	$(pods_unit_text --data-dir "$DATA_DIR")
@@ -1016,10 +1054,13 @@ main() {
 	get_binary
 	! as_k3s || link_k3s_directories
 	read_config
+	! as_k3s || refuse_k3s "$DATA_DIR/server/cred" "$DATA_DIR/agent/client-ca.crt"
 	try_machine
 	place
+	NEW_LINKS=
 	place_kubectl
 	! as_k3s || link_k3s_names
+	prepare_k3s_environment
 	start_service
 	if is "$QUICKSTART"; then
 		quickstart

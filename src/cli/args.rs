@@ -265,8 +265,11 @@ pub enum ImagesCommand {
     #[command(visible_alias = "remove")]
     Rm {
         /// Names or digests of the images to remove
-        #[arg(required = true, value_name = "IMAGE")]
+        #[arg(required_unless_present = "prune", value_name = "IMAGE")]
         images: Vec<String>,
+        /// Remove all images that no pod on this machine uses, except those from DATA/agent/images
+        #[arg(long, conflicts_with = "images")]
+        prune: bool,
     },
 }
 

@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use coracle_apimachinery::error_chain::explain;
+use coracle_images::collect::Thresholds;
 use coracle_images::registry::{Credentials, Registries};
-use coracle_images::{ImageStore, Progress, Puller, Requester, format_size};
+use coracle_images::{Collector, ImageStore, Progress, Puller, Requester, format_size};
+use coracle_volumes::pod_copy;
 
 use super::args::{ImagesArgs, ImagesCommand, PullArgs};
 use super::terminal::{escape, print_error};
@@ -36,7 +38,8 @@ pub fn run(args: ImagesArgs) -> anyhow::Result<ExitCode> {
         ImagesCommand::Ls { digests } => list(&store, digests),
         ImagesCommand::Import { files } => import(&store, &files),
         ImagesCommand::Pull(args) => super::runtime()?.block_on(pull(Arc::new(store), args)),
-        ImagesCommand::Rm { images } => remove(&store, &images),
+        ImagesCommand::Rm { prune: true, .. } => prune(&Arc::new(store), &args.instance.data_dir.join("agent/pods")),
+        ImagesCommand::Rm { images, .. } => remove(&store, &images),
     }
 }
 
@@ -140,6 +143,34 @@ fn describe(image: &str, progress: &Progress) -> String {
         return format!("pulling {image}");
     }
     format!("pulling {image}: {} of {}, {complete} of {layers} layers", format_size(received), format_size(total))
+}
+
+/// The copies of the pods also cover a node that is stopped. The node deletes the layers once no container has them.
+fn prune(store: &Arc<ImageStore>, pods: &Path) -> anyhow::Result<ExitCode> {
+    for folder in pods.try_exists()?.then(|| pods.read_dir()).transpose()?.into_iter().flatten() {
+        let folder = folder?.path();
+        let Some(spec) = pod_copy::load_copy(&folder).and_then(|pod| pod.spec) else {
+            // An imported image cannot be pulled again.
+            anyhow::ensure!(!folder.is_dir(), "cannot read the pod in {}; nothing was removed", folder.display());
+            continue;
+        };
+        let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten()).map(|it| &it.image);
+        let ephemeral = spec.ephemeral_containers.iter().flatten().map(|it| &it.image);
+        let volumes = spec.volumes.iter().flatten().filter_map(|it| it.image.as_ref()).map(|it| &it.reference);
+        for name in containers.chain(ephemeral).chain(volumes).flatten() {
+            if let Some(image) = store.find(name)? {
+                store.hold(&image.id, &image.id)?;
+            }
+        }
+    }
+    let before = store.list()?;
+    Collector::new(store.clone(), Thresholds::default()).remove_unused()?;
+    for image in before {
+        if store.find(&image.id)?.is_none() {
+            println!("removed {}", escape(image.repo_tags.first().unwrap_or(&image.id)));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn remove(store: &ImageStore, images: &[String]) -> anyhow::Result<ExitCode> {

@@ -177,6 +177,7 @@ pub struct NodeArgs {
     /// On this machine: cni (CNI plug-ins), firewall-rules (accept rules for pods in the host's iptables), kube-proxy, network-policy,
     /// runtimes (the RuntimeClasses of a new cluster).
     /// Cluster-wide, until a server sets another list or `none`: coredns, ingress (or traefik), local-storage, servicelb.
+    /// Any other name is that of a file or folder in DATA/server/manifests, whose objects are then deleted.
     #[arg(long, env = "CORACLE_DISABLE", value_delimiter = ',', value_name = "NAME")]
     pub disable: Vec<String>,
     /// Log debug messages; repeat to include those of libraries.

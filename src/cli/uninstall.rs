@@ -32,6 +32,8 @@ const OTHER_BINARY: &str = "/opt/bin/coracle";
 const PACKAGED_BINARY: &str = "/usr/bin/coracle";
 const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
 const PACKAGE_MARKER: &str = "/usr/lib/coracle/packaged";
+/// What only k3s writes into a data directory.
+const K3S_TRACES: [&str; 2] = ["server/cred", "agent/client-ca.crt"];
 /// How long a server may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -82,6 +84,14 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if !exclusive && !whole && !data::holds_instance(&data_dir) {
         bail!("the data directory {:?} contains no Coracle instance; nothing was removed", data_dir.display());
     }
+    let replaces_k3s = super::k3s::defaults::replaces_k3s();
+    let has_k3s = K3S_TRACES.iter().any(|name| data_dir.join(name).exists());
+    if replaces_k3s && has_k3s && !args.keep_data {
+        bail!("k3s also has its data in {:?}; nothing was removed: use --keep-data", data_dir.display());
+    }
+    // k3s's installer replaces this link.
+    let owns_k3s_files = replaces_k3s && is_own_link(&layout.binary.with_file_name("k3s"));
+    let units = layout.units();
     if warn_of_lost_majority(&data_dir)? && !args.yes {
         super::terminal::confirm("Uninstall anyway?")?;
     }
@@ -108,6 +118,12 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         for place in data::remove_data(&data_dir, exclusive, &mut errors).iter().chain(&others) {
             println!("not removed, and may hold data or keys: {}", place.display());
         }
+        if whole && owns_k3s_files {
+            remove(Path::new("/etc/rancher/k3s"), &mut errors);
+            for unit in units {
+                remove(&layout.environment_of(&unit.replacen("coracle", "k3s", 1)), &mut errors);
+            }
+        }
         if whole {
             remove(Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), &mut errors);
         }
@@ -116,7 +132,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         Some(Some(command)) if whole => println!("the binary and the services belong to a package: run `{command}`"),
         None if whole => {
             for link in ["k3s", super::kubectl::NAME].map(|name| layout.binary.with_file_name(name)) {
-                if link.read_link().is_ok_and(|target| target == Path::new("coracle")) {
+                if is_own_link(&link) {
                     remove(&link, &mut errors);
                 }
             }
@@ -139,6 +155,10 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         super::terminal::print_error(error);
     }
     Ok(ExitCode::FAILURE)
+}
+
+fn is_own_link(link: &Path) -> bool {
+    link.read_link().is_ok_and(|target| target == Path::new("coracle"))
 }
 
 /// Removes the pods of a stopped instance, with their network and logs.

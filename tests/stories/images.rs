@@ -154,4 +154,7 @@ fn the_command_line_pulls_and_imports_for_all_pods() {
     let import = images(&["import", "-"]).stdin(save.stdout.take().unwrap()).output().unwrap();
     assert!(save.wait().unwrap().success());
     assert_eq!(String::from_utf8_lossy(&import.stdout), "docker.io/library/saved:1\n", "{import:?}");
+
+    let pruned = run(Command::new(binary()).args(["crictl", "rmi", "--prune", "--data-dir"]).arg(server.data_dir()));
+    assert_eq!(String::from_utf8_lossy(&pruned.stdout), "removed docker.io/library/saved:1\n");
 }

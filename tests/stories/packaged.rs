@@ -60,12 +60,26 @@ fn the_installer_takes_the_place_of_k3s_on_request() {
         echo 'cni: none' >/etc/rancher/k3s/config.yaml
         export INSTALL_CORACLE_AS_K3S=true INSTALL_CORACLE_SKIP_DOWNLOAD=true K3S_TOKEN='a$b' INSTALL_K3S_EXEC=--disable-agent
         sh "$2" || rmdir /var/lib/rancher/k3s/server/cred
-        trap '/usr/local/bin/coracle uninstall --yes; test ! -L /usr/local/bin/k3s' EXIT
+        touch /usr/local/bin/k3s
+        sh "$2" --max-pods=many || rm /usr/local/bin/k3s
+        sh "$2" --max-pods=many || test ! -L /var/lib/coracle
+        trap '/usr/local/bin/coracle uninstall --yes; test -L /usr/local/bin/k3s || test -e /etc/rancher/k3s || echo all gone' EXIT
         sh "$2"
         cat /var/lib/rancher/k3s/server/node-token
-        /usr/local/bin/k3s kubectl --kubeconfig /etc/rancher/k3s/k3s.yaml get --raw /livez"#,
+        /usr/local/bin/k3s kubectl --kubeconfig /etc/rancher/k3s/k3s.yaml get --raw /livez
+        K3S_NODE_NAME=from-k3s /usr/local/bin/k3s show-config server --data-dir /run/other
+        mkdir /var/lib/rancher/k3s/server/cred
+        /usr/local/bin/coracle uninstall --yes || rmdir /var/lib/rancher/k3s/server/cred"#,
     );
-    for part in ["k3s is installed here", "warning: ignoring cni: unknown key", "::server:a$b\nok"] {
+    for part in [
+        "k3s is installed here (/var/lib/",
+        "k3s is installed here (/usr/local/bin/k3s)",
+        "node-name=from-k3s",
+        "k3s also has its data",
+        "all gone",
+        "warning: ignoring cni: unknown key",
+        "::server:a$b\nok",
+    ] {
         assert!(output.contains(part), "{part} is missing in: {output}");
     }
 }

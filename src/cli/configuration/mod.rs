@@ -32,12 +32,13 @@ use super::{agent, node_identity, s3, settings};
 
 /// Flags that a machine can do without. A bad value stops a first start; on a member of a cluster it is a finding, so that a
 /// configuration that once started the machine always does.
-const DISPENSABLE: [&str; 34] = [
+const DISPENSABLE: [&str; 36] = [
     "airgap-extra-registry",
     "alsologtostderr",
     "api-audiences",
     "default-not-ready-toleration-seconds",
     "default-unreachable-toleration-seconds",
+    "etcd-expose-metrics",
     "event-ttl",
     "eviction-max-pod-grace-period",
     "eviction-minimum-reclaim",
@@ -57,6 +58,7 @@ const DISPENSABLE: [&str; 34] = [
     "service-account-issuer",
     "service-account-jwks-uri",
     "service-account-max-token-expiration",
+    "service-proxy-metrics-address",
     "shutdown-grace-period",
     "shutdown-grace-period-critical-pods",
     "snapshot-name",
@@ -122,7 +124,9 @@ impl Configuration {
     pub fn load(role: Role, arguments: &[String], environment: Environment<'_>) -> anyhow::Result<Configuration> {
         let cli = Cli::command();
         let (command, server) = (subcommand(&cli, role)?, subcommand(&cli, Role::Server)?);
-        let mut given = sources::environment(command, environment);
+        let mut of_k3s = sources::k3s_environment(command, environment);
+        let mut given = if defaults::replaces_k3s() { std::mem::take(&mut of_k3s) } else { Layer::new() };
+        given.extend(sources::environment(command, environment));
         given.extend(sources::command_line(command, arguments).map_err(|argument| usage(role, &argument))?);
         let named = last_path(&given, "config");
         let mut files =
@@ -145,6 +149,9 @@ impl Configuration {
             let known = settings.entry(name).or_default();
             known.retain(|_| is_added);
             known.extend(values);
+        }
+        for value in of_k3s.values().flatten().filter(|value| !settings.contains_key(&value.key)) {
+            translation.note(value, Class::Unsupported, "the variable must begin with CORACLE_ instead of K3S_");
         }
         translation.run(&settings, &data_dir);
         let is_member = is_member(&data_dir);

@@ -88,6 +88,18 @@ pub fn variable_of(key: &str) -> String {
     format!("CORACLE_{}", key.to_ascii_uppercase().replace('-', "_"))
 }
 
+/// The settings in variables with k3s's prefix, as `k3s.service.env` has them.
+pub fn k3s_environment(command: &clap::Command, variables: Environment<'_>) -> Layer {
+    let rename = |name: &str| name.replacen("CORACLE_", "K3S_", 1);
+    let mut layer = environment(command, &|name: &str| variables(&rename(name)));
+    for value in layer.values_mut().flatten() {
+        if let Origin::Variable(name) = &mut value.origin {
+            *name = rename(name.as_str());
+        }
+    }
+    layer
+}
+
 /// The settings in the environment. An empty variable is not set, as in a Compose file that passes an unset one on.
 pub fn environment(command: &clap::Command, environment: Environment<'_>) -> Layer {
     let ours = command.get_arguments().filter_map(|flag| Some((flag.get_long()?, variable(flag)?)));

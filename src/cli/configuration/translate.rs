@@ -73,10 +73,14 @@ impl<'a> Translation<'a> {
         self.disabled(data_dir);
         self.containerd(data_dir);
         // A first start would overwrite the certificate beside it.
-        let path = data_dir.join("server/tls/server-ca.key");
-        if self.role == Role::Server && path.exists() && defaults::apply(data_dir) {
+        let keys = ["server", "client", "request-header"].map(|ca| data_dir.join(format!("server/tls/{ca}-ca.key")));
+        if self.role == Role::Server
+            && defaults::apply(data_dir)
+            && let Some(path) = keys.into_iter().find(|path| path.exists())
+        {
             let value = Value::new("a custom CA", "", Origin::File { path, line: 1 });
-            self.note(&value, Class::Misleading, "the cluster creates its own CAs");
+            let reason = "the cluster creates its own CAs, so set another data-dir if k3s uses this key";
+            self.note(&value, Class::Misleading, reason);
         }
     }
 
@@ -112,8 +116,15 @@ impl<'a> Translation<'a> {
 
     /// containerd's configuration is the weakest source. As in k3s, it does not apply to an external runtime.
     fn containerd(&mut self, data_dir: &Path) {
+        if self.flags.contains_key("container-runtime-endpoint") {
+            return;
+        }
+        if let Some(path) = containerd::handwritten_registry(data_dir) {
+            let value = Value::new("certs.d", "", Origin::File { path, line: 1 });
+            self.note(&value, Class::Unsupported, containerd::REGISTRIES);
+        }
         let paths = containerd::files(data_dir);
-        if paths.is_empty() || self.flags.contains_key("container-runtime-endpoint") {
+        if paths.is_empty() {
             return;
         }
         if !defaults::apply(data_dir) {
@@ -202,6 +213,7 @@ impl<'a> Translation<'a> {
                 _ if PORTS.contains(&key.name) && value.text.trim() == self.listen_port() => {
                     self.note(value, Class::Moot, "it is the same as https-listen-port");
                 }
+                _ if key.name == "etcd-arg" && value.text.contains("listen-metrics-urls") => self.store_metrics(value),
                 Meaning::Flag(name) => self.set_weakly(name, value),
                 // As in k3s, no schedule turns snapshots on again.
                 Meaning::Switch(name, "") => drop(self.flags.insert(name.to_owned(), vec![value.with_text("")])),
@@ -209,6 +221,15 @@ impl<'a> Translation<'a> {
                 Meaning::Component => self.flags.entry(key.name.to_owned()).or_default().push(value.clone()),
                 Meaning::NoEffect(class, reason) => self.note(value, class, reason),
             }
+        }
+    }
+
+    /// A single address may be narrower than the one on which the store's port opens.
+    fn store_metrics(&mut self, value: &Value) {
+        if value.text.split(['=', ',', ' ']).any(|url| ["http://0.0.0.0:2381", "http://[::]:2381"].contains(&url)) {
+            self.set_weakly("etcd-expose-metrics", &value.with_text("true"));
+        } else {
+            self.note(value, Class::Unsupported, "instead of listen-metrics-urls, etcd-expose-metrics opens port 2381");
         }
     }
 

@@ -70,6 +70,7 @@ const KUBELET: &[Row] = &[
     moot("protect-kernel-defaults", "Coracle does not set the kernel parameters that it protects"),
     moot("volume-plugin-dir", "there are no FlexVolume drivers"),
     unsupported("fail-swap-on fail-cgroupv1", "Coracle starts on such machines").unless("false"),
+    unsupported("merge-default-eviction-settings", "list every signal to monitor in eviction-hard").unless("false"),
     unsupported("memory-swap", "containers do not swap").unless("swapBehavior=NoSwap"),
     unsupported("image-maximum-gc-age", "unused images are removed when the disk fills").unless("0 0s"),
     unsupported("enforce-node-allocatable", "only the total of all pods is limited").unless("pods"),

@@ -12,6 +12,12 @@ pub fn apply(data_dir: &Path) -> bool {
     data_dir.join(MARKER).exists() || !traces.iter().any(|name| data_dir.join(name).exists())
 }
 
+/// Whether install.sh has linked Coracle's directories to those of k3s.
+pub fn replaces_k3s() -> bool {
+    let is_linked = |link: &str| std::fs::read_link(link).is_ok_and(|target| target == Path::new("rancher/k3s"));
+    is_linked("/etc/coracle") && is_linked(crate::cli::args::DATA_DIR)
+}
+
 /// Keeps the decision of a first start.
 pub fn record(data_dir: &Path) {
     let path = data_dir.join(MARKER);
