@@ -1,4 +1,4 @@
-//! Owner references that cross namespaces.
+//! Owner references: orphans, and references that cross namespaces.
 
 use serde_json::json;
 
@@ -18,4 +18,25 @@ fn an_object_of_another_namespace_is_orphaned_but_blocks_no_deletion() {
     }
     let fields = "-o=jsonpath={.metadata.ownerReferences[*].name}{.metadata.deletionTimestamp}";
     assert_eq!(server.kubectl(&["get", "configmap", "orphan", "--namespace=kube-public", fields]), "");
+}
+
+/// Another revision would replace the pods, also after a restore by Velero, which drops owner references.
+#[test]
+fn a_recreated_set_adopts_its_orphaned_revision() {
+    let server = Server::start(&[]);
+    for (kind, name) in [("StatefulSet", "db"), ("DaemonSet", "agent")] {
+        let pod = json!({"nodeSelector": {"absent": "true"}, "containers": [{"name": "a", "image": "a"}]});
+        let spec = json!({"selector": {"matchLabels": {"app": name}},
+            "template": {"metadata": {"labels": {"app": name}}, "spec": pod}});
+        let set = json!({"apiVersion": "apps/v1", "kind": kind, "metadata": {"name": name}, "spec": spec});
+        let create = || {
+            server.apply(&set.to_string());
+            server.kubectl(&["wait", kind, name, "--for=jsonpath={.status.observedGeneration}=1", "--timeout=90s"]);
+            let fields = "-o=jsonpath={.items[*].metadata.name} {.items[*].metadata.ownerReferences[*].name}";
+            server.kubectl(&["get", "controllerrevisions", &format!("--selector=app={name}"), fields])
+        };
+        let revisions = create();
+        server.kubectl(&["delete", kind, name, "--cascade=orphan", "--timeout=90s"]);
+        assert_eq!(create(), revisions);
+    }
 }

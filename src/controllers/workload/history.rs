@@ -12,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 
 use super::hash;
+use super::owner::claim_all;
 use super::template::{controller_reference, without_empty};
 
 /// Label of revisions and pods that names the revision.
@@ -47,7 +48,7 @@ pub struct History {
     pub collisions: i32,
 }
 
-/// Reads the revisions and makes sure that the newest is that of the template.
+/// Reads or adopts the revisions and makes sure that the newest is that of the template.
 pub async fn sync(
     api: &Api,
     resource: &Resource,
@@ -57,12 +58,23 @@ pub async fn sync(
 ) -> Result<History, ReconcileError> {
     let body: Value = serde_json::from_slice(&owner.bytes)?;
     let template = body.pointer("/spec/template").cloned().unwrap_or_default();
-    let mut all = read(owner, revisions)?;
+    let wanted = without_empty(template.clone());
+    let is_wanted = |revision: &Revision| without_empty(revision.template.clone()) == wanted;
+    let mut objects: Vec<Arc<Object>> = revisions.read().controlled_by(&owner.uid).cloned().collect();
+    let mut all = read(&objects)?;
+    // An orphan must not displace an equal revision that the pods already have.
+    if !all.iter().any(is_wanted)
+        && let Some(selector) = owner.selector.as_deref()
+    {
+        claim_all(api, resource, owner, selector, revisions).await?;
+        // An owner that is being deleted adopts nothing, and must not duplicate what it has orphaned.
+        objects = revisions.read().claimable_by(owner);
+        objects.retain(|object| selector.matches(&object.labels));
+        all = read(&objects)?;
+    }
     all.order_by_key(|revision| revision.number);
     let newest = all.last().map_or(0, |revision| revision.number);
-    let wanted = without_empty(template.clone());
-    let equal = all.iter().rposition(|revision| without_empty(revision.template.clone()) == wanted);
-    if let Some(index) = equal {
+    if let Some(index) = all.iter().rposition(is_wanted) {
         let mut update = all.remove(index);
         if update.number < newest {
             update.number = newest + 1;
@@ -80,9 +92,8 @@ pub async fn sync(
     }
 }
 
-fn read(owner: &Object, revisions: &Informer) -> Result<Vec<Revision>, serde_json::Error> {
-    let owned: Vec<Arc<Object>> = revisions.read().controlled_by(&owner.uid).cloned().collect();
-    owned
+fn read(objects: &[Arc<Object>]) -> Result<Vec<Revision>, serde_json::Error> {
+    objects
         .iter()
         .map(|object| {
             let revision: ControllerRevision = object.decode()?;
