@@ -20,7 +20,7 @@ use crate::proxy::Shared;
 use crate::record::Record;
 use crate::response::{self, Response};
 
-/// What the series of one level may add to a scrape, in bytes. Further combinations of labels are not counted.
+/// What the series of one level may add to a scrape, in bytes. Further combinations of labels wait for room.
 const LEVEL_BYTES: usize = 4 << 20;
 /// Of a line besides its labels.
 const LINE_BYTES: usize = 80;
@@ -40,12 +40,16 @@ struct Level {
     /// By their labels, as they are written.
     all: BTreeMap<String, Series>,
     bytes: usize,
+    /// Whether a series has found no room since the last scrape.
+    is_full: bool,
 }
 
 #[derive(Default)]
 struct Series {
     /// It ends with the object whose route has used it last.
     user: Option<Weak<Stats>>,
+    /// Whether it has counted since the last scrape.
+    is_active: bool,
     requests: u64,
     received: u64,
     sent: u64,
@@ -111,11 +115,14 @@ impl Registry {
 impl Level {
     fn count(&mut self, labels: String, buckets: usize, user: Option<&Arc<Stats>>) -> Option<&mut Series> {
         if !self.all.contains_key(&labels) {
-            self.bytes = Some(self.bytes + size(&labels, buckets)).filter(|bytes| *bytes <= LEVEL_BYTES)?;
+            let bytes = Some(self.bytes + size(&labels, buckets)).filter(|bytes| *bytes <= LEVEL_BYTES);
+            self.is_full |= bytes.is_none();
+            self.bytes = bytes?;
         }
         let series = self.all.entry(labels).or_default();
         series.buckets.resize(buckets, 0);
         series.user = user.map(Arc::downgrade);
+        series.is_active = true;
         series.requests += 1;
         Some(series)
     }
@@ -144,6 +151,9 @@ impl Level {
         }
         // Only now, so that their last values are seen once.
         self.all.retain(|_, series| series.user.as_ref().is_none_or(|user| user.strong_count() > 0));
+        // Clients choose methods and backends statuses, so one burst could otherwise keep all later series out.
+        let is_full = std::mem::take(&mut self.is_full);
+        self.all.retain(|_, series| std::mem::take(&mut series.is_active) || !is_full);
         self.bytes = self.all.iter().map(|(labels, series)| size(labels, series.buckets.len())).sum();
         Ok(())
     }
@@ -199,5 +209,19 @@ mod tests {
         drop(route);
         level.write(&mut String::new(), "service", &[]).unwrap();
         assert_eq!(level.bytes, 0);
+    }
+
+    #[test]
+    fn idle_series_end_only_when_others_need_their_room() {
+        let mut level = Level::default();
+        let refused = (0..LEVEL_BYTES).find(|code| level.count(code.to_string(), 4, None).is_none()).unwrap();
+        for (codes, kept) in [([0, 1], refused), ([0, 1], refused), ([0, refused], 1), ([0, refused], 2)] {
+            for code in codes {
+                level.count(code.to_string(), 4, None);
+            }
+            level.write(&mut String::new(), "entrypoint", &[]).unwrap();
+            assert_eq!(level.all.len(), kept);
+        }
+        assert_eq!(level.all["0"].requests, 5);
     }
 }
