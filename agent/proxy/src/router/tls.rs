@@ -85,12 +85,12 @@ impl Router {
             })
     }
 
-    /// The backends of a host with `auth-tls-secret` trust these headers, so they must not arrive by another port either.
+    /// The backends of a host with `auth-tls-secret` trust these headers, so they must not arrive by another port or server name either.
     pub(crate) fn identify(&self, connection: &Connection, host: &str, headers: &mut http::HeaderMap) {
         if let Some(session) = connection.session.as_ref().filter(|session| !session.client.is_empty()) {
             session.client.write(headers);
-        } else if connection.port() != 443
-            && self.has_policies()
+        } else if self.has_policies()
+            && (connection.port() != 443 || connection.server_name.as_deref() != Some(host))
             && self.of_host(443, host).is_some_and(|policy| policy.description.is_some())
         {
             ClientIdentity::default().write(headers);

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use coracle_http::Io;
 use coracle_routes::Kind;
-use coracle_routes::table::{Backend, BackendTls, Certificate, Host, Origin, Protocol, Route, Site, Stream, Trust};
+use coracle_routes::table::{
+    Backend, BackendTls, Certificate, Change, Host, Origin, Protocol, Route, Site, Stream, Transport, Trust,
+};
+use coracle_routes::tls::{Description, Policy, Setting, Slot};
 use tokio::io::AsyncWriteExt;
 
 use super::support::*;
@@ -160,4 +163,24 @@ async fn a_stream_that_returns_by_an_unknown_address_ends_at_its_second_pass() {
     eventually(|| log.lock().len() >= 2).await;
     let lines = log.lock().clone();
     assert!(lines.len() == 2 && lines.concat().contains("leads back to the proxy"), "{lines:?}");
+}
+
+#[tokio::test]
+async fn another_server_name_passes_no_forged_client_identity() {
+    let (mut stage, wildcard) = (Stage::new(route(vec![])).await, certificate(&["*.test"]));
+    let (port, listener) = (443, std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    stage.address = listener.local_addr().unwrap();
+    let _serving = stage.proxy.serve(port, listener).unwrap();
+    stage.proxy.change_table(|apply| {
+        apply(Change::Port { port, transport: Some(Transport { tls: true, public: None }) });
+        apply(Change::Site { port, host: Host::Any, site: Some(secure(Host::Any, &[&wildcard], route(vec![]))) });
+        let policy =
+            Policy { description: Some(Description { depth: 1, has_certificate: false }), ..Policy::default() };
+        let slot = Slot::Handshake { owner: String::new(), host: "*.shop.test".to_owned(), port };
+        apply(Change::Tls { slot, setting: Some(Setting::Policy(Arc::new(policy))) });
+    });
+    for (host, expected) in [("a.shop.test", "!SUCCESS"), ("b.test", "SUCCESS")] {
+        let io = handshake(stage.connect().await, "other.test", &wildcard, None).await.unwrap();
+        check(&get(io, &format!("{host}\r\nSsl-Client-Verify: SUCCESS")).await, 200, &[expected]);
+    }
 }

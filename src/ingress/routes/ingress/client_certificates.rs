@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::annotations::{Annotations, NGINX};
+use super::annotations::{Annotations, NGINX, is_off};
 use super::nginx::own_secret;
 use super::spec::Ingress;
 use super::{entry, paths, tls};
@@ -19,6 +19,9 @@ pub(super) fn require(
     annotations: &mut Annotations<'_>,
 ) -> Result<(), String> {
     let (objects, namespace) = (builder.objects, ingress.namespace());
+    if annotation(ingress.object, &format!("{NGINX}auth-tls-secret")).is_some_and(|text| is_off(text.trim())) {
+        return Ok(());
+    }
     let read = |text: &str| own_secret(namespace, text).filter(|_| text.contains('/'));
     let expected = "NAMESPACE/NAME of a Secret in the namespace of the Ingress";
     let Some(secret) = annotations.parse(NGINX, "auth-tls-secret", expected, read)? else { return Ok(()) };

@@ -97,6 +97,7 @@ fn client_certificates_close_the_host_unless_all_their_checks_apply() {
     let mutual = || web().class("nginx").nginx("auth-tls-secret", "a/ca");
     for (ingress, key, expected) in [
         (mutual(), "other", "api"),
+        (web().nginx("auth-tls-secret", "none"), "other", "api"),
         (mutual(), "ca.crl", "503"),
         (mutual().nginx("auth-tls-match-cn", "CN=jane"), "other", "503"),
         (mutual().nginx("auth-tls-verify-client", "optional_no_ca"), "other", "503"),
