@@ -11,7 +11,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::Events;
 use coracle_ingress_state::report::{self, Node};
-use coracle_ingress_state::{Batch, Source, blocking, gateways, service, traefik};
+use coracle_ingress_state::{Batch, Source, blocking, gateways, monitors, service, traefik};
 use coracle_routes::cluster::services::{self, Balancer};
 use coracle_routes::gateway::{SERVICE_NAMESPACE, Serving};
 use coracle_routes::table::{Name, Origin};
@@ -44,6 +44,7 @@ struct Pass<'a> {
     /// Whether the objects that routes need were removed since the last route.
     is_clear: bool,
     gateways: gateways::Publisher,
+    monitors: monitors::Publisher,
     compiler: Compiler,
     backlog: Backlog,
     entrances: Entrances,
@@ -117,6 +118,7 @@ pub(crate) async fn run(settings: Settings, client: Client, events: Events, node
         gateways: gateways::Publisher::new(
             (settings.has_service_lb || !settings.pool.is_empty()).then(|| settings.pool.clone()),
         ),
+        monitors: monitors::Publisher::default(),
         compiler: Compiler::new(Options { cluster_domain: settings.cluster_domain.clone() }),
         backlog: Backlog { gateway_services: true, ..Backlog::default() },
         entrances: Entrances::default(),
@@ -285,7 +287,7 @@ impl Pass<'_> {
     }
 
     /// Adds the ports that only redirect or serve metrics, and writes the Services. Returns why one of Traefik's chart is invalid.
-    async fn publish_ports(&self, ports: &mut BTreeSet<u16>, outcome: &mut Outcome) -> String {
+    async fn publish_ports(&mut self, ports: &mut BTreeSet<u16>, outcome: &mut Outcome) -> String {
         let objects = self.source.objects();
         let entries = objects.cluster().all_entry_points.iter().filter(|_| !objects.cluster().has_traefik);
         ports.extend(entries.filter(|entry| entry.redirection.is_some()).map(|entry| entry.port));
@@ -308,7 +310,12 @@ impl Pass<'_> {
         let refusal = result.as_ref().err().filter(|error| !error.is_conflict()).map(|error| explain(error));
         outcome.note(result);
         if let Some(monitors) = monitors {
-            outcome.note(coracle_ingress_state::monitors::sync(self.client, monitors).await);
+            if let Err(error) = self.monitors.sync(self.client, monitors, now()).await {
+                tracing::warn!(error = explain(&error), "failed to write the monitors of the proxies; retrying");
+            }
+            outcome.wake_at(self.monitors.retry_at());
+        } else {
+            self.monitors = monitors::Publisher::default();
         }
         refusal.unwrap_or_default()
     }
@@ -355,12 +362,9 @@ impl Pass<'_> {
     }
 
     /// Ends the proxies and deletes what they read. Issued certificates and the ACME account stay.
-    async fn clear(&self) -> Result<(), ApiError> {
+    async fn clear(&mut self) -> Result<(), ApiError> {
         let none = Objects::default();
         traefik::sync(self.client, &none, Vec::new(), &[]).await?;
-        if self.source.monitors().is_some() {
-            coracle_ingress_state::monitors::sync(self.client, Vec::new()).await?;
-        }
         service::Publisher::new(false, &none).sync(self.client, None, &[]).await?;
         let self_signed = (&SECRETS, coracle_routes::self_signed::secret());
         for (resource, name) in
@@ -369,6 +373,11 @@ impl Pass<'_> {
             if records::read(self.client, resource, &name).await?.is_some() {
                 records::remove(self.client, resource, &name).await?;
             }
+        }
+        // Last, because a namespace's admission policy or a broken definition must not keep the proxies running.
+        if self.source.monitors().is_some() {
+            self.monitors = monitors::Publisher::default();
+            monitors::sync(self.client, Vec::new()).await?;
         }
         Ok(())
     }

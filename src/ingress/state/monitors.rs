@@ -17,6 +17,8 @@ use serde_json::Value;
 pub(crate) const WATCHED: [&str; 2] = ["servicemonitors", "podmonitors"];
 /// Substitutes in one namespace and in all, and the bytes of a monitor that gets one.
 const LIMITS: (usize, usize, usize) = (4, 64, 64 << 10);
+/// Seconds before the same objects are compared or tried again.
+const RESYNC_INTERVAL: i64 = 60;
 
 /// By the resource and the name of their monitors.
 #[derive(Default)]
@@ -36,6 +38,36 @@ impl Substitutes {
     }
 }
 
+/// Writes at its own pace: each comparison lists all namespaces, and any of them can have its substitute refused.
+#[derive(Debug, Default)]
+pub struct Publisher {
+    /// The digest of what was wanted last.
+    last: String,
+    due: i64,
+    has_failed: bool,
+}
+
+impl Publisher {
+    /// As [`sync`], unless the same was `wanted` shortly before `now`.
+    ///
+    /// # Errors
+    /// The first request that failed.
+    pub async fn sync(&mut self, client: &Client, wanted: Vec<Value>, now: i64) -> ApiResult<()> {
+        let hash = digest(wanted.iter().map(Value::to_string).collect::<String>());
+        if hash == self.last && (now < self.due || (wanted.is_empty() && !self.has_failed)) {
+            return Ok(());
+        }
+        let outcome = sync(client, wanted).await;
+        *self = Self { last: hash, due: now + RESYNC_INTERVAL, has_failed: outcome.is_err() };
+        outcome
+    }
+
+    /// The time of the next attempt after a failure.
+    pub fn retry_at(&self) -> Option<i64> {
+        self.has_failed.then_some(self.due)
+    }
+}
+
 /// The name of a resource's CustomResourceDefinition.
 pub(crate) fn definition(resource: &str) -> Name {
     Name { namespace: String::new(), name: format!("{resource}.monitoring.coreos.com") }
@@ -52,8 +84,8 @@ pub async fn sync(client: &Client, mut wanted: Vec<Value>) -> ApiResult<()> {
             let [namespace, name] = ["namespace", "name"].map(|key| segment_escape(text(&object["metadata"], key)));
             format!("/apis/{API_VERSION}/namespaces/{namespace}/{resource}/{name}")
         };
-        let list = client.get::<Value>(&format!("/apis/{API_VERSION}/{resource}?labelSelector={LABEL}")).await;
-        let list = optional(list)?.unwrap_or_default();
+        let list = client.list_metadata(&format!("/apis/{API_VERSION}/{resource}?labelSelector={LABEL}")).await;
+        let list = optional(list)?.map(|list| json::from_slice::<Value>(&list)).transpose()?.unwrap_or_default();
         let mut stored = BTreeMap::new();
         for object in items(&list["items"]).filter(|it| text(&it["metadata"], "name").starts_with(PREFIX)) {
             stored.insert(path(object), text(&object["metadata"]["labels"], LABEL));
@@ -71,4 +103,25 @@ pub async fn sync(client: &Client, mut wanted: Vec<Value>) -> ApiResult<()> {
         }
     }
     outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::client::testing::scripted;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refused_monitor_waits_and_none_costs_no_requests() {
+        let statuses = [200, 403, 200].repeat(2).into_iter().chain([200; 9]);
+        let (client, requests) = scripted(statuses.map(|status| (status, "{}".to_owned())).collect());
+        let monitor = serde_json::json!({"kind": "ServiceMonitor", "metadata": {"namespace": "a", "name": "m"}});
+        let mut publisher = Publisher::default();
+        for (now, count, total, retry_at) in
+            [(0, 1, 3, Some(60)), (1, 1, 3, Some(60)), (60, 1, 6, Some(120)), (61, 0, 8, None), (999, 0, 8, None)]
+        {
+            let _ = publisher.sync(&client, vec![monitor.clone(); count], now).await;
+            assert_eq!((requests.lock().len(), publisher.retry_at()), (total, retry_at), "at {now}");
+        }
+    }
 }
