@@ -54,7 +54,7 @@ pub static DEFINITION: Strategy = Strategy {
 
 /// Custom resources; see also [`check`].
 pub static CUSTOM: Strategy = Strategy {
-    warnings: |new, _, out| out.extend(finalizer_warnings(new.value)),
+    warnings: |new, old, out| out.extend(finalizer_warnings(new.value, old)),
     generation: true,
     unconditional_update: false,
     ..Strategy::DEFAULT
@@ -72,9 +72,11 @@ fn unknown_formats(definition: &Value) -> Vec<String> {
     formats.iter().map(|format| format!("unrecognized format {}", quote(format))).collect()
 }
 
-fn finalizer_warnings(object: &Value) -> Vec<String> {
-    let own = ["kubernetes", FINALIZER_ORPHAN, FINALIZER_FOREGROUND];
-    let plain = finalizers(object).into_iter().filter(|name| !name.contains('/') && !own.contains(name));
+fn finalizer_warnings(object: &Value, old: Option<&Value>) -> Vec<String> {
+    let mut known = BTreeSet::new();
+    known.extend(["kubernetes", FINALIZER_ORPHAN, FINALIZER_FOREGROUND]);
+    known.extend(old.map(finalizers).unwrap_or_default());
+    let plain = finalizers(object).into_iter().filter(|name| !name.contains('/') && !known.contains(name));
     let text = |name: &str| {
         let path = if name.contains('.') { " including a path (/)" } else { "" };
         format!(
@@ -168,4 +170,17 @@ fn check_embedded(path: &str, object: &serde_json::Map<String, Value>, errors: &
         errors.push(FieldError::invalid(format!("{path}.metadata.name"), name, fault));
     }
     errors.extend(labels(&Field::new(&metadata["labels"], &format!("{path}.metadata.labels"))));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_added_finalizers_get_a_warning() {
+        let object = json!({"metadata": {"finalizers": ["finalizers.fluxcd.io", "orphan", "example.com/a"]}});
+        assert_eq!(finalizer_warnings(&object, None).len(), 1);
+        assert_eq!(finalizer_warnings(&object, Some(&json!({"metadata": {}}))).len(), 1);
+        assert!(finalizer_warnings(&object, Some(&object)).is_empty());
+    }
 }
