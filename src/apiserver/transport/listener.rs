@@ -31,7 +31,7 @@ use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
 use coracle_http::server;
 use coracle_http::tls::{self, ServerStream};
 use futures::FutureExt;
-use http::{HeaderMap, Request, Response, StatusCode, header};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -240,12 +240,14 @@ impl Connection {
             let (gate, service) = (gate.clone(), service.clone());
             async move {
                 let busy = gate.traffic.clone().begin();
+                // hyper drops the body of a response to HEAD only over HTTP/1.
+                let drops_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
                 let request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
                 let response = gate.answer(request, service).await;
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                     gate.watch_upgraded();
                 }
-                response.map(|body| body.holding(busy))
+                response.map(|body| if drops_body { Body::empty() } else { body.holding(busy) })
             }
         });
         // `traffic` ends a connection whose next request head does not arrive.

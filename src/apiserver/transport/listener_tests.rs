@@ -141,6 +141,9 @@ async fn http2_serves_many_requests_on_one_connection() {
         let request = Request::get("https://kubernetes/api").body(Empty::<Bytes>::new()).unwrap();
         assert_eq!(sender.send_request(request).await.unwrap().status(), 200);
     }
+    let head = Request::head("https://kubernetes/api").body(Empty::<Bytes>::new()).unwrap();
+    let body = sender.send_request(head).await.unwrap().into_body();
+    assert!(body.collect().await.unwrap().to_bytes().is_empty());
 }
 
 #[tokio::test]
