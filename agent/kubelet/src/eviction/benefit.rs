@@ -107,12 +107,18 @@ mod tests {
     #[test]
     fn a_deleted_file_that_is_open_twice_counts_once() {
         let (dir, count) = (std::env::temp_dir(), std::cell::Cell::new(0));
+        let cgroup = [fs::read_to_string("/proc/self/cgroup").unwrap().replace('_', "-")];
+        // Other processes of the cgroup have deleted files too, such as programs that were upgraded.
+        let others = std::cell::RefCell::new(Vec::new());
+        deleted_files(&dir, &cgroup, Duration::MAX, &|_, bytes| others.borrow_mut().push(bytes));
         let file = tempfile::tempfile_in(&dir).unwrap();
         let mut second = file.try_clone().unwrap();
-        std::io::Write::write_all(&mut second, &vec![1; 1236 << 10]).unwrap();
-        let size = file.metadata().unwrap().blocks() * 512;
-        let cgroup = fs::read_to_string("/proc/self/cgroup").unwrap().replace('_', "-");
-        deleted_files(&dir, &[cgroup], Duration::MAX, &|_, bytes| count.set(count.get() + u32::from(bytes == size)));
+        let mut size = 0;
+        while size == 0 || others.borrow().contains(&size) {
+            std::io::Write::write_all(&mut second, &vec![1; 1236 << 10]).unwrap();
+            size = file.metadata().unwrap().blocks() * 512;
+        }
+        deleted_files(&dir, &cgroup, Duration::MAX, &|_, bytes| count.set(count.get() + u32::from(bytes == size)));
         assert_eq!(count.get(), 1);
     }
 
