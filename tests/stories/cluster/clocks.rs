@@ -23,14 +23,19 @@ fn cluster_of(machines: &[(Role, i64)], server_flags: &[&str]) -> Option<Cluster
     }
     let mut cluster = Cluster::empty();
     for &(role, offset) in machines {
-        let host = cluster.add(role, if role == Role::Server { server_flags } else { &[] });
-        cluster.hosts[host].clock = Some(offset);
-        cluster.start(host);
-        if role == Role::Server {
-            is_ok(&cluster.hosts[host], "/readyz");
-        }
+        start_machine(&mut cluster, role, offset, server_flags);
     }
     Some(cluster)
+}
+
+fn start_machine(cluster: &mut Cluster, role: Role, offset: i64, server_flags: &[&str]) -> usize {
+    let host = cluster.add(role, if role == Role::Server { server_flags } else { &[] });
+    cluster.hosts[host].clock = Some(offset);
+    cluster.start(host);
+    if role == Role::Server {
+        is_ok(&cluster.hosts[host], "/readyz");
+    }
+    host
 }
 
 /// The output of a program that has the host's clock.
@@ -160,11 +165,12 @@ fn an_expired_token_stays_refused_until_an_earlier_time_is_accepted() {
 
 #[test]
 fn servers_that_are_behind_join_and_use_the_time_of_the_others() {
-    let machines = [500 * DAY, clock::to_1970(), 0].map(|offset| (Role::Server, offset));
-    let Some(cluster) = cluster_of(&machines, &["--disable-agent"]) else { return };
-    let right = &cluster.hosts[0];
-    let expired = bootstrap_token(right, "1s");
-    for wrong in &cluster.hosts[1..] {
+    let Some(mut cluster) = cluster_of(&[(Role::Server, 500 * DAY)], &["--disable-agent"]) else { return };
+    let expired = bootstrap_token(&cluster.hosts[0], "1s");
+    // One at a time: a server in 1970 follows the earliest plausible clock, which becomes that of the last one.
+    for offset in [clock::to_1970(), 0] {
+        let joined = start_machine(&mut cluster, Role::Server, offset, &["--disable-agent"]);
+        let (right, wrong) = (&cluster.hosts[0], &cluster.hosts[joined]);
         shows("the time of the other servers", || coracle(wrong, "status"));
         shows("system:serviceaccount:", || whoami(right, &kubectl(wrong, "create token default")));
         shows("system:serviceaccount:", || whoami(wrong, &kubectl(right, "create token default")));
