@@ -5,7 +5,7 @@ build        builds the binary of one architecture
 release      the inputs of a release, and the table of architectures
 binary       checks and stamps a binary
 kubectl      upstream's kubectl for the bundles, and the digest of its image
-helm         the image of Helm Jobs for the bundles, and its digest
+job_images   the table of Job images, such as helm's: their archives for the bundles, and their digests
 directory    the files of a release, in the order in which they are made
 signing      deterministic signatures
 archives     reproducible tar, gzip and xz

@@ -37,7 +37,7 @@ def stamp(release: Release, program: bytes, path: Path) -> bytes:
     if (count := program.count(STAMP_MARKER)) != 1:
         raise ReleaseError(f"{path} has {count} stamp blocks instead of one: build it from this commit")
     fields = {"version": release.version, "url": release.url, "publicKey": release.key.public}
-    fields |= {"kubectlDigest": release.kubectl_digest, "helmDigest": release.helm_digest}
+    fields |= {f"{name}Digest": digest for name, digest in release.image_digests.items()}
     block = STAMP_MARKER + json.dumps(fields, separators=(",", ":")).encode()
     if len(block) > STAMP_SIZE:
         raise ReleaseError(f"--url is {len(block) - STAMP_SIZE} bytes too long for the binary's stamp")

@@ -4,7 +4,7 @@ import shlex
 import sys
 from pathlib import Path
 
-from . import archives, binary, components, helm, image, notices, packages, sbom
+from . import archives, binary, components, image, job_images, notices, packages, sbom
 from .archives import sha256
 from .binary import Build
 from .release import CHECKOUT, Architecture, Release, ReleaseError, run
@@ -44,7 +44,7 @@ def mode(name: str) -> int:
     return 0o755 if name == "install.sh" or name.startswith("kubectl-") else 0o644
 
 
-def write(release: Release, builds: list[Build], kubectls: dict[Architecture, bytes], helm_image: helm.Image,
+def write(release: Release, builds: list[Build], kubectls: dict[Architecture, bytes], images: list[job_images.Image],
           output: Path, work: Path) -> None:
     """Creates `output`, with temporary files in `work`."""
     output.mkdir()
@@ -74,7 +74,7 @@ def write(release: Release, builds: list[Build], kubectls: dict[Architecture, by
         }
         save(own | {f"{name}.xz": archives.xz(release, build.program, build.arch)})
         bundle = f"coracle-airgap-{build.arch.name}"
-        others = {kubectl: programs[kubectl], helm.ARCHIVE: helm.archive(release, helm_image, build.arch)}
+        others = {kubectl: programs[kubectl]} | {one.job.archive: job_images.archive(release, one, build.arch) for one in images}
         tree = {f"{bundle}/{file}": (content, mode(file)) for file, content in (common | own | others).items()}
         save({f"{bundle}.tar.gz": archives.gz(release, archives.tar(release, tree))})
         save({f"{name}.{kind}": packages.package(release, build, kind, licences, work) for kind in packages.FORMATS})

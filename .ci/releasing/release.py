@@ -52,8 +52,8 @@ class Release:
     # The time of the commit, which every timestamp in the release takes.
     epoch: int
     maintainer: str
-    kubectl_digest: str
-    helm_digest: str
+    # The digests of the pinned images, by the name of their program.
+    image_digests: dict[str, str]
     fast: bool
     nfpm: Path
 

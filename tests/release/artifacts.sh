@@ -48,6 +48,19 @@ the_bundle_has_the_definitions_of_the_gateway_api() {
 	[ "$(sed -n 's#^ *gateway.networking.k8s.io/channel: ##p' gateway-api.yaml | sort -u)" = standard ]
 }
 
+the_images_of_jobs_are_pinned_and_bundled() {
+	local digest
+	for names in helm:amd64:amd64 helm:armv7:arm restic:amd64:amd64 restic:arm64:arm64 restic:armv7:arm/v7; do
+		IFS=: read -r program arch target <<<"$names"
+		digest=$(jq -r '.manifests[0].digest' "$dir/$program-image/index.json")
+		gzip -dc "$release/coracle-linux-$arch.gz" | grep -aoF "\"${program}Digest\":\"$digest\""
+		tar -xzOf "$release/coracle-airgap-$arch.tar.gz" "coracle-airgap-$arch/$program-image.tar" >"$dir/job-image.tar"
+		tar -xOf "$dir/job-image.tar" index.json | jq -e --arg digest "$digest" --arg program "$program" \
+			'.manifests[0] | .digest == $digest and (.annotations."io.containerd.image.name" | contains($program))'
+		[ "$(grep -ao "stand-in for [a-z0-9/]*" "$dir/job-image.tar")" = "stand-in for $target" ]
+	done
+}
+
 the_bill_of_materials_is_valid_and_has_licence_texts() {
 	cd "$release" || return
 	PYTHONPATH=$tools/cyclonedx python3 - coracle-linux-*.cdx.json <<-'PYTHON'
@@ -165,8 +178,11 @@ bad_inputs_leave_no_release() {
 	refused 'too long' small_release 0.2.0 "$dir/bad/out" --url "$WWW/$(printf '%02048d' 0)/{version}"
 	refused 'private P-256 key' small_release 0.2.0 "$dir/bad/out" --key "$release/release.pub"
 	refused '64 lowercase' small_release 0.2.0 "$dir/bad/out" --kubectl-image sha256:abc
-	python3 "$checkout/tests/release/helm-image.py" "$dir/helm-image-amd64" amd64
-	refused 'with an image for armv7' small_release 0.2.0 "$dir/bad/out" --helm-image "oci:$dir/helm-image-amd64"
+	python3 "$checkout/tests/release/job-image.py" other "$dir/other-image" amd64 arm/v6
+	for flag in --helm-image --restic-image; do
+		refused "$flag oci:$dir/other-image: expected an index with an image for armv7" \
+			small_release 0.2.0 "$dir/bad/out" "$flag" "oci:$dir/other-image"
+	done
 	refused 'exists' small_release 0.2.0 "$release"
 	refused 'is missing' small_release 0.2.0 "$dir/bad/out" --binaries "$dir/bad"
 	cp "$dir/programs/coracle-linux-arm64" "$dir/bad/coracle-linux-armv7"

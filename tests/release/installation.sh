@@ -131,5 +131,6 @@ the_bundle_installs_without_network_and_openssl() {
 	cmp "$dir/machine/data/bin/kubectl" "$dir/programs/kubectl-linux-amd64"
 	grep 'kubectl scale' "$dir/printed"
 	the_bundled_image_runs_helm_charts "$bundle"
+	"$dir/machine/bin/coracle" images import "$bundle/restic-image.tar" --data-dir "$dir/machine/data" | grep restic/restic
 	run_next_steps "$dir/printed"
 }
