@@ -52,6 +52,23 @@ module.exports = (story) => {
     discard("top");
   });
 
+  story("claims show their last backup", async (page) => {
+    const spec = { storageClassName: "", accessModes: ["ReadWriteOnce"], resources: { requests: { storage: "1Mi" } } };
+    const claim = (name, annotations) => object("v1", "PersistentVolumeClaim", name, { metadata: { annotations }, spec });
+    const backup = (state, time) => ({ "coracle.io/backup-state": state, "coracle.io/last-backup": time });
+    const time = new Date(Date.now() - 3 * 3600_000).toISOString();
+    const annotated = [backup("consistent", time), backup("failed", time), backup("incomplete"), backup(MARKUP, "1"), { "coracle.io/backup": "false" }, backup("empty"), {}];
+    apply("backups", ...annotated.map((annotations, index) => claim(`data-${index}`, annotations)));
+    await page.visit("/r/persistentvolumeclaims?ns=backups");
+    const warnings = ["3h (failed)", "none (incomplete)", "none (unknown)"];
+    await texts(page, ".grid td:nth-child(4)", ["3h", ...warnings, "off", "–", "–"]);
+    await texts(page, ".grid td:nth-child(4) .warn", warnings);
+    await inspect(page, "claims");
+    await page.follow("data-1");
+    await eventually(async () => assert.match(await page.innerText("main"), /Last backup\s+3h ago\s+Latest backup attempt\s+failed/));
+    discard("backups");
+  });
+
   story("a workload shows its environment and mounts without reading a Secret", async (page) => {
     const env = [
       { name: "GREETING", value: MARKUP },

@@ -62,6 +62,16 @@ interface State {
   text: string;
 }
 
+/** What the annotations of a claim report about its backups. */
+interface Backup {
+  /** The claim has opted out. */
+  isOff: boolean;
+  /** Of the newest consistent backup. */
+  time?: string;
+  /** The outcome of the latest attempt in one word, if it needs attention. */
+  problem?: string;
+}
+
 /** An object, which need not exist. */
 interface Reference {
   apiVersion: string;

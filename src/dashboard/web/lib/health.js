@@ -104,6 +104,21 @@ export function stateOf(object) {
   return object.metadata.deletionTimestamp ? word("Terminating") : (STATES.get(`${object.apiVersion} ${object.kind}`) ?? byConvention)(object);
 }
 
+/** All that `backupOf` reads. */
+export const BACKUP_ANNOTATIONS = ["coracle.io/backup", "coracle.io/last-backup", "coracle.io/backup-state"];
+const RFC_3339 = /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[+-]\d\d:\d\d)$/;
+
+/** Tenants can write these annotations, so only a valid time and known words are returned. @param {Item} claim @returns {Backup} */
+export function backupOf({ metadata }) {
+  const [enabled, written = "", outcome = ""] = BACKUP_ANNOTATIONS.map((key) => metadata.annotations?.[key]);
+  const time = RFC_3339.test(written) && !Number.isNaN(Date.parse(written)) ? written : undefined;
+  const isOff = enabled === "false";
+  if (isOff || (!written && !outcome)) return { isOff, time };
+  if (["inconsistent", "incomplete", "failed"].includes(outcome)) return { isOff, time, problem: outcome };
+  const isSound = ["consistent", "empty"].includes(outcome) && (time || !written);
+  return { isOff, time, problem: isSound ? undefined : "unknown" };
+}
+
 /** Sorts the worst first. @param {Tone | undefined} tone */
 export const severity = (tone) => ["bad", "warn", "good", "idle"].indexOf(tone ?? "idle");
 

@@ -2,6 +2,7 @@
 
 import { ApiError, codeOf, fromStatus, parse, query, request } from "./api.js";
 import { sleep } from "./dom.js";
+import { BACKUP_ANNOTATIONS } from "./health.js";
 import { apiPath } from "./kinds.js";
 import { stream } from "./streams.js";
 
@@ -160,9 +161,12 @@ export class Live {
   }
 }
 
-/** Annotations are large, and those of a Secret may hold its data. @param {Json} row @returns {Item} */
+/** Annotations are large, and those of a Secret may hold its data, so a row keeps only those of its columns. @param {Json} row @returns {Item} */
 function toRow({ cells, object }) {
-  return { cells, received: Date.now(), metadata: { name: String(cells[0]), ...object?.metadata, annotations: undefined } };
+  const all = object?.metadata?.annotations ?? {};
+  const kept = BACKUP_ANNOTATIONS.filter((key) => key in all).map((key) => [key, all[key]]);
+  const annotations = kept.length ? Object.fromEntries(kept) : undefined;
+  return { cells, received: Date.now(), metadata: { name: String(cells[0]), ...object?.metadata, annotations } };
 }
 
 /** Kinds that are not stored have no UID. @param {Item} item */

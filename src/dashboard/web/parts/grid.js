@@ -2,7 +2,7 @@
 
 import { h, patch } from "../lib/dom.js";
 import { age, parseDuration, quantity, toText } from "../lib/format.js";
-import { toneOf } from "../lib/health.js";
+import { backupOf, toneOf } from "../lib/health.js";
 import { pageOf } from "../lib/kinds.js";
 import { keyOf } from "../lib/live.js";
 import { matcher, state } from "./states.js";
@@ -21,7 +21,8 @@ const STATES = ["Status", "Phase", "State"];
 
 /**
  * `value` sorts, and `text` is displayed. A measured field changes while its row does not, so it is neither cached nor searched.
- * @typedef {{name: string, value: (row: Item) => string | number, text: (row: Item) => string, isName?: boolean, isMeasured?: boolean, width: number}} Field
+ * A cell with a `tone` is drawn as a state.
+ * @typedef {{name: string, value: (row: Item) => string | number, text: (row: Item) => string, tone?: (row: Item) => Tone | undefined, isName?: boolean, isMeasured?: boolean, width: number}} Field
  */
 
 /** @typedef {import("../lib/metrics.js").Usage} Usage */
@@ -44,6 +45,19 @@ function toField({ name, type, format }, index) {
     return Number.isNaN(number) ? natural(cell(row)) : number;
   };
   return { name, value, text: name === "Restarts" ? text : cell, isName: format === "name", width: 0 };
+}
+
+/** Claims without a backup sort after the oldest. @returns {Field} */
+function backupField() {
+  const text = (/** @type {Item} */ row) => {
+    const { isOff, time, problem } = backupOf(row);
+    return isOff ? "off" : problem ? `${age(time) || "none"} (${problem})` : age(time) || "–";
+  };
+  const value = (/** @type {Item} */ row) => {
+    const { isOff, time = "" } = backupOf(row);
+    return isOff ? "off" : -Date.parse(time) || Infinity;
+  };
+  return { name: "Last backup", value, text, tone: (row) => (backupOf(row).problem ? "warn" : undefined), width: 0 };
 }
 
 /** Its label fills the cell. @param {string} label @param {(event: Json) => void} onclick */
@@ -128,8 +142,10 @@ export class Grid {
       width: this.#kind.namespaced ? 9 : 15,
     }));
     if (usage.measured && columns.length) this.#fields.splice(before < 0 ? this.#fields.length : before, 0, ...measured);
-    // A phone shows two columns without scrolling.
     const status = this.#fields.findIndex(({ name }) => STATES.includes(name));
+    // The last columns of claims are outside of most windows, where a warning would be missed.
+    if (this.#kind.id === "persistentvolumeclaims" && status >= 0) this.#fields.splice(status + 1, 0, backupField());
+    // A phone shows two columns without scrolling.
     if (status > 1 && innerWidth < PHONE_WIDTH) this.#fields.splice(1, 0, ...this.#fields.splice(status, 1));
     this.#sort = this.#fields.some(({ name }) => name === sort.replace(/^-/, "")) ? sort : this.#fields[0].name;
     this.#keys = new WeakMap();
@@ -149,7 +165,7 @@ export class Grid {
   }
 
   #drawHead() {
-    const needed = (/** @type {Field} */ { width, name }) => Math.ceil(width * CHARACTER_WIDTH) + (STATES.includes(name) ? 44 : 26);
+    const needed = (/** @type {Field} */ { width, name, tone }) => Math.ceil(width * CHARACTER_WIDTH) + (tone || STATES.includes(name) ? 44 : 26);
     // Long names are cut before the other columns leave the window.
     const excess = this.#fields.reduce((sum, field) => sum + needed(field), PICK_WIDTH) - this.element.clientWidth;
     const pixels = (/** @type {Field} */ field) => (field.isName && excess > 0 && this.element.clientWidth > 0 ? Math.min(needed(field), Math.max(needed(field) - excess, NAME_WIDTH_MIN)) : needed(field));
@@ -220,7 +236,8 @@ export class Grid {
       return Number(ready) < Number(wanted) && !row.cells.includes("Completed");
     };
     const isShort = lacksReady(field);
-    const content = STATES.includes(field.name) && text ? state(text === "Running" && this.#fields.some(lacksReady) ? "warn" : toneOf(text), text) : text;
+    const tone = STATES.includes(field.name) && text ? (text === "Running" && this.#fields.some(lacksReady) ? "warn" : toneOf(text)) : field.tone?.(row);
+    const content = tone ? state(tone, text) : text;
     return h("td", { title, class: isShort ? "short" : /^(<\w+>|–)$/.test(text) && "muted" }, content);
   }
 

@@ -2,7 +2,7 @@
 
 import { h, patch, repeat, throttle } from "../lib/dom.js";
 import { bytes, entries, selectorText, toText } from "../lib/format.js";
-import { conditionTone, containersOf, podSelector, statusOf, toneOf } from "../lib/health.js";
+import { backupOf, conditionTone, containersOf, podSelector, statusOf, toneOf } from "../lib/health.js";
 import { builtIn } from "../lib/kinds.js";
 import { Live } from "../lib/live.js";
 import { conceal, decode, isSecret, LAST_APPLIED } from "../lib/secrets.js";
@@ -21,6 +21,16 @@ const VALUE_MAX = 20_000;
 const chips = (texts) => texts.map((text) => h("span", { class: "chip" }, text));
 /** @param {Item} object */
 const addresses = (object) => entries(object.status?.loadBalancer?.ingress).map(({ ip, hostname }) => ip ?? hostname).join(", ");
+
+/** @param {Item} claim @returns {[string, Child][]} */
+function backupFacts(claim) {
+  const { isOff, time, problem } = backupOf(claim);
+  return [
+    ["Backups", isOff && "off"],
+    ["Last backup", ago(time) || (!isOff && "–")],
+    ["Latest backup attempt", problem && state("warn", problem)],
+  ];
+}
 
 /** The fields that people look for first. @type {Record<string, (object: Item) => [string, Child][]>} */
 const FIELDS = {
@@ -46,10 +56,11 @@ const FIELDS = {
     ["Version", status.nodeInfo?.kubeletVersion],
     ["Taints", chips(entries(spec.taints).map(({ key, value, effect }) => `${key}${value ? `=${value}` : ""}:${effect}`))],
   ],
-  persistentvolumeclaims: ({ spec, status }) => [
-    ["Size", status.capacity?.storage ?? spec.resources?.requests?.storage],
-    ["Storage class", spec.storageClassName],
-    ["Volume", spec.volumeName && link({ kind: "PersistentVolume", name: spec.volumeName }, undefined)],
+  persistentvolumeclaims: (claim) => [
+    ["Size", claim.status.capacity?.storage ?? claim.spec.resources?.requests?.storage],
+    ["Storage class", claim.spec.storageClassName],
+    ["Volume", claim.spec.volumeName && link({ kind: "PersistentVolume", name: claim.spec.volumeName }, undefined)],
+    ...backupFacts(claim),
   ],
   "cronjobs.batch": ({ spec, status }) => [["Schedule", spec.schedule], ["Last run", ago(status?.lastScheduleTime)]],
   secrets: ({ type }) => [["Type", type]],
