@@ -9,7 +9,7 @@
 mod copy;
 mod walk;
 
-pub use copy::{Copier, CopyError, Progress, copy};
+pub use copy::{Copier, CopyError, Progress, Sender, Survey, copy, digest, receive, survey};
 pub use walk::walk;
 
 use std::ffi::{CStr, CString, OsStr};

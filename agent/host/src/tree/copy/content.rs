@@ -74,7 +74,7 @@ impl Buffers {
     }
 }
 
-fn next_data(file: &File, from: u64) -> io::Result<u64> {
+pub(super) fn next_data(file: &File, from: u64) -> io::Result<u64> {
     match seek(file, SeekFrom::Data(from)) {
         Err(Errno::NXIO) => Ok(u64::MAX),
         found => Ok(found?),

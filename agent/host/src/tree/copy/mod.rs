@@ -1,16 +1,20 @@
 //! Copies a folder with its owners, modes, times, holes, hard links and extended attributes, and brings such a copy up to date.
 //!
 //! The source is untrusted: it is reached through descriptors only, and neither links nor mounts are followed. Nothing else may
-//! write to the target.
+//! write to the target. `send` and `receive` do the same between two machines, and `survey` compares folders.
 
 mod attributes;
 mod content;
+mod receive;
+mod send;
 mod settled;
+mod survey;
 #[cfg(test)]
 mod tests;
+mod wire;
 
 use std::collections::HashMap;
-use std::ffi::{CStr, OsStr};
+use std::ffi::{CStr, CString, OsStr};
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,7 +24,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
 
+pub use self::receive::receive;
+pub use self::send::Sender;
 use self::settled::Settled;
+pub use self::survey::{Survey, digest, survey};
 
 /// Levels of folders. Each takes three descriptors and some stack.
 const DEPTH_MAX: usize = 256;
@@ -69,10 +76,16 @@ struct Pass<'a> {
     progress: Progress,
     /// Of the current entry.
     path: PathBuf,
-    /// For the device and inode of a file with several names: the first, and the inode of its copy.
-    links: HashMap<(u64, u64), (PathBuf, u64)>,
-    links_size: usize,
+    links: Links,
     buffers: content::Buffers,
+}
+
+/// The files with several names that a pass has met.
+#[derive(Default)]
+struct Links {
+    /// For the device and inode: the first name, and the inode of its copy.
+    known: HashMap<(u64, u64), (PathBuf, u64)>,
+    size: usize,
 }
 
 /// One name in the source and in the target.
@@ -134,8 +147,7 @@ impl Copier {
             meter,
             progress: Progress::default(),
             path: PathBuf::new(),
-            links: HashMap::new(),
-            links_size: 0,
+            links: Links::default(),
             buffers: content::Buffers::default(),
         };
         let result = pass.folder(Entry { from: &self.source, to: &self.target, name: c"." }, 0, false);
@@ -145,12 +157,27 @@ impl Copier {
     }
 }
 
+impl Links {
+    fn first(&self, file: &Stat) -> Option<&(PathBuf, u64)> {
+        self.known.get(&(file.st_dev, file.st_ino))
+    }
+
+    fn insert(&mut self, file: &Stat, path: &Path, copy: u64) -> io::Result<()> {
+        if file.st_nlink > 1 {
+            self.size += 2 * size_of::<((u64, u64), (PathBuf, u64))>() + path.as_os_str().len();
+            if self.size > LINKS_SIZE_MAX {
+                return Err(io::Error::other(format!("more than {} files have several names", self.known.len())));
+            }
+            self.known.insert((file.st_dev, file.st_ino), (path.to_owned(), copy));
+        }
+        Ok(())
+    }
+}
+
 impl Pass<'_> {
     /// The folder must exist in the target. One that `is_new` there may have the inode of a removed copy.
     fn folder(&mut self, entry: Entry<'_>, depth: usize, is_new: bool) -> io::Result<()> {
-        if depth > DEPTH_MAX {
-            return Err(io::Error::other(format!("directories are nested more than {DEPTH_MAX} levels deep")));
-        }
+        check_depth(depth)?;
         let from = open(entry.from, entry.name, FOLDER)?;
         let to = open(entry.to, entry.name, FOLDER)?;
         let (stat, copy) = (rustix::fs::fstat(&from)?, rustix::fs::fstat(&to)?.st_ino);
@@ -185,16 +212,13 @@ impl Pass<'_> {
         visit: &mut dyn FnMut(&mut Self, &CStr) -> io::Result<()>,
     ) -> io::Result<()> {
         let length = self.path.iter().count();
-        for listed in Dir::read_from(folder)? {
-            let listed = listed?;
-            let name = listed.file_name();
-            if !matches!(name.to_bytes(), b"." | b"..") {
-                self.path.push(OsStr::from_bytes(name.to_bytes()));
-                (self.meter)(self.progress)?;
-                visit(self, name)?;
-                // After an error that `visit` has ignored, the path is longer.
-                while self.path.iter().count() > length && self.path.pop() {}
-            }
+        for name in names(folder)? {
+            let name = name?;
+            self.path.push(OsStr::from_bytes(name.to_bytes()));
+            (self.meter)(self.progress)?;
+            visit(self, &name)?;
+            // After an error that `visit` has ignored, the path is longer.
+            while self.path.iter().count() > length && self.path.pop() {}
         }
         Ok(())
     }
@@ -212,10 +236,10 @@ impl Pass<'_> {
             }
             return self.folder(entry, depth + 1, is_new);
         }
-        if let Some((first, copy)) = self.links.get(&(stat.st_dev, stat.st_ino)) {
+        if let Some((first, copy)) = self.links.first(&stat) {
             if old.is_none_or(|old| old.st_ino != *copy) {
                 remove(to, name)?;
-                link(self.root, first, entry)?;
+                link(self.root, first, to, name)?;
             }
             return Ok(());
         }
@@ -231,28 +255,13 @@ impl Pass<'_> {
         }
         let copy = old.ok_or(Errno::NOENT)?.st_ino;
         self.settled.insert(&stat, copy);
-        if stat.st_nlink > 1 {
-            self.links_size += 2 * size_of::<((u64, u64), (PathBuf, u64))>() + self.path.as_os_str().len();
-            if self.links_size > LINKS_SIZE_MAX {
-                return Err(io::Error::other(format!("more than {} files have several names", self.links.len())));
-            }
-            self.links.insert((stat.st_dev, stat.st_ino), (self.path.clone(), copy));
-        }
-        Ok(())
+        self.links.insert(&stat, &self.path, copy)
     }
 
     fn content(&mut self, Entry { from, to, name }: Entry<'_>, stat: &Stat) -> io::Result<()> {
         match kind(stat) {
             FileType::RegularFile => {
-                // Opening a device that has taken the name could have effects.
-                let place = open(from, name, OFlags::PATH | OFlags::CLOEXEC)?;
-                let found = rustix::fs::fstat(&place)?;
-                if (kind(&found), found.st_dev, found.st_ino) != (kind(stat), stat.st_dev, stat.st_ino) {
-                    return Err(Errno::STALE.into());
-                }
-                // A lease must not block this, since its holder may be frozen.
-                let flags = OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
-                let source = File::from(rustix::fs::openat(CWD, by_descriptor(&place), flags, Mode::empty())?);
+                let source = open_source(from, name, stat)?;
                 let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NOATIME | OFlags::CLOEXEC;
                 let target = File::from(rustix::fs::openat(to, name, flags, Mode::RUSR | Mode::WUSR)?);
                 let size = u64::try_from(stat.st_size).unwrap_or_default();
@@ -262,6 +271,32 @@ impl Pass<'_> {
             other => Ok(rustix::fs::mknodat(to, name, other, Mode::empty(), stat.st_rdev)?),
         }
     }
+}
+
+/// Opens the regular file that `stat` describes.
+fn open_source(folder: &OwnedFd, name: &CStr, stat: &Stat) -> io::Result<File> {
+    // Opening a device that has taken the name could have effects.
+    let place = open(folder, name, OFlags::PATH | OFlags::CLOEXEC)?;
+    let found = rustix::fs::fstat(&place)?;
+    if (kind(&found), found.st_dev, found.st_ino) != (kind(stat), stat.st_dev, stat.st_ino) {
+        return Err(Errno::STALE.into());
+    }
+    // A lease must not block this, since its holder may be frozen.
+    let flags = OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
+    Ok(File::from(rustix::fs::openat(CWD, by_descriptor(&place), flags, Mode::empty())?))
+}
+
+fn check_depth(depth: usize) -> io::Result<()> {
+    if depth > DEPTH_MAX {
+        return Err(io::Error::other(format!("directories are nested more than {DEPTH_MAX} levels deep")));
+    }
+    Ok(())
+}
+
+/// The names in a folder, without its own and its parent's.
+fn names(folder: &OwnedFd) -> io::Result<impl Iterator<Item = io::Result<CString>> + use<>> {
+    let all = Dir::read_from(folder)?.map(|listed| Ok(listed?.file_name().to_owned()));
+    Ok(all.filter(|name| !name.as_ref().is_ok_and(|name| matches!(name.to_bytes(), b"." | b".."))))
 }
 
 /// Whether a change of the source explains the error. The entry is then left to the next pass.
@@ -296,13 +331,13 @@ fn remove(folder: &OwnedFd, name: &CStr) -> io::Result<()> {
 }
 
 /// `first` may be longer than `PATH_MAX`, and a listing that changes may have had its folders replaced by links.
-fn link(root: &OwnedFd, first: &Path, entry: Entry<'_>) -> io::Result<()> {
+fn link(root: &OwnedFd, first: &Path, to: &OwnedFd, link: &CStr) -> io::Result<()> {
     let (mut folder, mut parts) = (root.try_clone()?, first.iter());
     let name = parts.next_back().unwrap_or_default();
     for part in parts {
         folder = rustix::fs::openat(&folder, part, FOLDER | OFlags::NOFOLLOW, Mode::empty())?;
     }
-    Ok(rustix::fs::linkat(&folder, name, entry.to, entry.name, AtFlags::empty())?)
+    Ok(rustix::fs::linkat(&folder, name, to, link, AtFlags::empty())?)
 }
 
 fn by_descriptor(file: &OwnedFd) -> PathBuf {

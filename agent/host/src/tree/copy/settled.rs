@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::fs::Stat;
 
 /// Seconds. Some file systems store whole ones.
-const MARGIN: i64 = 2;
+pub(super) const MARGIN: i64 = 2;
 /// Further files are compared in every pass. Each of the two sets then has 18 MiB.
 const FILES_MAX: usize = 1_800_000;
 /// The magic numbers of those whose sync makes the next write through a mapping set the time: ext4, XFS, Btrfs and F2FS.

@@ -204,3 +204,103 @@ fn a_folder_whose_copy_gets_its_former_inode_still_gets_its_attributes() {
     fs::rename(trees.source.join("old"), trees.source.join("new")).unwrap();
     trees.finish(copier);
 }
+
+impl Trees {
+    /// Sends one pass, and returns its length.
+    fn send(&self, sender: &mut Sender, is_live: bool) -> usize {
+        let mut stream = Vec::new();
+        sender.pass(is_live, &mut stream, &mut |_| Ok(())).unwrap();
+        receive(&self.target, &mut &stream[..], &mut |_| Ok(())).unwrap();
+        stream.len()
+    }
+
+    fn digests(&self) -> [u128; 2] {
+        [&self.source, &self.target].map(|folder| digest(folder, &mut |_| Ok(())).unwrap())
+    }
+}
+
+#[test]
+fn any_changes_during_and_after_live_passes_end_in_an_equal_copy_on_another_machine() {
+    let run = |seed: u64| {
+        let (trees, mut random) = (Trees::new(), StdRng::seed_from_u64(seed));
+        let outside = trees.source.with_file_name("outside");
+        fs::create_dir(&outside).unwrap();
+        let before = describe(&outside);
+        let mut changes = |count| (0..count).for_each(|_| drop(change(&trees.source, &outside, &mut random)));
+        changes(400);
+        std::thread::sleep(Duration::from_secs(2));
+        let (mut sender, is_done) = (Sender::new(&trees.source).unwrap(), AtomicBool::new(false));
+        trees.send(&mut sender, true);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                changes(seed * seed * 20);
+                is_done.store(true, Ordering::Relaxed);
+            });
+            while !is_done.load(Ordering::Relaxed) {
+                trees.send(&mut sender, true);
+            }
+        });
+        changes(20);
+        trees.send(&mut sender, false);
+        assert_eq!(describe(&trees.target), describe(&trees.source));
+        assert_eq!(describe(&outside), before);
+        let [sent, received] = trees.digests();
+        assert_eq!(sent, received);
+        fs::write(trees.target.join("extra"), "").unwrap();
+        assert_ne!(trees.digests()[1], sent);
+    };
+    std::thread::scope(|scope| (0..12).for_each(|seed| drop(scope.spawn(move || run(seed)))));
+}
+
+#[test]
+fn a_later_pass_sends_only_the_windows_that_differ_and_keeps_holes() {
+    let trees = Trees::new();
+    let file = File::create(trees.source.join("large")).unwrap();
+    file.write_all_at(&vec![7; 6 << 20], 0).unwrap();
+    file.write_all_at(b"far", 1 << 30).unwrap();
+    let mut sender = Sender::new(&trees.source).unwrap();
+    assert!((6 << 20..7 << 20).contains(&trees.send(&mut sender, true)));
+    file.write_all_at(b"changed", 100).unwrap();
+    rustix::fs::fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 2 << 20, 2 << 20).unwrap();
+    file.set_len((5 << 20) + 5).unwrap();
+    assert!(trees.send(&mut sender, false) < (1 << 20) + 4096);
+    assert_eq!(describe(&trees.target), describe(&trees.source));
+    assert!(fs::metadata(trees.target.join("large")).unwrap().blocks() < 4 << 11);
+}
+
+#[test]
+fn a_damaged_or_escaping_stream_is_refused() {
+    let trees = Trees::new();
+    fs::write(trees.source.join("aa"), "content").unwrap();
+    let mut stream = Vec::new();
+    Sender::new(&trees.source).unwrap().pass(false, &mut stream, &mut |_| Ok(())).unwrap();
+    for (old, new, error) in
+        [("content", "CONTENT", "differs from its source"), ("aa", "..", "malformed"), ("aa", "/a", "malformed")]
+    {
+        let (mut stream, at) = (stream.clone(), stream.windows(old.len()).position(|it| it == old.as_bytes()).unwrap());
+        stream[at..at + old.len()].copy_from_slice(new.as_bytes());
+        let found = receive(&trees.target, &mut &stream[..], &mut |_| Ok(())).unwrap_err().to_string();
+        assert!(found.contains(error), "{found}");
+    }
+    assert!(receive(&trees.target, &mut &stream[..stream.len() - 1], &mut |_| Ok(())).is_err());
+}
+
+#[test]
+fn a_fingerprint_exists_only_for_a_quiet_folder_and_shows_a_change_that_keeps_size_and_time() {
+    let Trees { source, .. } = &Trees::new();
+    fs::create_dir(source.join("inner")).unwrap();
+    let write = |text| {
+        fs::write(source.join("inner/file"), text).unwrap();
+        File::open(source.join("inner/file")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    };
+    let take = || survey(source, false, &mut |_| Ok(())).unwrap();
+    write("one");
+    let fresh = take();
+    assert_eq!((fresh.files, fresh.fingerprint.is_some()), (1, fresh.quiet_seconds >= 2));
+    std::thread::sleep(Duration::from_secs(3));
+    let before = take().fingerprint.unwrap();
+    assert_eq!(take().fingerprint, Some(before));
+    write("two");
+    std::thread::sleep(Duration::from_secs(3));
+    assert_ne!(take().fingerprint.unwrap(), before);
+}
