@@ -520,7 +520,7 @@ fn make_context(
     let volumes = VolumeHost::new(api.clone(), config.volumes(), &instance.run_dir(), node.clone(), keys)
         .with_images(store)
         .with_views();
-    coracle_volumes::clones::remove_left(&volumes.pods_dir);
+    coracle_volumes::hidden::remove_left(&volumes.pods_dir);
     Arc::new(Context {
         config: config.clone(),
         cgroup_root: instance.scoped_name(),

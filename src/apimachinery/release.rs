@@ -37,12 +37,14 @@ pub struct Stamp {
     pub kubectl_digest: Option<String>,
     /// The digest of the default image of Helm Jobs.
     pub helm_digest: Option<String>,
+    /// The digest of the default image of restic Jobs.
+    pub restic_digest: Option<String>,
 }
 
 impl Default for Stamp {
     fn default() -> Self {
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        Self { version, url: None, public_key: None, kubectl_digest: None, helm_digest: None }
+        Self { version, url: None, public_key: None, kubectl_digest: None, helm_digest: None, restic_digest: None }
     }
 }
 

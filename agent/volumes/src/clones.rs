@@ -4,8 +4,7 @@
 //! its request until the copy is made, and then commits it. A copy that it has stopped requesting is removed.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,14 +15,13 @@ use coracle_tasks::Task;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::consistent_copy::{Failure, Node, Order};
+use super::VolumeError;
+use super::consistent_copy::{Failure, Node, Order, sync};
+use super::hidden::Hidden;
 use super::host::VolumeHost;
 use super::local_path::{self, Place};
 use super::pauses::Users;
-use super::{VolumeError, remove_folder};
 
-/// Beside the pods' folders: a link to each hidden folder, by which the next agent removes it.
-const RECORDS: &str = "copies";
 /// On the folder of a clone: the name of its volume.
 const MARK: &str = "trusted.coracle.clone";
 /// Copies at once, of different namespaces.
@@ -97,7 +95,7 @@ pub enum Response {
 /// The query is invalid, the folder exists, or the copy has failed.
 pub async fn request(host: &VolumeHost, node: Node, query: &Query) -> Result<Response, VolumeError> {
     let text = |key| query.get(key).unwrap_or_default().to_owned();
-    let users = Users { namespace: text("namespace"), claim: text("claim"), uids: Vec::new() };
+    let users = Users { namespace: text("namespace"), claims: vec![text("claim")], uids: Vec::new() };
     let state = State { phase: Phase::Copying { percent: 0 }, requested: Instant::now(), is_cancelled: false };
     let (place, bytes) = (local_path::locate(host, "custom", query)?, local_path::requested_bytes(query)?.get());
     let source = super::k3s_paths::resolve(host, text("source"))?.into();
@@ -111,15 +109,13 @@ pub fn cancel(host: &VolumeHost, query: &Query) {
     host.clones.cancel(query.get("volume").unwrap_or_default());
 }
 
-/// Removes, in the background, the copies that an earlier agent left.
-pub fn remove_left(pods_dir: &Path) {
-    let records = fs::read_dir(pods_dir.with_file_name(RECORDS)).into_iter().flatten().flatten();
-    for record in records.map(|entry| entry.path()) {
-        drop(coracle_tasks::spawn_blocking(move || discard(&record)));
-    }
-}
-
 impl Clones {
+    /// Ends those that are not being committed, and returns whether any is left.
+    pub fn discard(&self) -> bool {
+        let jobs = self.0.lock();
+        jobs.values().filter(|job| job.is_running()).map(|job| job.state.lock().is_cancelled = true).count() > 0
+    }
+
     fn cancel(&self, volume: &str) {
         self.0.lock().values().filter(|job| job.volume == volume).for_each(|job| job.state.lock().is_cancelled = true);
     }
@@ -211,12 +207,8 @@ impl Job {
     }
 
     fn run(&self, node: &Node) {
-        let (begun, name) = (Instant::now(), format!(".copy-{:016x}", rand::random::<u64>()));
-        let record = node.pods_dir.with_file_name(RECORDS).join(&name);
-        let result =
-            Task::BlockingWork.contain(&self.place.folder, || self.fill(node, &record, &self.place.base.join(name)));
-        // Before the next copy, which needs the room.
-        discard(&record);
+        let begun = Instant::now();
+        let result = Task::BlockingWork.contain(&self.place.folder, || self.fill(node));
         let delay = if matches!(result, Some(Err(Failure::Cancelled))) {
             Duration::ZERO
         } else {
@@ -230,25 +222,19 @@ impl Job {
         };
     }
 
-    fn fill(&self, node: &Node, record: &Path, hidden: &Path) -> Result<Phase, Failure> {
-        let (target, records) = (hidden.join("data"), record.with_file_name(""));
-        fs::create_dir_all(&records)
-            .and_then(|()| symlink(hidden, record))
-            .and_then(|()| File::open(&records)?.sync_all())
-            .map_err(VolumeError::io("create", record))?;
-        self.place.make_base()?;
-        DirBuilder::new().recursive(true).mode(0o700).create(&target).map_err(VolumeError::io("create", &target))?;
-        let limited =
-            project_quota::set_limit(&target, self.bytes).map_err(VolumeError::io("set the quota of", &target))?;
+    fn fill(&self, node: &Node) -> Result<Phase, Failure> {
+        let hidden = Hidden::create(&node.pods_dir, &self.place, self.bytes)?;
+        let (target, limited) = (hidden.data.as_path(), hidden.is_limited);
         // Without extended attributes, the folder's name must do.
-        let _ = rustix::fs::lsetxattr(&target, MARK, self.volume.as_bytes(), rustix::fs::XattrFlags::empty());
+        let _ = rustix::fs::lsetxattr(target, MARK, self.volume.as_bytes(), rustix::fs::XattrFlags::empty());
         let report = |percent| {
             let mut state = self.state.lock();
             state.phase = Phase::Copying { percent };
             state.is_wanted()
         };
-        let pause =
-            Order { node, source: &self.source, target: &target, users: self.users.clone(), report: &report }.run()?;
+        let pairs = [(self.source.as_path(), target)];
+        let pause = Order { node, pairs: &pairs, users: self.users.clone(), prepare: None, report: &report }.run()?;
+        sync(target)?;
         self.state.lock().phase = Phase::Copied;
         while matches!(self.state.lock().phase, Phase::Copied) {
             if !self.is_remembered() {
@@ -258,19 +244,9 @@ impl Job {
         }
         let path = self.place.make_parent()?;
         // It replaces an empty folder, and nothing else.
-        fs::rename(&target, &path).map_err(VolumeError::io("create", &path))?;
+        fs::rename(target, &path).map_err(VolumeError::io("create", &path))?;
         self.place.sync()?;
         Ok(Phase::Committed { limited, pause })
-    }
-}
-
-/// Removes the hidden folder of a record, and then the record.
-fn discard(record: &Path) {
-    let Ok(hidden) = fs::read_link(record) else { return };
-    let cleared =
-        project_quota::clear_limit(&hidden.join("data")).map_err(VolumeError::io("clear the quota of", &hidden));
-    if let Err(error) = remove_folder(&hidden).and(cleared).and_then(|()| remove_folder(record)) {
-        tracing::warn!(%error, "failed to remove an unfinished copy of a volume");
     }
 }
 

@@ -1,13 +1,15 @@
-//! Copies a folder that pods write to, so that the copy is what a crash at one moment would have left.
+//! Copies folders that pods write to, so that the copy is what a crash at one moment would have left.
 //!
 //! Passes ahead copy while the pods run. The last pass, with the pods frozen, reads only what has changed since. All of it blocks.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_host::tree::{self, Copier, CopyError, Progress};
 use coracle_runtime::Runtime;
 
@@ -64,23 +66,23 @@ pub enum Failure {
     Cancelled,
 }
 
-/// One copy.
+/// One copy, of one moment for all its folders.
 pub(crate) struct Order<'a> {
     pub node: &'a Node,
-    pub source: &'a Path,
-    /// An empty folder. Its parent is on the same disk, and has no quota.
-    pub target: &'a Path,
-    /// The claim of the source; its pods are looked up.
+    /// Each source, and the empty folder for its copy. The parent of that is on the same disk, and has no quota.
+    pub pairs: &'a [(&'a Path, &'a Path)],
+    /// The claims of the sources; their pods are looked up.
     pub users: Users,
+    /// Runs once, when most is copied and the pods still run.
+    pub prepare: Option<&'a dyn Fn() -> Result<(), Failure>>,
     /// Gets the percentage that is done, and returns whether to continue.
     pub report: &'a dyn Fn(u8) -> bool,
 }
 
-/// Watches one pass.
-struct Meter<'a> {
-    order: &'a Order<'a>,
-    /// Of the source, in the pass that copies all of it.
-    total: Option<Progress>,
+/// Keeps one pass from filling the disk of its target, or its cache.
+pub(crate) struct Pace<'a> {
+    node: &'a Node,
+    target: &'a Path,
     /// Where the room was checked last.
     checked: Option<Progress>,
     synced: u64,
@@ -88,32 +90,57 @@ struct Meter<'a> {
     waited: Duration,
 }
 
+impl Node {
+    /// Fails unless `bytes` more fit above the eviction threshold of the disk that has the target's parent.
+    pub(crate) fn check_room(&self, target: &Path, bytes: u64) -> Result<(), Failure> {
+        let disk = usage::of_file_system(&target.with_file_name(""))?;
+        let reserve = (self.reserve)(&disk);
+        for (needed, spare, unit, is_counted) in [
+            (
+                bytes.saturating_add(2 * ROOM_STEP.0) >> 20,
+                disk.available_bytes.saturating_sub(reserve.0) >> 20,
+                "MiB",
+                disk.capacity_bytes > 0,
+            ),
+            (2 * ROOM_STEP.1, disk.inodes_free.saturating_sub(reserve.1), "inodes", disk.inodes > 0),
+        ] {
+            if is_counted && spare < needed {
+                return Err(Failure::NoRoom { needed, spare, unit });
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Order<'_> {
-    /// Returns how long the pods were paused. The copy is durable then.
+    /// Returns how long the pods were paused. The copy is not synced.
     pub fn run(&self) -> Result<Duration, Failure> {
-        let mut copier = Copier::new(self.source, self.target).map_err(VolumeError::io("open", self.source))?;
-        let mut total = Some(size(self.source));
+        let open =
+            |(source, target): &(&Path, &Path)| Copier::new(source, target).map_err(VolumeError::io("open", source));
+        let mut copiers = self.pairs.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+        let mut totals = Some(self.pairs.iter().map(|(source, _)| size(source)).collect());
+        if let Some(prepare) = self.prepare {
+            self.pass_ahead(&mut copiers, totals.take()).and_then(|_| prepare())?;
+        }
         for attempt in 0..ATTEMPTS {
             if attempt > 0 {
                 self.await_calm()?;
             }
-            let expected = self.copy_ahead(&mut copier, &mut total)?;
-            match self.finish(&mut copier, expected) {
+            let expected = self.copy_ahead(&mut copiers, &mut totals)?;
+            match self.finish(&mut copiers, expected) {
                 Err(Failure::Interrupted) => {}
-                result => return result.and_then(|pause| self.sync().map(|()| pause)),
+                result => return result,
             }
         }
         Err(Failure::Interrupted)
     }
 
-    /// Waits while a pod of the volume starts or stops, which may include an image pull or a grace period.
+    /// Waits while a pod of the volumes starts or stops, which may include an image pull or a grace period.
     fn await_calm(&self) -> Result<(), Failure> {
         let begun = Instant::now();
         loop {
             std::thread::sleep(PASS_INTERVAL);
-            if !(self.report)(99) {
-                return Err(Failure::Cancelled);
-            }
+            self.report(99)?;
             if begun.elapsed() > CALM_TIMEOUT || !self.node.pauses.is_busy(&self.current_users()) {
                 return Ok(());
             }
@@ -121,17 +148,14 @@ impl Order<'_> {
     }
 
     /// Returns how long the latest pass took.
-    fn copy_ahead(&self, copier: &mut Copier, total: &mut Option<Progress>) -> Result<Duration, Failure> {
+    fn copy_ahead(&self, copiers: &mut [Copier], totals: &mut Option<Vec<Progress>>) -> Result<Duration, Failure> {
         let mut took = Duration::ZERO;
         for pass in 1..=PASSES_MAX {
-            copier.settle().map_err(VolumeError::io("sync", self.source))?;
-            let (mut meter, begun) = (Meter::new(self, total.take()), Instant::now());
-            metered(
-                |check| copier.copy_ahead(check),
-                |progress| meter.check(progress).and_then(|()| meter.pace(progress)),
-            )?;
-            took = begun.elapsed().saturating_sub(meter.waited);
-            if took < PAUSE_AIM || pass == PASSES_MAX || self.uids().is_empty() {
+            let begun = Instant::now();
+            let before = std::mem::replace(&mut took, self.pass_ahead(copiers, totals.take())?);
+            // What still takes as long is the listing of unchanged files, or files that never rest.
+            let has_converged = pass > 2 && took > before * 3 / 4;
+            if took < PAUSE_AIM || has_converged || pass == PASSES_MAX || self.uids().is_empty() {
                 break;
             }
             std::thread::sleep(PASS_INTERVAL.saturating_sub(begun.elapsed()));
@@ -139,7 +163,29 @@ impl Order<'_> {
         Ok(took)
     }
 
-    fn finish(&self, copier: &mut Copier, expected: Duration) -> Result<Duration, Failure> {
+    /// Returns how long it took without syncs. Only the first pass has `totals`, since only it copies everything.
+    fn pass_ahead(&self, copiers: &mut [Copier], totals: Option<Vec<Progress>>) -> Result<Duration, Failure> {
+        let work = |of: &Progress| of.read.saturating_add(of.entries * ENTRY_WEIGHT);
+        let (totals, mut took) = (totals.unwrap_or_default(), Duration::ZERO);
+        let all: u64 = totals.iter().map(work).sum();
+        for (at, (copier, (source, target))) in copiers.iter_mut().zip(self.pairs).enumerate() {
+            copier.settle().map_err(VolumeError::io("sync", source))?;
+            let (mut pace, begun) = (Pace::new(self.node, target), Instant::now());
+            let done: u64 = totals.iter().take(at).map(work).sum();
+            let check = |progress: Progress| {
+                self.report((done + work(&progress)).saturating_mul(100).checked_div(all).unwrap_or(99))?;
+                // Reflinks need no room. Without them, the disk is not filled just to find that out.
+                let total = totals.get(at).filter(|_| progress.written > 0);
+                pace.check_room(progress, total.map_or(0, |total| total.read.saturating_sub(progress.read)))?;
+                pace.sync_in_steps(progress)
+            };
+            metered(|check| copier.copy_ahead(check), check)?;
+            took += begun.elapsed().saturating_sub(pace.waited);
+        }
+        Ok(took)
+    }
+
+    fn finish(&self, copiers: &mut [Copier], expected: Duration) -> Result<Duration, Failure> {
         let users = self.current_users();
         let uids = users.uids.clone();
         let is_used = !uids.is_empty();
@@ -156,15 +202,22 @@ impl Order<'_> {
         let frozen = is_used.then(|| self.node.runtime.pause_pods(&uids, PAUSE_MAX)).transpose();
         let mut frozen = frozen.map_err(|error| check_pause().err().unwrap_or(Failure::Freeze(error)))?;
         pause.arm(frozen.as_mut().and_then(|frozen| frozen.take_switch()));
-        let mut meter = Meter::new(self, None);
-        let copied =
-            metered(|check| copier.finish(check), |progress| check_pause().and_then(|()| meter.check(progress)));
+        let copied = copiers.iter_mut().zip(self.pairs).try_for_each(|(copier, (_, target))| {
+            let mut pace = Pace::new(self.node, target);
+            let check =
+                |progress| check_pause().and_then(|()| self.report(99)).and_then(|()| pace.check_room(progress, 0));
+            metered(|check| copier.finish(check), check).map(drop)
+        });
         // First, since pods that run again cause other errors.
         check_pause()?;
         if frozen.as_ref().is_some_and(|frozen| !frozen.is_intact()) || self.uids() != uids {
             return Err(Failure::Interrupted);
         }
-        copied.map(|_| if is_used { begun.elapsed() } else { Duration::ZERO })
+        copied.map(|()| if is_used { begun.elapsed() } else { Duration::ZERO })
+    }
+
+    fn report(&self, percent: u64) -> Result<(), Failure> {
+        if (self.report)(u8::try_from(percent.min(99)).unwrap_or_default()) { Ok(()) } else { Err(Failure::Cancelled) }
     }
 
     fn current_users(&self) -> Users {
@@ -172,26 +225,18 @@ impl Order<'_> {
     }
 
     fn uids(&self) -> Vec<String> {
-        local_path::users(&self.node.pods_dir, self.source)
-    }
-
-    fn sync(&self) -> Result<(), Failure> {
-        let synced = File::open(self.target).and_then(|folder| Ok(nix::unistd::syncfs(folder)?));
-        Ok(synced.map_err(VolumeError::io("sync", self.target))?)
+        let all = self.pairs.iter().flat_map(|(source, _)| local_path::users(&self.node.pods_dir, source));
+        all.gather::<BTreeSet<_>>().into_iter().collect()
     }
 }
 
-impl<'a> Meter<'a> {
-    fn new(order: &'a Order<'a>, total: Option<Progress>) -> Self {
-        Self { order, total, checked: None, synced: 0, waited: Duration::ZERO }
+impl<'a> Pace<'a> {
+    pub fn new(node: &'a Node, target: &'a Path) -> Self {
+        Self { node, target, checked: None, synced: 0, waited: Duration::ZERO }
     }
 
-    fn check(&mut self, progress: Progress) -> Result<(), Failure> {
-        let work = |of: Progress| of.read.saturating_add(of.entries * ENTRY_WEIGHT);
-        let percent = self.total.map_or(99, |total| (work(progress).saturating_mul(100) / work(total).max(1)).min(99));
-        if !(self.order.report)(u8::try_from(percent).unwrap_or_default()) {
-            return Err(Failure::Cancelled);
-        }
+    /// `rest`: the bytes that are still to be written.
+    pub fn check_room(&mut self, progress: Progress, rest: u64) -> Result<(), Failure> {
         let is_near = |last: Progress| {
             progress.written - last.written < ROOM_STEP.0
                 && progress.entries - last.entries < ROOM_STEP.1
@@ -201,35 +246,22 @@ impl<'a> Meter<'a> {
             return Ok(());
         }
         self.checked = Some(progress);
-        let disk = usage::of_file_system(&self.order.target.with_file_name(""))?;
-        let (bytes, inodes) = (self.order.node.reserve)(&disk);
-        // Reflinks need no room. Without them, the disk is not filled just to find that out.
-        let rest =
-            self.total.filter(|_| progress.written > 0).map_or(0, |total| total.read.saturating_sub(progress.read));
-        for (needed, spare, unit, is_counted) in [
-            (
-                (rest + 2 * ROOM_STEP.0) >> 20,
-                disk.available_bytes.saturating_sub(bytes) >> 20,
-                "MiB",
-                disk.capacity_bytes > 0,
-            ),
-            (2 * ROOM_STEP.1, disk.inodes_free.saturating_sub(inodes), "inodes", disk.inodes > 0),
-        ] {
-            if is_counted && spare < needed {
-                return Err(Failure::NoRoom { needed, spare, unit });
-            }
-        }
-        Ok(())
+        self.node.check_room(self.target, rest)
     }
 
-    fn pace(&mut self, progress: Progress) -> Result<(), Failure> {
+    pub fn sync_in_steps(&mut self, progress: Progress) -> Result<(), Failure> {
         if progress.written - self.synced >= SYNC_STEP {
             let begun = Instant::now();
-            self.order.sync()?;
+            sync(self.target)?;
             (self.synced, self.waited) = (progress.written, self.waited + begun.elapsed());
         }
         Ok(())
     }
+}
+
+/// Makes a copy durable.
+pub(crate) fn sync(folder: &Path) -> Result<(), VolumeError> {
+    File::open(folder).and_then(|folder| Ok(nix::unistd::syncfs(folder)?)).map_err(VolumeError::io("sync", folder))
 }
 
 /// An estimate of the work to copy a folder. A file with several names is read once.
@@ -247,10 +279,10 @@ fn size(folder: &Path) -> Progress {
 }
 
 /// Runs a pass with a check that has its own errors.
-fn metered(
-    pass: impl FnOnce(&mut dyn FnMut(Progress) -> io::Result<()>) -> Result<Progress, CopyError>,
+pub(crate) fn metered<T>(
+    pass: impl FnOnce(&mut dyn FnMut(Progress) -> io::Result<()>) -> Result<T, CopyError>,
     mut check: impl FnMut(Progress) -> Result<(), Failure>,
-) -> Result<Progress, Failure> {
+) -> Result<T, Failure> {
     let result = pass(&mut |progress| check(progress).map_err(io::Error::other));
     result.map_err(|CopyError { path, source }| {
         source.downcast().unwrap_or_else(|source| CopyError { path, source }.into())
@@ -284,8 +316,8 @@ mod tests {
             };
             let order = Order {
                 node: &node,
-                source: &source,
-                target: target.path(),
+                pairs: &[(&source, target.path())],
+                prepare: None,
                 users: Users::default(),
                 report: &|_| is_wanted,
             };

@@ -29,6 +29,9 @@ use super::{Mounted, Usage, VolumeError, pod_volumes, views};
 use crate::memory_share::MemoryShares;
 use crate::reads::{self, Reads};
 
+/// How long an eviction waits for copies to be removed.
+const DISCARD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
+
 /// One lock per pod, for as long as somebody holds or awaits it.
 type Locks = parking_lot::Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>;
 
@@ -58,6 +61,7 @@ pub struct VolumeHost {
     /// Pauses of pods for copies of their volumes.
     pub pauses: Pauses,
     pub(crate) clones: Clones,
+    pub(crate) workspaces: crate::workspace::Workspaces,
     pub(crate) has_views: bool,
     locks: Arc<Locks>,
     pub(crate) memory_shares: MemoryShares,
@@ -118,6 +122,7 @@ impl VolumeHost {
             images: None,
             pauses: Pauses::default(),
             clones: Clones::default(),
+            workspaces: Default::default(),
             has_views: false,
             locks: Arc::default(),
             memory_shares: MemoryShares::default(),
@@ -202,6 +207,14 @@ impl VolumeHost {
             Ok(records.filter_map(|(name, record)| Some((name, record.volume().usage().ok()?))).collect())
         };
         self.exclusively(&name, work).await.unwrap_or_default()
+    }
+
+    /// Frees the room of unfinished copies of volumes, so that none causes an eviction.
+    pub async fn discard_copies(&self) {
+        let deadline = std::time::Instant::now() + DISCARD_TIMEOUT;
+        while (self.workspaces.discard() | self.clones.discard()) && std::time::Instant::now() < deadline {
+            tokio::time::sleep(DISCARD_TIMEOUT / 300).await;
+        }
     }
 
     /// The lock of a pod, or of whatever else has this name.

@@ -22,6 +22,8 @@
 //! | [`persistent`] | from a claim to its volume |
 //! | [`local_path`] | folders of the storage class `local-path`, made and removed for its provisioner |
 //! | [`clones`] | such folders that begin as a copy of another |
+//! | [`workspace`] | their backups, restores and moves |
+//! | [`hidden`] | the folders in which copies grow |
 //! | [`consistent_copy`], [`pauses`] | the copy of a folder in use, and the pause of its pods |
 //! | [`payload`] | the files of a projection, computed purely |
 //! | [`atomic_writer`] | files that change all at once, behind the `..data` link |
@@ -48,6 +50,7 @@ pub mod csi;
 pub mod dra;
 pub mod empty_dir;
 pub mod env_file;
+pub mod hidden;
 pub mod host;
 pub mod host_path;
 pub mod image;
@@ -73,6 +76,7 @@ pub mod subpath;
 pub mod token;
 pub mod usage;
 mod views;
+pub mod workspace;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -10,6 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::ordering::Gather;
+use coracle_apimachinery::volume::LIVE_PREFIX;
 use coracle_common::query::Query;
 use coracle_runtime::project_quota;
 use serde_json::{Value, json};
@@ -66,6 +67,18 @@ pub(crate) struct Place {
 }
 
 impl Place {
+    /// An empty `base` is the node's storage folder.
+    pub fn new(host: &VolumeHost, base: &str, folder: &str) -> Result<Self, VolumeError> {
+        let is_plain = |path: &str| path.split('/').all(|part| !["", ".", ".."].contains(&part));
+        if is_plain(folder) && (base.is_empty() || base.strip_prefix('/').is_some_and(is_plain)) {
+            let base = if base.is_empty() { host.storage_dir.clone() } else { base.into() };
+            return Ok(Self { is_in_storage: base == host.storage_dir, base, folder: folder.to_owned() });
+        }
+        Err(VolumeError::Invalid(format!(
+            "{folder:?} in {base:?}: expected a relative path in an absolute one, without dots"
+        )))
+    }
+
     /// A `pathPattern` may lead through another volume, whose links must not be followed.
     pub fn path(&self) -> Result<PathBuf, VolumeError> {
         let path = self.base.join(&self.folder);
@@ -108,14 +121,7 @@ pub(crate) fn locate(host: &VolumeHost, name: &str, query: &Query) -> Result<Pla
         return Ok(Place { base: host.storage_dir.clone(), folder: checked(name)?.to_owned(), is_in_storage: true });
     }
     let [base, folder] = ["base", "folder"].map(|key| query.get(key).unwrap_or_default());
-    let is_plain = |path: &str| path.split('/').all(|part| !["", ".", ".."].contains(&part));
-    if is_plain(folder) && (base.is_empty() || base.strip_prefix('/').is_some_and(is_plain)) {
-        let base = if base.is_empty() { host.storage_dir.clone() } else { base.into() };
-        return Ok(Place { is_in_storage: base == host.storage_dir, base, folder: folder.to_owned() });
-    }
-    Err(VolumeError::Invalid(format!(
-        "{folder:?} in {base:?}: expected a relative path in an absolute one, without dots"
-    )))
+    Place::new(host, base, folder)
 }
 
 /// Only names that the provisioner gives, so that no request leads out of the folder or to something else in it.
@@ -137,14 +143,20 @@ fn make(place: &Place) -> Result<PathBuf, VolumeError> {
     let mode = fs::symlink_metadata(&path).map_err(VolumeError::io("stat", &path))?.permissions().mode();
     // No permissions: it was not finished.
     if mode & 0o777 == 0 {
-        fs::set_permissions(&path, Permissions::from_mode(0o777)).map_err(VolumeError::io("chmod", &path))?;
+        share(&path)?;
     }
     place.sync().map(|()| path)
 }
 
+pub(crate) fn share(path: &Path) -> Result<(), VolumeError> {
+    fs::set_permissions(path, Permissions::from_mode(0o777)).map_err(VolumeError::io("chmod", path))
+}
+
 /// The sorted uids of the pods on this node that have the folder mounted: one may be gone from the API and still be stopping here.
+/// A backup's Job, which only reads, is none.
 pub(crate) fn users(pods: &Path, path: &Path) -> Vec<String> {
-    let found = record::load_all(pods).filter(|(.., record)| record.volume().mounted().path == path);
+    let found = record::load_all(pods)
+        .filter(|(_, name, record)| !name.starts_with(LIVE_PREFIX) && record.volume().mounted().path == path);
     found.map(|(uid, ..)| uid).gather::<BTreeSet<_>>().into_iter().collect()
 }
 

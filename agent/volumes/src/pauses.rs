@@ -25,12 +25,12 @@ struct State {
     pauses: VecDeque<Arc<Shared>>,
 }
 
-/// The pods of a volume.
+/// The pods of volumes.
 #[derive(Clone, Debug, Default)]
 pub struct Users {
     pub namespace: String,
-    pub claim: String,
-    /// Those that have it mounted.
+    pub claims: Vec<String>,
+    /// Those that have one mounted.
     pub uids: Vec<String>,
 }
 
@@ -56,7 +56,8 @@ pub struct Pause(Arc<Shared>);
 impl Users {
     fn include(&self, pod: &Pod) -> bool {
         self.uids.iter().any(|uid| uid == containers::uid(pod))
-            || (containers::namespace(pod) == self.namespace && claim_names(pod).any(|claim| claim == self.claim))
+            || (containers::namespace(pod) == self.namespace
+                && claim_names(pod).any(|claim| self.claims.contains(&claim)))
     }
 }
 
@@ -147,7 +148,7 @@ mod tests {
     #[test]
     fn only_the_pods_of_the_volume_delay_and_interrupt_its_pause() {
         let (pauses, before) = (Pauses::default(), Instant::now());
-        let users = Users { namespace: "shop".into(), claim: "data".into(), uids: vec!["mounted".into()] };
+        let users = Users { namespace: "shop".into(), claims: vec!["data".into()], uids: vec!["mounted".into()] };
         for (pod, is_user) in [
             (pod("other", "mounted", "shared"), true),
             (pod("shop", "new", "data"), true),

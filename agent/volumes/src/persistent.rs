@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::selector::{self, Labels};
+use coracle_apimachinery::volume::HELD_BY;
 use coracle_common::pod::containers;
 use k8s_openapi::api::core::v1::{
     NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
@@ -65,6 +66,9 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<(R
     let volume: PersistentVolume = reads.get(&PERSISTENT_VOLUMES.object("", &name)).await?;
     let mut spec = volume.spec.unwrap_or_default();
     let annotations = volume.metadata.annotations.unwrap_or_default();
+    if annotations.contains_key(HELD_BY) {
+        return Err(VolumeError::Invalid(format!("PV {name} is being restored or moved")));
+    }
     // As upstream, an invalid one does not keep the pod from starting.
     let group = annotations.get(GROUP_ANNOTATION).and_then(|value| {
         let group = value.parse::<u32>().ok();

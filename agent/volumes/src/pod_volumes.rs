@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use coracle_apimachinery::client::ApiError;
 use coracle_apimachinery::quantity;
 use coracle_apimachinery::resource::PodResources;
-use coracle_apimachinery::volume::claim_name;
+use coracle_apimachinery::volume::{LIVE_PREFIX, OPERATIONS_NAMESPACE, claim_name};
 use coracle_common::pod::containers;
 use coracle_common::pod::limits::Budget;
 use coracle_host::mounts;
@@ -201,7 +201,10 @@ impl PodVolumes {
         }
         if let Some(mut source) = volume.host_path.clone() {
             source.path = super::k3s_paths::resolve(host, source.path)?;
-            return Ok(Record::HostPath(HostPath { source, read_only: false, options: Vec::new() }));
+            // A link that replaces a directory while restic reads it must not lead to the Job's credentials.
+            let is_live = containers::namespace(pod) == OPERATIONS_NAMESPACE && volume.name.starts_with(LIVE_PREFIX);
+            let options = if is_live { vec!["nosymfollow".to_owned(), "nodev".to_owned()] } else { Vec::new() };
+            return Ok(Record::HostPath(HostPath { source, read_only: false, options }));
         }
         if let Some(source) = &volume.empty_dir {
             return empty_dir(host, pod, source, path("empty-dir")).map(Record::EmptyDir);

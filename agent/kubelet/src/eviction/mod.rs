@@ -169,7 +169,7 @@ impl EvictionManager {
         evicted
     }
 
-    /// Gets back what the node lacks: the files of ended containers first, then unused images, then one pod.
+    /// Gets back what the node lacks: temporary copies of volumes and the files of ended containers first, then unused images, then one pod.
     /// `is_forced`: even an empty disk would be below the threshold, which is how administrators test eviction.
     async fn reclaim(&self, shortage: &Shortage, is_forced: bool, grace: u64) -> Option<String> {
         let resource = shortage.signal.resource();
@@ -178,6 +178,7 @@ impl EvictionManager {
         self.context.recorder.node(node, EventType::Warning, "EvictionThresholdMet", message);
         let is_disk = matches!(resource, Resource::Disk | Resource::Inodes);
         if is_disk {
+            self.context.volumes.discard_copies().await;
             self.free_ended().await;
             if self.is_over(shortage).await {
                 return None;

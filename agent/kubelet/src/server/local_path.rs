@@ -3,13 +3,16 @@
 use std::sync::Arc;
 
 use coracle_common::query::Query;
+use coracle_volume_types::{PART_MAX, READ, WRITE};
 use coracle_volumes::consistent_copy::Node;
 use coracle_volumes::local_path::{provision, remove};
-use coracle_volumes::{Usage, clones};
+use coracle_volumes::{Usage, clones, workspace};
 use http::{Method, Response, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Incoming;
 use serde_json::json;
 
-use super::{Body, answer};
+use super::{Body, Refusal, answer};
 use crate::context::Context;
 use crate::eviction::signals::Signal;
 
@@ -43,6 +46,27 @@ pub async fn respond(context: &Context, method: &Method, name: &str, query: &Que
         }
     };
     answer(code, "application/json", body.to_string())
+}
+
+/// Serves the paths of [`coracle_volume_types`].
+///
+/// # Errors
+/// The body is invalid, or the workspace of a stream is gone.
+pub async fn work(context: &Context, name: &str, query: &Query, body: Incoming) -> Result<Response<Body>, Refusal> {
+    let body = Limited::new(body, PART_MAX).collect().await;
+    let body = body.map_err(|error| Refusal::bad_request(error.to_string()))?.to_bytes();
+    let (host, id) = (&context.volumes, query.get("workspace").unwrap_or_default());
+    let bytes = match name {
+        READ => workspace::read(host, id).await,
+        WRITE => workspace::write(host, id, body.into()).await.map(|()| Vec::new()),
+        _ => {
+            let request = serde_json::from_slice(&body).map_err(|error| Refusal::bad_request(error.to_string()))?;
+            let reply = workspace::request(host, copying_node(context), request).await;
+            return Ok(answer(StatusCode::OK, "application/json", json!(reply).to_string()));
+        }
+    };
+    let bytes = bytes.map_err(|error| Refusal(StatusCode::GONE, error.to_string()))?;
+    Ok(answer(StatusCode::OK, "application/octet-stream", bytes))
 }
 
 fn copying_node(context: &Context) -> Node {

@@ -51,6 +51,7 @@ use coracle_common::query::Query;
 use coracle_network::announce::Announcer;
 use coracle_network::diagnosis;
 use coracle_runtime::{ContainerFilter, ContainerState, ContainerStatus};
+use coracle_volume_types::{READ, WORK, WRITE};
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::combinators::BoxBody;
@@ -141,6 +142,9 @@ impl NodeService {
             ["pods"] => Ok(self.pods(|_| true)),
             ["runningpods"] => Ok(self.pods(super::status::has_running_container)),
             ["coracle", "keys", generation] => self.keys(generation),
+            ["coracle", "local-path", name @ (WORK | READ | WRITE)] if request.method() == Method::POST => {
+                Box::pin(local_path::work(&self.context, name, &query, request.into_body())).await
+            }
             ["coracle", "local-path", folder] => {
                 Ok(local_path::respond(&self.context, request.method(), folder, &query).await)
             }

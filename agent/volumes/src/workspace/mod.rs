@@ -1,0 +1,295 @@
+//! The node's part of backups, restores and moves: it serves the requests of [`coracle_volume_types`].
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | here | workspaces, their leases, and the dispatch of actions |
+//! | `stage`, `hooks` | the consistent copy for a backup, and the commands around it |
+//! | `transfer`, `pipe` | the passes of a move, and their way to and from the leader |
+//! | `exchange` | puts a folder in the place of a volume, and sets aside what was there |
+//!
+//! Each workspace has a thread, which removes it once it is closed and its actions have ended.
+
+mod exchange;
+mod hooks;
+mod pipe;
+mod stage;
+mod transfer;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::time::{Duration, Instant};
+
+use coracle_host::tree::{self, CopyError, Sender};
+use coracle_volume_types::{self as types, Action, Blank, FailureKind, LEASE, Reply, Request, Survey};
+use parking_lot::{Mutex, RwLock};
+
+use self::pipe::Pipe;
+use super::VolumeError;
+use super::consistent_copy::{Failure, Node};
+use super::hidden::Hidden;
+use super::host::VolumeHost;
+use super::local_path::{self, Place};
+
+/// A move has one for each of its volumes.
+const WORKSPACES_MAX: usize = 64;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Why an action has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum WorkError {
+    #[error(
+        "the node has discarded its copy, because its agent has restarted, its disk ran low or the leader was silent"
+    )]
+    Lost,
+    #[error("{path:?} is still in use by the pod with uid {uid}")]
+    InUse { path: PathBuf, uid: String },
+    #[error("{0}")]
+    Hook(String),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    #[error(transparent)]
+    Copy(#[from] Failure),
+}
+
+impl From<CopyError> for WorkError {
+    fn from(error: CopyError) -> Self {
+        Self::Copy(error.into())
+    }
+}
+
+/// The workspaces of this node, by name.
+#[derive(Clone, Default)]
+pub(crate) struct Workspaces(Arc<Mutex<BTreeMap<String, Arc<Workspace>>>>);
+
+struct Workspace {
+    /// Every action holds it for reading, so that the folders outlast the action.
+    folders: RwLock<Vec<(Place, Hidden)>>,
+    /// It takes room on the disk.
+    has_folders: bool,
+    renewed: Mutex<Instant>,
+    is_closed: AtomicBool,
+    percent: AtomicU8,
+    sender: Mutex<Option<Sender>>,
+    pipe: Pipe,
+}
+
+/// What the actions of one request work with.
+struct Work<'a> {
+    host: &'a VolumeHost,
+    node: &'a Node,
+    workspace: &'a Workspace,
+    folders: &'a [(Place, Hidden)],
+}
+
+/// Performs the request. It continues if its caller stops waiting, until the workspace is closed.
+pub async fn request(host: &VolumeHost, node: Node, request: Request) -> Reply {
+    let own = host.clone();
+    let result = match request.action {
+        // Without a thread, so that busy ones delay no lease.
+        Action::Renew => host.workspaces.renew(&request.workspace),
+        _ => blocking(move || own.workspaces.perform(&own, &node, request)).await,
+    };
+    result.unwrap_or_else(|error| {
+        let kind = match error {
+            WorkError::Lost => FailureKind::Lost,
+            WorkError::InUse { .. } => FailureKind::InUse,
+            WorkError::Hook(_) => FailureKind::Hook,
+            WorkError::Volume(_) | WorkError::Copy(_) => FailureKind::Other,
+        };
+        Reply::Failed { kind, message: error.to_string() }
+    })
+}
+
+/// See [`types::READ`].
+///
+/// # Errors
+/// The workspace is gone.
+pub async fn read(host: &VolumeHost, workspace: &str) -> Result<Vec<u8>, WorkError> {
+    let workspace = host.workspaces.get(workspace)?;
+    blocking(move || workspace.pipe.take(&|| workspace.check()).map_err(|_| WorkError::Lost)).await
+}
+
+/// See [`types::WRITE`].
+///
+/// # Errors
+/// The workspace is gone.
+pub async fn write(host: &VolumeHost, workspace: &str, part: Vec<u8>) -> Result<(), WorkError> {
+    let workspace = host.workspaces.get(workspace)?;
+    blocking(move || workspace.pipe.put(part, &|| workspace.check()).map_err(|_| WorkError::Lost)).await
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, WorkError> + Send + 'static,
+) -> Result<T, WorkError> {
+    let failed = |error| VolumeError::io("run", PathBuf::new())(io::Error::other(error));
+    coracle_tasks::spawn_blocking(work).await.map_err(failed)?
+}
+
+impl Workspaces {
+    /// Closes those that take room, and returns whether any is left.
+    pub fn discard(&self) -> bool {
+        let all = self.0.lock();
+        all.values().filter(|workspace| workspace.has_folders).map(|workspace| workspace.close()).count() > 0
+    }
+
+    fn get(&self, name: &str) -> Result<Arc<Workspace>, WorkError> {
+        self.0.lock().get(name).filter(|workspace| workspace.check().is_ok()).cloned().ok_or(WorkError::Lost)
+    }
+
+    fn renew(&self, name: &str) -> Result<Reply, WorkError> {
+        let workspace = self.get(name)?;
+        *workspace.renewed.lock() = Instant::now();
+        Ok(Reply::Progress { percent: workspace.percent.load(Ordering::Relaxed) })
+    }
+
+    fn perform(
+        &self,
+        host: &VolumeHost,
+        node: &Node,
+        Request { workspace, action }: Request,
+    ) -> Result<Reply, WorkError> {
+        let within = |action: &mut dyn FnMut(Work<'_>) -> Result<Reply, WorkError>| {
+            let workspace = self.get(&workspace)?;
+            let folders = workspace.folders.read();
+            workspace.check().map_err(|_| WorkError::Lost)?;
+            let result = action(Work { host, node, workspace: &workspace, folders: &folders });
+            result.map_err(|error| if workspace.check().is_err() { WorkError::Lost } else { error })
+        };
+        match &action {
+            Action::Open { blanks } => self.open(host, node, &workspace, blanks),
+            Action::Renew => self.renew(&workspace),
+            Action::Close => Ok(self.close(&workspace)),
+            Action::Survey { places } => within(&mut |work| {
+                let paths = places.iter().map(|place| existing(host, place));
+                paths.map(|path| work.survey(&path?)).collect::<Result<_, _>>().map(Reply::Surveyed)
+            }),
+            Action::Stage { namespace, claims, hooks } => within(&mut |work| work.stage(namespace, claims, hooks)),
+            Action::Send { place, is_last } => within(&mut |work| work.send(&existing(host, place)?, *is_last)),
+            Action::Share => {
+                within(&mut |work| local_path::share(&work.first()?.1.data).map(|()| Reply::Done).map_err(Into::into))
+            }
+            Action::Receive => within(&mut |work| work.receive()),
+            Action::Digest { place } => within(&mut |work| work.digest(place.as_ref())),
+            Action::Commit { aside } => within(&mut |work| {
+                let (place, hidden) = work.first()?;
+                exchange::put(node, &hidden.data, place, aside)
+            }),
+            Action::Revert { place, from, aside } => within(&mut |_| {
+                let place = locate(host, place)?;
+                exchange::put(node, &exchange::aside_path(&place, from)?, &place, aside)
+            }),
+            Action::Inspect { place } => found(&locate(host, place)?.path()?),
+            Action::SetAside { place, aside } => exchange::set_aside(node, &locate(host, place)?, aside),
+            Action::Release { place } => exchange::release(&locate(host, place)?),
+        }
+    }
+
+    fn open(&self, host: &VolumeHost, node: &Node, name: &str, blanks: &[Blank]) -> Result<Reply, WorkError> {
+        let (mut folders, mut places, mut paths) = (Vec::new(), Vec::new(), Vec::new());
+        for blank in blanks {
+            let place = locate(host, &blank.place)?;
+            let hidden = Hidden::create(&node.pods_dir, &place, blank.quota)?;
+            if blank.needed > 0 {
+                node.check_room(&hidden.data, blank.needed)?;
+            }
+            places.push(place.path()?.display().to_string());
+            paths.push(hidden.data.display().to_string());
+            folders.push((place, hidden));
+        }
+        let workspace = Arc::new(Workspace {
+            has_folders: !folders.is_empty(),
+            folders: RwLock::new(folders),
+            renewed: Mutex::new(Instant::now()),
+            is_closed: AtomicBool::new(false),
+            percent: AtomicU8::new(0),
+            sender: Mutex::new(None),
+            pipe: Pipe::default(),
+        });
+        let mut all = self.0.lock();
+        if all.len() >= WORKSPACES_MAX || all.contains_key(name) {
+            drop(all);
+            return Err(VolumeError::Invalid(format!(
+                "the node has {WORKSPACES_MAX} workspaces, or one named {name:?}"
+            ))
+            .into());
+        }
+        let (registry, own, key) = (self.clone(), workspace.clone(), name.to_owned());
+        let thread = std::thread::Builder::new().name("volume-work".into()).spawn(move || {
+            while own.check().is_ok() {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            own.close();
+            drop(std::mem::take(&mut *own.folders.write()));
+            registry.0.lock().remove(&key);
+        });
+        thread.map_err(VolumeError::io("start a thread for", name))?;
+        all.insert(name.to_owned(), workspace);
+        Ok(Reply::Opened { places, folders: paths })
+    }
+
+    /// Closes all whose names begin with `prefix`, and waits until their room is free and their hooks have run.
+    fn close(&self, prefix: &str) -> Reply {
+        let begun = Instant::now();
+        let close =
+            || self.0.lock().iter().filter(|(name, _)| name.starts_with(prefix)).map(|(_, it)| it.close()).count();
+        while close() > 0 && begun.elapsed() < LEASE {
+            std::thread::sleep(POLL_INTERVAL / 5);
+        }
+        Reply::Done
+    }
+}
+
+impl Workspace {
+    fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Fails once the workspace is closed or its lease has ended.
+    fn check(&self) -> io::Result<()> {
+        if self.renewed.lock().elapsed() > LEASE {
+            self.close();
+        }
+        if self.is_closed.load(Ordering::Relaxed) { Err(io::Error::other(WorkError::Lost)) } else { Ok(()) }
+    }
+}
+
+impl Work<'_> {
+    fn first(&self) -> Result<&(Place, Hidden), WorkError> {
+        self.folders.first().ok_or_else(|| VolumeError::Invalid("the workspace has no folder".to_owned()).into())
+    }
+
+    fn survey(&self, path: &Path) -> Result<Survey, WorkError> {
+        let is_used = !local_path::users(&self.node.pods_dir, path).is_empty();
+        let found = tree::survey(path, is_used, &mut |_| self.workspace.check());
+        let tree::Survey { files, bytes, fingerprint, quiet_seconds } = found.map_err(VolumeError::io("read", path))?;
+        Ok(Survey { files, bytes, fingerprint: fingerprint.map(|number| format!("{number:032x}")), quiet_seconds })
+    }
+}
+
+fn locate(host: &VolumeHost, types::Place { base, folder }: &types::Place) -> Result<Place, VolumeError> {
+    let path = super::k3s_paths::resolve(host, format!("{base}/{folder}"))?;
+    let base = path.strip_suffix(folder.as_str()).and_then(|base| base.strip_suffix('/')).unwrap_or(base);
+    Place::new(host, base, folder)
+}
+
+/// The path of a volume. A missing one must never pass for an empty one.
+fn existing(host: &VolumeHost, place: &types::Place) -> Result<PathBuf, VolumeError> {
+    let path = locate(host, place)?.path()?;
+    if path.is_dir() { Ok(path) } else { Err(VolumeError::Invalid(format!("the directory {path:?} is missing"))) }
+}
+
+fn found(path: &Path) -> Result<Reply, WorkError> {
+    // An error of the disk does not show that the data is gone.
+    let exists = path.try_exists().map_err(VolumeError::io("open", path))?;
+    Ok(Reply::Found { path: path.display().to_string(), exists })
+}
+
+fn require_unused(node: &Node, path: &Path) -> Result<(), WorkError> {
+    match local_path::users(&node.pods_dir, path).pop() {
+        Some(uid) => Err(WorkError::InUse { path: path.to_owned(), uid }),
+        None => Ok(()),
+    }
+}

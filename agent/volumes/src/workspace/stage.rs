@@ -1,0 +1,52 @@
+//! Makes the copy from which restic reads the volumes of pods that keep writing.
+
+use std::cell::{Cell, RefCell};
+use std::sync::atomic::Ordering;
+
+use coracle_volume_types::{Hooks, Reply, Staged};
+
+use super::{Work, WorkError, hooks};
+use crate::consistent_copy::{Failure, Order};
+use crate::pauses::Users;
+
+impl Work<'_> {
+    /// The hooks also run where no copy can be made, since the backup then has only their dumps to rely on.
+    pub(super) fn stage(&self, namespace: &str, claims: &[String], hooks: &Hooks) -> Result<Reply, WorkError> {
+        let sources = self.folders.iter().map(|(place, _)| place.path()).collect::<Result<Vec<_>, _>>()?;
+        let targets = self.folders.iter().map(|(_, hidden)| hidden.data.as_path());
+        let pairs: Vec<_> = sources.iter().map(AsRef::as_ref).zip(targets).collect();
+        let (warnings, has_begun, failure) = (RefCell::new(Vec::new()), Cell::new(false), Cell::new(None));
+        let before = || {
+            has_begun.set(true);
+            let mut all = hooks.before.iter().take_while(|_| self.workspace.check().is_ok());
+            let result = all.try_for_each(|hook| hooks::run(self.node, hook, "pre", &mut warnings.borrow_mut()));
+            result.map_err(|error| failure.set(Some(error))).map_err(|()| Failure::Cancelled)
+        };
+        let report = |percent| {
+            self.workspace.percent.store(percent, Ordering::Relaxed);
+            self.workspace.check().is_ok()
+        };
+        let users = Users { namespace: namespace.to_owned(), claims: claims.to_vec(), uids: Vec::new() };
+        let prepare = (!hooks.before.is_empty()).then_some(&before as &dyn Fn() -> Result<(), Failure>);
+        let copied = Order { node: self.node, pairs: &pairs, users, prepare, report: &report }.run();
+        if !has_begun.get() && self.workspace.check().is_ok() {
+            // Its failure is in `failure`.
+            let _ = before();
+        }
+        let (mut warnings, mut failure) = (warnings.take(), failure.take());
+        // Whatever has happened, since they may release what the first ones have locked.
+        for hook in hooks.after.iter().filter(|_| has_begun.get()) {
+            failure = failure.or(hooks::run(self.node, hook, "post", &mut warnings).err());
+        }
+        let copy = match (failure, copied) {
+            (Some(failure), _) => return Err(failure),
+            (None, Err(Failure::Cancelled)) => return Err(WorkError::Lost),
+            (None, Err(reason)) => Staged::Impossible { reason: reason.to_string() },
+            (None, Ok(pause)) => Staged::Copied {
+                pause_milliseconds: u64::try_from(pause.as_millis()).unwrap_or(u64::MAX),
+                surveys: pairs.iter().map(|(_, target)| self.survey(target)).collect::<Result<_, _>>()?,
+            },
+        };
+        Ok(Reply::Staged { copy, warnings })
+    }
+}
