@@ -24,6 +24,7 @@
 //! | [`certificates`] | CertificateApproval, CertificateSigning, CertificateSubjectRestriction |
 //! | [`rbac_escalation`] | nobody grants what they do not hold |
 //! | [`helm`] | only administrators write HelmCharts |
+//! | [`volume_operations`] | only they request backups, restores and moves of volumes |
 //! | [`configurations`], [`matching`] | webhooks and policies in force; which requests they are for |
 //! | [`webhooks`] | MutatingAdmissionWebhook, ValidatingAdmissionWebhook |
 //! | [`policy`], [`expressions`] | MutatingAdmissionPolicy, ValidatingAdmissionPolicy; what CEL sees |
@@ -53,6 +54,7 @@ pub mod quota;
 pub mod rbac_escalation;
 pub mod request;
 pub mod service_account;
+pub mod volume_operations;
 pub mod webhooks;
 
 pub use request::{Operation, Request, Warnings};
@@ -244,6 +246,7 @@ impl Admission {
         when!(world, DenyServiceExternalIPs, optional::deny_external_ips(request)?);
         rbac_escalation::check(world, request).await?;
         helm::check(world, request).await?;
+        volume_operations::check(world, request).await?;
         policy::authorization::check(world, request)?;
         let configured = self.configured(request)?;
         let (policies, hooks) = (&configured.validating_policies, &configured.validating_webhooks);

@@ -55,6 +55,9 @@ pub enum Command {
     /// Save, list, prune, delete and restore snapshots of the cluster's state, locally and in S3
     #[command(alias = "etcd-snapshot")]
     Snapshot(super::snapshot::SnapshotArgs),
+    /// List, back up, restore and move local-path volumes
+    #[command(alias = "volumes")]
+    Volume(super::volume::VolumeArgs),
     /// Upgrade every machine of the cluster to another release, or roll back
     Upgrade(super::upgrade::UpgradeArgs),
     /// Check and renew certificates
@@ -213,6 +216,9 @@ pub struct ServerArgs {
     /// Snapshots in S3.
     #[command(flatten)]
     pub s3: super::s3::S3Args<false>,
+    /// Backups of volumes.
+    #[command(flatten)]
+    pub volumes: super::volume::flags::BackupArgs,
     /// Certificates for routes.
     #[command(flatten)]
     pub acme: super::acme::AcmeArgs,

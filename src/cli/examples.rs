@@ -39,6 +39,13 @@ snapshot save --name before-change
 snapshot ls
 snapshot verify FILE --cluster-key cluster.key
 snapshot restore s3://backups/shop/
+volume ls
+volume ls shop/data
+volume backup shop/data
+volume restore shop/data --at 2026-01-31
+volume restore shop/data --as trial
+volume move shop/data --to node-2
+volume move --from old-node
 upgrade 0.2.0 --dry-run
 upgrade 0.2.0
 upgrade --rollback

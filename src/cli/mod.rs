@@ -42,7 +42,7 @@
 //! | `invocation` | the arguments and the environment of its process or service |
 //! | [`client`] | the way to the running server of an instance |
 //! | [`terminal`] | escapes what is printed and logged |
-//! | [`status`], [`member`], [`token`], [`snapshot`], [`certificate`], [`clock`] | the commands of these names |
+//! | [`status`], [`member`], [`token`], [`snapshot`], [`volume`], [`certificate`], [`clock`] | the commands of these names |
 //! | [`revoke`] | `coracle node revoke` |
 //! | [`rotate_ca`] | `coracle certificate rotate-ca` |
 //! | [`secrets_encrypt`] | `coracle secrets-encrypt` |
@@ -120,6 +120,7 @@ pub mod token;
 pub mod uninstall;
 pub mod upgrade;
 pub mod version;
+pub mod volume;
 
 #[cfg(test)]
 mod golden_tests;
@@ -198,6 +199,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Node(args) => return revoke::run(args),
         Command::Token(args) => return token::run(args),
         Command::Snapshot(args) => return snapshot::run(args),
+        Command::Volume(args) => return volume::run(args),
         Command::Certificate(args) => return certificate::run(args),
         Command::SecretsEncrypt(args) => return secrets_encrypt::run(&args),
         Command::Clock(args) => return clock::run(&args),
@@ -220,6 +222,7 @@ fn required_instance(command: &Command) -> Option<&client::Instance> {
         Command::Member(args) => Some(&args.instance),
         Command::Node(args) => Some(&args.instance),
         Command::Token(args) => Some(&args.instance),
+        Command::Volume(args) => Some(&args.instance),
         Command::Snapshot(args) if !matches!(args.command, snapshot::SnapshotCommand::Verify(_)) => {
             Some(&args.instance)
         }

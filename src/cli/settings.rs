@@ -77,6 +77,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let audit = args.audit.check(&args.node.data_dir, &mut faults);
     let acme = args.acme.check(&mut faults);
     let alerts = args.alerts.check(&mut faults).map(Into::into);
+    let volumes = args.volumes.check(&mut faults);
     let helm = args.helm.settings(&args.node.data_dir);
     if args.https_listen_port == 0 {
         faults.0.push("--https-listen-port 0: expected a port from 1 to 65535".to_owned());
@@ -129,6 +130,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         admission,
         audit,
         helm,
+        volumes,
         acme,
         alerts,
         cluster_reset: args.cluster_reset,

@@ -273,7 +273,7 @@ fn print(all: &[Snapshot], output: Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn size(bytes: u64) -> String {
+pub(super) fn size(bytes: u64) -> String {
     match bytes {
         0..1_000_000 => format!("{:.1}kB", bytes as f64 / 1e3),
         _ => format!("{:.1}MB", bytes as f64 / 1e6),

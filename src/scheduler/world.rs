@@ -122,6 +122,8 @@ pub struct Volume {
     pub capacity: i64,
     /// Its CSI driver.
     pub driver: Option<String>,
+    /// Its data is being replaced or moved.
+    pub is_held: bool,
 }
 
 /// A storage class as volume binding sees it.
@@ -370,6 +372,8 @@ impl ClusterSnapshot {
             affinity: required
                 .map(|selector| selector.node_selector_terms.iter().map(|t| NodeTerm::new(t, 0)).collect()),
             claim,
+            is_held: (volume.metadata.annotations.as_ref())
+                .is_some_and(|all| all.contains_key(coracle_apimachinery::volume::HELD_BY)),
             driver: spec.and_then(|spec| Some(spec.csi.as_ref()?.driver.clone())),
             class: spec.and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default().into(),
             modes: spec.and_then(|spec| spec.access_modes.clone()).unwrap_or_default(),

@@ -38,6 +38,7 @@
 //! | [`reset`] | resets the membership, or restores a snapshot of [`coracle_backup`] |
 //! | [`recovery`] | verifies snapshots, merges servers that were restored separately, isolates drills |
 //! | `upgrade_host` | connects [`coracle_upgrade`] to this server's peers and snapshots |
+//! | [`volumes`] | connects [`coracle_volume_operations`] to its settings and restores |
 //! | [`admin`] | the endpoints for the command line |
 //! | [`alerts`] | posts lasting problems to `--alert-url` |
 //! | [`bootstrap`] | the initial objects of every cluster |
@@ -67,6 +68,7 @@
 //! | live servers | the endpoints of `default/kubernetes` | with leadership, once the API is open | with leadership |
 //! | re-encryption of Secrets | nothing | with leadership, once the API is open | with leadership |
 //! | Helm controller | the Jobs of HelmCharts | with leadership, at the first HelmChart | with leadership |
+//! | volume operations | their ConfigMaps and Jobs | with leadership, once backups are configured or an operation exists | with leadership |
 //! | manifests | the records of applied files | with leadership, once the API is open | with leadership |
 //! | flow control | which requests are worked on | with the listener | with `shutdown` |
 //! | FlowSchema statuses | their conditions | with leadership, once the API is open | with leadership |
@@ -118,6 +120,7 @@ pub mod startup;
 pub mod startup_listener;
 mod storeless;
 mod upgrade_host;
+pub mod volumes;
 mod withdrawal;
 
 use std::net::SocketAddr;

@@ -20,20 +20,28 @@ use http::{Request, Response, StatusCode, Uri};
 use super::admin::Admin;
 use super::finding_counts::FindingCounts;
 use super::identities;
+use super::volumes::Volumes;
 
 /// Serves them all.
 pub fn attach(admin: &Admin) {
     let api = &admin.api;
-    let sources = (api.clone(), admin.cluster.node.clone(), FindingCounts::new(admin.clone()));
+    let volumes = Arc::new(Volumes::new(&admin.cluster, &admin.settings));
+    let sources = (api.clone(), admin.cluster.node.clone(), FindingCounts::new(admin.clone()), volumes);
     let handler = Arc::new(move |request: Request<Body>| {
-        let ((api, node, findings), uri) = (sources.clone(), request.uri().clone());
-        async move { answer(&api, &node, &findings, &uri).await }.boxed()
+        let ((api, node, findings, volumes), uri) = (sources.clone(), request.uri().clone());
+        async move { answer(&api, &node, &findings, &volumes, &uri).await }.boxed()
     });
     api.add_path("/metrics", handler.clone());
     api.add_path(SLIS_PATH, handler);
 }
 
-async fn answer(api: &ApiServer, node: &Node, findings: &FindingCounts, uri: &Uri) -> Response<Body> {
+async fn answer(
+    api: &ApiServer,
+    node: &Node,
+    findings: &FindingCounts,
+    volumes: &Volumes,
+    uri: &Uri,
+) -> Response<Body> {
     let mut text = Text::default();
     match Query::parse(uri.query()).get("component").unwrap_or_default() {
         // Also every escaped spelling of the other path, for which alone the caller may be authorized.
@@ -45,6 +53,7 @@ async fn answer(api: &ApiServer, node: &Node, findings: &FindingCounts, uri: &Ur
             coracle_storage::metrics::write(&mut text, node);
             crate::divergence::write_metrics(&mut text, node);
             coracle_backup::metrics::write(&mut text);
+            volumes.write_metrics(&mut text).await;
             coracle_upgrade::metrics::write(&mut text, node);
             process::write(&mut text);
         }

@@ -28,11 +28,13 @@ use super::{RestartAction, Settings, encryption, own_name, settings};
 const NOTE: &str = "server/again.json";
 /// How long each of the other servers may take to say that it lives.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long nodes may take to return with their volumes after a restore.
+pub const VOLUME_WAIT: Duration = Duration::from_secs(120);
 /// Marks the finding of a restore that failed after the server had restarted for it.
 pub const RESTORE_REMEDY: &str = "correct the cause and restore it again, or restart the server";
 
 /// The flags of `coracle snapshot restore`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct RestoreOptions {
     /// `--cluster-key`
     pub key_file: Option<PathBuf>,
@@ -40,6 +42,14 @@ pub struct RestoreOptions {
     pub is_drill: bool,
     /// `--force`
     pub force: bool,
+    /// `--volume-wait`; `None` with `--no-volumes`.
+    pub volume_wait: Option<Duration>,
+}
+
+impl Default for RestoreOptions {
+    fn default() -> Self {
+        Self { key_file: None, is_drill: false, force: false, volume_wait: Some(VOLUME_WAIT) }
+    }
 }
 
 /// `coracle server --cluster-reset [--cluster-reset-restore-path FILE]`: does it and ends.
@@ -144,9 +154,16 @@ pub async fn restore_from(
     {
         return Ok(repetition(&fetched.origin, &server));
     }
+    let recovery = options.volume_wait.map(|wait| coracle_volume_operations::Recovery {
+        is_new_machine: !settings::db(data_dir).join("wal").exists(),
+        // No agent can join a drill.
+        wait_seconds: if options.is_drill { 0 } else { wait.as_secs() },
+        repository: offsite.and_then(|offsite| offsite.volume_repository_beside(&fetched.origin)),
+    });
     let (dir, file, carried) = (data_dir.to_owned(), fetched.file, fetched.cluster_key);
     let restored = coracle_tasks::spawn_blocking(move || restore_now(&dir, &file, &options, carried));
     let kept = restored.await?.with_context(|| format!("restore {}", fetched.origin))?;
+    crate::volumes::note_recovery(data_dir, recovery.as_ref())?;
     Ok(success(data_dir, &fetched.origin, kept.as_deref()))
 }
 

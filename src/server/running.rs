@@ -219,6 +219,7 @@ impl Running {
         let ranges = settings.service_cidr.iter().chain(&settings.cluster_cidr).map(ToString::to_string);
         let no_proxy = ranges.chain([".svc".to_owned(), format!(".{}", settings.cluster_domain)]).collect();
         let helm = settings.helm.clone().map(|helm| coracle_helm::Settings { no_proxy, ..helm });
+        let volumes = (settings.volumes.clone(), Arc::new(crate::volumes::Volumes::new(&cluster, &settings)));
         let store = cluster.node.store().clone();
         let standby = coracle_controller_runtime::Standby {
             needed: Box::new(move || standby::needed(store.clone()).boxed()),
@@ -245,6 +246,7 @@ impl Running {
             if let Some(helm) = &helm {
                 coracle_helm::start(term, helm.clone());
             }
+            coracle_volume_operations::start(term, &volumes.0, volumes.1.clone());
             coracle_ingress_controller::start(term, &ingress);
         });
         readiness.waiting.send_replace(None);

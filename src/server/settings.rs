@@ -104,6 +104,8 @@ pub struct Settings {
     pub alerts: Option<std::sync::Arc<crate::alerts::Receiver>>,
     /// The Helm controller, unless it is disabled.
     pub helm: Option<coracle_helm::Settings>,
+    /// Backups of volumes.
+    pub volumes: coracle_volume_operations::settings::Settings,
     /// Make this one server a cluster again, then end.
     pub cluster_reset: bool,
     /// A snapshot to begin from when resetting.

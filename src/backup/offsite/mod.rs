@@ -17,6 +17,7 @@
 //! | here | [`Offsite`]: the operations of the commands |
 //! | `schedule` | the task that uploads scheduled snapshots and retries |
 //! | [`record`] | the last good copy and the last failure, for `coracle status` |
+//! | `volumes` | the repository of volume backups, which shares these settings |
 //! | [`source`] | from a URL or a sealed file to a snapshot that can be restored |
 
 mod bucket;
@@ -35,6 +36,7 @@ pub mod source;
 pub mod target;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::fs::File;
 use std::io::Read;

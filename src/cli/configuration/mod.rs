@@ -239,6 +239,7 @@ impl Configuration {
                     coracle_server::open::join_secrets(&settings).map_err(|error| self.locate(&error))?;
                     // A member starts with invalid S3 settings, and `coracle status` reports them.
                     settings.snapshots.s3.check().map_err(|error| self.locate(&error))?;
+                    coracle_server::volumes::check(&settings).map_err(|error| self.locate(&error))?;
                     return Ok(Checked::Server(settings));
                 }
                 checked => return checked.map_err(|error| self.locate(&error)),

@@ -38,6 +38,12 @@ pub struct RestoreArgs {
     /// Restore even if another server has restored the same snapshot in the last 24 hours
     #[arg(long)]
     force: bool,
+    /// How long nodes may take to return; on a new machine, the volumes of the others are then restored from their backups (default: 2m)
+    #[arg(long, value_name = "TIME", value_parser = crate::cli::duration::parse)]
+    volume_wait: Option<Duration>,
+    /// Leave missing volumes as they are
+    #[arg(long, conflicts_with = "volume_wait")]
+    no_volumes: bool,
     /// Restore without prompting; the prompt appears only on a terminal
     #[arg(long, short)]
     yes: bool,
@@ -53,6 +59,9 @@ impl Invocation {
         if args.drill && (has_cluster || self.is_running() || crate::cli::agent_status::is_agent(data_dir)) {
             bail!("--drill: {} belongs to a cluster; use a spare machine without an installation", data_dir.display());
         }
+        if self.is_running() && (args.no_volumes || args.volume_wait.is_some()) {
+            bail!("--no-volumes and --volume-wait need a stopped server; stop it, or omit them");
+        }
         if has_cluster && !args.yes {
             terminal::confirm(&format!(
                 "The whole cluster returns to the state of {source}; its current state is kept as a snapshot. Continue?"
@@ -67,10 +76,17 @@ impl Invocation {
         coracle_node::disk::release_reserve(data_dir);
         let _lock = DataDirLock::take(data_dir)?;
         let offsite = (!is_plain).then(|| s3::without_server(&self.instance, self.flags.clone())).transpose()?;
-        let options = RestoreOptions { key_file: args.cluster_key.clone(), is_drill: args.drill, force: args.force };
+        let volume_wait = (!args.no_volumes).then(|| args.volume_wait.unwrap_or(reset::VOLUME_WAIT));
+        let options =
+            RestoreOptions { key_file: args.cluster_key.clone(), is_drill: args.drill, force: args.force, volume_wait };
         let report = runtime()?.block_on(reset::restore_from(data_dir, offsite.as_ref(), &source, options))?;
         crate::cli::stopped::forget(data_dir);
         report.lines().for_each(print_line);
+        if !has_cluster && !args.no_volumes {
+            print_line(
+                "Volumes that have backups are restored after the start; `coracle volume ls` shows the progress.",
+            );
+        }
         print_line("Start the server as usual.");
         Ok(())
     }

@@ -5,20 +5,22 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::client::{Key, Object, PatchKind};
-use coracle_apimachinery::defaults::{self, WiderDefault};
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::quantity;
+use coracle_apimachinery::volume::backup_source;
 use coracle_controller_runtime::{EventType, Next, ReconcileError};
 use http::Method;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::clone::Source;
 use super::config::{Config, entry};
-use super::volume::{check_path, is_ours, refusal, requested_size, volume_for, volume_name};
-use super::{BASE, FOLDER, NAME, Provisioner, cause, script};
+use super::placement::{Site, config_data, is_configurable};
+use super::volume::{is_ours, refusal, requested_size, volume_for, volume_name};
+use super::{NAME, Provisioner, cause, script};
 use crate::binding::{SELECTED_NODE, class_of};
 use crate::volume::PROVISIONER;
 
@@ -64,7 +66,7 @@ impl Provisioner {
             return Ok(Next::Done);
         };
         let class: StorageClass = class.decode()?;
-        if class.provisioner != NAME {
+        if class.provisioner != NAME || backup_source(&claim).is_some() {
             return Ok(Next::Done);
         }
         let is_polled = claim.spec.as_ref().is_some_and(|it| it.data_source.is_some() || it.data_source_ref.is_some());
@@ -79,8 +81,8 @@ impl Provisioner {
             let message = format!("failed to provision volume with StorageClass {:?}: {why}", class_of(&claim));
             report(EventType::Warning, "ProvisioningFailed", message);
         };
-        let mut data = self.config_data().await.inspect_err(|error| failed(&cause(error)))?;
-        if !data.is_empty() && !self.is_configurable(&class) {
+        let mut data = config_data(&self.api).await.inspect_err(|error| failed(&cause(error)))?;
+        if !data.is_empty() && !is_configurable(&self.api, &class) {
             let message = format!("local-path-config has no effect until: {}", WiderDefault::LocalPathConfig.remedy());
             warnings.push(("ConfigIgnored", message));
             data.clear();
@@ -154,14 +156,6 @@ impl Provisioner {
         }
     }
 
-    /// An upgrade must neither move nor refuse the new volumes of a class that worked: one without parameters.
-    fn is_configurable(&self, class: &StorageClass) -> bool {
-        let namespace = self.namespaces.get(&Key::new("", defaults::NAMESPACE));
-        let namespace: Value = namespace.and_then(|object| object.decode().ok()).unwrap_or_default();
-        class.parameters.as_ref().is_some_and(|all| !all.is_empty())
-            || WiderDefault::LocalPathConfig.is_on_in(&namespace)
-    }
-
     async fn provision(
         &self,
         claim: &PersistentVolumeClaim,
@@ -213,20 +207,9 @@ impl Provisioner {
                 &self.request(Method::POST, name, &place.target(&format!("bytes={bytes}"))).await?,
             )?,
         };
-        let path = if place.base.is_empty() { made.path.clone() } else { format!("{}/{}", place.base, place.folder) };
-        check_path(&path, &place.folder).map_err(ReconcileError::NotYet)?;
-        let mut volume = volume_for(claim, class, &node, &path).map_err(ReconcileError::NotYet)?;
-        if place.is_custom {
-            volume["metadata"]["annotations"][BASE] = place.base.as_str().into();
-            volume["metadata"]["annotations"][FOLDER] = place.folder.as_str().into();
-        }
-        if config.is_shared()
-            && let Some(spec) = volume["spec"].as_object_mut()
-        {
-            // A `local` volume requires a node affinity.
-            spec.retain(|key, _| key != "local" && key != "nodeAffinity");
-            spec.insert("hostPath".to_owned(), json!({"path": path, "type": "Directory"}));
-        }
+        let (base, folder) = (place.base.clone(), place.folder.clone());
+        let site = Site { node: name.to_owned(), base, folder, is_shared: config.is_shared() };
+        let volume = site.volume(claim, class, &node, &made.path, None)?;
         let _guard = self.creation.lock().await;
         check_free()?;
         match self.api.create(&PERSISTENT_VOLUMES, "", &volume).await {

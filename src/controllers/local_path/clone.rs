@@ -33,7 +33,9 @@ pub(super) struct Source {
 /// Why a claim cannot be filled from its `dataSource`.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub(super) enum SourceError {
-    #[error("a dataSource of the kind {0:?} is not supported: expected a PersistentVolumeClaim in the same namespace")]
+    #[error(
+        "a dataSource of the kind {0:?} is not supported: expected a PersistentVolumeClaim or a VolumeBackup of coracle.io in the same namespace"
+    )]
     Kind(String),
     #[error("the dataSource {0:?} does not exist or is being deleted")]
     Missing(String),

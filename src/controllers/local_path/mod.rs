@@ -18,12 +18,14 @@
 //! | `reclaim` | deletion |
 //! | `volume` | the PersistentVolume of a claim |
 //! | `config`, `script` | `local-path-config` and the parameters of classes |
+//! | `placement` | where a volume lies, also for restores and moves |
 //! | `overlap` | volumes that share a folder |
 
 mod claims;
 mod clone;
 mod config;
 mod overlap;
+mod placement;
 mod reclaim;
 mod repeats;
 mod script;
@@ -33,22 +35,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{
-    CONFIG_MAPS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
+    NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Api, Informer, JSON, Key, Object};
 use coracle_apimachinery::conditions;
 use coracle_controller_runtime::{Controller, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
 use http::Method;
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
+use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
 
 use self::config::{ConfigError, Place};
 use self::overlap::Overlap;
-pub use self::volume::is_ours;
+pub use self::placement::{Site, relocation};
+pub use self::volume::{is_ours, requested_size, volume_name};
 use self::volume::{is_shared, location};
+pub use crate::binding::{SELECTED_NODE, class_of};
 
 /// The name that storage classes refer to.
 pub const NAME: &str = "rancher.io/local-path";
@@ -74,7 +77,7 @@ pub fn start(term: &Term) {
         volumes: volumes.clone(),
         classes: classes.clone(),
         nodes: term.informers.of(&NODES),
-        namespaces: namespaces.clone(),
+
         creation: tokio::sync::Mutex::default(),
         repeats: repeats::Repeats::default(),
         copies: parking_lot::Mutex::default(),
@@ -113,7 +116,7 @@ struct Provisioner {
     volumes: Arc<Informer>,
     classes: Arc<Informer>,
     nodes: Arc<Informer>,
-    namespaces: Arc<Informer>,
+
     /// Held from the last check for overlaps until the new volume is in the cache.
     creation: tokio::sync::Mutex<()>,
     repeats: repeats::Repeats,
@@ -137,12 +140,6 @@ impl Reconcile for Volumes {
 }
 
 impl Provisioner {
-    async fn config_data(&self) -> Result<BTreeMap<String, String>, ReconcileError> {
-        let map: Option<ConfigMap> =
-            optional(self.api.get(&CONFIG_MAPS, &Key::new("kube-system", "local-path-config")).await)?;
-        Ok(map.and_then(|map| map.data).unwrap_or_default())
-    }
-
     /// A node for work on a shared file system.
     fn ready_node(&self, preferred: &str) -> Result<String, ReconcileError> {
         let nodes = self.nodes.read();

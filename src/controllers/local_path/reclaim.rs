@@ -2,12 +2,13 @@
 
 use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUMES};
 use coracle_apimachinery::client::{Key, Object, PatchKind};
+use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
 use coracle_controller_runtime::{EventType, Next, ReconcileError};
 use http::Method;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 
-use super::config::{Config, ConfigError};
+use super::config::{Config, ConfigError, entry};
 use super::{FINALIZER, Provisioner, cause, is_ours, script};
 
 /// What is to be done about a volume.
@@ -25,8 +26,11 @@ pub(super) fn plan_volume(volume: &PersistentVolume) -> VolumePlan {
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let finalizers = volume.metadata.finalizers.iter().flatten();
     let guarded = finalizers.into_iter().any(|finalizer| finalizer == FINALIZER);
+    let is_in_work = [HELD_BY, FORMER_COPIES].iter().any(|key| entry(&volume.metadata.annotations, key).is_some());
     match (phase, policy) {
         _ if !is_ours(volume) => VolumePlan::Nothing,
+        // Its other folders go first, and only this record leads to them.
+        ("Released", Some("Delete")) if is_in_work => VolumePlan::Nothing,
         ("Released", Some("Delete")) => VolumePlan::Delete,
         ("Bound", _) => VolumePlan::Nothing,
         _ if guarded && volume.metadata.deletion_timestamp.is_some() => VolumePlan::Release,
@@ -84,7 +88,7 @@ impl Provisioner {
         if self.overlapping(name, node, &place).iter().any(|other| !other.is_released) {
             return Ok(());
         }
-        let data = self.config_data().await?;
+        let data = super::placement::config_data(&self.api).await?;
         if script::TEARDOWN.is_custom(&data) {
             let why = "the teardown script of local-path-config is not run, so the data is kept: remove the script or set Retain";
             return Err(ReconcileError::NotYet(why.to_owned()));

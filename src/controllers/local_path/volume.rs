@@ -13,7 +13,7 @@ use super::{BASE, FINALIZER, FOLDER, NAME, NODE};
 use crate::binding::class_of;
 use crate::volume::PROVISIONED_BY;
 
-const HOSTNAME: &str = "kubernetes.io/hostname";
+pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";
 /// On a class or claim: `local` or `hostPath`.
 const CLASS_TYPE: &str = "defaultVolumeType";
 const CLAIM_TYPE: &str = "volumeType";
@@ -112,12 +112,13 @@ pub(super) fn check_path(path: &str, folder: &str) -> Result<(), String> {
     Err(format!("the node reports the path {shown:?}: expected an absolute path that ends in {folder:?}"))
 }
 
-pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> String {
+/// The name of the volume that is made for a claim.
+pub fn volume_name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default())
 }
 
 /// The size that a claim requests.
-pub(super) fn requested_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
+pub fn requested_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
     claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")
 }
 

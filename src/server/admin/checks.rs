@@ -44,7 +44,7 @@ pub(crate) struct Checks {
     /// As [`of_machine`].
     pub(crate) machine: Vec<Finding>,
     pub(crate) network: Network,
-    /// About this machine's firewall, and charts.
+    /// About this machine's firewall, charts and the backups of volumes.
     pub(crate) services: Vec<Finding>,
     /// About nodes and applications.
     pub(crate) objects: Report,
@@ -99,15 +99,15 @@ impl Checks {
 
         let begin = Instant::now();
         checks.objects = Box::pin(objects::diagnose(admin)).await;
-        let charts = of_charts(admin).await;
+        let (charts, volumes) = (of_charts(admin).await, of_volumes(admin).await);
         checks.cost = begin.elapsed();
         checks.network = Box::pin(network::check(admin, &checks.members, probes)).await;
         checks.services.extend(checks.network.firewall.take());
-        if charts.is_none() {
-            let reason = "they cannot be read from the store".to_owned();
-            checks.objects.unchecked.push(Unchecked::new("helmcharts", reason));
+        for (name, findings) in [("helmcharts", charts), ("volume backups", volumes)] {
+            let reason = || Unchecked::new(name, "they cannot be read from the store".to_owned());
+            checks.objects.unchecked.extend(findings.is_none().then(reason));
+            checks.services.extend(findings.into_iter().flatten());
         }
-        checks.services.extend(charts.into_iter().flatten());
         merge_dead_machines(&mut servers, &mut checks.objects.findings);
         Self { servers, ..checks }
     }
@@ -177,6 +177,11 @@ fn merge_dead_machines(servers: &mut [Finding], objects: &mut Vec<Finding>) {
             server.affected = node.affected;
         }
     }
+}
+
+async fn of_volumes(admin: &Admin) -> Option<Vec<Finding>> {
+    let volumes = crate::volumes::Volumes::new(&admin.cluster, &admin.settings);
+    coracle_tasks::spawn_blocking(move || volumes.problems()).await.ok()?.ok()
 }
 
 async fn of_charts(admin: &Admin) -> Option<Vec<Finding>> {

@@ -8,6 +8,7 @@ pub mod source;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
+use coracle_apimachinery::volume::HELD_BY;
 use serde_json::{Value, json};
 
 use super::field::Field;
@@ -172,7 +173,9 @@ fn volume_update(new: &Value, old: &Value) -> ErrorList {
     if before["csi"].is_object() && before["csi"]["controllerExpandSecretRef"].is_null() {
         now["csi"].as_object_mut().map(|csi| csi.remove("controllerExpandSecretRef"));
     }
-    if now != before {
+    // A move or restore switches a held local-path volume to its new folder in one write.
+    let is_held = old["metadata"]["annotations"][HELD_BY].is_string();
+    if now != before && !is_held {
         let changes = internal::diff("core.PersistentVolumeSource", &before, &now);
         let why = format!("spec.persistentvolumesource is immutable after creation\n{changes}");
         errors.push(FieldError::forbidden("spec.persistentvolumesource", why));
@@ -180,7 +183,7 @@ fn volume_update(new: &Value, old: &Value) -> ErrorList {
     if is["volumeMode"] != was["volumeMode"] {
         errors.push(FieldError::invalid("volumeMode", is["volumeMode"].clone(), IMMUTABLE));
     }
-    if was["nodeAffinity"].is_object() && !same_affinity(&is["nodeAffinity"], &was["nodeAffinity"]) {
+    if !is_held && was["nodeAffinity"].is_object() && !same_affinity(&is["nodeAffinity"], &was["nodeAffinity"]) {
         let why = format!("{IMMUTABLE}, except for updating from beta label to GA");
         let error = FieldError::invalid("nodeAffinity", is["nodeAffinity"].clone(), why);
         errors.push(internal::shown_as("core.VolumeNodeAffinity", error));

@@ -1,0 +1,138 @@
+//! The restic repository of volume backups, from the settings of snapshots.
+
+use anyhow::{Context, ensure};
+use coracle_auth::jwt;
+use coracle_http::tls::{self, Trust};
+use coracle_volume_types::Repository;
+
+use super::credentials::Credentials;
+use super::options::{ACCESS_KEY, Key, PASSPHRASE, SECRET_KEY, SESSION_TOKEN};
+use super::target::Target;
+use super::{Offsite, seal};
+
+/// Below the folder of the snapshots.
+const FOLDER: &str = "volumes";
+/// Precedes the passphrase in what is hashed.
+const PASSWORD_CONTEXT: &str = "coracle volumes:";
+
+impl Offsite {
+    /// That in a `folder` of the nodes, or else in the bucket. Blocks.
+    ///
+    /// # Errors
+    /// There is no passphrase, or the settings are invalid or beyond restic.
+    pub fn volume_repository(&self, folder: Option<&str>) -> anyhow::Result<Repository> {
+        let (mut repository, roots) = self.repository_without_roots(folder)?;
+        if let Some(Trust::SystemAnd(own)) = roots {
+            // restic's option replaces the roots of its image, and those of this machine are the ones that snapshots trust.
+            repository.roots =
+                own.iter().chain(&tls::system_certificates()).map(|root| jwt::pem("CERTIFICATE", root)).collect();
+        }
+        Ok(repository)
+    }
+
+    /// Checks what [`Offsite::volume_repository`] needs, as far as it is not in a Secret that only a running server can read.
+    ///
+    /// # Errors
+    /// As that.
+    pub fn check_volume_repository(&self, folder: Option<&str>) -> anyhow::Result<()> {
+        let is_unreadable = self.server.is_none() && self.configured.secret_name().is_some();
+        self.repository_without_roots(folder.or(is_unreadable.then_some("/"))).map(drop)
+    }
+
+    /// That beside the copy with this URL.
+    pub fn volume_repository_beside(&self, url: &str) -> Option<Repository> {
+        let (bucket, path) = url.strip_prefix("s3://")?.split_once('/')?;
+        let (mut located, folder) = (self.clone(), path.rsplit_once('/').map_or("", |(folder, _)| folder));
+        located.flags.values.extend([(Key::Bucket, bucket.to_owned()), (Key::Folder, format!("/{folder}"))]);
+        located.volume_repository(None).ok()
+    }
+
+    fn repository_without_roots(&self, folder: Option<&str>) -> anyhow::Result<(Repository, Option<Trust>)> {
+        let passphrase = self.passphrase()?;
+        let passphrase = passphrase
+            .with_context(|| format!("--volume-backup: requires snapshot-passphrase-file or {PASSPHRASE}"))?;
+        seal::check_strength(&passphrase)?;
+        // Every node with a volume gets the password. The passphrase would also open the cluster's keys.
+        let password = hex::encode(ring::digest::digest(
+            &ring::digest::SHA256,
+            format!("{PASSWORD_CONTEXT}{passphrase}").as_bytes(),
+        ));
+        let mut repository =
+            Repository { location: folder.unwrap_or_default().to_owned(), password, ..Repository::default() };
+        if folder.is_some() {
+            return Ok((repository, None));
+        }
+        let options = self.options()?;
+        let Target { endpoint, is_virtual_hosted, bucket, folder, credentials, trust, .. } = Target::new(&options)?;
+        ensure!(
+            options.get(Key::Sse).or(options.get(Key::SseKmsKeyId)).is_none(),
+            "--volume-backup \"s3\": restic cannot request snapshot-s3-sse; use the bucket's default encryption instead"
+        );
+        let service = if is_virtual_hosted { endpoint.replacen(&format!("://{bucket}."), "://", 1) } else { endpoint };
+        // Without a region, restic asks Amazon for that of the bucket.
+        let service = if options.get(Key::Region).is_none() {
+            service.replace("//s3.us-east-1.amazonaws.com", "//s3.amazonaws.com")
+        } else {
+            service
+        };
+        repository.location = format!("s3:{service}/{bucket}/{folder}{FOLDER}");
+        repository.options.push(format!("s3.bucket-lookup={}", if is_virtual_hosted { "dns" } else { "path" }));
+        for (key, name) in [(Key::Region, "region"), (Key::StorageClass, "storage-class")] {
+            repository.options.extend(options.get(key).map(|value| format!("s3.{name}={value}")));
+        }
+        let mut variables = Vec::new();
+        if let Credentials::Static { access_key, secret_key, session_token } = credentials {
+            variables.extend([
+                (ACCESS_KEY, Some(access_key)),
+                (SECRET_KEY, Some(secret_key)),
+                (SESSION_TOKEN, session_token),
+            ]);
+        }
+        for name in ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"] {
+            let inherited = || std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())).ok();
+            let fixed = |url: &str| (url != "none" && name != "NO_PROXY").then(|| url.to_owned());
+            variables.push((name, options.get(Key::Proxy).map_or_else(inherited, fixed)));
+        }
+        repository
+            .environment
+            .extend(variables.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
+        Ok((repository, service.starts_with("https:").then_some(trust)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::options::Options;
+    use super::*;
+
+    fn repository(values: &[(Key, &str)], passphrase: &str) -> anyhow::Result<Repository> {
+        let given = [(Key::Bucket, "backups"), (Key::AccessKey, "a"), (Key::SecretKey, "s"), (Key::Proxy, "none")];
+        let values = given.iter().chain(values).map(|(key, text)| (*key, (*text).to_owned())).collect();
+        let options = Options { values, ..Options::default() }
+            .with_environment(|name| (name == PASSPHRASE).then(|| passphrase.to_owned()));
+        Offsite::without_server(options, Options::default(), "/dev/null".into()).volume_repository(None)
+    }
+
+    #[test]
+    fn the_repository_lies_beside_the_snapshots_and_has_the_documented_password() {
+        let local = repository(&[(Key::Endpoint, "http://nas:9000"), (Key::Folder, "shop")], "twelve letters").unwrap();
+        assert_eq!((local.location.as_str(), local.roots.as_str()), ("s3:http://nas:9000/backups/shop/volumes", ""));
+        assert_eq!(local.password, "5d6f2978203197e80e732c8d601937ee92911ccbd22ddf646ed9e0949b084997");
+        assert_eq!(local.environment.keys().collect::<Vec<_>>(), [ACCESS_KEY, SECRET_KEY]);
+        assert_eq!(repository(&[], "twelve letters").unwrap().location, "s3:https://s3.amazonaws.com/backups/volumes");
+        let amazon =
+            repository(&[(Key::Region, "eu-west-1"), (Key::StorageClass, "STANDARD_IA")], "twelve letters").unwrap();
+        assert_eq!(amazon.location, "s3:https://s3.eu-west-1.amazonaws.com/backups/volumes");
+        assert_eq!(amazon.options, ["s3.bucket-lookup=dns", "s3.region=eu-west-1", "s3.storage-class=STANDARD_IA"]);
+    }
+
+    #[test]
+    fn what_restic_cannot_do_is_refused() {
+        for (values, passphrase, cause) in [
+            (&[][..], "", "snapshot-passphrase-file"),
+            (&[(Key::Sse, "AES256")], "twelve letters", "default encryption"),
+        ] {
+            assert!(repository(values, passphrase).err().unwrap().to_string().contains(cause));
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Records an operation, and waits for its end.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use coracle_apimachinery::client::Resource;
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, NAMESPACES};
+use coracle_server::admin::PREFIX;
+use coracle_volume_operations::record::{self, GRANTS, NAMESPACE, Operation, Order, Phase};
+use http::Method;
+use k8s_openapi::api::core::v1::ConfigMap;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::cli::client::{Client, Instance, Output, Refused, print_line};
+use crate::cli::terminal;
+
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+/// An operation outlasts the restart of a server.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// A leader of an earlier release never looks at an operation.
+const PICKUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Without a terminal, progress within one step is printed this seldom.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) struct Session {
+    client: Client,
+    pub output: Output,
+}
+
+#[derive(Deserialize)]
+struct List<T> {
+    items: Vec<T>,
+}
+
+impl Session {
+    pub fn open(instance: &Instance, output: Output) -> anyhow::Result<Self> {
+        let client = Client::open(instance)?;
+        client.send(Method::GET, &format!("{PREFIX}majority"), &())?;
+        Ok(Self { client, output })
+    }
+
+    pub fn list<T: DeserializeOwned>(&self, kind: &Resource, namespace: &str) -> anyhow::Result<Vec<T>> {
+        let bytes = self.client.send(Method::GET, &kind.collection(namespace), &())?;
+        Ok(coracle_apimachinery::json::from_slice::<List<T>>(&bytes)?.items)
+    }
+
+    pub fn operations(&self) -> anyhow::Result<Vec<Operation>> {
+        Ok(self.list::<ConfigMap>(&CONFIG_MAPS, NAMESPACE)?.iter().filter_map(Operation::of).collect())
+    }
+
+    pub fn perform(&self, order: &Order) -> anyhow::Result<ExitCode> {
+        self.create_namespace()?;
+        let created: Value =
+            self.client.call(Method::POST, &CONFIG_MAPS.collection(NAMESPACE), &order.config_map(None))?;
+        let operation = self.follow(created["metadata"]["name"].as_str().unwrap_or_default(), order)?;
+        let (status, is_list) = (&operation.status, matches!(order, Order::List { .. }));
+        match self.output {
+            Output::Json if is_list && status.phase == Phase::Succeeded => terminal::print_json(&status.backups)?,
+            Output::Json => terminal::print_json(&operation)?,
+            Output::Table => {
+                if is_list && status.phase == Phase::Succeeded {
+                    super::list::print_backups(&status.backups);
+                }
+                status.results.iter().for_each(print_line);
+            }
+        }
+        if is_list {
+            // It expires anyway.
+            let _ = self.delete(&operation.name);
+        }
+        if status.phase == Phase::Failed {
+            bail!("{}", status.message.replace('\n', ": "));
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// For the namespace that has the name now. A later one needs its own grant.
+    pub fn grant(&self, namespace: &str) -> anyhow::Result<()> {
+        let found: Value = self.client.call(Method::GET, &NAMESPACES.object("", namespace), &())?;
+        self.create_namespace()?;
+        let (path, uid) = (CONFIG_MAPS.object(NAMESPACE, GRANTS), &found["metadata"]["uid"]);
+        let existing = unless(404, self.client.call::<Value>(Method::GET, &path, &()))?;
+        let (method, path) =
+            if existing.is_some() { (Method::PUT, path) } else { (Method::POST, CONFIG_MAPS.collection(NAMESPACE)) };
+        let mut grants = existing.unwrap_or_else(|| json!({"metadata": {"name": GRANTS}}));
+        grants["data"][namespace] = uid.clone();
+        self.client.send(method, &path, &grants)?;
+        // Claims that were refused are tried again at once.
+        for Operation { name, order, status, .. } in self.operations()? {
+            if status.phase == Phase::Failed
+                && matches!(order, Order::Fill { claim, .. } if claim.namespace == namespace)
+            {
+                self.delete(&name)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn cancel(&self, name: &str) -> anyhow::Result<()> {
+        if !self.operations()?.iter().any(|operation| operation.name == name) {
+            bail!("there is no operation {name:?}; `coracle volume ls` shows the names");
+        }
+        self.delete(name)
+    }
+
+    fn delete(&self, name: &str) -> anyhow::Result<()> {
+        unless(404, self.client.send(Method::DELETE, &CONFIG_MAPS.object(NAMESPACE, name), &())).map(drop)
+    }
+
+    fn create_namespace(&self) -> anyhow::Result<()> {
+        unless(409, self.client.send(Method::POST, &NAMESPACES.collection(""), &record::namespace())).map(drop)
+    }
+
+    fn follow(&self, name: &str, order: &Order) -> anyhow::Result<Operation> {
+        let (begun, mut reached, mut shown) = (Instant::now(), Instant::now(), (String::new(), Instant::now()));
+        let is_list = matches!(order, Order::List { .. });
+        if !is_list {
+            eprintln!("Operation {name} continues if this command ends; `coracle volume cancel {name}` stops it.");
+        }
+        loop {
+            std::thread::sleep((begun.elapsed() / 50).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
+            let map = match unless(404, self.client.send(Method::GET, &CONFIG_MAPS.object(NAMESPACE, name), &())) {
+                Ok(found) => found.with_context(|| format!("the operation {name} was cancelled"))?,
+                Err(_) if reached.elapsed() < OUTAGE_TIMEOUT => continue,
+                Err(error) => return Err(error.context(format!("the operation {name} may still be running"))),
+            };
+            reached = Instant::now();
+            let operation =
+                Operation::of(&coracle_apimachinery::json::from_slice(&map)?).context("the operation is unreadable")?;
+            if operation.is_finished() {
+                return Ok(operation);
+            }
+            if operation.status.incarnation.is_none() && begun.elapsed() > PICKUP_TIMEOUT {
+                self.delete(name)?;
+                bail!("the leader has not begun the operation, so it is withdrawn; it may run an earlier release");
+            }
+            let step = |text: &str| text.split(": ").next().unwrap_or_default().to_owned();
+            let (message, is_due) =
+                (operation.status.message, terminal::is_interactive() || shown.1.elapsed() > LOG_INTERVAL);
+            if !message.is_empty() && message != shown.0 && (is_due || (!is_list && step(&message) != step(&shown.0))) {
+                if !is_list || begun.elapsed() > LOG_INTERVAL {
+                    eprintln!("{}", terminal::escape(&message));
+                }
+                shown = (message, Instant::now());
+            }
+        }
+    }
+}
+
+/// `None` if the server has refused with this code.
+fn unless<T>(code: u16, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(error) if error.downcast_ref::<Refused>().is_some_and(|refused| refused.code == code) => Ok(None),
+        result => result.map(Some),
+    }
+}

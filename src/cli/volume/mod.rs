@@ -1,0 +1,282 @@
+//! `coracle volume`. A command records an operation, which the leader performs, and shows its progress.
+
+pub mod flags;
+mod follow;
+mod list;
+
+use std::process::ExitCode;
+
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand};
+use coracle_apimachinery::names;
+use coracle_volume_operations::record::{Choice, Claim, Order, Restore, Source};
+use jiff::civil::{Date, DateTime};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ToSpan};
+
+use self::follow::Session;
+use super::client::{Instance, Output, print_line};
+use super::terminal;
+
+/// `coracle volume`.
+#[derive(Debug, Args)]
+pub struct VolumeArgs {
+    /// Which instance.
+    #[command(flatten)]
+    pub instance: Instance,
+    /// Namespace of the claims that are not written as NAMESPACE/NAME (default: default)
+    #[arg(long, short, global = true, value_name = "NAME")]
+    namespace: Option<String>,
+    /// Output format
+    #[arg(long, short, global = true, value_enum, default_value = "table")]
+    output: Output,
+    #[command(subcommand)]
+    command: VolumeCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum VolumeCommand {
+    /// List the local-path volumes and running operations, or the backups of some claims
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Claims whose backups to list; they need not exist any more
+        #[arg(value_name = "CLAIM")]
+        claims: Vec<String>,
+        /// List what the repository has: all backups of --namespace, or the newest of each claim
+        #[arg(long)]
+        backups: bool,
+    },
+    /// Back up claims now, together with those that share their pods
+    Backup {
+        /// Claims to back up (default: all that have not opted out, in --namespace if given)
+        #[arg(value_name = "CLAIM")]
+        claims: Vec<String>,
+        /// Create the repository anew if it has disappeared
+        #[arg(long)]
+        init: bool,
+    },
+    /// Restore claims from a backup; their pods restart, and the replaced data is kept until it is released
+    Restore(RestoreArgs),
+    /// Move claims to another node, together with those that share their pods; the pods restart there
+    Move {
+        /// Claims to move
+        #[arg(value_name = "CLAIM", required_unless_present = "from", conflicts_with = "from")]
+        claims: Vec<String>,
+        /// Move all volumes of this node
+        #[arg(long, value_name = "NODE")]
+        from: Option<String>,
+        /// Node to move to (default: of those that admit the pods, the one with the fewest volumes)
+        #[arg(long, value_name = "NODE")]
+        to: Option<String>,
+        /// Also delete pods without a controller, and move to a node that does not admit the pods
+        #[arg(long)]
+        force: bool,
+    },
+    /// Delete the data that restores and moves have replaced
+    Release {
+        /// Claims whose former copies to delete
+        #[arg(value_name = "CLAIM", required = true)]
+        claims: Vec<String>,
+        /// Delete without prompting; the prompt appears only on a terminal
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Let a recreated namespace restore the backups of its predecessors
+    Grant {
+        /// Name of the namespace
+        #[arg(value_name = "NAMESPACE")]
+        name: String,
+    },
+    /// Check the repository, and apply the retention now
+    Check,
+    /// Cancel an operation, or dismiss one that has failed
+    Cancel {
+        /// Name of the operation, as `coracle volume ls` shows it
+        #[arg(value_name = "OPERATION")]
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+struct RestoreArgs {
+    /// Claims to restore, of one namespace
+    #[arg(value_name = "CLAIM", required = true)]
+    claims: Vec<String>,
+    /// Use the last backup up to this time: 2026-01-31T18:00:00Z, "2026-01-31 18:00" or 2026-01-31 in local time, or an age such as 3h (default: the newest consistent backup)
+    #[arg(long, value_name = "TIME", group = "source")]
+    at: Option<String>,
+    /// Use the backup with this ID, even if it is not consistent
+    #[arg(long, value_name = "ID", group = "source")]
+    backup: Option<String>,
+    /// Bring back the data that the last restore or move has replaced
+    #[arg(long, group = "source", conflicts_with_all = ["node", "new_claim"])]
+    undo: bool,
+    /// Give the claims empty volumes, for example after the loss of a node without a backup
+    #[arg(long, group = "source", conflicts_with = "new_claim")]
+    empty: bool,
+    /// Restore into a new claim of this name, and leave the original alone
+    #[arg(long = "as", value_name = "NAME")]
+    new_claim: Option<String>,
+    /// Restore on this node; if the volume's own node does not respond, its pods are deleted without waiting for it
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Also delete pods without a controller, and restore on a node that does not admit the pods
+    #[arg(long)]
+    force: bool,
+    /// Restore without prompting; the prompt appears only on a terminal
+    #[arg(long, short)]
+    yes: bool,
+}
+
+/// Runs the command.
+pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
+    let namespace =
+        args.namespace.as_deref().map(|name| checked("namespace", name, names::dns1123_label)).transpose()?;
+    let named = |texts: &[String]| claims(texts, namespace.unwrap_or("default"));
+    let session = Session::open(&args.instance, args.output)?;
+    let order = match args.command {
+        VolumeCommand::Ls { claims, backups: false } if claims.is_empty() => return session.list_volumes(namespace),
+        VolumeCommand::Ls { claims, .. } => {
+            let claims = of_one_namespace(named(&claims)?)?;
+            let namespace = claims.first().map(|claim| claim.namespace.as_str()).or(namespace).map(str::to_owned);
+            Order::List { namespace, claims: claims.into_iter().map(|claim| claim.name).collect() }
+        }
+        VolumeCommand::Backup { claims, init } if claims.is_empty() => {
+            let all: Vec<_> =
+                session.volumes(namespace)?.into_iter().filter(|it| it.is_wanted()).map(|it| it.claim).collect();
+            ensure!(!all.is_empty(), "there is no local-path volume to back up");
+            Order::Backup { claims: all, may_init: init }
+        }
+        VolumeCommand::Backup { claims, init } => Order::Backup { claims: named(&claims)?, may_init: init },
+        VolumeCommand::Restore(restore) => Order::Restore(restore.order(of_one_namespace(named(&restore.claims)?)?)?),
+        VolumeCommand::Move { claims, from, to, force } => {
+            ensure!(from.is_none() || from != to, "--from and --to name the same node");
+            ensure!(
+                from.is_none() || namespace.is_none(),
+                "--from moves the volumes of all namespaces; omit --namespace"
+            );
+            Order::Move { claims: named(&claims)?, from, to, force }
+        }
+        VolumeCommand::Release { claims, yes } => {
+            let claims = named(&claims)?;
+            if !yes {
+                terminal::confirm("The replaced data is deleted for good. Continue?")?;
+            }
+            Order::Release { claims }
+        }
+        VolumeCommand::Check => Order::Maintain { must_check: true },
+        VolumeCommand::Grant { name } => {
+            session.grant(checked("namespace", &name, names::dns1123_label)?)?;
+            return done(args.output, &format!("The namespace {name} may restore the backups of its predecessors."));
+        }
+        VolumeCommand::Cancel { name } => {
+            session.cancel(&name)?;
+            return done(args.output, &format!("The operation {name} is removed."));
+        }
+    };
+    session.perform(&order)
+}
+
+impl RestoreArgs {
+    fn order(&self, claims: Vec<Claim>) -> anyhow::Result<Restore> {
+        let source = match (&self.at, &self.backup) {
+            (Some(text), _) => Source::Backup(Choice::At(time(text, Timestamp::now(), &TimeZone::system()).with_context(|| {
+                format!("--at {text:?}: expected a time such as 2026-01-31T18:00:00Z or \"2026-01-31 18:00\", or an age such as 3h")
+            })?)),
+            (_, Some(id)) => match Choice::parse(id) {
+                Some(choice @ Choice::Id(_)) => Source::Backup(choice),
+                _ => bail!("--backup {id:?}: expected an ID of at least 8 characters, as `coracle volume ls CLAIM` shows it"),
+            },
+            _ if self.undo => Source::Former,
+            _ if self.empty => Source::Empty,
+            _ => Source::Backup(Choice::Newest),
+        };
+        match &self.new_claim {
+            Some(name) => {
+                checked("--as", name, names::dns1123_subdomain)?;
+                ensure!(claims.len() == 1, "--as takes one claim, not {}", claims.len());
+            }
+            None if self.yes => {}
+            None => terminal::confirm(
+                "The pods of the claims restart with other data; the present data is kept until it is released. Continue?",
+            )?,
+        }
+        Ok(Restore { claims, source, node: self.node.clone(), new_claim: self.new_claim.clone(), force: self.force })
+    }
+}
+
+fn done(output: Output, message: &str) -> anyhow::Result<ExitCode> {
+    match output {
+        Output::Json => terminal::print_json(&serde_json::json!({"message": message}))?,
+        Output::Table => print_line(message),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn checked<'a>(what: &str, name: &'a str, rule: fn(&str) -> Vec<String>) -> anyhow::Result<&'a str> {
+    rule(name).first().map_or(Ok(name), |fault| bail!("{what} {name:?}: {fault}"))
+}
+
+/// Without repetitions.
+fn claims(texts: &[String], namespace: &str) -> anyhow::Result<Vec<Claim>> {
+    let mut all = Vec::new();
+    for text in texts {
+        let (own, name) = match text.split_once('/') {
+            Some(("pvc" | "persistentvolumeclaim" | "persistentvolumeclaims", name)) => (namespace, name),
+            parts => parts.unwrap_or((namespace, text)),
+        };
+        let namespace = checked("namespace", own, names::dns1123_label)?.to_owned();
+        let claim = Claim { namespace, name: checked("claim", name, names::dns1123_subdomain)?.to_owned() };
+        if !all.contains(&claim) {
+            all.push(claim);
+        }
+    }
+    Ok(all)
+}
+
+fn of_one_namespace(claims: Vec<Claim>) -> anyhow::Result<Vec<Claim>> {
+    ensure!(claims.windows(2).all(|pair| pair[0].namespace == pair[1].namespace), "expected claims of one namespace");
+    Ok(claims)
+}
+
+/// A date stands for its end.
+fn time(text: &str, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+    if let Ok(exact) = text.parse() {
+        return Some(exact);
+    }
+    if text.ends_with(|last: char| last.is_ascii_lowercase()) {
+        return now.checked_sub(super::duration::parse(text).ok()?).ok();
+    }
+    let local = match text.contains([' ', 'T']) {
+        true => text.parse::<DateTime>().ok()?,
+        false => text.parse::<Date>().ok()?.at(0, 0, 0, 0).checked_add(1.day()).ok()?.checked_sub(1.second()).ok()?,
+    };
+    zone.to_timestamp(local).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_exact_local_or_an_age() {
+        let (now, zone) = ("2026-02-01T12:00:00Z".parse().unwrap(), TimeZone::fixed(jiff::tz::offset(2)));
+        for (text, wanted) in [
+            ("2026-01-31T18:00:00Z", Some("2026-01-31T18:00:00Z")),
+            ("2026-01-31 18:00", Some("2026-01-31T16:00:00Z")),
+            ("2026-01-31", Some("2026-01-31T21:59:59Z")),
+            ("1d2h", Some("2026-01-31T10:00:00Z")),
+            ("3", None),
+            ("yesterday", None),
+        ] {
+            assert_eq!(time(text, now, &zone).map(|time| time.to_string()).as_deref(), wanted, "{text}");
+        }
+    }
+
+    #[test]
+    fn claims_are_written_as_kubectl_or_status_shows_them() {
+        let found = claims(&["a", "pvc/a", "shop/b"].map(str::to_owned), "own").unwrap();
+        assert_eq!(found.iter().map(Claim::to_string).collect::<Vec<_>>(), ["own/a", "shop/b"]);
+        assert!(claims(&["a/b/c".to_owned()], "own").is_err());
+    }
+}

@@ -1,0 +1,126 @@
+//! Where a volume lies and would lie, for the provisioner and for what restores or moves volumes.
+
+use std::collections::BTreeMap;
+
+use coracle_apimachinery::client::error::optional;
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, NAMESPACES};
+use coracle_apimachinery::client::{Api, Key};
+use coracle_apimachinery::defaults::{self, WiderDefault};
+use coracle_controller_runtime::ReconcileError;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde_json::{Value, json};
+
+use super::config::{Config, Place, entry};
+use super::volume::{self, HOSTNAME, check_path, is_ours, is_shared, refusal, volume_for};
+use super::{BASE, FOLDER, NODE};
+use crate::binding::class_of;
+
+/// The folder of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Site {
+    /// With `is_shared`, the node that has created it.
+    pub node: String,
+    /// Empty for the node's own storage folder.
+    pub base: String,
+    pub folder: String,
+    /// All nodes mount its file system.
+    pub is_shared: bool,
+}
+
+impl Site {
+    /// That of a volume of this provisioner, whose `base` is never empty.
+    pub fn of(volume: &PersistentVolume) -> Option<Self> {
+        let spec = volume.spec.as_ref().filter(|_| is_ours(volume))?;
+        let path = spec.local.as_ref().map(|it| &it.path).or(spec.host_path.as_ref().map(|it| &it.path))?;
+        let path = path.trim_end_matches('/');
+        let custom = entry(&volume.metadata.annotations, FOLDER)
+            .and_then(|folder| Some((path.strip_suffix(folder)?.strip_suffix('/')?, folder)));
+        let (base, folder) = custom.or_else(|| path.rsplit_once('/')).filter(|(base, _)| !base.is_empty())?;
+        // Early releases of k3s name the node only in the affinity.
+        let pinned = || {
+            let term = spec.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms.first()?;
+            let requirement = term.match_expressions.as_ref()?.iter().find(|it| it.key == HOSTNAME)?;
+            requirement.values.as_ref()?.first().map(String::as_str)
+        };
+        let node = entry(&volume.metadata.annotations, NODE).or_else(pinned)?.to_owned();
+        Some(Self { node, base: base.to_owned(), folder: folder.to_owned(), is_shared: is_shared(volume) })
+    }
+
+    /// That which the provisioner would give a new volume.
+    ///
+    /// # Errors
+    /// The claim can have none on that node.
+    pub async fn new(
+        api: &Api,
+        claim: &PersistentVolumeClaim,
+        class: &StorageClass,
+        node: &str,
+    ) -> Result<Self, ReconcileError> {
+        let data = if is_configurable(api, class) { config_data(api).await? } else { BTreeMap::new() };
+        let config = Config::parse(&data, class_of(claim))?;
+        if let Some(why) = refusal(claim, config.is_shared()) {
+            return Err(ReconcileError::NotYet(why));
+        }
+        let Place { base, folder, .. } = config.place(claim, class, node)?;
+        Ok(Self { node: node.to_owned(), base, folder, is_shared: config.is_shared() })
+    }
+
+    /// The PersistentVolume for a folder here, whose `path` the node has reported. `name` is that of an existing volume.
+    ///
+    /// # Errors
+    /// The path or the claim's volume type is invalid.
+    pub fn volume(
+        &self,
+        claim: &PersistentVolumeClaim,
+        class: &StorageClass,
+        node: &Node,
+        path: &str,
+        name: Option<&str>,
+    ) -> Result<Value, ReconcileError> {
+        let path = if self.base.is_empty() { path.to_owned() } else { format!("{}/{}", self.base, self.folder) };
+        check_path(&path, &self.folder).map_err(ReconcileError::NotYet)?;
+        let mut made = volume_for(claim, class, node, &path).map_err(ReconcileError::NotYet)?;
+        let name = name.map_or_else(|| volume::volume_name(claim), str::to_owned);
+        let [namespace, own] = [&claim.metadata.namespace, &claim.metadata.name].map(|it| it.as_deref().unwrap_or(""));
+        if !self.base.is_empty() || self.folder != volume::folder(&name, namespace, own) {
+            made["metadata"]["annotations"][BASE] = self.base.as_str().into();
+            made["metadata"]["annotations"][FOLDER] = self.folder.as_str().into();
+        }
+        if self.is_shared
+            && let Some(spec) = made["spec"].as_object_mut()
+        {
+            // A `local` volume requires a node affinity.
+            spec.retain(|key, _| key != "local" && key != "nodeAffinity");
+            spec.insert("hostPath".to_owned(), json!({"path": path, "type": "Directory"}));
+        }
+        Ok(made)
+    }
+}
+
+/// The merge patch that gives a volume the node and the folder of `wanted`, a result of [`Site::volume`].
+pub fn relocation(volume: &PersistentVolume, wanted: &Value) -> Value {
+    let (annotations, spec) = (&wanted["metadata"]["annotations"], &wanted["spec"]);
+    let path = spec["local"].get("path").unwrap_or(&spec["hostPath"]["path"]);
+    let mut patch = json!({
+        "metadata": {"annotations": {NODE: annotations[NODE], BASE: annotations[BASE], FOLDER: annotations[FOLDER]}},
+        "spec": {"nodeAffinity": spec["nodeAffinity"]},
+    });
+    match volume.spec.as_ref().is_some_and(|spec| spec.local.is_some()) {
+        true => patch["spec"]["local"] = json!({"path": path}),
+        false => patch["spec"]["hostPath"] = json!({"path": path, "type": "Directory"}),
+    }
+    patch
+}
+
+pub(super) async fn config_data(api: &Api) -> Result<BTreeMap<String, String>, ReconcileError> {
+    let map: Option<ConfigMap> = optional(api.get(&CONFIG_MAPS, &Key::new("kube-system", "local-path-config")).await)?;
+    Ok(map.and_then(|map| map.data).unwrap_or_default())
+}
+
+/// An upgrade must neither move nor refuse the new volumes of a class that worked: one without parameters.
+pub(super) fn is_configurable(api: &Api, class: &StorageClass) -> bool {
+    let namespace = api.informers().of(&NAMESPACES).get(&Key::new("", defaults::NAMESPACE));
+    let namespace: Value = namespace.and_then(|object| object.decode().ok()).unwrap_or_default();
+    class.parameters.as_ref().is_some_and(|all| !all.is_empty()) || WiderDefault::LocalPathConfig.is_on_in(&namespace)
+}

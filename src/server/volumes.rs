@@ -1,0 +1,167 @@
+//! Connects [`coracle_volume_operations`] to this server's settings, store and restores.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use coracle_apimachinery::client::Resource;
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use coracle_apimachinery::metrics::Text;
+use coracle_backup::offsite::Offsite;
+use coracle_backup::offsite::options::Options;
+use coracle_common::findings::Finding;
+use coracle_storage::objects::{ObjectError, Objects};
+use coracle_volume_operations::problems::Snapshot;
+use coracle_volume_operations::record::NAMESPACE;
+use coracle_volume_operations::settings::Destination;
+use coracle_volume_operations::volume::Volume;
+use coracle_volume_operations::{Host, Recovery, Repository, Situation};
+use futures::future::{BoxFuture, FutureExt};
+use jiff::Timestamp;
+use serde::de::DeserializeOwned;
+
+use crate::Settings;
+use crate::cluster::Cluster;
+use crate::recovery::drill;
+use crate::recovery::order::Order;
+
+/// Below the data directory. It holds credentials, and exists from a restore until the next start.
+const RECOVERY: &str = "server/volume-recovery.json";
+/// Seconds after the first start of a restored cluster in which its recovery may still begin.
+const RECOVERY_WINDOW: i64 = 3600;
+
+/// What the operations and their findings need.
+#[derive(Clone)]
+pub(crate) struct Volumes {
+    cluster: Cluster,
+    settings: coracle_volume_operations::settings::Settings,
+    offsite: Offsite,
+    data_dir: PathBuf,
+    node: String,
+}
+
+/// Checks the settings of volume backups without a running server.
+///
+/// # Errors
+/// They could open no repository.
+pub fn check(settings: &Settings) -> anyhow::Result<()> {
+    let offsite =
+        Offsite::without_server(settings.snapshots.s3.clone(), Options::default(), settings.node.resolv_conf.clone());
+    if settings.volumes.is_enabled() {
+        offsite.check_volume_repository(folder(&settings.volumes.destination))
+    } else {
+        Ok(())
+    }
+}
+
+/// Leaves the recovery of volumes to the next start, or cancels an earlier one.
+pub(crate) fn note_recovery(data_dir: &Path, recovery: Option<&Recovery>) -> anyhow::Result<()> {
+    let path = data_dir.join(RECOVERY);
+    let written = match recovery {
+        Some(recovery) => coracle_common::files::write_durably(&path, &serde_json::to_vec(recovery)?, 0o600),
+        None if path.exists() => std::fs::remove_file(&path),
+        None => Ok(()),
+    };
+    written.with_context(|| format!("write {}", path.display()))
+}
+
+impl Volumes {
+    pub(crate) fn new(cluster: &Cluster, settings: &Settings) -> Self {
+        let (s3, resolv_conf) = (settings.snapshots.s3.clone(), settings.node.resolv_conf.clone());
+        Self {
+            offsite: Offsite::of_server(cluster.for_backup(), s3, Options::default(), resolv_conf),
+            cluster: cluster.clone(),
+            settings: settings.volumes.clone(),
+            data_dir: settings.data_dir.clone(),
+            node: settings.node.name.clone(),
+        }
+    }
+
+    /// Blocks.
+    pub(crate) fn problems(&self) -> Result<Vec<Finding>, ObjectError> {
+        let mut all = self.snapshot()?.map(|snapshot| snapshot.problems()).unwrap_or_default();
+        if self.settings.is_enabled()
+            && let Err(error) = self.offsite.check_volume_repository(folder(&self.settings.destination))
+        {
+            let what = format!("volumes cannot be backed up: {error:#}").replace("\n  ", " ");
+            all.push(Finding::coded("volume-backup-settings", what, "correct the settings, and restart the server"));
+        }
+        Ok(all)
+    }
+
+    pub(crate) async fn write_metrics(&self, text: &mut Text) {
+        if !self.settings.is_enabled() {
+            return;
+        }
+        let this = self.clone();
+        let own = coracle_tasks::spawn_blocking(move || {
+            let mut text = Text::default();
+            this.snapshot().ok().flatten().inspect(|snapshot| snapshot.write_metrics(&mut text));
+            text.finish()
+        });
+        text.append(&own.await.unwrap_or_default());
+    }
+
+    /// `None` in a cluster that has never had an operation.
+    fn snapshot(&self) -> Result<Option<Snapshot<'_>>, ObjectError> {
+        fn list<T: DeserializeOwned>(
+            objects: &Objects,
+            kind: &Resource,
+            namespace: &str,
+        ) -> Result<Vec<T>, ObjectError> {
+            objects.list(&kind.group, &kind.plural, namespace)
+        }
+        let objects = Objects::new(self.cluster.node.store().clone());
+        let config_maps = list(&objects, &CONFIG_MAPS, NAMESPACE)?;
+        if config_maps.is_empty() && !self.settings.is_enabled() {
+            return Ok(None);
+        }
+        let volumes =
+            Volume::all(list(&objects, &PERSISTENT_VOLUMES, "")?, list(&objects, &PERSISTENT_VOLUME_CLAIMS, "")?);
+        let (nodes, is_drill) = (list(&objects, &NODES, "")?, drill::is_drill(&self.cluster));
+        Ok(Some(Snapshot { settings: &self.settings, is_drill, volumes, nodes, config_maps, now: Timestamp::now() }))
+    }
+
+    /// A note that outlasts its restore, because another server has prevailed or led, must not give up a node much later.
+    fn recovery(&self) -> Option<Recovery> {
+        let recovery = serde_json::from_slice(&std::fs::read(self.data_dir.join(RECOVERY)).ok()?).ok();
+        let is_current = Order::current(&self.cluster).is_some_and(|order| {
+            let is_recent = order.opened.is_none_or(|opened| Timestamp::now().as_second() - opened < RECOVERY_WINDOW);
+            is_recent && order.snapshot.is_some() && order.server.is_some_and(|server| server.name == self.node)
+        });
+        if !is_current {
+            self.forget_recovery();
+        }
+        recovery.filter(|_| is_current)
+    }
+}
+
+impl Host for Volumes {
+    fn situation(&self) -> BoxFuture<'_, Situation> {
+        async move {
+            drill::decided(&self.cluster).await;
+            let (incarnation, is_drill) =
+                (self.cluster.node.cluster().unwrap_or_default(), drill::is_drill(&self.cluster));
+            Situation { incarnation, is_drill, node: self.node.clone(), recovery: self.recovery() }
+        }
+        .boxed()
+    }
+
+    fn repository(&self) -> Result<Repository, String> {
+        self.offsite
+            .volume_repository(folder(&self.settings.destination))
+            .map_err(|error| format!("{error:#}").replace("\n  ", " "))
+    }
+
+    fn forget_recovery(&self) {
+        if let Err(error) = note_recovery(&self.data_dir, None) {
+            tracing::warn!(error = format!("{error:#}"), "failed to remove the note of a finished restore");
+        }
+    }
+}
+
+fn folder(destination: &Destination) -> Option<&str> {
+    match destination {
+        Destination::Folder(path) => Some(path),
+        _ => None,
+    }
+}

@@ -1,0 +1,332 @@
+//! Backs up the claims that share pods, as one snapshot.
+//!
+//! restic reads volumes at rest in place, and others from a copy that the node makes with their pods frozen. Either way the
+//! snapshot is tagged as consistent only afterwards, when the node has confirmed that its source did not change.
+
+use coracle_apimachinery::client::PatchKind;
+use coracle_apimachinery::client::resource::PERSISTENT_VOLUME_CLAIMS;
+use coracle_apimachinery::volume::LIVE_PREFIX;
+use coracle_controller_runtime::EventType;
+use coracle_controllers::local_path::class_of;
+use coracle_volume_types::{Action, Blank, Hooks, Reply, Staged, Survey};
+use futures::FutureExt;
+use jiff::Timestamp;
+use serde_json::json;
+
+use crate::catalog::{self, Backup, CONSISTENT, Origin, ROOT};
+use crate::cluster::{Failure, Outcome, listed};
+use crate::hooks;
+use crate::job::{Command, Mount};
+use crate::node::{Workspace, bounded, unexpected};
+use crate::pods::claims_of;
+use crate::record::Claim;
+use crate::restic::{INCOMPLETE, is_id};
+use crate::run::Run;
+use crate::volume::{self, BackupStatus, STATUS, Volume};
+
+/// On a claim, for its tenant and the dashboard. Nothing relies on them.
+const LAST_BACKUP: &str = "coracle.io/last-backup";
+const BACKUP_STATE: &str = "coracle.io/backup-state";
+/// A volume in use that has not changed for so long is expected to stay at rest.
+const QUIET_SECONDS: i64 = 60;
+
+/// The backup of one group.
+struct Attempt<'a> {
+    run: &'a Run,
+    volumes: Vec<Volume>,
+    node: String,
+    may_init: bool,
+}
+
+/// A snapshot in the repository.
+struct Stored {
+    backups: Vec<Backup>,
+    /// What kept it from being consistent.
+    flaw: Option<(volume::Outcome, String)>,
+    pause_milliseconds: Option<u64>,
+}
+
+impl Run {
+    /// Continues after a group has failed.
+    pub async fn back_up(&self, named: &[Claim], may_init: bool) -> Outcome {
+        if !self.cluster.settings.is_enabled() {
+            let why = "volume backups are not configured: set volume-backup on every server; see docs/volume-backup.md";
+            return Err(Failure::Refused(why.to_owned()));
+        }
+        let mut left = named.to_vec();
+        if named.is_empty() {
+            left.extend(self.cluster.all_volumes().into_iter().filter(Volume::is_wanted).map(|volume| volume.claim));
+        }
+        let mut failures = Vec::new();
+        while let Some(first) = left.first().cloned() {
+            let group = self.cluster.group(&first, &|other| other.is_wanted() || named.contains(&other.claim));
+            let claims = group.as_deref().map_or(vec![first], claims_of);
+            left.retain(|claim| !claims.contains(claim));
+            if let Err(failure) = Box::pin(self.back_up_group(&claims, group.err(), may_init)).await {
+                failures.push(format!("{}: {failure}", listed(&claims)));
+            }
+        }
+        let Some(first) = failures.first() else { return Ok(()) };
+        let more = if failures.len() > 1 {
+            format!(" ({} more have failed; see `coracle volume ls`)", failures.len() - 1)
+        } else {
+            String::new()
+        };
+        Err(Failure::Refused(format!("{first}{more}")))
+    }
+
+    async fn back_up_group(&self, claims: &[Claim], refusal: Option<Failure>, may_init: bool) -> Outcome {
+        let (_reservation, begun) = (self.reserve(claims).await, Timestamp::now());
+        self.update(claims, &|status| status.attempted = Some(begun)).await?;
+        let result = match refusal {
+            Some(failure) => Err(failure),
+            None => self.attempts(&|| Attempt::run(self, claims, may_init).boxed()).await,
+        };
+        for claim in claims {
+            let Ok(volume) = self.cluster.volume(claim) else { continue };
+            let own =
+                result.as_ref().ok().and_then(|stored| stored.backups.iter().find(|backup| backup.claim == *claim));
+            let message = match &result {
+                Ok(stored) => stored.flaw.as_ref().map(|(_, why)| why.clone()).unwrap_or_default(),
+                // A hook's output is for its tenant and the command.
+                Err(failure) => failure.to_string().lines().next().unwrap_or_default().to_owned(),
+            };
+            let state = own.map_or(volume::Outcome::Failed, |backup| backup.state);
+            let mut status = BackupStatus { outcome: Some(state), message, ..volume.status() };
+            status.failures = if own.is_some() { 0 } else { status.failures.saturating_add(1) };
+            status.stored = own.map(|backup| backup.time).or(status.stored);
+            status.last_good = status.stored.filter(|_| state == volume::Outcome::Consistent).or(status.last_good);
+            status.settled = result.as_ref().is_ok_and(|stored| stored.flaw.is_none()).then(|| listed(claims));
+            self.cluster.annotate(&volume.object, json!({STATUS: json!(status).to_string()})).await?;
+            let patch = json!({"metadata": {"annotations": {LAST_BACKUP: status.last_good, BACKUP_STATE: state}}});
+            // A policy of the tenant may refuse it.
+            let _ = self.cluster.api.patch(&PERSISTENT_VOLUME_CLAIMS, &claim.key(), "", PatchKind::Merge, &patch).await;
+            self.announce(claim, own, &result);
+        }
+        let stored = result?;
+        self.add_backups(&stored.backups);
+        stored
+            .flaw
+            .map_or(Ok(()), |(state, why)| Err(Failure::Refused(format!("the backup is {}: {why}", state.as_str()))))
+    }
+
+    fn announce(&self, claim: &Claim, backup: Option<&Backup>, result: &Outcome<Stored>) {
+        const SEE_STATUS: &str = "`coracle status` shows the cause to an administrator";
+        let (kind, reason, message) = match (backup, result) {
+            (Some(backup), Ok(Stored { flaw, pause_milliseconds, .. })) => {
+                let pause = pause_milliseconds
+                    .map(|pause| format!("; its pods were paused for {pause} ms"))
+                    .unwrap_or_default();
+                let message = format!("Backup {} is {}{pause}", backup.short_id(), backup.state.as_str());
+                self.result(format!("{claim}: {message}"));
+                match flaw {
+                    None => (EventType::Normal, "BackedUp", message),
+                    Some(_) => (EventType::Warning, "BackupNotConsistent", format!("{message}; {SEE_STATUS}")),
+                }
+            }
+            (_, Err(Failure::Hook(why))) => {
+                (EventType::Warning, "BackupFailed", format!("The backup has failed: {why}"))
+            }
+            _ => (EventType::Warning, "BackupFailed", format!("The backup has failed; {SEE_STATUS}")),
+        };
+        self.cluster.event(claim, kind, reason, message);
+    }
+
+    async fn update(&self, claims: &[Claim], change: &(dyn Fn(&mut BackupStatus) + Sync)) -> Outcome {
+        for claim in claims {
+            let volume = self.cluster.volume(claim)?;
+            let mut status = volume.status();
+            change(&mut status);
+            self.cluster.annotate(&volume.object, json!({STATUS: json!(status).to_string()})).await?;
+        }
+        Ok(())
+    }
+}
+
+impl<'a> Attempt<'a> {
+    async fn run(run: &'a Run, claims: &[Claim], may_init: bool) -> Outcome<Stored> {
+        let cluster = &run.cluster;
+        let volumes = claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
+        let (users, site) = (cluster.users(claims), &volumes.first().ok_or_else(unexpected)?.site);
+        let node = if site.is_shared { cluster.any_node(&[&site.node]).await? } else { site.node.clone() };
+        if !cluster.is_ready(&node) {
+            return Err(Failure::Refused(format!("node {node} is not ready")));
+        }
+        // Before any pod is paused in vain.
+        cluster.access().await?;
+        let (local, remote): (Vec<_>, Vec<_>) =
+            users.iter().partition(|user| user.object.node.as_deref().is_none_or(|own| own == node));
+        let hooks = hooks::of(local.iter().map(|user| &user.pod))?;
+        if hooks::of(remote.iter().map(|user| &user.pod))? != Hooks::default() {
+            return Err(Failure::Hook(format!(
+                "hooks run only on the node of the backup, {node}, but pods on others have some"
+            )));
+        }
+        let this = Self { run, node, may_init, volumes };
+        let mut stored = Box::pin(this.store(hooks, !users.is_empty(), !remote.is_empty())).await?;
+        let id = match stored.flaw {
+            None => this.confirm(&stored).await?,
+            Some(_) => None,
+        };
+        for backup in &mut stored.backups {
+            let good = if backup.files == 0 { volume::Outcome::Empty } else { volume::Outcome::Consistent };
+            backup.state = stored.flaw.as_ref().map_or(good, |(state, _)| *state);
+            backup.id = id.clone().unwrap_or(backup.id.clone());
+        }
+        Ok(stored)
+    }
+
+    async fn store(&self, hooks: Hooks, is_used: bool, is_used_elsewhere: bool) -> Outcome<Stored> {
+        self.progress("Reading");
+        let watch = self.run.open(&self.node, Vec::new()).await?;
+        let surveys = self.survey(&watch).await?;
+        let is_quiet = |it: &Survey| it.fingerprint.is_some() && (!is_used || it.quiet_seconds >= QUIET_SECONDS);
+        if hooks == Hooks::default() && !is_used_elsewhere && surveys.iter().all(is_quiet) {
+            let stored = self.in_place(&watch, surveys, String::new()).await?;
+            if stored.flaw.is_none() {
+                return Ok(stored);
+            }
+        }
+        let reason = match self.copy(hooks).await? {
+            _ if is_used_elsewhere => "pods on other nodes cannot be paused".to_owned(),
+            (workspace, Staged::Copied { pause_milliseconds, surveys }) if surveys.len() == self.volumes.len() => {
+                let mut stored = self.upload(&workspace.folders, &surveys, true).await?;
+                // The node removes the copy only after it has closed the workspace.
+                self.run.cluster.work(&workspace, Action::Renew).await?;
+                self.run.close(&workspace).await;
+                stored.pause_milliseconds = Some(pause_milliseconds).filter(|_| is_used);
+                return Ok(stored);
+            }
+            (_, Staged::Copied { .. }) => return Err(unexpected()),
+            (workspace, Staged::Impossible { reason }) => {
+                self.run.close(&workspace).await;
+                bounded(&reason)
+            }
+        };
+        let mut stored = self.in_place(&watch, self.survey(&watch).await?, reason.clone()).await?;
+        if is_used_elsewhere {
+            stored.flaw.get_or_insert((volume::Outcome::Inconsistent, reason));
+        }
+        Ok(stored)
+    }
+
+    async fn copy(&self, hooks: Hooks) -> Outcome<(Workspace, Staged)> {
+        self.progress("Copying");
+        let blanks = self.volumes.iter().map(|volume| Blank { place: volume.place(), quota: 0, needed: 0 });
+        let workspace = self.run.open(&self.node, blanks.collect()).await?;
+        let namespace = self.namespace().to_owned();
+        let claims = self.volumes.iter().map(|volume| volume.claim.name.clone()).collect();
+        let Reply::Staged { copy, warnings } =
+            self.run.cluster.work(&workspace, Action::Stage { namespace, claims, hooks }).await?
+        else {
+            return Err(unexpected());
+        };
+        for (warning, volume) in warnings.iter().take(10).zip(self.volumes.first().into_iter().cycle()) {
+            self.run.cluster.event(&volume.claim, EventType::Warning, "BackupHookFailed", bounded(warning));
+            self.run.result(format!("{}: {}", volume.claim, bounded(warning).replace('\n', ": ")));
+        }
+        Ok((workspace, copy))
+    }
+
+    /// Uploads the volumes themselves. `reason`: why no copy is read.
+    async fn in_place(&self, watch: &Workspace, before: Vec<Survey>, reason: String) -> Outcome<Stored> {
+        let mut paths = Vec::new();
+        for volume in &self.volumes {
+            paths.push(self.run.cluster.inspect(&self.node, volume.place()).await?.path);
+        }
+        let mut stored = self.upload(&paths, &before, false).await?;
+        let is_same = |(before, after): (&Survey, Survey)| {
+            before.fingerprint.is_some() && before.fingerprint == after.fingerprint
+        };
+        if !before.iter().zip(self.survey(watch).await?).all(is_same) {
+            stored.flaw = Some((
+                volume::Outcome::Inconsistent,
+                format!("files may have changed while they were read, because {reason}"),
+            ));
+        }
+        Ok(stored)
+    }
+
+    async fn upload(&self, folders: &[String], surveys: &[Survey], is_of_copy: bool) -> Outcome<Stored> {
+        let (cluster, claims) = (&self.run.cluster, claims_of(&self.volumes));
+        self.progress("Uploading");
+        let mut is_settled = true;
+        for claim in &claims {
+            is_settled &= cluster.volume(claim)?.status().settled == Some(listed(&claims));
+        }
+        self.run.update(&claims, &|status| status.settled = None).await?;
+        let time = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
+        let mut backups = self
+            .volumes
+            .iter()
+            .zip(surveys)
+            .map(|(volume, survey)| self.describe(volume, survey, time))
+            .collect::<Outcome<Vec<_>>>()?;
+        let mut command = Command::writing(&self.node, &["backup", &format!("--host={}", self.namespace())]);
+        command.arguments.push(time.strftime("--time=%F %T").to_string());
+        command.arguments.extend(catalog::tags(&backups, is_of_copy).iter().map(|tag| format!("--tag={tag}")));
+        // The files of a copy are all new, so its parent would only be loaded in vain.
+        command.arguments.extend((is_of_copy || !is_settled).then(|| "--force".to_owned()));
+        for (at, (claim, folder)) in claims.iter().zip(folders).enumerate() {
+            let (name, path) =
+                (format!("{}{at}", if is_of_copy { "copy-" } else { LIVE_PREFIX }), format!("{ROOT}/{}", claim.name));
+            command.arguments.push(path.clone());
+            command.mounts.push(Mount { name, host_path: folder.clone(), path, is_writable: false });
+        }
+        let may_init = self.may_init || cluster.state().await?.node.is_none();
+        let exit = self.run.restic(command, may_init).await?;
+        let id = exit.messages().map(|message| message.snapshot_id).find(|id| is_id(id));
+        let (Some(id), 0 | INCOMPLETE) = (id, exit.code) else {
+            if exit.is_without_repository() {
+                self.run.require_new_repository(&self.node).await?;
+            }
+            return exit.success("backup").and(Err(Failure::Refused("restic has reported no snapshot".to_owned())));
+        };
+        cluster.update_state(&|state| state.node = Some(self.node.clone())).await?;
+        backups.iter_mut().for_each(|backup| backup.id.clone_from(&id));
+        let flaw = (exit.code == INCOMPLETE).then(|| (volume::Outcome::Incomplete, exit.cause()));
+        Ok(Stored { backups, flaw, pause_milliseconds: None })
+    }
+
+    /// Tags the snapshot, and returns its new ID.
+    async fn confirm(&self, stored: &Stored) -> Outcome<Option<String>> {
+        let id = stored.backups.first().map_or("", |backup| &backup.id);
+        let tag = Command::writing(&self.node, &["tag", &format!("--add={CONSISTENT}"), id]);
+        let exit = self.run.restic(tag, false).await?.success("tag")?;
+        let id = exit.messages().map(|message| message.new_snapshot_id).find(|id| is_id(id));
+        id.map(Some).ok_or_else(|| {
+            Failure::Refused(format!("restic 0.18 or later has not tagged the snapshot: {}", exit.cause()))
+        })
+    }
+
+    fn describe(&self, volume: &Volume, survey: &Survey, time: Timestamp) -> Outcome<Backup> {
+        let cluster = &self.run.cluster;
+        let (own, namespace) = (cluster.namespace_uid("kube-system")?, cluster.namespace_uid(self.namespace())?);
+        // An annotation can name the class, with any text.
+        let class = Some(class_of(&volume.request))
+            .filter(|class| coracle_apimachinery::names::dns1123_subdomain(class).is_empty());
+        Ok(Backup {
+            id: String::new(),
+            time,
+            claim: volume.claim.clone(),
+            state: volume::Outcome::Incomplete,
+            files: survey.files,
+            bytes: survey.bytes,
+            capacity: volume.capacity(),
+            storage_class: class.unwrap_or_default().to_owned(),
+            origin: Origin { cluster: own, namespace, claim: volume.request.metadata.uid.clone().unwrap_or_default() },
+        })
+    }
+
+    async fn survey(&self, watch: &Workspace) -> Outcome<Vec<Survey>> {
+        self.run.cluster.survey(watch, self.volumes.iter().map(Volume::place).collect()).await
+    }
+
+    fn namespace(&self) -> &str {
+        self.volumes.first().map_or("", |volume| &volume.claim.namespace)
+    }
+
+    fn progress(&self, verb: &str) {
+        self.run.progress(format!("{verb} {}", listed(claims_of(&self.volumes))));
+    }
+}

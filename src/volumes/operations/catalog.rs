@@ -1,0 +1,317 @@
+//! The backups in the repository. restic's snapshots describe themselves by tags, so a new cluster needs nothing else to find them.
+//!
+//! One snapshot has the claims that share pods: the host is their namespace, and each is a path below [`ROOT`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_apimachinery::ordering::Order;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::record::{Choice, Claim};
+use crate::settings::Retention;
+use crate::volume::Outcome;
+
+pub(crate) const ROOT: &str = "/volumes";
+/// The tag of all our snapshots.
+pub(crate) const OURS: &str = "coracle";
+/// Added only after the node has confirmed that restic's source did not change.
+pub(crate) const CONSISTENT: &str = "consistent";
+/// restic read a copy. Without [`CONSISTENT`], that may have been removed meanwhile.
+const OF_COPY: &str = "copy";
+/// The backups of a deleted claim stay for so long after the last of them.
+const DELETED_KEPT: SignedDuration = SignedDuration::from_hours(366 * 24);
+/// A backup that is dated further ahead was made with a wrong clock.
+const SKEW_MAX: SignedDuration = SignedDuration::from_hours(24);
+
+/// One claim in one snapshot.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Backup {
+    /// restic's ID of the snapshot.
+    pub id: String,
+    pub time: Timestamp,
+    pub claim: Claim,
+    pub state: Outcome,
+    pub files: u64,
+    /// What the files took on the disk.
+    pub bytes: u64,
+    /// Of the volume, in bytes.
+    pub capacity: u64,
+    pub storage_class: String,
+    #[serde(skip)]
+    pub(crate) origin: Origin,
+}
+
+/// The uids of the objects that it was made of.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Origin {
+    /// That of `kube-system`.
+    pub cluster: String,
+    pub namespace: String,
+    pub claim: String,
+}
+
+/// An item of `restic snapshots --json`.
+#[derive(Deserialize)]
+struct Snapshot {
+    id: String,
+    time: Timestamp,
+    #[serde(default)]
+    hostname: String,
+    #[serde(default)]
+    tags: Option<Vec<String>>,
+}
+
+/// Why a claim has no backup to restore.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum NoBackup {
+    #[error("the repository has no backup of {0}")]
+    None(Claim),
+    #[error("the backups of {0} belong to an earlier namespace of that name; an administrator can allow them with `coracle volume grant {name}`", name = .0.namespace)]
+    NotGranted(Claim),
+    #[error("no usable backup of {0} matches; `coracle volume ls {0}` shows the times and IDs")]
+    NoMatch(Claim),
+}
+
+/// The tags of a snapshot with these backups.
+pub(crate) fn tags(backups: &[Backup], is_of_copy: bool) -> Vec<String> {
+    let mut tags = vec![OURS.to_owned()];
+    if let Some(Backup { origin, .. }) = backups.first() {
+        tags.extend([format!("cluster={}", origin.cluster), format!("namespace={}", origin.namespace)]);
+    }
+    tags.extend(is_of_copy.then(|| OF_COPY.to_owned()));
+    tags.extend(backups.iter().map(|Backup { claim, origin, files, bytes, capacity, storage_class, .. }| {
+        format!("claim={}:{}:{files}:{bytes}:{capacity}:{storage_class}", claim.name, origin.claim)
+    }));
+    tags
+}
+
+/// The backups in restic's listing, oldest first.
+pub(crate) fn parse(listing: &str) -> Result<Vec<Backup>, serde_json::Error> {
+    let snapshots: Vec<Snapshot> = coracle_apimachinery::json::from_slice(listing.as_bytes())?;
+    let mut all: Vec<Backup> = snapshots.iter().flat_map(Snapshot::backups).collect();
+    all.order_by(|one, other| one.time.cmp(&other.time));
+    Ok(all)
+}
+
+impl Snapshot {
+    fn backups(&self) -> Vec<Backup> {
+        let tags = || self.tags.iter().flatten();
+        let has = |wanted: &str| tags().any(|tag| tag == wanted);
+        let value = |key: &str| tags().find_map(|tag| tag.strip_prefix(key)).unwrap_or_default().to_owned();
+        let backup = |text: &str| {
+            let [name, uid, files, bytes, capacity, class, ..] = text.split(':').collect::<Vec<_>>()[..] else {
+                return None;
+            };
+            let files = files.parse().ok()?;
+            let state = match (has(CONSISTENT), has(OF_COPY)) {
+                (true, _) if files == 0 => Outcome::Empty,
+                (true, _) => Outcome::Consistent,
+                (false, true) => Outcome::Incomplete,
+                (false, false) => Outcome::Inconsistent,
+            };
+            Some(Backup {
+                id: self.id.clone(),
+                time: self.time,
+                claim: Claim { namespace: self.hostname.clone(), name: name.to_owned() },
+                state,
+                files,
+                bytes: bytes.parse().ok()?,
+                capacity: capacity.parse().ok()?,
+                storage_class: class.to_owned(),
+                origin: Origin { cluster: value("cluster="), namespace: value("namespace="), claim: uid.to_owned() },
+            })
+        };
+        tags().filter_map(|tag| backup(tag.strip_prefix("claim=")?)).collect()
+    }
+}
+
+impl Backup {
+    /// The first characters of the ID, as restic shows it.
+    pub fn short_id(&self) -> &str {
+        self.id.get(..8).unwrap_or(&self.id)
+    }
+
+    /// Higher is better; `None` is restored only by its ID.
+    fn rank(&self) -> Option<u8> {
+        match self.state {
+            Outcome::Consistent => Some(2),
+            Outcome::Inconsistent if self.files > 0 => Some(1),
+            Outcome::Empty => Some(0),
+            _ => None,
+        }
+    }
+}
+
+/// The backup to restore, of `all` in their order. `namespace`: the uid whose backups may be used; `None` with a grant.
+pub(crate) fn choose<'a>(
+    all: &'a [Backup],
+    claim: &Claim,
+    namespace: Option<&str>,
+    choice: &Choice,
+    now: Timestamp,
+) -> Result<&'a Backup, NoBackup> {
+    let named = || all.iter().filter(|backup| backup.claim == *claim);
+    let best = |allowed: Option<&str>| {
+        let mut usable = named().filter(|backup| allowed.is_none_or(|uid| backup.origin.namespace == uid));
+        let latest = match choice {
+            Choice::Id(id) => return usable.find(|backup| backup.id.starts_with(id)),
+            Choice::At(time) => *time,
+            Choice::Newest => Timestamp::MAX,
+        };
+        let usable = usable.filter(|backup| backup.time <= latest && backup.rank().is_some());
+        usable.max_by_key(|backup| (backup.rank(), backup.time.duration_since(now) < SKEW_MAX))
+    };
+    match (best(namespace), best(None)) {
+        // An empty volume of the new namespace must not pass for the data of the old one.
+        (Some(own), Some(any)) if own.rank() >= any.rank().min(Some(1)) => Ok(own),
+        (_, Some(_)) => Err(NoBackup::NotGranted(claim.clone())),
+        _ if named().next().is_none() => Err(NoBackup::None(claim.clone())),
+        _ => Err(NoBackup::NoMatch(claim.clone())),
+    }
+}
+
+/// The IDs of this `cluster`'s snapshots that no claim needs. `exists` gets the uid of a claim.
+///
+/// Each claim keeps the retention three times: of its consistent backups, of those with files, and of all. So a worse backup
+/// never displaces a better one, and neither does a claim's successor of the same name.
+pub(crate) fn expired(
+    all: &[Backup],
+    cluster: &str,
+    retention: Retention,
+    exists: &dyn Fn(&str) -> bool,
+    now: Timestamp,
+    zone: &TimeZone,
+) -> Vec<String> {
+    let (mut series, mut kept) = (BTreeMap::<&Origin, Vec<&Backup>>::new(), BTreeSet::new());
+    for backup in all.iter().rev() {
+        if backup.origin.cluster == cluster && backup.time.duration_since(now) < SKEW_MAX {
+            series.entry(&backup.origin).or_default().push(backup);
+        } else {
+            kept.insert(&backup.id);
+        }
+    }
+    series
+        .retain(|origin, own| exists(&origin.claim) || own.iter().any(|it| now.duration_since(it.time) < DELETED_KEPT));
+    let Retention { last, daily, weekly, monthly } = retention;
+    for (own, least) in series.values().flat_map(|own| [Some(2), Some(1), None].map(|least| (own, least))) {
+        for (count, format) in [(last.max(1), ""), (daily, "%F"), (weekly, "%G-%V"), (monthly, "%Y-%m")] {
+            let (mut left, mut period) = (count, None);
+            for backup in own.iter().filter(|backup| backup.rank() >= least) {
+                let own_period = backup.time.to_zoned(zone.clone()).strftime(format).to_string();
+                if left > 0 && (format.is_empty() || period.as_ref() != Some(&own_period)) {
+                    kept.insert(&backup.id);
+                    (left, period) = (left - 1, Some(own_period));
+                }
+            }
+        }
+    }
+    all.iter().filter(|backup| kept.insert(&backup.id)).map(|backup| backup.id.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::at;
+
+    const NOW: &str = "2026-06-30T12:00:00Z";
+
+    fn claim() -> Claim {
+        Claim { namespace: "shop".into(), name: "data".into() }
+    }
+
+    /// Its ID is its time.
+    fn backup(time: &str, state: Outcome) -> Backup {
+        let origin = Origin { cluster: "c".into(), namespace: "n".into(), claim: "u".into() };
+        let (files, when) = (u64::from(state != Outcome::Empty), at(&format!("2026-{time}:00:00Z")));
+        let storage_class = "local-path".into();
+        Backup {
+            id: time.into(),
+            time: when,
+            claim: claim(),
+            state,
+            files,
+            bytes: 9,
+            capacity: 10,
+            storage_class,
+            origin,
+        }
+    }
+
+    fn kept(all: &[Backup], exists: bool, now: &str) -> Vec<String> {
+        let retention = Retention { last: 1, daily: 2, weekly: 2, monthly: 2 };
+        let gone = expired(all, "c", retention, &|_| exists, at(now), &TimeZone::UTC);
+        all.iter().map(|backup| backup.id.clone()).filter(|id| !gone.contains(id)).collect()
+    }
+
+    #[test]
+    fn tags_describe_a_backup_and_only_the_later_tag_makes_it_consistent() {
+        for (state, is_of_copy, is_confirmed) in [
+            (Outcome::Consistent, true, true),
+            (Outcome::Empty, false, true),
+            (Outcome::Incomplete, true, false),
+            (Outcome::Inconsistent, false, false),
+        ] {
+            let made = [backup("06-01T03", state)];
+            let mut tags = tags(&made, is_of_copy);
+            tags.extend(is_confirmed.then(|| CONSISTENT.to_owned()));
+            let own = json!({"id": made[0].id, "time": made[0].time, "hostname": "shop", "tags": tags});
+            let listing = json!([own, {"id": "foreign", "time": NOW, "tags": null}]);
+            assert_eq!(parse(&listing.to_string()).unwrap(), made);
+        }
+    }
+
+    #[test]
+    fn the_choice_prefers_consistent_backups_with_files_and_respects_the_namespace() {
+        use Outcome::{Consistent, Empty, Incomplete, Inconsistent};
+        let states = [Inconsistent, Consistent, Consistent, Inconsistent, Empty, Incomplete];
+        let mut all: Vec<_> =
+            states.iter().zip(1..).map(|(state, day)| backup(&format!("06-0{day}T03"), *state)).collect();
+        all.push(backup("12-01T03", Consistent));
+        let id =
+            |all: &[Backup], uid, choice| choose(all, &claim(), uid, &choice, at(NOW)).map(|found| found.id.clone());
+        assert_eq!(id(&all, Some("n"), Choice::Newest).unwrap(), "06-03T03");
+        assert_eq!(id(&all, None, Choice::At(at("2026-06-02T03:00:00Z"))).unwrap(), "06-02T03");
+        assert_eq!(id(&all, None, Choice::At(at("2026-06-02T02:59:59Z"))).unwrap(), "06-01T03");
+        assert_eq!(id(&all, None, Choice::Id("06-06".into())).unwrap(), "06-06T03");
+        assert_eq!(id(&all[5..6], None, Choice::Newest), Err(NoBackup::NoMatch(claim())));
+        assert_eq!(id(&[], None, Choice::Newest), Err(NoBackup::None(claim())));
+        assert_eq!(id(&all, Some("new"), Choice::Id("06-02".into())), Err(NoBackup::NotGranted(claim())));
+        all[4].origin.namespace = "new".into();
+        assert_eq!(id(&all, Some("new"), Choice::Newest), Err(NoBackup::NotGranted(claim())));
+    }
+
+    #[test]
+    fn retention_keeps_the_last_of_each_period() {
+        let times = [
+            "04-30T03", "05-15T03", "05-31T03", "06-20T03", "06-27T03", "06-28T03", "06-29T03", "06-30T01", "06-30T03",
+        ];
+        let all = times.map(|time| backup(time, Outcome::Consistent));
+        assert_eq!(kept(&all, true, NOW), ["05-31T03", "06-28T03", "06-29T03", "06-30T03"]);
+        assert_eq!(kept(&all, false, "2027-06-01T00:00:00Z").len(), 4);
+        assert_eq!(kept(&all, false, "2027-08-01T00:00:00Z").len(), 0);
+        assert_eq!(kept(&all, true, "2037-08-01T00:00:00Z").len(), 4);
+    }
+
+    #[test]
+    fn nothing_worse_displaces_a_backup_and_other_clusters_keep_theirs() {
+        let later = |state| {
+            (2..=6).flat_map(move |month| (1..=28).map(move |day| backup(&format!("0{month}-{day:02}T03"), state)))
+        };
+        let survives =
+            |first: Backup, rest: Vec<Backup>| kept(&[vec![first], rest].concat(), true, NOW)[0] == "01-01T03";
+        let first = backup("01-01T03", Outcome::Consistent);
+        assert!(!survives(first.clone(), later(Outcome::Consistent).collect()));
+        for state in [Outcome::Empty, Outcome::Inconsistent, Outcome::Incomplete] {
+            assert!(survives(first.clone(), later(state).collect()), "{state:?}");
+        }
+        assert!(survives(backup("01-01T03", Outcome::Inconsistent), later(Outcome::Empty).collect()));
+        for origin in [Origin { claim: "earlier".into(), ..first.origin.clone() }, Origin::default()] {
+            assert!(survives(Backup { origin, ..first.clone() }, later(Outcome::Consistent).collect()));
+        }
+    }
+}

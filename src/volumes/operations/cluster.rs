@@ -1,0 +1,279 @@
+//! What all operations of a term share: the caches, the state of the repository, and who works on which claim.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use coracle_apimachinery::client::error::optional;
+use coracle_apimachinery::client::resource::{
+    CONFIG_MAPS, JOBS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
+};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, PatchKind};
+use coracle_apimachinery::conditions;
+use coracle_apimachinery::error_chain::explain;
+use coracle_controller_runtime::{EventType, Events, ReconcileError};
+use coracle_controllers::local_path::{Site, class_of};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use crate::catalog::NoBackup;
+use crate::record::{self, Claim, NAMESPACE, Order, STATE, STATUS, State};
+use crate::settings::Settings;
+use crate::volume::Volume;
+use crate::{Host, Situation};
+
+/// Why an attempt has ended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("{}", explain(.0))]
+    Api(#[from] ApiError),
+    #[error("decode an object: {0}")]
+    Decode(#[from] serde_json::Error),
+    /// A node, a Job or a workspace was lost; another attempt may succeed.
+    #[error("{0}")]
+    Interrupted(String),
+    /// A pod still has the folder mounted.
+    #[error("{0}")]
+    InUse(String),
+    #[error("node {0} runs an earlier release: upgrade it")]
+    OldNode(String),
+    /// Its first line quotes nothing of the pod.
+    #[error("{0}")]
+    Hook(String),
+    #[error(transparent)]
+    NoBackup(#[from] NoBackup),
+    /// A mistake in a claim, which its tenant may read.
+    #[error("{0}")]
+    Claim(String),
+    /// Only an administrator can change it.
+    #[error("{0}")]
+    Refused(String),
+}
+
+pub(crate) type Outcome<T = ()> = Result<T, Failure>;
+
+pub(crate) struct Cluster {
+    pub api: Api,
+    pub settings: Settings,
+    pub host: Arc<dyn Host>,
+    pub situation: Situation,
+    pub claims: Arc<Informer>,
+    pub volumes: Arc<Informer>,
+    pub nodes: Arc<Informer>,
+    pub pods: Arc<Informer>,
+    pub jobs: Arc<Informer>,
+    /// Metadata only.
+    pub config_maps: Arc<Informer>,
+    /// The Jobs that an operation is waiting for.
+    pub active_jobs: Mutex<BTreeSet<String>>,
+    /// Held while the Secret or the state is changed.
+    pub writing: tokio::sync::Mutex<()>,
+    classes: Arc<Informer>,
+    namespaces: Arc<Informer>,
+    events: Events,
+    /// The operation that works on each claim.
+    busy: Mutex<BTreeMap<Claim, String>>,
+}
+
+/// While it lives, no other operation works on its claims.
+pub(crate) struct Reservation<'a>(&'a Cluster, Vec<Claim>);
+
+impl Failure {
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Api(error) => error.is_conflict() || error.code().is_none_or(|code| code >= 429),
+            Self::Interrupted(_) | Self::InUse(_) => true,
+            _ => false,
+        }
+    }
+}
+
+impl From<ReconcileError> for Failure {
+    fn from(error: ReconcileError) -> Self {
+        match error {
+            ReconcileError::Api(error) => error.into(),
+            ReconcileError::Decode(error) => error.into(),
+            ReconcileError::NotYet(why) => Self::Refused(why),
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns when the caches are filled.
+    pub async fn new(api: Api, events: Events, settings: Settings, host: Arc<dyn Host>, situation: Situation) -> Self {
+        let kinds =
+            [&PERSISTENT_VOLUME_CLAIMS, &PERSISTENT_VOLUMES, &NODES, &PODS, &JOBS, &STORAGE_CLASSES, &NAMESPACES];
+        let (all, config_maps) =
+            (kinds.map(|kind| api.informers().of(kind)), api.informers().metadata_of(&CONFIG_MAPS));
+        for informer in all.iter().chain([&config_maps]) {
+            informer.synced().await;
+        }
+        let [claims, volumes, nodes, pods, jobs, classes, namespaces] = all;
+        let (active_jobs, writing, busy) = Default::default();
+        Self {
+            api,
+            settings,
+            host,
+            situation,
+            claims,
+            volumes,
+            nodes,
+            pods,
+            jobs,
+            config_maps,
+            active_jobs,
+            writing,
+            classes,
+            namespaces,
+            events,
+            busy,
+        }
+    }
+
+    pub fn incarnation(&self) -> String {
+        format!("{:x}", self.situation.incarnation)
+    }
+
+    pub fn request(&self, claim: &Claim) -> Outcome<PersistentVolumeClaim> {
+        let missing = || Failure::Refused(format!("the claim {claim} does not exist"));
+        Ok(self.claims.get(&claim.key()).ok_or_else(missing)?.decode()?)
+    }
+
+    pub fn volume(&self, claim: &Claim) -> Outcome<Volume> {
+        let request = self.request(claim)?;
+        let name = request.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
+        let unbound = || Failure::Refused(format!("the claim {claim} has no volume yet"));
+        let object = self.volumes.get(&Key::new("", name)).ok_or_else(unbound)?.decode()?;
+        Volume::new(object, request)
+            .ok_or_else(|| Failure::Refused(format!("the claim {claim} has no local-path volume")))
+    }
+
+    pub fn all_volumes(&self) -> Vec<Volume> {
+        let claims: Vec<Claim> = self.claims.read().iter().map(|claim| Claim::of(&claim.key)).collect();
+        claims.iter().filter_map(|claim| self.volume(claim).ok()).collect()
+    }
+
+    /// Refuses a folder that is, contains or lies in that of another volume than `own`, as a `pathPattern` allows.
+    pub fn require_own_folder(&self, own: &str, node: &str, path: &str) -> Outcome {
+        let others: Vec<_> = self.volumes.read().iter().filter(|other| other.key.name() != own).cloned().collect();
+        for other in others {
+            let Some(site) = other.decode().ok().as_ref().and_then(Site::of) else { continue };
+            let (ours, theirs) = (format!("{path}/"), format!("{}/{}/", site.base, site.folder));
+            if (site.is_shared || site.node == node) && (ours.starts_with(&theirs) || theirs.starts_with(&ours)) {
+                return Err(Failure::Refused(format!(
+                    "the directory {path:?} overlaps with that of volume {}",
+                    other.key
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// A volume can outlive its class.
+    pub fn class(&self, claim: &PersistentVolumeClaim) -> StorageClass {
+        self.classes.get(&Key::new("", class_of(claim))).and_then(|class| class.decode().ok()).unwrap_or_default()
+    }
+
+    pub fn node(&self, name: &str) -> Outcome<Node> {
+        let missing =
+            || Failure::Refused(format!("the node {name:?} does not exist; `kubectl get nodes` shows the names"));
+        Ok(self.nodes.get(&Key::new("", name)).ok_or_else(missing)?.decode()?)
+    }
+
+    pub fn node_names(&self) -> Vec<String> {
+        self.nodes.read().iter().map(|node| node.key.name().to_owned()).collect()
+    }
+
+    pub fn is_ready(&self, name: &str) -> bool {
+        self.node(name).is_ok_and(|node| is_ready(&node))
+    }
+
+    pub fn namespace_uid(&self, name: &str) -> Outcome<String> {
+        let missing = || Failure::Refused(format!("the namespace {name:?} does not exist"));
+        Ok(self.namespaces.get(&Key::new("", name)).ok_or_else(missing)?.uid.to_string())
+    }
+
+    pub async fn config_map(&self, name: &str) -> Outcome<Option<ConfigMap>> {
+        Ok(optional(self.api.get(&CONFIG_MAPS, &Key::new(NAMESPACE, name)).await)?)
+    }
+
+    pub async fn state(&self) -> Outcome<State> {
+        Ok(self.config_map(STATE).await?.as_ref().map(State::of).unwrap_or_default())
+    }
+
+    pub async fn update_state(&self, change: &(dyn Fn(&mut State) + Sync)) -> Outcome {
+        let _writing = self.writing.lock().await;
+        let before = self.state().await?;
+        let mut state = before.clone();
+        change(&mut state);
+        if state != before {
+            let fields = json!({"data": {STATUS: json!(state).to_string()}});
+            self.api.apply(&CONFIG_MAPS, &Key::new(NAMESPACE, STATE), "", "coracle", fields).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn create_namespace(&self) -> Outcome {
+        if self.namespaces.get(&Key::new("", NAMESPACE)).is_some() {
+            return Ok(());
+        }
+        unless_existing(self.api.create(&NAMESPACES, "", &record::namespace()).await)
+    }
+
+    /// Creates an operation, unless one has its name.
+    pub async fn submit(&self, order: &Order, name: Option<&str>) -> Outcome {
+        self.create_namespace().await?;
+        unless_existing(self.api.create(&CONFIG_MAPS, NAMESPACE, &order.config_map(name)).await)
+    }
+
+    /// Merges into the annotations of this very volume.
+    pub async fn annotate(&self, volume: &PersistentVolume, annotations: Value) -> Outcome {
+        let patch = json!({"metadata": {"uid": volume.metadata.uid, "annotations": annotations}});
+        let key = Key::new("", volume.metadata.name.as_deref().unwrap_or_default());
+        Ok(self.api.patch(&PERSISTENT_VOLUMES, &key, "", PatchKind::Merge, &patch).await.map(drop)?)
+    }
+
+    /// The message is for the claim's tenant, so it must name nothing of the repository.
+    pub fn event(&self, claim: &Claim, kind: EventType, reason: &'static str, message: String) {
+        if let Some(object) = self.claims.get(&claim.key()) {
+            self.events.record(&PERSISTENT_VOLUME_CLAIMS, &object, kind, reason, message);
+        }
+    }
+
+    /// Takes all claims or none, and then returns the operation that has one.
+    pub fn reserve(&self, claims: &[Claim], operation: &str) -> Result<Reservation<'_>, String> {
+        let mut busy = self.busy.lock();
+        if let Some(other) = claims.iter().find_map(|claim| busy.get(claim)) {
+            return Err(other.clone());
+        }
+        busy.extend(claims.iter().map(|claim| (claim.clone(), operation.to_owned())));
+        Ok(Reservation(self, claims.to_vec()))
+    }
+
+    pub fn is_reserved(&self, claim: &Claim) -> bool {
+        self.busy.lock().contains_key(claim)
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.0.busy.lock().retain(|claim, _| !self.1.contains(claim));
+    }
+}
+
+pub(crate) fn is_ready(node: &Node) -> bool {
+    node.status.as_ref().is_some_and(|status| conditions::is_true(&status.conditions, "Ready"))
+}
+
+pub(crate) fn unless_existing<T>(created: Result<T, ApiError>) -> Outcome {
+    match created {
+        Err(error) if !error.is_already_exists() => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// `a, b, c`
+pub(crate) fn listed<T: std::fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}

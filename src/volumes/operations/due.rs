@@ -1,0 +1,87 @@
+//! The operations that the cluster creates by itself: scheduled backups, maintenance, and the filling of new claims.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use coracle_apimachinery::clock;
+use coracle_apimachinery::volume::BACKUP_SOURCE;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use tokio::time::Instant;
+
+use crate::cluster::{Cluster, Outcome};
+use crate::record::{Claim, Operation, Order};
+
+/// The schedules of claims are read again after so long.
+const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// A namespace with so many recent fills that have failed waits.
+const FAILED_FILLS_MAX: usize = 5;
+
+/// When each waiting claim was last tried, by uid, so that those that fail do not starve the others.
+#[derive(Default)]
+pub(crate) struct Turns(HashMap<String, Instant>);
+
+impl Cluster {
+    /// Creates the next operation that writes to the repository, unless one exists. Returns when to look again.
+    pub async fn submit_due(&self, operations: &[Operation]) -> Outcome<Duration> {
+        let is_blocking =
+            |it: &Operation| matches!(it.order, Order::Backup { .. } | Order::Maintain { .. } | Order::Recover { .. });
+        let open = || operations.iter().filter(|operation| !operation.is_finished());
+        // Without a clock, a backup would get a wrong date.
+        if !self.settings.is_enabled() || self.situation.is_drill || clock::is_behind() || open().any(is_blocking) {
+            return Ok(SCAN_INTERVAL);
+        }
+        let now = Timestamp::now();
+        // Restores take no lock, so pruning does not begin beside one.
+        if open().next().is_none() && self.state().await?.is_maintenance_due(now) {
+            return self.submit(&Order::Maintain { must_check: false }, None).await.map(|()| SCAN_INTERVAL);
+        }
+        let all = self.all_volumes();
+        let free = all.iter().filter(|volume| volume.holder().is_none() && !self.is_reserved(&volume.claim));
+        match free.filter_map(|volume| Some((volume.due(&self.settings, now)?, &volume.claim))).min() {
+            Some((due, claim)) if due <= now => {
+                self.submit(&Order::Backup { claims: vec![claim.clone()], may_init: false }, None).await?;
+                Ok(SCAN_INTERVAL)
+            }
+            next => {
+                Ok(next.map_or(SCAN_INTERVAL, |(due, _)| due.duration_since(now).unsigned_abs().min(SCAN_INTERVAL)))
+            }
+        }
+    }
+
+    /// Creates at most one operation for each namespace. One that has failed is repeated when its record has expired.
+    pub async fn submit_fills(&self, operations: &[Operation], turns: &mut Turns) -> Outcome {
+        let is_candidate = |claim: &&std::sync::Arc<coracle_apimachinery::client::Object>| {
+            claim.phase() != "Bound" && claim.mentions(BACKUP_SOURCE.1)
+        };
+        let mut waiting: Vec<_> = self.claims.read().iter().filter(is_candidate).cloned().collect();
+        waiting.retain(|claim| claim.decode::<PersistentVolumeClaim>().is_ok_and(|claim| self.awaits_backup(&claim)));
+        turns.0.retain(|uid, _| waiting.iter().any(|claim| *claim.uid == **uid));
+        let namespaces = BTreeSet::from_iter(waiting.iter().map(|claim| claim.key.namespace()));
+        for namespace in namespaces {
+            let is_own =
+                |it: &&Operation| matches!(&it.order, Order::Fill { claim, .. } if claim.namespace == namespace);
+            let own: Vec<_> = operations.iter().filter(is_own).collect();
+            let failed = own.iter().filter(|it| it.status.phase == crate::record::Phase::Failed).count();
+            if failed >= FAILED_FILLS_MAX || own.iter().any(|operation| !operation.is_finished()) {
+                continue;
+            }
+            let name = |uid: &str| format!("fill-{uid}");
+            let untried = waiting
+                .iter()
+                .filter(|claim| claim.key.namespace() == namespace && own.iter().all(|it| it.name != name(&claim.uid)));
+            let next = untried
+                .filter(|claim| !self.is_reserved(&Claim::of(&claim.key)))
+                .min_by_key(|claim| turns.0.get(&*claim.uid).copied());
+            if let Some(claim) = next {
+                self.submit(
+                    &Order::Fill { claim: Claim::of(&claim.key), uid: claim.uid.to_string() },
+                    Some(&name(&claim.uid)),
+                )
+                .await?;
+                turns.0.insert(claim.uid.to_string(), Instant::now());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,195 @@
+//! New claims that begin with a backup. The PersistentVolume is created only when its folder is complete.
+
+use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use coracle_apimachinery::client::{Key, PatchKind};
+use coracle_apimachinery::quantity::{self, Notation, Quantity};
+use coracle_apimachinery::volume::{BACKUP_SOURCE, FORMER_COPIES, backup_source};
+use coracle_controller_runtime::EventType;
+use coracle_controllers::local_path::{NAME, SELECTED_NODE, Site, requested_size, volume_name};
+use coracle_volume_types::Blank;
+use futures::FutureExt;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use serde_json::json;
+
+use crate::catalog::NoBackup;
+use crate::cluster::{Cluster, Failure, Outcome, unless_existing};
+use crate::former::encode;
+use crate::record::{Choice, Claim, Restore, Source};
+use crate::restore::describe;
+use crate::run::Run;
+use crate::switch::{Content, Target, aside_name};
+use crate::volume::{FormerCopy, annotation, place};
+
+/// On such a claim: a time in RFC 3339, or the ID of a backup.
+const RESTORE_AT: &str = "coracle.io/restore-at";
+/// On a claim that `coracle volume restore --as` has created: the uid of that operation.
+const CREATED_BY: &str = "coracle.io/created-by";
+
+impl Choice {
+    /// Reads a time in RFC 3339, or at least 8 characters of an ID.
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_id =
+            (8..=64).contains(&text.len()) && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        if is_id { Some(Self::Id(text.to_owned())) } else { text.parse().ok().map(Self::At) }
+    }
+}
+
+impl Cluster {
+    /// Whether the claim is ready for its volume: its class does not wait for a pod, or that has got a node.
+    pub fn awaits_backup(&self, claim: &PersistentVolumeClaim) -> bool {
+        let class = self.class(claim);
+        let waits = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer");
+        backup_source(claim).is_some()
+            && class.provisioner == NAME
+            && claim.metadata.deletion_timestamp.is_none()
+            && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.as_ref().is_none_or(String::is_empty))
+            && (!waits || annotation(&claim.metadata.annotations, SELECTED_NODE).is_some())
+            && self.volumes.get(&Key::new("", &volume_name(claim))).is_none()
+    }
+}
+
+impl Run {
+    pub async fn fill(&self, claim: &Claim, uid: &str) -> Outcome {
+        let _reservation = self.reserve(std::slice::from_ref(claim)).await;
+        self.fill_reserved(claim, uid).await
+    }
+
+    async fn fill_reserved(&self, claim: &Claim, uid: &str) -> Outcome {
+        let result = self.attempts(&|| self.fill_once(claim, uid).boxed()).await;
+        let message = match &result {
+            Ok(()) => return result,
+            Err(failure @ (Failure::NoBackup(_) | Failure::Claim(_))) => failure.to_string(),
+            Err(_) => {
+                "the backup cannot be restored; `coracle volume ls` shows the cause to an administrator".to_owned()
+            }
+        };
+        self.cluster.event(claim, EventType::Warning, "ProvisioningFailed", message);
+        result
+    }
+
+    async fn fill_once(&self, claim: &Claim, uid: &str) -> Outcome {
+        let cluster = &self.cluster;
+        let request = cluster.request(claim)?;
+        if request.metadata.uid.as_deref() != Some(uid) || !cluster.awaits_backup(&request) {
+            return Ok(());
+        }
+        let source = Claim { name: backup_source(&request).unwrap_or_default().to_owned(), ..claim.clone() };
+        let choice = annotation(&request.metadata.annotations, RESTORE_AT).map_or(Some(Choice::Newest), Choice::parse);
+        let invalid = || {
+            Failure::Claim(format!("{RESTORE_AT}: expected a time such as 2026-01-31T18:00:00Z, or the ID of a backup"))
+        };
+        let (choice, class) = (choice.ok_or_else(invalid)?, cluster.class(&request));
+        let node = match annotation(&request.metadata.annotations, SELECTED_NODE) {
+            Some(node) if cluster.node(node).is_ok() => node.to_owned(),
+            Some(_) => {
+                // The scheduler chooses again.
+                let patch = json!({"metadata": {"uid": uid, "annotations": {SELECTED_NODE: null}}});
+                cluster.api.patch(&PERSISTENT_VOLUME_CLAIMS, &claim.key(), "", PatchKind::Merge, &patch).await?;
+                return Ok(());
+            }
+            None => self.repository_node().await?,
+        };
+        let site =
+            Site::new(&cluster.api, &request, &class, &node).await.map_err(|error| match Failure::from(error) {
+                Failure::Refused(why) => Failure::Claim(why),
+                other => other,
+            })?;
+        let (name, path) = (volume_name(&request), cluster.inspect(&node, place(&site)).await?.path);
+        let mut volume = site.volume(&request, &class, &cluster.node(&node)?, &path, None)?;
+        cluster.require_own_folder(&name, &node, &path)?;
+        cluster.event(
+            claim,
+            EventType::Normal,
+            "Restoring",
+            format!("Restoring a backup of {} on node {node}", source.name),
+        );
+        let backup = match self.choose(&self.backups_of(&node, &source).await?, &source, &choice).await {
+            // The first deployment of a manifest that later restores itself.
+            Err(Failure::NoBackup(NoBackup::None(_))) if source == *claim && choice == Choice::Newest => None,
+            chosen => Some(chosen?),
+        };
+        let quota = requested_size(&request).map_or(0, |size| u64::try_from(quantity::value(size)).unwrap_or(0));
+        let blank = Blank { place: place(&site), quota, needed: backup.as_ref().map_or(0, |backup| backup.bytes) };
+        let workspace = self.open(&node, vec![blank]).await?;
+        Box::pin(self.download(&workspace, backup.as_ref())).await?;
+        cluster.require_own_folder(&name, &node, &path)?;
+        let (target, aside) = (Target { site, path, is_in_place: false }, aside_name(&name));
+        // A `pathPattern` can lead to the data of an earlier claim. Otherwise it is an earlier attempt's.
+        if self.put(&target, &Content::Prepared { workspace, is_same: false }, &aside).await? {
+            let (since, is_own) = (Timestamp::now(), target.site.folder.contains(&name));
+            let copy = FormerCopy {
+                node,
+                base: target.site.base,
+                aside,
+                folder: None,
+                since,
+                expires: is_own.then_some(since),
+            };
+            volume["metadata"]["annotations"][FORMER_COPIES] = encode(&[copy]);
+        }
+        // Also for a claim that is gone by now, since only a volume's deletion removes the folder.
+        unless_existing(cluster.api.create(&PERSISTENT_VOLUMES, "", &volume).await)?;
+        let what = backup
+            .as_ref()
+            .map_or("an empty directory, because the repository has no backup of it".to_owned(), describe);
+        cluster.event(claim, EventType::Normal, "Restored", format!("The volume has {what}"));
+        self.result(format!("{claim} on node {} has {what}", target.site.node));
+        self.add_backups(backup.as_slice());
+        Ok(())
+    }
+
+    /// Creates a claim from a backup of another, which need not exist any more.
+    pub async fn restore_as(&self, order: &Restore, name: &str) -> Outcome {
+        let ([source], Source::Backup(choice)) = (&order.claims[..], &order.source) else {
+            return Err(Failure::Refused("a new claim needs the backup of exactly one claim".to_owned()));
+        };
+        let claim = Claim { name: name.to_owned(), ..source.clone() };
+        let _reservation = self.reserve(std::slice::from_ref(&claim)).await;
+        let uid = self.attempts(&|| self.create_claim(source, &claim, choice, order.node.as_deref()).boxed()).await?;
+        self.fill_reserved(&claim, &uid).await
+    }
+
+    async fn create_claim(
+        &self,
+        source: &Claim,
+        claim: &Claim,
+        choice: &Choice,
+        node: Option<&str>,
+    ) -> Outcome<String> {
+        let cluster = &self.cluster;
+        if let Ok(PersistentVolumeClaim { metadata, .. }) = cluster.request(claim) {
+            let is_own = annotation(&metadata.annotations, CREATED_BY) == Some(&self.uid);
+            return metadata
+                .uid
+                .filter(|_| is_own)
+                .ok_or_else(|| Failure::Refused(format!("the claim {claim} exists already")));
+        }
+        let node = match (node, cluster.volume(source)) {
+            (Some(node), _) => cluster.node(node).map(|_| node.to_owned())?,
+            (None, Ok(volume)) if cluster.is_ready(&volume.site.node) => volume.site.node,
+            _ => cluster
+                .choose_node(&[], "")
+                .await?
+                .ok_or_else(|| Failure::Refused("no node can take the volume".to_owned()))?,
+        };
+        let backup = self.choose(&self.backups_of(&node, source).await?, source, choice).await?;
+        let size = Quantity::from_int(i64::try_from(backup.capacity.max(1)).unwrap_or(i64::MAX), Notation::Binary);
+        let modes = cluster.request(source).ok().and_then(|original| original.spec?.access_modes);
+        let wanted = json!({
+            "metadata": {"name": claim.name, "annotations": {SELECTED_NODE: node, RESTORE_AT: backup.id, CREATED_BY: self.uid}},
+            "spec": {
+                "accessModes": modes.unwrap_or_else(|| vec!["ReadWriteOnce".to_owned()]),
+                "storageClassName": backup.storage_class, "resources": {"requests": {"storage": size.to_string()}},
+                "dataSourceRef": {"apiGroup": BACKUP_SOURCE.0, "kind": BACKUP_SOURCE.1, "name": source.name},
+            },
+        });
+        if cluster.class(&coracle_apimachinery::json::from_slice(wanted.to_string().as_bytes())?).provisioner != NAME {
+            return Err(Failure::Refused(format!(
+                "the backup's storage class {:?} is no local-path class here",
+                backup.storage_class
+            )));
+        }
+        Ok(cluster.api.create(&PERSISTENT_VOLUME_CLAIMS, &claim.namespace, &wanted).await?.uid.to_string())
+    }
+}

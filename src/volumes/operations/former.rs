@@ -1,0 +1,147 @@
+//! The folders that a volume had before, and holds that an operation has left.
+//!
+//! A folder is recorded before it can come to exist, and its record is removed after it. Nothing is set aside or expires unless the
+//! volume's own folder is seen to exist: after a restore of the cluster's state, a former copy may be the only one.
+
+use coracle_apimachinery::client::Key;
+use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
+use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
+use coracle_controllers::local_path::Site;
+use coracle_volume_types::{Action, LEASE};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, Failure, Outcome};
+use crate::node::found;
+use crate::record::{Claim, NAMESPACE, Operation};
+use crate::run::Run;
+use crate::volume::{FormerCopy, annotation, former_copies, place};
+
+/// The value of [`FORMER_COPIES`].
+pub(crate) fn encode(copies: &[FormerCopy]) -> Value {
+    if copies.is_empty() { Value::Null } else { json!(copies).to_string().into() }
+}
+
+impl Cluster {
+    /// One round over the volumes that no operation works on.
+    pub async fn tidy_all(&self) {
+        let is_marked = |volume: &&std::sync::Arc<coracle_apimachinery::client::Object>| {
+            volume.mentions(FORMER_COPIES) || volume.mentions(HELD_BY)
+        };
+        let all: Vec<_> = self.volumes.read().iter().filter(is_marked).cloned().collect();
+        for object in all {
+            let owner =
+                object.decode::<PersistentVolume>().ok().and_then(|volume| volume.spec?.claim_ref).unwrap_or_default();
+            let claim = Claim { namespace: owner.namespace.unwrap_or_default(), name: owner.name.unwrap_or_default() };
+            let Ok(_reservation) = self.reserve(&[claim], "the removal of former copies") else { continue };
+            if let Err(error) = self.tidy_unless_held(object.key.name()).await {
+                tracing::debug!(%error, volume = object.key.name(), "failed to process the former copies of a volume");
+            }
+        }
+    }
+
+    async fn tidy_unless_held(&self, name: &str) -> Outcome {
+        let volume: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &Key::new("", name)).await?;
+        if let Some(holder) = annotation(&volume.metadata.annotations, HELD_BY) {
+            let exists = self.config_maps.get(&Key::new(NAMESPACE, holder)).is_some();
+            if exists
+                && self.config_map(holder).await?.as_ref().and_then(Operation::of).is_some_and(|it| !it.is_finished())
+            {
+                return Ok(());
+            }
+            self.annotate(&volume, json!({HELD_BY: null})).await?;
+        }
+        self.tidy(name, false).await.map(drop)
+    }
+
+    /// Sets aside and removes what is due, or with `releases_all` everything. Returns the copies that are left, and the first failure.
+    pub async fn tidy(&self, name: &str, releases_all: bool) -> Outcome<(Vec<FormerCopy>, Option<Failure>)> {
+        let volume: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &Key::new("", name)).await?;
+        let (spec, before) = (volume.spec.clone().unwrap_or_default(), former_copies(&volume));
+        let is_released = volume.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Released"));
+        let is_deleted = is_released && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
+        let is_due =
+            |copy: &FormerCopy| releases_all || is_deleted || copy.expires.is_some_and(|time| time <= Timestamp::now());
+        let Some(site) = Site::of(&volume).filter(|_| before.iter().any(|copy| copy.folder.is_some() || is_due(copy)))
+        else {
+            return Ok((before, None));
+        };
+        let own_node = if site.is_shared { self.any_node(&[&site.node]).await? } else { site.node.clone() };
+        let own = match self.inspect(&own_node, place(&site)).await {
+            Ok(own) if own.exists || is_deleted => own.path,
+            Err(_) if is_deleted && self.node(&own_node).is_err() => String::new(),
+            Ok(own) => {
+                return Err(Failure::Refused(format!(
+                    "the directory {:?} is missing, so no former copy is touched",
+                    own.path
+                )));
+            }
+            Err(failure) => return Err(failure),
+        };
+        let (mut left, mut failure) = (Vec::new(), None);
+        for copy in &before {
+            let node = if site.is_shared { &own_node } else { &copy.node };
+            let own = Some(own.as_str()).filter(|_| *node == own_node);
+            match self.node(node) {
+                // It is out of reach, and left to its machine.
+                Err(_) if releases_all || is_deleted => {}
+                _ => match self.advance(name, copy, node, own, is_due(copy)).await {
+                    Ok(copy) => left.extend(copy),
+                    Err(error) => {
+                        left.push(copy.clone());
+                        failure.get_or_insert(error);
+                    }
+                },
+            }
+        }
+        if left != before {
+            self.annotate(&volume, json!({FORMER_COPIES: encode(&left)})).await?;
+        }
+        Ok((left, failure))
+    }
+
+    /// Returns what remains of the copy. `own`: the path of the volume, if that is on the node.
+    pub async fn advance(
+        &self,
+        volume: &str,
+        copy: &FormerCopy,
+        node: &str,
+        own: Option<&str>,
+        is_due: bool,
+    ) -> Outcome<Option<FormerCopy>> {
+        if let Some(folder) = &copy.folder {
+            let path = self.inspect(node, copy.place(folder)).await?.path;
+            if own == Some(&path) || self.require_own_folder(volume, node, &path).is_err() {
+                return Ok(None);
+            }
+            let action = Action::SetAside { place: copy.place(folder), aside: copy.aside.clone() };
+            if !self.call(node, "", action).await.and_then(found)?.exists {
+                return Ok(None);
+            }
+        }
+        if !is_due {
+            return Ok(Some(FormerCopy { folder: None, ..copy.clone() }));
+        }
+        let late = |_| Failure::Interrupted(format!("node {node} is still removing {}", copy.aside));
+        let release = self.call(node, "", Action::Release { place: copy.place(&copy.aside) });
+        tokio::time::timeout(LEASE * 2, release).await.map_err(late)?.map(|_| None)
+    }
+}
+
+impl Run {
+    pub async fn release(&self, claims: &[Claim]) -> Outcome {
+        for claim in claims {
+            let _reservation = self.reserve(std::slice::from_ref(claim)).await;
+            let volume = self.cluster.volume(claim)?;
+            self.progress(format!("Removing the former copies of {claim}"));
+            let (left, failure) = self.cluster.tidy(volume.name(), true).await?;
+            self.result(format!(
+                "{claim}: former copies removed: {}",
+                volume.former_copies().len().saturating_sub(left.len())
+            ));
+            failure.map_or(Ok(()), Err)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,109 @@
+//! Backups, restores and moves of `local-path` volumes. The leader directs them; nodes copy, and Jobs run restic.
+//!
+//! An operation is a ConfigMap that a command or the schedule has created. It runs as one function, from its start in every
+//! attempt and under every leader. That is safe because its work is hidden until one write to the PersistentVolume makes it count.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`settings`] | the server's configuration |
+//! | [`record`] | operations, the state of the repository and grants, as ConfigMaps |
+//! | [`volume`] | a volume with its claim, and what its annotations record |
+//! | `runner`, `due` | which operation runs next; which are to be created |
+//! | `cluster`, `pods` | the caches, and the pods of a claim |
+//! | `run`, `node` | one operation: attempts, progress, workspaces on nodes |
+//! | `repository`, `job`, `restic` | the credentials, the Job of a command, and its run |
+//! | [`catalog`] | the backups in the repository: their tags, the choice of one, retention |
+//! | `backup`, `hooks`, `maintenance` | backups; Velero's hooks; pruning and checks |
+//! | `restore`, `fill`, `moving`, `recovery` | the operations that give a claim other data or another node |
+//! | `switch`, `former` | their common end; the folders that they leave |
+//! | [`problems`] | findings and metrics |
+//!
+//! The one task waits until backups are configured or an operation exists, and then runs until the term ends.
+#![forbid(unsafe_code)]
+
+mod backup;
+pub mod catalog;
+mod cluster;
+mod due;
+mod fill;
+mod former;
+mod hooks;
+mod job;
+mod maintenance;
+mod moving;
+mod node;
+mod pods;
+pub mod problems;
+pub mod record;
+mod recovery;
+mod repository;
+mod restic;
+mod restore;
+mod run;
+mod runner;
+pub mod settings;
+mod switch;
+#[cfg(test)]
+mod testing;
+pub mod volume;
+
+use std::sync::Arc;
+
+use coracle_controller_runtime::Term;
+pub use coracle_volume_types::Repository;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+
+use self::settings::Settings;
+
+/// What the operations need of the server that leads.
+pub trait Host: Send + Sync {
+    /// Returns once it is known whether this is a drill.
+    fn situation(&self) -> BoxFuture<'_, Situation>;
+
+    /// The configured repository. Blocks.
+    ///
+    /// # Errors
+    /// The settings are invalid.
+    fn repository(&self) -> Result<Repository, String>;
+
+    /// The [`Situation::recovery`] is recorded in the cluster.
+    fn forget_recovery(&self);
+}
+
+/// The cluster and the server.
+#[derive(Clone, Default)]
+pub struct Situation {
+    /// Changes with every restore or reset of the cluster's state.
+    pub incarnation: u64,
+    /// A copy of a cluster that still runs, which must not change the repository.
+    pub is_drill: bool,
+    /// The name of this server's node.
+    pub node: String,
+    /// This server has just restored a snapshot.
+    pub recovery: Option<Recovery>,
+}
+
+/// What `coracle snapshot restore` leaves for the next start.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Recovery {
+    /// No cluster was in the data directory, so the former servers are lost.
+    pub is_new_machine: bool,
+    /// How long nodes may take to return with their volumes.
+    pub wait_seconds: u64,
+    /// That beside the snapshot, by the command's flags.
+    pub repository: Option<Repository>,
+}
+
+/// Runs the operations for a term of leadership.
+pub fn start(term: &Term, settings: &Settings, host: Arc<dyn Host>) {
+    // Its Jobs mount any folder of any node, so a role of its own would restrict nothing.
+    let api = term.api_as("system:apiserver");
+    let (events, settings) = (term.recorder.events(&api, "volume-operations"), settings.clone());
+    term.start_task("volume-operations", move || {
+        runner::run(api.clone(), events.clone(), settings.clone(), host.clone()).boxed()
+    });
+}

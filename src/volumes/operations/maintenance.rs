@@ -1,0 +1,87 @@
+//! Checks the repository, and removes what the retention does not keep.
+
+use std::collections::BTreeSet;
+
+use coracle_apimachinery::clock;
+use futures::FutureExt;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+
+use crate::catalog;
+use crate::cluster::{Failure, Outcome};
+use crate::job::Command;
+use crate::record::State;
+use crate::restic::LOCK_STALE;
+use crate::run::Run;
+
+const INTERVAL: SignedDuration = SignedDuration::from_hours(24);
+const CHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Each check reads one of so many parts of the data, so all is read within half a year.
+const PARTS: u32 = 26;
+/// IDs in one command.
+const FORGET_MAX: usize = 500;
+
+impl State {
+    pub(crate) fn is_maintenance_due(&self, now: Timestamp) -> bool {
+        self.node.is_some() && is_older(self.maintained.or(self.since), INTERVAL, now)
+    }
+}
+
+/// A time in the future is of unknown age.
+fn is_older(time: Option<Timestamp>, age: SignedDuration, now: Timestamp) -> bool {
+    time.is_none_or(|time| now.duration_since(time).abs() >= age)
+}
+
+impl Run {
+    pub async fn maintain(&self, must_check: bool) -> Outcome {
+        if !self.cluster.settings.is_enabled() {
+            return Err(Failure::Refused(
+                "volume backups are not configured: set volume-backup on every server".to_owned(),
+            ));
+        }
+        self.cluster.create_namespace().await?;
+        self.cluster.update_state(&|state| state.maintained = Some(Timestamp::now())).await?;
+        let result = self.attempts(&|| self.check_and_prune(must_check).boxed()).await;
+        let failure = result.as_ref().err().map(Failure::to_string);
+        self.cluster.update_state(&|state| state.failure = failure.clone().filter(|_| state.node.is_some())).await?;
+        result
+    }
+
+    async fn check_and_prune(&self, must_check: bool) -> Outcome {
+        let (cluster, now) = (&self.cluster, Timestamp::now());
+        let (node, state) = (self.repository_node().await?, cluster.state().await?);
+        if must_check || state.failure.is_some() || is_older(state.checked, CHECK_INTERVAL, now) {
+            self.progress("Checking the repository".to_owned());
+            let part = format!("{}/{PARTS}", state.checks % PARTS + 1);
+            let check = Command::writing(&node, &["check", &format!("--read-data-subset={part}")]);
+            self.restic(check, false).await?.success("check")?;
+            cluster
+                .update_state(&|state| (state.checked, state.checks) = (Some(now), state.checks.wrapping_add(1)))
+                .await?;
+            self.result(format!("The repository's structure and part {part} of its data are intact"));
+        }
+        if !clock::is_trusted() || !is_older(state.abandoned, LOCK_STALE * 2, now) {
+            self.result(
+                "Nothing is pruned now: the clock is not trusted, or a Job on a lost node may still run".to_owned(),
+            );
+            return Ok(());
+        }
+        self.progress("Applying the retention".to_owned());
+        let (own, mut namespaces, mut expired) = (cluster.namespace_uid("kube-system")?, BTreeSet::new(), Vec::new());
+        namespaces.extend(self.list(&node, None).await?.into_iter().flatten().map(|backup| backup.claim.namespace));
+        for namespace in &namespaces {
+            let all = self.list(&node, Some(namespace)).await?.unwrap_or_default();
+            let exists = |uid: &str| cluster.claims.read().namespace(namespace).any(|claim| *claim.uid == *uid);
+            expired.extend(catalog::expired(&all, &own, cluster.settings.retention, &exists, now, &TimeZone::system()));
+        }
+        for ids in expired.chunks(FORGET_MAX) {
+            let mut forget = Command::writing(&node, &["forget"]);
+            forget.arguments.extend_from_slice(ids);
+            self.restic(forget, false).await?.success("forget")?;
+        }
+        self.progress("Pruning the repository".to_owned());
+        self.restic(Command::writing(&node, &["prune"]), false).await?.success("prune")?;
+        self.result(format!("Expired backups removed: {}", expired.len()));
+        Ok(())
+    }
+}

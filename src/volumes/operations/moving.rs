@@ -1,0 +1,190 @@
+//! Moves volumes to another node. The data passes through the leader, since nodes open no port to each other.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_controller_runtime::EventType;
+use coracle_volume_types::{Action, READ, Reply, WRITE};
+use futures::FutureExt;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Failure, Outcome, listed};
+use crate::node::{Workspace, unexpected};
+use crate::pods::{claims_of, require_controllers};
+use crate::record::Claim;
+use crate::run::Run;
+use crate::switch::{Content, Target};
+use crate::volume::Volume;
+
+/// Passes while the pods run.
+const PASSES_MAX: usize = 4;
+/// A pass that is this fast is followed by the stop.
+const STOP_AIM: Duration = Duration::from_secs(2);
+/// Files count as unchanged only if they are this much older than a pass.
+const PASS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// One volume on its way.
+struct Transfer {
+    volume: Volume,
+    target: Target,
+    from: Workspace,
+    to: Workspace,
+}
+
+impl Run {
+    /// Moves the claims, or all of the node `from`, each with those that share its pods. Continues after a group has failed.
+    pub async fn move_all(&self, named: &[Claim], from: Option<&str>, to: Option<&str>, force: bool) -> Outcome {
+        let (cluster, mut left) = (&self.cluster, named.to_vec());
+        from.iter().chain(&to).try_for_each(|node| cluster.node(node).map(drop))?;
+        let is_there = |volume: &Volume| !volume.site.is_shared && Some(volume.site.node.as_str()) == from;
+        left.extend(cluster.all_volumes().into_iter().filter(is_there).map(|volume| volume.claim));
+        if let Some(from) = from.filter(|_| left.is_empty()) {
+            self.result(format!("Node {from} has no volumes of claims"));
+        }
+        let mut failures = Vec::new();
+        while let Some(first) = left.first().cloned() {
+            let group = cluster.group(&first, &|_| true);
+            let claims = group.as_deref().map_or(vec![first], claims_of);
+            left.retain(|claim| !claims.contains(claim));
+            let _reservation = self.reserve(&claims).await;
+            let moved = match group {
+                Ok(_) => Box::pin(self.move_group(&claims, to, force)).await,
+                Err(failure) => Err(failure),
+            };
+            failures.extend(moved.err().map(|failure| format!("{}: {failure}", listed(&claims))));
+        }
+        if failures.is_empty() { Ok(()) } else { Err(Failure::Refused(failures[..failures.len().min(10)].join("; "))) }
+    }
+
+    async fn move_group(&self, claims: &[Claim], to: Option<&str>, force: bool) -> Outcome {
+        let attempt = || {
+            async move {
+                // The pods use the source again while the next attempt copies.
+                self.end_holds(claims).await?;
+                self.move_once(claims, to, force).await
+            }
+            .boxed()
+        };
+        let result = self.attempts(&attempt).await;
+        self.end_holds(claims).await?;
+        for volume in claims.iter().filter_map(|claim| self.cluster.volume(claim).ok()) {
+            // Also done later.
+            let _ = self.cluster.tidy(volume.name(), false).await;
+        }
+        result
+    }
+
+    async fn move_once(&self, claims: &[Claim], to: Option<&str>, force: bool) -> Outcome {
+        let cluster = &self.cluster;
+        let mut volumes = claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
+        let users = cluster.users(claims);
+        // The rest of a group follows those that an interrupted attempt has switched.
+        let mut switched =
+            users.iter().flat_map(|user| coracle_apimachinery::volume::claim_names(&user.pod)).filter_map(|name| {
+                let volume = cluster.volume(&Claim { namespace: claims.first()?.namespace.clone(), name }).ok()?;
+                self.has_switched(&volume).then_some(volume.site.node)
+            });
+        let node = match to.map(str::to_owned).or_else(|| switched.next()) {
+            Some(node) => node,
+            None => {
+                let chosen = cluster.choose_node(&users, &volumes.first().ok_or_else(unexpected)?.site.node).await?;
+                chosen.ok_or_else(|| Failure::Refused("no other node is ready and admits its pods".to_owned()))?
+            }
+        };
+        for volume in volumes.extract_if(.., |volume| volume.site.node == node || self.has_switched(volume)) {
+            self.result(format!("{} is on node {}", volume.claim, volume.site.node));
+        }
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        if !force {
+            require_controllers(users.iter())?;
+            if let Some(why) = cluster.obstacle(&users, &node)? {
+                return Err(Failure::Refused(format!("{why}; choose another node, or pass --force")));
+            }
+        }
+        let mut all = Vec::new();
+        for volume in volumes {
+            all.push(self.begin(volume, &node).await?);
+        }
+        self.copy_ahead(&all, !users.is_empty()).await?;
+        self.progress(format!("Stopping the pods of {}", listed(claims)));
+        let stopped = Instant::now();
+        self.hold(claims).await?;
+        cluster.stop(claims, None, &|_| false).await?;
+        for transfer in &all {
+            self.progress(format!("Copying the last changes of {}", transfer.volume.claim));
+            self.last_pass(transfer).await?;
+        }
+        for Transfer { volume, target, to, .. } in all {
+            Box::pin(self.switch(&volume, &target, &Content::Prepared { workspace: to, is_same: true })).await?;
+            let message = format!("moved from node {} to node {node}", volume.site.node);
+            cluster.event(&volume.claim, EventType::Normal, "Moved", format!("The volume has {message}"));
+            let pause = format!("; its pods were stopped for {:.1} s", stopped.elapsed().as_secs_f64());
+            self.result(format!("{} has {message}{}", volume.claim, if users.is_empty() { "" } else { &pause }));
+        }
+        Ok(())
+    }
+
+    async fn begin(&self, volume: Volume, node: &str) -> Outcome<Transfer> {
+        let (claim, source) = (&volume.claim, &volume.site.node);
+        if volume.site.is_shared {
+            return Err(Failure::Refused(format!("{claim} is on a shared file system, which every node mounts")));
+        }
+        if !self.cluster.is_ready(source) {
+            return Err(Failure::Refused(format!(
+                "node {source} is not ready; if it is lost, `coracle volume restore {claim} --node {node}` uses the last backup"
+            )));
+        }
+        let (target, from) = (self.target(&volume, node, None).await?, self.open(source, Vec::new()).await?);
+        let size = self.cluster.survey(&from, vec![volume.place()]).await?.iter().map(|survey| survey.bytes).sum();
+        let to = self.open(node, vec![target.blank(&volume, size)]).await?;
+        Ok(Transfer { volume, target, from, to })
+    }
+
+    async fn copy_ahead(&self, all: &[Transfer], is_used: bool) -> Outcome {
+        for pass in 1..=PASSES_MAX {
+            let begun = Instant::now();
+            for transfer in all {
+                let changes = if pass == 1 { "" } else { "the changes of " };
+                self.progress(format!("Copying {changes}{} to node {}", transfer.volume.claim, transfer.to.node));
+                self.pass(transfer, false).await?;
+            }
+            if !is_used || begun.elapsed() < STOP_AIM {
+                break;
+            }
+            sleep(PASS_INTERVAL.saturating_sub(begun.elapsed())).await;
+        }
+        Ok(())
+    }
+
+    /// The last pass. The receiver has verified the content of each file; here both nodes compare what they have.
+    async fn last_pass(&self, transfer: &Transfer) -> Outcome {
+        let (cluster, place) = (&self.cluster, transfer.volume.place());
+        self.pass(transfer, true).await?;
+        let sent = cluster.work(&transfer.from, Action::Digest { place: Some(place) });
+        match futures::try_join!(sent, cluster.work(&transfer.to, Action::Digest { place: None }))? {
+            (Reply::Digest(sent), Reply::Digest(received)) if sent == received => Ok(()),
+            _ => Err(Failure::Refused(format!(
+                "the copy of {} differs from its source, which stays in use; another program may write to it, or the target's \
+                 file system may not keep its attributes",
+                transfer.volume.claim
+            ))),
+        }
+    }
+
+    async fn pass(&self, Transfer { volume, from, to, .. }: &Transfer, is_last: bool) -> Outcome {
+        let cluster = &self.cluster;
+        let (reading, writing) = (format!("{READ}?workspace={}", from.name), format!("{WRITE}?workspace={}", to.name));
+        let read = || cluster.send(&from.node, &reading, Bytes::new());
+        let relay = async {
+            let mut part = read().await?;
+            while part.first() == Some(&0) {
+                part = futures::try_join!(read(), cluster.send(&to.node, &writing, part))?.0;
+            }
+            cluster.send(&to.node, &writing, part).await
+        };
+        let send = cluster.work(from, Action::Send { place: volume.place(), is_last });
+        futures::try_join!(send.boxed(), cluster.work(to, Action::Receive).boxed(), relay.boxed()).map(drop)
+    }
+}

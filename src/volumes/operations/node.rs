@@ -1,0 +1,115 @@
+//! Requests to a node, through `nodes/proxy`.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_apimachinery::client::JSON;
+use coracle_apimachinery::client::resource::NODES;
+use coracle_volume_types::{Action, FailureKind, Place, Reply, Request, Survey, WORK};
+use http::Method;
+
+use crate::cluster::{Cluster, Failure, Outcome};
+
+/// Of requests that do little. The others end with their workspace.
+const QUICK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Characters of a node's message that are kept.
+const MESSAGE_MAX: usize = 1000;
+
+/// A workspace on a node.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Workspace {
+    pub node: String,
+    pub name: String,
+    /// Those of its places, and of their hidden folders.
+    pub paths: Vec<String>,
+    pub folders: Vec<String>,
+}
+
+/// A folder as its node sees it.
+pub(crate) struct Found {
+    pub path: String,
+    pub exists: bool,
+}
+
+impl Cluster {
+    /// Sends bytes to one of the paths of [`coracle_volume_types`].
+    pub async fn send(&self, node: &str, target: &str, body: Bytes) -> Outcome<Bytes> {
+        let path = format!("{}/proxy/coracle/local-path/{target}", NODES.object("", node));
+        self.api.client().send(Method::POST, &path, JSON, body).await.map_err(|error| match error.code() {
+            // An earlier release takes the path for the name of a folder.
+            Some(500) if target == WORK => Failure::OldNode(node.to_owned()),
+            Some(404) => Failure::Refused(format!("the node {node:?} does not exist")),
+            _ => Failure::Interrupted(format!("node {node} does not respond: {error}")),
+        })
+    }
+
+    pub async fn call(&self, node: &str, workspace: &str, action: Action) -> Outcome<Reply> {
+        let is_quick = matches!(action, Action::Renew | Action::Inspect { .. } | Action::SetAside { .. });
+        let request = serde_json::to_vec(&Request { workspace: workspace.to_owned(), action })?;
+        let timeout = if is_quick { QUICK_TIMEOUT } else { Duration::MAX };
+        let response = tokio::time::timeout(timeout, self.send(node, WORK, request.into())).await;
+        let response = response.map_err(|_| Failure::Interrupted(format!("node {node} does not respond")))??;
+        let (kind, message) = match coracle_apimachinery::json::from_slice(&response)? {
+            Reply::Failed { kind, message } => (kind, bounded(&message)),
+            reply => return Ok(reply),
+        };
+        Err(match kind {
+            FailureKind::Lost => Failure::Interrupted(format!("node {node}: {message}")),
+            FailureKind::InUse => Failure::InUse(format!("node {node}: {message}")),
+            FailureKind::Hook => Failure::Hook(message),
+            FailureKind::Other => Failure::Refused(format!("node {node}: {message}")),
+        })
+    }
+
+    pub async fn work(&self, workspace: &Workspace, action: Action) -> Outcome<Reply> {
+        self.call(&workspace.node, &workspace.name, action).await
+    }
+
+    pub async fn inspect(&self, node: &str, place: Place) -> Outcome<Found> {
+        self.call(node, "", Action::Inspect { place }).await.and_then(found)
+    }
+
+    pub async fn survey(&self, workspace: &Workspace, places: Vec<Place>) -> Outcome<Vec<Survey>> {
+        let count = places.len();
+        match self.work(workspace, Action::Survey { places }).await? {
+            Reply::Surveyed(surveys) if surveys.len() == count => Ok(surveys),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// The condition Ready lags behind a node's death, and is that of the snapshot after a restore.
+    pub async fn responds(&self, node: &str) -> bool {
+        self.inspect(node, probe()).await.is_ok()
+    }
+
+    /// The first of the `preferred` nodes that responds, or else any.
+    pub async fn any_node(&self, preferred: &[&str]) -> Outcome<String> {
+        let all = self.node_names();
+        for node in preferred.iter().copied().chain(all.iter().map(String::as_str)) {
+            if self.is_ready(node) && self.responds(node).await {
+                return Ok(node.to_owned());
+            }
+        }
+        Err(Failure::Interrupted("no node of this release is ready to run restic".to_owned()))
+    }
+}
+
+/// A place that every node can inspect.
+pub(crate) fn probe() -> Place {
+    Place { base: String::new(), folder: "probe".to_owned() }
+}
+
+pub(crate) fn found(reply: Reply) -> Outcome<Found> {
+    match reply {
+        Reply::Found { path, exists } => Ok(Found { path, exists }),
+        _ => Err(unexpected()),
+    }
+}
+
+pub(crate) fn unexpected() -> Failure {
+    Failure::Refused("the node has sent an unexpected response".to_owned())
+}
+
+pub(crate) fn bounded(text: &str) -> String {
+    text.chars().take(MESSAGE_MAX).collect()
+}

@@ -1,0 +1,173 @@
+//! The pods of claims: which claims they tie together, where they can run, and stopping them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::client::resource::PODS;
+use coracle_apimachinery::client::{Key, Object};
+use coracle_apimachinery::selector::{Labels, node};
+use coracle_apimachinery::taint;
+use coracle_apimachinery::volume::claim_names;
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, Failure, Outcome};
+use crate::record::Claim;
+use crate::restic::is_given_up;
+use crate::run::POLL_INTERVAL;
+use crate::volume::Volume;
+
+/// Claims that are copied or moved together.
+const GROUP_MAX: usize = 32;
+/// The longest grace period that a restore or move grants.
+const GRACE_MAX: i64 = 600;
+const STOP_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// A pod that has not ended.
+pub(crate) struct User {
+    pub object: Arc<Object>,
+    pub pod: Pod,
+}
+
+impl Cluster {
+    /// The pods that use one of the claims, which are of one namespace.
+    pub fn users(&self, claims: &[Claim]) -> Vec<User> {
+        let mut all = self.users_in(claims.first().map_or("", |claim| &claim.namespace));
+        all.retain(|user| user.uses(claims));
+        all
+    }
+
+    fn users_in(&self, namespace: &str) -> Vec<User> {
+        let is_candidate = |pod: &&Arc<Object>| {
+            !pod.is_finished() && (pod.mentions("claimName") || pod.mentions("volumeClaimTemplate"))
+        };
+        let all: Vec<_> = self.pods.read().namespace(namespace).filter(is_candidate).cloned().collect();
+        all.into_iter()
+            .filter(|pod| !is_given_up(pod))
+            .filter_map(|object| Some(User { pod: object.decode().ok()?, object }))
+            .collect()
+    }
+
+    /// The volume of the claim and those on its node that share a pod with it, directly or through others, in the order of their names.
+    pub fn group(&self, claim: &Claim, is_member: &dyn Fn(&Volume) -> bool) -> Outcome<Vec<Volume>> {
+        let (first, mut users) = (self.volume(claim)?, self.users_in(&claim.namespace));
+        let (mut claims, mut seen) = (vec![claim.clone()], BTreeSet::from([claim.name.clone()]));
+        while let Some(at) = users.iter().position(|user| user.uses(&claims)) {
+            for name in claim_names(&users.swap_remove(at).pod).filter(|name| seen.insert(name.clone())) {
+                let other = Claim { namespace: claim.namespace.clone(), name };
+                let is_near = |it: &Volume| {
+                    it.site.is_shared == first.site.is_shared && (it.site.is_shared || it.site.node == first.site.node)
+                };
+                claims.extend(
+                    self.volume(&other).is_ok_and(|volume| is_near(&volume) && is_member(&volume)).then_some(other),
+                );
+            }
+            if claims.len() > GROUP_MAX {
+                return Err(Failure::Refused(format!("the pods of {claim} tie more than {GROUP_MAX} claims together")));
+            }
+        }
+        claims.sort();
+        claims.iter().map(|claim| self.volume(claim)).collect()
+    }
+
+    /// Why the pods could not run on the node.
+    pub fn obstacle(&self, users: &[User], name: &str) -> Outcome<Option<String>> {
+        let found = self.node(name)?;
+        let (labels, own) = (Labels::from_map(found.metadata.labels.as_ref()), found.spec.unwrap_or_default());
+        if own.unschedulable == Some(true) {
+            return Ok(Some(format!("node {name} is cordoned")));
+        }
+        Ok(users.iter().find_map(|User { object, pod }| {
+            let (spec, key) = (pod.spec.as_ref()?, &object.key);
+            if !node::admits_node(spec, name, &labels) {
+                return Some(format!("the node selector or affinity of pod {key} excludes node {name}"));
+            }
+            let (taints, tolerations) =
+                (own.taints.as_deref().unwrap_or_default(), spec.tolerations.as_deref().unwrap_or_default());
+            let taint = taint::find_untolerated(taints, tolerations, &["NoSchedule", "NoExecute"])?;
+            Some(format!("pod {key} does not tolerate the taint {} of node {name}", taint.key))
+        }))
+    }
+
+    /// Of the nodes that respond and admit the pods, that with the fewest volumes.
+    pub async fn choose_node(&self, users: &[User], except: &str) -> Outcome<Option<String>> {
+        let (all, mut best) = (self.all_volumes(), None);
+        for name in self.node_names().into_iter().filter(|name| name != except && self.is_ready(name)) {
+            let candidate = (all.iter().filter(|volume| volume.site.node == name).count(), name);
+            if best.as_ref().is_none_or(|best| candidate < *best)
+                && self.obstacle(users, &candidate.1)?.is_none()
+                && self.responds(&candidate.1).await
+            {
+                best = Some(candidate);
+            }
+        }
+        Ok(best.map(|(_, name)| name))
+    }
+
+    /// Deletes the pods of the claims that have a node and are not `spared`, and waits for their end. Those on the `lost` node
+    /// are deleted without it.
+    pub async fn stop(
+        &self,
+        claims: &[Claim],
+        lost: Option<&str>,
+        is_spared: &(dyn Fn(&User) -> bool + Sync),
+    ) -> Outcome {
+        let begun = Instant::now();
+        loop {
+            let mut users = self.users(claims);
+            users.retain(|user| user.object.node.is_some() && !is_spared(user));
+            let Some(waiting) = users.first().map(|user| user.object.key.clone()) else { return Ok(()) };
+            for User { object, pod } in &users {
+                let node = object.node.as_deref().unwrap_or_default();
+                let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds).unwrap_or(30);
+                let grace = if lost == Some(node) { 0 } else { own.clamp(1, GRACE_MAX) };
+                if grace > 0 && !self.is_ready(node) {
+                    return Err(Failure::Interrupted(format!(
+                        "pod {} cannot be stopped: node {node} is not ready",
+                        object.key
+                    )));
+                }
+                if pod.metadata.deletion_grace_period_seconds.is_none_or(|earlier| earlier > grace) {
+                    self.delete_pod(&object.key, &object.uid, grace).await?;
+                }
+            }
+            if begun.elapsed() > STOP_TIMEOUT {
+                return Err(Failure::Refused(format!("pod {waiting} has not stopped")));
+            }
+            sleep(POLL_INTERVAL * 2).await;
+        }
+    }
+
+    pub async fn delete_pod(&self, key: &Key, uid: &str, grace: i64) -> Outcome {
+        let options = json!({"gracePeriodSeconds": grace, "preconditions": {"uid": uid}});
+        match self.api.delete_with(&PODS, key, uid, &options).await {
+            Err(error) if !error.is_conflict() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl User {
+    fn uses(&self, claims: &[Claim]) -> bool {
+        claim_names(&self.pod).any(|name| claims.iter().any(|claim| claim.name == name))
+    }
+}
+
+/// As a drain does, refuses to delete a pod that nothing would create again.
+pub(crate) fn require_controllers<'a>(mut users: impl Iterator<Item = &'a User>) -> Outcome {
+    match users
+        .find(|user| user.object.node.is_some() && user.object.deleting.is_none() && user.object.controller().is_none())
+    {
+        Some(user) => Err(Failure::Refused(format!(
+            "pod {} has no controller, so it would not return: delete it first, or pass --force",
+            user.object.key
+        ))),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn claims_of(volumes: &[Volume]) -> Vec<Claim> {
+    volumes.iter().map(|volume| volume.claim.clone()).collect()
+}

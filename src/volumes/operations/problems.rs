@@ -1,0 +1,291 @@
+//! The findings and metrics of backups, from objects alone, so that any server can report them without a leader.
+
+use coracle_apimachinery::metrics::Text;
+use coracle_common::findings::{Finding, Reference, Severity};
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{ConfigMap, Node};
+
+use crate::cluster::{is_ready, listed};
+use crate::record::{Claim, Operation, Order, Phase, STATE, State};
+use crate::settings::{Destination, Settings};
+use crate::volume::{Outcome, Volume};
+
+/// Claims that one finding names.
+const NAMED_MAX: usize = 5;
+const AFFECTED_MAX: usize = 20;
+
+/// What the findings are made of.
+pub struct Snapshot<'a> {
+    pub settings: &'a Settings,
+    pub is_drill: bool,
+    pub volumes: Vec<Volume>,
+    pub nodes: Vec<Node>,
+    /// Those in the namespace of the operations.
+    pub config_maps: Vec<ConfigMap>,
+    pub now: Timestamp,
+}
+
+impl Snapshot<'_> {
+    pub fn problems(&self) -> Vec<Finding> {
+        let mut all = Vec::new();
+        self.of_repository(&mut all);
+        self.of_backups(&mut all);
+        self.of_nodes(&mut all);
+        self.of_operations(&mut all);
+        all
+    }
+
+    pub fn write_metrics(&self, text: &mut Text) {
+        let since = self.since();
+        let gauges: [(&str, &str, &dyn Fn(&Volume) -> i64); 3] = [
+            (
+                "coracle_volume_backup_last_success_timestamp_seconds",
+                "Time of a claim's last consistent backup, or 0.",
+                &|volume| {
+                    let status = volume.status();
+                    status
+                        .stored
+                        .filter(|_| status.outcome == Some(Outcome::Empty))
+                        .or(status.last_good)
+                        .map_or(0, Timestamp::as_second)
+                },
+            ),
+            (
+                "coracle_volume_backup_failing",
+                "1 if a claim's last backup has failed, lacks files or is not consistent.",
+                &|volume| flaw(volume).is_some().into(),
+            ),
+            ("coracle_volume_backup_overdue", "1 if a claim's scheduled backup is late.", &|volume| {
+                volume.is_overdue(self.settings, since, self.now).into()
+            }),
+        ];
+        for (name, help, value) in gauges {
+            text.metric(name, "gauge", help);
+            for volume in self.wanted() {
+                let Claim { namespace, name: claim } = &volume.claim;
+                text.sample(name, &[("namespace", namespace), ("persistentvolumeclaim", claim)], value(volume));
+            }
+        }
+        let is_failing = self.state().is_some_and(|state| state.failure.is_some());
+        text.gauge(
+            "coracle_volume_repository_failing",
+            "1 if the last check or pruning has failed.",
+            &[],
+            is_failing.into(),
+        );
+    }
+
+    fn state(&self) -> Option<State> {
+        self.config_maps.iter().find(|map| map.metadata.name.as_deref() == Some(STATE)).map(State::of)
+    }
+
+    fn since(&self) -> Timestamp {
+        self.state().and_then(|state| state.since).unwrap_or(self.now)
+    }
+
+    fn wanted(&self) -> impl Iterator<Item = &Volume> {
+        self.volumes.iter().filter(|volume| volume.is_wanted() && self.settings.is_enabled() && !self.is_drill)
+    }
+
+    fn is_lost(&self, volume: &Volume) -> bool {
+        let is_own = |node: &&Node| node.metadata.name.as_ref() == Some(&volume.site.node);
+        !volume.site.is_shared && !self.nodes.iter().find(is_own).is_some_and(is_ready)
+    }
+
+    fn of_repository(&self, all: &mut Vec<Finding>) {
+        let Some(state) = self.state().filter(|_| !self.is_drill) else { return };
+        if self.settings.destination == Destination::Unset && state.node.is_some() {
+            let what =
+                format!("volumes were backed up to {}, but this server has no volume-backup setting", state.location);
+            all.push(Finding::coded(
+                "volume-backup-unset",
+                what,
+                "set it on every server, or set it to false to end the backups",
+            ));
+        }
+        if let Some(failure) = state.failure.filter(|_| self.settings.is_enabled()) {
+            let what = format!("the last check or pruning of the volume backups has failed: {failure}");
+            let finding = Finding::coded("volume-repository-failing", what, "correct the cause, and check again");
+            all.push(finding.with_command("coracle volume check".to_owned()));
+        }
+    }
+
+    fn of_backups(&self, all: &mut Vec<Finding>) {
+        // One cause, such as an unreachable bucket, is one finding.
+        let mut causes: Vec<((&'static str, String), Vec<&Volume>)> = Vec::new();
+        for volume in self.wanted() {
+            let late = || {
+                (volume.is_overdue(self.settings, self.since(), self.now))
+                    .then(|| ("volume-backup-overdue", "is overdue".to_owned()))
+            };
+            if let Some(cause) =
+                flaw(volume).or_else(late).filter(|_| !self.is_lost(volume) || volume.status().stored.is_none())
+            {
+                match causes.iter_mut().find(|(known, _)| *known == cause) {
+                    Some((_, volumes)) => volumes.push(volume),
+                    None => causes.push((cause, vec![volume])),
+                }
+            }
+            if let Some(mistake) = volume.mistake() {
+                let what = format!("an annotation of claim {} is ignored: {mistake}", volume.claim);
+                all.push(about(Finding::coded("volume-backup-annotation", what, "correct it"), &[volume]));
+            }
+        }
+        for ((code, cause), volumes) in causes {
+            let what = format!("the backup of {} {cause}", named(&volumes));
+            let command = format!("coracle volume backup {}", arguments(&volumes[..volumes.len().min(NAMED_MAX)]));
+            all.push(about(
+                Finding::coded(code, what, "correct the cause, and repeat it").with_command(command),
+                &volumes,
+            ));
+        }
+    }
+
+    /// The administrator decides whether a node is lost, so this only offers the way.
+    fn of_nodes(&self, all: &mut Vec<Finding>) {
+        let mut lost: Vec<&Volume> =
+            self.volumes.iter().filter(|it| self.is_lost(it) && it.status().stored.is_some()).collect();
+        let is_open =
+            |node: &&Node| is_ready(node) && node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true));
+        let other = self.nodes.iter().find(is_open).and_then(|node| node.metadata.name.as_deref()).unwrap_or("NODE");
+        while let Some(&first) = lost.first() {
+            let is_near =
+                |it: &mut &Volume| it.site.node == first.site.node && it.claim.namespace == first.claim.namespace;
+            let volumes: Vec<_> = lost.extract_if(.., is_near).collect();
+            let oldest =
+                volumes.iter().filter_map(|it| it.status().last_good.or(it.status().stored)).min().unwrap_or(self.now);
+            let (node, age) = (&first.site.node, age(self.now.duration_since(oldest)));
+            let what = format!(
+                "the data of {} is on node {node}, which is not ready; its last backup is {age} old",
+                named(&volumes)
+            );
+            let remedy = "bring the node back; if it is lost, give up the changes since that backup";
+            let command = format!("coracle volume restore {} --node {other}", arguments(&volumes));
+            all.push(about(Finding::coded("volume-node-lost", what, remedy).with_command(command), &volumes));
+        }
+        for volume in &self.volumes {
+            let mut kept = volume.former_copies();
+            kept.retain(|copy| copy.expires.is_none() && copy.folder.is_none());
+            if let Some(newest) = kept.last().filter(|_| volume.holder().is_none()) {
+                let what =
+                    format!("replaced data of {} is kept on node {} in {}", volume.claim, newest.node, newest.aside);
+                let finding = Finding::coded("volume-copy-kept", what, "when it is no longer needed, free its room");
+                let command = format!("coracle volume release {}", volume.claim);
+                all.push(about(finding.with_severity(Severity::Advice).with_command(command), &[volume]));
+            }
+        }
+    }
+
+    fn of_operations(&self, all: &mut Vec<Finding>) {
+        for Operation { name, order, status, .. } in self.config_maps.iter().filter_map(Operation::of) {
+            let message = status.message.lines().next().unwrap_or_default();
+            all.push(match (order, status.phase) {
+                (Order::Recover { .. }, Phase::Pending | Phase::Running) => {
+                    let what = format!("the volumes of the restored snapshot are being recovered: {message}");
+                    Finding::coded("volume-recovery", what, "wait").with_severity(Severity::Advice)
+                }
+                (Order::Recover { .. }, Phase::Failed) => {
+                    let remedy = "`coracle volume ls` shows the causes; use `coracle volume restore`, with --empty for a claim \
+                                  without a backup, and then dismiss this";
+                    Finding::coded("volume-recovery-failed", message, remedy).with_command(format!("coracle volume cancel {name}"))
+                }
+                _ => continue,
+            });
+        }
+    }
+}
+
+/// The code and the cause.
+fn flaw(volume: &Volume) -> Option<(&'static str, String)> {
+    let status = volume.status();
+    match status.outcome? {
+        Outcome::Failed => Some(("volume-backup-failed", format!("has failed: {}", status.message))),
+        Outcome::Incomplete => Some(("volume-backup-incomplete", format!("lacks files: {}", status.message))),
+        Outcome::Inconsistent => Some(("volume-backup-inconsistent", format!("is not consistent: {}", status.message))),
+        Outcome::Consistent | Outcome::Empty => None,
+    }
+}
+
+fn about(mut finding: Finding, volumes: &[&Volume]) -> Finding {
+    let reference = |it: &&Volume| Reference::new("v1", "PersistentVolumeClaim", &it.claim.namespace, &it.claim.name);
+    finding.object = volumes.first().map(reference).map(Box::new);
+    finding.affected = volumes.iter().skip(1).take(AFFECTED_MAX).map(reference).collect();
+    finding
+}
+
+fn named(volumes: &[&Volume]) -> String {
+    let first = listed(volumes.iter().take(NAMED_MAX).map(|volume| &volume.claim));
+    match volumes.len().saturating_sub(NAMED_MAX) {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}
+
+fn arguments(volumes: &[&Volume]) -> String {
+    volumes.iter().map(|volume| volume.claim.to_string()).collect::<Vec<_>>().join(" ")
+}
+
+fn age(age: SignedDuration) -> String {
+    match age.as_mins().max(0) {
+        minutes @ ..120 => format!("{minutes} min"),
+        minutes @ ..2880 => format!("{} h", minutes / 60),
+        minutes => format!("{} days", minutes / 1440),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::testing::{at, settings, volume};
+
+    const NOW: &str = "2026-03-10T12:00:00Z";
+
+    fn report(statuses: &[Value], is_ready: bool) -> (Vec<Finding>, String) {
+        let node = |name: &str, is_ready| {
+            let ready = json!({"type": "Ready", "status": if is_ready { "True" } else { "Unknown" }});
+            serde_json::from_value(json!({"metadata": {"name": name}, "status": {"conditions": [ready]}})).unwrap()
+        };
+        let volumes =
+            statuses.iter().enumerate().map(|(at, status)| volume(&format!("v{at}"), &json!({}), status)).collect();
+        let (nodes, settings) = (vec![node("n1", is_ready), node("n2", true)], settings());
+        let snapshot =
+            Snapshot { settings: &settings, is_drill: false, volumes, nodes, config_maps: Vec::new(), now: at(NOW) };
+        let mut text = Text::default();
+        snapshot.write_metrics(&mut text);
+        (snapshot.problems(), text.finish())
+    }
+
+    #[test]
+    fn one_cause_is_one_finding_and_each_claim_has_its_metrics() {
+        let failed = json!({"outcome": "failed", "message": "no route", "stored": "2026-03-01T00:00:00Z"});
+        let good = |time: &str| json!({"outcome": "consistent", "stored": time, "lastGood": time});
+        let (findings, metrics) = report(
+            &[failed.clone(), failed, good("2026-03-08T23:00:00Z"), good("2026-03-09T01:00:00Z"), json!({})],
+            true,
+        );
+        let texts: Vec<_> = findings.iter().map(|finding| finding.what.as_str()).collect();
+        assert_eq!(texts, ["the backup of shop/v0, shop/v1 has failed: no route", "the backup of shop/v2 is overdue"]);
+        for (metric, claim, value) in [
+            ("failing", 1, 1),
+            ("failing", 2, 0),
+            ("overdue", 2, 1),
+            ("overdue", 3, 0),
+            ("last_success_timestamp_seconds", 3, 1_773_018_000),
+        ] {
+            let line = format!(
+                "coracle_volume_backup_{metric}{{namespace=\"shop\",persistentvolumeclaim=\"v{claim}\"}} {value}\n"
+            );
+            assert!(metrics.contains(&line), "{line}{metrics}");
+        }
+    }
+
+    #[test]
+    fn a_lost_node_gets_the_command_and_the_age_of_the_backup() {
+        let status = json!({"outcome": "failed", "stored": "2026-03-10T07:00:00Z", "lastGood": "2026-03-10T07:00:00Z"});
+        let (findings, _) = report(&[status], false);
+        assert!(findings.len() == 1 && findings[0].what.ends_with("its last backup is 5 h old"), "{findings:?}");
+        assert_eq!(findings[0].command.as_deref(), Some("coracle volume restore shop/v0 --node n2"));
+    }
+}

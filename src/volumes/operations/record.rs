@@ -1,0 +1,228 @@
+//! The ConfigMaps in the namespace of the operations. Only administrators can write them.
+
+use coracle_apimachinery::client::Key;
+pub use coracle_apimachinery::volume::OPERATIONS_NAMESPACE as NAMESPACE;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ConfigMap;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::catalog::Backup;
+
+/// The label of an operation's ConfigMap, and of its Jobs.
+pub const LABEL: &str = "coracle.io/volume-operation";
+/// The ConfigMap with the [`State`].
+pub const STATE: &str = "state";
+/// The ConfigMap that maps a namespace's name to the uid that may use the backups of all its predecessors, or to `*`.
+pub const GRANTS: &str = "grants";
+/// The key of a [`Status`], and of the [`State`].
+pub(crate) const STATUS: &str = "status";
+const ORDER: &str = "order";
+
+/// A claim.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Claim {
+    pub namespace: String,
+    pub name: String,
+}
+
+/// What is to be done.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "camelCase", rename_all_fields = "camelCase")]
+pub enum Order {
+    /// Without claims, of all that have not opted out. `may_init`: a repository that has disappeared is created anew.
+    Backup {
+        claims: Vec<Claim>,
+        may_init: bool,
+    },
+    /// The backups of a namespace, or the newest of each claim in all.
+    List {
+        namespace: Option<String>,
+        claims: Vec<String>,
+    },
+    Restore(Restore),
+    /// Gives a claim with a `dataSourceRef` its volume.
+    Fill {
+        claim: Claim,
+        uid: String,
+    },
+    Move {
+        claims: Vec<Claim>,
+        from: Option<String>,
+        to: Option<String>,
+        force: bool,
+    },
+    /// Removes the former copies.
+    Release {
+        claims: Vec<Claim>,
+    },
+    /// Applies the retention, after a check of the repository if that is due or `must_check`.
+    Maintain {
+        must_check: bool,
+    },
+    /// Finds or restores the volumes of a restored snapshot.
+    Recover {
+        is_new_machine: bool,
+        wait_seconds: u64,
+    },
+}
+
+/// Gives claims of one namespace other data.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Restore {
+    pub claims: Vec<Claim>,
+    pub source: Source,
+    /// Another node than the volume's.
+    pub node: Option<String>,
+    /// The name of a new claim, which gets the data instead.
+    pub new_claim: Option<String>,
+    /// Pods without a controller may be deleted.
+    pub force: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Source {
+    Backup(Choice),
+    /// The newest former copy.
+    Former,
+    Empty,
+}
+
+/// Which backup.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Choice {
+    #[default]
+    Newest,
+    /// The newest up to this time.
+    At(Timestamp),
+    /// That whose ID begins so.
+    Id(String),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    #[default]
+    Pending,
+    Running,
+    Succeeded,
+    Failed,
+}
+
+/// How far an operation has come.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Status {
+    pub phase: Phase,
+    /// The progress, or why it has failed.
+    pub message: String,
+    /// What it has done.
+    pub results: Vec<String>,
+    /// The backups that it has made, listed or restored.
+    pub backups: Vec<Backup>,
+    pub finished: Option<Timestamp>,
+    /// How many leaders have begun it.
+    pub starts: u32,
+    /// That of the cluster which first saw it. One from a snapshot must not run again.
+    pub incarnation: Option<String>,
+}
+
+/// An operation.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Operation {
+    pub name: String,
+    #[serde(skip)]
+    pub uid: String,
+    pub order: Order,
+    pub status: Status,
+}
+
+/// What the cluster knows about its repository.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct State {
+    /// The rest is about this location.
+    pub location: String,
+    /// When it was configured.
+    pub since: Option<Timestamp>,
+    /// The node that last wrote to it. From then on, a missing repository is an error.
+    pub node: Option<String>,
+    pub maintained: Option<Timestamp>,
+    pub checked: Option<Timestamp>,
+    /// Each check reads another part of the data.
+    pub checks: u32,
+    /// Why the last check or pruning has failed.
+    pub failure: Option<String>,
+    /// When a Job was last given up on a node that did not respond. It may still be running.
+    pub abandoned: Option<Timestamp>,
+}
+
+impl Claim {
+    pub(crate) fn key(&self) -> Key {
+        Key::new(&self.namespace, &self.name)
+    }
+
+    pub(crate) fn of(key: &Key) -> Self {
+        Self { namespace: key.namespace().to_owned(), name: key.name().to_owned() }
+    }
+}
+
+impl std::fmt::Display for Claim {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+impl Order {
+    /// Begins the name of its operation.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Backup { .. } => "backup",
+            Self::List { .. } => "list",
+            Self::Restore(_) => "restore",
+            Self::Fill { .. } => "fill",
+            Self::Move { .. } => "move",
+            Self::Release { .. } => "release",
+            Self::Maintain { .. } => "maintain",
+            Self::Recover { .. } => "recover",
+        }
+    }
+
+    /// The ConfigMap of a new operation. Without a name, the API generates one.
+    pub fn config_map(&self, name: Option<&str>) -> Value {
+        let prefix = format!("{}-", self.kind());
+        let metadata = json!({"name": name, "generateName": prefix, "labels": {LABEL: self.kind()}});
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {ORDER: json!(self).to_string()}})
+    }
+}
+
+impl Operation {
+    /// `None` for another ConfigMap, and for the order of a later release.
+    pub fn of(map: &ConfigMap) -> Option<Self> {
+        let (name, uid) = (map.metadata.name.clone()?, map.metadata.uid.clone()?);
+        Some(Self { name, uid, order: decode(map, ORDER)?, status: decode(map, STATUS).unwrap_or_default() })
+    }
+
+    pub fn is_finished(&self) -> bool {
+        matches!(self.status.phase, Phase::Succeeded | Phase::Failed)
+    }
+}
+
+impl State {
+    pub fn of(map: &ConfigMap) -> Self {
+        decode(map, STATUS).unwrap_or_default()
+    }
+}
+
+/// The namespace. Its Jobs mount folders of nodes.
+pub fn namespace() -> Value {
+    let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
+    json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE, "labels": labels}})
+}
+
+fn decode<T: DeserializeOwned>(map: &ConfigMap, key: &str) -> Option<T> {
+    coracle_apimachinery::json::from_slice(map.data.as_ref()?.get(key)?.as_bytes()).ok()
+}

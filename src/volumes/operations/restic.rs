@@ -1,0 +1,417 @@
+//! Runs restic in a Job, and remedies what its exit codes report: a missing repository, a changed password, stale locks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::client::resource::{JOBS, PODS};
+use coracle_apimachinery::client::{Key, Object};
+use coracle_volume_types::Place;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Pod;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::catalog::{self, Backup, OURS};
+use crate::cluster::{Cluster, Failure, Outcome};
+use crate::job::{CREDENTIALS, Command, JOB_LABEL, Template};
+use crate::node::bounded;
+use crate::record::NAMESPACE;
+use crate::repository::{Access, PASSWORD};
+use crate::run::{INTERVAL, POLL_INTERVAL, Run};
+
+/// Exit codes.
+pub(crate) const INCOMPLETE: i32 = 3;
+const NO_REPOSITORY: i32 = 10;
+const LOCKED: i32 = 11;
+const WRONG_PASSWORD: i32 = 12;
+/// A running restic replaces its lock every 5 minutes, and stops before it is this old.
+pub(crate) const LOCK_STALE: SignedDuration = SignedDuration::from_mins(30);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(35 * 60);
+const LOCK_INTERVAL: Duration = Duration::from_secs(20);
+const LOCKS_MAX: usize = 50;
+/// How long a pod may take to start: with warnings, and without, which includes the pull of its image.
+const START_TIMEOUT: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1800));
+/// restic retries its first request for 15 minutes.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const LOG_TIMEOUT: Duration = Duration::from_secs(30);
+/// Lines of a log that are read, and their bytes.
+const LOG_MAX: (usize, usize) = (200, 16 << 20);
+
+/// A command that has ended.
+pub(crate) struct Exit {
+    pub code: i32,
+    /// The end of what it has printed.
+    pub log: String,
+}
+
+/// A line of restic's output.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Message {
+    pub message_type: String,
+    percent_done: f64,
+    pub files_restored: u64,
+    pub snapshot_id: String,
+    pub new_snapshot_id: String,
+    message: String,
+    error: Option<Box<Message>>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Lock {
+    time: Timestamp,
+    #[serde(default)]
+    exclusive: bool,
+    #[serde(default)]
+    hostname: String,
+    #[serde(default)]
+    username: String,
+}
+
+/// Until it is dropped, the Job is not taken for one that was left.
+struct Active<'a>(&'a Cluster, String);
+
+impl Exit {
+    pub fn messages(&self) -> impl Iterator<Item = Message> {
+        self.log.lines().filter_map(|line| coracle_apimachinery::json::from_slice(line.as_bytes()).ok())
+    }
+
+    pub fn is_without_repository(&self) -> bool {
+        self.code == NO_REPOSITORY
+    }
+
+    /// The last errors.
+    pub fn cause(&self) -> String {
+        let text = |line: &str| match coracle_apimachinery::json::from_slice::<Message>(line.as_bytes()) {
+            Ok(found) => found.error.map_or(found.message, |error| error.message),
+            Err(_) => line.to_owned(),
+        };
+        let mut last: Vec<String> =
+            self.log.lines().rev().map(text).filter(|text| !text.trim().is_empty()).take(3).collect();
+        last.reverse();
+        last.dedup();
+        bounded(&last.join("; ").split_whitespace().collect::<Vec<_>>().join(" "))
+    }
+
+    pub fn success(self, verb: &str) -> Outcome<Self> {
+        match self.code {
+            0 => Ok(self),
+            code => Err(Failure::Refused(format!("restic {verb} has exited with {code}: {}", self.cause()))),
+        }
+    }
+}
+
+impl Lock {
+    /// No Job of this cluster that takes locks runs beside the caller, unless one was abandoned. A backup that still runs then
+    /// is harmed only by pruning, which waits for it.
+    fn is_stale(&self, user: &str, abandoned: Option<Timestamp>, now: Timestamp) -> bool {
+        let may_run = self.exclusive && abandoned.is_some_and(|time| now.duration_since(time) < LOCK_STALE);
+        now.duration_since(self.time) > LOCK_STALE || (self.username == user && !may_run)
+    }
+}
+
+impl Run {
+    /// Runs the command. `may_init`: a repository that does not exist is created.
+    pub async fn restic(&self, command: Command, may_init: bool) -> Outcome<Exit> {
+        let (cluster, mut command) = (&self.cluster, command);
+        if command.writes && cluster.situation.is_drill {
+            return Err(Failure::Refused("this server is a restore drill, which changes no backups".to_owned()));
+        }
+        let (access, node) = (cluster.access().await?, command.node.clone());
+        if let Some((base, folder)) =
+            access.folder().and_then(|folder| folder.rsplit_once('/')).filter(|(base, _)| !base.is_empty())
+            && !cluster.inspect(&node, Place { base: base.to_owned(), folder: folder.to_owned() }).await?.exists
+        {
+            return Err(Failure::Refused(format!(
+                "node {node} lacks the directory {base}/{folder} of volume-backup: mount or create it"
+            )));
+        }
+        let (begun, mut may_init, mut has_previous) = (Instant::now(), may_init, access.previous_password.is_some());
+        loop {
+            let exit = self.execute(&access, &command).await?;
+            match exit.code {
+                NO_REPOSITORY if std::mem::take(&mut may_init) => {
+                    self.execute(&access, &Command::writing(&node, &["init"])).await?.success("init")?;
+                }
+                WRONG_PASSWORD if std::mem::take(&mut has_previous) => {
+                    command.is_by_previous_password = true;
+                    if command.writes {
+                        let add = Command::writing(
+                            &node,
+                            &["key", "add", &format!("--new-password-file={CREDENTIALS}/{PASSWORD}")],
+                        );
+                        let added = self.execute(&access, &Command { is_by_previous_password: true, ..add }).await?;
+                        command.is_by_previous_password = added.code != 0;
+                    }
+                }
+                WRONG_PASSWORD => {
+                    let why = "the passphrase does not open the repository; use the one that it was created with, or another folder";
+                    return Err(Failure::Refused(why.to_owned()));
+                }
+                LOCKED if begun.elapsed() < LOCK_TIMEOUT => Box::pin(self.clear_locks(&access, &command)).await?,
+                0 if command.writes && !command.is_by_previous_password && access.previous_password.is_some() => {
+                    return cluster.store(&Access { previous_password: None, ..access }).await.map(|()| exit);
+                }
+                _ => return Ok(exit),
+            }
+        }
+    }
+
+    /// The backups in a namespace, or the newest of each claim in all; `None` if there is no repository yet.
+    pub async fn list(&self, node: &str, namespace: Option<&str>) -> Outcome<Option<Vec<Backup>>> {
+        let filter = namespace.map_or("--latest=1".to_owned(), |namespace| format!("--host={namespace}"));
+        let exit = self.restic(Command::new(node, &["snapshots", &format!("--tag={OURS}"), &filter]), false).await?;
+        if exit.is_without_repository() {
+            return self.require_new_repository(node).await.map(|()| None);
+        }
+        let exit = exit.success("snapshots")?;
+        let listing = exit.log.lines().find(|line| line.starts_with('['));
+        // A snapshot that cannot be read is only a warning to restic, and may be the newest.
+        let listing = listing.filter(|_| !exit.log.lines().any(|line| line.starts_with("Ignoring")));
+        let unreadable = || Failure::Refused(format!("restic's list of snapshots is incomplete: {}", exit.cause()));
+        listing.and_then(|listing| catalog::parse(listing).ok()).map(Some).ok_or_else(unreadable)
+    }
+
+    /// A repository that the cluster has written to must not pass for a new one: its share may be unmounted.
+    pub async fn require_new_repository(&self, node: &str) -> Outcome {
+        let state = self.cluster.state().await?;
+        let Some(writer) = state.node else { return Ok(()) };
+        Err(Failure::Refused(format!(
+            "node {node} finds no repository at {}, where node {writer} has written one; mount the same directory on every node, \
+             or start anew with `coracle volume backup --init`",
+            state.location
+        )))
+    }
+
+    /// A node for a command that needs no volume.
+    pub async fn repository_node(&self) -> Outcome<String> {
+        let writer = self.cluster.state().await?.node.unwrap_or_default();
+        self.cluster.any_node(&[&writer, &self.cluster.situation.node]).await
+    }
+
+    fn user(&self) -> String {
+        format!("coracle-{}", self.cluster.incarnation())
+    }
+
+    /// Removes the locks if all are stale, and waits otherwise. `restic unlock` itself judges by host name and pid, which mean
+    /// nothing in a container.
+    async fn clear_locks(&self, access: &Access, blocked: &Command) -> Outcome {
+        let like = |command| Command { is_by_previous_password: blocked.is_by_previous_password, ..command };
+        let (node, abandoned) = (&blocked.node, self.cluster.state().await?.abandoned);
+        let listed = self.execute(access, &like(Command::new(node, &["list", "locks"]))).await?.success("list")?;
+        let ids: Vec<_> = listed.log.lines().filter(|id| is_id(id)).collect();
+        if ids.len() > LOCKS_MAX {
+            return Err(Failure::Refused(format!(
+                "the repository has {} locks; remove them with `restic unlock`",
+                ids.len()
+            )));
+        }
+        for id in &ids {
+            let shown = self.execute(access, &like(Command::new(node, &["cat", "lock", id]))).await?;
+            let lock = shown
+                .log
+                .find('{')
+                .and_then(|at| coracle_apimachinery::json::from_slice::<Lock>(&shown.log.as_bytes()[at..]).ok());
+            match lock {
+                Some(lock) if lock.is_stale(&self.user(), abandoned, Timestamp::now()) => continue,
+                Some(lock) => self
+                    .detail(&bounded(&format!("the repository is locked by {} on {}", lock.username, lock.hostname))),
+                // Its holder has replaced it.
+                None => self.detail("the repository is locked"),
+            }
+            sleep(LOCK_INTERVAL).await;
+            return Ok(());
+        }
+        if !ids.is_empty() {
+            self.execute(access, &like(Command::writing(node, &["unlock", "--remove-all"])))
+                .await?
+                .success("unlock")?;
+        }
+        Ok(())
+    }
+
+    async fn execute(&self, access: &Access, command: &Command) -> Outcome<Exit> {
+        let (cluster, user) = (&*self.cluster, self.user());
+        cluster.end_left_jobs().await?;
+        let verb = command.arguments.first().map_or("", String::as_str);
+        let name = format!("{verb}-{}-{}", self.uid.get(..8).unwrap_or_default(), self.serial());
+        let template =
+            Template { access, settings: &cluster.settings, operation: (&self.name, &self.uid), user: &user };
+        cluster.active_jobs.lock().insert(name.clone());
+        let _active = Active(cluster, name.clone());
+        let job = cluster.api.create(&JOBS, NAMESPACE, &template.job(&name, command)).await?;
+        let exit = Box::pin(self.follow(&job, command)).await?;
+        cluster.delete_job(&job).await.map(|()| exit)
+    }
+
+    async fn follow(&self, job: &Object, command: &Command) -> Outcome<Exit> {
+        let (cluster, node) = (&self.cluster, &command.node);
+        let interrupted = |why: &str| Failure::Interrupted(format!("the Job {} on node {node} {why}", job.key.name()));
+        let (mut since, mut polled, mut seen, mut has_worked) =
+            (Instant::now(), Instant::now(), None::<Arc<Object>>, false);
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let pod = cluster.pods.read().controlled_by(&job.uid).next().cloned();
+            if cluster.jobs.get(&job.key).is_none() || pod.as_ref().map_or(seen.is_some(), |pod| pod.deleting.is_some())
+            {
+                return Err(interrupted("was deleted"));
+            }
+            if pod.as_ref().map(|pod| pod.phase()) != seen.as_ref().map(|pod| pod.phase()) {
+                since = Instant::now();
+            }
+            seen = pod;
+            if let Some(pod) = seen.as_ref().filter(|pod| pod.is_finished()) {
+                let status = pod.decode::<Pod>()?.status.unwrap_or_default();
+                let ended = status.container_statuses.into_iter().flatten().find_map(|it| it.state?.terminated);
+                return match ended.filter(|_| status.reason.is_none()) {
+                    Some(ended) if ended.reason.as_deref() == Some("OOMKilled") => Err(Failure::Refused(
+                        "restic has exceeded its memory limit; raise volume-backup-memory".to_owned(),
+                    )),
+                    Some(ended) if ended.reason.as_deref() == Some("StartError") => Err(Failure::Refused(format!(
+                        "restic does not start: {}",
+                        bounded(&ended.message.unwrap_or_default())
+                    ))),
+                    Some(ended) if (0..128).contains(&ended.exit_code) => {
+                        Ok(Exit { code: ended.exit_code, log: cluster.log(&pod.key, LOG_MAX.0).await? })
+                    }
+                    _ => Err(interrupted(&format!(
+                        "was ended: {}",
+                        bounded(status.message.as_deref().unwrap_or("by a signal"))
+                    ))),
+                };
+            }
+            if polled.elapsed() < INTERVAL * 2 {
+                continue;
+            }
+            polled = Instant::now();
+            if !cluster.is_ready(node) && since.elapsed() > CONNECT_TIMEOUT {
+                return Err(interrupted("is lost, because the node is not ready"));
+            }
+            let Some(pod) = seen.as_ref().filter(|pod| pod.phase() == "Running") else {
+                self.check_start(seen.as_deref().unwrap_or(job), since.elapsed()).await?;
+                continue;
+            };
+            let tail = Exit { code: 0, log: cluster.log(&pod.key, 1).await.unwrap_or_default() };
+            if let Some(status) = tail.messages().find(|message| message.message_type == "status") {
+                has_worked = true;
+                self.detail(&format!("{:.0} %", status.percent_done * 100.0));
+            } else if tail.log.contains("retrying after") {
+                if !has_worked && tail.log.contains("config") && since.elapsed() > CONNECT_TIMEOUT {
+                    return Err(Failure::Refused(format!("node {node} cannot open the repository: {}", tail.cause())));
+                }
+                self.detail("a request to the repository has failed, and is retried");
+            }
+        }
+    }
+
+    /// Fails when a Job or pod has been pending for too long.
+    async fn check_start(&self, object: &Object, pending: Duration) -> Outcome {
+        #[derive(Deserialize)]
+        struct Events {
+            items: Vec<Message>,
+        }
+        let path = format!(
+            "/api/v1/namespaces/{NAMESPACE}/events?fieldSelector=type%3DWarning,involvedObject.uid%3D{}",
+            object.uid
+        );
+        let events: Events = self.cluster.api.client().get(&path).await?;
+        let warning = events.items.iter().map(|event| bounded(&event.message)).max_by_key(String::len);
+        self.detail(warning.as_ref().map_or("starting restic", |_| "restic does not start yet"));
+        match warning {
+            Some(warning) if pending > START_TIMEOUT.0 => {
+                Err(Failure::Refused(format!("restic does not start: {warning}")))
+            }
+            None if pending > START_TIMEOUT.1 => Err(Failure::Refused("restic has not started in time".to_owned())),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns when no restic runs but those that an operation waits for, as far as nodes respond.
+    pub async fn end_left_jobs(&self) -> Outcome {
+        let begun = Instant::now();
+        loop {
+            let left = |informer: &coracle_apimachinery::client::Informer| -> Vec<Arc<Object>> {
+                let (all, active) = (informer.read(), self.active_jobs.lock());
+                let is_left =
+                    |object: &&Arc<Object>| object.labels.get(JOB_LABEL).is_some_and(|job| !active.contains(job));
+                all.namespace(NAMESPACE).filter(is_left).cloned().collect()
+            };
+            for job in left(&self.jobs).iter().filter(|job| job.deleting.is_none()) {
+                self.delete_job(job).await?;
+            }
+            let Some(pod) = left(&self.pods).into_iter().find(|pod| !pod.is_finished() && !is_given_up(pod)) else {
+                return Ok(());
+            };
+            if begun.elapsed() > STOP_TIMEOUT || !self.is_ready(pod.node.as_deref().unwrap_or_default()) {
+                self.update_state(&|state| state.abandoned = Some(Timestamp::now())).await?;
+                self.api.delete_with(&PODS, &pod.key, &pod.uid, &json!({"gracePeriodSeconds": 0})).await?;
+            } else if pod.deleting.is_none() {
+                self.api.delete(&PODS, &pod.key, &pod.uid).await?;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn delete_job(&self, job: &Object) -> Outcome {
+        self.api.delete_with(&JOBS, &job.key, &job.uid, &json!({"propagationPolicy": "Background"})).await?;
+        Ok(())
+    }
+
+    async fn log(&self, pod: &Key, lines: usize) -> Outcome<String> {
+        let path = format!("{}/log?tailLines={lines}&limitBytes={}", PODS.object(NAMESPACE, pod.name()), LOG_MAX.1);
+        match timeout(LOG_TIMEOUT, self.api.get_path(&path)).await {
+            Ok(Ok(log)) => Ok(String::from_utf8_lossy(&log).into_owned()),
+            _ => Err(Failure::Interrupted(format!("the log of pod {pod} cannot be read"))),
+        }
+    }
+}
+
+pub(crate) fn is_id(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Deleted without waiting for its node; only a finalizer keeps it.
+pub(crate) fn is_given_up(pod: &Object) -> bool {
+    pod.deleting.is_some() && pod.decode::<Pod>().is_ok_and(|pod| pod.metadata.deletion_grace_period_seconds == Some(0))
+}
+
+impl Drop for Active<'_> {
+    fn drop(&mut self) {
+        self.0.active_jobs.lock().remove(&self.1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::at;
+
+    #[test]
+    fn only_old_locks_and_those_of_ended_jobs_are_stale() {
+        let now = at("2026-01-01T12:00:00Z");
+        let is_stale = |minutes, username: &str, exclusive, abandoned| {
+            let time = now - SignedDuration::from_mins(minutes);
+            Lock { time, exclusive, hostname: String::new(), username: username.to_owned() }.is_stale(
+                "coracle-1",
+                abandoned,
+                now,
+            )
+        };
+        assert!(!is_stale(29, "root", false, None) && is_stale(31, "root", true, Some(now)));
+        assert!(is_stale(0, "coracle-1", true, None) && is_stale(0, "coracle-1", false, Some(now)));
+        assert!(!is_stale(0, "coracle-1", true, Some(now)));
+    }
+
+    #[test]
+    fn the_cause_is_the_last_errors_without_progress() {
+        let log = r#"{"message_type":"error","error":{"message":"read /volumes/a: input/output error"}}
+{"message_type":"status","percent_done":1}
+{"message_type":"exit_error","code":3,"message":"Warning: at least one\nsource file could not be read"}"#;
+        let cause = Exit { code: 3, log: log.to_owned() }.cause();
+        assert_eq!(cause, "read /volumes/a: input/output error; Warning: at least one source file could not be read");
+    }
+}

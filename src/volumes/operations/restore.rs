@@ -1,0 +1,213 @@
+//! Gives bound claims the data of a backup, of a former copy or none. Their pods run until the new data is complete.
+
+use coracle_controller_runtime::EventType;
+use futures::FutureExt;
+use jiff::Timestamp;
+
+use crate::catalog::{self, Backup, NoBackup, ROOT};
+use crate::cluster::{Failure, Outcome, listed};
+use crate::job::{Command, Mount, TARGET};
+use crate::node::{Workspace, unexpected};
+use crate::pods::{User, claims_of, require_controllers};
+use crate::record::{Choice, Claim, GRANTS, Restore, Source};
+use crate::run::Run;
+use crate::switch::{Content, Target};
+use crate::volume::{self, Volume, annotation};
+
+/// What a volume gets.
+struct Prepared {
+    volume: Volume,
+    target: Target,
+    content: Content,
+    backup: Option<Backup>,
+    /// It stays on its node, where its folder is missing.
+    is_missing: bool,
+}
+
+impl Run {
+    /// `is_recovery`: pods have the statuses of a snapshot, and no administrator is there to decide.
+    pub async fn restore(&self, order: &Restore, is_recovery: bool) -> Outcome {
+        if order.claims.windows(2).any(|pair| pair[0].namespace != pair[1].namespace) {
+            return Err(Failure::Refused("expected claims of one namespace".to_owned()));
+        }
+        let _reservation = self.reserve(&order.claims).await;
+        // The holds outlast an attempt, so that no pod writes to data that the next one replaces.
+        let result = self.attempts(&|| self.restore_once(order, is_recovery).boxed()).await;
+        self.end_holds(&order.claims).await?;
+        result
+    }
+
+    async fn restore_once(&self, order: &Restore, is_recovery: bool) -> Outcome {
+        let cluster = &self.cluster;
+        let mut volumes = order.claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
+        volumes.retain(|volume| !self.has_switched(volume));
+        let mut all = Vec::new();
+        for volume in volumes {
+            all.push(Box::pin(self.plan(order, volume, is_recovery)).await?);
+        }
+        let Some(first) = all.first() else { return Ok(()) };
+        let claims: Vec<_> = all.iter().map(|one| one.volume.claim.clone()).collect();
+        // They wait for the folder, and start when it appears.
+        let is_waiting = all.iter().all(|one| one.is_missing);
+        let is_spared = |user: &User| is_waiting && (is_recovery || user.object.phase() == "Pending");
+        if !order.force {
+            require_controllers(cluster.users(&claims).iter().filter(|user| !is_spared(user)))?;
+        }
+        if order.source != Source::Former {
+            let listing = match &order.source {
+                Source::Backup(_) => self.backups_of(&first.target.site.node, &first.volume.claim).await?,
+                _ => Vec::new(),
+            };
+            for one in &mut all {
+                if let Source::Backup(choice) = &order.source {
+                    one.backup = Some(self.choose(&listing, &one.volume.claim, choice).await?);
+                }
+            }
+            for one in &mut all {
+                let blank = one.target.blank(&one.volume, one.backup.as_ref().map_or(0, |backup| backup.bytes));
+                let workspace = self.open(&one.target.site.node, vec![blank]).await?;
+                Box::pin(self.download(&workspace, one.backup.as_ref())).await?;
+                one.content = Content::Prepared { workspace, is_same: false };
+            }
+        }
+        self.progress(format!("Stopping the pods of {}", listed(&claims)));
+        self.hold(&claims).await?;
+        for Prepared { volume, target, .. } in &all {
+            let node = &volume.site.node;
+            let is_lost = !target.is_in_place && !cluster.responds(node).await;
+            cluster.stop(std::slice::from_ref(&volume.claim), is_lost.then_some(node), &is_spared).await?;
+        }
+        for Prepared { volume, target, content, backup, is_missing } in &all {
+            Box::pin(self.switch(volume, target, content)).await?;
+            let what = match (backup, content) {
+                (Some(backup), _) => describe(backup),
+                (None, Content::Former(copy)) => format!("its data from before {:.0}", copy.since),
+                (None, _) => "an empty directory".to_owned(),
+            };
+            let (claim, node) = (&volume.claim, &target.site.node);
+            cluster.event(claim, EventType::Normal, "Restored", format!("The volume on node {node} has {what}"));
+            let undo = format!(
+                "; the replaced data stays until `coracle volume release {claim}`, and `--undo` brings it back"
+            );
+            self.result(format!(
+                "{claim} on node {node} has {what}{}",
+                if *is_missing || is_recovery { "" } else { &undo }
+            ));
+            self.add_backups(backup.as_slice());
+        }
+        Ok(())
+    }
+
+    /// Checks all that can be checked before any data is read.
+    async fn plan(&self, order: &Restore, volume: Volume, is_recovery: bool) -> Outcome<Prepared> {
+        let (cluster, claim, own) = (&self.cluster, &volume.claim, &volume.site);
+        let former = if order.source == Source::Former { Some(self.newest_former(&volume).await?) } else { None };
+        let node = match (&order.node, &former) {
+            (Some(node), _) => node.clone(),
+            _ if own.is_shared => cluster.any_node(&[&own.node]).await?,
+            (None, Some(copy)) => copy.node.clone(),
+            (None, None) if cluster.is_ready(&own.node) => own.node.clone(),
+            (None, None) => {
+                return Err(Failure::Refused(format!(
+                    "node {} of {claim} is not ready; choose another with --node",
+                    own.node
+                )));
+            }
+        };
+        if node != own.node && !own.is_shared && !is_recovery {
+            let group = claims_of(&cluster.group(claim, &|_| true)?);
+            if !group.iter().all(|other| order.claims.contains(other)) {
+                return Err(Failure::Refused(format!(
+                    "pods use {} together, so name all of them for another node",
+                    listed(&group)
+                )));
+            }
+            if let Some(why) = cluster.obstacle(&cluster.users(&group), &node)?.filter(|_| !order.force) {
+                return Err(Failure::Refused(format!("{why}; choose another node, or pass --force")));
+            }
+        }
+        let target = self.target(&volume, &node, former.as_ref().map(|copy| copy.base.as_str())).await?;
+        let is_missing = (node == own.node || own.is_shared) && !cluster.inspect(&node, volume.place()).await?.exists;
+        Ok(Prepared {
+            volume,
+            target,
+            content: former.map_or(Content::Found, Content::Former),
+            backup: None,
+            is_missing,
+        })
+    }
+
+    /// Those that expire at once are leftovers of an interruption, and others may never have come to exist.
+    async fn newest_former(&self, volume: &Volume) -> Outcome<volume::FormerCopy> {
+        let cluster = &self.cluster;
+        for copy in
+            volume.former_copies().iter().rev().filter(|copy| copy.expires.is_none_or(|time| time > Timestamp::now()))
+        {
+            if !cluster.is_ready(&copy.node) {
+                return Err(Failure::Refused(format!(
+                    "the newest former copy of {} is on node {}, which is not ready",
+                    volume.claim, copy.node
+                )));
+            }
+            let own = format!("{}/{}", volume.site.base, volume.site.folder);
+            let own = Some(own.as_str()).filter(|_| copy.node == volume.site.node);
+            if let Some(copy) = cluster.advance(volume.name(), copy, &copy.node, own, false).await?
+                && cluster.inspect(&copy.node, copy.place(&copy.aside)).await?.exists
+            {
+                return Ok(copy);
+            }
+        }
+        Err(Failure::Refused(format!("{} has no former copy", volume.claim)))
+    }
+
+    /// All backups of the claim's namespace.
+    pub async fn backups_of(&self, node: &str, claim: &Claim) -> Outcome<Vec<Backup>> {
+        self.progress(format!("Listing the backups of {claim}"));
+        Ok(self.list(node, Some(&claim.namespace)).await?.unwrap_or_default())
+    }
+
+    pub async fn choose(&self, all: &[Backup], claim: &Claim, choice: &Choice) -> Outcome<Backup> {
+        let (uid, grants) = (self.cluster.namespace_uid(&claim.namespace)?, self.cluster.config_map(GRANTS).await?);
+        let grant = grants.as_ref().and_then(|grants| annotation(&grants.data, &claim.namespace));
+        let only = Some(uid.as_str()).filter(|uid| !grant.is_some_and(|grant| grant == "*" || grant == *uid));
+        let chosen: Result<&Backup, NoBackup> = catalog::choose(all, claim, only, choice, Timestamp::now());
+        Ok(chosen?.clone())
+    }
+
+    /// Fills the workspace's folder with the backup. Without one, it gets the mode of a new volume.
+    pub async fn download(&self, workspace: &Workspace, backup: Option<&Backup>) -> Outcome {
+        let Some(backup) = backup else {
+            return self.cluster.work(workspace, coracle_volume_types::Action::Share).await.map(drop);
+        };
+        self.progress(format!("Restoring {} from backup {}", backup.claim, backup.short_id()));
+        let name = &backup.claim.name;
+        // One level above the claim, since restic leaves the attributes of its target alone.
+        let (snapshot, target, include) =
+            (format!("{}:{ROOT}", backup.id), format!("--target={TARGET}"), format!("--include=/{name}"));
+        let of_place =
+            ["--exclude-xattr=trusted.coracle.*", "--exclude-xattr=security.selinux", "--exclude-xattr=btrfs.*"];
+        let arguments = [&["restore", &snapshot, &target, &include, "--sparse", "--verify"][..], &of_place].concat();
+        let mut command = Command::new(&workspace.node, &arguments);
+        let host_path = workspace.folders.first().ok_or_else(unexpected)?.clone();
+        command.mounts.push(Mount {
+            name: "data".to_owned(),
+            host_path,
+            path: format!("{TARGET}/{name}"),
+            is_writable: true,
+        });
+        let exit = self.restic(command, false).await?.success("restore")?;
+        // The claim's own directory counts.
+        if exit.messages().all(|message| message.message_type != "summary" || message.files_restored == 0) {
+            return Err(Failure::Refused(format!("backup {} lacks {ROOT}/{name}", backup.short_id())));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn describe(backup: &Backup) -> String {
+    let flaw = match backup.state {
+        volume::Outcome::Consistent => String::new(),
+        state => format!(", which is {}", state.as_str()),
+    };
+    format!("backup {} of {:.0}{flaw}", backup.short_id(), backup.time)
+}

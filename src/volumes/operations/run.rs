@@ -1,0 +1,194 @@
+//! One operation under one leader: its attempts, its progress, and the workspaces that it keeps alive.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use coracle_apimachinery::client::resource::CONFIG_MAPS;
+use coracle_apimachinery::client::{Backoff, Key, PatchKind};
+use coracle_volume_types::{Action, Blank, LEASE, Reply};
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::catalog::Backup;
+use crate::cluster::{Cluster, Failure, Outcome, Reservation};
+use crate::node::{Workspace, unexpected};
+use crate::record::{Claim, NAMESPACE, Operation, STATUS, Status};
+
+/// Of one piece of work that is interrupted. Their delays outlast the restart of an agent.
+const ATTEMPTS: usize = 6;
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
+/// Of leases and progress.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
+/// Of caches.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Lines and backups in a status, which must fit its ConfigMap.
+const RESULTS_MAX: usize = 300;
+const BACKUPS_MAX: usize = 1000;
+
+pub(crate) struct Run {
+    pub cluster: Arc<Cluster>,
+    pub name: String,
+    pub uid: String,
+    pub status: Mutex<Status>,
+    /// What is being done, without the percentage.
+    step: Mutex<String>,
+    workspaces: Mutex<Vec<Workspace>>,
+    /// The nodes that have no workspace of an earlier attempt.
+    cleared: Mutex<BTreeSet<String>>,
+    counter: AtomicU32,
+}
+
+impl Run {
+    pub fn new(cluster: Arc<Cluster>, Operation { name, uid, status, .. }: Operation) -> Self {
+        let (step, workspaces, cleared, counter) = Default::default();
+        Self { cluster, name, uid, status: Mutex::new(status), step, workspaces, cleared, counter }
+    }
+
+    /// Differs from all that this operation has had, under any leader.
+    pub fn serial(&self) -> String {
+        format!("{}-{}", self.status.lock().starts, self.counter.fetch_add(1, Ordering::Relaxed))
+    }
+
+    pub fn progress(&self, step: String) {
+        self.status.lock().message.clone_from(&step);
+        *self.step.lock() = step;
+    }
+
+    /// Adds to the text of the current step.
+    pub fn detail(&self, detail: &str) {
+        let message = format!("{}: {detail}", self.step.lock());
+        self.status.lock().message = message;
+    }
+
+    pub fn result(&self, line: String) {
+        let results = &mut self.status.lock().results;
+        match results.len() {
+            ..RESULTS_MAX if !results.contains(&line) => results.push(line),
+            RESULTS_MAX => results.push("further results are left out".to_owned()),
+            _ => {}
+        }
+    }
+
+    /// Keeps the last ones.
+    pub fn add_backups(&self, backups: &[Backup]) {
+        let all = &mut self.status.lock().backups;
+        all.extend_from_slice(backups);
+        all.drain(..all.len().saturating_sub(BACKUPS_MAX));
+    }
+
+    pub async fn save(&self) -> Outcome {
+        let status = json!(*self.status.lock()).to_string();
+        let patch = json!({"metadata": {"uid": self.uid}, "data": {STATUS: status}});
+        self.cluster.api.patch(&CONFIG_MAPS, &Key::new(NAMESPACE, &self.name), "", PatchKind::Merge, &patch).await?;
+        Ok(())
+    }
+
+    /// Saves the progress until the operation's ConfigMap is deleted, which cancels it.
+    pub async fn report(&self) {
+        let (key, mut saved) = (Key::new(NAMESPACE, &self.name), String::new());
+        while self.cluster.config_maps.get(&key).is_some_and(|map| *map.uid == self.uid && map.deleting.is_none()) {
+            let message = self.status.lock().message.clone();
+            if message != saved && self.save().await.is_ok() {
+                saved = message;
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    pub async fn reserve(&self, claims: &[Claim]) -> Reservation<'_> {
+        loop {
+            match self.cluster.reserve(claims, &self.name) {
+                Ok(reservation) => return reservation,
+                Err(other) => self.progress(format!("Waiting for {other}")),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Repeats the work while it is interrupted. Each attempt leaves no workspace.
+    pub async fn attempts<'a, T>(&'a self, work: &(dyn Fn() -> BoxFuture<'a, Outcome<T>> + Sync)) -> Outcome<T> {
+        let (mut backoff, mut attempt) = (Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1), 1);
+        loop {
+            let result = tokio::select! {
+                result = work() => result,
+                lost = Box::pin(self.keep_workspaces()) => Err(lost),
+            };
+            Box::pin(self.clean_up()).await;
+            match result {
+                Err(failure) if failure.is_transient() && attempt < ATTEMPTS => {
+                    self.progress(format!("Retrying: {failure}"))
+                }
+                result => return result,
+            }
+            sleep(backoff.delay()).await;
+            attempt += 1;
+        }
+    }
+
+    /// Ends the Jobs first, since they use the workspaces. What fails here ends with its lease, or before the next Job.
+    pub async fn clean_up(&self) {
+        if let Err(error) = self.cluster.end_left_jobs().await {
+            tracing::warn!(%error, "failed to end a Job of a volume operation");
+        }
+        let all = self.workspaces.lock().clone();
+        join_all(all.iter().map(|workspace| self.close(workspace))).await;
+        self.cleared.lock().clear();
+    }
+
+    pub async fn open(&self, node: &str, blanks: Vec<Blank>) -> Outcome<Workspace> {
+        if self.cleared.lock().insert(node.to_owned()) {
+            self.bounded(node, &self.uid, Action::Close).await?;
+        }
+        let (name, count) = (format!("{}-{}.", self.uid, self.serial()), blanks.len());
+        match self.bounded(node, &name, Action::Open { blanks }).await? {
+            Reply::Opened { places, folders } if places.len() == count && folders.len() == count => {
+                let workspace = Workspace { node: node.to_owned(), name, paths: places, folders };
+                self.workspaces.lock().push(workspace.clone());
+                Ok(workspace)
+            }
+            _ => Err(unexpected()),
+        }
+    }
+
+    pub async fn close(&self, workspace: &Workspace) {
+        self.workspaces.lock().retain(|other| other != workspace);
+        if self.cluster.work(workspace, Action::Renew).await.is_ok() {
+            let _ = self.bounded(&workspace.node, &workspace.name, Action::Close).await;
+        }
+    }
+
+    /// For requests outside a lease.
+    pub async fn bounded(&self, node: &str, workspace: &str, action: Action) -> Outcome<Reply> {
+        let late = |_| Failure::Interrupted(format!("node {node} does not respond"));
+        timeout(LEASE * 2, self.cluster.call(node, workspace, action)).await.map_err(late)?
+    }
+
+    /// Renews the leases, and returns when one is lost.
+    async fn keep_workspaces(&self) -> Failure {
+        let mut renewed = Instant::now();
+        loop {
+            sleep(INTERVAL).await;
+            let all = self.workspaces.lock().clone();
+            let replies = join_all(all.iter().map(|workspace| self.cluster.work(workspace, Action::Renew))).await;
+            let mut failure = None;
+            for (workspace, reply) in all.iter().zip(replies) {
+                match reply {
+                    _ if !self.workspaces.lock().contains(workspace) => {}
+                    Ok(Reply::Progress { percent: percent @ 1..99 }) => self.detail(&format!("{percent} %")),
+                    Ok(_) => {}
+                    Err(error) => failure = Some(error),
+                }
+            }
+            match failure {
+                // A link that is dialled again loses nothing.
+                Some(failure) if renewed.elapsed() > INTERVAL * 5 => return failure,
+                Some(_) => {}
+                None => renewed = Instant::now(),
+            }
+        }
+    }
+}

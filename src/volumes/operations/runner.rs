@@ -1,0 +1,338 @@
+//! The leader's task: starts the recorded operations in their order, and removes the records of finished ones.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use coracle_apimachinery::client::{Api, Informers, Key, Object, Subscription};
+use coracle_apimachinery::ordering::Order as _;
+use coracle_apimachinery::volume::{BACKUP_SOURCE, FORMER_COPIES, HELD_BY};
+use coracle_controller_runtime::Events;
+use futures::FutureExt;
+use jiff::{SignedDuration, Timestamp};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::Host;
+use crate::cluster::{Cluster, Failure, Outcome};
+use crate::due::Turns;
+use crate::record::{LABEL, NAMESPACE, Operation, Order, Phase, Status};
+use crate::run::{INTERVAL, POLL_INTERVAL, Run};
+use crate::settings::{Destination, Settings};
+
+/// An operation that so many leaders have begun is given up.
+const STARTS_MAX: u32 = 20;
+/// Records of finished operations, beyond those of the last minute.
+const FINISHED_MAX: usize = 20;
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Operations that compete with each other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lane {
+    /// They lock the repository.
+    Repository,
+    /// An administrator waits for them.
+    Commands,
+    /// Tenants cause them.
+    Fills,
+    Lists,
+}
+
+/// Wakes the task.
+#[derive(Default)]
+struct Signal {
+    changed: Notify,
+    /// More than the progress of an operation has changed.
+    needs_scan: AtomicBool,
+}
+
+struct Runner {
+    cluster: Arc<Cluster>,
+    signal: Arc<Signal>,
+    /// By uid, with the version that was read.
+    known: HashMap<Box<str>, (u64, Option<Operation>)>,
+    running: BTreeMap<String, (Lane, AbortOnDropHandle<()>)>,
+    tidying: Option<AbortOnDropHandle<()>>,
+    turns: Turns,
+    next_scan: Instant,
+    is_prepared: bool,
+}
+
+impl Lane {
+    fn of(order: &Order) -> Self {
+        match order {
+            Order::Backup { .. } | Order::Maintain { .. } => Self::Repository,
+            Order::List { .. } => Self::Lists,
+            Order::Fill { .. } => Self::Fills,
+            _ => Self::Commands,
+        }
+    }
+
+    fn width(self) -> usize {
+        if self == Self::Repository { 1 } else { 2 }
+    }
+}
+
+impl Signal {
+    fn raise(&self, needs_scan: bool) {
+        self.needs_scan.fetch_or(needs_scan, Ordering::Relaxed);
+        self.changed.notify_one();
+    }
+
+    /// Other loops keep these caches anyway.
+    fn subscribe(self: &Arc<Self>, informers: &Informers) -> [Subscription; 3] {
+        let sources: [(_, fn(&Object) -> bool, _); 3] = [
+            (informers.metadata_of(&CONFIG_MAPS), |map| map.key.namespace() == NAMESPACE, false),
+            (
+                informers.of(&PERSISTENT_VOLUME_CLAIMS),
+                |claim| claim.phase() != "Bound" && claim.mentions(BACKUP_SOURCE.1),
+                true,
+            ),
+            (
+                informers.of(&PERSISTENT_VOLUMES),
+                |volume| volume.mentions(FORMER_COPIES) || volume.mentions(HELD_BY),
+                true,
+            ),
+        ];
+        sources.map(|(informer, matters, needs_scan)| {
+            let signal = self.clone();
+            informer.subscribe(move |delta| {
+                if delta.latest().is_some_and(|object| matters(object)) {
+                    signal.raise(needs_scan || delta.new.is_none());
+                }
+            })
+        })
+    }
+}
+
+pub(crate) async fn run(api: Api, events: Events, settings: Settings, host: Arc<dyn Host>) {
+    let (situation, signal) = (host.situation().await, Arc::new(Signal::default()));
+    let _subscriptions = signal.subscribe(api.informers());
+    if !settings.is_enabled() && situation.recovery.is_none() {
+        signal.changed.notified().await;
+    }
+    // Boxed, so that the waiting task stays small.
+    let serve = async move {
+        let cluster = Arc::new(Cluster::new(api, events, settings, host, situation).await);
+        let (known, running, turns) = Default::default();
+        let mut runner = Runner {
+            cluster,
+            signal,
+            known,
+            running,
+            tidying: None,
+            turns,
+            next_scan: Instant::now(),
+            is_prepared: false,
+        };
+        loop {
+            if let Err(error) = runner.step().await {
+                tracing::warn!(%error, "failed to process the volume operations; retrying");
+                sleep(RETRY_DELAY).await;
+            }
+            let _ =
+                timeout(runner.next_scan.saturating_duration_since(Instant::now()), runner.signal.changed.notified())
+                    .await;
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    serve.boxed().await;
+}
+
+impl Runner {
+    async fn step(&mut self) -> Outcome {
+        if !self.is_prepared {
+            self.prepare().await?;
+            self.is_prepared = true;
+        }
+        // Before the records are read, so that none is older than the end of its task.
+        self.running.retain(|_, (_, task)| !task.is_finished());
+        let operations = self.read().await?;
+        for operation in operations.iter().filter(|it| !it.is_finished()) {
+            self.start(operation).await?;
+        }
+        if self.signal.needs_scan.swap(false, Ordering::Relaxed) || Instant::now() >= self.next_scan {
+            self.next_scan = Instant::now();
+            self.expire(&operations).await?;
+            self.cluster.submit_fills(&operations, &mut self.turns).await?;
+            self.next_scan = Instant::now() + self.cluster.submit_due(&operations).await?;
+            if self.tidying.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+                let cluster = self.cluster.clone();
+                self.tidying =
+                    Some(AbortOnDropHandle::new(coracle_tasks::spawn(async move { cluster.tidy_all().await })));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the repository and the recovery that this server was started with.
+    async fn prepare(&self) -> Outcome {
+        let cluster = &self.cluster;
+        match cluster.settings.destination {
+            Destination::Off => cluster.forget_repository().await?,
+            Destination::Unset => {}
+            // Invalid settings are a finding, and fail each backup.
+            _ => drop(cluster.access().await),
+        }
+        let Some(recovery) = &cluster.situation.recovery else { return Ok(()) };
+        if !cluster.all_volumes().is_empty() {
+            // The command's credentials are newer than the snapshot's.
+            let is_in_bucket = cluster.stored_access().await?.is_some_and(|access| access.folder().is_none());
+            if let Some(repository) = &recovery.repository
+                && cluster.settings.destination == Destination::Unset
+                && is_in_bucket
+            {
+                cluster.adopt(repository.clone()).await?;
+            }
+            let order = Order::Recover { is_new_machine: recovery.is_new_machine, wait_seconds: recovery.wait_seconds };
+            cluster.submit(&order, Some(&format!("recover-{}", cluster.incarnation()))).await?;
+        }
+        cluster.host.forget_recovery();
+        Ok(())
+    }
+
+    /// The operations, oldest first.
+    async fn read(&mut self) -> Outcome<Vec<Operation>> {
+        let is_record = |map: &&Arc<Object>| map.labels.get(LABEL).is_some() && map.deleting.is_none();
+        let mut maps: Vec<_> =
+            self.cluster.config_maps.read().namespace(NAMESPACE).filter(is_record).cloned().collect();
+        maps.order_by(|one, other| one.created.cmp(&other.created));
+        self.known.retain(|uid, _| maps.iter().any(|map| map.uid == *uid));
+        for map in &maps {
+            let is_current = |(version, known): &(u64, Option<Operation>)| {
+                *version == map.resource_version
+                    && known.as_ref().is_none_or(|it| it.is_finished() || self.running.contains_key(&it.uid))
+            };
+            if !self.known.get(&map.uid).is_some_and(is_current) {
+                let mut operation = self.cluster.config_map(map.key.name()).await?.as_ref().and_then(Operation::of);
+                operation.iter_mut().for_each(|it| {
+                    it.status = Status { backups: Vec::new(), results: Vec::new(), ..it.status.clone() }
+                });
+                self.known.insert(map.uid.clone(), (map.resource_version, operation));
+            }
+        }
+        Ok(maps.iter().filter_map(|map| self.known.get(&map.uid)?.1.clone()).collect())
+    }
+
+    async fn start(&mut self, operation: &Operation) -> Outcome {
+        if self.running.contains_key(&operation.uid) {
+            return Ok(());
+        }
+        let (lane, own) = (Lane::of(&operation.order), self.cluster.incarnation());
+        let (run, order) = (Run::new(self.cluster.clone(), operation.clone()), operation.order.clone());
+        let is_new = run.status.lock().incarnation.replace(own.clone()).is_none();
+        if !is_new && operation.status.incarnation != Some(own) {
+            return run.finish(Err(Failure::Refused("the cluster was restored or reset meanwhile".to_owned()))).await;
+        }
+        if operation.status.starts >= STARTS_MAX {
+            return run.finish(Err(Failure::Refused(format!("it was interrupted {STARTS_MAX} times")))).await;
+        }
+        if self.running.values().filter(|(other, _)| *other == lane).count() >= lane.width() {
+            run.progress("Waiting for other operations; `coracle volume ls` shows them".to_owned());
+            return if is_new { run.save().await } else { Ok(()) };
+        }
+        {
+            let mut status = run.status.lock();
+            (status.phase, status.message, status.starts) = (Phase::Running, String::new(), status.starts + 1);
+        }
+        run.save().await?;
+        let signal = self.signal.clone();
+        let task = coracle_tasks::spawn(async move {
+            run.complete(&order).await;
+            // Later, so that this task is seen to have ended.
+            drop(coracle_tasks::spawn(async move {
+                sleep(POLL_INTERVAL).await;
+                signal.raise(true);
+            }));
+        });
+        self.running.insert(operation.uid.clone(), (lane, AbortOnDropHandle::new(task)));
+        Ok(())
+    }
+
+    async fn expire(&self, operations: &[Operation]) -> Outcome {
+        let finished = operations.iter().rev().filter_map(|operation| Some((operation, operation.status.finished?)));
+        for (at, (operation, finished)) in finished.enumerate() {
+            let minutes = match (&operation.order, operation.status.phase) {
+                (Order::Recover { .. }, _) => 7 * 24 * 60,
+                (Order::Fill { .. }, Phase::Succeeded) => 0,
+                (Order::Fill { .. } | Order::List { .. }, _) => 2,
+                _ if at >= FINISHED_MAX => 1,
+                _ => 60,
+            };
+            if Timestamp::now().duration_since(finished).abs() >= SignedDuration::from_mins(minutes) {
+                self.cluster.api.delete(&CONFIG_MAPS, &Key::new(NAMESPACE, &operation.name), &operation.uid).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Run {
+    async fn complete(&self, order: &Order) {
+        let result = tokio::select! {
+            result = self.perform(order) => result,
+            () = self.report() => return self.clean_up().await,
+        };
+        let message = result.err().map(|failure| failure.to_string());
+        // An operation whose end is not recorded would run again.
+        while let Err(Failure::Api(error)) =
+            self.finish(message.clone().map_or(Ok(()), |it| Err(Failure::Refused(it)))).await
+            && error.code().is_none_or(|code| code >= 429)
+        {
+            sleep(INTERVAL).await;
+        }
+    }
+
+    fn perform<'a>(&'a self, order: &'a Order) -> futures::future::BoxFuture<'a, Outcome> {
+        match order {
+            Order::Backup { claims, may_init } => self.back_up(claims, *may_init).boxed(),
+            Order::List { namespace, claims } => self.show(namespace.as_deref(), claims).boxed(),
+            Order::Restore(order) => match &order.new_claim {
+                Some(name) => self.restore_as(order, name).boxed(),
+                None => self.restore(order, false).boxed(),
+            },
+            Order::Fill { claim, uid } => self.fill(claim, uid).boxed(),
+            Order::Move { claims, from, to, force } => {
+                self.move_all(claims, from.as_deref(), to.as_deref(), *force).boxed()
+            }
+            Order::Release { claims } => self.release(claims).boxed(),
+            Order::Maintain { must_check } => self.maintain(*must_check).boxed(),
+            Order::Recover { is_new_machine, wait_seconds } => {
+                self.recover(*is_new_machine, Duration::from_secs(*wait_seconds)).boxed()
+            }
+        }
+    }
+
+    async fn show(&self, namespace: Option<&str>, claims: &[String]) -> Outcome {
+        self.progress("Listing the backups".to_owned());
+        let list = || async move { self.list(&self.repository_node().await?, namespace).await }.boxed();
+        let mut all = self.attempts(&list).await?.unwrap_or_default();
+        all.retain(|backup| claims.is_empty() || claims.contains(&backup.claim.name));
+        self.add_backups(&all);
+        let shown = self.status.lock().backups.len();
+        if shown < all.len() {
+            self.result(format!("Only the newest {shown} of {} backups are shown", all.len()));
+        }
+        Ok(())
+    }
+
+    async fn finish(&self, result: Outcome) -> Outcome {
+        if let Err(error) = &result {
+            tracing::warn!(
+                operation = self.name,
+                error = error.to_string().lines().next(),
+                "a volume operation has failed"
+            );
+        }
+        {
+            let mut status = self.status.lock();
+            status.phase = if result.is_ok() { Phase::Succeeded } else { Phase::Failed };
+            (status.message, status.finished) =
+                (result.err().map(|it| it.to_string()).unwrap_or_default(), Some(Timestamp::now()));
+        }
+        self.save().await
+    }
+}

@@ -1,0 +1,194 @@
+//! Gives a volume another folder: the common end of restores and moves.
+//!
+//! While the volume is held, no pod starts on it. On its own node the folders are exchanged. Elsewhere the new folder is put in
+//! place first, and one write then changes the node and records the old folder, so exactly one is current at any time.
+
+use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
+use coracle_apimachinery::client::{Key, PatchKind};
+use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
+use coracle_controllers::local_path::{Site, relocation};
+use coracle_volume_types::{ASIDE_PREFIX, Action, Blank, LEASE, Reply};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Failure, Outcome};
+use crate::former::encode;
+use crate::node::{Workspace, unexpected};
+use crate::record::Claim;
+use crate::run::{POLL_INTERVAL, Run};
+use crate::volume::{FormerCopy, SWITCHED_BY, Volume, annotation, place};
+
+/// Former copies of a volume that do not expire.
+const KEPT_MAX: usize = 8;
+/// How long the source of a move stays.
+const MOVED_KEPT: SignedDuration = SignedDuration::from_hours(24);
+
+/// The next folder of a volume.
+pub(crate) struct Target {
+    pub site: Site,
+    pub path: String,
+    /// It is the present one.
+    pub is_in_place: bool,
+}
+
+/// Where its data is.
+pub(crate) enum Content {
+    /// In the first folder of the workspace. `is_same`: it equals the volume's.
+    Prepared {
+        workspace: Workspace,
+        is_same: bool,
+    },
+    Former(FormerCopy),
+    /// At the target already.
+    Found,
+}
+
+impl Target {
+    pub fn blank(&self, volume: &Volume, needed: u64) -> Blank {
+        Blank { place: place(&self.site), quota: volume.capacity(), needed }
+    }
+}
+
+/// A name that no other folder has.
+pub(crate) fn aside_name(volume: &str) -> String {
+    let (volume, unique) = (volume.get(..100).unwrap_or(volume), coracle_apimachinery::names::generate(""));
+    format!("{ASIDE_PREFIX}{volume}-{}-{unique}", Timestamp::now().strftime("%Y%m%dT%H%M%SZ"))
+}
+
+impl Run {
+    /// Whether this operation has switched the volume, also under another leader.
+    pub fn has_switched(&self, volume: &Volume) -> bool {
+        annotation(&volume.object.metadata.annotations, SWITCHED_BY) == Some(&self.uid)
+    }
+
+    /// The volume's place on a node: its own if that exists, that in `base`, or that which a new volume would get.
+    pub async fn target(&self, volume: &Volume, node: &str, base: Option<&str>) -> Outcome<Target> {
+        let (cluster, own) = (&self.cluster, &volume.site);
+        if volume.former_copies().iter().filter(|copy| copy.expires.is_none()).count() >= KEPT_MAX && base.is_none() {
+            return Err(Failure::Refused(format!(
+                "{0} has {KEPT_MAX} former copies; remove them with `coracle volume release {0}`",
+                volume.claim
+            )));
+        }
+        cluster.require_own_folder(volume.name(), &own.node, &format!("{}/{}", own.base, own.folder))?;
+        let present = match own.is_shared || own.node == node {
+            true => Some(cluster.inspect(node, volume.place()).await?),
+            false => None,
+        };
+        let base = match base {
+            Some(base) => base.to_owned(),
+            None if own.is_shared || present.as_ref().is_some_and(|found| found.exists) => own.base.clone(),
+            None => Site::new(&cluster.api, &volume.request, &cluster.class(&volume.request), node).await?.base,
+        };
+        let site = Site { node: node.to_owned(), base, ..own.clone() };
+        let path = cluster.inspect(node, place(&site)).await?.path;
+        cluster.require_own_folder(volume.name(), node, &path)?;
+        Ok(Target { is_in_place: present.is_some_and(|found| found.path == path), site, path })
+    }
+
+    pub async fn hold(&self, claims: &[Claim]) -> Outcome {
+        for claim in claims {
+            self.cluster.annotate(&self.cluster.volume(claim)?.object, json!({HELD_BY: self.name})).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn end_holds(&self, claims: &[Claim]) -> Outcome {
+        for volume in claims.iter().filter_map(|claim| self.cluster.volume(claim).ok()) {
+            if volume.holder() == Some(&self.name) {
+                self.cluster.annotate(&volume.object, json!({HELD_BY: null})).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The volume must be held, and its pods stopped.
+    pub async fn switch(&self, volume: &Volume, target: &Target, content: &Content) -> Outcome {
+        let (cluster, node, now) = (&self.cluster, &target.site.node, Timestamp::now());
+        let copy_at = |site: &Site, is_pending: bool, expires| FormerCopy {
+            node: site.node.clone(),
+            base: site.base.clone(),
+            aside: aside_name(volume.name()),
+            folder: is_pending.then(|| site.folder.clone()),
+            since: now,
+            expires,
+        };
+        let mut copies = self.held(volume).await?.former_copies();
+        let record = async |copies: &[FormerCopy], more: &[&FormerCopy]| {
+            let all: Vec<_> = copies.iter().chain(more.iter().copied()).cloned().collect();
+            cluster.annotate(&volume.object, json!({FORMER_COPIES: encode(&all)})).await
+        };
+        let (replaced, mut unfinished) = (copy_at(&target.site, false, None), None);
+        if !target.is_in_place && !matches!(content, Content::Found) {
+            // What lies there is set aside first, so that it is never taken for this operation's own leftover.
+            let is_there = |copy: &FormerCopy| copy.node == *node && copy.folder.as_ref() == Some(&target.site.folder);
+            if !copies.iter().any(is_there) {
+                copies.push(copy_at(&target.site, true, None));
+            }
+            record(&copies, &[]).await?;
+            for copy in std::mem::take(&mut copies) {
+                let is_met = is_there(&copy)
+                    && cluster.inspect(node, copy.place(&target.site.folder)).await?.path == target.path;
+                copies.extend(if is_met {
+                    cluster.advance(volume.name(), &copy, node, None, false).await?
+                } else {
+                    Some(copy)
+                });
+            }
+            unfinished = Some(copy_at(&target.site, true, matches!(content, Content::Prepared { .. }).then_some(now)));
+        }
+        record(&copies, &[&replaced].into_iter().chain(&unfinished).collect::<Vec<_>>()).await?;
+        let has_replaced = self.put(target, content, &replaced.aside).await?;
+        copies.retain(|copy| !matches!(content, Content::Former(used) if used.aside == copy.aside));
+        copies.extend(has_replaced.then_some(replaced));
+        let mut patch = json!({});
+        if !target.is_in_place {
+            let is_same = matches!(content, Content::Prepared { is_same: true, .. });
+            if is_same {
+                copies.iter_mut().for_each(|copy| copy.expires = copy.expires.map(|_| now));
+            }
+            copies.push(copy_at(&volume.site, true, now.checked_add(MOVED_KEPT).ok().filter(|_| is_same)));
+            let class = cluster.class(&volume.request);
+            let wanted =
+                target.site.volume(&volume.request, &class, &cluster.node(node)?, &target.path, Some(volume.name()))?;
+            patch = relocation(&volume.object, &wanted);
+        }
+        patch["metadata"]["annotations"][FORMER_COPIES] = encode(&copies);
+        patch["metadata"]["annotations"][SWITCHED_BY] = self.uid.as_str().into();
+        patch["metadata"]["resourceVersion"] = json!(self.held(volume).await?.object.metadata.resource_version);
+        cluster.api.patch(&PERSISTENT_VOLUMES, &Key::new("", volume.name()), "", PatchKind::Merge, &patch).await?;
+        Ok(())
+    }
+
+    /// Returns whether something was set aside. A node tears a stopped pod's volumes down a moment later.
+    pub async fn put(&self, target: &Target, content: &Content, aside: &str) -> Outcome<bool> {
+        let (begun, aside) = (Instant::now(), aside.to_owned());
+        let workspace = match content {
+            Content::Found => return Ok(false),
+            Content::Prepared { workspace, .. } => workspace.clone(),
+            Content::Former(_) => self.open(&target.site.node, Vec::new()).await?,
+        };
+        loop {
+            let action = match content {
+                Content::Former(copy) => {
+                    Action::Revert { place: place(&target.site), from: copy.aside.clone(), aside: aside.clone() }
+                }
+                _ => Action::Commit { aside: aside.clone() },
+            };
+            match self.cluster.work(&workspace, action).await {
+                Ok(Reply::Placed { has_replaced }) => return Ok(has_replaced),
+                Err(Failure::InUse(_)) if begun.elapsed() < LEASE / 4 => sleep(POLL_INTERVAL).await,
+                other => return other.and(Err(unexpected())),
+            }
+        }
+    }
+
+    /// The volume as the API has it, if this operation still holds it in the same place.
+    async fn held(&self, volume: &Volume) -> Outcome<Volume> {
+        let object = self.cluster.api.get(&PERSISTENT_VOLUMES, &Key::new("", volume.name())).await?;
+        let now = Volume::new(object, volume.request.clone())
+            .filter(|now| now.holder() == Some(&self.name) && now.site == volume.site);
+        now.ok_or_else(|| Failure::Interrupted(format!("the volume of {} was changed meanwhile", volume.claim)))
+    }
+}

@@ -1,0 +1,30 @@
+//! Objects for the tests of this crate.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::settings::{Destination, Settings};
+use crate::volume::{STATUS, Volume};
+
+pub fn at(text: &str) -> Timestamp {
+    text.parse().unwrap()
+}
+
+pub fn settings() -> Settings {
+    Settings { destination: Destination::S3, schedule: Some("@every 24h".into()), ..Settings::default() }
+}
+
+/// A volume on the node `n1` for the claim `shop/NAME`, created in 2026.
+pub fn volume(name: &str, annotations: &Value, status: &Value) -> Volume {
+    let own = json!({
+        "pv.kubernetes.io/provisioned-by": "rancher.io/local-path", "local.path.provisioner/selected-node": "n1",
+        STATUS: status.to_string(),
+    });
+    let object = json!({
+        "metadata": {"name": format!("pvc-{name}"), "annotations": own, "creationTimestamp": "2026-01-01T00:00:00Z"},
+        "spec": {"hostPath": {"path": format!("/storage/{name}")}, "claimRef": {"uid": name}},
+    });
+    let metadata = json!({"namespace": "shop", "name": name, "uid": name, "annotations": annotations});
+    let claim = json!({"metadata": metadata, "spec": {"volumeName": format!("pvc-{name}")}});
+    Volume::new(serde_json::from_value(object).unwrap(), serde_json::from_value(claim).unwrap()).unwrap()
+}
