@@ -25,11 +25,16 @@ exec "$@"
 
 /// Makes `postgres:17` of Debian's package, whatever its version is.
 pub fn import_postgres(server: &Server) {
+    import_postgres_into(server.dir.path().join("images/postgres"), &[server.data_dir()]);
+}
+
+/// The same for the nodes with these data folders, by way of the folder `dir`.
+pub fn import_postgres_into(dir: std::path::PathBuf, data_dirs: &[std::path::PathBuf]) {
     let packages = std::fs::read_dir("/usr/lib/postgresql").expect("the tests need the package postgresql");
     let version = packages.flatten().map(|entry| entry.file_name().into_string().unwrap()).max().unwrap();
     let programs = format!("/usr/lib/postgresql/{version}/bin");
-    let files = ImageFiles::shell(server, "postgres", &["sh", "date", "mv", "find", "ls", "cat", "chmod", "rm"]);
-    for program in ["postgres", "initdb", "psql", "pg_isready", "pg_dump", "pg_restore"] {
+    let files = ImageFiles::shell_in(dir, &["sh", "date", "mv", "find", "ls", "cat", "chmod", "rm", "sleep"]);
+    for program in ["postgres", "initdb", "psql", "pg_isready", "pg_dump", "pg_restore", "pg_ctl", "pgbench"] {
         files.program(&format!("{programs}/{program}"));
     }
     for library in ["plpgsql.so", "dict_snowball.so"] {
@@ -43,7 +48,7 @@ pub fn import_postgres(server: &Server) {
     let config = json!({
         "Env": [format!("PATH={programs}:/bin")], "Entrypoint": ["/entry-point"], "Cmd": ["postgres"], "StopSignal": "SIGINT",
     });
-    files.import(server, "postgres:17", config);
+    files.import_into(data_dirs, "postgres:17", config);
 }
 
 fn sql(server: &Server, query: &str) -> Result<String, String> {

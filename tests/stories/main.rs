@@ -59,4 +59,5 @@ mod streams;
 mod sysctls;
 mod tutorial;
 mod uninstall;
+mod volumes;
 mod web;

@@ -3,6 +3,7 @@
 
 # The stories that need programs of other projects.
 with_clients=(alerts::alertmanager_ clients:: monitoring:: kms:: csi:: offsite:: recovery::manual::a_backup_)
+with_restic=(volumes::backups:: volumes::disasters::)
 
 in_package() { # package folder, main file below it, arguments of the test program
 	local folder=$1 program
@@ -39,7 +40,7 @@ part_runtime() {
 }
 part_stories() {
 	install_packages buildah runc containernetworking-plugins jq sqlite3
-	step stories --test-threads=3 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}"
+	step stories --test-threads=3 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}" "${with_restic[@]/#/--skip=}"
 	# Alone: a disk cannot be removed while it is in the mount namespace of another story's server.
 	step stories --test-threads=1 cluster::disk
 }
@@ -55,12 +56,15 @@ part_security() {
 part_growth() { pairs --count 500 --seed "$(commit_day)"; }
 part_fuzz-long() { tests/fuzz/long 20; }
 
+install_minio() {
+	[ -x "$tools/minio/bin/minio" ] || micromamba create -q -y -p "$tools/minio" -c conda-forge minio-server=2025.01.20.14.49.07
+}
 # Debian has no helm, MinIO or SeaweedFS, and builds Prometheus without discovery in Kubernetes, so they come from conda-forge.
 tools_for_clients() {
 	local go=tests/stories/clients/go
 	require_program micromamba "it installs helm, Prometheus, MinIO and SeaweedFS from conda-forge"
 	[ -x "$tools/conda/bin/prometheus" ] || micromamba create -q -y -p "$tools/conda" -c conda-forge kubernetes-helm=4.2.0 prometheus=2.34.0
-	[ -x "$tools/minio/bin/minio" ] || micromamba create -q -y -p "$tools/minio" -c conda-forge minio-server=2025.01.20.14.49.07
+	install_minio
 	[ -x "$tools/seaweedfs/bin/weed" ] || micromamba create -q -y -p "$tools/seaweedfs" -c conda-forge seaweedfs=4.18
 	[ -d "$tools/python/kubernetes" ] || pip install -q --root-user-action=ignore --target "$tools/python" kubernetes==35.0.0
 	install_packages prometheus-alertmanager
@@ -72,6 +76,15 @@ tools_for_clients() {
 	export PATH=$tools/conda/bin:$tools/minio/bin:$tools/seaweedfs/bin:$tools/go:$tools/kube-rs/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
 }
 part_clients() { tools_for_clients; stories --test-threads=2 --skip=security:: "${with_clients[@]}"; }
+
+tools_for_volumes() {
+	install_restic
+	install_minio
+	install_packages sqlite3
+	export PATH=$tools/minio/bin:$PATH
+}
+part_volumes() { tools_for_volumes; stories --test-threads=2 "${with_restic[@]}"; }
+part_volume-faults() { tools_for_volumes; stories --test-threads=1 --ignored --nocapture volumes::faults::; }
 
 part_quickstart() { # the README's first command, on a machine that is a network namespace
 	local host=cqs$$ dir=$log/$part status=0 name
@@ -115,7 +128,7 @@ part_acme() {
 	PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::
 }
 part_faults() {
-	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases:: cluster::accidents::)
+	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases:: cluster::accidents:: volumes::)
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
 part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; go_vet tests/cloud; }

@@ -1,0 +1,188 @@
+//! Backups to a folder, and restores within the cluster.
+
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+
+use super::{BANK, IDLE, Site, audit, claim, deployment, describe, furnish};
+use crate::assert_eventually;
+use crate::harness::{Background, run};
+
+fn ids(site: &Site, claim: &str) -> Vec<String> {
+    site.json(&format!("ls {claim}"))
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|backup| backup["id"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+#[test]
+fn a_busy_application_is_backed_up_whole_and_restored_in_every_way() {
+    let site = Site::with_folder(1, &[]);
+    let files = site.claim("files", "a1");
+    site.claim("db", "a1");
+    site.claim("cache", "a1");
+    site.kubectl("annotate pvc/cache coracle.io/backup=false");
+    furnish(&files);
+    let wanted = describe(&files);
+    let hooks = json!({
+        "pre.hook.backup.velero.io/command": r#"["touch", "/data/dump"]"#,
+        "post.hook.backup.velero.io/command": r#"["mv", "/data/dump", "/data/done"]"#,
+    });
+    site.deploy(BANK, &["db", "files", "cache"], &hooks);
+    let (pod, before) = (site.await_pod("app", None), site.await_bank("db", 0));
+
+    let made = site.json("backup db")["status"]["backups"].clone();
+    let states: Vec<_> =
+        made.as_array().unwrap().iter().map(|it| format!("{} {}", it["claim"]["name"], it["state"])).collect();
+    assert_eq!(states, [r#""db" "consistent""#, r#""files" "consistent""#]);
+    let (id, time) = (made[0]["id"].as_str().unwrap(), made[0]["time"].as_str().unwrap());
+    site.await_event("db", "is consistent; its pods were paused for");
+    assert_eq!(site.kubectl(r"get pvc/db -ojsonpath={.metadata.annotations.coracle\.io/last-backup}"), time);
+    assert!(site.folder("db").join("done").exists() && site.await_pod("app", None) == pod);
+
+    run(site.restic().args(["restore", id, "--target", "plain", "--sparse"]));
+    let plain = site.dir.path().join("plain/volumes");
+    let saved = audit(&plain.join("db")).unwrap();
+    assert!(saved >= before && plain.join("db/dump").exists() && !plain.join("cache").exists());
+    assert_eq!(describe(&plain.join("files")), wanted);
+
+    site.await_bank("db", saved);
+    site.volume("backup");
+    site.volume(&format!("restore db --as trial --node s1 --at {time}"));
+    site.kubectl("wait pvc/trial --for=jsonpath={.status.phase}=Bound --timeout=60s");
+    assert_eq!((audit(&site.folder("trial")), &site.row("trial")["node"]), (Ok(saved), &json!("s1")));
+    site.refuses("restore db --as trial", "exists already");
+    site.refuses("restore db --at 2020-01-01", "no usable backup of default/db matches");
+    site.refuses("restore cache", "has no backup of default/cache");
+
+    std::fs::write(files.join("newer"), "").unwrap();
+    site.volume(&format!("restore files --backup {}", &id[..8]));
+    assert_ne!(site.await_pod("app", Some("a1")), pod);
+    assert_eq!(describe(&files), wanted);
+    assert_eq!(site.await_finding("volume-copy-kept")["command"], "coracle volume release default/files");
+    site.volume("restore files --undo");
+    assert!(files.join("newer").exists());
+    site.volume("release files");
+    assert_eq!((site.hidden(".replaced-"), site.findings()), (Vec::new(), Vec::new()));
+    site.await_tidy();
+}
+
+#[test]
+fn failures_are_findings_and_the_repository_maintains_itself() {
+    let keep = ["last=1", "daily=0", "weekly=0", "monthly=0"].map(|it| format!("--volume-backup-keep-{it}"));
+    let mut site = Site::with_folder(0, &keep.each_ref().map(String::as_str));
+    let (folder, repository) = (site.claim("data", "s1"), site.dir.path().join("backups"));
+    std::fs::write(folder.join("file"), "first").unwrap();
+    site.volume("backup");
+
+    // At rest it is read in place, and a change that keeps size and time is noticed.
+    let time = folder.join("file").metadata().unwrap().modified().unwrap();
+    std::fs::write(folder.join("file"), "other").unwrap();
+    std::fs::File::open(folder.join("file")).unwrap().set_modified(time).unwrap();
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    std::fs::write(site.dir.path().join("passphrase"), "another long passphrase").unwrap();
+    site.volume("backup");
+    assert_eq!(run(site.restic().args(["dump", "latest", "/volumes/data/file"])).stdout, b"other");
+    let snapshots: Value =
+        serde_json::from_slice(&run(site.restic().args(["snapshots", "latest", "--json"])).stdout).unwrap();
+    assert!(!snapshots[0]["tags"].as_array().unwrap().contains(&json!("copy")));
+
+    // The lock of a running restic is respected.
+    let mut reader = site.restic();
+    let mut reader =
+        Background(reader.args(["backup", "--stdin"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
+    assert_eventually!(
+        60,
+        "it locks",
+        std::fs::read_dir(repository.join("locks")).unwrap().next().ok_or(String::new())
+    );
+    std::fs::remove_file(folder.join("file")).unwrap();
+    std::thread::scope(|scope| {
+        let backup = scope.spawn(|| site.volume("backup"));
+        assert_eventually!(
+            120,
+            "it waits",
+            Some(site.volume("ls")).filter(|it| it.contains("locked by root")).ok_or(String::new())
+        );
+        std::io::Write::write_all(&mut reader.0.stdin.take().unwrap(), b"foreign").unwrap();
+        assert!(backup.join().unwrap().contains("is empty"));
+    });
+    let all = ids(&site, "data");
+    assert!(site.volume("check").contains("Expired backups removed: 1"));
+    assert_eq!(ids(&site, "data"), all[1..]);
+    assert_eq!(run(site.restic().args(["dump", "latest", "--path", "/stdin", "/stdin"])).stdout, b"foreign");
+
+    let hook = json!({"pre.hook.backup.velero.io/command": r#"["sh", "-c", "echo private >&2; exit 7"]"#});
+    site.deploy(IDLE, &["data"], &hook);
+    site.refuses("backup", "has exited with 7: private");
+    site.await_event("data", "has exited with 7");
+    let finding = site.await_finding("volume-backup-failed").to_string();
+    assert!(finding.contains("has exited with 7") && !finding.contains("private"), "{finding}");
+    let metrics = site.kubectl("get --raw /metrics");
+    assert!(metrics.contains(r#"coracle_volume_backup_failing{namespace="default",persistentvolumeclaim="data"} 1"#));
+    site.kubectl("delete deployment/app --cascade=foreground");
+
+    // An unmounted share does not get a second repository.
+    std::fs::rename(&repository, site.path("away")).unwrap();
+    site.refuses("backup", "lacks the directory");
+    std::fs::create_dir(&repository).unwrap();
+    site.refuses("backup", "finds no repository");
+    std::fs::rename(site.path("away"), &repository).unwrap();
+
+    site.cluster.hosts[0].flags.retain(|flag| flag != super::UNSCHEDULED);
+    site.cluster.hosts[0].flags.push("--volume-backup-schedule-cron=@every 20s".into());
+    site.restart(0);
+    assert_eventually!(
+        120,
+        "the schedule repeats it",
+        Some(site.findings()).filter(Vec::is_empty).ok_or(site.volume("ls"))
+    );
+
+    run(std::process::Command::new("find").arg(repository.join("data")).args(["-type", "f", "-delete"]));
+    site.refuses("check", "restic check has exited with 1");
+    site.await_finding("volume-repository-failing");
+    site.cluster.hosts[0].flags.retain(|flag| !flag.starts_with("--volume-backup="));
+    site.restart(0);
+    site.await_finding("volume-backup-unset");
+}
+
+#[test]
+fn a_claim_from_git_fills_itself_but_only_with_its_own_namespaces_data() {
+    let site = Site::with_folder(0, &[]);
+    let deploy = |namespace: &str| {
+        site.kubectl(&format!("create namespace {namespace}"));
+        let (mut claim, mut app) =
+            (claim(namespace, "data"), deployment(namespace, "app:1", &["sh", "-c", IDLE], &["data"], &json!({})));
+        claim["spec"]["dataSourceRef"] = json!({"apiGroup": "coracle.io", "kind": "VolumeBackup", "name": "data"});
+        app["metadata"]["namespace"] = namespace.into();
+        site.cluster.apply(0, &json!({"apiVersion": "v1", "kind": "List", "items": [claim, app]}).to_string());
+    };
+    let filled = |namespace: &str| {
+        site.await_pod(namespace, None);
+        std::path::PathBuf::from(site.json(&format!("ls -n {namespace}"))["volumes"][0]["path"].as_str().unwrap())
+    };
+    deploy("shop");
+    let folder = filled("shop");
+    site.await_event("data", "an empty directory, because the repository has no backup");
+    furnish(&folder);
+    let wanted = describe(&folder);
+    site.volume("backup shop/data");
+
+    deploy("other");
+    assert_eq!(std::fs::read_dir(filled("other")).unwrap().count(), 0);
+    site.kubectl("create clusterrolebinding editor --clusterrole=edit --user=jane");
+    let forged = site
+        .cluster
+        .kubectl(0, &["--as=jane", "-ncoracle-volumes", "create", "configmap", "grants", "--from-literal=shop=*"]);
+    assert!(forged.unwrap_err().contains("only a cluster administrator"));
+
+    site.kubectl("delete namespace shop");
+    deploy("shop");
+    let events = site.await_event("data", "coracle volume grant shop");
+    assert!(!events.contains(&site.path("backups")), "{events}");
+    assert_eq!(site.kubectl("get -n shop pvc/data -ojsonpath={.status.phase}"), "Pending");
+    site.volume("grant shop");
+    assert_eq!(describe(&filled("shop")), wanted);
+}

@@ -1,0 +1,99 @@
+//! Machines are lost.
+
+use serde_json::json;
+
+use super::{BANK, IMAGE, Site, UNSCHEDULED, audit};
+use crate::assert_eventually;
+use crate::cluster::hosts::Role;
+use crate::offsite::Storage;
+
+impl Site {
+    /// Ends the machine with its pods and its disk.
+    fn destroy(&mut self, host: usize) {
+        self.cluster.hosts[host].kill9();
+        let data_dir = self.cluster.hosts[host].data_dir();
+        assert_eq!(crate::run_dir::uninstall(&data_dir), None);
+        assert!(!data_dir.exists());
+    }
+
+    /// Restores the newest snapshot on a machine that has neither settings nor the old name, and makes it the first host.
+    fn restore_on_new_machine(&mut self, storage: &Storage, flags: &[&str]) {
+        let host = self.cluster.add(Role::Server, &[IMAGE]);
+        let (mut given, passphrase) = (storage.flags(), storage.passphrase_flag());
+        given.retain(|flag| !flag.contains("bucket") && !flag.contains("folder"));
+        let line = ["snapshot", "restore", "s3://backups/site/one/", &passphrase]
+            .into_iter()
+            .chain(given.iter().map(String::as_str));
+        self.cluster.hosts[host].coracle(&line.chain(flags.iter().copied()).collect::<Vec<_>>()).unwrap();
+        self.cluster.hosts.swap(0, host);
+        self.start(0, true);
+    }
+}
+
+#[test]
+fn a_bucket_and_a_passphrase_bring_an_application_back_on_a_new_machine() {
+    let mut site = Site::empty();
+    let server = site.cluster.add(Role::Server, &[IMAGE, UNSCHEDULED, "--volume-backup=s3"]);
+    let storage = Storage::new(&mut site.cluster);
+    site.cluster.hosts[server].flags.extend(storage.flags().into_iter().chain([storage.passphrase_flag()]));
+    site.start(server, true);
+    let agent = site.add(Role::Agent, &[], true);
+    site.claim("db", "a1");
+    std::fs::write(site.claim("unsaved", "s1").join("file"), "").unwrap();
+    site.deploy(BANK, &["db"], &json!({}));
+    site.cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
+    let ticks = site.await_bank("db", 0);
+    // It is newer than the snapshot, which knows nothing of it.
+    site.volume("backup db");
+    [agent, server].into_iter().for_each(|host| site.destroy(host));
+
+    let listing =
+        |site: &Site| storage.curl(&site.cluster, "?list-type=2", &[]).map(|bytes| String::from_utf8(bytes).unwrap());
+    for (flags, name) in [(&["--drill"], "s2"), (&["--volume-wait=3s"], "s3")] {
+        let before = (name == "s2").then(|| listing(&site).unwrap());
+        site.restore_on_new_machine(&storage, flags);
+        site.await_pod("app", Some(name));
+        assert!(audit(&site.folder("db")).unwrap() >= ticks);
+        if let Some(before) = before {
+            let host = &mut site.cluster.hosts[0];
+            host.flags
+                .extend(storage.flags().into_iter().chain([storage.passphrase_flag(), "--volume-backup=s3".into()]));
+            site.restart(0);
+            site.refuses("backup db", "restore drill");
+            site.refuses("check", "restore drill");
+            assert_eq!(listing(&site).unwrap(), before);
+            site.destroy(0);
+        }
+    }
+    assert!(site.await_finding("volume-recovery-failed")["what"].as_str().unwrap().ends_with("default/unsaved"));
+    site.volume("restore unsaved --empty --node s3");
+    assert_eq!(std::fs::read_dir(site.folder("unsaved")).unwrap().count(), 0);
+}
+
+#[test]
+fn the_volume_of_a_dead_node_waits_for_the_administrator_and_is_set_aside_when_the_node_returns() {
+    let mut site = Site::with_folder(1, &["--kube-controller-manager-arg=node-monitor-grace-period=15s"]);
+    let old = site.claim("db", "a1");
+    site.deploy(BANK, &["db"], &json!({}));
+    let ticks = site.await_bank("db", 0);
+    site.volume("backup");
+    std::fs::write(old.join("newer"), "").unwrap();
+    site.cluster.hosts[1].kill9();
+
+    let finding = site.await_finding("volume-node-lost");
+    assert!(finding["what"].as_str().unwrap().ends_with("min old") && site.row("db")["node"] == "a1");
+    site.refuses("move db --to s1", "coracle volume restore default/db --node s1");
+    site.volume(finding["command"].as_str().unwrap().strip_prefix("coracle volume ").unwrap());
+    site.await_pod("app", Some("s1"));
+    site.await_bank("db", ticks);
+    assert!(!site.folder("db").join("newer").exists());
+
+    site.restart(1);
+    let kept =
+        assert_eventually!(180, "its copy is set aside", site.hidden(".replaced-").pop().ok_or(site.volume("ls")));
+    assert!(kept.join("newer").exists() && !old.exists());
+    site.await_finding("volume-copy-kept");
+    site.volume("restore db --undo");
+    site.await_pod("app", Some("a1"));
+    assert!(old.join("newer").exists());
+}

@@ -1,0 +1,221 @@
+//! The slow proofs of `tests/run volume-faults`: many backups of busy databases, kills, a full disk and an unreachable bucket.
+
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use serde_json::json;
+
+use super::{BANK, IDLE, IMAGE, Site, UNSCHEDULED, audit, deployment};
+use crate::assert_eventually;
+use crate::cluster::hosts::Role;
+use crate::harness::{binary, container_of};
+use crate::offsite::Storage;
+
+/// A small log and cache, so that checkpoints and evictions happen during copies.
+const POSTGRES: &str = "export PGDATA=/data/pg; rm -f $PGDATA/postmaster.pid
+if [ ! -d $PGDATA ]; then initdb --no-locale -A trust && pg_ctl -w start && pgbench -i -s 2 postgres && pg_ctl -w stop; fi
+pg_ctl -w -t 300 -o '-c max_wal_size=48MB -c min_wal_size=32MB -c shared_buffers=4MB' start
+if [ $0 = busy ]; then pgbench -n -c 2 -R 200 -T 100000 postgres; else sleep 100000; fi";
+const BALANCED: &str = "select count(distinct coalesce(total, 0)) = 1, (select count(*) from pgbench_history) from (
+    select sum(abalance) total from pgbench_accounts union all select sum(tbalance) from pgbench_tellers
+    union all select sum(bbalance) from pgbench_branches union all select sum(delta) from pgbench_history) totals";
+
+fn count(name: &str, default: usize) -> usize {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
+}
+
+impl Site {
+    fn deploy_postgres(&self, name: &str) {
+        let mut app = deployment(name, "postgres:17", &["sh", "-c", POSTGRES, name], &[name], &json!({}));
+        app["spec"]["template"]["spec"]["securityContext"] = json!({"runAsUser": 999, "runAsGroup": 999});
+        self.cluster.apply(0, &app.to_string());
+    }
+
+    /// The number of transactions. Panics if the invariant is broken.
+    fn audit_postgres(&self, name: &str) -> u64 {
+        let pod = self.await_pod(name, None);
+        let found = assert_eventually!(
+            300,
+            "it opens",
+            self.cluster.kubectl(0, &["exec", &pod, "--", "psql", "-qtAc", BALANCED, "postgres"])
+        );
+        found.strip_prefix("t|").expect(&found).parse().unwrap()
+    }
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn every_backup_of_postgresql_and_sqlite_opens_and_keeps_its_invariant() {
+    let site = Site::with_folder(0, &[]);
+    crate::database::import_postgres_into(site.dir.path().join("image"), &[site.cluster.hosts[0].data_dir()]);
+    site.claim("busy", "s1");
+    site.claim("db", "s1");
+    site.deploy_postgres("busy");
+    site.deploy(BANK, &["db"], &json!({}));
+    assert_eventually!(300, "pgbench runs", (site.audit_postgres("busy") > 0).then_some(()).ok_or(String::new()));
+    for round in 0..count("BACKUPS", 30) {
+        let before = (site.audit_postgres("busy"), site.await_bank("db", 0));
+        let made = site.volume("backup busy db");
+        site.volume("restore busy --as copy");
+        site.volume("restore db --as trial");
+        site.deploy_postgres("copy");
+        let found = (site.audit_postgres("copy"), audit(&site.folder("trial")).unwrap());
+        assert!(found.0 >= before.0 && found.1 >= before.1, "{found:?} {before:?}");
+        site.kubectl("delete deployment/copy pvc/copy pvc/trial");
+        println!("round {round}: {found:?} {}", made.replace('\n', "; "));
+    }
+    assert_eq!(site.kubectl("get pods -ojsonpath={..restartCount}"), "0 0");
+}
+
+/// Each round begins a backup, a restore or a move, and kills something at a random moment of it.
+#[test]
+#[ignore = "takes minutes"]
+fn kills_of_agents_jobs_and_leaders_lose_nothing_and_leave_nothing_frozen() {
+    let mut site = Site::empty();
+    let flags = site.folder_flags();
+    for _ in 0..3 {
+        site.add(Role::Server, &flags, true);
+    }
+    site.add(Role::Agent, &[], true);
+    site.claim("db", "a1");
+    site.claim("files", "a1");
+    site.deploy(BANK, &["db", "files"], &json!({}));
+    site.await_bank("db", 0);
+    site.volume("backup");
+    let seed = count("SEED", 1) as u64;
+    let (mut random, mut kills, mut took) = (StdRng::seed_from_u64(seed), 0, [Duration::from_secs(4); 3]);
+    for round in 0.. {
+        let (kind, node) = (round % 3, site.row("db")["node"].as_str().unwrap().to_owned());
+        let (other, mark) = (if node == "a1" { "s2" } else { "a1" }, format!("round-{round}"));
+        let saved = site.await_bank("db", 0);
+        std::fs::write(site.folder("files").join(&mark), "").unwrap();
+        let line =
+            ["backup db".to_owned(), "restore db files".to_owned(), format!("move db --to {other}")][kind].clone();
+        let host = &site.cluster.hosts[0];
+        let mut command = host.command(binary());
+        command.arg("volume").args(line.split(' ')).arg("-d").arg(host.data_dir());
+        let (begun, mut child) =
+            (std::time::Instant::now(), command.stderr(std::process::Stdio::piped()).spawn().unwrap());
+        // The first round of each kind measures it.
+        if round >= 3 {
+            std::thread::sleep(took[kind].mul_f64(random.random_range(0.1..0.95)));
+            let index = |name: &str| site.cluster.hosts.iter().position(|host| host.name == name).unwrap();
+            let pods = site
+                .cluster
+                .kubectl(0, &["get", "pods", "-ncoracle-volumes", "-ojsonpath={.items[*].metadata.uid}"])
+                .unwrap_or_default();
+            let job = pods.split(' ').filter(|uid| !uid.is_empty()).find_map(|uid| container_of(uid).ok());
+            let victim = match (random.random_range(0..4), job) {
+                (0 | 1, Some(pid)) => Err(pid),
+                (0 | 2, _) => Ok(index(if kind == 2 && random.random() { other } else { &node })),
+                _ => Ok(site.cluster.wait_leader()),
+            };
+            if child.try_wait().unwrap().is_none() {
+                kills += 1;
+                println!(
+                    "kill {kills} in round {round}, {line}: {:?}",
+                    victim.map(|host| &site.cluster.hosts[host].name)
+                );
+                match victim {
+                    Ok(host) => site.restart(host),
+                    Err(pid) => drop(std::process::Command::new("kill").args(["-9", &pid.to_string()]).status()),
+                }
+            }
+        }
+        let ended = child.wait_with_output().unwrap();
+        assert!(ended.status.success(), "seed {seed}, round {round}: {}", String::from_utf8_lossy(&ended.stderr));
+        if round < 3 {
+            took[kind] = begun.elapsed();
+        }
+        site.await_pod("app", Some(if kind == 2 { other } else { &node }));
+        let now = audit(&site.folder("db")).unwrap();
+        site.await_bank("db", now);
+        // A restore returns to the backup of the round before, and keeps what it has replaced.
+        let holder = if kind == 1 { site.hidden(".replaced-") } else { vec![site.folder("files")] };
+        assert!(
+            holder.iter().any(|folder| folder.join(&mark).exists()) && (kind == 1 || now >= saved),
+            "round {round}"
+        );
+        if kind == 1 {
+            assert!(
+                site.folder("files").join(format!("round-{}", round - 1)).exists()
+                    && !site.folder("files").join(&mark).exists()
+            );
+            site.volume("release db files");
+        }
+        if kills == count("KILLS", 50) {
+            break;
+        }
+    }
+    site.volume("release db files");
+    site.await_tidy();
+    assert_eq!((site.hidden(".replaced-").len(), site.hidden("pvc-").len()), (0, 2));
+    site.volume("check");
+    crate::harness::run(site.restic().args(["check", "--read-data"]));
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn a_full_disk_and_an_unreachable_bucket_cost_no_pod_and_no_good_backup() {
+    let mut site = Site::empty();
+    let server = site.cluster.add(Role::Server, &[IMAGE, UNSCHEDULED, "--volume-backup=s3"]);
+    let storage = Storage::new(&mut site.cluster);
+    site.cluster.hosts[server].flags.extend(storage.flags().into_iter().chain([storage.passphrase_flag()]));
+    site.start(server, true);
+    let agent = site.cluster.add(Role::Agent, &[]);
+    let disk = site.cluster.disk(agent);
+    site.start(agent, true);
+    let (db, media) = (site.claim("db", "a1"), site.claim("media", "a1"));
+    site.deploy(BANK, &["db"], &json!({}));
+    site.cluster.apply(0, &deployment("viewer", "app:1", &["sh", "-c", IDLE], &["media"], &json!({})).to_string());
+    let pods = [site.await_pod("app", None), site.await_pod("viewer", None)];
+    site.await_bank("db", 0);
+    let good = site.json("backup db")["status"]["backups"][0]["id"].clone();
+
+    // Neither volume fits a second time.
+    for folder in [&db, &media] {
+        std::fs::write(folder.join("large"), vec![1; 310 << 20]).unwrap();
+    }
+    site.refuses("backup db", "the backup is inconsistent");
+    assert!(site.await_finding("volume-backup-inconsistent")["what"].as_str().unwrap().contains("free disk space"));
+    assert!(site.volume("backup media").contains("is consistent"));
+    site.refuses("restore media", "free disk space");
+    assert_eq!(site.json("restore db --as trial --node s1")["status"]["backups"][0]["id"], good);
+    site.volume("move media --to s1");
+    site.refuses("move media --to a1", "free disk space");
+    site.volume("release media");
+    std::fs::remove_file(db.join("large")).unwrap();
+
+    // The copy gives way when the application needs the room during an upload that hangs.
+    std::fs::write(db.join("large"), vec![2; 250 << 20]).unwrap();
+    site.cluster.part(&[agent], &[1]);
+    std::thread::scope(|scope| {
+        let backup = scope.spawn(|| site.try_volume("backup db"));
+        assert_eventually!(
+            120,
+            "it uploads",
+            Some(site.volume("ls")).filter(|it| it.contains("Uploading")).ok_or(String::new())
+        );
+        let free =
+            nix::sys::statvfs::statvfs(&disk.at).map(|disk| disk.blocks_available() * disk.fragment_size()).unwrap();
+        crate::harness::run(
+            std::process::Command::new("fallocate").arg(format!("-l{}", free - (20 << 20))).arg(db.join("growth")),
+        );
+        assert_eventually!(
+            120,
+            "the copy is removed",
+            site.hidden(".copy-").pop().map_or(Ok(()), |it| Err(format!("{it:?}")))
+        );
+        std::fs::remove_file(db.join("growth")).unwrap();
+        println!("{}", backup.join().unwrap().unwrap_err());
+    });
+    site.await_finding("volume-backup-failed");
+    site.await_tidy();
+    assert_eq!(site.await_pod("app", None), pods[0]);
+    site.await_bank("db", audit(&db).unwrap());
+    site.cluster.switch.heal();
+    assert_eventually!(600, "the next backup succeeds", site.try_volume("backup db"));
+    site.cluster.hosts[agent].stop();
+    assert_eq!(crate::run_dir::uninstall(&site.cluster.hosts[agent].data_dir()), None);
+}
