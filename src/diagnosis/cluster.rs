@@ -21,7 +21,7 @@ use crate::snapshot::{Log, Snapshot};
 /// it gets for each pod.
 const COMPARISONS: usize = 200_000;
 const COMPARISONS_PER_POD: usize = 200;
-/// Seconds for which a `Cloning` event shows that a copy goes on. The provisioner repeats it within 6 minutes.
+/// Seconds for which a `Cloning` or `Restoring` event shows that a copy goes on. The provisioner repeats it within 6 minutes.
 const CLONING_VALID: i64 = 900;
 
 /// The objects of one namespace that selectors are compared with.
@@ -264,7 +264,10 @@ impl<'a> Cluster<'a> {
 
     /// Whether the provisioner is copying data for the claim, which may take hours.
     pub(crate) fn is_cloning(&self, claim: &Claim) -> bool {
-        let latest = || self.events(&claim.metadata).find(|event| event.is_warning() || &*event.reason == "Cloning");
+        let latest = || {
+            self.events(&claim.metadata)
+                .find(|event| event.is_warning() || matches!(&*event.reason, "Cloning" | "Restoring"))
+        };
         &*claim.status.phase == "Pending"
             && latest().is_some_and(|event| !event.is_warning() && self.since(event.time()) <= CLONING_VALID)
     }

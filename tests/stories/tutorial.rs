@@ -87,15 +87,26 @@ impl Drop for Machines {
     }
 }
 
+pub fn page() -> String {
+    std::fs::read_to_string(Path::new(CHECKOUT).join("docs/tutorial.md")).unwrap()
+}
+
+/// The last section needs restic, so a story of `volumes` runs the whole page.
 #[test]
 fn the_commands_of_the_tutorial_print_what_it_shows() {
+    follow(page().split_once("## Back up the volume").unwrap().0, &|_| {});
+}
+
+/// `prepare` gets the first machine's data directory before its first start.
+pub fn follow(page: &str, prepare: &dyn Fn(&Path)) {
     run(Command::new("buildah").arg("--version"));
-    let page = std::fs::read_to_string(Path::new(CHECKOUT).join("docs/tutorial.md")).unwrap();
-    let steps = steps(&page);
+    let steps = steps(page);
     assert!(steps.last().is_some_and(|step| !step.expected.is_empty()), "the tutorial must end with a result");
     let script: Vec<&str> = steps.iter().map(|step| step.commands).collect();
 
-    let output = Machines::new().run(&script.join(&format!("echo '{SEPARATOR}'\n")));
+    let machines = Machines::new();
+    prepare(&machines.dir.path().join("one/data"));
+    let output = machines.run(&script.join(&format!("echo '{SEPARATOR}'\n")));
 
     println!("{output}");
     assert_eq!(output.split(SEPARATOR).count(), steps.len());

@@ -26,6 +26,9 @@ const RESTORE_AT: &str = "coracle.io/restore-at";
 /// On a claim that `coracle volume restore --as` has created: the uid of that operation.
 const CREATED_BY: &str = "coracle.io/created-by";
 
+/// Well below the age at which the diagnosis takes a restore for stalled.
+const EVENT_INTERVAL: std::time::Duration = std::time::Duration::from_secs(300);
+
 impl Choice {
     /// Reads a time in RFC 3339, or at least 8 characters of an ID.
     pub fn parse(text: &str) -> Option<Self> {
@@ -98,12 +101,6 @@ impl Run {
         let (name, path) = (volume_name(&request), cluster.inspect(&node, place(&site)).await?.path);
         let mut volume = site.volume(&request, &class, &cluster.node(&node)?, &path, None)?;
         cluster.require_own_folder(&name, &node, &path)?;
-        cluster.event(
-            claim,
-            EventType::Normal,
-            "Restoring",
-            format!("Restoring a backup of {} on node {node}", source.name),
-        );
         let backup = match self.choose(&self.backups_of(&node, &source).await?, &source, &choice).await {
             // The first deployment of a manifest that later restores itself.
             Err(Failure::NoBackup(NoBackup::None(_))) if source == *claim && choice == Choice::Newest => None,
@@ -112,7 +109,18 @@ impl Run {
         let quota = requested_size(&request).map_or(0, |size| u64::try_from(quantity::value(size)).unwrap_or(0));
         let blank = Blank { place: place(&site), quota, needed: backup.as_ref().map_or(0, |backup| backup.bytes) };
         let workspace = self.open(&node, vec![blank]).await?;
-        Box::pin(self.download(&workspace, backup.as_ref())).await?;
+        let announce = async {
+            loop {
+                let message = format!("Restoring a backup of {} on node {node}", source.name);
+                cluster.event(claim, EventType::Normal, "Restoring", message);
+                tokio::time::sleep(EVENT_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            downloaded = Box::pin(self.download(&workspace, backup.as_ref())) => downloaded?,
+            never = announce => never,
+        }
         cluster.require_own_folder(&name, &node, &path)?;
         let (target, aside) = (Target { site, path, is_in_place: false }, aside_name(&name));
         // A `pathPattern` can lead to the data of an earlier claim. Otherwise it is an earlier attempt's.

@@ -96,7 +96,7 @@ fn failures_are_findings_and_the_repository_maintains_itself() {
     assert_eventually!(
         60,
         "it locks",
-        std::fs::read_dir(repository.join("locks")).unwrap().next().ok_or(String::new())
+        std::fs::read_dir(repository.join("locks")).unwrap().next().map(drop).ok_or(String::new())
     );
     std::fs::remove_file(folder.join("file")).unwrap();
     std::thread::scope(|scope| {
@@ -185,4 +185,14 @@ fn a_claim_from_git_fills_itself_but_only_with_its_own_namespaces_data() {
     assert_eq!(site.kubectl("get -n shop pvc/data -ojsonpath={.status.phase}"), "Pending");
     site.volume("grant shop");
     assert_eq!(describe(&filled("shop")), wanted);
+}
+
+#[test]
+fn the_tutorial_restores_its_note_with_the_image_of_the_release() {
+    crate::tutorial::follow(&crate::tutorial::page(), &|data_dir| {
+        std::fs::create_dir_all(data_dir).unwrap();
+        let files = crate::image::ImageFiles::shell_in(data_dir.with_file_name("restic"), &[]);
+        let (name, config) = ("docker.io/restic/restic:0.18.1", json!({"Env": ["PATH=/bin"]}));
+        files.copy_to(&super::restic_program(), "/bin/restic").import_into(&[data_dir.to_owned()], name, config);
+    });
 }

@@ -76,6 +76,7 @@ impl Site {
     /// The images are there before the first pod.
     fn start(&mut self, host: usize, has_restic: bool) {
         let data_dirs = [self.cluster.hosts[host].data_dir()];
+        std::fs::create_dir_all(&data_dirs[0]).unwrap();
         let applets = ["sh", "head", "mv", "rm", "sleep", "touch", "yes"];
         let files = ImageFiles::shell_in(self.dir.path().join("image"), &applets);
         files.program("/usr/bin/sqlite3").import_into(&data_dirs, "app:1", json!({"Env": ["PATH=/bin:/usr/bin"]}));
