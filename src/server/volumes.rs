@@ -53,6 +53,11 @@ pub fn check(settings: &Settings) -> anyhow::Result<()> {
     }
 }
 
+/// That of a restore which no start has followed.
+pub(crate) fn noted(data_dir: &Path) -> Option<Recovery> {
+    serde_json::from_slice(&std::fs::read(data_dir.join(RECOVERY)).ok()?).ok()
+}
+
 /// Leaves the recovery of volumes to the next start, or cancels an earlier one.
 pub(crate) fn note_recovery(data_dir: &Path, recovery: Option<&Recovery>) -> anyhow::Result<()> {
     let path = data_dir.join(RECOVERY);
@@ -123,7 +128,7 @@ impl Volumes {
 
     /// A note that outlasts its restore, because another server has prevailed or led, must not give up a node much later.
     fn recovery(&self) -> Option<Recovery> {
-        let recovery = serde_json::from_slice(&std::fs::read(self.data_dir.join(RECOVERY)).ok()?).ok();
+        let recovery = noted(&self.data_dir)?;
         let is_current = Order::current(&self.cluster).is_some_and(|order| {
             let is_recent = order.opened.is_none_or(|opened| Timestamp::now().as_second() - opened < RECOVERY_WINDOW);
             is_recent && order.snapshot.is_some() && order.server.is_some_and(|server| server.name == self.node)
@@ -131,7 +136,7 @@ impl Volumes {
         if !is_current {
             self.forget_recovery();
         }
-        recovery.filter(|_| is_current)
+        is_current.then_some(recovery)
     }
 }
 

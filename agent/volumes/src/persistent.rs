@@ -7,6 +7,7 @@ use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTEN
 use coracle_apimachinery::selector::{self, Labels};
 use coracle_apimachinery::volume::HELD_BY;
 use coracle_common::pod::containers;
+use coracle_volume_types::BACKUP_STATUS;
 use k8s_openapi::api::core::v1::{
     NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
 };
@@ -68,6 +69,10 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<(R
     let annotations = volume.metadata.annotations.unwrap_or_default();
     if annotations.contains_key(HELD_BY) {
         return Err(VolumeError::Invalid(format!("PV {name} is being restored or moved")));
+    }
+    // It has had data, so an empty folder must not take its place, whatever k3s has written into the volume.
+    if let Some(source) = spec.host_path.as_mut().filter(|_| annotations.contains_key(BACKUP_STATUS)) {
+        source.type_ = Some("Directory".to_owned());
     }
     // As upstream, an invalid one does not keep the pod from starting.
     let group = annotations.get(GROUP_ANNOTATION).and_then(|value| {

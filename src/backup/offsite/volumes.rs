@@ -1,9 +1,13 @@
 //! The restic repository of volume backups, from the settings of snapshots.
 
+use std::num::NonZeroU32;
+
 use anyhow::{Context, ensure};
 use coracle_auth::jwt;
 use coracle_http::tls::{self, Trust};
 use coracle_volume_types::Repository;
+use parking_lot::Mutex;
+use ring::pbkdf2;
 
 use super::credentials::Credentials;
 use super::options::{ACCESS_KEY, Key, PASSPHRASE, SECRET_KEY, SESSION_TOKEN};
@@ -12,8 +16,8 @@ use super::{Offsite, seal};
 
 /// Below the folder of the snapshots.
 const FOLDER: &str = "volumes";
-/// Precedes the passphrase in what is hashed.
-const PASSWORD_CONTEXT: &str = "coracle volumes:";
+/// The salt and the iterations of the password, which the manual gives for plain restic.
+const DERIVATION: (&[u8], NonZeroU32) = (b"coracle-volumes", NonZeroU32::new(600_000).unwrap());
 
 impl Offsite {
     /// That in a `folder` of the nodes, or else in the bucket. Blocks.
@@ -21,7 +25,8 @@ impl Offsite {
     /// # Errors
     /// There is no passphrase, or the settings are invalid or beyond restic.
     pub fn volume_repository(&self, folder: Option<&str>) -> anyhow::Result<Repository> {
-        let (mut repository, roots) = self.repository_without_roots(folder)?;
+        let (mut repository, roots) = self.describe_repository(folder)?;
+        repository.password = password(&repository.password);
         if let Some(Trust::SystemAnd(own)) = roots {
             // restic's option replaces the roots of its image, and those of this machine are the ones that snapshots trust.
             repository.roots =
@@ -36,7 +41,7 @@ impl Offsite {
     /// As that.
     pub fn check_volume_repository(&self, folder: Option<&str>) -> anyhow::Result<()> {
         let is_unreadable = self.server.is_none() && self.configured.secret_name().is_some();
-        self.repository_without_roots(folder.or(is_unreadable.then_some("/"))).map(drop)
+        self.describe_repository(folder.or(is_unreadable.then_some("/"))).map(drop)
     }
 
     /// That beside the copy with this URL.
@@ -47,18 +52,17 @@ impl Offsite {
         located.volume_repository(None).ok()
     }
 
-    fn repository_without_roots(&self, folder: Option<&str>) -> anyhow::Result<(Repository, Option<Trust>)> {
+    /// With the passphrase for its password, and without its roots.
+    fn describe_repository(&self, folder: Option<&str>) -> anyhow::Result<(Repository, Option<Trust>)> {
         let passphrase = self.passphrase()?;
         let passphrase = passphrase
             .with_context(|| format!("--volume-backup: requires snapshot-passphrase-file or {PASSPHRASE}"))?;
         seal::check_strength(&passphrase)?;
-        // Every node with a volume gets the password. The passphrase would also open the cluster's keys.
-        let password = hex::encode(ring::digest::digest(
-            &ring::digest::SHA256,
-            format!("{PASSWORD_CONTEXT}{passphrase}").as_bytes(),
-        ));
-        let mut repository =
-            Repository { location: folder.unwrap_or_default().to_owned(), password, ..Repository::default() };
+        let mut repository = Repository {
+            location: folder.unwrap_or_default().to_owned(),
+            password: passphrase,
+            ..Repository::default()
+        };
         if folder.is_some() {
             return Ok((repository, None));
         }
@@ -100,6 +104,20 @@ impl Offsite {
     }
 }
 
+/// Every node with a volume gets it, and must not learn the passphrase, which also opens the cluster's keys. It is spelled as
+/// `openssl kdf` prints it.
+fn password(passphrase: &str) -> String {
+    static LAST: Mutex<Option<(String, String)>> = Mutex::new(None);
+    let mut last = LAST.lock();
+    if let Some((_, password)) = last.as_ref().filter(|(known, _)| known == passphrase) {
+        return password.clone();
+    }
+    let mut key = [0; 32];
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, DERIVATION.1, DERIVATION.0, passphrase.as_bytes(), &mut key);
+    let password = key.map(|byte| format!("{byte:02X}")).join(":");
+    last.insert((passphrase.to_owned(), password)).1.clone()
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::options::Options;
@@ -117,7 +135,10 @@ mod tests {
     fn the_repository_lies_beside_the_snapshots_and_has_the_documented_password() {
         let local = repository(&[(Key::Endpoint, "http://nas:9000"), (Key::Folder, "shop")], "twelve letters").unwrap();
         assert_eq!((local.location.as_str(), local.roots.as_str()), ("s3:http://nas:9000/backups/shop/volumes", ""));
-        assert_eq!(local.password, "5d6f2978203197e80e732c8d601937ee92911ccbd22ddf646ed9e0949b084997");
+        assert_eq!(
+            local.password,
+            "32:20:6F:F4:FF:D9:51:6B:3B:C1:22:FB:01:93:04:04:F9:5A:3E:84:65:08:87:F9:05:F8:4C:AB:F5:6B:C9:B3"
+        );
         assert_eq!(local.environment.keys().collect::<Vec<_>>(), [ACCESS_KEY, SECRET_KEY]);
         assert_eq!(repository(&[], "twelve letters").unwrap().location, "s3:https://s3.amazonaws.com/backups/volumes");
         let amazon =

@@ -18,7 +18,7 @@ use crate::cluster::{Failure, Outcome, listed};
 use crate::hooks;
 use crate::job::{Command, Mount};
 use crate::node::{Workspace, bounded, unexpected};
-use crate::pods::claims_of;
+use crate::pods::{User, claims_of};
 use crate::record::Claim;
 use crate::restic::{INCOMPLETE, is_id};
 use crate::run::Run;
@@ -29,6 +29,9 @@ const LAST_BACKUP: &str = "coracle.io/last-backup";
 const BACKUP_STATE: &str = "coracle.io/backup-state";
 /// A volume in use that has not changed for so long is expected to stay at rest.
 const QUIET_SECONDS: i64 = 60;
+
+/// Holes cost their tenant nothing, but other backups wait while they are read.
+const HOLES_MAX: u64 = 1 << 40;
 
 /// The backup of one group.
 struct Attempt<'a> {
@@ -43,6 +46,7 @@ struct Stored {
     backups: Vec<Backup>,
     /// What kept it from being consistent.
     flaw: Option<(volume::Outcome, String)>,
+    is_of_copy: bool,
     pause_milliseconds: Option<u64>,
 }
 
@@ -96,7 +100,9 @@ impl Run {
             status.failures = if own.is_some() { 0 } else { status.failures.saturating_add(1) };
             status.stored = own.map(|backup| backup.time).or(status.stored);
             status.last_good = status.stored.filter(|_| state == volume::Outcome::Consistent).or(status.last_good);
-            status.settled = result.as_ref().is_ok_and(|stored| stored.flaw.is_none()).then(|| listed(claims));
+            status.parent = own
+                .filter(|_| result.as_ref().is_ok_and(|it| it.flaw.is_none() && !it.is_of_copy))
+                .map(|it| it.id.clone());
             self.cluster.annotate(&volume.object, json!({STATUS: json!(status).to_string()})).await?;
             let patch = json!({"metadata": {"annotations": {LAST_BACKUP: status.last_good, BACKUP_STATE: state}}});
             // A policy of the tenant may refuse it.
@@ -148,22 +154,28 @@ impl<'a> Attempt<'a> {
         let cluster = &run.cluster;
         let volumes = claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
         let (users, site) = (cluster.users(claims), &volumes.first().ok_or_else(unexpected)?.site);
-        let node = if site.is_shared { cluster.any_node(&[&site.node]).await? } else { site.node.clone() };
+        let nearest = users.iter().find_map(|user| user.object.node.as_deref()).unwrap_or(&site.node);
+        let node = if site.is_shared { cluster.any_node(&[nearest]).await? } else { site.node.clone() };
         if !cluster.is_ready(&node) {
             return Err(Failure::Refused(format!("node {node} is not ready")));
         }
         // Before any pod is paused in vain.
         cluster.access().await?;
         let (local, remote): (Vec<_>, Vec<_>) =
-            users.iter().partition(|user| user.object.node.as_deref().is_none_or(|own| own == node));
-        let hooks = hooks::of(local.iter().map(|user| &user.pod))?;
-        if hooks::of(remote.iter().map(|user| &user.pod))? != Hooks::default() {
+            users.iter().partition(|user| !site.is_shared || user.object.node.as_deref().is_none_or(|own| own == node));
+        let (hooks, warnings) = hooks::of(local.iter().map(|user| &user.pod))?;
+        if hooks::of(remote.iter().map(|user| &user.pod))?.0 != Hooks::default() {
             return Err(Failure::Hook(format!(
                 "hooks run only on the node of the backup, {node}, but pods on others have some"
             )));
         }
         let this = Self { run, node, may_init, volumes };
+        this.warn(&warnings);
         let mut stored = Box::pin(this.store(hooks, !users.is_empty(), !remote.is_empty())).await?;
+        let is_remote = |user: &User| user.object.node.as_deref().is_some_and(|own| own != this.node);
+        if !remote.is_empty() || (this.volumes[0].site.is_shared && cluster.users(claims).iter().any(is_remote)) {
+            stored.flaw = Some((volume::Outcome::Inconsistent, "pods on other nodes cannot be paused".to_owned()));
+        }
         let id = match stored.flaw {
             None => this.confirm(&stored).await?,
             Some(_) => None,
@@ -180,6 +192,12 @@ impl<'a> Attempt<'a> {
         self.progress("Reading");
         let watch = self.run.open(&self.node, Vec::new()).await?;
         let surveys = self.survey(&watch).await?;
+        if surveys.iter().fold(0, |sum: u64, survey| sum.saturating_add(survey.holes)) > HOLES_MAX {
+            return Err(Failure::Refused(format!(
+                "its files have more than {} GiB of holes, all of which restic would read",
+                HOLES_MAX >> 30
+            )));
+        }
         let is_quiet = |it: &Survey| it.fingerprint.is_some() && (!is_used || it.quiet_seconds >= QUIET_SECONDS);
         if hooks == Hooks::default() && !is_used_elsewhere && surveys.iter().all(is_quiet) {
             let stored = self.in_place(&watch, surveys, String::new()).await?;
@@ -187,8 +205,7 @@ impl<'a> Attempt<'a> {
                 return Ok(stored);
             }
         }
-        let reason = match self.copy(hooks).await? {
-            _ if is_used_elsewhere => "pods on other nodes cannot be paused".to_owned(),
+        let (workspace, reason) = match self.copy(hooks, !is_used_elsewhere).await? {
             (workspace, Staged::Copied { pause_milliseconds, surveys }) if surveys.len() == self.volumes.len() => {
                 let mut stored = self.upload(&workspace.folders, &surveys, true).await?;
                 // The node removes the copy only after it has closed the workspace.
@@ -198,22 +215,31 @@ impl<'a> Attempt<'a> {
                 return Ok(stored);
             }
             (_, Staged::Copied { .. }) => return Err(unexpected()),
-            (workspace, Staged::Impossible { reason }) => {
-                self.run.close(&workspace).await;
-                bounded(&reason)
-            }
+            (workspace, Staged::Impossible { reason }) => (workspace, bounded(&reason)),
         };
-        let mut stored = self.in_place(&watch, self.survey(&watch).await?, reason.clone()).await?;
-        if is_used_elsewhere {
-            stored.flaw.get_or_insert((volume::Outcome::Inconsistent, reason));
+        let stored = self.in_place(&watch, self.survey(&watch).await?, reason).await?;
+        // Only now, since they may remove a dump.
+        if let Reply::Warnings(warnings) = self.run.cluster.work(&workspace, Action::Conclude).await? {
+            self.warn(&warnings);
         }
         Ok(stored)
     }
 
-    async fn copy(&self, hooks: Hooks) -> Outcome<(Workspace, Staged)> {
+    /// Without `is_possible`, only the hooks run.
+    async fn copy(&self, hooks: Hooks, is_possible: bool) -> Outcome<(Workspace, Staged)> {
         self.progress("Copying");
-        let blanks = self.volumes.iter().map(|volume| Blank { place: volume.place(), quota: 0, needed: 0 });
-        let workspace = self.run.open(&self.node, blanks.collect()).await?;
+        let blanks = self.volumes.iter().filter(|_| is_possible).map(|volume| Blank {
+            place: volume.place(),
+            quota: 0,
+            needed: 0,
+        });
+        let (workspace, refusal) = match self.run.open(&self.node, blanks.collect()).await {
+            // The disk may be full or read-only.
+            Err(Failure::Refused(reason)) => {
+                (self.run.open(&self.node, Vec::new()).await?, Some(Staged::Impossible { reason }))
+            }
+            opened => (opened?, None),
+        };
         let namespace = self.namespace().to_owned();
         let claims = self.volumes.iter().map(|volume| volume.claim.name.clone()).collect();
         let Reply::Staged { copy, warnings } =
@@ -221,11 +247,17 @@ impl<'a> Attempt<'a> {
         else {
             return Err(unexpected());
         };
-        for (warning, volume) in warnings.iter().take(10).zip(self.volumes.first().into_iter().cycle()) {
-            self.run.cluster.event(&volume.claim, EventType::Warning, "BackupHookFailed", bounded(warning));
-            self.run.result(format!("{}: {}", volume.claim, bounded(warning).replace('\n', ": ")));
+        self.warn(&warnings);
+        Ok((workspace, refusal.unwrap_or(copy)))
+    }
+
+    /// Reports what has gone wrong with hooks.
+    fn warn(&self, warnings: &[String]) {
+        let Some(Volume { claim, .. }) = self.volumes.first() else { return };
+        for warning in warnings.iter().take(10).map(|warning| bounded(warning).replace('\n', ": ")) {
+            self.run.result(format!("{claim}: {warning}"));
+            self.run.cluster.event(claim, EventType::Warning, "BackupHookFailed", warning);
         }
-        Ok((workspace, copy))
     }
 
     /// Uploads the volumes themselves. `reason`: why no copy is read.
@@ -250,11 +282,15 @@ impl<'a> Attempt<'a> {
     async fn upload(&self, folders: &[String], surveys: &[Survey], is_of_copy: bool) -> Outcome<Stored> {
         let (cluster, claims) = (&self.run.cluster, claims_of(&self.volumes));
         self.progress("Uploading");
-        let mut is_settled = true;
-        for claim in &claims {
-            is_settled &= cluster.volume(claim)?.status().settled == Some(listed(&claims));
-        }
-        self.run.update(&claims, &|status| status.settled = None).await?;
+        let parents =
+            claims.iter().map(|claim| Ok(cluster.volume(claim)?.status().parent)).collect::<Outcome<Vec<_>>>()?;
+        // The files of a copy are all new, so its parent would only be loaded in vain.
+        let parent = parents
+            .first()
+            .cloned()
+            .flatten()
+            .filter(|id| !is_of_copy && is_id(id) && parents.iter().all(|it| *it == parents[0]));
+        self.run.update(&claims, &|status| status.parent = None).await?;
         let time = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
         let mut backups = self
             .volumes
@@ -265,8 +301,7 @@ impl<'a> Attempt<'a> {
         let mut command = Command::writing(&self.node, &["backup", &format!("--host={}", self.namespace())]);
         command.arguments.push(time.strftime("--time=%F %T").to_string());
         command.arguments.extend(catalog::tags(&backups, is_of_copy).iter().map(|tag| format!("--tag={tag}")));
-        // The files of a copy are all new, so its parent would only be loaded in vain.
-        command.arguments.extend((is_of_copy || !is_settled).then(|| "--force".to_owned()));
+        command.arguments.push(parent.as_ref().map_or("--force".to_owned(), |id| format!("--parent={id}")));
         for (at, (claim, folder)) in claims.iter().zip(folders).enumerate() {
             let (name, path) =
                 (format!("{}{at}", if is_of_copy { "copy-" } else { LIVE_PREFIX }), format!("{ROOT}/{}", claim.name));
@@ -280,12 +315,18 @@ impl<'a> Attempt<'a> {
             if exit.is_without_repository() {
                 self.run.require_new_repository(&self.node).await?;
             }
+            if parent.is_some() {
+                return Err(Failure::Interrupted(format!(
+                    "restic backup has failed, perhaps for want of its parent: {}",
+                    exit.cause()
+                )));
+            }
             return exit.success("backup").and(Err(Failure::Refused("restic has reported no snapshot".to_owned())));
         };
         cluster.update_state(&|state| state.node = Some(self.node.clone())).await?;
         backups.iter_mut().for_each(|backup| backup.id.clone_from(&id));
         let flaw = (exit.code == INCOMPLETE).then(|| (volume::Outcome::Incomplete, exit.cause()));
-        Ok(Stored { backups, flaw, pause_milliseconds: None })
+        Ok(Stored { backups, flaw, is_of_copy, pause_milliseconds: None })
     }
 
     /// Tags the snapshot, and returns its new ID.

@@ -154,6 +154,11 @@ pub(crate) fn choose<'a>(
     now: Timestamp,
 ) -> Result<&'a Backup, NoBackup> {
     let named = || all.iter().filter(|backup| backup.claim == *claim);
+    // The claims of a group must return to one moment, even if one of them was empty then.
+    let rank = |backup: &Backup| match backup.state {
+        Outcome::Empty => all.iter().filter(|other| other.id == backup.id).map(Backup::rank).max().flatten(),
+        _ => backup.rank(),
+    };
     let best = |allowed: Option<&str>| {
         let mut usable = named().filter(|backup| allowed.is_none_or(|uid| backup.origin.namespace == uid));
         let latest = match choice {
@@ -162,11 +167,11 @@ pub(crate) fn choose<'a>(
             Choice::Newest => Timestamp::MAX,
         };
         let usable = usable.filter(|backup| backup.time <= latest && backup.rank().is_some());
-        usable.max_by_key(|backup| (backup.rank(), backup.time.duration_since(now) < SKEW_MAX))
+        usable.max_by_key(|backup| (rank(backup), backup.time.duration_since(now) < SKEW_MAX))
     };
     match (best(namespace), best(None)) {
         // An empty volume of the new namespace must not pass for the data of the old one.
-        (Some(own), Some(any)) if own.rank() >= any.rank().min(Some(1)) => Ok(own),
+        (Some(own), Some(any)) if rank(own) >= rank(any).min(Some(1)) => Ok(own),
         (_, Some(_)) => Err(NoBackup::NotGranted(claim.clone())),
         _ if named().next().is_none() => Err(NoBackup::None(claim.clone())),
         _ => Err(NoBackup::NoMatch(claim.clone())),
@@ -281,6 +286,8 @@ mod tests {
         assert_eq!(id(&all[5..6], None, Choice::Newest), Err(NoBackup::NoMatch(claim())));
         assert_eq!(id(&[], None, Choice::Newest), Err(NoBackup::None(claim())));
         assert_eq!(id(&all, Some("new"), Choice::Id("06-02".into())), Err(NoBackup::NotGranted(claim())));
+        let sibling = Backup { claim: Claim { name: "log".into(), ..claim() }, ..backup("06-05T03", Consistent) };
+        assert_eq!(id(&[&all[..], &[sibling]].concat(), None, Choice::Newest).unwrap(), "06-05T03");
         all[4].origin.namespace = "new".into();
         assert_eq!(id(&all, Some("new"), Choice::Newest), Err(NoBackup::NotGranted(claim())));
     }

@@ -69,6 +69,8 @@ pub(crate) struct Cluster {
     pub active_jobs: Mutex<BTreeSet<String>>,
     /// Held while the Secret or the state is changed.
     pub writing: tokio::sync::Mutex<()>,
+    /// Restores take no lock in the repository, so they share this one with pruning.
+    pub pruning: tokio::sync::RwLock<()>,
     classes: Arc<Informer>,
     namespaces: Arc<Informer>,
     events: Events,
@@ -110,7 +112,7 @@ impl Cluster {
             informer.synced().await;
         }
         let [claims, volumes, nodes, pods, jobs, classes, namespaces] = all;
-        let (active_jobs, writing, busy) = Default::default();
+        let (active_jobs, writing, pruning, busy) = Default::default();
         Self {
             api,
             settings,
@@ -124,6 +126,7 @@ impl Cluster {
             config_maps,
             active_jobs,
             writing,
+            pruning,
             classes,
             namespaces,
             events,

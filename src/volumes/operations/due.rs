@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::cluster::{Cluster, Outcome};
 use crate::record::{Claim, Operation, Order};
+use crate::volume::Volume;
 
 /// The schedules of claims are read again after so long.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
@@ -32,15 +33,25 @@ impl Cluster {
             return Ok(SCAN_INTERVAL);
         }
         let now = Timestamp::now();
-        // Restores take no lock, so pruning does not begin beside one.
+        // Restores would wait for the pruning.
         if open().next().is_none() && self.state().await?.is_maintenance_due(now) {
             return self.submit(&Order::Maintain { must_check: false }, None).await.map(|()| SCAN_INTERVAL);
         }
         let all = self.all_volumes();
         let free = all.iter().filter(|volume| volume.holder().is_none() && !self.is_reserved(&volume.claim));
-        match free.filter_map(|volume| Some((volume.due(&self.settings, now)?, &volume.claim))).min() {
+        // Of those that are due, namespaces take turns, so that one with many slow claims does not starve the others.
+        let mut served = HashMap::new();
+        for volume in &all {
+            let last = served.entry(&volume.claim.namespace).or_insert(None);
+            *last = volume.status().attempted.max(*last);
+        }
+        let order = |volume: &'_ Volume| {
+            let due = volume.due(&self.settings, now)?;
+            Some((due.max(now), served.get(&volume.claim.namespace).copied(), due, volume.claim.clone()))
+        };
+        match free.filter_map(order).min().map(|(_, _, due, claim)| (due, claim)) {
             Some((due, claim)) if due <= now => {
-                self.submit(&Order::Backup { claims: vec![claim.clone()], may_init: false }, None).await?;
+                self.submit(&Order::Backup { claims: vec![claim], may_init: false }, None).await?;
                 Ok(SCAN_INTERVAL)
             }
             next => {

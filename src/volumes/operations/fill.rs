@@ -6,7 +6,7 @@ use coracle_apimachinery::quantity::{self, Notation, Quantity};
 use coracle_apimachinery::volume::{BACKUP_SOURCE, FORMER_COPIES, backup_source};
 use coracle_controller_runtime::EventType;
 use coracle_controllers::local_path::{NAME, SELECTED_NODE, Site, requested_size, volume_name};
-use coracle_volume_types::Blank;
+use coracle_volume_types::{ASIDE_PREFIX, Action, Blank};
 use futures::FutureExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
@@ -18,7 +18,7 @@ use crate::former::encode;
 use crate::record::{Choice, Claim, Restore, Source};
 use crate::restore::describe;
 use crate::run::Run;
-use crate::switch::{Content, Target, aside_name};
+use crate::switch::{Content, Target};
 use crate::volume::{FormerCopy, annotation, place};
 
 /// On such a claim: a time in RFC 3339, or the ID of a backup.
@@ -98,17 +98,53 @@ impl Run {
                 Failure::Refused(why) => Failure::Claim(why),
                 other => other,
             })?;
-        let (name, path) = (volume_name(&request), cluster.inspect(&node, place(&site)).await?.path);
-        let mut volume = site.volume(&request, &class, &cluster.node(&node)?, &path, None)?;
-        cluster.require_own_folder(&name, &node, &path)?;
-        let backup = match self.choose(&self.backups_of(&node, &source).await?, &source, &choice).await {
+        let (name, found) = (volume_name(&request), cluster.inspect(&node, place(&site)).await?);
+        let mut volume = site.volume(&request, &class, &cluster.node(&node)?, &found.path, None)?;
+        cluster.require_own_folder(&name, &node, &found.path)?;
+        // A `pathPattern` can lead to the data of an earlier claim, which every attempt sets aside under the same name.
+        let (aside, base, since) = (format!("{ASIDE_PREFIX}{name}"), site.base.clone(), Timestamp::now());
+        let earlier =
+            FormerCopy { node: node.clone(), base, aside, folder: None, since, expires: None, exchange: None };
+        let has_earlier = async || Outcome::Ok(cluster.inspect(&node, earlier.place(&earlier.aside)).await?.exists);
+        // Only complete data gets the name. After a restore of the cluster's state, it may be newer than any backup.
+        let (kind, what) = match found.exists && (site.folder.contains(&name) || has_earlier().await?) {
+            true => (EventType::Normal, "the data that its node already had".to_owned()),
+            false => {
+                let target = Target { site, path: found.path, is_in_place: false };
+                Box::pin(self.obtain(&request, &source, &choice, &target, &earlier.aside)).await?
+            }
+        };
+        if has_earlier().await? {
+            volume["metadata"]["annotations"][FORMER_COPIES] = encode(std::slice::from_ref(&earlier));
+        }
+        // Also for a claim that is gone by now, since only a volume's deletion removes the folder.
+        unless_existing(cluster.api.create(&PERSISTENT_VOLUMES, "", &volume).await)?;
+        cluster.event(claim, kind, "Restored", format!("The volume has {what}"));
+        self.result(format!("{claim} on node {node} has {what}"));
+        Ok(())
+    }
+
+    /// Puts the data in its place, and describes it.
+    async fn obtain(
+        &self,
+        request: &PersistentVolumeClaim,
+        source: &Claim,
+        choice: &Choice,
+        target: &Target,
+        aside: &str,
+    ) -> Outcome<(EventType, String)> {
+        let (cluster, Target { site, path, .. }) = (&self.cluster, target);
+        let (claim, node) =
+            (&Claim { name: request.metadata.name.clone().unwrap_or_default(), ..source.clone() }, &site.node);
+        let all = self.backups_of(node, source).await?;
+        let backup = match self.choose(all.as_deref().unwrap_or_default(), source, choice).await {
             // The first deployment of a manifest that later restores itself.
-            Err(Failure::NoBackup(NoBackup::None(_))) if source == *claim && choice == Choice::Newest => None,
+            Err(Failure::NoBackup(NoBackup::None(_))) if source == claim && *choice == Choice::Newest => None,
             chosen => Some(chosen?),
         };
-        let quota = requested_size(&request).map_or(0, |size| u64::try_from(quantity::value(size)).unwrap_or(0));
-        let blank = Blank { place: place(&site), quota, needed: backup.as_ref().map_or(0, |backup| backup.bytes) };
-        let workspace = self.open(&node, vec![blank]).await?;
+        let quota = requested_size(request).map_or(0, |size| u64::try_from(quantity::value(size)).unwrap_or(0));
+        let blank = Blank { place: place(site), quota, needed: backup.as_ref().map_or(0, |backup| backup.bytes) };
+        let workspace = self.open(node, vec![blank]).await?;
         let announce = async {
             loop {
                 let message = format!("Restoring a backup of {} on node {node}", source.name);
@@ -121,30 +157,20 @@ impl Run {
             downloaded = Box::pin(self.download(&workspace, backup.as_ref())) => downloaded?,
             never = announce => never,
         }
-        cluster.require_own_folder(&name, &node, &path)?;
-        let (target, aside) = (Target { site, path, is_in_place: false }, aside_name(&name));
-        // A `pathPattern` can lead to the data of an earlier claim. Otherwise it is an earlier attempt's.
-        if self.put(&target, &Content::Prepared { workspace, is_same: false }, &aside).await? {
-            let (since, is_own) = (Timestamp::now(), target.site.folder.contains(&name));
-            let copy = FormerCopy {
-                node,
-                base: target.site.base,
-                aside,
-                folder: None,
-                since,
-                expires: is_own.then_some(since),
-            };
-            volume["metadata"]["annotations"][FORMER_COPIES] = encode(&[copy]);
-        }
-        // Also for a claim that is gone by now, since only a volume's deletion removes the folder.
-        unless_existing(cluster.api.create(&PERSISTENT_VOLUMES, "", &volume).await)?;
-        let what = backup
-            .as_ref()
-            .map_or("an empty directory, because the repository has no backup of it".to_owned(), describe);
-        cluster.event(claim, EventType::Normal, "Restored", format!("The volume has {what}"));
-        self.result(format!("{claim} on node {} has {what}", target.site.node));
+        cluster.require_own_folder("", node, path)?;
+        cluster.call(node, "", Action::SetAside { place: place(site), aside: aside.to_owned() }).await?;
+        self.put(target, &Content::Prepared { workspace, is_same: false }, &format!("{aside}-late")).await?;
         self.add_backups(backup.as_slice());
-        Ok(())
+        Ok(match (backup, all) {
+            (Some(backup), _) => (EventType::Normal, describe(&backup)),
+            (None, Some(_)) => {
+                (EventType::Normal, "an empty directory, because the repository has no backup of it".to_owned())
+            }
+            (None, None) => {
+                let what = "an empty directory, because no repository exists yet; if one should, check the setting volume-backup";
+                (EventType::Warning, what.to_owned())
+            }
+        })
     }
 
     /// Creates a claim from a backup of another, which need not exist any more.
@@ -181,7 +207,7 @@ impl Run {
                 .await?
                 .ok_or_else(|| Failure::Refused("no node can take the volume".to_owned()))?,
         };
-        let backup = self.choose(&self.backups_of(&node, source).await?, source, choice).await?;
+        let backup = self.choose(&self.backups_of(&node, source).await?.unwrap_or_default(), source, choice).await?;
         let size = Quantity::from_int(i64::try_from(backup.capacity.max(1)).unwrap_or(i64::MAX), Notation::Binary);
         let modes = cluster.request(source).ok().and_then(|original| original.spec?.access_modes);
         let wanted = json!({

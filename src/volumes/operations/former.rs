@@ -3,8 +3,8 @@
 //! A folder is recorded before it can come to exist, and its record is removed after it. Nothing is set aside or expires unless the
 //! volume's own folder is seen to exist: after a restore of the cluster's state, a former copy may be the only one.
 
-use coracle_apimachinery::client::Key;
 use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
+use coracle_apimachinery::client::{Key, PatchKind};
 use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
 use coracle_controllers::local_path::Site;
 use coracle_volume_types::{Action, LEASE};
@@ -23,36 +23,45 @@ pub(crate) fn encode(copies: &[FormerCopy]) -> Value {
     if copies.is_empty() { Value::Null } else { json!(copies).to_string().into() }
 }
 
+fn owner(volume: &PersistentVolume) -> Claim {
+    let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+    Claim { namespace: owner.namespace.unwrap_or_default(), name: owner.name.unwrap_or_default() }
+}
+
 impl Cluster {
+    /// Ends the holds of operations that are over.
+    pub async fn end_left_holds(&self) -> Outcome {
+        let held: Vec<_> = self.volumes.read().iter().filter(|volume| volume.mentions(HELD_BY)).cloned().collect();
+        for object in held {
+            let volume: PersistentVolume = object.decode()?;
+            let Some(holder) = annotation(&volume.metadata.annotations, HELD_BY) else { continue };
+            let exists = self.config_maps.get(&Key::new(NAMESPACE, holder)).is_some();
+            let operation = if exists { self.config_map(holder).await?.as_ref().and_then(Operation::of) } else { None };
+            // A cancelled operation still has its claims while it ends its switches.
+            if operation.is_none_or(|it| it.is_finished() && !it.status.is_holding)
+                && !self.is_reserved(&owner(&volume))
+            {
+                let metadata =
+                    json!({"resourceVersion": volume.metadata.resource_version, "annotations": {HELD_BY: null}});
+                self.api
+                    .patch(&PERSISTENT_VOLUMES, &object.key, "", PatchKind::Merge, &json!({"metadata": metadata}))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
     /// One round over the volumes that no operation works on.
     pub async fn tidy_all(&self) {
-        let is_marked = |volume: &&std::sync::Arc<coracle_apimachinery::client::Object>| {
-            volume.mentions(FORMER_COPIES) || volume.mentions(HELD_BY)
-        };
-        let all: Vec<_> = self.volumes.read().iter().filter(is_marked).cloned().collect();
+        let all: Vec<_> = self.volumes.read().iter().filter(|volume| volume.mentions(FORMER_COPIES)).cloned().collect();
         for object in all {
-            let owner =
-                object.decode::<PersistentVolume>().ok().and_then(|volume| volume.spec?.claim_ref).unwrap_or_default();
-            let claim = Claim { namespace: owner.namespace.unwrap_or_default(), name: owner.name.unwrap_or_default() };
-            let Ok(_reservation) = self.reserve(&[claim], "the removal of former copies") else { continue };
-            if let Err(error) = self.tidy_unless_held(object.key.name()).await {
+            let Some(volume) = self.volumes.get(&object.key).filter(|now| !now.mentions(HELD_BY)) else { continue };
+            let Ok(volume) = volume.decode::<PersistentVolume>() else { continue };
+            let Ok(_reservation) = self.reserve(&[owner(&volume)], "the removal of former copies") else { continue };
+            if let Err(error) = self.tidy(object.key.name(), false).await {
                 tracing::debug!(%error, volume = object.key.name(), "failed to process the former copies of a volume");
             }
         }
-    }
-
-    async fn tidy_unless_held(&self, name: &str) -> Outcome {
-        let volume: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &Key::new("", name)).await?;
-        if let Some(holder) = annotation(&volume.metadata.annotations, HELD_BY) {
-            let exists = self.config_maps.get(&Key::new(NAMESPACE, holder)).is_some();
-            if exists
-                && self.config_map(holder).await?.as_ref().and_then(Operation::of).is_some_and(|it| !it.is_finished())
-            {
-                return Ok(());
-            }
-            self.annotate(&volume, json!({HELD_BY: null})).await?;
-        }
-        self.tidy(name, false).await.map(drop)
     }
 
     /// Sets aside and removes what is due, or with `releases_all` everything. Returns the copies that are left, and the first failure.
@@ -63,7 +72,10 @@ impl Cluster {
         let is_deleted = is_released && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
         let is_due =
             |copy: &FormerCopy| releases_all || is_deleted || copy.expires.is_some_and(|time| time <= Timestamp::now());
-        let Some(site) = Site::of(&volume).filter(|_| before.iter().any(|copy| copy.folder.is_some() || is_due(copy)))
+        // After an interrupted exchange, any of them may not exist.
+        let is_doubtful = before.iter().any(|copy| copy.exchange.is_some());
+        let Some(site) = Site::of(&volume)
+            .filter(|_| is_doubtful || before.iter().any(|copy| copy.folder.is_some() || is_due(copy)))
         else {
             return Ok((before, None));
         };
@@ -87,6 +99,10 @@ impl Cluster {
                 // It is out of reach, and left to its machine.
                 Err(_) if releases_all || is_deleted => {}
                 _ => match self.advance(name, copy, node, own, is_due(copy)).await {
+                    Ok(Some(copy)) if is_doubtful => match self.inspect(node, copy.place(&copy.aside)).await {
+                        Ok(found) => left.extend(found.exists.then_some(FormerCopy { exchange: None, ..copy })),
+                        Err(_) => left.push(copy),
+                    },
                     Ok(copy) => left.extend(copy),
                     Err(error) => {
                         left.push(copy.clone());

@@ -11,12 +11,12 @@ use crate::volume::annotation;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of all hooks of one backup, since other backups wait for it.
-const TIMEOUTS_MAX: u64 = 4 * 3600;
+const TIMEOUTS_MAX: u64 = 2 * 3600;
 const COMMAND_MAX: usize = 16 << 10;
 
-/// The hooks of the running ones of the pods.
-pub(crate) fn of<'a>(pods: impl Iterator<Item = &'a Pod>) -> Outcome<Hooks> {
-    let mut hooks = Hooks::default();
+/// The hooks of the running ones of the pods, and warnings about those that are left out.
+pub(crate) fn of<'a>(pods: impl Iterator<Item = &'a Pod>) -> Outcome<(Hooks, Vec<String>)> {
+    let (mut hooks, mut warnings) = (Hooks::default(), Vec::new());
     for pod in pods.filter(|pod| pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"))) {
         // Without a phase, it is the spelling of Velero's first releases.
         hooks.before.extend(hook(pod, "pre.")?.map_or_else(|| hook(pod, ""), |found| Ok(Some(found)))?);
@@ -24,9 +24,13 @@ pub(crate) fn of<'a>(pods: impl Iterator<Item = &'a Pod>) -> Outcome<Hooks> {
     }
     for all in [&mut hooks.before, &mut hooks.after] {
         // It would freeze the node's own disk, and the copy needs none.
-        all.retain(|hook| {
-            !hook.command.iter().flat_map(|part| part.split([' ', '/', ';', '&', '\n'])).any(|word| word == "fsfreeze")
-        });
+        let freezes = |hook: &mut Hook| {
+            hook.command.iter().flat_map(|part| part.split([' ', '/', ';', '&', '\n'])).any(|word| word == "fsfreeze")
+        };
+        warnings.extend(
+            all.extract_if(.., freezes)
+                .map(|hook| format!("a hook of pod {} is left out, because it runs fsfreeze", hook.pod)),
+        );
     }
     if hooks.before.iter().chain(&hooks.after).map(|hook| hook.timeout_seconds.min(TIMEOUTS_MAX + 1)).sum::<u64>()
         > TIMEOUTS_MAX
@@ -36,7 +40,7 @@ pub(crate) fn of<'a>(pods: impl Iterator<Item = &'a Pod>) -> Outcome<Hooks> {
             TIMEOUTS_MAX / 3600
         )));
     }
-    Ok(hooks)
+    Ok((hooks, warnings))
 }
 
 fn hook(pod: &Pod, phase: &str) -> Outcome<Option<Hook>> {
@@ -77,7 +81,7 @@ mod tests {
         let pod = json!({
             "metadata": {"name": "db", "annotations": all}, "spec": {"containers": [{"name": "first"}]}, "status": {"phase": "Running"},
         });
-        of([serde_json::from_value(pod).unwrap()].iter())
+        of([serde_json::from_value(pod).unwrap()].iter()).map(|(hooks, _)| hooks)
     }
 
     #[test]
@@ -104,6 +108,6 @@ mod tests {
             let error = parse(&[("pre./command", "x"), (&format!("pre./{field}"), value)]).unwrap_err().to_string();
             assert!(error.starts_with(&format!("pre.hook.backup.velero.io/{field} of pod db")), "{error}");
         }
-        assert!(parse(&[("pre./command", "x"), ("pre./timeout", "5h")]).unwrap_err().to_string().contains("4 hours"));
+        assert!(parse(&[("pre./command", "x"), ("pre./timeout", "5h")]).unwrap_err().to_string().contains("2 hours"));
     }
 }

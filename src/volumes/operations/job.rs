@@ -15,7 +15,7 @@ pub(crate) const TARGET: &str = "/target";
 const REPOSITORY: &str = "/repository";
 const USER: &str = "coracle.io/passwd";
 /// An upload that reaches it is continued by the next one.
-const DEADLINE_SECONDS: u64 = 72 * 3600;
+pub(crate) const DEADLINE: jiff::SignedDuration = jiff::SignedDuration::from_hours(48);
 /// To read, and to recreate, all that a volume can hold. Attributes in `trusted.` need the last.
 const READING: [&str; 2] = ["DAC_OVERRIDE", "SYS_ADMIN"];
 const WRITING: [&str; 7] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN"];
@@ -59,6 +59,10 @@ impl Command {
             arguments: arguments.iter().map(|text| (*text).to_owned()).collect(),
             ..Self::default()
         }
+    }
+
+    pub fn verb(&self) -> &str {
+        self.arguments.first().map_or("", String::as_str)
     }
 
     pub fn writing(node: &str, arguments: &[&str]) -> Self {
@@ -109,7 +113,7 @@ impl Template<'_> {
         let pod = json!({
             "nodeName": command.node, "hostNetwork": true, "dnsPolicy": "Default", "restartPolicy": "Never",
             "automountServiceAccountToken": false, "enableServiceLinks": false, "tolerations": [{"operator": "Exists"}],
-            "activeDeadlineSeconds": DEADLINE_SECONDS, "terminationGracePeriodSeconds": 10,
+            "activeDeadlineSeconds": DEADLINE.as_secs(), "terminationGracePeriodSeconds": 10,
             "containers": [container], "volumes": volumes,
         });
         let (operation, uid) = self.operation;

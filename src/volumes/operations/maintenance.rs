@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use coracle_apimachinery::clock;
+use coracle_apimachinery::ordering::Gather;
 use futures::FutureExt;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-use crate::catalog;
+use crate::catalog::{self, Backup};
 use crate::cluster::{Failure, Outcome};
 use crate::job::Command;
 use crate::record::State;
@@ -67,13 +68,11 @@ impl Run {
             return Ok(());
         }
         self.progress("Applying the retention".to_owned());
-        let (own, mut namespaces, mut expired) = (cluster.namespace_uid("kube-system")?, BTreeSet::new(), Vec::new());
-        namespaces.extend(self.list(&node, None).await?.into_iter().flatten().map(|backup| backup.claim.namespace));
-        for namespace in &namespaces {
-            let all = self.list(&node, Some(namespace)).await?.unwrap_or_default();
-            let exists = |uid: &str| cluster.claims.read().namespace(namespace).any(|claim| *claim.uid == *uid);
-            expired.extend(catalog::expired(&all, &own, cluster.settings.retention, &exists, now, &TimeZone::system()));
-        }
+        let (own, (all, failure)) = (cluster.namespace_uid("kube-system")?, self.list_all(&node).await?);
+        let existing: BTreeSet<_> = cluster.claims.read().iter().map(|claim| claim.uid.clone()).gather();
+        let exists = |uid: &str| existing.contains(uid);
+        let expired = catalog::expired(&all, &own, cluster.settings.retention, &exists, now, &TimeZone::system());
+        let _exclusive = cluster.pruning.write().await;
         for ids in expired.chunks(FORGET_MAX) {
             let mut forget = Command::writing(&node, &["forget"]);
             forget.arguments.extend_from_slice(ids);
@@ -82,6 +81,23 @@ impl Run {
         self.progress("Pruning the repository".to_owned());
         self.restic(Command::writing(&node, &["prune"]), false).await?.success("prune")?;
         self.result(format!("Expired backups removed: {}", expired.len()));
-        Ok(())
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// A list that is too long for a log is read by namespace. Also returns the failure of one, which must not stop the others.
+    async fn list_all(&self, node: &str) -> Outcome<(Vec<Backup>, Option<Failure>)> {
+        match self.list(node, &[]).await {
+            Err(Failure::Refused(_)) => {}
+            all => return Ok((all?.unwrap_or_default(), None)),
+        }
+        let newest = self.list(node, &["--latest=1".to_owned()]).await?.into_iter().flatten();
+        let (mut all, mut failure) = (Vec::new(), None);
+        for namespace in newest.map(|backup| backup.claim.namespace).gather::<BTreeSet<_>>() {
+            match self.list(node, &[format!("--host={namespace}")]).await {
+                Ok(own) => all.extend(own.into_iter().flatten()),
+                Err(error) => failure = Some(error),
+            }
+        }
+        Ok((all, failure))
     }
 }

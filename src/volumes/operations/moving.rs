@@ -60,13 +60,13 @@ impl Run {
         let attempt = || {
             async move {
                 // The pods use the source again while the next attempt copies.
-                self.end_holds(claims).await?;
+                self.end_holds().await?;
                 self.move_once(claims, to, force).await
             }
             .boxed()
         };
         let result = self.attempts(&attempt).await;
-        self.end_holds(claims).await?;
+        self.end_holds().await?;
         for volume in claims.iter().filter_map(|claim| self.cluster.volume(claim).ok()) {
             // Also done later.
             let _ = self.cluster.tidy(volume.name(), false).await;
@@ -78,13 +78,7 @@ impl Run {
         let cluster = &self.cluster;
         let mut volumes = claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
         let users = cluster.users(claims);
-        // The rest of a group follows those that an interrupted attempt has switched.
-        let mut switched =
-            users.iter().flat_map(|user| coracle_apimachinery::volume::claim_names(&user.pod)).filter_map(|name| {
-                let volume = cluster.volume(&Claim { namespace: claims.first()?.namespace.clone(), name }).ok()?;
-                self.has_switched(&volume).then_some(volume.site.node)
-            });
-        let node = match to.map(str::to_owned).or_else(|| switched.next()) {
+        let node = match to.map(str::to_owned).or_else(|| self.followed_node(&users)) {
             Some(node) => node,
             None => {
                 let chosen = cluster.choose_node(&users, &volumes.first().ok_or_else(unexpected)?.site.node).await?;
@@ -105,7 +99,14 @@ impl Run {
         }
         let mut all = Vec::new();
         for volume in volumes {
-            all.push(self.begin(volume, &node).await?);
+            // After a restore of the cluster's state, it may have moved there already.
+            let is_missing = cluster.inspect(&volume.site.node, volume.place()).await.is_ok_and(|found| !found.exists);
+            if !(is_missing && Box::pin(self.follow_move(&volume.claim, std::slice::from_ref(&node), true)).await?) {
+                all.push(self.begin(volume, &node).await?);
+            }
+        }
+        if all.is_empty() {
+            return Ok(());
         }
         self.copy_ahead(&all, !users.is_empty()).await?;
         self.progress(format!("Stopping the pods of {}", listed(claims)));

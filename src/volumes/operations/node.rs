@@ -29,6 +29,7 @@ pub(crate) struct Workspace {
 pub(crate) struct Found {
     pub path: String,
     pub exists: bool,
+    pub inode: Option<u64>,
 }
 
 impl Cluster {
@@ -101,7 +102,7 @@ pub(crate) fn probe() -> Place {
 
 pub(crate) fn found(reply: Reply) -> Outcome<Found> {
     match reply {
-        Reply::Found { path, exists } => Ok(Found { path, exists }),
+        Reply::Found { path, inode } => Ok(Found { path, exists: inode.is_some(), inode }),
         _ => Err(unexpected()),
     }
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::client::resource::PODS;
+use coracle_apimachinery::client::resource::{JOBS, PODS, REPLICA_SETS, STATEFUL_SETS};
 use coracle_apimachinery::client::{Key, Object};
 use coracle_apimachinery::selector::{Labels, node};
 use coracle_apimachinery::taint;
 use coracle_apimachinery::volume::claim_names;
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Failure, Outcome};
@@ -81,6 +81,9 @@ impl Cluster {
         }
         Ok(users.iter().find_map(|User { object, pod }| {
             let (spec, key) = (pod.spec.as_ref()?, &object.key);
+            if self.pinned_node(object).is_some_and(|pinned| pinned != name) {
+                return Some(format!("the template of pod {key} names another node than {name}"));
+            }
             if !node::admits_node(spec, name, &labels) {
                 return Some(format!("the node selector or affinity of pod {key} excludes node {name}"));
             }
@@ -89,6 +92,15 @@ impl Cluster {
             let taint = taint::find_untolerated(taints, tolerations, &["NoSchedule", "NoExecute"])?;
             Some(format!("pod {key} does not tolerate the taint {} of node {name}", taint.key))
         }))
+    }
+
+    /// The `nodeName` in the template of the pod's controller.
+    fn pinned_node(&self, pod: &Object) -> Option<String> {
+        let owner = pod.controller()?;
+        let kind = [&REPLICA_SETS, &STATEFUL_SETS, &JOBS].into_iter().find(|kind| kind.kind == owner.kind)?;
+        let found: Value =
+            self.api.informers().of(kind).get(&Key::new(pod.key.namespace(), &owner.name))?.decode().ok()?;
+        found.pointer("/spec/template/spec/nodeName")?.as_str().map(str::to_owned)
     }
 
     /// Of the nodes that respond and admit the pods, that with the fewest volumes.
@@ -114,10 +126,14 @@ impl Cluster {
         lost: Option<&str>,
         is_spared: &(dyn Fn(&User) -> bool + Sync),
     ) -> Outcome {
-        let begun = Instant::now();
+        let (begun, mut first) = (Instant::now(), None);
         loop {
             let mut users = self.users(claims);
             users.retain(|user| user.object.node.is_some() && !is_spared(user));
+            // A successor whose template names the node has one at once, but cannot mount a held volume.
+            let first: &Vec<_> =
+                first.get_or_insert_with(|| users.iter().map(|user| user.object.uid.clone()).collect());
+            users.retain(|user| first.contains(&user.object.uid));
             let Some(waiting) = users.first().map(|user| user.object.key.clone()) else { return Ok(()) };
             for User { object, pod } in &users {
                 let node = object.node.as_deref().unwrap_or_default();

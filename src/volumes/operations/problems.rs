@@ -189,6 +189,9 @@ impl Snapshot<'_> {
                                   without a backup, and then dismiss this";
                     Finding::coded("volume-recovery-failed", message, remedy).with_command(format!("coracle volume cancel {name}"))
                 }
+                _ if status.is_holding && self.volumes.iter().any(|volume| volume.holder() == Some(&name)) => {
+                    Finding::coded("volume-restore-partial", message, "correct the cause, and repeat the restore").with_severity(Severity::Critical)
+                }
                 _ => continue,
             });
         }

@@ -124,6 +124,10 @@ pub struct Status {
     /// The backups that it has made, listed or restored.
     pub backups: Vec<Backup>,
     pub finished: Option<Timestamp>,
+    /// When a leader last attended to it. One that has lain for long, as under an earlier release, must not replace newer data.
+    pub attended: Option<Timestamp>,
+    /// It has failed with only some of its claims restored, whose pods stay stopped while this record exists.
+    pub is_holding: bool,
     /// How many leaders have begun it.
     pub starts: u32,
     /// That of the cluster which first saw it. One from a snapshot must not run again.
@@ -203,7 +207,10 @@ impl Operation {
     /// `None` for another ConfigMap, and for the order of a later release.
     pub fn of(map: &ConfigMap) -> Option<Self> {
         let (name, uid) = (map.metadata.name.clone()?, map.metadata.uid.clone()?);
-        Some(Self { name, uid, order: decode(map, ORDER)?, status: decode(map, STATUS).unwrap_or_default() })
+        let attended = map.metadata.creation_timestamp.as_ref().map(|time| time.0);
+        let status = decode(map, STATUS).unwrap_or(Status { attended, ..Status::default() });
+        // Admission lets others write the first.
+        Some(Self { order: decode(map, ORDER).filter(|_| name != "kube-root-ca.crt")?, name, uid, status })
     }
 
     pub fn is_finished(&self) -> bool {

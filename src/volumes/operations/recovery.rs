@@ -1,22 +1,25 @@
 //! After a snapshot was restored: finds each volume where it is now, or restores it from its backup.
 //!
-//! A node that does not respond keeps its volumes, unless the snapshot was restored on a new machine.
+//! Only a restore on a new machine is the administrator's word to fall back to backups. Otherwise a missing volume is reported.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Key;
+use coracle_controller_runtime::ReconcileError;
 use coracle_controllers::local_path::Site;
+use coracle_volume_types::Place;
 use futures::FutureExt;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Failure, Outcome, listed};
 use crate::node::probe;
+use crate::pods::claims_of;
 use crate::record::{Choice, Claim, Restore, Source};
 use crate::run::{INTERVAL, Run};
 use crate::switch::Content;
-use crate::volume::Volume;
+use crate::volume::{FormerCopy, Volume};
 
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// On a new machine, former servers are lost unless they respond within this time.
@@ -34,11 +37,12 @@ impl Run {
     pub async fn recover(&self, is_new_machine: bool, wait: Duration) -> Outcome {
         let cluster = &self.cluster;
         let has_repository = cluster.settings.is_enabled() || cluster.stored_access().await?.is_some();
-        let census = self.census(is_new_machine, wait).await;
-        let gives_up = is_new_machine && has_repository;
-        let (mut successors, mut failures) = (BTreeMap::new(), Vec::new());
+        let (deadline, census) = (Instant::now() + wait, self.census(is_new_machine, wait).await);
+        let (gives_up, mut failures) = (is_new_machine && has_repository, Vec::new());
         for Volume { claim, .. } in cluster.all_volumes() {
-            if let Err(failure) = Box::pin(self.recover_one(&claim, &census, gives_up, &mut successors)).await {
+            let result = Box::pin(self.recover_one(&claim, &census, gives_up, deadline)).await;
+            self.end_holds().await?;
+            if let Err(failure) = result {
                 self.result(format!("{claim} has no data: {failure}"));
                 failures.push(claim);
             }
@@ -86,14 +90,8 @@ impl Run {
         }
     }
 
-    /// `successors`: the node that gets the volumes of each lost one, so that those of one pod stay together.
-    async fn recover_one(
-        &self,
-        claim: &Claim,
-        census: &Census,
-        gives_up: bool,
-        successors: &mut BTreeMap<String, String>,
-    ) -> Outcome {
+    /// Without `gives_up`, a missing volume is sought until the `deadline`, since it may be on a node that the snapshot lacks.
+    async fn recover_one(&self, claim: &Claim, census: &Census, gives_up: bool, deadline: Instant) -> Outcome {
         let (cluster, volume) = (&self.cluster, self.cluster.volume(claim)?);
         let own = if volume.site.is_shared {
             cluster.any_node(&[&volume.site.node]).await?
@@ -107,21 +105,45 @@ impl Run {
             Err(failure) if census.present.contains(&own) => return Err(failure),
             Err(_) => false,
         };
-        if self.has_switched(&volume) || self.attempts(&|| self.follow_move(claim, &census.present).boxed()).await? {
-            return Ok(());
-        }
-        let node = match successors.get(&own) {
-            _ if is_present => own.clone(),
-            _ if !gives_up => {
+        let seek = || {
+            async move {
+                let _reservation = self.reserve(std::slice::from_ref(claim)).await;
+                let mut nodes = cluster.node_names();
+                nodes.retain(|node| !census.absent.contains(node));
+                self.follow_move(claim, &nodes, false).await
+            }
+            .boxed()
+        };
+        while !self.has_switched(&cluster.volume(claim)?) && !self.attempts(&seek).await? {
+            if gives_up {
+                return self.restore_lost(claim, is_present.then_some(own)).await;
+            }
+            if !is_present {
                 self.result(format!("{claim} stays on node {own}, which does not respond"));
-                return Ok(());
+                break;
             }
-            Some(node) => node.clone(),
-            None => {
-                let chosen = cluster.choose_node(&cluster.users(std::slice::from_ref(claim)), &own).await?;
-                let node = if let Some(node) = chosen { node } else { cluster.any_node(&[]).await? };
-                successors.entry(own).or_insert(node).clone()
+            if Instant::now() >= deadline {
+                return Err(Failure::Refused(format!(
+                    "node {own} lacks its directory; if it was moved since, run `coracle volume move {claim} --to NODE`, and else \
+                     `coracle volume restore {claim}`"
+                )));
             }
+            self.progress(format!("Waiting for a node that has {claim}"));
+            sleep(INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// On its `own` node, or where the other volumes of its pods are or can be.
+    async fn restore_lost(&self, claim: &Claim, own: Option<String>) -> Outcome {
+        let cluster = &self.cluster;
+        let users = cluster.users(&claims_of(&cluster.group(claim, &|_| true)?));
+        let node = match own.or_else(|| self.followed_node(&users)) {
+            Some(node) => node,
+            None => match cluster.choose_node(&users, "").await? {
+                Some(node) => node,
+                None => cluster.any_node(&[]).await?,
+            },
         };
         let source = Source::Backup(Choice::Newest);
         self.restore(
@@ -131,30 +153,36 @@ impl Run {
         .await
     }
 
-    /// Finds a volume that was moved after the snapshot. Only a folder with the uid in its name cannot be another's.
-    async fn follow_move(&self, claim: &Claim, nodes: &[String]) -> Outcome<bool> {
+    /// Finds a volume that was moved after the snapshot; the caller has reserved it. Unless an administrator `has_named` the node,
+    /// only a folder counts that has the uid in its name and was not outdated already.
+    pub async fn follow_move(&self, claim: &Claim, nodes: &[String], has_named: bool) -> Outcome<bool> {
         let (cluster, claims) = (&self.cluster, std::slice::from_ref(claim));
-        let _reservation = self.reserve(claims).await;
         let volume = cluster.volume(claim)?;
-        if volume.site.is_shared || !volume.site.folder.contains(volume.name()) {
+        if volume.site.is_shared || !(has_named || volume.site.folder.contains(volume.name())) {
             return Ok(false);
         }
         let mut found = Vec::new();
         for node in nodes {
-            // A copy that waited to be set aside was outdated already.
-            let is_outdated = volume
-                .former_copies()
-                .iter()
-                .any(|copy| copy.node == *node && copy.folder.is_some() && copy.expires != Some(copy.since));
-            let Ok(Site { base, .. }) =
-                Site::new(&cluster.api, &volume.request, &cluster.class(&volume.request), node).await
-            else {
-                continue;
+            let base = match Site::new(&cluster.api, &volume.request, &cluster.class(&volume.request), node).await {
+                Err(ReconcileError::NotYet(_)) => continue,
+                site => site?.base,
             };
-            let place = coracle_volume_types::Place { base: base.clone(), folder: volume.site.folder.clone() };
-            if !is_outdated && cluster.inspect(node, place).await.is_ok_and(|found| found.exists) {
-                found.push((node, base));
+            match cluster.inspect(node, Place { base: base.clone(), folder: volume.site.folder.clone() }).await {
+                Err(Failure::OldNode(_)) => {}
+                inspected => found.extend(inspected?.exists.then_some((node, base))),
             }
+        }
+        let is_outdated = |copy: &FormerCopy| {
+            copy.folder.is_some()
+                && copy.expires != Some(copy.since)
+                && found.iter().any(|(node, _)| **node == copy.node)
+        };
+        if let Some(FormerCopy { node, .. }) =
+            volume.former_copies().into_iter().find(|copy| is_outdated(copy) && !has_named)
+        {
+            return Err(Failure::Refused(format!(
+                "node {node} has a copy that may be outdated; `coracle volume restore {claim} --undo` uses it"
+            )));
         }
         let (node, base) = match &found[..] {
             [] => return Ok(false),
@@ -168,11 +196,9 @@ impl Run {
         };
         let (target, old) = (self.target(&volume, node, Some(base)).await?, &volume.site.node);
         self.hold(claims).await?;
+        let is_lost = !cluster.responds(old).await;
+        cluster.stop(claims, is_lost.then_some(old), &|user| user.object.node.as_deref() == Some(node)).await?;
         Box::pin(self.switch(&volume, &target, &Content::Found)).await?;
-        cluster
-            .stop(claims, (!nodes.contains(old)).then_some(old), &|user| user.object.node.as_deref() == Some(node))
-            .await?;
-        self.end_holds(claims).await?;
         self.result(format!("{claim} was found on node {node}"));
         Ok(true)
     }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::{self, Backup, OURS};
 use crate::cluster::{Cluster, Failure, Outcome};
-use crate::job::{CREDENTIALS, Command, JOB_LABEL, Template};
+use crate::job::{CREDENTIALS, Command, DEADLINE, JOB_LABEL, Template};
 use crate::node::bounded;
 use crate::record::NAMESPACE;
 use crate::repository::{Access, PASSWORD};
@@ -105,10 +105,11 @@ impl Exit {
 
 impl Lock {
     /// No Job of this cluster that takes locks runs beside the caller, unless one was abandoned. A backup that still runs then
-    /// is harmed only by pruning, which waits for it.
-    fn is_stale(&self, user: &str, abandoned: Option<Timestamp>, now: Timestamp) -> bool {
-        let may_run = self.exclusive && abandoned.is_some_and(|time| now.duration_since(time) < LOCK_STALE);
-        now.duration_since(self.time) > LOCK_STALE || (self.username == user && !may_run)
+    /// is harmed only by pruning.
+    fn is_stale(&self, user: &str, is_for_pruning: bool, abandoned: Option<Timestamp>, now: Timestamp) -> bool {
+        let may_harm =
+            (self.exclusive || is_for_pruning) && abandoned.is_some_and(|time| now.duration_since(time) < DEADLINE);
+        now.duration_since(self.time) > LOCK_STALE || (self.username == user && !may_harm)
     }
 }
 
@@ -159,19 +160,27 @@ impl Run {
         }
     }
 
-    /// The backups in a namespace, or the newest of each claim in all; `None` if there is no repository yet.
-    pub async fn list(&self, node: &str, namespace: Option<&str>) -> Outcome<Option<Vec<Backup>>> {
-        let filter = namespace.map_or("--latest=1".to_owned(), |namespace| format!("--host={namespace}"));
-        let exit = self.restic(Command::new(node, &["snapshots", &format!("--tag={OURS}"), &filter]), false).await?;
+    /// The backups that restic's `filters` select; `None` if there is no repository yet.
+    pub async fn list(&self, node: &str, filters: &[String]) -> Outcome<Option<Vec<Backup>>> {
+        let mut command = Command::new(node, &["snapshots", &format!("--tag={OURS}")]);
+        command.arguments.extend_from_slice(filters);
+        let unreadable = |exit: &Exit| exit.log.lines().find(|line| line.starts_with("Ignoring")).map(bounded);
+        let mut exit = self.restic(command.clone(), false).await?;
+        // A snapshot may just have been replaced by its tagged one.
+        if unreadable(&exit).is_some() {
+            exit = self.restic(command, false).await?;
+        }
         if exit.is_without_repository() {
             return self.require_new_repository(node).await.map(|()| None);
         }
         let exit = exit.success("snapshots")?;
+        if let Some(warning) = unreadable(&exit) {
+            self.result(format!("A damaged snapshot is left out: {warning}"));
+        }
         let listing = exit.log.lines().find(|line| line.starts_with('['));
-        // A snapshot that cannot be read is only a warning to restic, and may be the newest.
-        let listing = listing.filter(|_| !exit.log.lines().any(|line| line.starts_with("Ignoring")));
-        let unreadable = || Failure::Refused(format!("restic's list of snapshots is incomplete: {}", exit.cause()));
-        listing.and_then(|listing| catalog::parse(listing).ok()).map(Some).ok_or_else(unreadable)
+        let too_long =
+            || Failure::Refused("restic's list of snapshots is too long; remove some with `restic forget`".to_owned());
+        listing.and_then(|listing| catalog::parse(listing).ok()).map(Some).ok_or_else(too_long)
     }
 
     /// A repository that the cluster has written to must not pass for a new one: its share may be unmounted.
@@ -215,7 +224,9 @@ impl Run {
                 .find('{')
                 .and_then(|at| coracle_apimachinery::json::from_slice::<Lock>(&shown.log.as_bytes()[at..]).ok());
             match lock {
-                Some(lock) if lock.is_stale(&self.user(), abandoned, Timestamp::now()) => continue,
+                Some(lock) if lock.is_stale(&self.user(), blocked.verb() == "prune", abandoned, Timestamp::now()) => {
+                    continue;
+                }
                 Some(lock) => self
                     .detail(&bounded(&format!("the repository is locked by {} on {}", lock.username, lock.hostname))),
                 // Its holder has replaced it.
@@ -235,8 +246,7 @@ impl Run {
     async fn execute(&self, access: &Access, command: &Command) -> Outcome<Exit> {
         let (cluster, user) = (&*self.cluster, self.user());
         cluster.end_left_jobs().await?;
-        let verb = command.arguments.first().map_or("", String::as_str);
-        let name = format!("{verb}-{}-{}", self.uid.get(..8).unwrap_or_default(), self.serial());
+        let name = format!("{}-{}-{}", command.verb(), self.uid.get(..8).unwrap_or_default(), self.serial());
         let template =
             Template { access, settings: &cluster.settings, operation: (&self.name, &self.uid), user: &user };
         cluster.active_jobs.lock().insert(name.clone());
@@ -266,6 +276,9 @@ impl Run {
                 let status = pod.decode::<Pod>()?.status.unwrap_or_default();
                 let ended = status.container_statuses.into_iter().flatten().find_map(|it| it.state?.terminated);
                 return match ended.filter(|_| status.reason.is_none()) {
+                    _ if status.reason.as_deref() == Some("DeadlineExceeded") => {
+                        Err(Failure::Refused(format!("restic has not finished within {} hours", DEADLINE.as_hours())))
+                    }
                     Some(ended) if ended.reason.as_deref() == Some("OOMKilled") => Err(Failure::Refused(
                         "restic has exceeded its memory limit; raise volume-backup-memory".to_owned(),
                     )),
@@ -273,9 +286,10 @@ impl Run {
                         "restic does not start: {}",
                         bounded(&ended.message.unwrap_or_default())
                     ))),
-                    Some(ended) if (0..128).contains(&ended.exit_code) => {
-                        Ok(Exit { code: ended.exit_code, log: cluster.log(&pod.key, LOG_MAX.0).await? })
-                    }
+                    Some(ended) if (0..128).contains(&ended.exit_code) => Ok(Exit {
+                        code: ended.exit_code,
+                        log: cluster.log(&pod.key, (command.verb() != "snapshots").then_some(LOG_MAX.0)).await?,
+                    }),
                     _ => Err(interrupted(&format!(
                         "was ended: {}",
                         bounded(status.message.as_deref().unwrap_or("by a signal"))
@@ -293,7 +307,7 @@ impl Run {
                 self.check_start(seen.as_deref().unwrap_or(job), since.elapsed()).await?;
                 continue;
             };
-            let tail = Exit { code: 0, log: cluster.log(&pod.key, 1).await.unwrap_or_default() };
+            let tail = Exit { code: 0, log: cluster.log(&pod.key, Some(1)).await.unwrap_or_default() };
             if let Some(status) = tail.messages().find(|message| message.message_type == "status") {
                 has_worked = true;
                 self.detail(&format!("{:.0} %", status.percent_done * 100.0));
@@ -361,8 +375,9 @@ impl Cluster {
         Ok(())
     }
 
-    async fn log(&self, pod: &Key, lines: usize) -> Outcome<String> {
-        let path = format!("{}/log?tailLines={lines}&limitBytes={}", PODS.object(NAMESPACE, pod.name()), LOG_MAX.1);
+    async fn log(&self, pod: &Key, lines: Option<usize>) -> Outcome<String> {
+        let tail = lines.map(|lines| format!("&tailLines={lines}")).unwrap_or_default();
+        let path = format!("{}/log?limitBytes={}{tail}", PODS.object(NAMESPACE, pod.name()), LOG_MAX.1);
         match timeout(LOG_TIMEOUT, self.api.get_path(&path)).await {
             Ok(Ok(log)) => Ok(String::from_utf8_lossy(&log).into_owned()),
             _ => Err(Failure::Interrupted(format!("the log of pod {pod} cannot be read"))),
@@ -393,14 +408,17 @@ mod tests {
     #[test]
     fn only_old_locks_and_those_of_ended_jobs_are_stale() {
         let now = at("2026-01-01T12:00:00Z");
-        let is_stale = |minutes, username: &str, exclusive, abandoned| {
+        let judge = |minutes, username: &str, exclusive, is_for_pruning, abandoned| {
             let time = now - SignedDuration::from_mins(minutes);
             Lock { time, exclusive, hostname: String::new(), username: username.to_owned() }.is_stale(
                 "coracle-1",
+                is_for_pruning,
                 abandoned,
                 now,
             )
         };
+        let is_stale = |minutes, username, exclusive, abandoned| judge(minutes, username, exclusive, false, abandoned);
+        assert!(!judge(0, "coracle-1", false, true, Some(now)) && judge(0, "coracle-1", false, true, None));
         assert!(!is_stale(29, "root", false, None) && is_stale(31, "root", true, Some(now)));
         assert!(is_stale(0, "coracle-1", true, None) && is_stale(0, "coracle-1", false, Some(now)));
         assert!(!is_stale(0, "coracle-1", true, Some(now)));

@@ -31,10 +31,8 @@ impl Run {
             return Err(Failure::Refused("expected claims of one namespace".to_owned()));
         }
         let _reservation = self.reserve(&order.claims).await;
-        // The holds outlast an attempt, so that no pod writes to data that the next one replaces.
-        let result = self.attempts(&|| self.restore_once(order, is_recovery).boxed()).await;
-        self.end_holds(&order.claims).await?;
-        result
+        // The holds outlast an attempt and end with the operation, so that no pod writes to data that the next one replaces.
+        self.attempts(&|| self.restore_once(order, is_recovery).boxed()).await
     }
 
     async fn restore_once(&self, order: &Restore, is_recovery: bool) -> Outcome {
@@ -43,9 +41,14 @@ impl Run {
         volumes.retain(|volume| !self.has_switched(volume));
         let mut all = Vec::new();
         for volume in volumes {
-            all.push(Box::pin(self.plan(order, volume, is_recovery)).await?);
+            match self.finish_exchange(&volume).await? {
+                true => self.result(format!("{} is restored", volume.claim)),
+                false => all.push(Box::pin(self.plan(order, volume, is_recovery)).await?),
+            }
         }
-        let Some(first) = all.first() else { return Ok(()) };
+        if all.is_empty() {
+            return Ok(());
+        }
         let claims: Vec<_> = all.iter().map(|one| one.volume.claim.clone()).collect();
         // They wait for the folder, and start when it appears.
         let is_waiting = all.iter().all(|one| one.is_missing);
@@ -54,12 +57,9 @@ impl Run {
             require_controllers(cluster.users(&claims).iter().filter(|user| !is_spared(user)))?;
         }
         if order.source != Source::Former {
-            let listing = match &order.source {
-                Source::Backup(_) => self.backups_of(&first.target.site.node, &first.volume.claim).await?,
-                _ => Vec::new(),
-            };
             for one in &mut all {
                 if let Source::Backup(choice) = &order.source {
+                    let listing = self.backups_of(&one.target.site.node, &one.volume.claim).await?.unwrap_or_default();
                     one.backup = Some(self.choose(&listing, &one.volume.claim, choice).await?);
                 }
             }
@@ -160,10 +160,10 @@ impl Run {
         Err(Failure::Refused(format!("{} has no former copy", volume.claim)))
     }
 
-    /// All backups of the claim's namespace.
-    pub async fn backups_of(&self, node: &str, claim: &Claim) -> Outcome<Vec<Backup>> {
+    /// `None` if there is no repository yet.
+    pub async fn backups_of(&self, node: &str, claim: &Claim) -> Outcome<Option<Vec<Backup>>> {
         self.progress(format!("Listing the backups of {claim}"));
-        Ok(self.list(node, Some(&claim.namespace)).await?.unwrap_or_default())
+        self.list(node, &[format!("--host={}", claim.namespace), format!("--path={ROOT}/{}", claim.name)]).await
     }
 
     pub async fn choose(&self, all: &[Backup], claim: &Claim, choice: &Choice) -> Outcome<Backup> {
@@ -179,6 +179,10 @@ impl Run {
         let Some(backup) = backup else {
             return self.cluster.work(workspace, coracle_volume_types::Action::Share).await.map(drop);
         };
+        if self.cluster.pruning.try_read().is_err() {
+            self.progress("Waiting for the pruning of the repository".to_owned());
+        }
+        let _shared = self.cluster.pruning.read().await;
         self.progress(format!("Restoring {} from backup {}", backup.claim, backup.short_id()));
         let name = &backup.claim.name;
         // One level above the claim, since restic leaves the attributes of its target alone.

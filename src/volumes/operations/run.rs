@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::client::{Backoff, Key, PatchKind};
 use coracle_volume_types::{Action, Blank, LEASE, Reply};
 use futures::future::{BoxFuture, join_all};
+use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,6 +24,8 @@ const ATTEMPTS: usize = 6;
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 /// Of leases and progress.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
+/// How often an unchanged status is saved.
+pub(crate) const ATTEND_INTERVAL: SignedDuration = SignedDuration::from_mins(5);
 /// Of caches.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Lines and backups in a status, which must fit its ConfigMap.
@@ -34,6 +37,8 @@ pub(crate) struct Run {
     pub name: String,
     pub uid: String,
     pub status: Mutex<Status>,
+    /// Some volumes of a group may have been switched, so a cancellation waits.
+    pub is_switching: AtomicBool,
     /// What is being done, without the percentage.
     step: Mutex<String>,
     workspaces: Mutex<Vec<Workspace>>,
@@ -44,8 +49,8 @@ pub(crate) struct Run {
 
 impl Run {
     pub fn new(cluster: Arc<Cluster>, Operation { name, uid, status, .. }: Operation) -> Self {
-        let (step, workspaces, cleared, counter) = Default::default();
-        Self { cluster, name, uid, status: Mutex::new(status), step, workspaces, cleared, counter }
+        let (is_switching, step, workspaces, cleared, counter) = Default::default();
+        Self { cluster, name, uid, status: Mutex::new(status), is_switching, step, workspaces, cleared, counter }
     }
 
     /// Differs from all that this operation has had, under any leader.
@@ -81,18 +86,25 @@ impl Run {
     }
 
     pub async fn save(&self) -> Outcome {
+        self.status.lock().attended = Some(Timestamp::now());
         let status = json!(*self.status.lock()).to_string();
         let patch = json!({"metadata": {"uid": self.uid}, "data": {STATUS: status}});
         self.cluster.api.patch(&CONFIG_MAPS, &Key::new(NAMESPACE, &self.name), "", PatchKind::Merge, &patch).await?;
         Ok(())
     }
 
+    pub fn is_unattended_for(&self, time: SignedDuration) -> bool {
+        self.status.lock().attended.is_some_and(|attended| Timestamp::now().duration_since(attended) > time)
+    }
+
     /// Saves the progress until the operation's ConfigMap is deleted, which cancels it.
     pub async fn report(&self) {
         let (key, mut saved) = (Key::new(NAMESPACE, &self.name), String::new());
-        while self.cluster.config_maps.get(&key).is_some_and(|map| *map.uid == self.uid && map.deleting.is_none()) {
+        let exists =
+            || self.cluster.config_maps.get(&key).is_some_and(|map| *map.uid == self.uid && map.deleting.is_none());
+        while exists() || self.is_switching.load(Ordering::Relaxed) {
             let message = self.status.lock().message.clone();
-            if message != saved && self.save().await.is_ok() {
+            if (message != saved || self.is_unattended_for(ATTEND_INTERVAL)) && self.save().await.is_ok() {
                 saved = message;
             }
             sleep(INTERVAL).await;
@@ -117,6 +129,7 @@ impl Run {
                 result = work() => result,
                 lost = Box::pin(self.keep_workspaces()) => Err(lost),
             };
+            self.is_switching.store(false, Ordering::Relaxed);
             Box::pin(self.clean_up()).await;
             match result {
                 Err(failure) if failure.is_transient() && attempt < ATTEMPTS => {

@@ -17,16 +17,18 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Host;
-use crate::cluster::{Cluster, Failure, Outcome};
+use crate::cluster::{Cluster, Failure, Outcome, listed};
 use crate::due::Turns;
+use crate::pods::claims_of;
 use crate::record::{LABEL, NAMESPACE, Operation, Order, Phase, Status};
-use crate::run::{INTERVAL, POLL_INTERVAL, Run};
+use crate::run::{ATTEND_INTERVAL, INTERVAL, POLL_INTERVAL, Run};
 use crate::settings::{Destination, Settings};
 
 /// An operation that so many leaders have begun is given up.
 const STARTS_MAX: u32 = 20;
 /// Records of finished operations, beyond those of the last minute.
 const FINISHED_MAX: usize = 20;
+const UNATTENDED_MAX: SignedDuration = SignedDuration::from_hours(1);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Operations that compete with each other.
@@ -151,21 +153,30 @@ impl Runner {
         // Before the records are read, so that none is older than the end of its task.
         self.running.retain(|_, (_, task)| !task.is_finished());
         let operations = self.read().await?;
+        // One failure must not keep the rest from being done, since pods may wait for it.
+        let mut results = Vec::new();
         for operation in operations.iter().filter(|it| !it.is_finished()) {
-            self.start(operation).await?;
+            results.push(self.start(operation).await);
         }
         if self.signal.needs_scan.swap(false, Ordering::Relaxed) || Instant::now() >= self.next_scan {
-            self.next_scan = Instant::now();
-            self.expire(&operations).await?;
-            self.cluster.submit_fills(&operations, &mut self.turns).await?;
-            self.next_scan = Instant::now() + self.cluster.submit_due(&operations).await?;
-            if self.tidying.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
+            results.push(self.cluster.end_left_holds().await);
+            let is_tidying = self.tidying.as_ref().is_some_and(|task| !task.is_finished());
+            if !is_tidying {
                 let cluster = self.cluster.clone();
                 self.tidying =
                     Some(AbortOnDropHandle::new(coracle_tasks::spawn(async move { cluster.tidy_all().await })));
             }
+            results.push(self.expire(&operations).await);
+            results.push(self.cluster.submit_fills(&operations, &mut self.turns).await);
+            let delay = self
+                .cluster
+                .submit_due(&operations)
+                .await
+                .map_err(|error| results.push(Err(error)))
+                .unwrap_or_default();
+            self.next_scan = Instant::now() + if is_tidying { delay.min(RETRY_DELAY) } else { delay };
         }
-        Ok(())
+        results.into_iter().collect::<Outcome>().inspect_err(|_| self.next_scan = Instant::now())
     }
 
     /// Records the repository and the recovery that this server was started with.
@@ -227,12 +238,22 @@ impl Runner {
         if !is_new && operation.status.incarnation != Some(own) {
             return run.finish(Err(Failure::Refused("the cluster was restored or reset meanwhile".to_owned()))).await;
         }
+        if matches!(lane, Lane::Commands)
+            && !matches!(order, Order::Recover { .. })
+            && run.is_unattended_for(UNATTENDED_MAX)
+        {
+            return run
+                .finish(Err(Failure::Refused(
+                    "no leader has attended to it for an hour; repeat the command".to_owned(),
+                )))
+                .await;
+        }
         if operation.status.starts >= STARTS_MAX {
             return run.finish(Err(Failure::Refused(format!("it was interrupted {STARTS_MAX} times")))).await;
         }
         if self.running.values().filter(|(other, _)| *other == lane).count() >= lane.width() {
             run.progress("Waiting for other operations; `coracle volume ls` shows them".to_owned());
-            return if is_new { run.save().await } else { Ok(()) };
+            return if is_new || run.is_unattended_for(ATTEND_INTERVAL) { run.save().await } else { Ok(()) };
         }
         {
             let mut status = run.status.lock();
@@ -256,6 +277,11 @@ impl Runner {
         let finished = operations.iter().rev().filter_map(|operation| Some((operation, operation.status.finished?)));
         for (at, (operation, finished)) in finished.enumerate() {
             let minutes = match (&operation.order, operation.status.phase) {
+                _ if operation.status.is_holding
+                    && self.cluster.volumes.read().iter().any(|it| it.mentions(&operation.name)) =>
+                {
+                    continue;
+                }
                 (Order::Recover { .. }, _) => 7 * 24 * 60,
                 (Order::Fill { .. }, Phase::Succeeded) => 0,
                 (Order::Fill { .. } | Order::List { .. }, _) => 2,
@@ -308,7 +334,12 @@ impl Run {
 
     async fn show(&self, namespace: Option<&str>, claims: &[String]) -> Outcome {
         self.progress("Listing the backups".to_owned());
-        let list = || async move { self.list(&self.repository_node().await?, namespace).await }.boxed();
+        let mut filters = vec![namespace.map_or("--latest=1".to_owned(), |namespace| format!("--host={namespace}"))];
+        if let [claim] = claims {
+            filters.push(format!("--path={}/{claim}", crate::catalog::ROOT));
+        }
+        let filters = &filters;
+        let list = || async move { self.list(&self.repository_node().await?, filters).await }.boxed();
         let mut all = self.attempts(&list).await?.unwrap_or_default();
         all.retain(|backup| claims.is_empty() || claims.contains(&backup.claim.name));
         self.add_backups(&all);
@@ -319,7 +350,22 @@ impl Run {
         Ok(())
     }
 
+    /// Ends the holds, unless the pods would then start on data of two moments.
     async fn finish(&self, result: Outcome) -> Outcome {
+        let (switched, others): (Vec<_>, Vec<_>) =
+            self.held_volumes().into_iter().partition(|it| self.has_switched(it));
+        let is_holding = self.name.starts_with("restore-") && !switched.is_empty() && !others.is_empty();
+        let result = result.map_err(|failure| match is_holding {
+            true => Failure::Refused(format!(
+                "only {} got the restored data, so the pods stay stopped until you repeat the command or run `coracle volume cancel {}`: {failure}",
+                listed(claims_of(&switched)), self.name
+            )),
+            false => failure,
+        });
+        if !is_holding {
+            self.end_holds().await?;
+        }
+        self.status.lock().is_holding = is_holding;
         if let Err(error) = &result {
             tracing::warn!(
                 operation = self.name,

@@ -5,16 +5,18 @@
 
 use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
 use coracle_apimachinery::client::{Key, PatchKind};
-use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
+use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY, claim_names};
 use coracle_controllers::local_path::{Site, relocation};
-use coracle_volume_types::{ASIDE_PREFIX, Action, Blank, LEASE, Reply};
+use coracle_volume_types::{ASIDE_PREFIX, Action, Blank, LEASE, Place, Reply};
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Failure, Outcome};
 use crate::former::encode;
 use crate::node::{Workspace, unexpected};
+use crate::pods::User;
 use crate::record::Claim;
 use crate::run::{POLL_INTERVAL, Run};
 use crate::volume::{FormerCopy, SWITCHED_BY, Volume, annotation, place};
@@ -51,7 +53,7 @@ impl Target {
 }
 
 /// A name that no other folder has.
-pub(crate) fn aside_name(volume: &str) -> String {
+fn aside_name(volume: &str) -> String {
     let (volume, unique) = (volume.get(..100).unwrap_or(volume), coracle_apimachinery::names::generate(""));
     format!("{ASIDE_PREFIX}{volume}-{}-{unique}", Timestamp::now().strftime("%Y%m%dT%H%M%SZ"))
 }
@@ -65,7 +67,10 @@ impl Run {
     /// The volume's place on a node: its own if that exists, that in `base`, or that which a new volume would get.
     pub async fn target(&self, volume: &Volume, node: &str, base: Option<&str>) -> Outcome<Target> {
         let (cluster, own) = (&self.cluster, &volume.site);
-        if volume.former_copies().iter().filter(|copy| copy.expires.is_none()).count() >= KEPT_MAX && base.is_none() {
+        if volume.former_copies().iter().filter(|copy| copy.expires.is_none() && copy.exchange.is_none()).count()
+            >= KEPT_MAX
+            && base.is_none()
+        {
             return Err(Failure::Refused(format!(
                 "{0} has {KEPT_MAX} former copies; remove them with `coracle volume release {0}`",
                 volume.claim
@@ -94,13 +99,49 @@ impl Run {
         Ok(())
     }
 
-    pub async fn end_holds(&self, claims: &[Claim]) -> Outcome {
-        for volume in claims.iter().filter_map(|claim| self.cluster.volume(claim).ok()) {
-            if volume.holder() == Some(&self.name) {
-                self.cluster.annotate(&volume.object, json!({HELD_BY: null})).await?;
-            }
+    /// The volumes that this operation holds.
+    pub fn held_volumes(&self) -> Vec<Volume> {
+        let marked: Vec<_> =
+            self.cluster.volumes.read().iter().filter(|volume| volume.mentions(HELD_BY)).cloned().collect();
+        let of_claim = |object: PersistentVolume| {
+            let owner = object.spec?.claim_ref?;
+            self.cluster.volume(&Claim { namespace: owner.namespace?, name: owner.name? }).ok()
+        };
+        marked
+            .iter()
+            .filter_map(|object| of_claim(object.decode().ok()?))
+            .filter(|it| it.holder() == Some(&self.name))
+            .collect()
+    }
+
+    pub async fn end_holds(&self) -> Outcome {
+        for volume in self.held_volumes() {
+            self.cluster.annotate(&volume.object, json!({HELD_BY: null})).await?;
         }
         Ok(())
+    }
+
+    /// The node of a volume of these pods that this operation has switched, which their others must follow.
+    pub fn followed_node(&self, users: &[User]) -> Option<String> {
+        let claims = users.iter().flat_map(|user| {
+            claim_names(&user.pod).map(|name| Claim { namespace: user.object.key.namespace().to_owned(), name })
+        });
+        let mut volumes = claims.filter_map(|claim| self.cluster.volume(&claim).ok());
+        volumes.find(|volume| self.has_switched(volume) && !volume.site.is_shared).map(|volume| volume.site.node)
+    }
+
+    /// Completes an exchange in place that an interrupted attempt has made, and returns whether there was one.
+    pub async fn finish_exchange(&self, volume: &Volume) -> Outcome<bool> {
+        for copy in volume.former_copies() {
+            let Some((_, inode)) = copy.exchange.as_ref().filter(|(operation, _)| *operation == self.uid) else {
+                continue;
+            };
+            let is_here = volume.site.is_shared || copy.node == volume.site.node;
+            if is_here && self.cluster.inspect(&copy.node, volume.place()).await?.inode == Some(*inode) {
+                return self.cluster.annotate(&volume.object, json!({SWITCHED_BY: self.uid})).await.map(|()| true);
+            }
+        }
+        Ok(false)
     }
 
     /// The volume must be held, and its pods stopped.
@@ -113,7 +154,9 @@ impl Run {
             folder: is_pending.then(|| site.folder.clone()),
             since: now,
             expires,
+            exchange: None,
         };
+        self.is_switching.store(true, std::sync::atomic::Ordering::Relaxed);
         let mut copies = self.held(volume).await?.former_copies();
         let record = async |copies: &[FormerCopy], more: &[&FormerCopy]| {
             let all: Vec<_> = copies.iter().chain(more.iter().copied()).cloned().collect();
@@ -138,7 +181,17 @@ impl Run {
             }
             unfinished = Some(copy_at(&target.site, true, matches!(content, Content::Prepared { .. }).then_some(now)));
         }
-        record(&copies, &[&replaced].into_iter().chain(&unfinished).collect::<Vec<_>>()).await?;
+        let new = match content {
+            Content::Prepared { workspace, .. } => workspace.folders.first().and_then(|path| path.rsplit_once('/')),
+            Content::Former(copy) => Some((copy.base.as_str(), copy.aside.as_str())),
+            Content::Found => None,
+        };
+        let inode = match new.map(|(base, folder)| Place { base: base.to_owned(), folder: folder.to_owned() }) {
+            Some(new) => cluster.inspect(node, new).await?.inode,
+            None => None,
+        };
+        let intended = FormerCopy { exchange: Some((self.uid.clone(), inode.unwrap_or(0))), ..replaced.clone() };
+        record(&copies, &[&intended].into_iter().chain(&unfinished).collect::<Vec<_>>()).await?;
         let has_replaced = self.put(target, content, &replaced.aside).await?;
         copies.retain(|copy| !matches!(content, Content::Former(used) if used.aside == copy.aside));
         copies.extend(has_replaced.then_some(replaced));
@@ -158,6 +211,15 @@ impl Run {
         patch["metadata"]["annotations"][SWITCHED_BY] = self.uid.as_str().into();
         patch["metadata"]["resourceVersion"] = json!(self.held(volume).await?.object.metadata.resource_version);
         cluster.api.patch(&PERSISTENT_VOLUMES, &Key::new("", volume.name()), "", PatchKind::Merge, &patch).await?;
+        // The scheduler may have bound one before it saw the hold.
+        for User { object, .. } in cluster.users(std::slice::from_ref(&volume.claim)) {
+            if !target.site.is_shared
+                && object.deleting.is_none()
+                && object.node.as_deref().is_some_and(|own| own != node)
+            {
+                cluster.delete_pod(&object.key, &object.uid, 1).await?;
+            }
+        }
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use coracle_apimachinery::quantity;
 use coracle_apimachinery::schedule::Schedule;
 use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
 use coracle_controllers::local_path::Site;
+pub(crate) use coracle_volume_types::BACKUP_STATUS as STATUS;
 use coracle_volume_types::Place;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
@@ -19,8 +20,7 @@ use crate::settings::Settings;
 /// On a claim: `false` opts out, and `true` opts an ephemeral claim in.
 const WANTED: &str = "coracle.io/backup";
 const SCHEDULE: &str = "coracle.io/backup-schedule";
-/// On a volume: its [`BackupStatus`].
-pub(crate) const STATUS: &str = "coracle.io/backup-status";
+
 /// On a volume: the uid of the last operation that has given it other data.
 pub(crate) const SWITCHED_BY: &str = "coracle.io/switched-by";
 /// Between the backups of a claim's own schedule.
@@ -69,8 +69,8 @@ pub struct BackupStatus {
     pub stored: Option<Timestamp>,
     /// The latest consistent one with files.
     pub last_good: Option<Timestamp>,
-    /// The claims of the latest upload, if that was consistent. Only then do unchanged times prove unchanged files to restic.
-    pub settled: Option<String>,
+    /// The latest upload, if it was consistent and read in place. Only then do unchanged times prove unchanged files to restic.
+    pub parent: Option<String>,
 }
 
 /// A folder with data that the volume once had, or was about to get.
@@ -88,6 +88,9 @@ pub struct FormerCopy {
     /// Without it, it stays until it is released.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<Timestamp>,
+    /// Until the exchange that creates it is known to have happened: the uid of its operation, and the inode of the new folder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exchange: Option<(String, u64)>,
 }
 
 impl Outcome {

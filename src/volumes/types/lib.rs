@@ -19,6 +19,8 @@ pub const WRITE: &str = "write";
 pub const PART_MAX: usize = 2 << 20;
 /// How long a workspace lasts without [`Action::Renew`].
 pub const LEASE: Duration = Duration::from_secs(60);
+/// On a PersistentVolume that is backed up: how that has gone.
+pub const BACKUP_STATUS: &str = "coracle.io/backup-status";
 /// Begins the name of a folder whose data was replaced.
 pub const ASIDE_PREFIX: &str = ".replaced-";
 
@@ -51,6 +53,8 @@ pub enum Action {
     Survey { places: Vec<Place> },
     /// Fills the folders with one consistent copy of their places. Returns [`Reply::Staged`].
     Stage { namespace: String, claims: Vec<String>, hooks: Hooks },
+    /// Runs the hooks that a copy has left for the end of the upload. Returns [`Reply::Warnings`].
+    Conclude,
     /// Produces the changes of a place since the last pass. In the last pass no pod may use it.
     Send { place: Place, is_last: bool },
     /// Gives the first folder the mode of a new volume.
@@ -108,6 +112,8 @@ pub struct Survey {
     pub files: u64,
     /// What they take on the disk.
     pub bytes: u64,
+    /// Their length beyond that.
+    pub holes: u64,
     /// Differs after any change of the folder; `None` where a change could leave no trace.
     pub fingerprint: Option<String>,
     /// Since its last change.
@@ -128,7 +134,7 @@ pub enum Reply {
         percent: u8,
     },
     Surveyed(Vec<Survey>),
-    /// The hooks have run. `warnings`: the failures of those that are not required.
+    /// `warnings`: the failures of hooks that are not required.
     Staged {
         copy: Staged,
         warnings: Vec<String>,
@@ -138,10 +144,13 @@ pub enum Reply {
     Placed {
         has_replaced: bool,
     },
+    /// Without an inode, it does not exist.
     Found {
         path: String,
-        exists: bool,
+        inode: Option<u64>,
     },
+    /// The failures of hooks that are not required.
+    Warnings(Vec<String>),
     Failed {
         kind: FailureKind,
         message: String,
@@ -156,7 +165,7 @@ pub enum Staged {
         pause_milliseconds: u64,
         surveys: Vec<Survey>,
     },
-    /// For lack of room or time, for example.
+    /// For lack of room or time, for example. The hooks for afterwards wait for [`Action::Conclude`] or the end of the workspace.
     Impossible {
         reason: String,
     },

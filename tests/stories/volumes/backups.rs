@@ -165,7 +165,7 @@ fn a_claim_from_git_fills_itself_but_only_with_its_own_namespaces_data() {
     };
     deploy("shop");
     let folder = filled("shop");
-    site.await_event("data", "an empty directory, because the repository has no backup");
+    site.await_event("data", "an empty directory, because no repository exists yet");
     furnish(&folder);
     let wanted = describe(&folder);
     site.volume("backup shop/data");

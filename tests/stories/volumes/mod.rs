@@ -24,7 +24,7 @@ const UNSCHEDULED: &str = "--volume-backup-schedule-cron=";
 const BANK: &str = "cd /data; [ -e bank ] || { rm -f new*; sqlite3 new 'create table accounts(balance, filler); create table clock(ticks);
     insert into clock values (0); insert into accounts select 0, zeroblob(3000) from generate_series(1, 3000); pragma journal_mode=wal' && mv new bank; }
 while :; do yes 'pragma synchronous=off; begin; update accounts set balance = balance - 1 where rowid = (select abs(random()) % 3000 + 1); update clock set ticks = ticks + 1;
-    update accounts set balance = balance + 1 where rowid = (select abs(random()) % 3000 + 1); commit;' | head -n 1000; sleep 0.05; done | sqlite3 bank";
+    update accounts set balance = balance + 1 where rowid = (select abs(random()) % 3000 + 1); commit;' | head -n 1000; sleep 0.05; done | sqlite3 -bail -cmd '.timeout 60000' bank";
 const IDLE: &str = "sleep 100000";
 
 /// A cluster whose first host is a server.
@@ -208,7 +208,7 @@ impl Site {
 
     /// restic without Coracle, with the password as the manual derives it.
     fn restic(&self) -> Command {
-        let script = r#"export RESTIC_PASSWORD=$(printf 'coracle volumes:%s' "$(cat passphrase)" | sha256sum | cut -c1-64); exec restic --no-cache -r backups "$@""#;
+        let script = r#"export RESTIC_PASSWORD=$(openssl kdf -keylen 32 -kdfopt digest:SHA256 -kdfopt iter:600000 -kdfopt salt:coracle-volumes -kdfopt "pass:$(cat passphrase)" PBKDF2); exec restic --no-cache -r backups "$@""#;
         let mut command = Command::new("sh");
         command.current_dir(self.dir.path()).args(["-c", script, "restic"]);
         command

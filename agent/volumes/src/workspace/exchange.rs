@@ -8,7 +8,7 @@ use coracle_volume_types::{ASIDE_PREFIX, Reply};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::{WorkError, found, require_unused};
+use super::{Work, WorkError, found, require_unused};
 use crate::consistent_copy::{Node, sync};
 use crate::local_path::Place;
 use crate::{VolumeError, remove_folder};
@@ -20,21 +20,25 @@ pub(super) fn aside_path(place: &Place, name: &str) -> Result<PathBuf, VolumeErr
     Err(VolumeError::Invalid(format!("{name:?}: expected a name that begins with {ASIDE_PREFIX}")))
 }
 
-/// Puts the folder `from` in its place, durably. After a crash the place has the old or the new data, and the old still exists.
-pub(super) fn put(node: &Node, from: &Path, place: &Place, aside: &str) -> Result<Reply, WorkError> {
-    let (aside, path) = (aside_path(place, aside)?, place.make_parent()?);
-    sync(from)?;
-    // Pods that wait for a missing folder have records too.
-    if path.exists() {
-        require_unused(node, &path)?;
+impl Work<'_> {
+    /// Puts the folder `from` in its place, durably. After a crash the place has the old or the new data, and the old still exists.
+    pub(super) fn put(&self, from: &Path, place: &Place, aside: &str) -> Result<Reply, WorkError> {
+        let (aside, path) = (aside_path(place, aside)?, place.make_parent()?);
+        sync(from)?;
+        // The sync may have taken so long that the leader has given up.
+        self.workspace.check().map_err(|_| WorkError::Lost)?;
+        // Pods that wait for a missing folder have records too.
+        if path.exists() {
+            require_unused(self.node, &path)?;
+        }
+        let has_replaced = match rustix::fs::rename(from, &path) {
+            Err(Errno::NOTEMPTY | Errno::EXIST) => exchange(from, &path, &aside).map(|()| true),
+            renamed => renamed.map(|()| false),
+        };
+        let has_replaced = has_replaced.map_err(|error| VolumeError::io("replace", &path)(error.into()))?;
+        place.sync()?;
+        Ok(Reply::Placed { has_replaced })
     }
-    let has_replaced = match rustix::fs::rename(from, &path) {
-        Err(Errno::NOTEMPTY | Errno::EXIST) => exchange(from, &path, &aside).map(|()| true),
-        renamed => renamed.map(|()| false),
-    };
-    let has_replaced = has_replaced.map_err(|error| VolumeError::io("replace", &path)(error.into()))?;
-    place.sync()?;
-    Ok(Reply::Placed { has_replaced })
 }
 
 /// The old data never passes through `from`, which the next agent may remove.
@@ -62,9 +66,15 @@ pub(super) fn set_aside(node: &Node, place: &Place, aside: &str) -> Result<Reply
     found(&aside)
 }
 
+/// The folder loses its name first, so that what an interruption leaves of it is never taken for a copy.
 pub(super) fn release(place: &Place) -> Result<Reply, WorkError> {
-    let path = aside_path(place, &place.folder)?;
-    project_quota::clear_limit(&path).map_err(VolumeError::io("clear the quota of", &path))?;
-    remove_folder(&path)?;
+    let (path, doomed) = (aside_path(place, &place.folder)?, aside_path(place, &format!("{}.removed", place.folder))?);
+    if path.exists() {
+        remove_folder(&doomed)?;
+        fs::rename(&path, &doomed).map_err(VolumeError::io("rename", &path))?;
+        File::open(&place.base).and_then(|folder| folder.sync_all()).map_err(VolumeError::io("sync", &place.base))?;
+    }
+    project_quota::clear_limit(&doomed).map_err(VolumeError::io("clear the quota of", &doomed))?;
+    remove_folder(&doomed)?;
     Ok(Reply::Done)
 }

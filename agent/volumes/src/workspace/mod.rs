@@ -17,13 +17,14 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_host::tree::{self, CopyError, Sender};
-use coracle_volume_types::{self as types, Action, Blank, FailureKind, LEASE, Reply, Request, Survey};
+use coracle_volume_types::{self as types, Action, Blank, FailureKind, Hook, LEASE, Reply, Request, Survey};
 use parking_lot::{Mutex, RwLock};
 
 use self::pipe::Pipe;
@@ -68,7 +69,9 @@ struct Workspace {
     /// Every action holds it for reading, so that the folders outlast the action.
     folders: RwLock<Vec<(Place, Hidden)>>,
     /// It takes room on the disk.
-    has_folders: bool,
+    takes_room: AtomicBool,
+    /// Hooks that must run before it ends.
+    pending_hooks: Mutex<Vec<Hook>>,
     renewed: Mutex<Instant>,
     is_closed: AtomicBool,
     percent: AtomicU8,
@@ -132,7 +135,11 @@ impl Workspaces {
     /// Closes those that take room, and returns whether any is left.
     pub fn discard(&self) -> bool {
         let all = self.0.lock();
-        all.values().filter(|workspace| workspace.has_folders).map(|workspace| workspace.close()).count() > 0
+        all.values()
+            .filter(|workspace| workspace.takes_room.load(Ordering::Relaxed))
+            .map(|workspace| workspace.close())
+            .count()
+            > 0
     }
 
     fn get(&self, name: &str) -> Result<Arc<Workspace>, WorkError> {
@@ -167,6 +174,7 @@ impl Workspaces {
                 paths.map(|path| work.survey(&path?)).collect::<Result<_, _>>().map(Reply::Surveyed)
             }),
             Action::Stage { namespace, claims, hooks } => within(&mut |work| work.stage(namespace, claims, hooks)),
+            Action::Conclude => within(&mut |work| work.workspace.conclude(node).map(Reply::Warnings)),
             Action::Send { place, is_last } => within(&mut |work| work.send(&existing(host, place)?, *is_last)),
             Action::Share => {
                 within(&mut |work| local_path::share(&work.first()?.1.data).map(|()| Reply::Done).map_err(Into::into))
@@ -175,11 +183,11 @@ impl Workspaces {
             Action::Digest { place } => within(&mut |work| work.digest(place.as_ref())),
             Action::Commit { aside } => within(&mut |work| {
                 let (place, hidden) = work.first()?;
-                exchange::put(node, &hidden.data, place, aside)
+                work.put(&hidden.data, place, aside)
             }),
-            Action::Revert { place, from, aside } => within(&mut |_| {
+            Action::Revert { place, from, aside } => within(&mut |work| {
                 let place = locate(host, place)?;
-                exchange::put(node, &exchange::aside_path(&place, from)?, &place, aside)
+                work.put(&exchange::aside_path(&place, from)?, &place, aside)
             }),
             Action::Inspect { place } => found(&locate(host, place)?.path()?),
             Action::SetAside { place, aside } => exchange::set_aside(node, &locate(host, place)?, aside),
@@ -200,7 +208,8 @@ impl Workspaces {
             folders.push((place, hidden));
         }
         let workspace = Arc::new(Workspace {
-            has_folders: !folders.is_empty(),
+            takes_room: AtomicBool::new(!folders.is_empty()),
+            pending_hooks: Mutex::default(),
             folders: RwLock::new(folders),
             renewed: Mutex::new(Instant::now()),
             is_closed: AtomicBool::new(false),
@@ -217,12 +226,17 @@ impl Workspaces {
             .into());
         }
         let (registry, own, key) = (self.clone(), workspace.clone(), name.to_owned());
+        let (node, runtime) = (node.clone(), tokio::runtime::Handle::current());
         let thread = std::thread::Builder::new().name("volume-work".into()).spawn(move || {
             while own.check().is_ok() {
                 std::thread::sleep(POLL_INTERVAL);
             }
             own.close();
             drop(std::mem::take(&mut *own.folders.write()));
+            let _entered = runtime.enter();
+            if let Err(error) = own.conclude(&node) {
+                tracing::warn!(error = error.to_string().lines().next(), "a hook of an interrupted backup has failed");
+            }
             registry.0.lock().remove(&key);
         });
         thread.map_err(VolumeError::io("start a thread for", name))?;
@@ -264,8 +278,15 @@ impl Work<'_> {
     fn survey(&self, path: &Path) -> Result<Survey, WorkError> {
         let is_used = !local_path::users(&self.node.pods_dir, path).is_empty();
         let found = tree::survey(path, is_used, &mut |_| self.workspace.check());
-        let tree::Survey { files, bytes, fingerprint, quiet_seconds } = found.map_err(VolumeError::io("read", path))?;
-        Ok(Survey { files, bytes, fingerprint: fingerprint.map(|number| format!("{number:032x}")), quiet_seconds })
+        let tree::Survey { files, bytes, holes, fingerprint, quiet_seconds } =
+            found.map_err(VolumeError::io("read", path))?;
+        Ok(Survey {
+            files,
+            bytes,
+            holes,
+            fingerprint: fingerprint.map(|number| format!("{number:032x}")),
+            quiet_seconds,
+        })
     }
 }
 
@@ -282,9 +303,12 @@ fn existing(host: &VolumeHost, place: &types::Place) -> Result<PathBuf, VolumeEr
 }
 
 fn found(path: &Path) -> Result<Reply, WorkError> {
-    // An error of the disk does not show that the data is gone.
-    let exists = path.try_exists().map_err(VolumeError::io("open", path))?;
-    Ok(Reply::Found { path: path.display().to_string(), exists })
+    let inode = match std::fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        // An error of the disk does not show that the data is gone.
+        found => Some(found.map_err(VolumeError::io("open", path))?.ino()),
+    };
+    Ok(Reply::Found { path: path.display().to_string(), inode })
 }
 
 fn require_unused(node: &Node, path: &Path) -> Result<(), WorkError> {

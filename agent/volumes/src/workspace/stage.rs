@@ -5,9 +5,10 @@ use std::sync::atomic::Ordering;
 
 use coracle_volume_types::{Hooks, Reply, Staged};
 
-use super::{Work, WorkError, hooks};
-use crate::consistent_copy::{Failure, Order};
+use super::{Work, WorkError, Workspace, hooks};
+use crate::consistent_copy::{Failure, Node, Order};
 use crate::pauses::Users;
+use crate::remove_folder;
 
 impl Work<'_> {
     /// The hooks also run where no copy can be made, since the backup then has only their dumps to rely on.
@@ -28,25 +29,41 @@ impl Work<'_> {
         };
         let users = Users { namespace: namespace.to_owned(), claims: claims.to_vec(), uids: Vec::new() };
         let prepare = (!hooks.before.is_empty()).then_some(&before as &dyn Fn() -> Result<(), Failure>);
-        let copied = Order { node: self.node, pairs: &pairs, users, prepare, report: &report }.run();
+        let copied = (!pairs.is_empty())
+            .then(|| Order { node: self.node, pairs: &pairs, users, prepare, report: &report }.run());
+        if !matches!(copied, Some(Ok(_))) {
+            pairs.iter().try_for_each(|(_, target)| remove_folder(target))?;
+            self.workspace.takes_room.store(false, Ordering::Relaxed);
+        }
         if !has_begun.get() && self.workspace.check().is_ok() {
             // Its failure is in `failure`.
             let _ = before();
         }
-        let (mut warnings, mut failure) = (warnings.take(), failure.take());
-        // Whatever has happened, since they may release what the first ones have locked.
-        for hook in hooks.after.iter().filter(|_| has_begun.get()) {
-            failure = failure.or(hooks::run(self.node, hook, "post", &mut warnings).err());
+        // Whatever happens, since they may release what the first ones have locked.
+        if has_begun.get() {
+            self.workspace.pending_hooks.lock().clone_from(&hooks.after);
         }
-        let copy = match (failure, copied) {
+        let mut warnings = warnings.take();
+        let copy = match (failure.take(), copied) {
             (Some(failure), _) => return Err(failure),
-            (None, Err(Failure::Cancelled)) => return Err(WorkError::Lost),
-            (None, Err(reason)) => Staged::Impossible { reason: reason.to_string() },
-            (None, Ok(pause)) => Staged::Copied {
-                pause_milliseconds: u64::try_from(pause.as_millis()).unwrap_or(u64::MAX),
-                surveys: pairs.iter().map(|(_, target)| self.survey(target)).collect::<Result<_, _>>()?,
-            },
+            (None, Some(Err(Failure::Cancelled))) => return Err(WorkError::Lost),
+            (None, Some(Err(reason))) => Staged::Impossible { reason: reason.to_string() },
+            (None, None) => Staged::Impossible { reason: String::new() },
+            (None, Some(Ok(pause))) => {
+                warnings.extend(self.workspace.conclude(self.node)?);
+                let surveys = pairs.iter().map(|(_, target)| self.survey(target)).collect::<Result<_, _>>()?;
+                Staged::Copied { pause_milliseconds: u64::try_from(pause.as_millis()).unwrap_or(u64::MAX), surveys }
+            }
         };
         Ok(Reply::Staged { copy, warnings })
+    }
+}
+
+impl Workspace {
+    /// Runs all pending hooks, and returns the failures of those that are not required.
+    pub(super) fn conclude(&self, node: &Node) -> Result<Vec<String>, WorkError> {
+        let (all, mut warnings) = (std::mem::take(&mut *self.pending_hooks.lock()), Vec::new());
+        let results: Vec<_> = all.iter().map(|hook| hooks::run(node, hook, "post", &mut warnings)).collect();
+        results.into_iter().collect::<Result<(), _>>().map(|()| warnings)
     }
 }

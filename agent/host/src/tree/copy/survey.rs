@@ -21,6 +21,8 @@ pub struct Survey {
     pub files: u64,
     /// What the entries take on the disk.
     pub bytes: u64,
+    /// The length of the files beyond that.
+    pub holes: u64,
     /// Differs after any change; `None` if one could leave no trace, by the rules in `settled`.
     pub fingerprint: Option<u128>,
     /// Since the last change.
@@ -46,6 +48,8 @@ pub fn survey(folder: &Path, is_used: bool, meter: Meter<'_>) -> io::Result<Surv
         let (is_folder, names) = (kind(&stat) == FileType::Directory, i128::from(stat.st_nlink).max(1));
         found.files += u64::from(!is_folder);
         found.bytes += u64::try_from(i128::from(stat.st_blocks) * 512 / if is_folder { 1 } else { names }).unwrap_or(0);
+        let holes = u64::try_from(i128::from(stat.st_size) - i128::from(stat.st_blocks) * 512).unwrap_or(0);
+        found.holes = found.holes.saturating_add(holes);
         (newest, sum) = (newest.max(stat.st_ctime), sum.wrapping_add(fingerprint(name, &stat)));
         // The walk does not enter mounts.
         is_provable &= !is_folder || open(folder, name, FOLDER).is_ok();
