@@ -704,7 +704,7 @@ write_openrc_service() {
 
 running() { # prints the pid of the process of this data folder
 	pid=$(cat "$PID_FILE" 2>/dev/null) || return 1
-	[ -n "$pid" ] && [ "$(readlink "/proc/$pid/exe" 2>/dev/null | sed 's/ (deleted)$//')" = "$BIN" ] && printf '%s\n' "$pid"
+	[ -n "$pid" ] && [ "$(readlink "/proc/$pid/exe" 2>/dev/null | sed 's/ (deleted)$//')" = "$(readlink -f "$BIN")" ] && printf '%s\n' "$pid"
 }
 
 # The process runs a binary that has been replaced since.
