@@ -25,6 +25,7 @@ pub(crate) const INCOMPLETE: i32 = 3;
 const NO_REPOSITORY: i32 = 10;
 const LOCKED: i32 = 11;
 const WRONG_PASSWORD: i32 = 12;
+const BY_SIGNAL: std::ops::Range<i32> = 129..160;
 /// A running restic replaces its lock every 5 minutes, and stops before it is this old.
 pub(crate) const LOCK_STALE: SignedDuration = SignedDuration::from_mins(30);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(35 * 60);
@@ -286,7 +287,7 @@ impl Run {
                         "restic does not start: {}",
                         bounded(&ended.message.unwrap_or_default())
                     ))),
-                    Some(ended) if (0..128).contains(&ended.exit_code) => Ok(Exit {
+                    Some(ended) if !BY_SIGNAL.contains(&ended.exit_code) => Ok(Exit {
                         code: ended.exit_code,
                         log: cluster.log(&pod.key, (command.verb() != "snapshots").then_some(LOG_MAX.0)).await?,
                     }),

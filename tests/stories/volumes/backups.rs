@@ -189,10 +189,6 @@ fn a_claim_from_git_fills_itself_but_only_with_its_own_namespaces_data() {
 
 #[test]
 fn the_tutorial_restores_its_note_with_the_image_of_the_release() {
-    crate::tutorial::follow(&crate::tutorial::page(), &|data_dir| {
-        std::fs::create_dir_all(data_dir).unwrap();
-        let files = crate::image::ImageFiles::shell_in(data_dir.with_file_name("restic"), &[]);
-        let (name, config) = ("docker.io/restic/restic:0.18.1", json!({"Env": ["PATH=/bin"]}));
-        files.copy_to(&super::restic_program(), "/bin/restic").import_into(&[data_dir.to_owned()], name, config);
-    });
+    let import = |data_dir: &std::path::Path| super::import_restic(data_dir, "docker.io/restic/restic:0.18.1");
+    crate::tutorial::follow(&crate::tutorial::page(), &import);
 }

@@ -81,12 +81,7 @@ impl Site {
         let files = ImageFiles::shell_in(self.dir.path().join("image"), &applets);
         files.program("/usr/bin/sqlite3").import_into(&data_dirs, "app:1", json!({"Env": ["PATH=/bin:/usr/bin"]}));
         if has_restic {
-            let files = ImageFiles::shell_in(self.dir.path().join("image"), &[]);
-            files.copy_to(&restic_program(), "/bin/restic").import_into(
-                &data_dirs,
-                "restic:test",
-                json!({"Env": ["PATH=/bin"]}),
-            );
+            import_restic(&data_dirs[0], "restic:test");
         }
         self.cluster.start(host);
         if self.cluster.hosts[host].role == Role::Server {
@@ -235,12 +230,15 @@ impl Site {
     }
 }
 
-fn restic_program() -> PathBuf {
+fn import_restic(data_dir: &Path, name: &str) {
     let path = std::env::var_os("PATH").unwrap();
-    std::env::split_paths(&path)
-        .map(|dir| dir.join("restic"))
-        .find(|file| file.exists())
-        .expect("`tests/run volumes` installs restic")
+    let mut all = std::env::split_paths(&path).map(|dir| dir.join("restic"));
+    let program = all.find(|file| file.exists()).expect("`tests/run volumes` installs restic");
+    std::fs::create_dir_all(data_dir).unwrap();
+    let files = ImageFiles::shell_in(data_dir.with_file_name("restic"), &[]);
+    // conda-forge's build needs the loader, which any program brings along.
+    files.program("/bin/true").copy_to(&program, "/bin/restic");
+    files.import_into(&[data_dir.to_owned()], name, json!({"Env": ["PATH=/bin"]}));
 }
 
 fn claim(namespace: &str, name: &str) -> Value {
