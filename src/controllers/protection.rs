@@ -14,13 +14,16 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::local_path::{awaited_source, predates};
+
 /// Starts the three loops.
 pub fn start(term: &Term) {
     let (claims, volumes) = (term.informers.of(&PERSISTENT_VOLUME_CLAIMS), term.informers.of(&PERSISTENT_VOLUMES));
     let (pods, classes) = (term.informers.of(&PODS), term.informers.of(&VOLUME_ATTRIBUTES_CLASSES));
 
     let (queue, api) = (Arc::new(Queue::default()), term.api("pvc-protection-controller"));
-    let subscriptions = vec![enqueue_self(&queue, &claims), enqueue_claims_of_pod(&queue, &pods)];
+    let subscriptions =
+        vec![enqueue_self(&queue, &claims), enqueue_claims_of_pod(&queue, &pods), enqueue_source(&queue, &claims)];
     let user = User::Pods { api: api.clone(), pods: pods.clone() };
     run(
         term,
@@ -93,6 +96,16 @@ fn enqueue_claims_of_pod(queue: &Arc<Queue>, pods: &Arc<Informer>) -> Subscripti
     })
 }
 
+/// A clone that is bound or gone no longer needs its source.
+fn enqueue_source(queue: &Arc<Queue>, claims: &Arc<Informer>) -> Subscription {
+    let queue = queue.clone();
+    claims.subscribe(move |delta| {
+        if let Some(source) = delta.old.as_deref().and_then(awaited_source) {
+            queue.add(source);
+        }
+    })
+}
+
 /// Anything that goes or changes may have been the last user; classes are few.
 fn enqueue_all(queue: &Arc<Queue>, classes: &Arc<Informer>, users: &Arc<Informer>) -> Subscription {
     let (queue, classes) = (queue.clone(), classes.clone());
@@ -135,7 +148,7 @@ impl From<Pod> for UsedClaims {
 
 /// Who may use what is protected.
 enum User {
-    /// Claims: pods.
+    /// Claims: pods, and `local-path` clones that are being made of them.
     Pods { api: Api, pods: Arc<Informer> },
     /// Volumes: the claim they are bound to.
     Binding,
@@ -178,6 +191,14 @@ impl Protection {
         match &self.user {
             User::Binding => Ok(object.phase() == "Bound"),
             User::Pods { api, pods } => {
+                let claims: Vec<Arc<Object>> =
+                    self.protected.read().namespace(object.key.namespace()).cloned().collect();
+                if claims
+                    .iter()
+                    .any(|clone| awaited_source(clone).as_ref() == Some(&object.key) && predates(clone.created, object))
+                {
+                    return Ok(true);
+                }
                 let cached: Vec<Arc<Object>> = pods.read().namespace(object.key.namespace()).cloned().collect();
                 for pod in cached.iter().filter(|pod| pod.node.is_some()) {
                     if uses(&pod.decode()?, object.key.name()) {

@@ -131,6 +131,16 @@ fn every_clone_of_a_busy_database_opens_and_keeps_its_sum() {
     assert_eq!(restarts(&server), "0");
     server.apply(&claim("orphan", "absent").to_string());
     await_event(&server, "orphan", "the dataSource \"absent\" does not exist");
+
+    let mut small = claim("small", "source");
+    small["spec"]["resources"]["requests"]["storage"] = "1Mi".into();
+    server.apply(&small.to_string());
+    await_event(&server, "small", "request at least that");
+    server.kubectl(&["delete", "pod/writer"]);
+    server.kubectl(&["delete", "pvc/source", "--wait=false"]);
+    assert!(server.kubectl_try(&["wait", "pvc/source", "--for=delete", "--timeout=2s"]).is_err());
+    server.kubectl(&["delete", "pvc/small"]);
+    assert_eventually!(60, "the source goes", server.kubectl_try(&["get", "pvc/source"]).map_or(Ok(()), Err));
 }
 
 #[test]

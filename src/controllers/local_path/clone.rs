@@ -11,10 +11,11 @@ use http::Method;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use serde::Deserialize;
 
-use super::Provisioner;
 use super::claims::{Outcome, Provisioned};
-use super::config::Place;
+use super::config::{Place, entry};
 use super::volume::{is_ours, is_shared, location, requested_size, volume_name};
+use super::{NAME, Provisioner};
+use crate::volume::PROVISIONER;
 
 /// Well within the node's lease on a copy.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,6 +79,22 @@ fn source_name(claim: &PersistentVolumeClaim) -> Result<Option<&str>, SourceErro
     Err(SourceError::Kind(kind.clone()))
 }
 
+/// The claim that this provisioner has been requested to copy for `clone`.
+pub(crate) fn awaited_source(clone: &Object) -> Option<Key> {
+    if clone.phase() == "Bound" || clone.deleting.is_some() || !clone.mentions("dataSource") {
+        return None;
+    }
+    let claim: PersistentVolumeClaim = clone.decode().ok()?;
+    let is_requested = entry(&claim.metadata.annotations, PROVISIONER[1]) == Some(NAME);
+    let name = source_name(&claim).ok()?.filter(|name| is_requested && *name != clone.key.name())?;
+    Some(Key::new(clone.key.namespace(), name))
+}
+
+/// Whether a clone that was `created` then may still copy the source. As with CSI, the source's deletion waits for it.
+pub(crate) fn predates(created: i64, source: &Object) -> bool {
+    source.deleting.is_none_or(|deleted| created <= deleted.as_second())
+}
+
 impl Source {
     fn new(
         clone: &PersistentVolumeClaim,
@@ -106,7 +123,8 @@ impl Provisioner {
     pub(super) fn source_of(&self, clone: &PersistentVolumeClaim) -> Result<Option<Source>, ReconcileError> {
         let Some(name) = source_name(clone)? else { return Ok(None) };
         let key = Key::new(clone.metadata.namespace.as_deref().unwrap_or_default(), name);
-        let claim = self.claims.get(&key).filter(|claim| claim.deleting.is_none());
+        let created = clone.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
+        let claim = self.claims.get(&key).filter(|claim| predates(created, claim));
         let claim: PersistentVolumeClaim = claim.ok_or_else(|| SourceError::Missing(name.to_owned()))?.decode()?;
         let volume = claim.spec.as_ref().and_then(|spec| self.volumes.get(&Key::new("", spec.volume_name.as_deref()?)));
         let volume: Option<PersistentVolume> = volume.map(|volume| volume.decode()).transpose()?;

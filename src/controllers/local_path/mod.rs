@@ -46,6 +46,7 @@ use http::Method;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::Value;
 
+pub(crate) use self::clone::{awaited_source, predates};
 use self::config::{ConfigError, Place};
 use self::overlap::Overlap;
 pub use self::placement::{Site, relocation};
