@@ -50,6 +50,8 @@ pub(crate) struct Template<'a> {
     pub operation: (&'a str, &'a str),
     /// restic writes it into its locks.
     pub user: &'a str,
+    /// The node admits only critical pods, and its volumes need their backups most. Otherwise a Job must displace no pod.
+    pub is_under_pressure: bool,
 }
 
 impl Command {
@@ -114,6 +116,7 @@ impl Template<'_> {
             "nodeName": command.node, "hostNetwork": true, "dnsPolicy": "Default", "restartPolicy": "Never",
             "automountServiceAccountToken": false, "enableServiceLinks": false, "tolerations": [{"operator": "Exists"}],
             "activeDeadlineSeconds": DEADLINE.as_secs(), "terminationGracePeriodSeconds": 10,
+            "priorityClassName": self.is_under_pressure.then_some("system-cluster-critical"),
             "containers": [container], "volumes": volumes,
         });
         let (operation, uid) = self.operation;
@@ -170,7 +173,13 @@ mod tests {
             Repository { location: "/mnt/nas".into(), password: "hidden".into(), environment, ..Repository::default() };
         let (access, settings) =
             (Access { repository, previous_password: None }, Settings { memory: 400, ..Settings::default() });
-        let template = Template { access: &access, settings: &settings, operation: ("list-a", "u"), user: "coracle-1" };
+        let template = Template {
+            access: &access,
+            settings: &settings,
+            operation: ("list-a", "u"),
+            user: "coracle-1",
+            is_under_pressure: false,
+        };
         let job = template.job("j", &Command::new("n1", &["snapshots", "$(AWS_SECRET_ACCESS_KEY)"]));
         assert!(!job.to_string().contains("hidden"));
         let container = &job["spec"]["template"]["spec"]["containers"][0];

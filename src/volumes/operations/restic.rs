@@ -248,8 +248,15 @@ impl Run {
         let (cluster, user) = (&*self.cluster, self.user());
         cluster.end_left_jobs().await?;
         let name = format!("{}-{}-{}", command.verb(), self.uid.get(..8).unwrap_or_default(), self.serial());
-        let template =
-            Template { access, settings: &cluster.settings, operation: (&self.name, &self.uid), user: &user };
+        let conditions = cluster.node(&command.node)?.status.and_then(|status| status.conditions);
+        let is_under_pressure = coracle_apimachinery::conditions::is_true(&conditions, "DiskPressure");
+        let template = Template {
+            access,
+            settings: &cluster.settings,
+            operation: (&self.name, &self.uid),
+            user: &user,
+            is_under_pressure,
+        };
         cluster.active_jobs.lock().insert(name.clone());
         let _active = Active(cluster, name.clone());
         let job = cluster.api.create(&JOBS, NAMESPACE, &template.job(&name, command)).await?;

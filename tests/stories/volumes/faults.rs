@@ -208,14 +208,16 @@ fn a_full_disk_and_an_unreachable_bucket_cost_no_pod_and_no_good_backup() {
             site.hidden(".copy-").pop().map_or(Ok(()), |it| Err(format!("{it:?}")))
         );
         std::fs::remove_file(db.join("growth")).unwrap();
-        println!("{}", backup.join().unwrap().unwrap_err());
+        let error = backup.join().unwrap().unwrap_err();
+        assert!(error.contains("cannot open the repository"), "{error}");
     });
     site.await_finding("volume-backup-failed");
     site.await_tidy();
     assert_eq!(site.await_pod("app", None), pods[0]);
     site.await_bank("db", audit(&db).unwrap());
     site.cluster.switch.heal();
-    assert_eventually!(600, "the next backup succeeds", site.try_volume("backup db"));
+    // Although the node still reports its disk pressure.
+    site.volume("backup db");
     site.cluster.hosts[agent].stop();
     assert_eq!(crate::run_dir::uninstall(&site.cluster.hosts[agent].data_dir()), None);
 }

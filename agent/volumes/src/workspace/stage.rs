@@ -1,6 +1,7 @@
 //! Makes the copy from which restic reads the volumes of pods that keep writing.
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use coracle_volume_types::{Hooks, Reply, Staged};
@@ -8,7 +9,10 @@ use coracle_volume_types::{Hooks, Reply, Staged};
 use super::{Work, WorkError, Workspace, hooks};
 use crate::consistent_copy::{Failure, Node, Order};
 use crate::pauses::Users;
-use crate::remove_folder;
+use crate::{Usage, remove_folder};
+
+/// Left free beside the copy, for restic's temporary files.
+const UPLOAD_ROOM: u64 = 512 << 20;
 
 impl Work<'_> {
     /// The hooks also run where no copy can be made, since the backup then has only their dumps to rely on.
@@ -29,8 +33,13 @@ impl Work<'_> {
         };
         let users = Users { namespace: namespace.to_owned(), claims: claims.to_vec(), uids: Vec::new() };
         let prepare = (!hooks.before.is_empty()).then_some(&before as &dyn Fn() -> Result<(), Failure>);
-        let copied = (!pairs.is_empty())
-            .then(|| Order { node: self.node, pairs: &pairs, users, prepare, report: &report }.run());
+        let reserve = self.node.reserve.clone();
+        let with_margin = move |disk: &Usage| {
+            let (bytes, inodes) = reserve(disk);
+            (bytes + UPLOAD_ROOM.min(disk.capacity_bytes / 16), inodes)
+        };
+        let node = &Node { reserve: Arc::new(with_margin), ..self.node.clone() };
+        let copied = (!pairs.is_empty()).then(|| Order { node, pairs: &pairs, users, prepare, report: &report }.run());
         if !matches!(copied, Some(Ok(_))) {
             pairs.iter().try_for_each(|(_, target)| remove_folder(target))?;
             self.workspace.takes_room.store(false, Ordering::Relaxed);
