@@ -68,6 +68,20 @@ install_restic() {
 	export PATH=$tools/restic/bin:$PATH
 }
 
+restic_image() { # archive: writes the image restic:test, which also has /bin/busybox
+	local store container loader
+	install_restic
+	install_packages busybox-static buildah
+	store=(buildah --root "$1.root" --runroot "$1.run" --storage-driver vfs)
+	container=$("${store[@]}" from scratch)
+	# conda-forge's build needs the loader.
+	loader=$(ldd /bin/true | grep -o '/[^ ]*/ld-[^ ]*')
+	"${store[@]}" copy -q "$container" "$(realpath "$loader")" "$loader" >&2
+	"${store[@]}" copy -q "$container" "$(command -v restic)" /bin/busybox /bin/ >&2
+	"${store[@]}" commit -q "$container" "docker-archive:$1:restic:test" >&2
+	rm -rf "$1.root" "$1.run"
+}
+
 install_pyyaml() {
 	python3 -c 'import yaml' 2>/dev/null || install_packages python3 python3-yaml
 	python3 -c 'import yaml' 2>/dev/null || fail "$(command -v python3) lacks PyYAML; run: pip install pyyaml"

@@ -2,8 +2,8 @@
 # Volumes: PostgreSQL in a power cut, quotas on ext4 and XFS, NFS.
 
 storage_kubectl() { vm host kubectl --kubeconfig "$dir/storage.yaml" "$@"; }
-start_storage_node() {
-	on 1 'systemd-run --unit coracle coracle server --default-local-storage-path /storage'
+start_storage_node() { # flags
+	on 1 "systemd-run --unit coracle coracle server --default-local-storage-path /storage $*"
 	eventually 600 on 1 'test -s /etc/coracle/coracle.yaml'
 	on 1 'cat /etc/coracle/coracle.yaml' | sed "s/127\.0\.0\.1/$(address 1)/" >"$dir/storage.yaml"
 	eventually 600 storage_kubectl get serviceaccount default
