@@ -180,6 +180,10 @@ impl Snapshot<'_> {
         for Operation { name, order, status, .. } in self.config_maps.iter().filter_map(Operation::of) {
             let message = status.message.lines().next().unwrap_or_default();
             all.push(match (order, status.phase) {
+                (Order::Recover { .. }, Phase::Running) if status.obstacle.is_some() => {
+                    let what = format!("a volume of the restored snapshot is not recovered yet: {}", status.obstacle.unwrap_or_default());
+                    Finding::coded("volume-recovery-failed", what, "correct the cause; the recovery is retried")
+                }
                 (Order::Recover { .. }, Phase::Pending | Phase::Running) => {
                     let what = format!("the volumes of the restored snapshot are being recovered: {message}");
                     Finding::coded("volume-recovery", what, "wait").with_severity(Severity::Advice)

@@ -119,6 +119,8 @@ pub struct Status {
     pub phase: Phase,
     /// The progress, or why it has failed.
     pub message: String,
+    /// Why it repeats some of its work.
+    pub obstacle: Option<String>,
     /// What it has done.
     pub results: Vec<String>,
     /// The backups that it has made, listed or restored.

@@ -19,13 +19,16 @@ use crate::pods::claims_of;
 use crate::record::{Choice, Claim, Restore, Source};
 use crate::run::{INTERVAL, Run};
 use crate::switch::Content;
-use crate::volume::{FormerCopy, Volume};
+use crate::volume::FormerCopy;
 
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// On a new machine, former servers are lost unless they respond within this time.
 const SERVER_WAIT: Duration = Duration::from_secs(10);
 /// Until a lost node is NotReady and gets no new pods.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Scheduled backups wait for a recovery, so its retries end.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// The nodes once they had their time to return.
 struct Census {
@@ -38,17 +41,36 @@ impl Run {
         let cluster = &self.cluster;
         let has_repository = cluster.settings.is_enabled() || cluster.stored_access().await?.is_some();
         let (deadline, census) = (Instant::now() + wait, self.census(is_new_machine, wait).await);
-        let (gives_up, mut failures) = (is_new_machine && has_repository, Vec::new());
-        for Volume { claim, .. } in cluster.all_volumes() {
-            let result = Box::pin(self.recover_one(&claim, &census, gives_up, deadline)).await;
-            self.end_holds().await?;
-            if let Err(failure) = result {
-                self.result(format!("{claim} has no data: {failure}"));
-                failures.push(claim);
+        let (gives_up, begun, mut failures) = (is_new_machine && has_repository, Instant::now(), Vec::new());
+        let mut left = claims_of(&cluster.all_volumes());
+        for round in 0.. {
+            let mut cause = None;
+            for claim in std::mem::take(&mut left) {
+                let result = Box::pin(self.recover_one(&claim, &census, gives_up, deadline)).await;
+                self.end_holds().await?;
+                match result {
+                    Ok(()) => {}
+                    Err(_) if cluster.volume(&claim).is_err() => {}
+                    // On a new machine, the network, the image or the share may not be there yet.
+                    Err(failure)
+                        if gives_up && !matches!(failure, Failure::NoBackup(_)) && begun.elapsed() < RETRY_TIMEOUT =>
+                    {
+                        cause = Some(format!("{claim}: {failure}"));
+                        left.push(claim);
+                    }
+                    Err(failure) => {
+                        self.result(format!("{claim} has no data: {failure}"));
+                        failures.push(claim);
+                    }
+                }
             }
-        }
-        if gives_up {
-            self.replace_pods(&census.absent).await?;
+            if gives_up && round == 0 {
+                self.replace_pods(&census.absent).await?;
+            }
+            self.status.lock().obstacle.clone_from(&cause);
+            let Some(cause) = cause else { break };
+            self.progress(format!("Retrying: {cause}"));
+            sleep(RETRY_DELAY).await;
         }
         match failures.len() {
             0 => Ok(()),

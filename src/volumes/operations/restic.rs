@@ -31,8 +31,8 @@ pub(crate) const LOCK_STALE: SignedDuration = SignedDuration::from_mins(30);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(35 * 60);
 const LOCK_INTERVAL: Duration = Duration::from_secs(20);
 const LOCKS_MAX: usize = 50;
-/// How long a pod may take to start: with warnings, and without, which includes the pull of its image.
-const START_TIMEOUT: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1800));
+/// How long a pod may take to start: after a failure, and without one, which includes the pull of its image.
+const START_TIMEOUT: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(1800));
 /// restic retries its first request for 15 minutes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -330,16 +330,23 @@ impl Run {
 
     /// Fails when a Job or pod has been pending for too long.
     async fn check_start(&self, object: &Object, pending: Duration) -> Outcome {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Event {
+            reason: String,
+            message: String,
+        }
         #[derive(Deserialize)]
         struct Events {
-            items: Vec<Message>,
+            items: Vec<Event>,
         }
-        let path = format!(
-            "/api/v1/namespaces/{NAMESPACE}/events?fieldSelector=type%3DWarning,involvedObject.uid%3D{}",
-            object.uid
-        );
-        let events: Events = self.cluster.api.client().get(&path).await?;
-        let warning = events.items.iter().map(|event| bounded(&event.message)).max_by_key(String::len);
+        let path = format!("/api/v1/namespaces/{NAMESPACE}/events?fieldSelector=involvedObject.uid%3D{}", object.uid);
+        let Events { items } = self.cluster.api.client().get(&path).await?;
+        // Once the image is being pulled, which may be slow, earlier steps have succeeded.
+        let is_pulling = items.iter().any(|event| event.reason == "Pulling");
+        let is_fatal =
+            |event: &&Event| if is_pulling { event.reason == "Failed" } else { event.reason.contains("Failed") };
+        let warning = items.iter().filter(is_fatal).map(|event| bounded(&event.message)).max_by_key(String::len);
         self.detail(warning.as_ref().map_or("starting restic", |_| "restic does not start yet"));
         match warning {
             Some(warning) if pending > START_TIMEOUT.0 => {

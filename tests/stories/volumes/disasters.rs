@@ -17,7 +17,7 @@ impl Site {
     }
 
     /// Restores the newest snapshot on a machine that has neither settings nor the old name, and makes it the first host.
-    fn restore_on_new_machine(&mut self, storage: &Storage, flags: &[&str]) {
+    fn restore_on_new_machine(&mut self, storage: &Storage, flags: &[&str], has_restic: bool) {
         let host = self.cluster.add(Role::Server, &[IMAGE]);
         let (mut given, passphrase) = (storage.flags(), storage.passphrase_flag());
         given.retain(|flag| !flag.contains("bucket") && !flag.contains("folder"));
@@ -26,7 +26,7 @@ impl Site {
             .chain(given.iter().map(String::as_str));
         self.cluster.hosts[host].coracle(&line.chain(flags.iter().copied()).collect::<Vec<_>>()).unwrap();
         self.cluster.hosts.swap(0, host);
-        self.start(0, true);
+        self.start(0, has_restic);
     }
 }
 
@@ -51,7 +51,18 @@ fn a_bucket_and_a_passphrase_bring_an_application_back_on_a_new_machine() {
         |site: &Site| storage.curl(&site.cluster, "?list-type=2", &[]).map(|bytes| String::from_utf8(bytes).unwrap());
     for (flags, name) in [(&["--drill"], "s2"), (&["--volume-wait=3s"], "s3")] {
         let before = (name == "s2").then(|| listing(&site).unwrap());
-        site.restore_on_new_machine(&storage, flags);
+        site.restore_on_new_machine(&storage, flags, before.is_some());
+        if before.is_none() {
+            assert_eventually!(300, "the missing image is reported", {
+                let all = serde_json::Value::from(site.findings()).to_string();
+                if all.contains("is not recovered yet") && all.contains("restic does not start") {
+                    Ok(())
+                } else {
+                    Err(all)
+                }
+            });
+            super::import_restic(&site.cluster.hosts[0].data_dir(), "restic:test");
+        }
         site.await_pod("app", Some(name));
         assert!(audit(&site.folder("db")).unwrap() >= ticks);
         if let Some(before) = before {
@@ -65,7 +76,10 @@ fn a_bucket_and_a_passphrase_bring_an_application_back_on_a_new_machine() {
             site.destroy(0);
         }
     }
-    assert!(site.await_finding("volume-recovery-failed")["what"].as_str().unwrap().ends_with("default/unsaved"));
+    assert_eventually!(120, "the claim without a backup is reported", {
+        let all = serde_json::Value::from(site.findings()).to_string();
+        if all.contains("were not restored: default/unsaved") { Ok(()) } else { Err(all) }
+    });
     site.volume("restore unsaved --empty --node s3");
     assert_eq!(std::fs::read_dir(site.folder("unsaved")).unwrap().count(), 0);
 }
