@@ -193,9 +193,11 @@ impl Protection {
             User::Pods { api, pods } => {
                 let claims: Vec<Arc<Object>> =
                     self.protected.read().namespace(object.key.namespace()).cloned().collect();
-                if claims
-                    .iter()
-                    .any(|clone| awaited_source(clone).as_ref() == Some(&object.key) && predates(clone.created, object))
+                let can_be_copied = object.phase() == "Bound" && object.mentions(crate::local_path::NAME);
+                if can_be_copied
+                    && claims.iter().any(|clone| {
+                        awaited_source(clone).as_ref() == Some(&object.key) && predates(clone.created, object)
+                    })
                 {
                     return Ok(true);
                 }

@@ -155,8 +155,7 @@ pub async fn restore_from(
         return Ok(repetition(&fetched.origin, &server));
     }
     let recovery = options.volume_wait.map(|wait| coracle_volume_operations::Recovery {
-        is_new_machine: !settings::db(data_dir).join("wal").exists()
-            || crate::volumes::noted(data_dir).is_some_and(|it| it.is_new_machine),
+        is_new_machine: !settings::db(data_dir).join("wal").exists() || crate::volumes::is_still_new(data_dir),
         // No agent can join a drill.
         wait_seconds: if options.is_drill { 0 } else { wait.as_secs() },
         repository: offsite.and_then(|offsite| offsite.volume_repository_beside(&fetched.origin)),

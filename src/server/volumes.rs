@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 use crate::Settings;
 use crate::cluster::Cluster;
 use crate::recovery::drill;
+use crate::recovery::memo::Memo;
 use crate::recovery::order::Order;
 
 /// Below the data directory. It holds credentials, and exists from a restore until the next start.
@@ -53,8 +54,12 @@ pub fn check(settings: &Settings) -> anyhow::Result<()> {
     }
 }
 
-/// That of a restore which no start has followed.
-pub(crate) fn noted(data_dir: &Path) -> Option<Recovery> {
+/// Whether this repeats a restore on a new machine, which no start has followed.
+pub(crate) fn is_still_new(data_dir: &Path) -> bool {
+    Memo::read(data_dir).pending.is_some() && noted(data_dir).is_some_and(|recovery| recovery.is_new_machine)
+}
+
+fn noted(data_dir: &Path) -> Option<Recovery> {
     serde_json::from_slice(&std::fs::read(data_dir.join(RECOVERY)).ok()?).ok()
 }
 

@@ -91,9 +91,14 @@ impl Session {
         // No command has waited for these.
         let is_unattended = |it: &Operation| matches!(it.order, Order::Fill { .. } | Order::Recover { .. });
         overview.operations.retain(|it| !it.is_finished() || (is_unattended(it) && it.status.phase == Phase::Failed));
-        for Operation { name, status, .. } in &overview.operations {
+        for Operation { name, status, order, .. } in &overview.operations {
+            let claims: String = order.claims().iter().take(5).map(|claim| format!(" {claim}")).collect();
             print_line("");
-            print_line(format_args!("Operation {name} ({:?}): {}", status.phase, status.message.replace('\n', ": ")));
+            print_line(format_args!(
+                "Operation {name}{claims} ({:?}): {}",
+                status.phase,
+                status.message.replace('\n', ": ")
+            ));
             status.results.iter().for_each(|line| print_line(format_args!("  {line}")));
         }
         Ok(ExitCode::SUCCESS)
@@ -101,8 +106,14 @@ impl Session {
 }
 
 pub(super) fn print_backups(all: &[Backup]) {
+    if all.is_empty() {
+        return eprintln!("The repository has no such backups.");
+    }
     let row = |it: &Backup| {
-        let (time, state) = (format!("{:.0}", it.time), it.state.as_str().to_owned());
+        let is_earlier =
+            all.iter().rfind(|last| last.claim == it.claim).is_some_and(|last| last.origin.claim != it.origin.claim);
+        let state = format!("{}{}", it.state.as_str(), if is_earlier { " (earlier claim)" } else { "" });
+        let time = format!("{:.0}", it.time);
         [
             it.claim.namespace.clone(),
             it.claim.name.clone(),

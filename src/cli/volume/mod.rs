@@ -144,7 +144,11 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
         VolumeCommand::Backup { claims, init } if claims.is_empty() => {
             let all: Vec<_> =
                 session.volumes(namespace)?.into_iter().filter(|it| it.is_wanted()).map(|it| it.claim).collect();
-            ensure!(!all.is_empty(), "there is no local-path volume to back up");
+            ensure!(
+                !all.is_empty(),
+                "there is no local-path volume to back up in {}",
+                namespace.map_or("the cluster".to_owned(), |name| format!("a namespace {name:?}"))
+            );
             Order::Backup { claims: all, may_init: init }
         }
         VolumeCommand::Backup { claims, init } => Order::Backup { claims: named(&claims)?, may_init: init },
@@ -193,6 +197,10 @@ impl RestoreArgs {
         };
         match &self.new_claim {
             Some(name) => {
+                ensure!(
+                    !name.contains('/'),
+                    "--as {name:?}: expected only a name; the new claim is in the namespace of the original"
+                );
                 checked("--as", name, names::dns1123_subdomain)?;
                 ensure!(claims.len() == 1, "--as takes one claim, not {}", claims.len());
             }

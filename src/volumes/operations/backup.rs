@@ -153,6 +153,7 @@ impl<'a> Attempt<'a> {
     async fn run(run: &'a Run, claims: &[Claim], may_init: bool) -> Outcome<Stored> {
         let cluster = &run.cluster;
         let volumes = claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
+        run.require_free(&volumes)?;
         let (users, site) = (cluster.users(claims), &volumes.first().ok_or_else(unexpected)?.site);
         let nearest = users.iter().find_map(|user| user.object.node.as_deref()).unwrap_or(&site.node);
         let node = if site.is_shared { cluster.any_node(&[nearest]).await? } else { site.node.clone() };

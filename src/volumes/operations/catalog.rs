@@ -40,13 +40,12 @@ pub struct Backup {
     /// Of the volume, in bytes.
     pub capacity: u64,
     pub storage_class: String,
-    #[serde(skip)]
-    pub(crate) origin: Origin,
+    pub origin: Origin,
 }
 
 /// The uids of the objects that it was made of.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Origin {
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Origin {
     /// That of `kube-system`.
     pub cluster: String,
     pub namespace: String,

@@ -165,8 +165,13 @@ impl Cluster {
             let (ours, theirs) = (format!("{path}/"), format!("{}/{}/", site.base, site.folder));
             if (site.is_shared || site.node == node) && (ours.starts_with(&theirs) || theirs.starts_with(&ours)) {
                 return Err(Failure::Refused(format!(
-                    "the directory {path:?} overlaps with that of volume {}",
-                    other.key
+                    "the directory {path:?} overlaps with that of volume {}{}",
+                    other.key,
+                    if other.phase() == "Released" {
+                        ", whose claim is gone; once that volume is deleted, its data is set aside"
+                    } else {
+                        ""
+                    }
                 )));
             }
         }

@@ -25,8 +25,10 @@ pub(crate) struct Turns(HashMap<String, Instant>);
 impl Cluster {
     /// Creates the next operation that writes to the repository, unless one exists. Returns when to look again.
     pub async fn submit_due(&self, operations: &[Operation]) -> Outcome<Duration> {
-        let is_blocking =
-            |it: &Operation| matches!(it.order, Order::Backup { .. } | Order::Maintain { .. } | Order::Recover { .. });
+        let is_blocking = |it: &Operation| match it.order {
+            Order::Recover { .. } => it.status.obstacle.is_none(),
+            _ => matches!(it.order, Order::Backup { .. } | Order::Maintain { .. }),
+        };
         let open = || operations.iter().filter(|operation| !operation.is_finished());
         // Without a clock, a backup would get a wrong date.
         if !self.settings.is_enabled() || self.situation.is_drill || clock::is_behind() || open().any(is_blocking) {

@@ -63,9 +63,7 @@ impl Run {
         let message = match &result {
             Ok(()) => return result,
             Err(failure @ (Failure::NoBackup(_) | Failure::Claim(_))) => failure.to_string(),
-            Err(_) => {
-                "the backup cannot be restored; `coracle volume ls` shows the cause to an administrator".to_owned()
-            }
+            Err(_) => "the backup cannot be restored; `coracle status` shows the cause to an administrator".to_owned(),
         };
         self.cluster.event(claim, EventType::Warning, "ProvisioningFailed", message);
         result
@@ -137,6 +135,9 @@ impl Run {
         let (claim, node) =
             (&Claim { name: request.metadata.name.clone().unwrap_or_default(), ..source.clone() }, &site.node);
         let all = self.backups_of(node, source).await?;
+        if all.is_some() {
+            cluster.update_state(&|state| state.sought_by = None).await?;
+        }
         let backup = match self.choose(all.as_deref().unwrap_or_default(), source, choice).await {
             // The first deployment of a manifest that later restores itself.
             Err(Failure::NoBackup(NoBackup::None(_))) if source == claim && *choice == Choice::Newest => None,
@@ -167,6 +168,7 @@ impl Run {
                 (EventType::Normal, "an empty directory, because the repository has no backup of it".to_owned())
             }
             (None, None) => {
+                cluster.update_state(&|state| state.sought_by = Some(claim.clone())).await?;
                 let what = "an empty directory, because no repository exists yet; if one should, check the setting volume-backup";
                 (EventType::Warning, what.to_owned())
             }

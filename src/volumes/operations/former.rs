@@ -23,6 +23,16 @@ pub(crate) fn encode(copies: &[FormerCopy]) -> Value {
     if copies.is_empty() { Value::Null } else { json!(copies).to_string().into() }
 }
 
+/// What is done to former copies.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Scope {
+    /// They are set aside and removed when that is due.
+    Due,
+    /// Also, the records of those that do not exist are removed.
+    Verify,
+    ReleaseAll,
+}
+
 fn owner(volume: &PersistentVolume) -> Claim {
     let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
     Claim { namespace: owner.namespace.unwrap_or_default(), name: owner.name.unwrap_or_default() }
@@ -58,14 +68,15 @@ impl Cluster {
             let Some(volume) = self.volumes.get(&object.key).filter(|now| !now.mentions(HELD_BY)) else { continue };
             let Ok(volume) = volume.decode::<PersistentVolume>() else { continue };
             let Ok(_reservation) = self.reserve(&[owner(&volume)], "the removal of former copies") else { continue };
-            if let Err(error) = self.tidy(object.key.name(), false).await {
+            if let Err(error) = self.tidy(object.key.name(), Scope::Due).await {
                 tracing::debug!(%error, volume = object.key.name(), "failed to process the former copies of a volume");
             }
         }
     }
 
-    /// Sets aside and removes what is due, or with `releases_all` everything. Returns the copies that are left, and the first failure.
-    pub async fn tidy(&self, name: &str, releases_all: bool) -> Outcome<(Vec<FormerCopy>, Option<Failure>)> {
+    /// Returns the copies that are left, and the first failure.
+    pub async fn tidy(&self, name: &str, scope: Scope) -> Outcome<(Vec<FormerCopy>, Option<Failure>)> {
+        let releases_all = scope == Scope::ReleaseAll;
         let volume: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &Key::new("", name)).await?;
         let (spec, before) = (volume.spec.clone().unwrap_or_default(), former_copies(&volume));
         let is_released = volume.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Released"));
@@ -73,7 +84,7 @@ impl Cluster {
         let is_due =
             |copy: &FormerCopy| releases_all || is_deleted || copy.expires.is_some_and(|time| time <= Timestamp::now());
         // After an interrupted exchange, any of them may not exist.
-        let is_doubtful = before.iter().any(|copy| copy.exchange.is_some());
+        let is_doubtful = scope == Scope::Verify || before.iter().any(|copy| copy.exchange.is_some());
         let Some(site) = Site::of(&volume)
             .filter(|_| is_doubtful || before.iter().any(|copy| copy.folder.is_some() || is_due(copy)))
         else {
@@ -151,7 +162,7 @@ impl Run {
             let _reservation = self.reserve(std::slice::from_ref(claim)).await;
             let volume = self.cluster.volume(claim)?;
             self.progress(format!("Removing the former copies of {claim}"));
-            let (left, failure) = self.cluster.tidy(volume.name(), true).await?;
+            let (left, failure) = self.cluster.tidy(volume.name(), Scope::ReleaseAll).await?;
             self.result(format!(
                 "{claim}: former copies removed: {}",
                 volume.former_copies().len().saturating_sub(left.len())

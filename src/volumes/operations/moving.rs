@@ -1,5 +1,6 @@
 //! Moves volumes to another node. The data passes through the leader, since nodes open no port to each other.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use futures::FutureExt;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Failure, Outcome, listed};
+use crate::former::Scope;
 use crate::node::{Workspace, unexpected};
 use crate::pods::{claims_of, require_controllers};
 use crate::record::Claim;
@@ -66,10 +68,11 @@ impl Run {
             .boxed()
         };
         let result = self.attempts(&attempt).await;
+        self.is_switching.store(false, Ordering::Relaxed);
         self.end_holds().await?;
         for volume in claims.iter().filter_map(|claim| self.cluster.volume(claim).ok()) {
             // Also done later.
-            let _ = self.cluster.tidy(volume.name(), false).await;
+            let _ = self.cluster.tidy(volume.name(), Scope::Due).await;
         }
         result
     }
@@ -77,6 +80,7 @@ impl Run {
     async fn move_once(&self, claims: &[Claim], to: Option<&str>, force: bool) -> Outcome {
         let cluster = &self.cluster;
         let mut volumes = claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
+        self.require_free(&volumes)?;
         let users = cluster.users(claims);
         let node = match to.map(str::to_owned).or_else(|| self.followed_node(&users)) {
             Some(node) => node,
@@ -86,7 +90,7 @@ impl Run {
             }
         };
         for volume in volumes.extract_if(.., |volume| volume.site.node == node || self.has_switched(volume)) {
-            self.result(format!("{} is on node {}", volume.claim, volume.site.node));
+            self.result(format!("{} is on node {} already", volume.claim, volume.site.node));
         }
         if volumes.is_empty() {
             return Ok(());
@@ -101,7 +105,9 @@ impl Run {
         for volume in volumes {
             // After a restore of the cluster's state, it may have moved there already.
             let is_missing = cluster.inspect(&volume.site.node, volume.place()).await.is_ok_and(|found| !found.exists);
-            if !(is_missing && Box::pin(self.follow_move(&volume.claim, std::slice::from_ref(&node), true)).await?) {
+            if !(is_missing
+                && Box::pin(self.follow_move(&volume.claim, std::slice::from_ref(&node), to.is_some())).await?)
+            {
                 all.push(self.begin(volume, &node).await?);
             }
         }
@@ -117,6 +123,7 @@ impl Run {
             self.progress(format!("Copying the last changes of {}", transfer.volume.claim));
             self.last_pass(transfer).await?;
         }
+        self.is_switching.store(true, Ordering::Relaxed);
         for Transfer { volume, target, to, .. } in all {
             Box::pin(self.switch(&volume, &target, &Content::Prepared { workspace: to, is_same: true })).await?;
             let message = format!("moved from node {} to node {node}", volume.site.node);

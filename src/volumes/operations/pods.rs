@@ -171,17 +171,17 @@ impl User {
     }
 }
 
-/// As a drain does, refuses to delete a pod that nothing would create again.
-pub(crate) fn require_controllers<'a>(mut users: impl Iterator<Item = &'a User>) -> Outcome {
-    match users
-        .find(|user| user.object.node.is_some() && user.object.deleting.is_none() && user.object.controller().is_none())
-    {
-        Some(user) => Err(Failure::Refused(format!(
-            "pod {} has no controller, so it would not return: delete it first, or pass --force",
-            user.object.key
-        ))),
-        None => Ok(()),
+/// Refuses to delete a pod that may not be created again.
+pub(crate) fn require_controllers<'a>(users: impl Iterator<Item = &'a User>) -> Outcome {
+    for User { object, .. } in users.filter(|user| user.object.node.is_some() && user.object.deleting.is_none()) {
+        let why = match object.controller() {
+            None => "has no controller, so it would not return: delete it first",
+            Some(owner) if owner.kind == "Job" => "belongs to a Job, which its deletion may fail: wait for its end",
+            Some(_) => continue,
+        };
+        return Err(Failure::Refused(format!("pod {} {why}, or pass --force", object.key)));
     }
+    Ok(())
 }
 
 pub(crate) fn claims_of(volumes: &[Volume]) -> Vec<Claim> {

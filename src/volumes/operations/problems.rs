@@ -103,6 +103,15 @@ impl Snapshot<'_> {
                 "set it on every server, or set it to false to end the backups",
             ));
         }
+        if let Some(claim) = state.sought_by.as_ref().filter(|_| state.node.is_none()) {
+            let what =
+                format!("the claim {claim} has begun empty, because there is no repository at {}", state.location);
+            let remedy = "if backups should be there, mount the share or correct the settings, and restore the claims; otherwise create it";
+            all.push(
+                Finding::coded("volume-repository-missing", what, remedy)
+                    .with_command("coracle volume backup".to_owned()),
+            );
+        }
         if let Some(failure) = state.failure.filter(|_| self.settings.is_enabled()) {
             let what = format!("the last check or pruning of the volume backups has failed: {failure}");
             let finding = Finding::coded("volume-repository-failing", what, "correct the cause, and check again");
@@ -179,22 +188,47 @@ impl Snapshot<'_> {
     fn of_operations(&self, all: &mut Vec<Finding>) {
         for Operation { name, order, status, .. } in self.config_maps.iter().filter_map(Operation::of) {
             let message = status.message.lines().next().unwrap_or_default();
+            let is_lacking = |it: &&Volume| {
+                status.unrestored.iter().any(|(claim, last)| *claim == it.claim && last.as_deref() == it.switched_by())
+            };
+            let lacking: Vec<_> = self.volumes.iter().filter(is_lacking).collect();
+            if !lacking.is_empty() {
+                let what = format!("the restored snapshot has volumes without data: {}", named(&lacking));
+                let remedy = format!(
+                    "`coracle volume ls` shows the causes; use `coracle volume restore`, with --empty for a claim without a backup, or \
+                     dismiss this with `coracle volume cancel {name}`"
+                );
+                all.push(about(Finding::coded("volume-recovery-failed", what, remedy), &lacking));
+            }
             all.push(match (order, status.phase) {
                 (Order::Recover { .. }, Phase::Running) if status.obstacle.is_some() => {
-                    let what = format!("a volume of the restored snapshot is not recovered yet: {}", status.obstacle.unwrap_or_default());
+                    let what = format!(
+                        "a volume of the restored snapshot is not recovered yet: {}",
+                        status.obstacle.unwrap_or_default()
+                    );
                     Finding::coded("volume-recovery-failed", what, "correct the cause; the recovery is retried")
                 }
                 (Order::Recover { .. }, Phase::Pending | Phase::Running) => {
                     let what = format!("the volumes of the restored snapshot are being recovered: {message}");
                     Finding::coded("volume-recovery", what, "wait").with_severity(Severity::Advice)
                 }
-                (Order::Recover { .. }, Phase::Failed) => {
-                    let remedy = "`coracle volume ls` shows the causes; use `coracle volume restore`, with --empty for a claim \
-                                  without a backup, and then dismiss this";
-                    Finding::coded("volume-recovery-failed", message, remedy).with_command(format!("coracle volume cancel {name}"))
+                (Order::Fill { claim, .. }, Phase::Failed) => {
+                    let what = format!("the claim {claim} cannot be filled from a backup: {message}");
+                    let object = Reference::new("v1", "PersistentVolumeClaim", &claim.namespace, &claim.name);
+                    Finding::coded("volume-fill-failed", what, "correct the cause; it is retried every 2 minutes")
+                        .about(object)
+                }
+                (Order::Recover { .. }, Phase::Failed) if status.unrestored.is_empty() => {
+                    let finding = Finding::coded(
+                        "volume-recovery-failed",
+                        message,
+                        "restore the volumes that are missing, and dismiss this",
+                    );
+                    finding.with_command(format!("coracle volume cancel {name}"))
                 }
                 _ if status.is_holding && self.volumes.iter().any(|volume| volume.holder() == Some(&name)) => {
-                    Finding::coded("volume-restore-partial", message, "correct the cause, and repeat the restore").with_severity(Severity::Critical)
+                    Finding::coded("volume-restore-partial", message, "correct the cause, and repeat the restore")
+                        .with_severity(Severity::Critical)
                 }
                 _ => continue,
             });

@@ -121,6 +121,8 @@ pub struct Status {
     pub message: String,
     /// Why it repeats some of its work.
     pub obstacle: Option<String>,
+    /// The claims that a recovery has left without data, each with the last operation that had given it some.
+    pub unrestored: Vec<(Claim, Option<String>)>,
     /// What it has done.
     pub results: Vec<String>,
     /// The backups that it has made, listed or restored.
@@ -128,7 +130,7 @@ pub struct Status {
     pub finished: Option<Timestamp>,
     /// When a leader last attended to it. One that has lain for long, as under an earlier release, must not replace newer data.
     pub attended: Option<Timestamp>,
-    /// It has failed with only some of its claims restored, whose pods stay stopped while this record exists.
+    /// Only some of its claims may be restored, so their pods stay stopped while this record exists.
     pub is_holding: bool,
     /// How many leaders have begun it.
     pub starts: u32,
@@ -162,6 +164,8 @@ pub struct State {
     pub checks: u32,
     /// Why the last check or pruning has failed.
     pub failure: Option<String>,
+    /// A claim that has begun empty because no repository was there.
+    pub sought_by: Option<Claim>,
     /// When a Job was last given up on a node that did not respond. It may still be running.
     pub abandoned: Option<Timestamp>,
 }
@@ -194,6 +198,18 @@ impl Order {
             Self::Release { .. } => "release",
             Self::Maintain { .. } => "maintain",
             Self::Recover { .. } => "recover",
+        }
+    }
+
+    /// The claims that it names.
+    pub fn claims(&self) -> &[Claim] {
+        match self {
+            Self::Backup { claims, .. }
+            | Self::Move { claims, .. }
+            | Self::Release { claims }
+            | Self::Restore(Restore { claims, .. }) => claims,
+            Self::Fill { claim, .. } => std::slice::from_ref(claim),
+            Self::List { .. } | Self::Maintain { .. } | Self::Recover { .. } => &[],
         }
     }
 

@@ -14,20 +14,23 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Failure, Outcome, listed};
+use crate::former::Scope;
 use crate::node::probe;
 use crate::pods::claims_of;
 use crate::record::{Choice, Claim, Restore, Source};
 use crate::run::{INTERVAL, Run};
 use crate::switch::Content;
-use crate::volume::FormerCopy;
+use crate::volume::{FormerCopy, Volume};
 
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 /// On a new machine, former servers are lost unless they respond within this time.
 const SERVER_WAIT: Duration = Duration::from_secs(10);
 /// Until a lost node is NotReady and gets no new pods.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(300);
+/// Claims that a status records.
+const UNRESTORED_MAX: usize = 500;
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// Scheduled backups wait for a recovery, so its retries end.
+
 const RETRY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// The nodes once they had their time to return.
@@ -43,11 +46,12 @@ impl Run {
         let (deadline, census) = (Instant::now() + wait, self.census(is_new_machine, wait).await);
         let (gives_up, begun, mut failures) = (is_new_machine && has_repository, Instant::now(), Vec::new());
         let mut left = claims_of(&cluster.all_volumes());
+        self.status.lock().unrestored.clear();
         for round in 0.. {
             let mut cause = None;
             for claim in std::mem::take(&mut left) {
                 let result = Box::pin(self.recover_one(&claim, &census, gives_up, deadline)).await;
-                self.end_holds().await?;
+                self.attempts(&|| self.end_holds().boxed()).await?;
                 match result {
                     Ok(()) => {}
                     Err(_) if cluster.volume(&claim).is_err() => {}
@@ -60,12 +64,18 @@ impl Run {
                     }
                     Err(failure) => {
                         self.result(format!("{claim} has no data: {failure}"));
+                        let last =
+                            cluster.volume(&claim).ok().and_then(|volume| volume.switched_by().map(str::to_owned));
+                        self.status
+                            .lock()
+                            .unrestored
+                            .extend((failures.len() < UNRESTORED_MAX).then(|| (claim.clone(), last)));
                         failures.push(claim);
                     }
                 }
             }
             if gives_up && round == 0 {
-                self.replace_pods(&census.absent).await?;
+                self.attempts(&|| self.replace_pods(&census.absent).boxed()).await?;
             }
             self.status.lock().obstacle.clone_from(&cause);
             let Some(cause) = cause else { break };
@@ -160,7 +170,13 @@ impl Run {
     async fn restore_lost(&self, claim: &Claim, own: Option<String>) -> Outcome {
         let cluster = &self.cluster;
         let users = cluster.users(&claims_of(&cluster.group(claim, &|_| true)?));
-        let node = match own.or_else(|| self.followed_node(&users)) {
+        // Also for a workload that has no pod now, the volumes of a lost node stay together.
+        let lost = cluster.volume(claim)?.site.node;
+        let is_from_there =
+            |other: &Volume| self.has_switched(other) && other.former_copies().iter().any(|copy| copy.node == lost);
+        let successor = cluster.all_volumes().into_iter().find(is_from_there).map(|other| other.site.node);
+        let successor = successor.filter(|node| matches!(cluster.obstacle(&users, node), Ok(None)));
+        let node = match own.or_else(|| self.followed_node(&users)).or(successor) {
             Some(node) => node,
             None => match cluster.choose_node(&users, "").await? {
                 Some(node) => node,
@@ -172,7 +188,10 @@ impl Run {
             &Restore { claims: vec![claim.clone()], source, node: Some(node), new_claim: None, force: true },
             true,
         )
-        .await
+        .await?;
+        // The former copies that the snapshot knows may have been lost with their disk.
+        let _reservation = self.reserve(std::slice::from_ref(claim)).await;
+        cluster.tidy(cluster.volume(claim)?.name(), Scope::Verify).await.map(drop)
     }
 
     /// Finds a volume that was moved after the snapshot; the caller has reserved it. Unless an administrator `has_named` the node,

@@ -229,7 +229,7 @@ impl Run {
                     continue;
                 }
                 Some(lock) => self
-                    .detail(&bounded(&format!("the repository is locked by {} on {}", lock.username, lock.hostname))),
+                    .detail(&bounded(&format!("the repository is locked by {} on {}; if that restic has ended, the lock expires 30 minutes later, or by `restic unlock`", lock.username, lock.hostname))),
                 // Its holder has replaced it.
                 None => self.detail("the repository is locked"),
             }

@@ -1,18 +1,22 @@
 //! Gives bound claims the data of a backup, of a former copy or none. Their pods run until the new data is complete.
 
+use std::sync::atomic::Ordering;
+
+use coracle_apimachinery::volume::HELD_BY;
 use coracle_controller_runtime::EventType;
 use futures::FutureExt;
 use jiff::Timestamp;
+use serde_json::json;
 
 use crate::catalog::{self, Backup, NoBackup, ROOT};
 use crate::cluster::{Failure, Outcome, listed};
 use crate::job::{Command, Mount, TARGET};
 use crate::node::{Workspace, unexpected};
 use crate::pods::{User, claims_of, require_controllers};
-use crate::record::{Choice, Claim, GRANTS, Restore, Source};
+use crate::record::{Choice, Claim, GRANTS, Operation, Order, Restore, Source};
 use crate::run::Run;
 use crate::switch::{Content, Target};
-use crate::volume::{self, Volume, annotation};
+use crate::volume::{self, SWITCHED_BY, Volume, annotation};
 
 /// What a volume gets.
 struct Prepared {
@@ -30,18 +34,58 @@ impl Run {
         if order.claims.windows(2).any(|pair| pair[0].namespace != pair[1].namespace) {
             return Err(Failure::Refused("expected claims of one namespace".to_owned()));
         }
+        if let Some(claim) = order.claims.iter().find(|claim| self.cluster.request(claim).is_err()) {
+            return Err(Failure::Refused(format!(
+                "the claim {claim} does not exist; `--as {}` creates it from its backup",
+                claim.name
+            )));
+        }
         let _reservation = self.reserve(&order.claims).await;
         // The holds outlast an attempt and end with the operation, so that no pod writes to data that the next one replaces.
-        self.attempts(&|| self.restore_once(order, is_recovery).boxed()).await
+        let result = self.attempts(&|| self.restore_once(order, is_recovery).boxed()).await;
+        self.is_switching.store(false, Ordering::Relaxed);
+        result
+    }
+
+    /// Continues a failed restore that still holds some of the claims. An undo must not be applied to a volume twice.
+    async fn take_over(&self, order: &Restore) -> Outcome {
+        for claim in &order.claims {
+            let volume = self.cluster.volume(claim)?;
+            let Some(holder) = volume.holder().filter(|holder| *holder != self.name) else { continue };
+            let earlier = self.cluster.config_map(holder).await?.as_ref().and_then(Operation::of);
+            let Some(Operation { uid, order: Order::Restore(earlier), .. }) = earlier.filter(|it| it.status.is_holding)
+            else {
+                continue;
+            };
+            if !earlier.claims.iter().all(|claim| order.claims.contains(claim)) {
+                return Err(Failure::Refused(format!(
+                    "the operation {holder} holds {}: name all of them, or cancel it",
+                    listed(&earlier.claims)
+                )));
+            }
+            self.status.lock().is_holding = true;
+            self.save().await?;
+            let was_switched = volume.switched_by() == Some(&uid);
+            let is_undone = [&order.source, &earlier.source] == [&Source::Former; 2]
+                && (was_switched || self.finish_exchange(&volume, &uid).await?);
+            let switched_by = is_undone.then_some(&self.uid);
+            self.cluster.annotate(&volume.object, json!({HELD_BY: self.name, SWITCHED_BY: switched_by})).await?;
+        }
+        Ok(())
     }
 
     async fn restore_once(&self, order: &Restore, is_recovery: bool) -> Outcome {
         let cluster = &self.cluster;
+        self.take_over(order).await?;
         let mut volumes = order.claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
         volumes.retain(|volume| !self.has_switched(volume));
         let mut all = Vec::new();
         for volume in volumes {
-            match self.finish_exchange(&volume).await? {
+            // An administrator may have restored it meanwhile.
+            if is_recovery && self.has_data(&volume).await {
+                continue;
+            }
+            match self.finish_exchange(&volume, &self.uid).await? {
                 true => self.result(format!("{} is restored", volume.claim)),
                 false => all.push(Box::pin(self.plan(order, volume, is_recovery)).await?),
             }
@@ -77,6 +121,7 @@ impl Run {
             let is_lost = !target.is_in_place && !cluster.responds(node).await;
             cluster.stop(std::slice::from_ref(&volume.claim), is_lost.then_some(node), &is_spared).await?;
         }
+        self.is_switching.store(true, Ordering::Relaxed);
         for Prepared { volume, target, content, backup, is_missing } in &all {
             Box::pin(self.switch(volume, target, content)).await?;
             let what = match (backup, content) {
@@ -96,6 +141,13 @@ impl Run {
             self.add_backups(backup.as_slice());
         }
         Ok(())
+    }
+
+    async fn has_data(&self, volume: &Volume) -> bool {
+        let own = &volume.site.node;
+        let node =
+            if volume.site.is_shared { self.cluster.any_node(&[own]).await.unwrap_or_default() } else { own.clone() };
+        self.cluster.inspect(&node, volume.place()).await.is_ok_and(|found| found.exists)
     }
 
     /// Checks all that can be checked before any data is read.
@@ -171,7 +223,19 @@ impl Run {
         let grant = grants.as_ref().and_then(|grants| annotation(&grants.data, &claim.namespace));
         let only = Some(uid.as_str()).filter(|uid| !grant.is_some_and(|grant| grant == "*" || grant == *uid));
         let chosen: Result<&Backup, NoBackup> = catalog::choose(all, claim, only, choice, Timestamp::now());
-        Ok(chosen?.clone())
+        let chosen = chosen?;
+        // A claim that was deleted by accident has a successor, whose backups are newer and nearly empty.
+        let is_of_earlier =
+            |it: &&Backup| it.claim == *claim && it.origin.claim != chosen.origin.claim && it.time < chosen.time;
+        let earlier = all.iter().filter(is_of_earlier).rfind(|it| it.state == volume::Outcome::Consistent);
+        if let Some(earlier) = earlier.filter(|_| *choice == Choice::Newest) {
+            self.result(format!(
+                "An earlier claim named {claim} has {}; `--backup {}` restores that",
+                describe(earlier),
+                earlier.short_id()
+            ));
+        }
+        Ok(chosen.clone())
     }
 
     /// Fills the workspace's folder with the backup. Without one, it gets the mode of a new volume.

@@ -129,7 +129,7 @@ impl Run {
                 result = work() => result,
                 lost = Box::pin(self.keep_workspaces()) => Err(lost),
             };
-            self.is_switching.store(false, Ordering::Relaxed);
+
             Box::pin(self.clean_up()).await;
             match result {
                 Err(failure) if failure.is_transient() && attempt < ATTEMPTS => {

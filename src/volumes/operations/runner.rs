@@ -23,6 +23,7 @@ use crate::pods::claims_of;
 use crate::record::{LABEL, NAMESPACE, Operation, Order, Phase, Status};
 use crate::run::{ATTEND_INTERVAL, INTERVAL, POLL_INTERVAL, Run};
 use crate::settings::{Destination, Settings};
+use crate::volume::{FormerCopy, Volume};
 
 /// An operation that so many leaders have begun is given up.
 const STARTS_MAX: u32 = 20;
@@ -352,13 +353,19 @@ impl Run {
 
     /// Ends the holds, unless the pods would then start on data of two moments.
     async fn finish(&self, result: Outcome) -> Outcome {
-        let (switched, others): (Vec<_>, Vec<_>) =
-            self.held_volumes().into_iter().partition(|it| self.has_switched(it));
-        let is_holding = self.name.starts_with("restore-") && !switched.is_empty() && !others.is_empty();
+        let held = self.held_volumes();
+        let is_touched = |volume: &Volume| {
+            let is_own =
+                |copy: &FormerCopy| copy.exchange.as_ref().is_some_and(|(operation, _)| *operation == self.uid);
+            self.has_switched(volume) || volume.former_copies().iter().any(is_own)
+        };
+        let is_mixed =
+            self.status.lock().is_holding || (self.name.starts_with("restore-") && held.iter().any(is_touched));
+        let is_holding = is_mixed && held.len() > 1 && !held.iter().all(|volume| self.has_switched(volume));
         let result = result.map_err(|failure| match is_holding {
             true => Failure::Refused(format!(
-                "only {} got the restored data, so the pods stay stopped until you repeat the command or run `coracle volume cancel {}`: {failure}",
-                listed(claims_of(&switched)), self.name
+                "only some of {} may have the restored data, so the pods stay stopped until you repeat the command or run `coracle volume cancel {}`: {failure}",
+                listed(claims_of(&held)), self.name
             )),
             false => failure,
         });

@@ -17,9 +17,9 @@ use crate::cluster::{Failure, Outcome};
 use crate::former::encode;
 use crate::node::{Workspace, unexpected};
 use crate::pods::User;
-use crate::record::Claim;
+use crate::record::{Claim, NAMESPACE};
 use crate::run::{POLL_INTERVAL, Run};
-use crate::volume::{FormerCopy, SWITCHED_BY, Volume, annotation, place};
+use crate::volume::{FormerCopy, SWITCHED_BY, Volume, place};
 
 /// Former copies of a volume that do not expire.
 const KEPT_MAX: usize = 8;
@@ -61,7 +61,7 @@ fn aside_name(volume: &str) -> String {
 impl Run {
     /// Whether this operation has switched the volume, also under another leader.
     pub fn has_switched(&self, volume: &Volume) -> bool {
-        annotation(&volume.object.metadata.annotations, SWITCHED_BY) == Some(&self.uid)
+        volume.switched_by() == Some(&self.uid)
     }
 
     /// The volume's place on a node: its own if that exists, that in `base`, or that which a new volume would get.
@@ -130,12 +130,27 @@ impl Run {
         volumes.find(|volume| self.has_switched(volume) && !volume.site.is_shared).map(|volume| volume.site.node)
     }
 
-    /// Completes an exchange in place that an interrupted attempt has made, and returns whether there was one.
-    pub async fn finish_exchange(&self, volume: &Volume) -> Outcome<bool> {
+    /// Refuses volumes that a failed restore has left in a mixed state.
+    pub fn require_free(&self, volumes: &[Volume]) -> Outcome {
+        let exists =
+            |name: &&str| *name != self.name && self.cluster.config_maps.get(&Key::new(NAMESPACE, name)).is_some();
+        match volumes.iter().find_map(|volume| volume.holder().filter(exists)) {
+            Some(other) => {
+                Err(Failure::Refused(format!("the operation {other} holds the volume: repeat or cancel it")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Completes an exchange in place that an interrupted attempt of the operation with this uid has made, and returns whether
+    /// there was one.
+    pub async fn finish_exchange(&self, volume: &Volume, uid: &str) -> Outcome<bool> {
         for copy in volume.former_copies() {
-            let Some((_, inode)) = copy.exchange.as_ref().filter(|(operation, _)| *operation == self.uid) else {
+            let Some((_, inode)) = copy.exchange.as_ref().filter(|(operation, _)| operation == uid) else {
                 continue;
             };
+            // That attempt may still be syncing, and exchange afterwards.
+            self.bounded(&copy.node, uid, Action::Close).await?;
             let is_here = volume.site.is_shared || copy.node == volume.site.node;
             if is_here && self.cluster.inspect(&copy.node, volume.place()).await?.inode == Some(*inode) {
                 return self.cluster.annotate(&volume.object, json!({SWITCHED_BY: self.uid})).await.map(|()| true);
@@ -156,7 +171,7 @@ impl Run {
             expires,
             exchange: None,
         };
-        self.is_switching.store(true, std::sync::atomic::Ordering::Relaxed);
+
         let mut copies = self.held(volume).await?.former_copies();
         let record = async |copies: &[FormerCopy], more: &[&FormerCopy]| {
             let all: Vec<_> = copies.iter().chain(more.iter().copied()).cloned().collect();

@@ -149,6 +149,10 @@ impl Volume {
         annotation(&self.object.metadata.annotations, HELD_BY)
     }
 
+    pub(crate) fn switched_by(&self) -> Option<&str> {
+        annotation(&self.object.metadata.annotations, SWITCHED_BY)
+    }
+
     /// Whether it is backed up without being named.
     pub fn is_wanted(&self) -> bool {
         let mut owners = self.request.metadata.owner_references.iter().flatten();

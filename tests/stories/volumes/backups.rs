@@ -166,6 +166,7 @@ fn a_claim_from_git_fills_itself_but_only_with_its_own_namespaces_data() {
     deploy("shop");
     let folder = filled("shop");
     site.await_event("data", "an empty directory, because no repository exists yet");
+    site.await_finding("volume-repository-missing");
     furnish(&folder);
     let wanted = describe(&folder);
     site.volume("backup shop/data");
@@ -185,6 +186,9 @@ fn a_claim_from_git_fills_itself_but_only_with_its_own_namespaces_data() {
     assert_eq!(site.kubectl("get -n shop pvc/data -ojsonpath={.status.phase}"), "Pending");
     site.volume("grant shop");
     assert_eq!(describe(&filled("shop")), wanted);
+    site.volume("backup shop/data");
+    assert_eq!(site.volume("ls shop/data").matches("(earlier claim)").count(), 1);
+    assert!(site.volume("restore shop/data").contains("An earlier claim named shop/data has backup"));
 }
 
 #[test]

@@ -78,10 +78,11 @@ fn a_bucket_and_a_passphrase_bring_an_application_back_on_a_new_machine() {
     }
     assert_eventually!(120, "the claim without a backup is reported", {
         let all = serde_json::Value::from(site.findings()).to_string();
-        if all.contains("were not restored: default/unsaved") { Ok(()) } else { Err(all) }
+        if all.contains("volumes without data: default/unsaved") { Ok(()) } else { Err(all) }
     });
     site.volume("restore unsaved --empty --node s3");
     assert_eq!(std::fs::read_dir(site.folder("unsaved")).unwrap().count(), 0);
+    assert!(site.findings().iter().all(|finding| finding["code"] != "volume-recovery-failed"));
 }
 
 #[test]

@@ -70,6 +70,8 @@ struct Workspace {
     folders: RwLock<Vec<(Place, Hidden)>>,
     /// It takes room on the disk.
     takes_room: AtomicBool,
+    /// The namespace in which it has begun to run hooks.
+    hooked: Mutex<String>,
     /// Hooks that must run before it ends.
     pending_hooks: Mutex<Vec<Hook>>,
     renewed: Mutex<Instant>,
@@ -142,6 +144,11 @@ impl Workspaces {
             > 0
     }
 
+    /// Whether a closed one may still run hooks in the namespace.
+    fn is_concluding(&self, namespace: &str) -> bool {
+        self.0.lock().values().any(|workspace| workspace.check().is_err() && *workspace.hooked.lock() == namespace)
+    }
+
     fn get(&self, name: &str) -> Result<Arc<Workspace>, WorkError> {
         self.0.lock().get(name).filter(|workspace| workspace.check().is_ok()).cloned().ok_or(WorkError::Lost)
     }
@@ -209,6 +216,7 @@ impl Workspaces {
         }
         let workspace = Arc::new(Workspace {
             takes_room: AtomicBool::new(!folders.is_empty()),
+            hooked: Mutex::default(),
             pending_hooks: Mutex::default(),
             folders: RwLock::new(folders),
             renewed: Mutex::new(Instant::now()),

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use coracle_volume_types::{Hooks, Reply, Staged};
 
-use super::{Work, WorkError, Workspace, hooks};
+use super::{POLL_INTERVAL, Work, WorkError, Workspace, hooks};
 use crate::consistent_copy::{Failure, Node, Order};
 use crate::pauses::Users;
 use crate::{Usage, remove_folder};
@@ -22,6 +22,14 @@ impl Work<'_> {
         let pairs: Vec<_> = sources.iter().map(AsRef::as_ref).zip(targets).collect();
         let (warnings, has_begun, failure) = (RefCell::new(Vec::new()), Cell::new(false), Cell::new(None));
         let before = || {
+            // The post hooks of an interrupted backup must not undo what these prepare.
+            while self.host.workspaces.is_concluding(namespace) {
+                self.workspace.check().map_err(|_| Failure::Cancelled)?;
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            if hooks != &Hooks::default() {
+                *self.workspace.hooked.lock() = namespace.to_owned();
+            }
             has_begun.set(true);
             let mut all = hooks.before.iter().take_while(|_| self.workspace.check().is_ok());
             let result = all.try_for_each(|hook| hooks::run(self.node, hook, "pre", &mut warnings.borrow_mut()));
@@ -32,7 +40,7 @@ impl Work<'_> {
             self.workspace.check().is_ok()
         };
         let users = Users { namespace: namespace.to_owned(), claims: claims.to_vec(), uids: Vec::new() };
-        let prepare = (!hooks.before.is_empty()).then_some(&before as &dyn Fn() -> Result<(), Failure>);
+        let prepare = (hooks != &Hooks::default()).then_some(&before as &dyn Fn() -> Result<(), Failure>);
         let reserve = self.node.reserve.clone();
         let with_margin = move |disk: &Usage| {
             let (bytes, inodes) = reserve(disk);
@@ -41,8 +49,9 @@ impl Work<'_> {
         let node = &Node { reserve: Arc::new(with_margin), ..self.node.clone() };
         let copied = (!pairs.is_empty()).then(|| Order { node, pairs: &pairs, users, prepare, report: &report }.run());
         if !matches!(copied, Some(Ok(_))) {
-            pairs.iter().try_for_each(|(_, target)| remove_folder(target))?;
-            self.workspace.takes_room.store(false, Ordering::Relaxed);
+            // What cannot be removed now goes with the workspace.
+            let is_left = pairs.iter().filter(|(_, target)| remove_folder(target).is_err()).count() > 0;
+            self.workspace.takes_room.store(is_left, Ordering::Relaxed);
         }
         if !has_begun.get() && self.workspace.check().is_ok() {
             // Its failure is in `failure`.
