@@ -124,7 +124,7 @@ fn each_loop_of_the_leader_is_a_controller_or_is_listed() {
         "cronjob-clock garbage-collector-discovery root-ca-bundle serviceaccount-token-keys",
         // They have only the budget of a poll.
         "extension-apiserver-authentication kubernetes-endpoints load-balancer-announcer manifests metrics-services
-         secrets-encryption upkeep",
+         secrets-encryption upkeep volume-operations",
     ];
     let (mut paths, mut found) = (vec![PathBuf::from("src")], Vec::new());
     while let Some(path) = paths.pop() {

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::catalog::{self, Backup, CONSISTENT, Origin, ROOT};
 use crate::cluster::{Failure, Outcome, listed};
 use crate::hooks;
-use crate::job::{Command, Mount};
+use crate::job::{Invocation, Mount};
 use crate::node::{Workspace, bounded, unexpected};
 use crate::pods::{User, claims_of};
 use crate::record::Claim;
@@ -299,7 +299,7 @@ impl<'a> Attempt<'a> {
             .zip(surveys)
             .map(|(volume, survey)| self.describe(volume, survey, time))
             .collect::<Outcome<Vec<_>>>()?;
-        let mut command = Command::writing(&self.node, &["backup", &format!("--host={}", self.namespace())]);
+        let mut command = Invocation::writing(&self.node, &["backup", &format!("--host={}", self.namespace())]);
         command.arguments.push(time.strftime("--time=%F %T").to_string());
         command.arguments.extend(catalog::tags(&backups, is_of_copy).iter().map(|tag| format!("--tag={tag}")));
         command.arguments.push(parent.as_ref().map_or("--force".to_owned(), |id| format!("--parent={id}")));
@@ -333,7 +333,7 @@ impl<'a> Attempt<'a> {
     /// Tags the snapshot, and returns its new ID.
     async fn confirm(&self, stored: &Stored) -> Outcome<Option<String>> {
         let id = stored.backups.first().map_or("", |backup| &backup.id);
-        let tag = Command::writing(&self.node, &["tag", &format!("--add={CONSISTENT}"), id]);
+        let tag = Invocation::writing(&self.node, &["tag", &format!("--add={CONSISTENT}"), id]);
         let exit = self.run.restic(tag, false).await?.success("tag")?;
         let id = exit.messages().map(|message| message.new_snapshot_id).find(|id| is_id(id));
         id.map(Some).ok_or_else(|| {

@@ -1,6 +1,6 @@
 //! The backups in the repository. restic's snapshots describe themselves by tags, so a new cluster needs nothing else to find them.
 //!
-//! One snapshot has the claims that share pods: the host is their namespace, and each is a path below [`ROOT`].
+//! One snapshot has the claims that share pods: the host is their namespace, and each is a path below `/volumes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -22,7 +22,7 @@ const WRITING: [&str; 7] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD"
 
 /// What restic is to do.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Command {
+pub(crate) struct Invocation {
     pub node: String,
     pub arguments: Vec<String>,
     pub mounts: Vec<Mount>,
@@ -54,7 +54,7 @@ pub(crate) struct Template<'a> {
     pub is_under_pressure: bool,
 }
 
-impl Command {
+impl Invocation {
     pub fn new(node: &str, arguments: &[&str]) -> Self {
         Self {
             node: node.to_owned(),
@@ -73,7 +73,7 @@ impl Command {
 }
 
 impl Template<'_> {
-    pub fn job(&self, name: &str, command: &Command) -> Value {
+    pub fn job(&self, name: &str, command: &Invocation) -> Value {
         let mut volumes = vec![
             json!({"name": "tmp", "emptyDir": {}}),
             json!({"name": "target", "emptyDir": {}}),
@@ -130,7 +130,7 @@ impl Template<'_> {
         })
     }
 
-    fn arguments(&self, command: &Command) -> Vec<String> {
+    fn arguments(&self, command: &Invocation) -> Vec<String> {
         let repository = &self.access.repository;
         let location = if self.access.folder().is_some() { REPOSITORY } else { &repository.location };
         let password = if command.is_by_previous_password { PREVIOUS_PASSWORD } else { PASSWORD };
@@ -180,7 +180,7 @@ mod tests {
             user: "coracle-1",
             is_under_pressure: false,
         };
-        let job = template.job("j", &Command::new("n1", &["snapshots", "$(AWS_SECRET_ACCESS_KEY)"]));
+        let job = template.job("j", &Invocation::new("n1", &["snapshots", "$(AWS_SECRET_ACCESS_KEY)"]));
         assert!(!job.to_string().contains("hidden"));
         let container = &job["spec"]["template"]["spec"]["containers"][0];
         assert_eq!(container["args"][1], "$$(AWS_SECRET_ACCESS_KEY)");

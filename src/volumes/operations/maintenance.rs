@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::catalog::{self, Backup};
 use crate::cluster::{Failure, Outcome};
-use crate::job::Command;
+use crate::job::Invocation;
 use crate::record::State;
 use crate::restic::LOCK_STALE;
 use crate::run::Run;
@@ -54,7 +54,7 @@ impl Run {
         if must_check || state.failure.is_some() || is_older(state.checked, CHECK_INTERVAL, now) {
             self.progress("Checking the repository".to_owned());
             let part = format!("{}/{PARTS}", state.checks % PARTS + 1);
-            let check = Command::writing(&node, &["check", &format!("--read-data-subset={part}")]);
+            let check = Invocation::writing(&node, &["check", &format!("--read-data-subset={part}")]);
             self.restic(check, false).await?.success("check")?;
             cluster
                 .update_state(&|state| (state.checked, state.checks) = (Some(now), state.checks.wrapping_add(1)))
@@ -74,12 +74,12 @@ impl Run {
         let expired = catalog::expired(&all, &own, cluster.settings.retention, &exists, now, &TimeZone::system());
         let _exclusive = cluster.pruning.write().await;
         for ids in expired.chunks(FORGET_MAX) {
-            let mut forget = Command::writing(&node, &["forget"]);
+            let mut forget = Invocation::writing(&node, &["forget"]);
             forget.arguments.extend_from_slice(ids);
             self.restic(forget, false).await?.success("forget")?;
         }
         self.progress("Pruning the repository".to_owned());
-        self.restic(Command::writing(&node, &["prune"]), false).await?.success("prune")?;
+        self.restic(Invocation::writing(&node, &["prune"]), false).await?.success("prune")?;
         self.result(format!("Expired backups removed: {}", expired.len()));
         failure.map_or(Ok(()), Err)
     }

@@ -63,7 +63,7 @@ impl Run {
             async move {
                 // The pods use the source again while the next attempt copies.
                 self.end_holds().await?;
-                self.move_once(claims, to, force).await
+                Box::pin(self.move_once(claims, to, force)).await
             }
             .boxed()
         };

@@ -14,6 +14,9 @@ use crate::volume::{Outcome, Volume};
 const NAMED_MAX: usize = 5;
 const AFFECTED_MAX: usize = 20;
 
+/// The value of a metric for a claim.
+type Gauge<'a> = &'a dyn Fn(&Volume) -> i64;
+
 /// What the findings are made of.
 pub struct Snapshot<'a> {
     pub settings: &'a Settings,
@@ -37,7 +40,7 @@ impl Snapshot<'_> {
 
     pub fn write_metrics(&self, text: &mut Text) {
         let since = self.since();
-        let gauges: [(&str, &str, &dyn Fn(&Volume) -> i64); 3] = [
+        let gauges: [(&str, &str, Gauge<'_>); 3] = [
             (
                 "coracle_volume_backup_last_success_timestamp_seconds",
                 "Time of a claim's last consistent backup, or 0.",

@@ -148,7 +148,7 @@ impl Run {
         };
         while !self.has_switched(&cluster.volume(claim)?) && !self.attempts(&seek).await? {
             if gives_up {
-                return self.restore_lost(claim, is_present.then_some(own)).await;
+                return Box::pin(self.restore_lost(claim, is_present.then_some(own))).await;
             }
             if !is_present {
                 self.result(format!("{claim} stays on node {own}, which does not respond"));

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::{self, Backup, OURS};
 use crate::cluster::{Cluster, Failure, Outcome};
-use crate::job::{CREDENTIALS, Command, DEADLINE, JOB_LABEL, Template};
+use crate::job::{CREDENTIALS, DEADLINE, Invocation, JOB_LABEL, Template};
 use crate::node::bounded;
 use crate::record::NAMESPACE;
 use crate::repository::{Access, PASSWORD};
@@ -116,7 +116,7 @@ impl Lock {
 
 impl Run {
     /// Runs the command. `may_init`: a repository that does not exist is created.
-    pub async fn restic(&self, command: Command, may_init: bool) -> Outcome<Exit> {
+    pub async fn restic(&self, command: Invocation, may_init: bool) -> Outcome<Exit> {
         let (cluster, mut command) = (&self.cluster, command);
         if command.writes && cluster.situation.is_drill {
             return Err(Failure::Refused("this server is a restore drill, which changes no backups".to_owned()));
@@ -135,16 +135,16 @@ impl Run {
             let exit = self.execute(&access, &command).await?;
             match exit.code {
                 NO_REPOSITORY if std::mem::take(&mut may_init) => {
-                    self.execute(&access, &Command::writing(&node, &["init"])).await?.success("init")?;
+                    self.execute(&access, &Invocation::writing(&node, &["init"])).await?.success("init")?;
                 }
                 WRONG_PASSWORD if std::mem::take(&mut has_previous) => {
                     command.is_by_previous_password = true;
                     if command.writes {
-                        let add = Command::writing(
+                        let add = Invocation::writing(
                             &node,
                             &["key", "add", &format!("--new-password-file={CREDENTIALS}/{PASSWORD}")],
                         );
-                        let added = self.execute(&access, &Command { is_by_previous_password: true, ..add }).await?;
+                        let added = self.execute(&access, &Invocation { is_by_previous_password: true, ..add }).await?;
                         command.is_by_previous_password = added.code != 0;
                     }
                 }
@@ -163,7 +163,7 @@ impl Run {
 
     /// The backups that restic's `filters` select; `None` if there is no repository yet.
     pub async fn list(&self, node: &str, filters: &[String]) -> Outcome<Option<Vec<Backup>>> {
-        let mut command = Command::new(node, &["snapshots", &format!("--tag={OURS}")]);
+        let mut command = Invocation::new(node, &["snapshots", &format!("--tag={OURS}")]);
         command.arguments.extend_from_slice(filters);
         let unreadable = |exit: &Exit| exit.log.lines().find(|line| line.starts_with("Ignoring")).map(bounded);
         let mut exit = self.restic(command.clone(), false).await?;
@@ -207,10 +207,10 @@ impl Run {
 
     /// Removes the locks if all are stale, and waits otherwise. `restic unlock` itself judges by host name and pid, which mean
     /// nothing in a container.
-    async fn clear_locks(&self, access: &Access, blocked: &Command) -> Outcome {
-        let like = |command| Command { is_by_previous_password: blocked.is_by_previous_password, ..command };
+    async fn clear_locks(&self, access: &Access, blocked: &Invocation) -> Outcome {
+        let like = |command| Invocation { is_by_previous_password: blocked.is_by_previous_password, ..command };
         let (node, abandoned) = (&blocked.node, self.cluster.state().await?.abandoned);
-        let listed = self.execute(access, &like(Command::new(node, &["list", "locks"]))).await?.success("list")?;
+        let listed = self.execute(access, &like(Invocation::new(node, &["list", "locks"]))).await?.success("list")?;
         let ids: Vec<_> = listed.log.lines().filter(|id| is_id(id)).collect();
         if ids.len() > LOCKS_MAX {
             return Err(Failure::Refused(format!(
@@ -219,7 +219,7 @@ impl Run {
             )));
         }
         for id in &ids {
-            let shown = self.execute(access, &like(Command::new(node, &["cat", "lock", id]))).await?;
+            let shown = self.execute(access, &like(Invocation::new(node, &["cat", "lock", id]))).await?;
             let lock = shown
                 .log
                 .find('{')
@@ -237,14 +237,14 @@ impl Run {
             return Ok(());
         }
         if !ids.is_empty() {
-            self.execute(access, &like(Command::writing(node, &["unlock", "--remove-all"])))
+            self.execute(access, &like(Invocation::writing(node, &["unlock", "--remove-all"])))
                 .await?
                 .success("unlock")?;
         }
         Ok(())
     }
 
-    async fn execute(&self, access: &Access, command: &Command) -> Outcome<Exit> {
+    async fn execute(&self, access: &Access, command: &Invocation) -> Outcome<Exit> {
         let (cluster, user) = (&*self.cluster, self.user());
         cluster.end_left_jobs().await?;
         let name = format!("{}-{}-{}", command.verb(), self.uid.get(..8).unwrap_or_default(), self.serial());
@@ -264,7 +264,7 @@ impl Run {
         cluster.delete_job(&job).await.map(|()| exit)
     }
 
-    async fn follow(&self, job: &Object, command: &Command) -> Outcome<Exit> {
+    async fn follow(&self, job: &Object, command: &Invocation) -> Outcome<Exit> {
         let (cluster, node) = (&self.cluster, &command.node);
         let interrupted = |why: &str| Failure::Interrupted(format!("the Job {} on node {node} {why}", job.key.name()));
         let (mut since, mut polled, mut seen, mut has_worked) =

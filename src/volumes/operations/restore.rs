@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::catalog::{self, Backup, NoBackup, ROOT};
 use crate::cluster::{Failure, Outcome, listed};
-use crate::job::{Command, Mount, TARGET};
+use crate::job::{Invocation, Mount, TARGET};
 use crate::node::{Workspace, unexpected};
 use crate::pods::{User, claims_of, require_controllers};
 use crate::record::{Choice, Claim, GRANTS, Operation, Order, Restore, Source};
@@ -255,7 +255,7 @@ impl Run {
         let of_place =
             ["--exclude-xattr=trusted.coracle.*", "--exclude-xattr=security.selinux", "--exclude-xattr=btrfs.*"];
         let arguments = [&["restore", &snapshot, &target, &include, "--sparse", "--verify"][..], &of_place].concat();
-        let mut command = Command::new(&workspace.node, &arguments);
+        let mut command = Invocation::new(&workspace.node, &arguments);
         let host_path = workspace.folders.first().ok_or_else(unexpected)?.clone();
         command.mounts.push(Mount {
             name: "data".to_owned(),

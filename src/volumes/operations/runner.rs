@@ -32,6 +32,9 @@ const FINISHED_MAX: usize = 20;
 const UNATTENDED_MAX: SignedDuration = SignedDuration::from_hours(1);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// Whether a change of the object matters.
+type Filter = fn(&Object) -> bool;
+
 /// Operations that compete with each other.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lane {
@@ -87,7 +90,7 @@ impl Signal {
 
     /// Other loops keep these caches anyway.
     fn subscribe(self: &Arc<Self>, informers: &Informers) -> [Subscription; 3] {
-        let sources: [(_, fn(&Object) -> bool, _); 3] = [
+        let sources: [(_, Filter, _); 3] = [
             (informers.metadata_of(&CONFIG_MAPS), |map| map.key.namespace() == NAMESPACE, false),
             (
                 informers.of(&PERSISTENT_VOLUME_CLAIMS),
@@ -263,7 +266,8 @@ impl Runner {
         run.save().await?;
         let signal = self.signal.clone();
         let task = coracle_tasks::spawn(async move {
-            run.complete(&order).await;
+            // After a panic, it is begun again.
+            coracle_tasks::Task::Controller.contain_future(&run.name, run.complete(&order).boxed()).await;
             // Later, so that this task is seen to have ended.
             drop(coracle_tasks::spawn(async move {
                 sleep(POLL_INTERVAL).await;

@@ -221,3 +221,35 @@ fn a_full_disk_and_an_unreachable_bucket_cost_no_pod_and_no_good_backup() {
     site.cluster.hosts[agent].stop();
     assert_eq!(crate::run_dir::uninstall(&site.cluster.hosts[agent].data_dir()), None);
 }
+
+#[test]
+#[ignore = "takes minutes"]
+fn a_group_that_is_half_restored_stays_stopped_until_the_restore_is_repeated() {
+    let mut site = Site::empty();
+    site.add(Role::Server, &[], false);
+    let folders = ["a", "b"].map(|name| site.claim(name, "s1"));
+    folders.iter().for_each(|folder| std::fs::write(folder.join("file"), "").unwrap());
+    site.deploy(IDLE, &["a", "b"], &json!({}));
+    site.volume("restore a b --empty");
+    let has_files = || folders.each_ref().map(|folder| folder.join("file").exists());
+    assert_eq!(has_files(), [false; 2]);
+
+    let mut intruder = deployment("intruder", "app:1", &["sh", "-c", IDLE], &["v"], &json!({}));
+    intruder["spec"]["template"]["spec"]["volumes"] = json!([{"name": "v", "hostPath": {"path": folders[1]}}]);
+    site.cluster.apply(0, &intruder.to_string());
+    site.await_pod("intruder", None);
+    site.refuses("restore a b --undo", "the pods stay stopped");
+    site.restart(0);
+    site.await_finding("volume-restore-partial");
+    assert_eq!(
+        (has_files(), site.kubectl("get pods -lapp=app -ojsonpath={..nodeName}")),
+        ([true, false], String::new())
+    );
+    site.refuses("move a --to s1", "holds the volume");
+    site.refuses("restore b --undo", "name all of them");
+
+    site.kubectl("delete deployment/intruder --cascade=foreground");
+    site.volume("restore a b --undo");
+    site.await_pod("app", None);
+    assert_eq!(has_files(), [true; 2]);
+}

@@ -12,7 +12,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::{Entry, by_descriptor};
+use super::{Entry, by_descriptor, kind, status};
 
 /// The kernel's limit for an attribute's value.
 pub(super) const XATTR_MAX: usize = 64 << 10;
@@ -42,6 +42,14 @@ impl Attributes {
                 return Err(io::Error::other(format!("its extended attributes exceed {} MiB", XATTRS_MAX >> 20)));
             }
             xattrs.push((name.to_owned(), value[..length].to_vec()));
+        }
+        // They were read by name, and another entry's may not suit this one's type.
+        let is_plain = matches!(kind(stat), FileType::RegularFile | FileType::Directory);
+        let is_misplaced = |(name, _): &(CString, Vec<u8>)| !is_plain && name.to_bytes().starts_with(b"user.");
+        if !xattrs.is_empty()
+            && (xattrs.iter().any(is_misplaced) || status(folder, name)?.is_none_or(|now| now.st_ino != stat.st_ino))
+        {
+            return Err(Errno::STALE.into());
         }
         Ok(Self { mode: stat.st_mode, uid: stat.st_uid, gid: stat.st_gid, times: times(stat), xattrs })
     }

@@ -20,6 +20,8 @@ const PATH_MAX: usize = 128 << 10;
 const NAME_MAX: usize = 255;
 
 pub(super) type Hash = [u8; 32];
+/// Gets the offset, the content and the hash of a window.
+type Visit<'a> = &'a mut dyn FnMut(u64, &[u8], Hash) -> io::Result<()>;
 
 #[derive(Debug)]
 pub(super) enum Record {
@@ -168,13 +170,9 @@ pub(super) fn malformed() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the other node has sent a malformed record")
 }
 
-/// Calls `visit` with the offset, content and hash of each window that has data, and returns the digest of the file. Windows of
+/// Visits each window that has data, and returns the digest of the file. Windows of
 /// zeros do not count for it, since file systems differ in what they make a hole.
-pub(super) fn windows(
-    file: &File,
-    size: u64,
-    visit: &mut dyn FnMut(u64, &[u8], Hash) -> io::Result<()>,
-) -> io::Result<Hash> {
+pub(super) fn windows(file: &File, size: u64, visit: Visit<'_>) -> io::Result<Hash> {
     let (mut whole, mut buffer, mut at) = (Sha256::new(), Vec::new(), 0);
     while at < size {
         at = next_data(file, at)?;
