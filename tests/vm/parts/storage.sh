@@ -2,6 +2,7 @@
 # Volumes: PostgreSQL in a power cut, quotas on ext4 and XFS, NFS.
 
 storage_kubectl() { vm host kubectl --kubeconfig "$dir/storage.yaml" "$@"; }
+# shellcheck disable=SC2120 # backups.sh passes flags.
 start_storage_node() { # flags
 	on 1 "systemd-run --unit coracle coracle server --default-local-storage-path /storage $*"
 	eventually 600 on 1 'test -s /etc/coracle/coracle.yaml'
