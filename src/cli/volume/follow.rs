@@ -100,10 +100,14 @@ impl Session {
     }
 
     pub fn cancel(&self, name: &str) -> anyhow::Result<()> {
-        if !self.operations()?.iter().any(|operation| operation.name == name) {
+        let Some(operation) = self.operations()?.into_iter().find(|operation| operation.name == name) else {
             bail!("there is no operation {name:?}; `coracle volume ls` shows the names");
+        };
+        self.delete(name)?;
+        if operation.status.is_holding {
+            eprintln!("Warning: any pods that {name} kept stopped now start, perhaps with only some claims restored.");
         }
-        self.delete(name)
+        Ok(())
     }
 
     fn delete(&self, name: &str) -> anyhow::Result<()> {

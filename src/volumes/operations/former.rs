@@ -161,6 +161,7 @@ impl Run {
         for claim in claims {
             let _reservation = self.reserve(std::slice::from_ref(claim)).await;
             let volume = self.cluster.volume(claim)?;
+            self.require_free(std::slice::from_ref(&volume))?;
             self.progress(format!("Removing the former copies of {claim}"));
             let (left, failure) = self.cluster.tidy(volume.name(), Scope::ReleaseAll).await?;
             self.result(format!(

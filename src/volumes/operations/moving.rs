@@ -70,7 +70,9 @@ impl Run {
         let result = self.attempts(&attempt).await;
         self.is_switching.store(false, Ordering::Relaxed);
         self.end_holds().await?;
-        for volume in claims.iter().filter_map(|claim| self.cluster.volume(claim).ok()) {
+        let volumes = claims.iter().filter_map(|claim| self.cluster.volume(claim).ok());
+        // The records of a volume that a failed restore holds show how far that restore came.
+        for volume in volumes.filter(|volume| volume.holder().is_none()) {
             // Also done later.
             let _ = self.cluster.tidy(volume.name(), Scope::Due).await;
         }

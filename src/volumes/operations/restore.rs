@@ -49,10 +49,14 @@ impl Run {
 
     /// Continues a failed restore that still holds some of the claims. An undo must not be applied to a volume twice.
     async fn take_over(&self, order: &Restore) -> Outcome {
+        let mut held = Vec::new();
         for claim in &order.claims {
             let volume = self.cluster.volume(claim)?;
             let Some(holder) = volume.holder().filter(|holder| *holder != self.name) else { continue };
             let earlier = self.cluster.config_map(holder).await?.as_ref().and_then(Operation::of);
+            if earlier.as_ref().is_some_and(|it| matches!(it.order, Order::Restore(_)) && !it.is_finished()) {
+                return Err(Failure::Interrupted(format!("the operation {holder} has not recorded its end")));
+            }
             let Some(Operation { uid, order: Order::Restore(earlier), .. }) = earlier.filter(|it| it.status.is_holding)
             else {
                 continue;
@@ -63,11 +67,21 @@ impl Run {
                     listed(&earlier.claims)
                 )));
             }
+            // The former copy of a volume that the restore did not reach is of another moment.
+            if order.source == Source::Former && earlier.source != Source::Former {
+                return Err(Failure::Refused(format!(
+                    "the operation {holder} has restored only some of {}: repeat it, or cancel it",
+                    listed(&earlier.claims)
+                )));
+            }
+            held.push((volume, uid));
+        }
+        for (volume, uid) in held {
             self.status.lock().is_holding = true;
             self.save().await?;
             let was_switched = volume.switched_by() == Some(&uid);
-            let is_undone = [&order.source, &earlier.source] == [&Source::Former; 2]
-                && (was_switched || self.finish_exchange(&volume, &uid).await?);
+            let is_undone =
+                order.source == Source::Former && (was_switched || self.finish_exchange(&volume, &uid).await?);
             let switched_by = is_undone.then_some(&self.uid);
             self.cluster.annotate(&volume.object, json!({HELD_BY: self.name, SWITCHED_BY: switched_by})).await?;
         }

@@ -363,9 +363,10 @@ impl Run {
                 |copy: &FormerCopy| copy.exchange.as_ref().is_some_and(|(operation, _)| *operation == self.uid);
             self.has_switched(volume) || volume.former_copies().iter().any(is_own)
         };
-        let is_mixed =
-            self.status.lock().is_holding || (self.name.starts_with("restore-") && held.iter().any(is_touched));
-        let is_holding = is_mixed && held.len() > 1 && !held.iter().all(|volume| self.has_switched(volume));
+        // After a failed takeover, the earlier restore may hold the rest of the group.
+        let is_continuing = self.status.lock().is_holding && result.is_err() && !held.is_empty();
+        let is_mixed = held.iter().any(is_touched) && !held.iter().all(|volume| self.has_switched(volume));
+        let is_holding = is_continuing || (self.name.starts_with("restore-") && held.len() > 1 && is_mixed);
         let result = result.map_err(|failure| match is_holding {
             true => Failure::Refused(format!(
                 "only some of {} may have the restored data, so the pods stay stopped until you repeat the command or run `coracle volume cancel {}`: {failure}",

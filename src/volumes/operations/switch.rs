@@ -67,12 +67,14 @@ impl Run {
     /// The volume's place on a node: its own if that exists, that in `base`, or that which a new volume would get.
     pub async fn target(&self, volume: &Volume, node: &str, base: Option<&str>) -> Outcome<Target> {
         let (cluster, own) = (&self.cluster, &volume.site);
+        // A half-restored group cannot be released, so repeating its restore needs room.
+        let most = if self.status.lock().is_holding { 2 * KEPT_MAX } else { KEPT_MAX };
         if volume.former_copies().iter().filter(|copy| copy.expires.is_none() && copy.exchange.is_none()).count()
-            >= KEPT_MAX
+            >= most
             && base.is_none()
         {
             return Err(Failure::Refused(format!(
-                "{0} has {KEPT_MAX} former copies; remove them with `coracle volume release {0}`",
+                "{0} has {most} former copies; remove them with `coracle volume release {0}`",
                 volume.claim
             )));
         }

@@ -246,10 +246,17 @@ fn a_group_that_is_half_restored_stays_stopped_until_the_restore_is_repeated() {
         ([true, false], String::new())
     );
     site.refuses("move a --to s1", "holds the volume");
+    site.refuses("release a", "holds the volume");
     site.refuses("restore b --undo", "name all of them");
 
     site.kubectl("delete deployment/intruder --cascade=foreground");
     site.volume("restore a b --undo");
     site.await_pod("app", None);
     assert_eq!(has_files(), [true; 2]);
+
+    site.cluster.apply(0, &intruder.to_string());
+    site.await_pod("intruder", None);
+    site.refuses("restore a b --empty", "the pods stay stopped");
+    site.refuses("restore a b --undo", "has restored only some");
+    assert_eq!(has_files(), [false, true]);
 }
