@@ -457,3 +457,16 @@ snapshot-s3-secret-key: <hidden> (file config.yaml, line 2, as etcd-s3-secret-ke
 token: <hidden> (flag, as cluster-secret)";
     assert_eq!(values.replace(&format!("{}/", machine.0.path().display()), ""), expected);
 }
+
+#[test]
+fn an_empty_schedule_disables_volume_backups() {
+    let machine = Machine::with("");
+    assert!(machine.server(&[], &[]).unwrap().volumes.schedule.is_some());
+    for settings in [
+        machine.server(&["--volume-backup-schedule-cron="], &[]),
+        machine.server(&[], &[("CORACLE_VOLUME_BACKUP_SCHEDULE_CRON", "")]),
+        server("volume-backup-schedule-cron: ''"),
+    ] {
+        assert_eq!(settings.unwrap().volumes.schedule, None);
+    }
+}

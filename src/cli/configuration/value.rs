@@ -12,8 +12,15 @@ use coracle_schema::text::parse_bool;
 use crate::cli::secrecy;
 
 /// Flags for which an empty value is not the same as none.
-const MAY_BE_EMPTY: [&str; 6] =
-    ["disable", "eviction-hard", "kube-reserved", "loadbalancer-pool", "snapshot-schedule-cron", "system-reserved"];
+const MAY_BE_EMPTY: [&str; 7] = [
+    "disable",
+    "eviction-hard",
+    "kube-reserved",
+    "loadbalancer-pool",
+    "snapshot-schedule-cron",
+    "system-reserved",
+    "volume-backup-schedule-cron",
+];
 /// The highest count of a flag such as `--verbose`.
 const MAX_COUNT: u8 = 8;
 
