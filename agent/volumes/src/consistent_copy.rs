@@ -20,6 +20,8 @@ use super::{VolumeError, local_path, usage};
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// A pass ahead that is this fast is followed by the pause.
 const PAUSE_AIM: Duration = Duration::from_millis(200);
+/// So is one that has read fewer bytes.
+const READ_NEGLIGIBLE: u64 = 1 << 20;
 /// Passes ahead before each attempt at a pause.
 const PASSES_MAX: usize = 4;
 /// Files count as unchanged only if they are this much older than a pass.
@@ -152,21 +154,25 @@ impl Order<'_> {
         let mut took = Duration::ZERO;
         for pass in 1..=PASSES_MAX {
             let begun = Instant::now();
-            let before = std::mem::replace(&mut took, self.pass_ahead(copiers, totals.take())?);
-            // What still takes as long is the listing of unchanged files, or files that never rest.
-            let has_converged = pass > 2 && took > before * 3 / 4;
+            let (time, read) = self.pass_ahead(copiers, totals.take())?;
+            let before = std::mem::replace(&mut took, time);
+            // What still takes time is the listing of unchanged files, or files that never rest.
+            let has_converged = (pass > 1 && read < READ_NEGLIGIBLE) || (pass > 2 && took > before * 3 / 4);
             if took < PAUSE_AIM || has_converged || pass == PASSES_MAX || self.uids().is_empty() {
                 break;
             }
-            std::thread::sleep(PASS_INTERVAL.saturating_sub(begun.elapsed()));
+            // The second pass shows whether enough files are that young to wait for them.
+            if pass > 1 {
+                std::thread::sleep(PASS_INTERVAL.saturating_sub(begun.elapsed()));
+            }
         }
         Ok(took)
     }
 
-    /// Returns how long it took without syncs. Only the first pass has `totals`, since only it copies everything.
-    fn pass_ahead(&self, copiers: &mut [Copier], totals: Option<Vec<Progress>>) -> Result<Duration, Failure> {
+    /// Returns how long it took without syncs, and the bytes that it read. Only the first pass has `totals`, since only it copies everything.
+    fn pass_ahead(&self, copiers: &mut [Copier], totals: Option<Vec<Progress>>) -> Result<(Duration, u64), Failure> {
         let work = |of: &Progress| of.read.saturating_add(of.entries * ENTRY_WEIGHT);
-        let (totals, mut took) = (totals.unwrap_or_default(), Duration::ZERO);
+        let (totals, mut took, mut read) = (totals.unwrap_or_default(), Duration::ZERO, 0_u64);
         let all: u64 = totals.iter().map(work).sum();
         for (at, (copier, (source, target))) in copiers.iter_mut().zip(self.pairs).enumerate() {
             copier.settle().map_err(VolumeError::io("sync", source))?;
@@ -179,10 +185,10 @@ impl Order<'_> {
                 pace.check_room(progress, total.map_or(0, |total| total.read.saturating_sub(progress.read)))?;
                 pace.sync_in_steps(progress)
             };
-            metered(|check| copier.copy_ahead(check), check)?;
+            read = read.saturating_add(metered(|check| copier.copy_ahead(check), check)?.read);
             took += begun.elapsed().saturating_sub(pace.waited);
         }
-        Ok(took)
+        Ok((took, read))
     }
 
     fn finish(&self, copiers: &mut [Copier], expected: Duration) -> Result<Duration, Failure> {
