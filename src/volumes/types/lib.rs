@@ -47,7 +47,7 @@ pub enum Action {
     Open { blanks: Vec<Blank> },
     /// Extends its lease. Returns [`Reply::Progress`].
     Renew,
-    /// Removes it.
+    /// Ends it. Its folders are removed afterwards.
     Close,
     /// Returns [`Reply::Surveyed`].
     Survey { places: Vec<Place> },

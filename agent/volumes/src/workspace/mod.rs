@@ -19,8 +19,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use coracle_host::tree::{self, CopyError, Sender};
@@ -76,6 +77,9 @@ struct Workspace {
     pending_hooks: Mutex<Vec<Hook>>,
     renewed: Mutex<Instant>,
     is_closed: AtomicBool,
+    /// It is closed, and nothing is left but to remove its folders.
+    is_over: AtomicBool,
+    keeper: OnceLock<Thread>,
     percent: AtomicU8,
     sender: Mutex<Option<Sender>>,
     pipe: Pipe,
@@ -203,6 +207,9 @@ impl Workspaces {
     }
 
     fn open(&self, host: &VolumeHost, node: &Node, name: &str, blanks: &[Blank]) -> Result<Reply, WorkError> {
+        if !blanks.is_empty() {
+            self.wait_while(&|_, it| it.check().is_err() && it.takes_room.load(Ordering::Relaxed));
+        }
         let (mut folders, mut places, mut paths) = (Vec::new(), Vec::new(), Vec::new());
         for blank in blanks {
             let place = locate(host, &blank.place)?;
@@ -221,6 +228,8 @@ impl Workspaces {
             folders: RwLock::new(folders),
             renewed: Mutex::new(Instant::now()),
             is_closed: AtomicBool::new(false),
+            is_over: AtomicBool::new(false),
+            keeper: OnceLock::new(),
             percent: AtomicU8::new(0),
             sender: Mutex::new(None),
             pipe: Pipe::default(),
@@ -237,36 +246,48 @@ impl Workspaces {
         let (node, runtime) = (node.clone(), tokio::runtime::Handle::current());
         let thread = std::thread::Builder::new().name("volume-work".into()).spawn(move || {
             while own.check().is_ok() {
-                std::thread::sleep(POLL_INTERVAL);
+                std::thread::park_timeout(POLL_INTERVAL);
             }
-            own.close();
-            drop(std::mem::take(&mut *own.folders.write()));
+            let folders = std::mem::take(&mut *own.folders.write());
+            own.is_over.store(own.pending_hooks.lock().is_empty(), Ordering::Release);
+            drop(folders);
             let _entered = runtime.enter();
             if let Err(error) = own.conclude(&node) {
                 tracing::warn!(error = error.to_string().lines().next(), "a hook of an interrupted backup has failed");
             }
             registry.0.lock().remove(&key);
         });
-        thread.map_err(VolumeError::io("start a thread for", name))?;
+        let thread = thread.map_err(VolumeError::io("start a thread for", name))?;
+        workspace.keeper.get_or_init(|| thread.thread().clone());
         all.insert(name.to_owned(), workspace);
         Ok(Reply::Opened { places, folders: paths })
     }
 
-    /// Closes all whose names begin with `prefix`, and waits until their room is free and their hooks have run.
+    /// Closes all whose names begin with `prefix`, and waits until their actions have ended and their hooks have run. Removing a copy
+    /// can take longer than making it, so only the next workspace that needs room waits for that.
     fn close(&self, prefix: &str) -> Reply {
-        let begun = Instant::now();
-        let close =
-            || self.0.lock().iter().filter(|(name, _)| name.starts_with(prefix)).map(|(_, it)| it.close()).count();
-        while close() > 0 && begun.elapsed() < LEASE {
-            std::thread::sleep(POLL_INTERVAL / 5);
-        }
+        self.wait_while(&|name, it| {
+            name.starts_with(prefix) && {
+                it.close();
+                !it.is_over.load(Ordering::Acquire)
+            }
+        });
         Reply::Done
+    }
+
+    /// Waits while the condition holds for any workspace, but not longer than a lease.
+    fn wait_while(&self, condition: &dyn Fn(&str, &Workspace) -> bool) {
+        let begun = Instant::now();
+        while self.0.lock().iter().filter(|(name, it)| condition(name, it)).count() > 0 && begun.elapsed() < LEASE {
+            std::thread::sleep(POLL_INTERVAL / 20);
+        }
     }
 }
 
 impl Workspace {
     fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
+        self.keeper.get().inspect(|keeper| keeper.unpark());
     }
 
     /// Fails once the workspace is closed or its lease has ended.
