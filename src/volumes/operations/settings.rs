@@ -9,7 +9,7 @@ const IMAGE: &str = "docker.io/restic/restic:0.18.1";
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
     pub destination: Destination,
-    /// A cron schedule in the server's time zone; none: only on demand.
+    /// A cron schedule in the server's time zone, for the claims without their own.
     pub schedule: Option<String>,
     pub retention: Retention,
     /// None for that of the release.
