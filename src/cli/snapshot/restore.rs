@@ -39,7 +39,7 @@ pub struct RestoreArgs {
     #[arg(long)]
     force: bool,
     /// How long nodes may take to return; on a new machine, the volumes of the others are then restored from their backups (default: 2m)
-    #[arg(long, value_name = "TIME", value_parser = crate::cli::duration::parse)]
+    #[arg(long, value_name = "TIME", value_parser = crate::cli::duration::parse, conflicts_with = "drill")]
     volume_wait: Option<Duration>,
     /// Leave missing volumes as they are
     #[arg(long, conflicts_with = "volume_wait")]

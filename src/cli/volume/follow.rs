@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::cli::client::{Client, Instance, Output, Refused, print_line};
 use crate::cli::terminal;
 
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 /// An operation outlasts the restart of a server.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// A leader of an earlier release never looks at an operation.
@@ -99,15 +99,17 @@ impl Session {
         Ok(())
     }
 
-    pub fn cancel(&self, name: &str) -> anyhow::Result<()> {
+    pub fn cancel(&self, name: &str, is_confirmed: bool) -> anyhow::Result<()> {
         let Some(operation) = self.operations()?.into_iter().find(|operation| operation.name == name) else {
             bail!("there is no operation {name:?}; `coracle volume ls` shows the names");
         };
-        self.delete(name)?;
-        if operation.status.is_holding {
-            eprintln!("Warning: any pods that {name} kept stopped now start, perhaps with only some claims restored.");
+        if operation.holds_mixed_group(&self.volumes(None)?) {
+            eprintln!("Warning: without {name}, the pods that it keeps stopped start with only some claims restored.");
+            if !is_confirmed {
+                terminal::confirm("Continue?")?;
+            }
         }
-        Ok(())
+        self.delete(name)
     }
 
     fn delete(&self, name: &str) -> anyhow::Result<()> {
@@ -125,7 +127,7 @@ impl Session {
             eprintln!("Operation {name} continues if this command ends; `coracle volume cancel {name}` stops it.");
         }
         loop {
-            std::thread::sleep((begun.elapsed() / 50).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
+            std::thread::sleep((begun.elapsed() / 100).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
             let map = match unless(404, self.client.send(Method::GET, &CONFIG_MAPS.object(NAMESPACE, name), &())) {
                 Ok(found) => found.with_context(|| format!("the operation {name} was cancelled"))?,
                 Err(_) if reached.elapsed() < OUTAGE_TIMEOUT => continue,

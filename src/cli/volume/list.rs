@@ -75,10 +75,8 @@ impl Session {
     }
 
     pub(super) fn list_volumes(&self, namespace: Option<&str>) -> anyhow::Result<ExitCode> {
-        let mut overview = Overview {
-            volumes: self.volumes(namespace)?.iter().map(Row::of).collect(),
-            operations: self.operations()?,
-        };
+        let volumes = self.volumes(namespace)?;
+        let mut overview = Overview { volumes: volumes.iter().map(Row::of).collect(), operations: self.operations()? };
         if self.output == Output::Json {
             terminal::print_json(&overview)?;
             return Ok(ExitCode::SUCCESS);
@@ -90,7 +88,9 @@ impl Session {
         }
         // No command has waited for these.
         let is_unattended = |it: &Operation| matches!(it.order, Order::Fill { .. } | Order::Recover { .. });
-        overview.operations.retain(|it| !it.is_finished() || (is_unattended(it) && it.status.phase == Phase::Failed));
+        let is_left =
+            |it: &Operation| (is_unattended(it) && it.status.phase == Phase::Failed) || it.holds_mixed_group(&volumes);
+        overview.operations.retain(|it| !it.is_finished() || is_left(it));
         for Operation { name, status, order, .. } in &overview.operations {
             let claims: String = order.claims().iter().take(5).map(|claim| format!(" {claim}")).collect();
             print_line("");

@@ -94,6 +94,9 @@ enum VolumeCommand {
         /// Name of the operation, as `coracle volume ls` shows it
         #[arg(value_name = "OPERATION")]
         name: String,
+        /// Start the pods of a half-restored group without prompting; the prompt appears only on a terminal
+        #[arg(long, short)]
+        yes: bool,
     },
 }
 
@@ -121,7 +124,7 @@ struct RestoreArgs {
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Also delete pods without a controller, and restore on a node that does not admit the pods
-    #[arg(long)]
+    #[arg(long, conflicts_with = "new_claim")]
     force: bool,
     /// Restore without prompting; the prompt appears only on a terminal
     #[arg(long, short)]
@@ -133,6 +136,16 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
     let namespace =
         args.namespace.as_deref().map(|name| checked("namespace", name, names::dns1123_label)).transpose()?;
     let named = |texts: &[String]| claims(texts, namespace.unwrap_or("default"));
+    let is_global = matches!(
+        args.command,
+        VolumeCommand::Check
+            | VolumeCommand::Grant { .. }
+            | VolumeCommand::Cancel { .. }
+            | VolumeCommand::Move { from: Some(_), .. }
+    );
+    if let Some(name) = namespace.filter(|_| is_global) {
+        bail!("--namespace {name:?}: this command is not limited to a namespace; omit the flag");
+    }
     let session = Session::open(&args.instance, args.output)?;
     let order = match args.command {
         VolumeCommand::Ls { claims, backups: false } if claims.is_empty() => return session.list_volumes(namespace),
@@ -155,10 +168,6 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
         VolumeCommand::Restore(restore) => Order::Restore(restore.order(of_one_namespace(named(&restore.claims)?)?)?),
         VolumeCommand::Move { claims, from, to, force } => {
             ensure!(from.is_none() || from != to, "--from and --to name the same node");
-            ensure!(
-                from.is_none() || namespace.is_none(),
-                "--from moves the volumes of all namespaces; omit --namespace"
-            );
             Order::Move { claims: named(&claims)?, from, to, force }
         }
         VolumeCommand::Release { claims, yes } => {
@@ -173,8 +182,8 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             session.grant(checked("namespace", &name, names::dns1123_label)?)?;
             return done(args.output, &format!("The namespace {name} may restore the backups of its predecessors."));
         }
-        VolumeCommand::Cancel { name } => {
-            session.cancel(&name)?;
+        VolumeCommand::Cancel { name, yes } => {
+            session.cancel(&name, yes)?;
             return done(args.output, &format!("The operation {name} is removed."));
         }
     };

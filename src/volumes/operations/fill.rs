@@ -101,8 +101,16 @@ impl Run {
         cluster.require_own_folder(&name, &node, &found.path)?;
         // A `pathPattern` can lead to the data of an earlier claim, which every attempt sets aside under the same name.
         let (aside, base, since) = (format!("{ASIDE_PREFIX}{name}"), site.base.clone(), Timestamp::now());
-        let earlier =
-            FormerCopy { node: node.clone(), base, aside, folder: None, since, expires: None, exchange: None };
+        let earlier = FormerCopy {
+            node: node.clone(),
+            base,
+            aside,
+            folder: None,
+            since,
+            expires: None,
+            exchange: None,
+            interim: false,
+        };
         let has_earlier = async || Outcome::Ok(cluster.inspect(&node, earlier.place(&earlier.aside)).await?.exists);
         // Only complete data gets the name. After a restore of the cluster's state, it may be newer than any backup.
         let (kind, what) = match found.exists && (site.folder.contains(&name) || has_earlier().await?) {

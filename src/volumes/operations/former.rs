@@ -38,6 +38,10 @@ fn owner(volume: &PersistentVolume) -> Claim {
     Claim { namespace: owner.namespace.unwrap_or_default(), name: owner.name.unwrap_or_default() }
 }
 
+fn is_released(volume: &PersistentVolume) -> bool {
+    volume.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Released"))
+}
+
 impl Cluster {
     /// Ends the holds of operations that are over.
     pub async fn end_left_holds(&self) -> Outcome {
@@ -48,7 +52,7 @@ impl Cluster {
             let exists = self.config_maps.get(&Key::new(NAMESPACE, holder)).is_some();
             let operation = if exists { self.config_map(holder).await?.as_ref().and_then(Operation::of) } else { None };
             // A cancelled operation still has its claims while it ends its switches.
-            if operation.is_none_or(|it| it.is_finished() && !it.status.is_holding)
+            if operation.is_none_or(|it| it.is_finished() && (!it.status.is_holding || is_released(&volume)))
                 && !self.is_reserved(&owner(&volume))
             {
                 let metadata =
@@ -79,8 +83,7 @@ impl Cluster {
         let releases_all = scope == Scope::ReleaseAll;
         let volume: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &Key::new("", name)).await?;
         let (spec, before) = (volume.spec.clone().unwrap_or_default(), former_copies(&volume));
-        let is_released = volume.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Released"));
-        let is_deleted = is_released && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
+        let is_deleted = is_released(&volume) && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
         let is_due =
             |copy: &FormerCopy| releases_all || is_deleted || copy.expires.is_some_and(|time| time <= Timestamp::now());
         // After an interrupted exchange, any of them may not exist.

@@ -138,6 +138,9 @@ impl Snapshot<'_> {
                     None => causes.push((cause, vec![volume])),
                 }
             }
+        }
+        // Also of the others, since a mistyped opt-in leaves a claim out.
+        for volume in self.volumes.iter().filter(|_| self.settings.is_enabled()) {
             if let Some(mistake) = volume.mistake() {
                 let what = format!("an annotation of claim {} is ignored: {mistake}", volume.claim);
                 all.push(about(Finding::coded("volume-backup-annotation", what, "correct it"), &[volume]));
@@ -323,6 +326,17 @@ mod tests {
             );
             assert!(metrics.contains(&line), "{line}{metrics}");
         }
+    }
+
+    #[test]
+    fn a_mistyped_opt_in_of_an_ephemeral_claim_is_a_finding() {
+        let (mut volume, settings) = (volume("v", &json!({"coracle.io/backup": "yes"}), &json!({})), settings());
+        let owner = json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true}]);
+        volume.request.metadata.owner_references = serde_json::from_value(owner).unwrap();
+        let (volumes, nodes, config_maps) = (vec![volume], Vec::new(), Vec::new());
+        let findings =
+            Snapshot { settings: &settings, is_drill: false, volumes, nodes, config_maps, now: at(NOW) }.problems();
+        assert!(findings.len() == 1 && findings[0].what.contains(r#"is "yes": expected"#), "{findings:?}");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::catalog::Backup;
+use crate::volume::{Volume, is_mixed};
 
 /// The label of an operation's ConfigMap, and of its Jobs.
 pub const LABEL: &str = "coracle.io/volume-operation";
@@ -233,6 +234,14 @@ impl Operation {
 
     pub fn is_finished(&self) -> bool {
         matches!(self.status.phase, Phase::Succeeded | Phase::Failed)
+    }
+
+    /// Whether, without it, pods would start on some of the volumes with data of two moments.
+    pub fn holds_mixed_group(&self, volumes: &[Volume]) -> bool {
+        let held: Vec<_> = volumes.iter().filter(|volume| volume.holder() == Some(&self.name)).cloned().collect();
+        matches!(self.order, Order::Restore(_))
+            && !held.is_empty()
+            && (self.status.is_holding || is_mixed(&held, &self.uid))
     }
 }
 

@@ -16,7 +16,7 @@ use crate::pods::{User, claims_of, require_controllers};
 use crate::record::{Choice, Claim, GRANTS, Operation, Order, Restore, Source};
 use crate::run::Run;
 use crate::switch::{Content, Target};
-use crate::volume::{self, SWITCHED_BY, Volume, annotation};
+use crate::volume::{self, SWITCHED_BY, Volume, annotation, interim_mark};
 
 /// What a volume gets.
 struct Prepared {
@@ -79,10 +79,10 @@ impl Run {
         for (volume, uid) in held {
             self.status.lock().is_holding = true;
             self.save().await?;
-            let was_switched = volume.switched_by() == Some(&uid);
-            let is_undone =
-                order.source == Source::Former && (was_switched || self.finish_exchange(&volume, &uid).await?);
-            let switched_by = is_undone.then_some(&self.uid);
+            let was_switched = volume.switched_by().is_some_and(|by| by == uid || by == interim_mark(&uid))
+                || self.finish_exchange(&volume, &uid).await?;
+            let mark = if order.source == Source::Former { self.uid.clone() } else { interim_mark(&self.uid) };
+            let switched_by = was_switched.then_some(mark);
             self.cluster.annotate(&volume.object, json!({HELD_BY: self.name, SWITCHED_BY: switched_by})).await?;
         }
         Ok(())
@@ -206,9 +206,9 @@ impl Run {
     /// Those that expire at once are leftovers of an interruption, and others may never have come to exist.
     async fn newest_former(&self, volume: &Volume) -> Outcome<volume::FormerCopy> {
         let cluster = &self.cluster;
-        for copy in
-            volume.former_copies().iter().rev().filter(|copy| copy.expires.is_none_or(|time| time > Timestamp::now()))
-        {
+        let mut copies = volume.former_copies();
+        copies.retain(|copy| !copy.interim && copy.expires.is_none_or(|time| time > Timestamp::now()));
+        for copy in copies.iter().rev() {
             if !cluster.is_ready(&copy.node) {
                 return Err(Failure::Refused(format!(
                     "the newest former copy of {} is on node {}, which is not ready",

@@ -23,7 +23,7 @@ use crate::pods::claims_of;
 use crate::record::{LABEL, NAMESPACE, Operation, Order, Phase, Status};
 use crate::run::{ATTEND_INTERVAL, INTERVAL, POLL_INTERVAL, Run};
 use crate::settings::{Destination, Settings};
-use crate::volume::{FormerCopy, Volume};
+use crate::volume::is_mixed;
 
 /// An operation that so many leaders have begun is given up.
 const STARTS_MAX: u32 = 20;
@@ -358,15 +358,9 @@ impl Run {
     /// Ends the holds, unless the pods would then start on data of two moments.
     async fn finish(&self, result: Outcome) -> Outcome {
         let held = self.held_volumes();
-        let is_touched = |volume: &Volume| {
-            let is_own =
-                |copy: &FormerCopy| copy.exchange.as_ref().is_some_and(|(operation, _)| *operation == self.uid);
-            self.has_switched(volume) || volume.former_copies().iter().any(is_own)
-        };
         // After a failed takeover, the earlier restore may hold the rest of the group.
         let is_continuing = self.status.lock().is_holding && result.is_err() && !held.is_empty();
-        let is_mixed = held.iter().any(is_touched) && !held.iter().all(|volume| self.has_switched(volume));
-        let is_holding = is_continuing || (self.name.starts_with("restore-") && held.len() > 1 && is_mixed);
+        let is_holding = is_continuing || (self.name.starts_with("restore-") && is_mixed(&held, &self.uid));
         let result = result.map_err(|failure| match is_holding {
             true => Failure::Refused(format!(
                 "only some of {} may have the restored data, so the pods stay stopped until you repeat the command or run `coracle volume cancel {}`: {failure}",

@@ -19,7 +19,7 @@ use crate::node::{Workspace, unexpected};
 use crate::pods::User;
 use crate::record::{Claim, NAMESPACE};
 use crate::run::{POLL_INTERVAL, Run};
-use crate::volume::{FormerCopy, SWITCHED_BY, Volume, place};
+use crate::volume::{FormerCopy, SWITCHED_BY, Volume, interim_mark, place};
 
 /// Former copies of a volume that do not expire.
 const KEPT_MAX: usize = 8;
@@ -164,6 +164,7 @@ impl Run {
     /// The volume must be held, and its pods stopped.
     pub async fn switch(&self, volume: &Volume, target: &Target, content: &Content) -> Outcome {
         let (cluster, node, now) = (&self.cluster, &target.site.node, Timestamp::now());
+        let interim = volume.switched_by() == Some(&interim_mark(&self.uid));
         let copy_at = |site: &Site, is_pending: bool, expires| FormerCopy {
             node: site.node.clone(),
             base: site.base.clone(),
@@ -172,6 +173,7 @@ impl Run {
             since: now,
             expires,
             exchange: None,
+            interim,
         };
 
         let mut copies = self.held(volume).await?.former_copies();

@@ -21,7 +21,7 @@ use crate::settings::Settings;
 const WANTED: &str = "coracle.io/backup";
 const SCHEDULE: &str = "coracle.io/backup-schedule";
 
-/// On a volume: the uid of the last operation that has given it other data.
+/// On a volume: the uid of the last operation that has given it other data, or else an [`interim_mark`].
 pub(crate) const SWITCHED_BY: &str = "coracle.io/switched-by";
 /// Between the backups of a claim's own schedule.
 const OWN_INTERVAL_MIN: SignedDuration = SignedDuration::from_mins(5);
@@ -91,6 +91,9 @@ pub struct FormerCopy {
     /// Until the exchange that creates it is known to have happened: the uid of its operation, and the inode of the new folder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exchange: Option<(String, u64)>,
+    /// A restore that failed within its group had put it in place. The others have no copy of its moment, so an undo passes it over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub interim: bool,
 }
 
 impl Outcome {
@@ -222,6 +225,20 @@ impl FormerCopy {
     pub(crate) fn place(&self, folder: &str) -> Place {
         Place { base: self.base.clone(), folder: folder.to_owned() }
     }
+}
+
+/// Stands for a failed restore that the operation with this uid continues. It means nothing to later ones, since pods may have run.
+pub(crate) fn interim_mark(uid: &str) -> String {
+    format!("before-{uid}")
+}
+
+/// Whether the operation with this uid has switched only some of the volumes that it holds.
+pub(crate) fn is_mixed(held: &[Volume], uid: &str) -> bool {
+    let is_switched = |volume: &Volume| volume.switched_by() == Some(uid);
+    let is_own = |copy: &FormerCopy| copy.exchange.as_ref().is_some_and(|(operation, _)| operation == uid);
+    held.len() > 1
+        && held.iter().any(|volume| is_switched(volume) || volume.former_copies().iter().any(is_own))
+        && !held.iter().all(is_switched)
 }
 
 pub(crate) fn place(site: &Site) -> Place {

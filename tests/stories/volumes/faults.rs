@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{BANK, IDLE, IMAGE, Site, UNSCHEDULED, audit, deployment};
 use crate::assert_eventually;
 use crate::cluster::hosts::Role;
-use crate::harness::{binary, container_of};
+use crate::harness::{binary, container_of, run};
 use crate::offsite::Storage;
 
 /// A small log and cache, so that checkpoints and evictions happen during copies.
@@ -152,7 +152,7 @@ fn kills_of_agents_jobs_and_leaders_lose_nothing_and_leave_nothing_frozen() {
     site.await_tidy();
     assert_eq!((site.hidden(".replaced-").len(), site.hidden("pvc-").len()), (0, 2));
     site.volume("check");
-    crate::harness::run(site.restic().args(["check", "--read-data"]));
+    run(site.restic().args(["check", "--read-data"]));
 }
 
 #[test]
@@ -199,9 +199,7 @@ fn a_full_disk_and_an_unreachable_bucket_cost_no_pod_and_no_good_backup() {
         );
         let free =
             nix::sys::statvfs::statvfs(&disk.at).map(|disk| disk.blocks_available() * disk.fragment_size()).unwrap();
-        crate::harness::run(
-            std::process::Command::new("fallocate").arg(format!("-l{}", free - (20 << 20))).arg(db.join("growth")),
-        );
+        run(std::process::Command::new("fallocate").arg(format!("-l{}", free - (20 << 20))).arg(db.join("growth")));
         assert_eventually!(
             120,
             "the copy is removed",
@@ -259,4 +257,32 @@ fn a_group_that_is_half_restored_stays_stopped_until_the_restore_is_repeated() {
     site.refuses("restore a b --empty", "the pods stay stopped");
     site.refuses("restore a b --undo", "has restored only some");
     assert_eq!(has_files(), [false, true]);
+
+    // A repetition that fails too, and then one that succeeds.
+    site.refuses("restore a b --empty", "the pods stay stopped");
+    assert!(site.volume("ls").contains("(Failed): only some of"));
+    site.kubectl("delete deployment/intruder --cascade=foreground");
+    site.volume("restore a b --empty");
+    assert_eq!(has_files(), [false; 2]);
+    site.volume("restore a b --undo");
+    assert_eq!(has_files(), [true; 2]);
+
+    let fail_halfway = || {
+        site.cluster.apply(0, &intruder.to_string());
+        site.await_pod("intruder", None);
+        site.refuses("restore a b --empty", "the pods stay stopped");
+        site.kubectl("delete deployment/intruder --cascade=foreground");
+        site.kubectl("get pv -ojsonpath={.items[0].metadata.annotations.coracle\\.io/held-by}")
+    };
+    let (holder, host) = (fail_halfway(), &site.cluster.hosts[0]);
+    let cancelled = run(host.command(binary()).args(["volume", "cancel", &holder, "-d"]).arg(host.data_dir()));
+    assert!(String::from_utf8_lossy(&cancelled.stderr).contains("only some claims restored"));
+    site.await_pod("app", None);
+
+    fail_halfway();
+    site.kubectl("delete deployment/app pvc/a pvc/b");
+    assert_eventually!(120, "the data of the deleted claims is removed", {
+        let left = [site.hidden("pvc-"), site.hidden(".replaced-")].concat();
+        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+    });
 }
