@@ -20,7 +20,7 @@ use super::{VolumeError, local_path, usage};
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// A pass ahead that is this fast is followed by the pause.
 const PAUSE_AIM: Duration = Duration::from_millis(200);
-/// So is one that has read fewer bytes.
+/// So is one that has read fewer bytes, unless removals have made it too slow for a pause.
 const READ_NEGLIGIBLE: u64 = 1 << 20;
 /// Passes ahead before each attempt at a pause.
 const PASSES_MAX: usize = 4;
@@ -157,7 +157,8 @@ impl Order<'_> {
             let (time, read) = self.pass_ahead(copiers, totals.take())?;
             let before = std::mem::replace(&mut took, time);
             // What still takes time is the listing of unchanged files, or files that never rest.
-            let has_converged = (pass > 1 && read < READ_NEGLIGIBLE) || (pass > 2 && took > before * 3 / 4);
+            let is_listing = pass > 1 && read < READ_NEGLIGIBLE && took <= PAUSE_MAX;
+            let has_converged = is_listing || (pass > 2 && took > before * 3 / 4);
             if took < PAUSE_AIM || has_converged || pass == PASSES_MAX || self.uids().is_empty() {
                 break;
             }

@@ -79,8 +79,10 @@ impl Run {
         for (volume, uid) in held {
             self.status.lock().is_holding = true;
             self.save().await?;
+            // A restore on another node must not depend on a lost one.
+            let is_known = order.source == Source::Former || self.cluster.responds(&volume.site.node).await;
             let was_switched = volume.switched_by().is_some_and(|by| by == uid || by == interim_mark(&uid))
-                || self.finish_exchange(&volume, &uid).await?;
+                || (is_known && self.has_exchanged(&volume, &uid).await?);
             let mark = if order.source == Source::Former { self.uid.clone() } else { interim_mark(&self.uid) };
             let switched_by = was_switched.then_some(mark);
             self.cluster.annotate(&volume.object, json!({HELD_BY: self.name, SWITCHED_BY: switched_by})).await?;
@@ -99,9 +101,11 @@ impl Run {
             if is_recovery && self.has_data(&volume).await {
                 continue;
             }
-            match self.finish_exchange(&volume, &self.uid).await? {
-                true => self.result(format!("{} is restored", volume.claim)),
-                false => all.push(Box::pin(self.plan(order, volume, is_recovery)).await?),
+            if self.has_exchanged(&volume, &self.uid).await? {
+                cluster.annotate(&volume.object, json!({SWITCHED_BY: self.uid})).await?;
+                self.result(format!("{} is restored", volume.claim));
+            } else {
+                all.push(Box::pin(self.plan(order, volume, is_recovery)).await?);
             }
         }
         if all.is_empty() {

@@ -144,9 +144,8 @@ impl Run {
         }
     }
 
-    /// Completes an exchange in place that an interrupted attempt of the operation with this uid has made, and returns whether
-    /// there was one.
-    pub async fn finish_exchange(&self, volume: &Volume, uid: &str) -> Outcome<bool> {
+    /// Whether an interrupted attempt of the operation with this uid has made an exchange in place.
+    pub async fn has_exchanged(&self, volume: &Volume, uid: &str) -> Outcome<bool> {
         for copy in volume.former_copies() {
             let Some((_, inode)) = copy.exchange.as_ref().filter(|(operation, _)| operation == uid) else {
                 continue;
@@ -155,7 +154,7 @@ impl Run {
             self.bounded(&copy.node, uid, Action::Close).await?;
             let is_here = volume.site.is_shared || copy.node == volume.site.node;
             if is_here && self.cluster.inspect(&copy.node, volume.place()).await?.inode == Some(*inode) {
-                return self.cluster.annotate(&volume.object, json!({SWITCHED_BY: self.uid})).await.map(|()| true);
+                return Ok(true);
             }
         }
         Ok(false)

@@ -267,6 +267,12 @@ fn a_group_that_is_half_restored_stays_stopped_until_the_restore_is_repeated() {
     site.volume("restore a b --undo");
     assert_eq!(has_files(), [true; 2]);
 
+    site.volume("restore a b --empty");
+    std::fs::write(folders[1].join("file"), "").unwrap();
+    site.volume("restore a b --empty");
+    site.volume("restore a b --undo");
+    assert_eq!(has_files(), [false, true], "an empty volume returns empty");
+
     let fail_halfway = || {
         site.cluster.apply(0, &intruder.to_string());
         site.await_pod("intruder", None);

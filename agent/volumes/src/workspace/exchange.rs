@@ -28,14 +28,13 @@ impl Work<'_> {
         // The sync may have taken so long that the leader has given up.
         self.workspace.check().map_err(|_| WorkError::Lost)?;
         // Pods that wait for a missing folder have records too.
-        if path.exists() {
+        let has_replaced = path.exists();
+        if has_replaced {
             require_unused(self.node, &path)?;
         }
-        let has_replaced = match rustix::fs::rename(from, &path) {
-            Err(Errno::NOTEMPTY | Errno::EXIST) => exchange(from, &path, &aside).map(|()| true),
-            renamed => renamed.map(|()| false),
-        };
-        let has_replaced = has_replaced.map_err(|error| VolumeError::io("replace", &path)(error.into()))?;
+        // An empty folder is kept too, so that an undo returns all volumes of a group to one moment.
+        let placed = if has_replaced { exchange(from, &path, &aside) } else { rustix::fs::rename(from, &path) };
+        placed.map_err(|error| VolumeError::io("replace", &path)(error.into()))?;
         place.sync()?;
         Ok(Reply::Placed { has_replaced })
     }

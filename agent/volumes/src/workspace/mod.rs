@@ -153,6 +153,10 @@ impl Workspaces {
         self.0.lock().values().any(|workspace| workspace.check().is_err() && *workspace.hooked.lock() == namespace)
     }
 
+    fn is_freeing_room(&self) -> bool {
+        self.0.lock().values().any(|workspace| workspace.is_freeing_room())
+    }
+
     fn get(&self, name: &str) -> Result<Arc<Workspace>, WorkError> {
         self.0.lock().get(name).filter(|workspace| workspace.check().is_ok()).cloned().ok_or(WorkError::Lost)
     }
@@ -208,7 +212,7 @@ impl Workspaces {
 
     fn open(&self, host: &VolumeHost, node: &Node, name: &str, blanks: &[Blank]) -> Result<Reply, WorkError> {
         if !blanks.is_empty() {
-            self.wait_while(&|_, it| it.check().is_err() && it.takes_room.load(Ordering::Relaxed));
+            self.wait_while(&|_, it| it.is_freeing_room());
         }
         let (mut folders, mut places, mut paths) = (Vec::new(), Vec::new(), Vec::new());
         for blank in blanks {
@@ -288,6 +292,10 @@ impl Workspace {
     fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
         self.keeper.get().inspect(|keeper| keeper.unpark());
+    }
+
+    fn is_freeing_room(&self) -> bool {
+        self.check().is_err() && self.takes_room.load(Ordering::Relaxed)
     }
 
     /// Fails once the workspace is closed or its lease has ended.

@@ -47,6 +47,11 @@ impl Work<'_> {
             (bytes + UPLOAD_ROOM.min(disk.capacity_bytes / 16), inodes)
         };
         let node = &Node { reserve: Arc::new(with_margin), ..self.node.clone() };
+        // The copy of the previous backup may take minutes to remove.
+        while !pairs.is_empty() && self.host.workspaces.is_freeing_room() {
+            self.workspace.check().map_err(|_| WorkError::Lost)?;
+            std::thread::sleep(POLL_INTERVAL);
+        }
         let copied = (!pairs.is_empty()).then(|| Order { node, pairs: &pairs, users, prepare, report: &report }.run());
         if !matches!(copied, Some(Ok(_))) {
             // What cannot be removed now goes with the workspace.
