@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,7 +18,7 @@ use crate::queue::Queue;
 use crate::router::{Linked, Linker, Router};
 use crate::server::{Admission, Passthroughs, Serving, TlsServer, Workers};
 use crate::traefik::Telemetry;
-use crate::upstream::{Registry, Resolver, is_permitted};
+use crate::upstream::{Connections, Registry, Resolver, is_permitted};
 
 /// Serves a table on threads of its own, which start as ports and connections need them. Clones are the same proxy.
 #[derive(Clone)]
@@ -32,6 +32,7 @@ pub(crate) struct Shared {
     pub private_ports: RwLock<PrivatePorts>,
     linked: Mutex<Linked>,
     pub registry: Mutex<Registry>,
+    pub connections: Connections,
     pub resolver: Resolver,
     pub workers: Workers,
     pub admission: Admission,
@@ -64,6 +65,7 @@ impl Proxy {
             private_ports: RwLock::default(),
             linked: Mutex::default(),
             registry: Mutex::default(),
+            connections: Connections::default(),
             resolver: Resolver::new(&options),
             workers: Workers::default(),
             admission: Admission::default(),
@@ -100,6 +102,16 @@ impl Proxy {
         endpoints.retain(|endpoint| is_permitted(endpoint.ip()));
         self.0.resolver.nodes.observe(target, &endpoints);
         self.0.registry.lock().set_endpoints(target, endpoints);
+    }
+
+    /// Replaces the endpoints that are used only without others. Requests that wait for one move, where that is safe.
+    pub fn set_unreachable(&self, addresses: BTreeSet<IpAddr>) {
+        self.0.registry.lock().set_unreachable(addresses);
+    }
+
+    /// Breaks all connections to these endpoints.
+    pub fn disconnect(&self, addresses: &BTreeSet<IpAddr>) {
+        self.0.connections.sever(addresses);
     }
 
     /// Replaces the addresses of the Services that lead to proxies. No stream is forwarded to them.

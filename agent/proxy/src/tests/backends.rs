@@ -82,6 +82,38 @@ async fn a_dead_endpoint_fails_no_request_and_is_avoided() {
 }
 
 #[tokio::test]
+async fn safe_requests_leave_an_unreachable_endpoint_and_others_wait_until_it_is_disconnected() {
+    let (stage, listener) = (Stage::new(route(vec![])).await, TcpListener::bind("127.0.0.2:0").await.unwrap());
+    let silent = listener.local_addr().unwrap();
+    stage.endpoints("web", &[silent]);
+    // Without another endpoint it is still used.
+    stage.proxy.set_unreachable([silent.ip()].into());
+    let (mut clients, mut received) = (Vec::new(), Vec::new());
+    for method in ["PUT", "POST"] {
+        let mut client = stage.connect().await;
+        client
+            .write_all(format!("{method} / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{BODY}").as_bytes())
+            .await
+            .unwrap();
+        let mut io: Io = Box::new(soon(listener.accept()).await.unwrap().0);
+        read_until(&mut io, "\r\n\r\nhi").await;
+        clients.push(client);
+        received.push(io);
+    }
+    stage.proxy.set_unreachable([].into());
+    stage.endpoints("web", &[silent, stage.web.address]);
+    stage.proxy.set_unreachable([silent.ip()].into());
+    check(&read_to_end(&mut clients[0]).await, 200, &["body=hi."]);
+    for _ in 0..3 {
+        check(&stage.send("POST /", BODY).await, 200, &[]);
+    }
+    stage.metric("coracle_ingress_retries_total 1").await;
+    stage.proxy.disconnect(&[silent.ip()].into());
+    check(&read_to_end(&mut clients[1]).await, 502, &[]);
+    assert_eq!(stage.web.seen.lock().requests.len(), 4);
+}
+
+#[tokio::test]
 async fn only_idempotent_requests_are_repeated_after_a_backend_may_have_received_them() {
     let stage = Stage::new(route(vec![])).await;
     stage.endpoints("web", &[closing_after(1).await.0]);

@@ -19,7 +19,8 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, timeout_at};
 
 use super::pool::{IDLE_TIMEOUT, Key, dial};
-use super::registry::Endpoint;
+use super::registry::{Endpoint, Endpoints};
+use super::watched::Connections;
 use super::{Failure, Lease, Pool, Upstream};
 use crate::clients::{self, Clients};
 use crate::headers;
@@ -222,7 +223,19 @@ pub(crate) async fn forward(
             return Err(Failure::Reentry(endpoint.address));
         }
         let clients = may_return.then(|| outgoing.clients.header(&outgoing.headers, is_proxy)).flatten();
-        let result = Attempt { pool, upstream, outgoing, policy, endpoint, may_reuse, clients }.run(body).await;
+        let result = Attempt {
+            pool,
+            connections: &shared.connections,
+            upstream,
+            endpoints,
+            outgoing,
+            policy,
+            endpoint,
+            may_reuse,
+            clients,
+        }
+        .run(body)
+        .await;
         if let Some(status) = outgoing.payload.upload().and_then(|upload| upload.failure()) {
             return Err(Failure::Upload(status));
         }
@@ -234,6 +247,7 @@ pub(crate) async fn forward(
             Err((_, Reach::Unconnected | Reach::Unsent)) => (spend(&mut unsent), true),
             Err(_) if !outgoing.is_idempotent() => (false, false),
             Err((Failure::Exchange(error), _)) => (!error.is_parse() && spend(&mut broken), true),
+            Err((Failure::Unreachable(_), _)) => (spend(&mut broken), true),
             Err(_) => (false, true),
         };
         let is_unreachable = matches!(result, Err((_, Reach::Unconnected)));
@@ -288,7 +302,9 @@ fn is_closed_stream(shared: &Shared, upstream: &Upstream, port: u16, is_proxy: b
 
 struct Attempt<'a> {
     pool: &'a Arc<Pool>,
+    connections: &'a Connections,
     upstream: &'a Upstream,
+    endpoints: &'a Endpoints,
     outgoing: &'a Outgoing,
     policy: &'a Policy<'a>,
     endpoint: Endpoint,
@@ -299,7 +315,7 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     async fn run(self, body: RequestBody) -> Result<Reply, (Failure, Reach)> {
-        let Self { pool, upstream, outgoing, policy, endpoint, may_reuse, clients } = self;
+        let Self { pool, connections, upstream, endpoints, outgoing, policy, endpoint, may_reuse, clients } = self;
         let (started, tls) = (Instant::now(), upstream.tls.as_deref());
         let deadline = policy.deadline.min(started + policy.attempt);
         let protocol = match outgoing.dialect {
@@ -316,8 +332,11 @@ impl Attempt<'_> {
         let mut lease = match may_reuse.then(|| pool.take(key, max_idle, started)).flatten() {
             Some(lease) => lease,
             None => {
-                let connecting = Box::pin(pool.connect(key, tls, policy.connect.min(deadline - started)));
-                connecting.await.map_err(|failure| (failure, Reach::Unconnected))?
+                let connecting = pool.connect(key, tls, policy.connect.min(deadline - started), connections);
+                Box::pin(endpoints.unless_unreachable(endpoint.address, connecting))
+                    .await
+                    .flatten()
+                    .map_err(|failure| (failure, Reach::Unconnected))?
             }
         };
         let is_large = |upload: &Arc<Upload>| upload.length().is_none_or(|length| length > RECEIVE_WINDOW);
@@ -326,7 +345,17 @@ impl Attempt<'_> {
             let Some(request) = outgoing.request(body, endpoint.address, key.is_http2, tls.is_some(), clients) else {
                 return Err((Failure::Upload(StatusCode::BAD_REQUEST), Reach::Unsent));
             };
-            let mut sending = pin!(lease.send(request));
+            let sending = pin!(lease.send(request));
+            // Another request is left alone, since the node may return with its response.
+            let mut sending = pin!(async {
+                if !is_repeatable {
+                    return sending.await;
+                }
+                endpoints
+                    .unless_unreachable(endpoint.address, sending)
+                    .await
+                    .unwrap_or_else(|failure| Err((failure, false)))
+            });
             let overdue = || match outgoing.payload.upload() {
                 Some(upload) => deadline.min(upload.backend_deadline(started, policy.head, policy.send)),
                 None => deadline.min(started + policy.head),
@@ -359,7 +388,9 @@ pub(crate) async fn connect_stream(shared: &Shared, backend: &Backend) -> Result
         if shared.resolver.nodes.leads_to_proxy(address) || endpoints.is_external() && is_own_port() {
             return Err(Failure::Reentry(address));
         }
-        match dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT, Arc::default()).await {
+        let control = shared.connections.open(address.ip(), false);
+        let dialing = Box::pin(dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT, control));
+        match endpoints.unless_unreachable(address, dialing).await.flatten() {
             Ok(io) => return Ok((io, address)),
             Err(error) => failure = error,
         }

@@ -24,6 +24,7 @@ pub(crate) use self::attempts::{DEFAULT_READ_TIMEOUT, Outgoing, Payload, Policy,
 pub(crate) use self::pool::{Lease, Pool};
 pub(crate) use self::registry::{Registry, Upstream};
 pub(crate) use self::resolver::{Resolver, is_permitted};
+pub(crate) use self::watched::Connections;
 
 /// Why a request has no response from a backend.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +43,8 @@ pub(crate) enum Failure {
     Loop,
     #[error("failed to connect to {0}")]
     Connect(SocketAddr, #[source] io::Error),
+    #[error("the node of {0} does not respond")]
+    Unreachable(SocketAddr),
     #[error("the TLS handshake with {0} failed")]
     Tls(SocketAddr, #[source] Box<coracle_http::tls::HandshakeError>),
     #[error("the exchange with the backend failed")]

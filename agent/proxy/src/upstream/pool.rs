@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::Failure;
 use super::registry::TlsClient;
-use super::watched::{Switch, Watched};
+use super::watched::{Connections, Control, Watched};
 use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW};
 use crate::server::keep_alive;
 use crate::upload::RequestBody;
@@ -49,7 +49,7 @@ impl Key {
 
 enum Link {
     /// In the pool or in one lease.
-    Http1(Http1Sender, AbortHandle, Switch),
+    Http1(Http1Sender, AbortHandle, Arc<Control>),
     /// In the pool and in any number of leases, which the reference count counts.
     Http2(Http2Sender, Arc<()>),
 }
@@ -136,10 +136,11 @@ impl Pool {
         key: Key,
         tls: Option<&TlsClient>,
         timeout: Duration,
+        connections: &Connections,
     ) -> Result<Lease, Failure> {
         let protocol: &[u8] = if key.is_http2 { b"h2" } else { b"http/1.1" };
-        let switch = Switch::new(true.into());
-        let io = dial(key.address, tls, Some(protocol), timeout, switch.clone()).await?;
+        let control = connections.open(key.address.ip(), true);
+        let io = dial(key.address, tls, Some(protocol), timeout, control.clone()).await?;
         let link = if key.is_http2 {
             let mut builder = client::http2_options(Executor::default());
             // Streams of different clients share the connection, so a slow client must not exhaust its window.
@@ -155,7 +156,7 @@ impl Pool {
             builder.title_case_headers(true).max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER);
             builder.preserve_header_case(key.keeps_case);
             let (sender, task) = client::http1(builder, io).await.map_err(Failure::Exchange)?;
-            Link::Http1(sender, task.abort_handle(), switch)
+            Link::Http1(sender, task.abort_handle(), control)
         };
         if let Some(shared) = link.share() {
             self.put(key, shared);
@@ -203,8 +204,8 @@ async fn sweep(pool: Weak<Pool>) {
 impl Lease {
     /// An HTTP/2 backend always reads its socket.
     pub(super) fn allow_stall(&self, is_allowed: bool) {
-        if let Some(Link::Http1(.., switch)) = &self.link {
-            switch.store(!is_allowed, std::sync::atomic::Ordering::Relaxed);
+        if let Some(Link::Http1(.., control)) = &self.link {
+            control.has_timeout.store(!is_allowed, std::sync::atomic::Ordering::Relaxed);
         }
     }
 
@@ -254,13 +255,13 @@ pub(super) async fn dial(
     tls: Option<&TlsClient>,
     protocol: Option<&[u8]>,
     timeout: Duration,
-    switch: Switch,
+    control: Arc<Control>,
 ) -> Result<Io, Failure> {
     let failed = |error| Failure::Connect(address, error);
     let connecting = async {
         let stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).and_then(|()| keep_alive(&stream)).map_err(failed)?;
-        let stream = Watched::new(stream, switch);
+        let stream = Watched::new(stream, control);
         let Some(tls) = tls else { return Ok(Box::new(stream) as Io) };
         let mut config = rustls::ClientConfig::clone(&tls.config);
         config.alpn_protocols = protocol.into_iter().map(<[u8]>::to_vec).collect();

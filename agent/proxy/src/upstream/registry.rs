@@ -1,8 +1,8 @@
 //! What backends have in common across tables: the endpoints of each target, and TLS settings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::{Failure, Resolver};
@@ -27,6 +28,7 @@ pub(crate) struct Registry {
     targets: BTreeMap<Target, Arc<Endpoints>>,
     tls: Vec<Arc<TlsClient>>,
     last_tls_id: u64,
+    unreachable: BTreeSet<IpAddr>,
     /// See [`crate::proxy::Shared::keeps_case`].
     pub keeps_case: bool,
 }
@@ -52,6 +54,8 @@ pub(super) struct TlsClient {
 pub(crate) struct Endpoints {
     external: Option<Box<External>>,
     rotation: Mutex<Rotation>,
+    /// Signals a change while an endpoint is unreachable.
+    changed: Notify,
 }
 
 struct External {
@@ -65,6 +69,8 @@ struct External {
 struct Rotation {
     all: Vec<Endpoint>,
     next: usize,
+    /// Spares requests the search.
+    has_unreachable: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -73,15 +79,24 @@ pub(crate) struct Endpoint {
     /// Names it in affinity cookies, alike on all nodes.
     pub token: u64,
     avoid_until: Option<Instant>,
+    is_unreachable: bool,
 }
 
 impl Registry {
     pub(crate) fn set_endpoints(&mut self, target: &Target, addresses: Vec<SocketAddr>) {
         let is_empty = addresses.is_empty();
-        self.endpoints(target).set(addresses);
+        self.endpoints(target).set(addresses, &self.unreachable);
         if is_empty && self.targets.get(target).is_some_and(|endpoints| Arc::strong_count(endpoints) == 1) {
             self.targets.remove(target);
         }
+    }
+
+    pub(crate) fn set_unreachable(&mut self, addresses: BTreeSet<IpAddr>) {
+        for endpoints in self.targets.values() {
+            endpoints.rotation.lock().mark(&addresses);
+            endpoints.changed.notify_waiters();
+        }
+        self.unreachable = addresses;
     }
 
     pub(crate) fn upstream(&mut self, backend: &Backend) -> Upstream {
@@ -110,7 +125,7 @@ impl Registry {
                     valid_until: tokio::sync::Mutex::default(),
                 })),
             };
-            Arc::new(Endpoints { external, rotation: Mutex::default() })
+            Arc::new(Endpoints { external, rotation: Mutex::default(), changed: Notify::new() })
         };
         self.targets.entry(target.clone()).or_insert_with(new).clone()
     }
@@ -163,15 +178,57 @@ impl Upstream {
     }
 }
 
+impl Rotation {
+    fn mark(&mut self, unreachable: &BTreeSet<IpAddr>) {
+        self.all.iter_mut().for_each(|endpoint| endpoint.is_unreachable = unreachable.contains(&endpoint.address.ip()));
+        self.has_unreachable = self.all.iter().any(|endpoint| endpoint.is_unreachable);
+    }
+}
+
 impl Endpoints {
-    fn set(&self, addresses: Vec<SocketAddr>) {
+    fn set(&self, addresses: Vec<SocketAddr>, unreachable: &BTreeSet<IpAddr>) {
         let endpoints = addresses.into_iter().map(|address| {
             let hash = digest(&SHA256, address.to_string().as_bytes());
             let token = hash.as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-            Endpoint { address, token, avoid_until: None }
+            Endpoint { address, token, avoid_until: None, is_unreachable: false }
         });
         let all = endpoints.collect();
-        self.rotation.lock().all = all;
+        let mut rotation = self.rotation.lock();
+        rotation.all = all;
+        rotation.mark(unreachable);
+        drop(rotation);
+        if !unreachable.is_empty() {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// The result of `work`, unless the endpoint turns out to be unreachable first, and another is not.
+    pub(super) async fn unless_unreachable<T>(
+        &self,
+        address: SocketAddr,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Failure> {
+        let deserted = async {
+            loop {
+                let changed = self.changed.notified();
+                if self.is_deserted(address) {
+                    return Failure::Unreachable(address);
+                }
+                changed.await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = work => Ok(result),
+            failure = deserted => Err(failure),
+        }
+    }
+
+    fn is_deserted(&self, address: SocketAddr) -> bool {
+        let rotation = self.rotation.lock();
+        rotation.has_unreachable
+            && rotation.all.iter().any(|endpoint| endpoint.address == address && endpoint.is_unreachable)
+            && rotation.all.iter().any(|endpoint| !endpoint.is_unreachable)
     }
 
     fn is_empty(&self) -> bool {
@@ -196,18 +253,19 @@ impl Endpoints {
         };
         if valid_until.is_none_or(|until| until <= Instant::now()) {
             if let Some(addresses) = resolver.resolve(&external.host, external.port).await {
-                self.set(addresses);
+                self.set(addresses, &BTreeSet::new());
             }
             *valid_until = Some(Instant::now() + if self.is_empty() { RESOLVE_RETRY_DELAY } else { RESOLVE_INTERVAL });
         }
         if self.is_empty() { Err(Failure::Unresolved(external.host.clone())) } else { Ok(()) }
     }
 
-    /// The endpoint with the token `sticky`, or the next in turn. Those that failed recently or were `tried` come last.
+    /// The endpoint with the token `sticky`, or the next in turn. Those that failed recently or were `tried` come later, and
+    /// unreachable ones last.
     pub(super) fn choose(&self, sticky: Option<u64>, tried: &[SocketAddr], now: Instant) -> Option<Endpoint> {
         let mut rotation = self.rotation.lock();
-        let Rotation { all, next } = &mut *rotation;
-        let is_new = |endpoint: &Endpoint| !tried.contains(&endpoint.address);
+        let Rotation { all, next, .. } = &mut *rotation;
+        let is_new = |endpoint: &Endpoint| !endpoint.is_unreachable && !tried.contains(&endpoint.address);
         let is_good = |endpoint: &Endpoint| is_new(endpoint) && endpoint.avoid_until.is_none_or(|until| until <= now);
         let named = sticky.and_then(|token| all.iter().find(|endpoint| endpoint.token == token && is_good(endpoint)));
         if named.is_some() {
@@ -215,7 +273,11 @@ impl Endpoints {
         }
         let order = (0..all.len()).map(|offset| (*next + offset) % all.len());
         let first = |wanted: &dyn Fn(&Endpoint) -> bool| order.clone().find(|index| wanted(&all[*index]));
-        let index = first(&is_good).or_else(|| first(&is_new)).or_else(|| first(&|_| true))?;
+        let index = first(&is_good)
+            .or_else(|| first(&is_new))
+            .or_else(|| first(&|endpoint| !endpoint.is_unreachable))
+            .or_else(|| first(&|endpoint| !tried.contains(&endpoint.address)))
+            .or_else(|| first(&|_| true))?;
         *next = index + 1;
         Some(all[index])
     }

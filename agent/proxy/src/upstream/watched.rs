@@ -1,34 +1,85 @@
 //! A connection that fails when the backend's machine is gone, instead of after TCP's 15 minutes.
 
+use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
+use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
+use futures::task::AtomicWaker;
 use nix::sys::socket::{setsockopt, sockopt};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 /// How long data and keep-alive probes may stay unacknowledged, in milliseconds.
 const TIMEOUT: u32 = 45_000;
 
-/// Whether the timeout applies to the next writes. It also counts a closed window, so it is off where a backend may stop reading.
-pub(super) type Switch = Arc<AtomicBool>;
+/// What others decide about a connection.
+#[derive(Default)]
+pub(super) struct Control {
+    /// Whether the timeout applies to the next writes. It also counts a closed window, so it is off where a backend may stop reading.
+    pub has_timeout: AtomicBool,
+    is_severed: AtomicBool,
+    /// One task reads and writes.
+    waker: AtomicWaker,
+}
+
+/// Those of all threads.
+#[derive(Default)]
+pub(crate) struct Connections(Mutex<Vec<(IpAddr, Weak<Control>)>>);
+
+impl Connections {
+    pub(super) fn open(&self, address: IpAddr, has_timeout: bool) -> Arc<Control> {
+        let control = Arc::new(Control { has_timeout: has_timeout.into(), ..Control::default() });
+        let mut all = self.0.lock();
+        // Ended ones are dropped instead of growing, and the room that is then left makes that rare.
+        if all.len() == all.capacity() {
+            all.retain(|(_, control)| control.strong_count() > 0);
+            let open = all.len();
+            all.shrink_to(2 * open);
+            all.reserve(open);
+        }
+        all.push((address, Arc::downgrade(&control)));
+        control
+    }
+
+    pub(crate) fn sever(&self, addresses: &BTreeSet<IpAddr>) {
+        let all = self.0.lock();
+        for control in all.iter().filter(|(address, _)| addresses.contains(address)).filter_map(|(_, it)| it.upgrade())
+        {
+            control.is_severed.store(true, Ordering::Release);
+            control.waker.wake();
+        }
+    }
+}
 
 pub(super) struct Watched {
     stream: TcpStream,
-    switch: Switch,
+    control: Arc<Control>,
     is_on: bool,
 }
 
 impl Watched {
-    pub(super) fn new(stream: TcpStream, switch: Switch) -> Self {
-        Self { stream, switch, is_on: false }
+    pub(super) fn new(stream: TcpStream, control: Arc<Control>) -> Self {
+        Self { stream, control, is_on: false }
+    }
+
+    /// Fails instead of waiting once the connection is severed.
+    fn unless_severed<T>(&self, cx: &Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if poll.is_pending() {
+            self.control.waker.register(cx.waker());
+            if self.control.is_severed.load(Ordering::Acquire) {
+                return Poll::Ready(Err(io::ErrorKind::HostUnreachable.into()));
+            }
+        }
+        poll
     }
 
     fn writer(&mut self) -> io::Result<Pin<&mut TcpStream>> {
-        if self.switch.load(Ordering::Relaxed) != self.is_on {
+        if self.control.has_timeout.load(Ordering::Relaxed) != self.is_on {
             self.is_on = !self.is_on;
             setsockopt(&self.stream, sockopt::TcpUserTimeout, &if self.is_on { TIMEOUT } else { 0 })?;
         }
@@ -38,13 +89,15 @@ impl Watched {
 
 impl AsyncRead for Watched {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        let poll = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        self.unless_severed(cx, poll)
     }
 }
 
 impl AsyncWrite for Watched {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        self.writer()?.poll_write(cx, data)
+        let poll = self.writer()?.poll_write(cx, data);
+        self.unless_severed(cx, poll)
     }
 
     fn poll_write_vectored(
@@ -52,7 +105,8 @@ impl AsyncWrite for Watched {
         cx: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.writer()?.poll_write_vectored(cx, data)
+        let poll = self.writer()?.poll_write_vectored(cx, data);
+        self.unless_severed(cx, poll)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -75,13 +129,22 @@ mod tests {
 
     use super::*;
 
+    #[test]
+    fn ended_connections_are_forgotten() {
+        let (all, address) = (Connections::default(), IpAddr::from([10, 0, 0, 1]));
+        let kept = all.open(address, true);
+        (0..1000).for_each(|_| drop(all.open(address, true)));
+        all.sever(&[address].into());
+        assert!(all.0.lock().len() < 10 && kept.is_severed.load(Ordering::Relaxed));
+    }
+
     #[tokio::test]
     async fn the_timeout_follows_the_switch() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let mut watched =
-            Watched::new(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), Switch::default());
+            Watched::new(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), Arc::default());
         for (is_on, timeout) in [(true, TIMEOUT), (false, 0)] {
-            watched.switch.store(is_on, Ordering::Relaxed);
+            watched.control.has_timeout.store(is_on, Ordering::Relaxed);
             watched.write_all(b"x").await.unwrap();
             assert_eq!(nix::sys::socket::getsockopt(&watched.stream, sockopt::TcpUserTimeout), Ok(timeout));
         }
