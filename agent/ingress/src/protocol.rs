@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_host::fd_link::FdLink;
+use coracle_network::proxy::stranded::Fate;
 use serde::{Deserialize, Serialize};
 
 /// The program name under which the binary runs as the proxy. Its only argument is a [`Launch`] in JSON.
@@ -61,6 +62,8 @@ pub(crate) enum Message {
     Metrics,
     /// From the agent, with the two files of the access log of Traefik's chart, or without any to end it.
     ChartLog,
+    /// From the agent: all endpoints on nodes that it cannot reach.
+    Stranded { endpoints: Vec<(IpAddr, Fate)> },
     /// From the agent: accept no more connections, and exit after the present ones.
     Drain,
 }

@@ -20,6 +20,7 @@
 //! | [`announce`] | ARP and NDP for addresses of load balancers and for the API address |
 //! | [`nodes`] | what is kept of Node objects |
 //! | [`overlay`] | routes to the pods of other nodes |
+//! | `reachability` | which of those nodes respond |
 //! | [`proxy`] | Services and EndpointSlices to nftables |
 //! | [`policy`] | NetworkPolicies to nftables |
 //! | [`ingress`] | the ports of routes, and the Services that hold ports of this node |
@@ -60,6 +61,7 @@ pub mod nodes;
 pub mod overlay;
 pub mod policy;
 pub mod proxy;
+mod reachability;
 pub mod recall;
 mod repair;
 mod routing;

@@ -22,6 +22,8 @@ use super::host::HostFacts;
 use super::ipam::Ipam;
 use super::mailbox::Mailbox;
 use super::policy::Enforcer;
+use super::proxy::stranded::Fates;
+use super::reachability::Silent;
 use super::repair::{self, Attached};
 use super::scrapers::Scrapers;
 use super::{NetworkError, dns, ingress, overlay, proxy, recall};
@@ -50,6 +52,8 @@ struct Inner {
     /// Set when the parts above have yielded to CNI plug-ins.
     taken_over: tokio::sync::OnceCell<()>,
     ingress: watch::Sender<ingress::View>,
+    silent: watch::Sender<Silent>,
+    fates: watch::Sender<Fates>,
     scrapers: watch::Sender<Scrapers>,
     /// The cluster is known to lack the default `pod-network`. Its pods may have invalid annotations, and its kernels no queues.
     ignores_bandwidth: Mutex<bool>,
@@ -107,6 +111,8 @@ impl Network {
                 gate: OnceLock::new(),
                 taken_over,
                 ingress,
+                silent: watch::Sender::default(),
+                fates: watch::Sender::default(),
                 scrapers: watch::Sender::default(),
                 ignores_bandwidth: Mutex::default(),
                 recorder: OnceLock::new(),
@@ -133,7 +139,7 @@ impl Network {
 
     /// Lets this node decide on the endpoints of Services, until the result is dropped. `None` after shutdown.
     pub fn local_endpoints(&self) -> Option<LocalEndpoints> {
-        Some(LocalEndpoints::new(self.inner.gate.get()?.upgrade()?, &self.inner.config))
+        Some(LocalEndpoints::new(self.inner.gate.get()?.upgrade()?, &self.inner.config, self.inner.silent.subscribe()))
     }
 
     /// The machine shuts down: the objects on disk stay as they are for its next boot.
@@ -146,6 +152,11 @@ impl Network {
     /// Follows what decides the ports of the ingress proxy.
     pub fn ingress(&self) -> watch::Receiver<ingress::View> {
         self.inner.ingress.subscribe()
+    }
+
+    /// Follows the endpoints on nodes that this one cannot reach. Only the service proxy finds them.
+    pub fn stranded_endpoints(&self) -> watch::Receiver<Fates> {
+        self.inner.fates.subscribe()
     }
 
     /// Follows what decides the metrics ports.

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use coracle_network::proxy::stranded::Fate;
 use coracle_proxy::{Options, Proxy, Serving};
 use coracle_routes::Compiler;
 use futures::FutureExt;
@@ -158,6 +159,11 @@ impl Process {
                     Ok(sink) => self.proxy.set_traefik_log(sink),
                     Err(error) => tracing::warn!(%error, "failed to start the access log"),
                 }
+            }
+            Message::Stranded { endpoints } => {
+                self.proxy.set_unreachable(endpoints.iter().map(|(ip, _)| *ip).collect());
+                let withdrawn = endpoints.iter().filter(|(_, fate)| *fate == Fate::Withdrawn);
+                self.proxy.disconnect(&withdrawn.map(|(ip, _)| *ip).collect());
             }
             Message::Drain => self.drain(),
             Message::Greeted | Message::Ready | Message::Log { .. } => {}

@@ -52,6 +52,7 @@ pub(super) async fn run(config: Config, commands: Commands) {
         save(&config, &replica, &changed),
         follow_node(&config, &replica),
         deliver(&replica, &commands),
+        report_stranded(&config, &commands),
     );
 }
 
@@ -127,6 +128,16 @@ async fn follow_node(config: &Config, replica: &Mutex<Replica>) {
             let remedy = "restore the connection to a majority of the servers; the node then fetches them again";
             config.findings.set(FEED_FINDING, Some(Finding::new(what, remedy)));
         }
+    }
+}
+
+async fn report_stranded(config: &Config, commands: &Commands) {
+    let mut fates = config.network.stranded_endpoints();
+    // An adopted process has those of the previous agent.
+    fates.mark_changed();
+    while fates.changed().await.is_ok() {
+        let endpoints = fates.borrow_and_update().iter().map(|(ip, fate)| (*ip, *fate)).collect();
+        let _ = commands.send((Message::Stranded { endpoints }, Vec::new()));
     }
 }
 

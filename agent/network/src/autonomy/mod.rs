@@ -5,15 +5,12 @@
 //! | --- | --- |
 //! | `gate` | replaces the events of the watch for the service proxy and the DNS |
 //! | `slices` | the corrections (pure) |
-//! | `peers` | which nodes respond |
 
 mod gate;
-mod peers;
 mod slices;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,36 +21,29 @@ use tokio::time::{Instant, sleep};
 
 pub(crate) use self::gate::Gate;
 pub use self::gate::Slices;
-use self::peers::Peers;
 pub use self::slices::OwnPod;
 use crate::NetworkConfig;
+use crate::reachability::Silent;
 use crate::recall::{self, Collection};
 
 const POD_POLL_INTERVAL: Duration = Duration::from_millis(200);
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The node's own view of endpoints. When it is dropped, that of the API applies again.
 pub struct LocalEndpoints {
     gate: Arc<Gate>,
     node_name: String,
     pods_dir: PathBuf,
-    /// The other nodes that have endpoints.
-    peers: watch::Sender<BTreeSet<String>>,
-    unreachable: watch::Sender<BTreeSet<String>>,
+    /// Those that never responded count too, since this node may have booted after their failure.
+    unreachable: watch::Receiver<Silent>,
 }
 
 impl LocalEndpoints {
-    pub(crate) fn new(gate: Arc<Gate>, config: &NetworkConfig) -> Self {
-        let (peers, unreachable) = Default::default();
-        Self { gate, node_name: config.node_name.clone(), pods_dir: config.agent_dir.join("pods"), peers, unreachable }
+    pub(crate) fn new(gate: Arc<Gate>, config: &NetworkConfig, unreachable: watch::Receiver<Silent>) -> Self {
+        Self { gate, node_name: config.node_name.clone(), pods_dir: config.agent_dir.join("pods"), unreachable }
     }
 
     /// Keeps the endpoints current for the service proxy and the DNS, and publishes them in `view`. Never returns.
     pub async fn keep(&self, pods: &(dyn Fn() -> Vec<OwnPod> + Sync), view: &watch::Sender<Option<Slices>>) {
-        tokio::join!(self.correct(pods, view), self.probe());
-    }
-
-    async fn correct(&self, pods: &(dyn Fn() -> Vec<OwnPod> + Sync), view: &watch::Sender<Option<Slices>>) {
         let mut last = None;
         loop {
             let (begin, inputs) = (Instant::now(), (self.gate.version(), pods(), self.unreachable.borrow().clone()));
@@ -71,31 +61,21 @@ impl LocalEndpoints {
     }
 
     /// `None` while the slices are unknown.
-    async fn corrected(&self, pods: Vec<OwnPod>, unreachable: BTreeSet<String>) -> Option<Slices> {
+    async fn corrected(&self, pods: Vec<OwnPod>, unreachable: Silent) -> Option<Slices> {
         if self.gate.reported().is_none() {
             let version = self.gate.version();
             self.gate.close(version, self.read(recall::SLICES).await?);
         }
         let (mut slices, services) = (self.gate.reported()?, self.read(recall::SERVICES).await.unwrap_or_default());
-        let (node_name, pods_dir, peers) = (self.node_name.clone(), self.pods_dir.clone(), self.peers.clone());
+        let (node_name, pods_dir) = (self.node_name.clone(), self.pods_dir.clone());
         let corrected = coracle_tasks::spawn_blocking(move || {
             let is_expected = &|uid: &str| pods_dir.join(uid).exists();
             let observed =
                 slices::Observed { node_name: &node_name, pods: &pods, is_expected, unreachable: &unreachable };
-            peers.send_replace(observed.correct(&services, &mut slices));
+            observed.correct(&services, &mut slices);
             slices
         });
         corrected.await.ok().or_else(|| self.gate.reported())
-    }
-
-    async fn probe(&self) {
-        let (mut peers, mut names) = (Peers::default(), self.peers.subscribe());
-        while names.wait_for(|names| !names.is_empty()).await.is_ok() {
-            let nodes = self.read(recall::NODES).await.unwrap_or_default();
-            let wanted = names.borrow().clone();
-            self.unreachable.send_replace(peers.probe(&nodes, &wanted).await);
-            sleep(PROBE_INTERVAL).await;
-        }
     }
 
     async fn read(&self, collection: Collection) -> Option<Vec<RawObject>> {

@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::gate::{Slices, key};
 use crate::proxy::model::{Key, LABEL_SERVICE_NAME};
+use crate::reachability::Silent;
 
 /// Ports in the slices that are added for one namespace. Services, their ports and pods multiply.
 const ADDED_PORTS_MAX: usize = 10_000;
@@ -77,12 +78,12 @@ pub(super) struct Observed<'a> {
     pub pods: &'a [OwnPod],
     /// Whether a pod with this uid that is missing from `pods` may run all the same, as right after a restart of the agent.
     pub is_expected: &'a dyn Fn(&str) -> bool,
-    pub unreachable: &'a BTreeSet<String>,
+    pub unreachable: &'a Silent,
 }
 
 impl Observed<'_> {
-    /// Changes and adds slices. Returns the other nodes that have endpoints.
-    pub(super) fn correct(&self, services: &[RawObject], slices: &mut Slices) -> BTreeSet<String> {
+    /// Changes and adds slices.
+    pub(super) fn correct(&self, services: &[RawObject], slices: &mut Slices) {
         let mut by_service = BTreeMap::<Key, Vec<EndpointSlice>>::new();
         for object in slices.values() {
             let Ok(slice) = json::from_slice::<EndpointSlice>(&object.json) else { continue };
@@ -92,11 +93,10 @@ impl Observed<'_> {
                 by_service.entry(Key { namespace: object.namespace.clone(), name }).or_default().push(slice);
             }
         }
-        let (mut peers, mut budgets) = (BTreeSet::new(), BTreeMap::new());
+        let mut budgets = BTreeMap::new();
         for service in services {
             let Some(spec) = json::from_slice::<Service>(&service.json).ok().and_then(|one| one.spec) else { continue };
             let before = by_service.remove(&key(service)).unwrap_or_default();
-            peers.extend(before.iter().flat_map(|slice| &slice.endpoints).filter_map(|one| one.node_name.clone()));
             let mut after = before.clone();
             self.correct_own(service, &spec, &mut after, budgets.entry(&service.namespace).or_insert(ADDED_PORTS_MAX));
             if spec.publish_not_ready_addresses != Some(true) {
@@ -110,8 +110,6 @@ impl Observed<'_> {
                 slices.insert(key(&object), object);
             }
         }
-        peers.remove(self.node_name);
-        peers
     }
 
     /// Endpoints that are still right stay in their slices, with their hints.
@@ -193,12 +191,18 @@ impl Observed<'_> {
 
     /// The last ready endpoints stay: a firewall may drop the probes and nothing else.
     fn drop_unreachable(&self, slices: &mut [EndpointSlice]) {
-        let is_reachable = |one: &Endpoint| one.node_name.as_ref().is_none_or(|node| !self.unreachable.contains(node));
+        let is_reachable =
+            |one: &Endpoint| one.node_name.as_ref().is_none_or(|node| !self.unreachable.contains_key(node));
         let is_ready = |one: &Endpoint| one.conditions.as_ref().and_then(|all| all.ready) != Some(false);
         for family in ["IPv4", "IPv6"] {
             let own: Vec<_> = slices.iter_mut().filter(|slice| slice.address_type == family).collect();
             if own.iter().flat_map(|slice| &slice.endpoints).any(|one| is_reachable(one) && is_ready(one)) {
-                own.into_iter().for_each(|slice| slice.endpoints.retain(is_reachable));
+                let all = own.into_iter().flat_map(|slice| &mut slice.endpoints);
+                // They still count as serving, so that their established connections are not ended.
+                all.filter(|one| !is_reachable(one) && is_ready(one)).for_each(|one| {
+                    one.conditions =
+                        Some(EndpointConditions { ready: Some(false), serving: Some(true), terminating: Some(false) });
+                });
             }
         }
     }

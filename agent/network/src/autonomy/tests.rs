@@ -6,6 +6,7 @@ use super::gate::key;
 use super::slices::Observed;
 use super::*;
 use crate::proxy::model::Slice;
+use crate::reachability::Silence;
 
 fn object(name: &str, mut json: Value) -> RawObject {
     json["metadata"] = json!({"namespace": "n", "name": name, "labels": {"kubernetes.io/service-name": "web"}});
@@ -32,9 +33,9 @@ fn ready(pods: &[OwnPod], unreachable: &[&str], is_expected: bool) -> Vec<String
     ]);
     let slice = object("web-1", json!({"addressType": "IPv4", "ports": [{"port": 8080}], "endpoints": endpoints}));
     let (mut slices, unreachable) =
-        ([(key(&slice), slice)].into(), &unreachable.iter().map(ToString::to_string).collect());
+        ([(key(&slice), slice)].into(), &unreachable.iter().map(|name| (name.to_string(), Silence::Unheard)).collect());
     let observed = Observed { node_name: "me", pods, is_expected: &|_| is_expected, unreachable };
-    assert_eq!(observed.correct(&[object("web", json!({"spec": spec}))], &mut slices), ["far".to_owned()].into());
+    observed.correct(&[object("web", json!({"spec": spec}))], &mut slices);
     let slices = slices.values().map(|object| Slice::parse(&object.json, "me").unwrap().unwrap());
     let endpoints = slices.inspect(|slice| assert_eq!(slice.ports[0].port, 8080)).flat_map(|slice| slice.endpoints);
     endpoints.filter(|one| one.ready).map(|one| one.ip.to_string()).collect()

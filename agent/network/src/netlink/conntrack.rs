@@ -11,6 +11,7 @@ const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
 
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
 const CTA_ID: u16 = 12;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
@@ -21,6 +22,8 @@ const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
+/// In `CTA_STATUS`.
+const IPS_SEEN_REPLY: u32 = 2;
 
 /// One direction of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +47,8 @@ pub struct Flow {
     pub original: Tuple,
     /// As answers come: its source is where the flow was sent to.
     pub reply: Tuple,
+    /// A packet has come back.
+    pub has_reply: bool,
     id: Vec<u8>,
 }
 
@@ -102,6 +107,9 @@ pub(super) fn flow(payload: &[u8]) -> Option<Flow> {
     Some(Flow {
         original: tuple(attribute(attributes, CTA_TUPLE_ORIG)?)?,
         reply: tuple(attribute(attributes, CTA_TUPLE_REPLY)?)?,
+        has_reply: attribute(attributes, CTA_STATUS)
+            .and_then(|bytes| bytes.try_into().ok())
+            .is_none_or(|bytes| u32::from_be_bytes(bytes) & IPS_SEEN_REPLY != 0),
         id: attribute(attributes, CTA_ID)?.to_vec(),
     })
 }

@@ -6,15 +6,18 @@ use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::ordering::Gather;
+use coracle_common::overlay::OverlayBackend;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::{Network, Parts};
+use super::{Inner, Network, Parts};
 use crate::autonomy::Gate;
 use crate::feed::{Feed, Follower, Relist};
 use crate::ingress::{self, Sources};
 use crate::mailbox::Mailbox;
 use crate::nodes::{AddressTracker, Node};
+use crate::reachability::{Reachability, Silence, Silent};
 use crate::scrapers::Consent;
 use crate::{NetworkError, dns, overlay, policy, proxy, recall};
 
@@ -81,7 +84,14 @@ impl Network {
             (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces), Some(defaults)]),
             (
                 recall::NODES,
-                vec![Some(own), Some(all), addresses, to_ingress(ingress::Tracker::node), to_dns(dns::Source::Nodes)],
+                vec![
+                    Some(own),
+                    Some(all),
+                    Some(self.probe_nodes()),
+                    addresses,
+                    to_ingress(ingress::Tracker::node),
+                    to_dns(dns::Source::Nodes),
+                ],
             ),
             (recall::CUSTOM_DNS, vec![to_dns(dns::Source::Custom)]),
         ];
@@ -118,6 +128,23 @@ impl Network {
             let _ = self.inner.dns.set(responder);
         }
         Ok(())
+    }
+
+    /// Has the other nodes probed, for the proxies and for a node that is alone.
+    fn probe_nodes(&self) -> Follower {
+        let Inner { config, threads, silent, fates, .. } = &*self.inner;
+        threads.proxy.iter().for_each(|proxy| proxy.send(proxy::Input::Fates(fates.clone())));
+        let (proxy, silent) = (threads.proxy.as_ref().map(Mailbox::informer), silent.clone());
+        let report = move |now: &Silent| {
+            let lost = now.iter().filter(|(_, silence)| **silence == Silence::Lost).map(|(name, _)| name.clone());
+            proxy.as_ref().inspect(|proxy| _ = proxy.send(proxy::Input::LostNodes(lost.gather())));
+            silent.send_replace(now.clone());
+        };
+        let reachability = Mutex::new(Reachability::new(config.node_name.clone(), Arc::new(report)));
+        let (cni, has_backend) = (threads.cni.clone(), config.backend != OverlayBackend::None);
+        Box::new(move |event| {
+            reachability.lock().take(&event, has_backend && !cni.as_ref().is_some_and(|cni| cni.is_active()));
+        })
     }
 
     fn take_defaults(&self, event: &Event) {

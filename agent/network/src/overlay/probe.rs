@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use coracle_tasks::Task;
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, recv, sendto, setsockopt, socket,
-    sockopt,
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, recv, recvfrom, sendto, setsockopt,
+    socket, sockopt,
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 use rand::seq::SliceRandom;
@@ -32,6 +32,9 @@ const PENDING_MAX: usize = 32;
 /// Port of the discard service (RFC 863), which nobody runs.
 pub(crate) const CLOSED_PORT: u16 = 9;
 const ECHO_HEADER: usize = 8;
+/// Bytes in each direction, and responses that are read at once.
+const LASTING_BUFFER: i32 = 2 << 20;
+const RESPONSES_MAX: usize = 4096;
 
 /// A node that is to be asked.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -167,7 +170,7 @@ pub fn probe(peers: &[Peer]) -> Vec<Answers> {
 }
 
 /// Only the echo requests of [`probe`].
-pub(crate) fn echo(peers: &[Peer]) -> Vec<Answers> {
+fn echo(peers: &[Peer]) -> Vec<Answers> {
     let mut answers = vec![Answers::default(); peers.len()];
     for ipv6 in [false, true] {
         match Echo::open(ipv6) {
@@ -189,7 +192,7 @@ fn knock(ip: IpAddr) -> io::Result<UdpSocket> {
 }
 
 /// A raw socket for echo requests of one family.
-struct Echo {
+pub(crate) struct Echo {
     fd: OwnedFd,
     ipv6: bool,
     id: u16,
@@ -210,6 +213,33 @@ impl Echo {
             set_option(&fd, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)?;
         }
         Ok(Self { fd, ipv6, id: rand::random() })
+    }
+
+    /// One that never blocks, and gets only its own responses: other ICMP packets must not displace them.
+    pub(crate) fn open_lasting(ipv6: bool) -> io::Result<Self> {
+        let echo = Self::open(ipv6)?;
+        // The index register gets the length of the IP header, which only IPv4 delivers.
+        let header = if ipv6 { (0x01, 0, 0, 0) } else { (0xb1, 0, 0, 0) };
+        let own = [header, (0x48, 0, 0, 4), (0x15, 0, 1, echo.id.into()), (0x06, 0, 0, u32::MAX), (0x06, 0, 0, 0)];
+        crate::announce::packet::attach(&echo.fd, &own)?;
+        // Requests to a dead neighbour stay in the buffer for seconds. Without the capability, the default has to do.
+        for option in [libc::SO_SNDBUFFORCE, libc::SO_RCVBUFFORCE] {
+            let _ = set_option(&echo.fd, libc::SOL_SOCKET, option, LASTING_BUFFER);
+        }
+        nix::fcntl::fcntl(&echo.fd, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK))?;
+        Ok(echo)
+    }
+
+    /// The sources of the responses that a lasting socket has received.
+    pub(crate) fn responders(&self) -> impl Iterator<Item = IpAddr> {
+        let next = || {
+            let mut packet = [0; 128];
+            let (length, source) = recvfrom::<SockaddrStorage>(self.fd.as_raw_fd(), &mut packet).ok()?;
+            Some(source.filter(|_| reply(self.ipv6, self.id, &packet[..length]).is_some()))
+        };
+        std::iter::from_fn(next).take(RESPONSES_MAX).flatten().filter_map(|source| {
+            source.as_sockaddr_in().map(|it| it.ip().into()).or_else(|| Some(source.as_sockaddr_in6()?.ip().into()))
+        })
     }
 
     /// Sends all questions of this family and marks what is answered.
@@ -243,7 +273,7 @@ impl Echo {
         }
     }
 
-    fn send(&self, to: IpAddr, sequence: u16, size: usize) -> io::Result<()> {
+    pub(crate) fn send(&self, to: IpAddr, sequence: u16, size: usize) -> io::Result<()> {
         let packet = request(self.ipv6, self.id, sequence, size);
         let to = SockaddrStorage::from(SocketAddr::new(to, 0));
         sendto(self.fd.as_raw_fd(), &packet, &to, MsgFlags::empty())?;

@@ -239,8 +239,13 @@ impl<'a> Endpoints<'a> {
         let slices = self.by_port.get(&(&*port.name, port.protocol, family)).into_iter().flatten();
         let all = slices.flat_map(|(slice, number)| slice.endpoints.iter().map(move |endpoint| (endpoint, *number)));
         let all: Vec<_> = all.filter(|(endpoint, _)| Family::of(endpoint.ip) == family).take(self.scanned).collect();
+        let mut reachable = if node.lost_nodes.is_empty() { Vec::new() } else { all.clone() };
+        reachable.retain(|(endpoint, _)| !endpoint.is_on(&node.lost_nodes));
         [EndpointScope::Cluster(node), EndpointScope::Node].map(|scope| {
-            let mut targets = usable(&all, scope);
+            let mut targets = usable(&reachable, scope);
+            if targets.is_empty() {
+                targets = usable(&all, scope);
+            }
             if targets.len() > limit {
                 let digest = Sha256::digest(&node.name);
                 let offset = usize::from(u16::from_be_bytes([digest[0], digest[1]])) % targets.len();
@@ -263,6 +268,8 @@ pub struct NodeFacts {
     pub name: String,
     /// The node's zone, for hints.
     pub zone: Option<String>,
+    /// The nodes that it cannot reach. Their endpoints are used only without others.
+    pub lost_nodes: BTreeSet<String>,
 }
 
 /// What `service` wants in the kernel, given its endpoints, for the frontends that it has been granted with at most

@@ -72,6 +72,7 @@ fn golden(name: &str, spec: &str, endpoints: &[&str]) {
         cluster_dns: vec!["10.43.0.10".parse().unwrap()],
         name: "here".into(),
         zone: Some("z1".into()),
+        ..NodeFacts::default()
     };
     let key = Key { namespace: "n".into(), name: "s".into() };
     let text =

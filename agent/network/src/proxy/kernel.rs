@@ -12,6 +12,7 @@ use super::super::netlink::{NetlinkError, Socket, conntrack};
 use super::super::nft::{self, Family, TABLE_OWNER, Transaction};
 use super::desired::{Frontend, FrontendAddress, protocol_number};
 use super::plan::Diff;
+use super::stranded::{Fate, Fates};
 use super::tables::Settings;
 
 /// Largest transaction that is sent as one; the kernel copies it whole.
@@ -199,12 +200,20 @@ impl Kernel {
         changed
     }
 
-    /// Forgets connections over TCP that were led to an address.
-    pub fn forget_streams(&mut self, to: IpAddr) -> Result<(), NetlinkError> {
+    /// Forgets connections over TCP that were led to these addresses, so that their next packet goes to another endpoint. That
+    /// accepts a repeated SYN, and resets an established connection.
+    pub fn forget_streams(&mut self, fates: &Fates) -> Result<(), NetlinkError> {
         let tcp = protocol_number(super::super::Protocol::Tcp);
-        let flows = self.socket.flows(to, tcp)?;
-        let stale = flows.iter().filter(|flow| flow.reply.source == to && flow.original.destination != to);
-        self.socket.delete_flows(stale)
+        let is_stale = |flow: &conntrack::Flow| {
+            let to = flow.reply.source;
+            let is_led_there = flow.original.protocol == tcp && flow.original.destination != to;
+            is_led_there && fates.get(&to).is_some_and(|fate| *fate == Fate::Withdrawn || !flow.has_reply)
+        };
+        for any in [IpAddr::is_ipv4, IpAddr::is_ipv6].into_iter().filter_map(|is| fates.keys().copied().find(is)) {
+            let flows = self.socket.flows_where(any, &is_stale)?;
+            self.socket.delete_flows(flows.iter())?;
+        }
+        Ok(())
     }
 
     /// Deletes the tables; those that are not there are fine.

@@ -7,6 +7,7 @@
 //! | [`machine`] | addresses and ports that no Service may take |
 //! | [`grants`] | which Service gets a frontend, and the limits of cost (pure) |
 //! | [`plan`] | the state of all, and the difference to the kernel's (pure) |
+//! | [`stranded`] | the endpoints on nodes that this one cannot reach (pure) |
 //! | [`tables`] | the fixed maps, chains and rules |
 //! | [`health`] | `healthCheckNodePort` |
 //! | [`kernel`] | transactions on the tables of this instance |
@@ -28,6 +29,7 @@ pub mod machine;
 pub mod metrics;
 pub mod model;
 pub mod plan;
+pub mod stranded;
 pub mod tables;
 #[cfg(test)]
 mod tenant_tests;
@@ -55,6 +57,7 @@ use kernel::Kernel;
 use machine::{Machine, Port, Sockets};
 use model::{Key, Service, Slice};
 use plan::{LocalPod, Plan};
+use stranded::{Fate, Fates, Stranded};
 use tables::Settings;
 
 /// A sync begins when nothing new came for so long …
@@ -79,6 +82,10 @@ pub(crate) enum Input {
     Zone(Option<String>),
     /// API servers that this node cannot reach.
     Lost(BTreeSet<SocketAddr>),
+    /// Nodes that this one cannot reach.
+    LostNodes(BTreeSet<String>),
+    /// Where the fates of their endpoints go.
+    Fates(tokio::sync::watch::Sender<Fates>),
     /// The node has these addresses now.
     NodeIps(Vec<IpAddr>),
     /// The node's pod ranges, and whether routes to other nodes can move between links.
@@ -119,7 +126,7 @@ pub(crate) fn start(
         families: families(config),
         cluster_dns: config.cluster_dns.clone(),
         name: config.node_name.clone(),
-        zone: None,
+        ..NodeFacts::default()
     };
     let mut worker = Worker {
         plan: Plan::new(facts),
@@ -130,6 +137,8 @@ pub(crate) fn start(
         servers: BTreeMap::new(),
         lost: BTreeSet::new(),
         gone: BTreeSet::new(),
+        stranded: Stranded::default(),
+        fates: tokio::sync::watch::Sender::default(),
         built: false,
         #[cfg(test)]
         barriers: Vec::new(),
@@ -200,6 +209,8 @@ struct Worker {
     lost: BTreeSet<SocketAddr>,
     /// Addresses that the node had, while Services still lead there.
     gone: BTreeSet<IpAddr>,
+    stranded: Stranded,
+    fates: tokio::sync::watch::Sender<Fates>,
     /// The kernel holds what the plan says.
     built: bool,
     #[cfg(test)]
@@ -248,6 +259,7 @@ impl Worker {
             }
             if self.is_ready() {
                 self.sync();
+                self.end_stranded_connections();
                 #[cfg(test)]
                 self.barriers.drain(..).for_each(|barrier| drop(barrier.send(self.refused.clone())));
             }
@@ -344,6 +356,8 @@ impl Worker {
                     self.plan.set_slice(key, Some(slice.without(&self.lost)));
                 }
             }
+            Input::LostNodes(nodes) => self.plan.set_lost_nodes(nodes),
+            Input::Fates(sender) => self.fates = sender,
             Input::NodeIps(ips) => {
                 self.gone.extend(self.kernel.set_node_ips(&ips));
                 self.gone.retain(|ip| !ips.contains(ip));
@@ -437,9 +451,22 @@ impl Worker {
         for ip in std::mem::take(&mut self.gone) {
             if leads_there(&ip) {
                 self.gone.insert(ip);
-            } else if let Err(error) = self.kernel.forget_streams(ip) {
+            } else if let Err(error) = self.kernel.forget_streams(&[(ip, Fate::Withdrawn)].into()) {
                 tracing::warn!(error = %explain(&error), "cannot delete tracked connections to a removed node address");
             }
+        }
+    }
+
+    /// After the sync, so that the next packet finds another endpoint.
+    fn end_stranded_connections(&mut self) {
+        let mut changed = self.plan.fates(&mut self.stranded);
+        if changed == *self.fates.borrow() {
+            return;
+        }
+        let before = self.fates.send_replace(changed.clone());
+        changed.retain(|ip, fate| before.get(ip) != Some(fate));
+        if let Err(error) = self.kernel.forget_streams(&changed) {
+            tracing::warn!(error = %explain(&error), "cannot delete tracked connections to a lost node");
         }
     }
 

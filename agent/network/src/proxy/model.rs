@@ -107,6 +107,8 @@ pub struct Endpoint {
     pub terminating: bool,
     /// Runs on this node.
     pub local: bool,
+    /// `nodeName`.
+    pub node: Option<Box<str>>,
     /// `hints.forZones`.
     pub for_zones: Vec<String>,
     /// `hints.forNodes`.
@@ -327,6 +329,13 @@ struct RawConditions {
     terminating: Option<bool>,
 }
 
+impl Endpoint {
+    /// Whether it runs on one of the nodes.
+    pub fn is_on(&self, nodes: &BTreeSet<String>) -> bool {
+        self.node.as_deref().is_some_and(|node| nodes.contains(node))
+    }
+}
+
 impl Slice {
     /// Whether the endpoints are API servers.
     pub fn is_of_the_api(&self) -> bool {
@@ -368,6 +377,7 @@ impl Slice {
                 serving: conditions.serving.unwrap_or(ready),
                 terminating: conditions.terminating.unwrap_or(false),
                 local: endpoint.node_name.as_deref() == Some(node_name),
+                node: endpoint.node_name.map(Into::into),
                 for_zones: names(hints.for_zones).collect(),
                 for_nodes: names(hints.for_nodes).collect(),
             })

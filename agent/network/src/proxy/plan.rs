@@ -18,6 +18,7 @@ use super::grants::{Grant, Grants};
 use super::health::Health;
 use super::machine::{Machine, Port};
 use super::model::{Key, Service, Slice};
+use super::stranded::{Fates, Stranded};
 use super::tables::{Balancer, Map};
 
 /// A pod attached to this node.
@@ -86,6 +87,22 @@ impl Plan {
             self.service_keys().iter().for_each(|key| self.touch(key));
             self.node.zone = zone;
         }
+    }
+
+    /// The nodes that this one cannot reach.
+    pub fn set_lost_nodes(&mut self, nodes: BTreeSet<String>) {
+        let changed: BTreeSet<String> = self.node.lost_nodes.symmetric_difference(&nodes).cloned().gather();
+        let is_affected = |key: &&Key| self.slices_of(key).flat_map(|it| &it.endpoints).any(|it| it.is_on(&changed));
+        for key in self.slices.keys().filter(is_affected).cloned().collect::<Vec<_>>() {
+            self.touch(&key);
+        }
+        self.node.lost_nodes = nodes;
+    }
+
+    /// What becomes of the connections to endpoints on those nodes.
+    pub(super) fn fates(&self, stranded: &mut Stranded) -> Fates {
+        let all = self.slices.values().flat_map(BTreeMap::values).flat_map(|slice| &slice.endpoints);
+        stranded.update(&self.node.lost_nodes, all)
     }
 
     /// A Service exists with this content, or (`None`) not.
@@ -553,6 +570,27 @@ mod tests {
             in_kernel = diff.new;
             assert_eq!(plan.everything().new.elements, in_kernel.elements);
         }
+    }
+
+    #[test]
+    fn endpoints_on_lost_nodes_are_used_only_without_others() {
+        let facts = NodeFacts { families: vec![Family::Ip], zone: Some("z".into()), ..NodeFacts::default() };
+        let (mut plan, key) = (Plan::new(facts), Key { namespace: "n".into(), name: "s".into() });
+        let service = json!({"spec": {"clusterIP": "10.43.0.5", "ports": [{"port": 53, "protocol": "UDP"}]}});
+        let endpoint =
+            |ip, node, zone| json!({"addresses": [ip], "nodeName": node, "hints": {"forZones": [{"name": zone}]}});
+        let slice = json!({
+            "metadata": {"namespace": "n", "labels": {"kubernetes.io/service-name": "s"}}, "addressType": "IPv4",
+            "ports": [{"port": 53, "protocol": "UDP"}], "endpoints": [endpoint("10.42.1.2", "a", "z"), endpoint("10.42.2.2", "b", "y")],
+        });
+        plan.set_service(&key, Service::parse(service.to_string().as_bytes()).unwrap());
+        plan.set_slice(&key, Slice::parse(slice.to_string().as_bytes(), "here").unwrap());
+        let mut targets = |lost: &[&str]| {
+            plan.set_lost_nodes(lost.iter().map(ToString::to_string).collect());
+            plan.take().datagrams.into_values().flatten().map(|(ip, _)| ip.to_string()).collect::<Vec<_>>().join(" ")
+        };
+        let found = [&[][..], &["a"], &["a", "b"], &["a", "b", "c"], &["a"]].map(&mut targets);
+        assert_eq!(found, ["10.42.1.2", "10.42.2.2", "10.42.1.2", "", "10.42.2.2"], "c changes nothing");
     }
 
     #[test]

@@ -1,0 +1,146 @@
+//! Which other nodes this one reaches. Their kernels respond, so a node counts while its agent is down, as its pods still run.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | here | which nodes are probed |
+//! | `health` | when a node is probed, and when it counts as lost (pure) |
+//! | `prober` | the thread, which runs from the first other node on, as long as the watch of Nodes |
+
+mod health;
+mod prober;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use coracle_apimachinery::client::watch::Event;
+
+use crate::mailbox::Mailbox;
+use crate::nodes::Node;
+use crate::overlay::plan::overlay_address;
+
+/// Each takes a neighbour entry. Further nodes count as reachable.
+const PROBED_MAX: usize = 128;
+
+/// The nodes that do not respond, by name.
+pub(crate) type Silent = BTreeMap<String, Silence>;
+/// Gets each change.
+pub(crate) type Report = Arc<dyn Fn(&Silent) + Send + Sync>;
+
+/// What a missing response means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Silence {
+    /// The node has responded before.
+    Lost,
+    /// It never has, so a firewall may drop the probes and nothing else.
+    Unheard,
+}
+
+/// Where a node responds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Addresses {
+    machine: IpAddr,
+    /// Only with the built-in network.
+    overlay: Option<IpAddr>,
+}
+
+type Peers = BTreeMap<String, Addresses>;
+
+/// Follows the Nodes, and has them probed until it is dropped.
+pub(crate) struct Reachability {
+    own_name: String,
+    report: Report,
+    others: Peers,
+    /// What the list in progress has not shown yet.
+    unseen: Option<BTreeSet<String>>,
+    prober: Option<Mailbox<Peers>>,
+}
+
+impl Reachability {
+    pub(crate) fn new(own_name: String, report: Report) -> Self {
+        Self { own_name, report, others: Peers::new(), unseen: None, prober: None }
+    }
+
+    /// `has_overlay`: nodes have an address in their pod range.
+    pub(crate) fn take(&mut self, event: &Event, has_overlay: bool) {
+        if !self.apply(event, has_overlay) || self.unseen.is_some() {
+            return;
+        }
+        if self.prober.is_none() && !self.others.is_empty() {
+            let started = prober::start(self.report.clone());
+            self.prober = started.inspect_err(|error| tracing::warn!(%error, "failed to probe the other nodes")).ok();
+        }
+        if let Some(prober) = &self.prober {
+            prober.send(self.probed());
+        }
+    }
+
+    /// Returns whether the other nodes may have changed.
+    fn apply(&mut self, event: &Event, has_overlay: bool) -> bool {
+        match event {
+            Event::Restarted => self.unseen = Some(self.others.keys().cloned().collect()),
+            Event::Synced => {
+                let gone = self.unseen.take().unwrap_or_default();
+                self.others.retain(|name, _| !gone.contains(name));
+            }
+            Event::Applied(object) if object.name == self.own_name => return false,
+            Event::Applied(object) => {
+                self.unseen.iter_mut().for_each(|unseen| _ = unseen.remove(&object.name));
+                let now = Node::parse(&object.json).ok().and_then(|node| Addresses::of(&node, has_overlay));
+                let before = match now {
+                    Some(addresses) => self.others.insert(object.name.clone(), addresses),
+                    None => self.others.remove(&object.name),
+                };
+                return before != now;
+            }
+            Event::Deleted(object) => return self.others.remove(&object.name).is_some(),
+        }
+        true
+    }
+
+    /// Those whose names follow the own one, so that all nodes get equally many probes.
+    fn probed(&self) -> Peers {
+        let mut probed = Peers::new();
+        let ring = self.others.range(self.own_name.clone()..).chain(self.others.range(..self.own_name.clone()));
+        probed.extend(ring.take(PROBED_MAX).map(|(name, addresses)| (name.clone(), *addresses)));
+        probed
+    }
+}
+
+impl Addresses {
+    fn of(node: &Node, has_overlay: bool) -> Option<Self> {
+        let machine = *node.internal_ips.first().or(node.external_ips.first())?;
+        Some(Self { machine, overlay: node.pod_cidrs.first().copied().filter(|_| has_overlay).map(overlay_address) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::client::watch::RawObject;
+    use serde_json::json;
+
+    use super::*;
+
+    fn node(number: u32) -> Event {
+        let address = json!({"type": "InternalIP", "address": std::net::Ipv4Addr::from_bits(0x0a00_0000 + number)});
+        let (name, json) = (format!("n{number:04}"), json!({"status": {"addresses": [address]}}).to_string().into());
+        Event::Applied(RawObject { namespace: String::new(), name, uid: String::new(), json })
+    }
+
+    #[test]
+    fn of_a_thousand_nodes_the_next_ones_are_probed_and_a_list_forgets_the_missing() {
+        let mut all = Reachability::new("n0900".into(), Arc::new(|_| ()));
+        assert_eq!((0..1000).filter(|number| all.apply(&node(*number), true)).count(), 999);
+        assert!(!all.apply(&node(1), true));
+        let probed = all.probed();
+        assert_eq!(probed.len(), PROBED_MAX);
+        assert_eq!(
+            ["n0901", "n0028", "n0029", "n0899"].map(|name| probed.contains_key(name)),
+            [true, true, false, false]
+        );
+        for event in [Event::Restarted, node(7), Event::Synced] {
+            all.apply(&event, true);
+        }
+        assert_eq!(Vec::from_iter(all.probed().into_keys()), ["n0007"]);
+    }
+}
