@@ -9,7 +9,7 @@
 //! - `disks`: disks that stall, fail and lose power
 //! - `client`, `load`, `history`: clients, their responses, and whether that can be
 //! - `accidents`: all faults composed at random
-//! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `address`, `api_address`, `agents`, `alerts`, `alone`, `clocks`, `watch`, `families`, `load_balancer`, `network_policy`, `node_identity`, `overlay`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
+//! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `address`, `api_address`, `agents`, `alerts`, `alone`, `clocks`, `dead_machine`, `watch`, `families`, `load_balancer`, `network_policy`, `node_identity`, `overlay`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
 
 mod client;
 mod disks;
@@ -27,6 +27,7 @@ mod api_address;
 mod budgets;
 mod clocks;
 mod cloud;
+mod dead_machine;
 mod disk;
 mod divergence;
 mod families;
