@@ -79,10 +79,8 @@ impl Run {
         for (volume, uid) in held {
             self.status.lock().is_holding = true;
             self.save().await?;
-            // A restore on another node must not depend on a lost one.
-            let is_known = order.source == Source::Former || self.cluster.responds(&volume.site.node).await;
             let was_switched = volume.switched_by().is_some_and(|by| by == uid || by == interim_mark(&uid))
-                || (is_known && self.has_exchanged(&volume, &uid).await?);
+                || self.has_exchanged(&volume, &uid, order.node.as_deref()).await?;
             let mark = if order.source == Source::Former { self.uid.clone() } else { interim_mark(&self.uid) };
             let switched_by = was_switched.then_some(mark);
             self.cluster.annotate(&volume.object, json!({HELD_BY: self.name, SWITCHED_BY: switched_by})).await?;
@@ -101,7 +99,7 @@ impl Run {
             if is_recovery && self.has_data(&volume).await {
                 continue;
             }
-            if self.has_exchanged(&volume, &self.uid).await? {
+            if self.has_exchanged(&volume, &self.uid, None).await? {
                 cluster.annotate(&volume.object, json!({SWITCHED_BY: self.uid})).await?;
                 self.result(format!("{} is restored", volume.claim));
             } else {

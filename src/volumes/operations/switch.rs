@@ -144,15 +144,22 @@ impl Run {
         }
     }
 
-    /// Whether an interrupted attempt of the operation with this uid has made an exchange in place.
-    pub async fn has_exchanged(&self, volume: &Volume, uid: &str) -> Outcome<bool> {
+    /// Whether an interrupted attempt of the operation with this uid has made an exchange in place. If the volume is to go
+    /// to the node `destination`, another one that does not respond is taken to have made none.
+    pub async fn has_exchanged(&self, volume: &Volume, uid: &str, destination: Option<&str>) -> Outcome<bool> {
         for copy in volume.former_copies() {
             let Some((_, inode)) = copy.exchange.as_ref().filter(|(operation, _)| operation == uid) else {
                 continue;
             };
+            if destination.is_some_and(|node| node != copy.node) && !self.cluster.responds(&copy.node).await {
+                continue;
+            }
+            let is_here = volume.site.is_shared || copy.node == volume.site.node;
+            if !is_here && uid != self.uid {
+                continue;
+            }
             // That attempt may still be syncing, and exchange afterwards.
             self.bounded(&copy.node, uid, Action::Close).await?;
-            let is_here = volume.site.is_shared || copy.node == volume.site.node;
             if is_here && self.cluster.inspect(&copy.node, volume.place()).await?.inode == Some(*inode) {
                 return Ok(true);
             }
