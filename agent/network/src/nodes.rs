@@ -29,6 +29,8 @@ pub struct Node {
     pub zone: Option<String>,
     /// The label that selects it for the ingress proxy.
     pub ingress_label: Option<String>,
+    /// Its condition `Ready`.
+    pub is_ready: bool,
 }
 
 #[derive(Deserialize, Default)]
@@ -68,6 +70,15 @@ struct RawSpec {
 #[serde(default)]
 struct RawStatus {
     addresses: Option<Vec<RawAddress>>,
+    conditions: Option<Vec<RawCondition>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct RawCondition {
+    #[serde(rename = "type")]
+    kind: String,
+    status: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -99,6 +110,7 @@ impl Node {
             pod_cidrs: texts.iter().filter_map(|text| Some(text.parse::<IpNet>().ok()?.trunc())).collect(),
             ingress_label: labels.remove(coracle_common::ingress::NODE_LABEL),
             zone: labels.remove(LABEL_ZONE).filter(|zone| !zone.is_empty()),
+            is_ready: raw.status.conditions.iter().flatten().any(|one| one.kind == "Ready" && one.status == "True"),
             name: raw.metadata.name,
         })
     }

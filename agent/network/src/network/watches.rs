@@ -140,8 +140,10 @@ impl Network {
             proxy.as_ref().inspect(|proxy| _ = proxy.send(proxy::Input::LostNodes(lost.gather())));
             silent.send_replace(now.clone());
         };
-        let reachability = Mutex::new(Reachability::new(config.node_name.clone(), Arc::new(report)));
-        let (cni, has_backend) = (threads.cni.clone(), config.backend != OverlayBackend::None);
+        let reachability =
+            Mutex::new(Reachability::new(config.node_name.clone(), Arc::new(report), config.findings.clone()));
+        let (cni, has_backend) =
+            (threads.cni.clone(), matches!(config.backend, OverlayBackend::Vxlan | OverlayBackend::WireguardNative));
         Box::new(move |event| {
             reachability.lock().take(&event, has_backend && !cni.as_ref().is_some_and(|cni| cni.is_active()));
         })

@@ -356,7 +356,10 @@ impl Worker {
                     self.plan.set_slice(key, Some(slice.without(&self.lost)));
                 }
             }
-            Input::LostNodes(nodes) => self.plan.set_lost_nodes(nodes),
+            Input::LostNodes(nodes) => {
+                self.stranded.set_lost(nodes.clone());
+                self.plan.set_lost_nodes(nodes);
+            }
             Input::Fates(sender) => self.fates = sender,
             Input::NodeIps(ips) => {
                 self.gone.extend(self.kernel.set_node_ips(&ips));
@@ -431,6 +434,7 @@ impl Worker {
     }
 
     fn set_slice(&mut self, key: &Key, slice: Option<Slice>) {
+        self.stranded.notice(slice.as_ref().map_or(&[], |slice| &slice.endpoints));
         self.servers.remove(key);
         let shown = match slice {
             Some(slice) if slice.is_of_the_api() => {
@@ -459,10 +463,8 @@ impl Worker {
 
     /// After the sync, so that the next packet finds another endpoint.
     fn end_stranded_connections(&mut self) {
-        let mut changed = self.plan.fates(&mut self.stranded);
-        if changed == *self.fates.borrow() {
-            return;
-        }
+        let fates = self.stranded.update(self.plan.endpoints());
+        let Some(mut changed) = fates.filter(|fates| *fates != *self.fates.borrow()) else { return };
         let before = self.fates.send_replace(changed.clone());
         changed.retain(|ip, fate| before.get(ip) != Some(fate));
         if let Err(error) = self.kernel.forget_streams(&changed) {

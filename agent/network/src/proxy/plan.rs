@@ -17,8 +17,7 @@ use super::desired::{
 use super::grants::{Grant, Grants};
 use super::health::Health;
 use super::machine::{Machine, Port};
-use super::model::{Key, Service, Slice};
-use super::stranded::{Fates, Stranded};
+use super::model::{Endpoint, Key, Service, Slice};
 use super::tables::{Balancer, Map};
 
 /// A pod attached to this node.
@@ -99,10 +98,9 @@ impl Plan {
         self.node.lost_nodes = nodes;
     }
 
-    /// What becomes of the connections to endpoints on those nodes.
-    pub(super) fn fates(&self, stranded: &mut Stranded) -> Fates {
-        let all = self.slices.values().flat_map(BTreeMap::values).flat_map(|slice| &slice.endpoints);
-        stranded.update(&self.node.lost_nodes, all)
+    /// Those of all slices.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> + Clone {
+        self.slices.values().flat_map(BTreeMap::values).flat_map(|slice| &slice.endpoints)
     }
 
     /// A Service exists with this content, or (`None`) not.

@@ -25,29 +25,49 @@ pub type Fates = BTreeMap<IpAddr, Fate>;
 
 /// Remembers the endpoints of a lost node beyond their removal, until the node returns.
 #[derive(Debug, Default)]
-pub(super) struct Stranded(BTreeMap<IpAddr, Box<str>>);
+pub(super) struct Stranded {
+    lost: BTreeSet<String>,
+    /// The node of each.
+    nodes: BTreeMap<IpAddr, Box<str>>,
+    /// Any change of a slice may withdraw one.
+    has_avoided: bool,
+    /// A node may be off for months, and most changes meanwhile do not concern it.
+    is_outdated: bool,
+}
 
 impl Stranded {
-    pub fn update<'a>(&mut self, lost: &BTreeSet<String>, all: impl Iterator<Item = &'a Endpoint> + Clone) -> Fates {
-        let mut fates = Fates::new();
-        self.0.retain(|_, node| lost.contains(&**node));
-        if lost.is_empty() {
-            return fates;
+    pub fn set_lost(&mut self, nodes: BTreeSet<String>) {
+        (self.lost, self.is_outdated) = (nodes, true);
+    }
+
+    /// A slice now has these endpoints.
+    pub fn notice(&mut self, endpoints: &[Endpoint]) {
+        let matters = |one: &Endpoint| one.is_on(&self.lost) || self.nodes.contains_key(&one.ip);
+        self.is_outdated |= self.has_avoided || endpoints.iter().any(matters);
+    }
+
+    /// `None` if nothing can have changed.
+    pub fn update<'a>(&mut self, all: impl Iterator<Item = &'a Endpoint> + Clone) -> Option<Fates> {
+        if !std::mem::take(&mut self.is_outdated) {
+            return None;
         }
+        let (Self { lost, nodes, .. }, mut fates) = (&mut *self, Fates::new());
+        nodes.retain(|_, node| lost.contains(&**node));
         let serving = all.filter(|one| one.ready || one.serving).filter_map(|one| Some((one.ip, one.node.as_ref()?)));
         for (ip, node) in serving.clone().filter(|(_, node)| lost.contains(&***node)) {
-            if self.0.len() < ADDRESSES_MAX || self.0.contains_key(&ip) {
-                self.0.insert(ip, node.clone());
+            if nodes.len() < ADDRESSES_MAX || nodes.contains_key(&ip) {
+                nodes.insert(ip, node.clone());
                 fates.insert(ip, Fate::Avoided);
             }
         }
         // A CNI plug-in may have given the address to a pod elsewhere.
         for (ip, _) in serving.filter(|(_, node)| !lost.contains(&***node)) {
-            self.0.remove(&ip);
+            nodes.remove(&ip);
             fates.remove(&ip);
         }
-        self.0.keys().for_each(|ip| _ = fates.entry(*ip).or_insert(Fate::Withdrawn));
-        fates
+        self.has_avoided = !fates.is_empty();
+        self.nodes.keys().for_each(|ip| _ = fates.entry(*ip).or_insert(Fate::Withdrawn));
+        Some(fates)
     }
 }
 
@@ -67,10 +87,11 @@ mod tests {
                 "endpoints": [{"addresses": ["10.42.1.2"], "nodeName": node, "conditions": {"ready": is_ready}}],
             });
             let slice = Slice::parse(slice.to_string().as_bytes(), "").unwrap().unwrap();
-            stranded
-                .update(&lost.iter().map(ToString::to_string).collect(), slice.endpoints.iter())
-                .into_values()
-                .next()
+            stranded.set_lost(lost.iter().map(ToString::to_string).collect());
+            let fate = stranded.update(slice.endpoints.iter()).unwrap().into_values().next();
+            stranded.notice(&[]);
+            assert_eq!(stranded.update(slice.endpoints.iter()).is_some(), fate == Some(Fate::Avoided));
+            fate
         };
         assert_eq!([fate(&[], "a", true), fate(&["a"], "a", false)], [None, None]);
         assert_eq!([fate(&["a"], "a", true), fate(&["a"], "a", false)], [Some(Fate::Avoided), Some(Fate::Withdrawn)]);

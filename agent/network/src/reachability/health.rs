@@ -13,12 +13,9 @@ const QUICK_INTERVAL: u64 = 100;
 const LOSSES_MAX: u32 = 13;
 /// In a row, before a lost node is used again.
 const RESPONSES_MIN: u32 = 3;
-/// A rebooted machine responds before its pods do, so only the overlay counts. After this time the cluster has judged the
-/// node itself, and the node may have lost its address on the overlay for good.
-const OVERLAY_TIMEOUT: u64 = 60_000;
 
-/// The address of a probe. The overlay proves more.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The address of a probe. Firewalls often let only one of them through, and either proves that the machine runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Path {
     Machine,
     Overlay,
@@ -28,7 +25,7 @@ pub(super) enum Path {
 pub(super) struct Health {
     /// When [`Health::step`] has something to do.
     pub due: u64,
-    /// The best that has responded, and when it last did.
+    /// The last that has responded, and when.
     proof: Option<(Path, u64)>,
     /// Rounds of probes since the last response.
     open: u32,
@@ -46,23 +43,25 @@ impl Health {
         self.recovery.map(|_| if self.proof.is_some() { Silence::Lost } else { Silence::Unheard })
     }
 
-    /// The paths on which a response would count.
-    pub fn paths(&self, now: u64) -> &'static [Path] {
+    /// Since its last response.
+    pub fn quiet(&self, now: u64) -> u64 {
+        self.proof.map_or(0, |(_, at)| now.saturating_sub(at))
+    }
+
+    fn paths(&self) -> &'static [Path] {
         match self.proof {
-            Some((Path::Overlay, at)) if now - at < OVERLAY_TIMEOUT => &[Path::Overlay],
+            Some((Path::Machine, _)) if self.open == 0 => &[Path::Machine],
+            Some((Path::Overlay, _)) if self.open == 0 => &[Path::Overlay],
             _ => &[Path::Machine, Path::Overlay],
         }
     }
 
     pub fn hear(&mut self, path: Path, now: u64) {
-        if !self.paths(now).contains(&path) {
-            return;
-        }
         let is_first = self.proof.replace((path, now)).is_none();
         if std::mem::take(&mut self.open) > 0 {
             self.recovery = self.recovery.map(|count| count + 1).filter(|count| *count < RESPONSES_MIN && !is_first);
             // A response that is read at the start of a round belongs to the one before.
-            self.due = if self.due % INTERVAL == 0 { self.due } else { next_round(self.due) };
+            self.due = if self.due.is_multiple_of(INTERVAL) { self.due } else { next_round(self.due) };
         }
     }
 
@@ -71,7 +70,7 @@ impl Health {
         if self.open >= LOSSES_MAX || (self.open > 0 && self.recovery.is_some()) {
             self.recovery = Some(0);
         }
-        if send(self.paths(now)) {
+        if send(self.paths()) {
             self.open = self.open.saturating_add(1);
         }
         self.due = match self.open {
@@ -141,9 +140,8 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_without_its_overlay_counts_only_after_a_minute() {
-        let (changes, _) = simulate(100, 1, |path, now| path == Path::Machine || now < 10_000);
-        assert_eq!(changes, [(11_500, Some(Silence::Lost)), (73_000, None)]);
+    fn either_path_will_do() {
+        assert_eq!(simulate(100, 1, |path, now| (path == Path::Machine) == (now / 10_000 % 2 == 0)).0, []);
     }
 
     #[test]

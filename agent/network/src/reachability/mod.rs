@@ -14,6 +14,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::watch::Event;
+use coracle_common::findings::Findings;
 
 use crate::mailbox::Mailbox;
 use crate::nodes::Node;
@@ -44,12 +45,14 @@ struct Addresses {
     overlay: Option<IpAddr>,
 }
 
-type Peers = BTreeMap<String, Addresses>;
+/// With whether the cluster counts it as ready.
+type Peers = BTreeMap<String, (Addresses, bool)>;
 
 /// Follows the Nodes, and has them probed until it is dropped.
 pub(crate) struct Reachability {
     own_name: String,
     report: Report,
+    findings: Findings,
     others: Peers,
     /// What the list in progress has not shown yet.
     unseen: Option<BTreeSet<String>>,
@@ -57,8 +60,8 @@ pub(crate) struct Reachability {
 }
 
 impl Reachability {
-    pub(crate) fn new(own_name: String, report: Report) -> Self {
-        Self { own_name, report, others: Peers::new(), unseen: None, prober: None }
+    pub(crate) fn new(own_name: String, report: Report, findings: Findings) -> Self {
+        Self { own_name, report, findings, others: Peers::new(), unseen: None, prober: None }
     }
 
     /// `has_overlay`: nodes have an address in their pod range.
@@ -67,7 +70,7 @@ impl Reachability {
             return;
         }
         if self.prober.is_none() && !self.others.is_empty() {
-            let started = prober::start(self.report.clone());
+            let started = prober::start(self.report.clone(), self.findings.clone());
             self.prober = started.inspect_err(|error| tracing::warn!(%error, "failed to probe the other nodes")).ok();
         }
         if let Some(prober) = &self.prober {
@@ -86,9 +89,11 @@ impl Reachability {
             Event::Applied(object) if object.name == self.own_name => return false,
             Event::Applied(object) => {
                 self.unseen.iter_mut().for_each(|unseen| _ = unseen.remove(&object.name));
-                let now = Node::parse(&object.json).ok().and_then(|node| Addresses::of(&node, has_overlay));
+                let now = Node::parse(&object.json)
+                    .ok()
+                    .and_then(|node| Some((Addresses::of(&node, has_overlay)?, node.is_ready)));
                 let before = match now {
-                    Some(addresses) => self.others.insert(object.name.clone(), addresses),
+                    Some(peer) => self.others.insert(object.name.clone(), peer),
                     None => self.others.remove(&object.name),
                 };
                 return before != now;
@@ -102,7 +107,7 @@ impl Reachability {
     fn probed(&self) -> Peers {
         let mut probed = Peers::new();
         let ring = self.others.range(self.own_name.clone()..).chain(self.others.range(..self.own_name.clone()));
-        probed.extend(ring.take(PROBED_MAX).map(|(name, addresses)| (name.clone(), *addresses)));
+        probed.extend(ring.take(PROBED_MAX).map(|(name, peer)| (name.clone(), *peer)));
         probed
     }
 }
@@ -129,7 +134,7 @@ mod tests {
 
     #[test]
     fn of_a_thousand_nodes_the_next_ones_are_probed_and_a_list_forgets_the_missing() {
-        let mut all = Reachability::new("n0900".into(), Arc::new(|_| ()));
+        let mut all = Reachability::new("n0900".into(), Arc::new(|_| ()), Findings::default());
         assert_eq!((0..1000).filter(|number| all.apply(&node(*number), true)).count(), 999);
         assert!(!all.apply(&node(1), true));
         let probed = all.probed();

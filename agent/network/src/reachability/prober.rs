@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use coracle_common::findings::{Finding, Findings};
 use coracle_tasks::Task;
 
 use super::health::{Health, Path};
@@ -12,18 +13,34 @@ use super::{Addresses, Peers, Report, Silence, Silent};
 use crate::mailbox::{Inbox, Mailbox, Nothing, mailbox};
 use crate::overlay::probe::Echo;
 
+/// Milliseconds of silence after which the cluster should have noticed too.
+const FINDING_DELAY: u64 = 120_000;
+/// Those for which a node stays lost without its Node, whose endpoints are removed later.
+const DELETED_KEPT: u64 = 300_000;
+const FINDING: &str = "peer-unreachable";
+
+struct Peer {
+    addresses: Addresses,
+    /// `None` without its Node.
+    is_ready: Option<bool>,
+    health: Health,
+}
+
 #[derive(Default)]
 struct Prober {
-    peers: BTreeMap<String, (Addresses, Health)>,
+    peers: BTreeMap<String, Peer>,
     /// For IPv4 and IPv6, once they are needed.
     sockets: [Option<Echo>; 2],
     reported: Silent,
+    findings: Findings,
+    /// The node that the finding names.
+    disputed: Option<String>,
 }
 
 /// It ends when the mailbox is gone.
-pub(super) fn start(report: Report) -> io::Result<Mailbox<Peers>> {
+pub(super) fn start(report: Report, findings: Findings) -> io::Result<Mailbox<Peers>> {
     let (sender, inbox) = mailbox();
-    let (mut prober, begun) = (Prober::default(), Instant::now());
+    let (mut prober, begun) = (Prober { findings, ..Prober::default() }, Instant::now());
     std::thread::Builder::new()
         .name("reachability".into())
         .spawn(move || Task::Overlay.run_blocking("reachability", &mut |_| prober.run(&inbox, begun, &report)))?;
@@ -39,26 +56,45 @@ impl Addresses {
 impl Prober {
     fn run(&mut self, inbox: &Inbox<Peers>, begun: Instant, report: &Report) {
         loop {
-            let due = self.peers.values().map(|(_, health)| Duration::from_millis(health.due)).min();
-            match inbox.receive(due.map(|due| due.saturating_sub(begun.elapsed()))) {
-                Ok(peers) => self.set_peers(peers),
-                Err(Nothing::Yet) => self.probe(u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)),
+            let due = self.peers.values().map(|peer| Duration::from_millis(peer.health.due)).min();
+            let received = inbox.receive(due.map(|due| due.saturating_sub(begun.elapsed())));
+            let now = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+            match received {
+                Ok(peers) => self.set_peers(&peers),
+                Err(Nothing::Yet) => self.probe(now),
                 Err(Nothing::Ever) => return,
             }
+            self.review(now);
             self.publish(report);
         }
     }
 
-    fn set_peers(&mut self, peers: Peers) {
-        self.peers.retain(|name, (addresses, _)| peers.get(name) == Some(addresses));
-        for (name, addresses) in peers {
-            self.peers.entry(name).or_insert_with(|| (addresses, Health::default()));
+    fn set_peers(&mut self, peers: &Peers) {
+        self.peers.retain(|name, peer| peers.get(name).is_none_or(|(addresses, _)| *addresses == peer.addresses));
+        for (name, &(addresses, _)) in peers {
+            self.peers.entry(name.clone()).or_insert(Peer { addresses, is_ready: None, health: Health::default() });
+        }
+        self.peers.iter_mut().for_each(|(name, peer)| peer.is_ready = peers.get(name).map(|(_, is_ready)| *is_ready));
+    }
+
+    /// Forgets deleted nodes, and reports one that only this node misses.
+    fn review(&mut self, now: u64) {
+        let is_lost = |peer: &Peer| peer.health.silence() == Some(Silence::Lost);
+        self.peers.retain(|_, it| it.is_ready.is_some() || (is_lost(it) && it.health.quiet(now) < DELETED_KEPT));
+        let is_disputed = |it: &Peer| it.is_ready == Some(true) && is_lost(it) && it.health.quiet(now) > FINDING_DELAY;
+        let disputed = self.peers.iter().find(|(_, peer)| is_disputed(peer)).map(|(name, _)| name);
+        if disputed != self.disputed.as_ref() {
+            let remedy = "repair the network between the two, or let echo requests pass";
+            let what =
+                |name| format!("node {name} is ready but no longer responds to this one, which avoids its endpoints");
+            self.findings.set(FINDING, disputed.map(|name| Finding::new(what(name), remedy)));
+            self.disputed = disputed.cloned();
         }
     }
 
     fn probe(&mut self, now: u64) {
         for source in self.sockets.iter().flatten().flat_map(Echo::responders) {
-            for (addresses, health) in self.peers.values_mut() {
+            for Peer { addresses, health, .. } in self.peers.values_mut() {
                 let path = [Path::Overlay, Path::Machine].into_iter().find(|path| addresses.on(*path) == Some(source));
                 path.inspect(|path| health.hear(*path, now));
             }
@@ -74,7 +110,7 @@ impl Prober {
             let is_full = |error: io::Error| matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS));
             socket.as_ref().is_some_and(|socket| !socket.send(to, 0, 0).is_err_and(is_full))
         };
-        for (addresses, health) in self.peers.values_mut().filter(|(_, health)| health.due <= now) {
+        for Peer { addresses, health, .. } in self.peers.values_mut().filter(|peer| peer.health.due <= now) {
             health.step(now, |paths| {
                 paths.iter().filter_map(|path| addresses.on(*path)).filter(|to| send(*to)).count() > 0
             });
@@ -83,8 +119,7 @@ impl Prober {
 
     fn publish(&mut self, report: &Report) {
         let mut silent = Silent::new();
-        silent
-            .extend(self.peers.iter().filter_map(|(name, (_, health))| health.silence().map(|it| (name.clone(), it))));
+        silent.extend(self.peers.iter().filter_map(|(name, peer)| peer.health.silence().map(|it| (name.clone(), it))));
         if silent == self.reported {
             return;
         }
@@ -97,5 +132,28 @@ impl Prober {
         }
         report(&silent);
         self.reported = silent;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_node_is_a_finding_while_it_is_ready_and_outlasts_its_deletion() {
+        let (mut prober, addresses) = (Prober::default(), Addresses { machine: [10, 0, 0, 1].into(), overlay: None });
+        let peers = |is_ready| Peers::from([("a".to_owned(), (addresses, is_ready))]);
+        prober.set_peers(&peers(true));
+        let health = &mut prober.peers.get_mut("a").unwrap().health;
+        health.hear(Path::Machine, 0);
+        (0..20).for_each(|_| health.step(0, |_| true));
+        let mut state = |peers: Peers, now| {
+            prober.set_peers(&peers);
+            prober.review(now);
+            (prober.peers.len(), prober.findings.list().len())
+        };
+        assert_eq!([state(peers(true), FINDING_DELAY), state(peers(true), FINDING_DELAY + 1)], [(1, 0), (1, 1)]);
+        assert_eq!(state(peers(false), FINDING_DELAY + 1), (1, 0));
+        assert_eq!([state(Peers::new(), DELETED_KEPT - 1), state(Peers::new(), DELETED_KEPT)], [(1, 0), (0, 0)]);
     }
 }
