@@ -151,16 +151,21 @@ impl Run {
             let Some((_, inode)) = copy.exchange.as_ref().filter(|(operation, _)| operation == uid) else {
                 continue;
             };
-            if destination.is_some_and(|node| node != copy.node) && !self.cluster.responds(&copy.node).await {
-                continue;
-            }
             let is_here = volume.site.is_shared || copy.node == volume.site.node;
             if !is_here && uid != self.uid {
                 continue;
             }
-            // That attempt may still be syncing, and exchange afterwards.
-            self.bounded(&copy.node, uid, Action::Close).await?;
-            if is_here && self.cluster.inspect(&copy.node, volume.place()).await?.inode == Some(*inode) {
+            let is_dispensable = volume.site.is_shared || destination.is_some_and(|node| node != copy.node);
+            let observer = if !is_dispensable || self.cluster.responds(&copy.node).await {
+                // That attempt may still be syncing, and exchange afterwards.
+                self.bounded(&copy.node, uid, Action::Close).await?;
+                copy.node.clone()
+            } else if volume.site.is_shared {
+                self.cluster.any_node(&[]).await?
+            } else {
+                continue;
+            };
+            if is_here && self.cluster.inspect(&observer, volume.place()).await?.inode == Some(*inode) {
                 return Ok(true);
             }
         }
