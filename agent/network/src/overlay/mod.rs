@@ -293,6 +293,8 @@ impl Worker {
                         // Its owner restores a deleted annotation, and a peer that was removed would lose its endpoint behind NAT.
                         let known = self.nodes.get(&object.name).filter(|_| object.name != self.own.node_name);
                         node.public_key = node.public_key.or(known.and_then(|known| known.public_key));
+                        // Routes do not depend on it.
+                        node.is_ready = false;
                         self.dirty |= self.nodes.get(&object.name) != Some(&node);
                         self.nodes.insert(object.name, node);
                     }

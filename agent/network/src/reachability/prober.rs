@@ -23,6 +23,8 @@ struct Peer {
     addresses: Addresses,
     /// `None` without its Node.
     is_ready: Option<bool>,
+    /// When it last had its Node.
+    listed: u64,
     health: Health,
 }
 
@@ -60,7 +62,7 @@ impl Prober {
             let received = inbox.receive(due.map(|due| due.saturating_sub(begun.elapsed())));
             let now = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
             match received {
-                Ok(peers) => self.set_peers(&peers),
+                Ok(peers) => self.set_peers(&peers, now),
                 Err(Nothing::Yet) => self.probe(now),
                 Err(Nothing::Ever) => return,
             }
@@ -69,10 +71,16 @@ impl Prober {
         }
     }
 
-    fn set_peers(&mut self, peers: &Peers) {
+    fn set_peers(&mut self, peers: &Peers, now: u64) {
+        self.peers.values_mut().filter(|peer| peer.is_ready.is_some()).for_each(|peer| peer.listed = now);
         self.peers.retain(|name, peer| peers.get(name).is_none_or(|(addresses, _)| *addresses == peer.addresses));
         for (name, &(addresses, _)) in peers {
-            self.peers.entry(name.clone()).or_insert(Peer { addresses, is_ready: None, health: Health::default() });
+            self.peers.entry(name.clone()).or_insert(Peer {
+                addresses,
+                is_ready: None,
+                listed: 0,
+                health: Health::default(),
+            });
         }
         self.peers.iter_mut().for_each(|(name, peer)| peer.is_ready = peers.get(name).map(|(_, is_ready)| *is_ready));
     }
@@ -80,13 +88,14 @@ impl Prober {
     /// Forgets deleted nodes, and reports one that only this node misses.
     fn review(&mut self, now: u64) {
         let is_lost = |peer: &Peer| peer.health.silence() == Some(Silence::Lost);
-        self.peers.retain(|_, it| it.is_ready.is_some() || (is_lost(it) && it.health.quiet(now) < DELETED_KEPT));
+        self.peers.retain(|_, it| it.is_ready.is_some() || (is_lost(it) && now - it.listed < DELETED_KEPT));
         let is_disputed = |it: &Peer| it.is_ready == Some(true) && is_lost(it) && it.health.quiet(now) > FINDING_DELAY;
         let disputed = self.peers.iter().find(|(_, peer)| is_disputed(peer)).map(|(name, _)| name);
         if disputed != self.disputed.as_ref() {
-            let remedy = "repair the network between the two, or let echo requests pass";
-            let what =
-                |name| format!("node {name} is ready but no longer responds to this one, which avoids its endpoints");
+            let remedy = "start it, repair the network between the two, or let echo requests pass";
+            let what = |name| {
+                format!("node {name} was last known as ready but no longer responds, so its endpoints are avoided")
+            };
             self.findings.set(FINDING, disputed.map(|name| Finding::new(what(name), remedy)));
             self.disputed = disputed.cloned();
         }
@@ -143,17 +152,17 @@ mod tests {
     fn a_lost_node_is_a_finding_while_it_is_ready_and_outlasts_its_deletion() {
         let (mut prober, addresses) = (Prober::default(), Addresses { machine: [10, 0, 0, 1].into(), overlay: None });
         let peers = |is_ready| Peers::from([("a".to_owned(), (addresses, is_ready))]);
-        prober.set_peers(&peers(true));
+        prober.set_peers(&peers(true), 0);
         let health = &mut prober.peers.get_mut("a").unwrap().health;
         health.hear(Path::Machine, 0);
         (0..20).for_each(|_| health.step(0, |_| true));
         let mut state = |peers: Peers, now| {
-            prober.set_peers(&peers);
+            prober.set_peers(&peers, now);
             prober.review(now);
             (prober.peers.len(), prober.findings.list().len())
         };
         assert_eq!([state(peers(true), FINDING_DELAY), state(peers(true), FINDING_DELAY + 1)], [(1, 0), (1, 1)]);
         assert_eq!(state(peers(false), FINDING_DELAY + 1), (1, 0));
-        assert_eq!([state(Peers::new(), DELETED_KEPT - 1), state(Peers::new(), DELETED_KEPT)], [(1, 0), (0, 0)]);
+        assert_eq!([state(Peers::new(), 2 * DELETED_KEPT), state(Peers::new(), 3 * DELETED_KEPT)], [(1, 0), (0, 0)]);
     }
 }
