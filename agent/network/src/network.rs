@@ -10,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use coracle_apimachinery::failover::Sighting;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -23,7 +24,7 @@ use super::ipam::Ipam;
 use super::mailbox::Mailbox;
 use super::policy::Enforcer;
 use super::proxy::stranded::Fates;
-use super::reachability::Silent;
+use super::reachability::{Losses, Silent};
 use super::repair::{self, Attached};
 use super::scrapers::Scrapers;
 use super::{NetworkError, dns, ingress, overlay, proxy, recall};
@@ -53,6 +54,7 @@ struct Inner {
     taken_over: tokio::sync::OnceCell<()>,
     ingress: watch::Sender<ingress::View>,
     silent: watch::Sender<Silent>,
+    losses: Arc<Mutex<Losses>>,
     fates: watch::Sender<Fates>,
     scrapers: watch::Sender<Scrapers>,
     /// The cluster is known to lack the default `pod-network`. Its pods may have invalid annotations, and its kernels no queues.
@@ -112,6 +114,7 @@ impl Network {
                 taken_over,
                 ingress,
                 silent: watch::Sender::default(),
+                losses: Arc::default(),
                 fates: watch::Sender::default(),
                 scrapers: watch::Sender::default(),
                 ignores_bandwidth: Mutex::default(),
@@ -157,6 +160,15 @@ impl Network {
     /// Follows the endpoints on nodes that this one cannot reach. Only the service proxy finds them.
     pub fn stranded_endpoints(&self) -> watch::Receiver<Fates> {
         self.inner.fates.subscribe()
+    }
+
+    /// Whether the machine of another node responds to this one.
+    pub fn sighting(&self, node: &str) -> Sighting {
+        match self.inner.losses.lock().get(node) {
+            Some(loss) => Sighting::Lost { seconds: loss.last_response.elapsed().as_secs() },
+            None if self.inner.silent.borrow().contains_key(node) => Sighting::Unheard,
+            None => Sighting::Responds,
+        }
     }
 
     /// Follows what decides the metrics ports.

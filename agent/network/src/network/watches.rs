@@ -6,7 +6,6 @@ use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::ordering::Gather;
 use coracle_common::overlay::OverlayBackend;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -17,7 +16,7 @@ use crate::feed::{Feed, Follower, Relist};
 use crate::ingress::{self, Sources};
 use crate::mailbox::Mailbox;
 use crate::nodes::{AddressTracker, Node};
-use crate::reachability::{Reachability, Silence, Silent};
+use crate::reachability::{Losses, PodNetwork, Reachability, Silent};
 use crate::scrapers::Consent;
 use crate::{NetworkError, dns, overlay, policy, proxy, recall};
 
@@ -132,20 +131,25 @@ impl Network {
 
     /// Has the other nodes probed, for the proxies and for a node that is alone.
     fn probe_nodes(&self) -> Follower {
-        let Inner { config, threads, silent, fates, .. } = &*self.inner;
+        let Inner { config, threads, silent, losses, fates, .. } = &*self.inner;
         threads.proxy.iter().for_each(|proxy| proxy.send(proxy::Input::Fates(fates.clone())));
-        let (proxy, silent) = (threads.proxy.as_ref().map(Mailbox::informer), silent.clone());
-        let report = move |now: &Silent| {
-            let lost = now.iter().filter(|(_, silence)| **silence == Silence::Lost).map(|(name, _)| name.clone());
-            proxy.as_ref().inspect(|proxy| _ = proxy.send(proxy::Input::LostNodes(lost.gather())));
-            silent.send_replace(now.clone());
+        let (proxy, silent, losses) = (threads.proxy.as_ref().map(Mailbox::informer), silent.clone(), losses.clone());
+        let report = move |now: &Silent, lost: &Losses| {
+            proxy.as_ref().inspect(|proxy| _ = proxy.send(proxy::Input::LostNodes(lost.clone())));
+            losses.lock().clone_from(lost);
+            silent.send_if_modified(|known| std::mem::replace(known, now.clone()) != *now);
         };
         let reachability =
             Mutex::new(Reachability::new(config.node_name.clone(), Arc::new(report), config.findings.clone()));
-        let (cni, has_backend) =
-            (threads.cni.clone(), matches!(config.backend, OverlayBackend::Vxlan | OverlayBackend::WireguardNative));
+        let (cni, backend) = (threads.cni.clone(), config.backend);
         Box::new(move |event| {
-            reachability.lock().take(&event, has_backend && !cni.as_ref().is_some_and(|cni| cni.is_active()));
+            let network = match backend {
+                _ if cni.as_ref().is_some_and(|cni| cni.is_active()) => PodNetwork::Foreign,
+                OverlayBackend::Vxlan | OverlayBackend::WireguardNative => PodNetwork::Overlay,
+                OverlayBackend::HostGw => PodNetwork::Routed,
+                OverlayBackend::None => PodNetwork::Foreign,
+            };
+            reachability.lock().take(&event, network);
         })
     }
 

@@ -200,16 +200,18 @@ impl Kernel {
         changed
     }
 
-    /// Forgets connections over TCP that were led to these addresses, so that their next packet goes to another endpoint. That
+    /// Forgets connections over TCP that were led to these addresses and ranges, so that their next packet goes to another endpoint. That
     /// accepts a repeated SYN, and resets an established connection.
-    pub fn forget_streams(&mut self, fates: &Fates) -> Result<(), NetlinkError> {
+    pub fn forget_streams(&mut self, fates: &Fates, ranges: &[(ipnet::IpNet, Fate)]) -> Result<(), NetlinkError> {
         let tcp = protocol_number(super::super::Protocol::Tcp);
         let is_stale = |flow: &conntrack::Flow| {
             let to = flow.reply.source;
             let is_led_there = flow.original.protocol == tcp && flow.original.destination != to;
-            is_led_there && fates.get(&to).is_some_and(|fate| *fate == Fate::Withdrawn || !flow.has_reply)
+            let of_ranges = ranges.iter().filter(|(range, _)| range.contains(&to)).map(|(_, fate)| fate);
+            is_led_there && of_ranges.chain(fates.get(&to)).any(|fate| *fate == Fate::Withdrawn || !flow.has_reply)
         };
-        for any in [IpAddr::is_ipv4, IpAddr::is_ipv6].into_iter().filter_map(|is| fates.keys().copied().find(is)) {
+        let addresses = || fates.keys().copied().chain(ranges.iter().map(|(range, _)| range.addr()));
+        for any in [IpAddr::is_ipv4, IpAddr::is_ipv6].into_iter().filter_map(|is| addresses().find(is)) {
             let flows = self.socket.flows_where(any, &is_stale)?;
             self.socket.delete_flows(flows.iter())?;
         }

@@ -51,6 +51,7 @@ use super::host;
 use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
 use super::nft::{self, Family};
 use super::nodes::Addresses;
+use super::reachability::Losses;
 use super::sysctl::Sysctls;
 use desired::NodeFacts;
 use kernel::Kernel;
@@ -83,7 +84,7 @@ pub(crate) enum Input {
     /// API servers that this node cannot reach.
     Lost(BTreeSet<SocketAddr>),
     /// Nodes that this one cannot reach.
-    LostNodes(BTreeSet<String>),
+    LostNodes(Losses),
     /// Where the fates of their endpoints go.
     Fates(tokio::sync::watch::Sender<Fates>),
     /// The node has these addresses now.
@@ -136,6 +137,8 @@ pub(crate) fn start(
         listed: Listed::default(),
         servers: BTreeMap::new(),
         lost: BTreeSet::new(),
+        losses: Losses::new(),
+        lost_ranges: Vec::new(),
         gone: BTreeSet::new(),
         stranded: Stranded::default(),
         fates: tokio::sync::watch::Sender::default(),
@@ -207,6 +210,9 @@ struct Worker {
     /// The slices of the API's Service, with servers that are lost.
     servers: BTreeMap<Key, Slice>,
     lost: BTreeSet<SocketAddr>,
+    losses: Losses,
+    /// Of nodes that were lost or abandoned since the last sync.
+    lost_ranges: Vec<(ipnet::IpNet, Fate)>,
     /// Addresses that the node had, while Services still lead there.
     gone: BTreeSet<IpAddr>,
     stranded: Stranded,
@@ -352,14 +358,9 @@ impl Worker {
             Input::Zone(zone) => self.plan.set_zone(zone),
             Input::Lost(lost) => {
                 self.lost = lost;
-                for (key, slice) in &self.servers {
-                    self.plan.set_slice(key, Some(slice.without(&self.lost)));
-                }
+                self.avoid_lost_servers();
             }
-            Input::LostNodes(nodes) => {
-                self.stranded.set_lost(nodes.clone());
-                self.plan.set_lost_nodes(nodes);
-            }
+            Input::LostNodes(losses) => self.set_losses(losses),
             Input::Fates(sender) => self.fates = sender,
             Input::NodeIps(ips) => {
                 self.gone.extend(self.kernel.set_node_ips(&ips));
@@ -381,6 +382,34 @@ impl Worker {
             #[cfg(test)]
             Input::Barrier(sender) => self.barriers.push(sender),
         }
+    }
+
+    fn set_losses(&mut self, losses: Losses) {
+        for (name, loss) in &losses {
+            // By range, because a connection may outlive its endpoint or Service.
+            if self.losses.get(name).is_none_or(|known| known.is_abandoned != loss.is_abandoned) {
+                let fate = if loss.is_abandoned { Fate::Withdrawn } else { Fate::Avoided };
+                self.lost_ranges.extend(loss.addresses.ranges().map(|range| (range, fate)));
+            }
+        }
+        self.stranded.set_lost(losses.keys().cloned().gather());
+        self.plan.set_lost_nodes(losses.keys().cloned().gather());
+        self.losses = losses;
+        self.avoid_lost_servers();
+    }
+
+    fn avoid_lost_servers(&mut self) {
+        for (key, slice) in &self.servers {
+            let shown = self.without_lost_servers(slice);
+            self.plan.set_slice(key, Some(shown));
+        }
+    }
+
+    /// These endpoints name no node, so their address decides.
+    fn without_lost_servers(&self, slice: &Slice) -> Slice {
+        let machines = self.losses.values().map(|loss| loss.addresses.machine);
+        let dead = machines.flat_map(|ip| slice.ports.iter().map(move |port| SocketAddr::new(ip, port.port)));
+        slice.without(&self.lost.iter().copied().chain(dead).gather())
     }
 
     fn service(&mut self, event: Event) {
@@ -438,7 +467,7 @@ impl Worker {
         self.servers.remove(key);
         let shown = match slice {
             Some(slice) if slice.is_of_the_api() => {
-                let shown = slice.without(&self.lost);
+                let shown = self.without_lost_servers(&slice);
                 self.servers.insert(key.clone(), slice);
                 Some(shown)
             }
@@ -455,7 +484,7 @@ impl Worker {
         for ip in std::mem::take(&mut self.gone) {
             if leads_there(&ip) {
                 self.gone.insert(ip);
-            } else if let Err(error) = self.kernel.forget_streams(&[(ip, Fate::Withdrawn)].into()) {
+            } else if let Err(error) = self.kernel.forget_streams(&Fates::new(), &[(ip.into(), Fate::Withdrawn)]) {
                 tracing::warn!(error = %explain(&error), "cannot delete tracked connections to a removed node address");
             }
         }
@@ -463,11 +492,12 @@ impl Worker {
 
     /// After the sync, so that the next packet finds another endpoint.
     fn end_stranded_connections(&mut self) {
-        let fates = self.stranded.update(self.plan.endpoints());
-        let Some(mut changed) = fates.filter(|fates| *fates != *self.fates.borrow()) else { return };
-        let before = self.fates.send_replace(changed.clone());
-        changed.retain(|ip, fate| before.get(ip) != Some(fate));
-        if let Err(error) = self.kernel.forget_streams(&changed) {
+        let mut changed = Fates::new();
+        if let Some(fates) = self.stranded.update(self.plan.endpoints()).filter(|it| *it != *self.fates.borrow()) {
+            let before = self.fates.send_replace(fates.clone());
+            changed.extend(fates.into_iter().filter(|(ip, fate)| before.get(ip) != Some(fate)));
+        }
+        if let Err(error) = self.kernel.forget_streams(&changed, &std::mem::take(&mut self.lost_ranges)) {
             tracing::warn!(error = %explain(&error), "cannot delete tracked connections to a lost node");
         }
     }

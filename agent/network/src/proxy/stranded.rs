@@ -53,15 +53,17 @@ impl Stranded {
         }
         let (Self { lost, nodes, .. }, mut fates) = (&mut *self, Fates::new());
         nodes.retain(|_, node| lost.contains(&**node));
-        let serving = all.filter(|one| one.ready || one.serving).filter_map(|one| Some((one.ip, one.node.as_ref()?)));
-        for (ip, node) in serving.clone().filter(|(_, node)| lost.contains(&***node)) {
+        let serving =
+            all.filter(|one| one.ready || one.serving).filter_map(|one| Some((one.ip, one.node.as_ref()?, one)));
+        for (ip, node, one) in serving.clone().filter(|(_, node, _)| lost.contains(&***node)) {
             if nodes.len() < ADDRESSES_MAX || nodes.contains_key(&ip) {
                 nodes.insert(ip, node.clone());
-                fates.insert(ip, Fate::Avoided);
+                // A pod that is being deleted keeps serving until its node reports its end, which a lost one cannot.
+                fates.extend((one.ready || !one.terminating).then_some((ip, Fate::Avoided)));
             }
         }
         // A CNI plug-in may have given the address to a pod elsewhere.
-        for (ip, _) in serving.filter(|(_, node)| !lost.contains(&***node)) {
+        for (ip, ..) in serving.filter(|(_, node, _)| !lost.contains(&***node)) {
             nodes.remove(&ip);
             fates.remove(&ip);
         }
@@ -97,5 +99,18 @@ mod tests {
         assert_eq!([fate(&["a"], "a", true), fate(&["a"], "a", false)], [Some(Fate::Avoided), Some(Fate::Withdrawn)]);
         assert_eq!(fate(&[], "a", false), None, "the node has returned");
         assert_eq!([fate(&["a"], "a", true), fate(&["a"], "b", true)], [Some(Fate::Avoided), None]);
+    }
+
+    #[test]
+    fn the_deletion_of_a_pod_on_a_lost_node_withdraws_it() {
+        let conditions = json!({"ready": false, "serving": true, "terminating": true});
+        let slice = json!({
+            "metadata": {"labels": {"kubernetes.io/service-name": "s"}}, "addressType": "IPv4",
+            "endpoints": [{"addresses": ["10.42.1.2"], "nodeName": "a", "conditions": conditions}],
+        });
+        let slice = Slice::parse(slice.to_string().as_bytes(), "").unwrap().unwrap();
+        let mut stranded = Stranded::default();
+        stranded.set_lost(["a".to_owned()].into());
+        assert_eq!(Vec::from_iter(stranded.update(slice.endpoints.iter()).unwrap().into_values()), [Fate::Withdrawn]);
     }
 }

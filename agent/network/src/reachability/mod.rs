@@ -12,9 +12,11 @@ mod prober;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use coracle_apimachinery::client::watch::Event;
 use coracle_common::findings::Findings;
+use ipnet::IpNet;
 
 use crate::mailbox::Mailbox;
 use crate::nodes::Node;
@@ -25,8 +27,10 @@ const PROBED_MAX: usize = 128;
 
 /// The nodes that do not respond, by name.
 pub(crate) type Silent = BTreeMap<String, Silence>;
+/// Those of them that have responded before.
+pub(crate) type Losses = BTreeMap<String, Loss>;
 /// Gets each change.
-pub(crate) type Report = Arc<dyn Fn(&Silent) + Send + Sync>;
+pub(crate) type Report = Arc<dyn Fn(&Silent, &Losses) + Send + Sync>;
 
 /// What a missing response means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,12 +41,31 @@ pub(crate) enum Silence {
     Unheard,
 }
 
-/// Where a node responds.
+/// A node that is [`Silence::Lost`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Addresses {
-    machine: IpAddr,
-    /// Only with the built-in network.
+pub(crate) struct Loss {
+    pub addresses: Addresses,
+    pub last_response: Instant,
+    /// Its Node is not ready, or deleted.
+    pub is_abandoned: bool,
+}
+
+/// What connects the pods of different nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PodNetwork {
+    /// Nodes have an address in their pod range.
+    Overlay,
+    Routed,
+    /// CNI plug-ins, which may ignore the ranges of Nodes.
+    Foreign,
+}
+
+/// Where a node and its pods respond.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Addresses {
+    pub machine: IpAddr,
     overlay: Option<IpAddr>,
+    pods: [Option<IpNet>; 2],
 }
 
 /// With whether the cluster counts it as ready.
@@ -64,9 +87,8 @@ impl Reachability {
         Self { own_name, report, findings, others: Peers::new(), unseen: None, prober: None }
     }
 
-    /// `has_overlay`: nodes have an address in their pod range.
-    pub(crate) fn take(&mut self, event: &Event, has_overlay: bool) {
-        if !self.apply(event, has_overlay) || self.unseen.is_some() {
+    pub(crate) fn take(&mut self, event: &Event, network: PodNetwork) {
+        if !self.apply(event, network) || self.unseen.is_some() {
             return;
         }
         if self.prober.is_none() && !self.others.is_empty() {
@@ -79,7 +101,7 @@ impl Reachability {
     }
 
     /// Returns whether the other nodes may have changed.
-    fn apply(&mut self, event: &Event, has_overlay: bool) -> bool {
+    fn apply(&mut self, event: &Event, network: PodNetwork) -> bool {
         match event {
             Event::Restarted => self.unseen = Some(self.others.keys().cloned().collect()),
             Event::Synced => {
@@ -91,7 +113,7 @@ impl Reachability {
                 self.unseen.iter_mut().for_each(|unseen| _ = unseen.remove(&object.name));
                 let now = Node::parse(&object.json)
                     .ok()
-                    .and_then(|node| Some((Addresses::of(&node, has_overlay)?, node.is_ready)));
+                    .and_then(|node| Some((Addresses::of(&node, network)?, node.is_ready)));
                 let before = match now {
                     Some(peer) => self.others.insert(object.name.clone(), peer),
                     None => self.others.remove(&object.name),
@@ -113,9 +135,15 @@ impl Reachability {
 }
 
 impl Addresses {
-    fn of(node: &Node, has_overlay: bool) -> Option<Self> {
+    fn of(node: &Node, network: PodNetwork) -> Option<Self> {
         let machine = *node.internal_ips.first().or(node.external_ips.first())?;
-        Some(Self { machine, overlay: node.pod_cidrs.first().copied().filter(|_| has_overlay).map(overlay_address) })
+        let pods = [0, 1].map(|at| node.pod_cidrs.get(at).copied().filter(|_| network != PodNetwork::Foreign));
+        Some(Self { machine, overlay: pods[0].filter(|_| network == PodNetwork::Overlay).map(overlay_address), pods })
+    }
+
+    /// The machine's address and the ranges of its pods.
+    pub(crate) fn ranges(self) -> impl Iterator<Item = IpNet> {
+        self.pods.into_iter().flatten().chain([self.machine.into()])
     }
 }
 
@@ -134,9 +162,9 @@ mod tests {
 
     #[test]
     fn of_a_thousand_nodes_the_next_ones_are_probed_and_a_list_forgets_the_missing() {
-        let mut all = Reachability::new("n0900".into(), Arc::new(|_| ()), Findings::default());
-        assert_eq!((0..1000).filter(|number| all.apply(&node(*number), true)).count(), 999);
-        assert!(!all.apply(&node(1), true));
+        let mut all = Reachability::new("n0900".into(), Arc::new(|_, _| ()), Findings::default());
+        assert_eq!((0..1000).filter(|number| all.apply(&node(*number), PodNetwork::Overlay)).count(), 999);
+        assert!(!all.apply(&node(1), PodNetwork::Overlay));
         let probed = all.probed();
         assert_eq!(probed.len(), PROBED_MAX);
         assert_eq!(
@@ -144,7 +172,7 @@ mod tests {
             [true, true, false, false]
         );
         for event in [Event::Restarted, node(7), Event::Synced] {
-            all.apply(&event, true);
+            all.apply(&event, PodNetwork::Overlay);
         }
         assert_eq!(Vec::from_iter(all.probed().into_keys()), ["n0007"]);
     }

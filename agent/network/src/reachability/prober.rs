@@ -9,7 +9,7 @@ use coracle_common::findings::{Finding, Findings};
 use coracle_tasks::Task;
 
 use super::health::{Health, Path};
-use super::{Addresses, Peers, Report, Silence, Silent};
+use super::{Addresses, Loss, Losses, Peers, Report, Silence, Silent};
 use crate::mailbox::{Inbox, Mailbox, Nothing, mailbox};
 use crate::overlay::probe::Echo;
 
@@ -33,7 +33,7 @@ struct Prober {
     peers: BTreeMap<String, Peer>,
     /// For IPv4 and IPv6, once they are needed.
     sockets: [Option<Echo>; 2],
-    reported: Silent,
+    reported: (Silent, Losses),
     findings: Findings,
     /// The node that the finding names.
     disputed: Option<String>,
@@ -67,7 +67,7 @@ impl Prober {
                 Err(Nothing::Ever) => return,
             }
             self.review(now);
-            self.publish(report);
+            self.publish(report, begun, now);
         }
     }
 
@@ -126,21 +126,28 @@ impl Prober {
         }
     }
 
-    fn publish(&mut self, report: &Report) {
-        let mut silent = Silent::new();
-        silent.extend(self.peers.iter().filter_map(|(name, peer)| peer.health.silence().map(|it| (name.clone(), it))));
-        if silent == self.reported {
+    fn publish(&mut self, report: &Report, begun: Instant, now: u64) {
+        let (mut silent, mut losses) = (Silent::new(), Losses::new());
+        for (name, Peer { addresses, is_ready, health, .. }) in &self.peers {
+            silent.extend(health.silence().map(|silence| (name.clone(), silence)));
+            if health.silence() == Some(Silence::Lost) {
+                let last_response = begun + Duration::from_millis(now - health.quiet(now));
+                let loss = Loss { addresses: *addresses, last_response, is_abandoned: *is_ready != Some(true) };
+                losses.insert(name.clone(), loss);
+            }
+        }
+        if (&silent, &losses) == (&self.reported.0, &self.reported.1) {
             return;
         }
         for node in self.peers.keys() {
-            match [&self.reported, &silent].map(|all| all.get(node) == Some(&Silence::Lost)) {
+            match [&self.reported.1, &losses].map(|all| all.contains_key(node)) {
                 [false, true] => tracing::warn!(node, "a node does not respond; new connections avoid its endpoints"),
                 [true, false] => tracing::info!(node, "a node responds again"),
                 _ => {}
             }
         }
-        report(&silent);
-        self.reported = silent;
+        report(&silent, &losses);
+        self.reported = (silent, losses);
     }
 }
 
@@ -150,7 +157,8 @@ mod tests {
 
     #[test]
     fn a_lost_node_is_a_finding_while_it_is_ready_and_outlasts_its_deletion() {
-        let (mut prober, addresses) = (Prober::default(), Addresses { machine: [10, 0, 0, 1].into(), overlay: None });
+        let (mut prober, addresses) =
+            (Prober::default(), Addresses { machine: [10, 0, 0, 1].into(), overlay: None, pods: [None; 2] });
         let peers = |is_ready| Peers::from([("a".to_owned(), (addresses, is_ready))]);
         prober.set_peers(&peers(true), 0);
         let health = &mut prober.peers.get_mut("a").unwrap().health;
