@@ -194,10 +194,11 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     tasks.spawn(node.task(Task::NodeStatus).run((node.clone(), machine), |(node, machine)| {
         NodeSync::new(node.context, machine, node.addresses.changes()).run(node.stop)
     }));
+    tasks.spawn(Task::NodeStatus.until(&shutdown).about("fence").run(context.clone(), coracle_kubelet::fence::run));
     let announcer = Announcer::start(addresses.changes(), Some(agent_dir.join("announced.json")), shutdown.clone());
     let endpoints = node.start_autonomy(&tasks, announcer.clone(), doubt);
     let ingress = start_ingress(&context, &instance, &network, endpoints, &tasks, &shutdown);
-    let service = NodeService::new(context.clone(), statuses.clone(), usage, announcer, ingress);
+    let service = NodeService::new(context.clone(), statuses.clone(), usage, announcer, ingress, network.clone());
     if let Some(link) = link {
         let state = (link, service.clone(), shutdown.clone());
         tasks.spawn(
@@ -538,6 +539,7 @@ fn make_context(
         memory: machine.memory,
         pressure: watch::Sender::default(),
         shutdown_turn: watch::Sender::default(),
+        fence: coracle_kubelet::fence::Fence::load(&instance.run_dir()),
         clock: Arc::new(std::time::SystemTime::now),
     })
 }

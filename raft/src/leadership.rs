@@ -24,6 +24,8 @@ pub(crate) const LEASE: Duration = Duration::from_millis(1100);
 /// once; less when the leader's connections broke, which is what a dead process looks like.
 const SPREAD: (f64, f64) = (0.05, 0.4);
 const SPREAD_LOST: (f64, f64) = (0.0, 0.15);
+/// A witness waits this much longer, so it leads only if no other member can.
+pub(crate) const WITNESS_DELAY: Duration = Duration::from_millis(600);
 /// Before the next election when one brought no leader; doubled each time up to [`MAX_DOUBLINGS`], for a disk that takes
 /// long to keep a vote must not be asked for the next one meanwhile.
 const ELECTION_DELAY_SECONDS: (f64, f64) = (0.5, 1.0);
@@ -182,7 +184,7 @@ impl Contacts {
 }
 
 /// Calls elections. openraft would too, but only after twice the lease.
-pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<Peers>) {
+pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<Peers>, delay: Duration) {
     let mut metrics = raft.server_metrics();
     let mut stood = false;
     loop {
@@ -203,7 +205,7 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
             stood = true;
             contacts.begin();
         }
-        let deadline = contacts.deadline();
+        let deadline = contacts.deadline() + delay;
         if Instant::now() < deadline {
             tokio::select! {
                 () = tokio::time::sleep_until(deadline.into()) => {}
@@ -328,7 +330,7 @@ impl Follower {
             (true, None) if leading => {
                 tracing::warn!("the log disk is unresponsive; giving up leadership");
                 *stalled_since = Some(Instant::now());
-                if let Some(to) = successor(&self.raft, &self.peers) {
+                if let Some(to) = successor(&self.raft, &self.peers, &|_| true) {
                     // An error means that the engine has stopped, which shows by itself.
                     let _ = self.raft.trigger().transfer_leader(to).await;
                 }
@@ -360,12 +362,16 @@ impl Follower {
     }
 }
 
+/// Which members may take over, by id.
+pub(crate) type Eligibility<'a> = dyn Fn(u64) -> bool + Sync + 'a;
+
 /// The voter that could take over from this leader with the least delay.
-pub(crate) fn successor(raft: &Engine, peers: &Peers) -> Option<u64> {
+pub(crate) fn successor(raft: &Engine, peers: &Peers, is_eligible: &Eligibility<'_>) -> Option<u64> {
     let metrics = raft.metrics();
     let now = metrics.borrow_watched();
     let replication = now.replication.as_ref()?;
-    let voters = now.membership_config.voter_ids().filter(|id| *id != now.id && peers.is_reachable(*id));
+    let voters =
+        now.membership_config.voter_ids().filter(|id| *id != now.id && peers.is_reachable(*id) && is_eligible(*id));
     voters.max_by_key(|id| replication.get(id).copied().flatten())
 }
 

@@ -210,7 +210,7 @@ impl Members {
                 let changes = plan_remove(&membership, id, |id| self.is_alive(id))?;
                 if id == self.peers.identity.id {
                     // The next leader does it: a leader that removes itself would be missed.
-                    transfer(&self.raft, &self.peers, self.leader.clone()).await;
+                    transfer(&self.raft, &self.peers, self.leader.clone(), &|_| true).await;
                     return Err(MembershipError::NoLeader);
                 }
                 changes
@@ -391,11 +391,16 @@ fn removal(membership: &Membership, id: u64) -> ChangeMembers<u64, Contact> {
 
 /// Hands leadership over and waits, a bounded time, until somebody else leads. True when nobody needs to be feared for:
 /// this member doesn't lead.
-pub(crate) async fn transfer(raft: &Engine, peers: &Peers, mut leader: watch::Receiver<Leader>) -> bool {
+pub(crate) async fn transfer(
+    raft: &Engine,
+    peers: &Peers,
+    mut leader: watch::Receiver<Leader>,
+    is_eligible: &crate::leadership::Eligibility<'_>,
+) -> bool {
     let own = peers.identity.id;
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     while leader.borrow().id == Some(own) {
-        let Some(to) = successor(raft, peers) else { return false };
+        let Some(to) = successor(raft, peers, is_eligible) else { return false };
         tracing::info!(to = format_args!("{to:016x}"), "transferring leadership");
         if raft.trigger().transfer_leader(to).await.is_err() {
             return true;

@@ -43,6 +43,8 @@ pub enum WiderDefault {
     SoftEviction,
     /// An object in the manifests directory is applied without its unknown fields.
     ManifestFields,
+    /// Pods without state leave a dead machine early although `--failover-after` is not set.
+    Failover,
 }
 
 impl WiderDefault {
@@ -62,6 +64,7 @@ impl WiderDefault {
         Self::NfsLocks,
         Self::SoftEviction,
         Self::ManifestFields,
+        Self::Failover,
     ];
 
     /// The key, whose value `true` turns it on.
@@ -82,6 +85,7 @@ impl WiderDefault {
             Self::NfsLocks => "defaults.coracle.io/nfs-locks",
             Self::SoftEviction => "defaults.coracle.io/soft-eviction",
             Self::ManifestFields => "defaults.coracle.io/manifest-fields",
+            Self::Failover => "defaults.coracle.io/failover",
         }
     }
 

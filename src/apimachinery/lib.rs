@@ -12,6 +12,7 @@
 //! | [`address`] | which addresses may be endpoints | `core/validation` |
 //! | [`ingress_ports`] | which Services precede the ingress proxy on a port | |
 //! | [`load_balancer`] | the pool of load balancers' addresses, and what nodes announce of it | |
+//! | [`failover`] | sightings of other machines, and the lease of fenced pods | |
 //! | [`helm`] | the kinds and the namespace of the Helm controller | |
 //! | [`taint`] | taints and tolerations | `component-helpers/scheduling/corev1` |
 //! | [`volume`] | names of claims, CSI volumes and their attachments | `pkg/volume/csi` |
@@ -47,6 +48,7 @@ pub mod defaults;
 pub mod device_claim;
 pub mod duration;
 pub mod error_chain;
+pub mod failover;
 pub mod field;
 pub mod field_selector;
 pub mod helm;

@@ -204,6 +204,9 @@ pub struct ServerArgs {
     /// Do not run a node on this server
     #[arg(long, env = "CORACLE_DISABLE_AGENT", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
     pub disable_agent: bool,
+    /// Only vote and keep the log, as the third server of two machines; run no pods and serve no clients
+    #[arg(long, env = "CORACLE_WITNESS", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
+    pub witness: bool,
     /// Flag of the upstream kube-apiserver; may be repeated. See docs/coming-from-k3s.md
     #[arg(long, value_name = "NAME=VALUE")]
     pub kube_apiserver_arg: Vec<String>,

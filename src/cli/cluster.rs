@@ -8,7 +8,7 @@ use coracle_common::overlay::OverlayBackend;
 use coracle_network::announce::placement;
 use coracle_network::overlay::wireguard;
 use coracle_server::cluster_settings::named::{NONE, Named, Setting};
-use coracle_server::cluster_settings::values::{CHOOSE_API_ADDRESS, api_address, port_range};
+use coracle_server::cluster_settings::values::{CHOOSE_API_ADDRESS, api_address, failover_after, port_range};
 use coracle_server::join::agreement::{Agreement, CLUSTER_COMPONENTS, INGRESS};
 use ipnet::IpNet;
 
@@ -67,6 +67,10 @@ pub struct ClusterArgs {
     /// DNS domain of the cluster (default: the cluster's value, initially cluster.local)
     #[arg(long, env = "CORACLE_CLUSTER_DOMAIN", value_name = "DOMAIN")]
     pub cluster_domain: Option<String>,
+    /// Time after which pods without state are replaced if no node reaches their machine: 15s or more, `never` or
+    /// `default` (default: the cluster's value, initially 15s; off in a cluster of an earlier release)
+    #[arg(long, env = "CORACLE_FAILOVER_AFTER", value_name = "TIME", help_heading = "Controllers")]
+    pub failover_after: Option<String>,
 }
 
 impl ClusterArgs {
@@ -96,6 +100,8 @@ impl ClusterArgs {
         let domain = self.cluster_domain.as_ref().map(|domain| domain.trim_end_matches('.').to_owned());
         let domain = parse(Setting::Domain, &domain, faults, |text| domain_name(text).map(|()| text.to_owned()));
         named.set(Setting::Domain, domain, |all| &mut all.cluster_domain);
+        let failover = parse(Setting::FailoverAfter, &self.failover_after, faults, failover_after);
+        named.set(Setting::FailoverAfter, failover, |all| &mut all.failover_after);
         let (ipv4, ipv6) = self.mask_sizes(faults);
         named.set(Setting::MaskIpv4, ipv4, |all| &mut all.node_cidr_mask_size_ipv4);
         named.set(Setting::MaskIpv6, ipv6, |all| &mut all.node_cidr_mask_size_ipv6);

@@ -126,7 +126,7 @@ fn print_hashes(ComparisonView { result, comparison }: &ComparisonView) {
 fn of_stopped(data_dir: &std::path::Path) -> Option<Vec<MemberView>> {
     let view = |Member { id, name, address }| {
         let address = format!("https://{address}");
-        MemberView { name, id, address, leader: false, learner: false, lag: None, reachable: None }
+        MemberView { name, id, address, leader: false, learner: false, lag: None, reachable: None, witness: false }
     };
     let members: Vec<_> = remembered::read(data_dir).into_iter().map(view).collect();
     (!members.is_empty() && coracle_node::lock::DataDirLock::holder(data_dir).is_none()).then_some(members)
@@ -138,12 +138,7 @@ fn print(members: &[MemberView], output: Output, has_roles: bool) -> anyhow::Res
         return Ok(());
     }
     let row = |member: &MemberView| {
-        let role = match (member.leader, member.learner) {
-            _ if !has_roles => "-",
-            (true, _) => "leader",
-            (false, true) => "learner",
-            (false, false) => "follower",
-        };
+        let role = if has_roles { member.role() } else { "-" };
         let lag = member.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string());
         let reachable = match member.reachable {
             Some(true) => "yes",

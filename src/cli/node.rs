@@ -238,6 +238,12 @@ impl NodeArgs {
         let ingress = self.ingress.check(faults);
         let (reserves, shutdown) =
             (self.resources.reserves(&self.data_dir, faults), self.resources.grace_periods(faults));
+        let fence_watchdog = self.resources.fence_watchdog.clone();
+        if let Some(device) = fence_watchdog.as_ref().filter(|device| !device.is_absolute()) {
+            faults
+                .0
+                .push(format!("--fence-watchdog {device:?}: expected the path of a device, such as \"/dev/watchdog\""));
+        }
         self.check_components(faults);
         let disabled = |name: &str| self.disable.iter().any(|disabled| disabled == name);
         let cni = self.cni.check(!disabled("cni"), faults);
@@ -258,6 +264,7 @@ impl NodeArgs {
             pressure_transition: transition.filter(|period| !period.is_zero()).unwrap_or(TRANSITION_PERIOD),
             reserves,
             shutdown,
+            fence_watchdog,
             resolv_conf: self.resolv_conf.clone(),
             seccomp_default: self.seccomp_default,
             selinux: self.selinux,

@@ -49,6 +49,10 @@ pub struct NodeResourceArgs {
     /// Final part of --shutdown-grace-period, reserved for critical pods (default: one third, at most 10s)
     #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD_CRITICAL_PODS", value_name = "DURATION", help_heading = "Node")]
     pub shutdown_grace_period_critical_pods: Option<String>,
+    /// Watchdog device, such as /dev/watchdog, that lets pods with the annotation coracle.io/fence leave this node when
+    /// it dies. While they run, it resets the machine if Coracle hangs
+    #[arg(long, env = "CORACLE_FENCE_WATCHDOG", value_name = "DEVICE", help_heading = "Node")]
+    pub fence_watchdog: Option<std::path::PathBuf>,
 }
 
 impl NodeResourceArgs {

@@ -41,7 +41,11 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let stored = cluster_settings::last_known(&args.node.data_dir);
     let own = node.iter().flat_map(|node| node.ips.clone()).chain(args.advertise_address).chain(args.bind_address);
     super::cluster::check_api_address(&named, stored.as_ref(), &own.collect::<Vec<_>>(), &mut faults);
-    if !args.disable_agent {
+    let has_node = !args.disable_agent && !args.witness;
+    if args.witness && (args.cluster_reset || (server.is_none() && stored.is_none())) {
+        faults.0.push("--witness: a witness cannot run a cluster alone; join one with --server and --token".to_owned());
+    }
+    if has_node {
         super::cluster::check_backend(&named, stored.as_ref(), &mut faults);
     }
     let shared = stored.unwrap_or_else(|| {
@@ -121,7 +125,8 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         event_ttl: args.event_ttl,
         node_monitor: args.controllers.node_monitor(),
         terminated_pods_kept: args.controllers.terminated_pods_kept(),
-        agent: !args.disable_agent,
+        agent: has_node,
+        is_witness: args.witness,
         disabled_manifests,
         metrics_deployment: !args.node.disable.iter().any(|name| name == "metrics-server"),
         runtime_classes: !args.node.disable.iter().any(|name| name == "runtimes"),
@@ -137,6 +142,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         restore_path: args.cluster_reset_restore_path,
         // The rest is cluster-wide and set below.
         api_address: Vec::new(),
+        failover_after: None,
         cluster_cidr: Vec::new(),
         node_mask_sizes: Default::default(),
         service_cidr: Vec::new(),

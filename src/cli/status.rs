@@ -8,9 +8,11 @@
 //! | `subject` | the object or URL of the arguments |
 //! | `api` | the diagnosis with the rights of a kubeconfig, and its chain |
 //! | `request` | a request for the URL from this machine |
+//! | `outage` | what would stop if a machine died |
 //! | [`verdict`] | how findings are printed; the exit code |
 
 mod api;
+mod outage;
 mod request;
 mod server;
 mod subject;
@@ -47,6 +49,9 @@ pub struct StatusArgs {
     /// Context of --kubeconfig, else of KUBECONFIG, of the server on this machine or of ~/.kube/config
     #[arg(long, value_name = "NAME")]
     pub context: Option<String>,
+    /// Instead, show what would stop if this machine died, or without a name each one; run it on a server
+    #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["target", "namespace", "kubeconfig", "context"])]
+    pub if_lost: Option<String>,
     /// Which instance.
     #[command(flatten)]
     pub instance: Instance,
@@ -68,6 +73,10 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     }
     let data_dir = &args.instance.data_dir;
     require_access(data_dir).map_err(|error| anyhow!("{error}, or name a cluster with --kubeconfig"))?;
+    if let Some(node) = &args.if_lost {
+        anyhow::ensure!(!agent_status::is_agent(data_dir), "--if-lost: this machine is an agent; run it on a server");
+        return outage::run(&args.instance, node, args.output);
+    }
     if agent_status::is_agent(data_dir) {
         return agent_status::run(data_dir, args.output);
     }

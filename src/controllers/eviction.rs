@@ -151,16 +151,21 @@ impl TaintEviction {
     async fn evict(&self, pod: &Object) -> Result<(), ApiError> {
         let message = format!("Marking for deletion Pod {}", pod.key);
         self.events.record(&PODS, pod, EventType::Normal, "TaintManagerEviction", message);
-        let patch = json!({"metadata": {"uid": &*pod.uid}, "status": {"conditions": [
-            {"type": "DisruptionTarget", "status": "True", "reason": "DeletionByTaintManager",
-                "message": "Taint manager: deleting due to NoExecute taint", "lastTransitionTime": Time(Timestamp::now())}]}});
-        match self.api.patch(&PODS, &pod.key, "status", PatchKind::Strategic, &patch).await {
-            Err(error) if error.is_not_found() => return Ok(()),
-            Err(error) => return Err(error),
-            Ok(_) => {}
-        }
-        self.api.delete(&PODS, &pod.key, &pod.uid).await.map(drop)
+        evict(&self.api, pod, "Taint manager: deleting due to NoExecute taint").await
     }
+}
+
+/// Deletes a pod because of its node's taint.
+pub async fn evict(api: &Api, pod: &Object, message: &str) -> Result<(), ApiError> {
+    let patch = json!({"metadata": {"uid": &*pod.uid}, "status": {"conditions": [
+        {"type": "DisruptionTarget", "status": "True", "reason": "DeletionByTaintManager",
+            "message": message, "lastTransitionTime": Time(Timestamp::now())}]}});
+    match api.patch(&PODS, &pod.key, "status", PatchKind::Strategic, &patch).await {
+        Err(error) if error.is_not_found() => return Ok(()),
+        Err(error) => return Err(error),
+        Ok(_) => {}
+    }
+    api.delete(&PODS, &pod.key, &pod.uid).await.map(drop)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@
 //! | `exported` | finalizers and volumes that were exported from k3s |
 //! | [`servicelb`] | addresses for Services of type LoadBalancer, and who announces them |
 //! | `node`, `nodecidr`, `eviction`, `disruption` | nodes and what has to leave them |
+//! | [`failover`] | pods that leave a dead machine early |
 #![forbid(unsafe_code)]
 
 mod attachment;
@@ -36,6 +37,7 @@ mod endpoints;
 mod ephemeral;
 mod eviction;
 mod exported;
+pub mod failover;
 mod garbage;
 mod job;
 pub mod local_path;
@@ -79,6 +81,8 @@ pub struct Settings {
     pub service_cidrs: Vec<IpNet>,
     /// When a silent node is NotReady.
     pub node_monitor: NodeMonitor,
+    /// `--failover-after`, as [`failover::delay`] takes it.
+    pub failover_after: Option<u32>,
     /// How many ended pods are kept.
     pub terminated_pods_kept: usize,
     /// The CA bundle that pods verify the API with, as it is now.
@@ -107,6 +111,7 @@ pub fn start(term: &Term, settings: &Settings) {
     node::start(term, settings.node_monitor);
     nodecidr::start(term, &settings.cluster_cidrs, &settings.service_cidrs, settings.node_mask_sizes);
     eviction::start(term);
+    failover::start(term, settings.failover_after, settings.node_monitor);
     podgc::start(term, settings.terminated_pods_kept);
     job::start(term);
     statefulset::start(term);

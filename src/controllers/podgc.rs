@@ -149,22 +149,27 @@ impl PodGc {
 
     async fn remove(&self, pod: &Object, reason: &Reason) -> Result<(), ApiError> {
         tracing::info!(pod = %pod.key, ?reason, "force-deleting a pod");
-        if !pod.is_finished() {
-            let mut status = json!({"phase": "Failed"});
-            if *reason == Reason::Orphaned {
-                status["conditions"] = json!([{"type": "DisruptionTarget", "status": "True", "reason": "DeletionByPodGC",
-                    "message": "PodGC: node no longer exists", "lastTransitionTime": Time(Timestamp::now())}]);
-            }
-            let patch = json!({"metadata": {"uid": &*pod.uid}, "status": status});
-            self.api.patch(&PODS, &pod.key, "status", PatchKind::Strategic, &patch).await?;
-        }
-        let options = DeleteOptions {
-            grace_period_seconds: Some(0),
-            preconditions: Some(Preconditions { uid: Some(pod.uid.to_string()), resource_version: None }),
-            ..DeleteOptions::default()
-        };
-        self.api.delete_with(&PODS, &pod.key, &pod.uid, &options).await.map(drop)
+        force_delete(&self.api, pod, (*reason == Reason::Orphaned).then_some("PodGC: node no longer exists")).await
     }
+}
+
+/// Fails a pod and removes it without its node. `disruption` is the message of the condition that excuses it.
+pub async fn force_delete(api: &Api, pod: &Object, disruption: Option<&str>) -> Result<(), ApiError> {
+    if !pod.is_finished() {
+        let mut status = json!({"phase": "Failed"});
+        if let Some(message) = disruption {
+            status["conditions"] = json!([{"type": "DisruptionTarget", "status": "True", "reason": "DeletionByPodGC",
+                "message": message, "lastTransitionTime": Time(Timestamp::now())}]);
+        }
+        let patch = json!({"metadata": {"uid": &*pod.uid}, "status": status});
+        api.patch(&PODS, &pod.key, "status", PatchKind::Strategic, &patch).await?;
+    }
+    let options = DeleteOptions {
+        grace_period_seconds: Some(0),
+        preconditions: Some(Preconditions { uid: Some(pod.uid.to_string()), resource_version: None }),
+        ..DeleteOptions::default()
+    };
+    api.delete_with(&PODS, &pod.key, &pod.uid, &options).await.map(drop)
 }
 
 /// Whether a node is not ready and tainted as shut down.

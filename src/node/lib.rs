@@ -94,6 +94,8 @@ pub struct NodeSettings {
     pub reserves: Reserves,
     /// How long pods get to stop when the machine shuts down.
     pub shutdown: GracePeriods,
+    /// The watchdog behind fenced pods.
+    pub fence_watchdog: Option<PathBuf>,
     /// The host's resolver file.
     pub resolv_conf: PathBuf,
     /// Confine containers that name no seccomp profile.
@@ -153,6 +155,7 @@ impl NodeSettings {
             pressure_transition: self.pressure_transition,
             reserves: self.reserves,
             shutdown: self.shutdown,
+            fence_watchdog: self.fence_watchdog.clone(),
             resolv_conf: self.resolv_conf.clone(),
             seccomp_default: self.seccomp_default,
             selinux: self.selinux,

@@ -15,13 +15,37 @@ const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 /// To be called after SIGTERM or SIGINT, while the node still runs: stops the pods if they cannot outlive this process.
 pub async fn stop_pods_if_going_down(data_dir: &Path) {
     if !ends_container() && !is_openrc_stopping() && !is_systemd_stopping().await {
-        return;
+        return end_fenced_pods_unless_restarting(data_dir).await;
     }
     tracing::info!("the machine or container is shutting down; stopping the pods");
     let data_dir = data_dir.to_owned();
     if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || request::stop_pods(&data_dir)).await {
         tracing::warn!(%error, "failed to stop the pods");
     }
+}
+
+/// Without a next process, the watchdog would reset the machine.
+async fn end_fenced_pods_unless_restarting(data_dir: &Path) {
+    let run_dir = coracle_common::instance::Instance::of(data_dir).run_dir();
+    if !coracle_kubelet::fence::is_armed(&run_dir) {
+        return;
+    }
+    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    if systemctl(&["list-jobs", "--no-legend", "--full"]).await.is_some_and(|jobs| is_restarting(&jobs, &cgroups)) {
+        return;
+    }
+    tracing::info!("ending the fenced pods");
+    if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || request::end_fenced_pods(&run_dir)).await {
+        tracing::error!(%error, "failed to end the fenced pods; the watchdog resets the machine unless Coracle starts again");
+    }
+}
+
+/// A line of `jobs` has the number, the unit, the type and the state.
+fn is_restarting(jobs: &str, cgroups: &str) -> bool {
+    jobs.lines().any(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, unit, "restart", ..] => cgroups.split(['/', '\n']).any(|part| part == unit),
+        _ => false,
+    })
 }
 
 /// Whether the parent is a process 1 that exits with this one: Coracle's own init or a similar one.
@@ -44,10 +68,27 @@ fn is_openrc_stopping() -> bool {
 
 /// systemd reports `stopping` from the moment that a shutdown is queued.
 async fn is_systemd_stopping() -> bool {
+    systemctl(&["is-system-running"]).await.is_some_and(|state| state.trim() == "stopping")
+}
+
+/// Its output, whatever its exit status; none without systemd.
+async fn systemctl(arguments: &[&str]) -> Option<String> {
     if !Path::new("/run/systemd/system").is_dir() {
-        return false;
+        return None;
     }
     let mut command = tokio::process::Command::from(coracle_common::child::command("systemctl"));
-    let output = command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true).output();
-    matches!(tokio::time::timeout(SYSTEMCTL_TIMEOUT, output).await, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+    let output = command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output();
+    String::from_utf8(tokio::time::timeout(SYSTEMCTL_TIMEOUT, output).await.ok()?.ok()?.stdout).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_restart_of_the_own_unit_counts() {
+        let jobs =
+            ["7 coracle.service restart running", "7 coracle.service stop running", "8 ssh.service restart waiting"];
+        assert_eq!(jobs.map(|job| is_restarting(job, "0::/system.slice/coracle.service\n")), [true, false, false]);
+    }
 }

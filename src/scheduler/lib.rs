@@ -14,6 +14,7 @@
 //! | [`score`] | which of them is best |
 //! | [`preempt`] | who goes when none is |
 //! | [`bind`] | volumes and devices of its claims, then the binding |
+//! | [`rehearsal`] | whether other nodes would take the pods of a dead one |
 //! | [`metrics`] | what is counted of it |
 //! | [`shell`] | the task that owns queue and world, follows informers and writes bindings |
 //!
@@ -32,6 +33,7 @@ pub mod metrics;
 pub mod pod_info;
 pub mod preempt;
 pub mod queue;
+pub mod rehearsal;
 pub mod score;
 pub mod shell;
 pub mod spread;

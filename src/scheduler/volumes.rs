@@ -59,6 +59,13 @@ pub fn check(world: &ClusterSnapshot, pod: &PodInfo, node: &Node) -> Result<(), 
     Ok(())
 }
 
+/// Whether the volume of a claim is restricted to some nodes, of which only this one exists.
+pub fn is_pinned(world: &ClusterSnapshot, claim: &Key, node: &str) -> bool {
+    let volume = world.claims.get(claim).and_then(|claim| world.volumes.get(&claim.volume));
+    let mut others = world.nodes().filter(|other| *other.name != *node);
+    volume.is_some_and(|volume| volume.affinity.is_some() && !others.any(|other| reachable(volume, other)))
+}
+
 fn reachable(volume: &Volume, node: &Node) -> bool {
     volume.affinity.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(&node.name, &node.labels)))
 }

@@ -240,6 +240,10 @@ impl ClusterSnapshot {
         self.nodes.get(name).filter(|node| !node.name.is_empty())
     }
 
+    pub(crate) fn node_mut(&mut self, name: &str) -> Option<&mut Node> {
+        self.nodes.get_mut(name).filter(|node| !node.name.is_empty())
+    }
+
     /// Labels of a namespace.
     pub fn namespace_labels(&self, name: &str) -> Labels {
         self.namespaces.get(name).cloned().unwrap_or_default()

@@ -26,6 +26,7 @@
 //! | `holder` | a server whose disk was moved, copied or rolled back |
 //! | [`join`] | the join endpoints, and this server's own join |
 //! | [`startup`] | the steps after a leader is elected, and `/readyz` |
+//! | `witness` | a server that only votes |
 //! | [`standby`] | when a follower keeps caches for its next term |
 //! | [`own_node`] | the agent in this process |
 //! | [`own_name`] | its claim to the node name |
@@ -122,6 +123,7 @@ mod storeless;
 mod upgrade_host;
 pub mod volumes;
 mod withdrawal;
+mod witness;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

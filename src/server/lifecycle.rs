@@ -63,6 +63,10 @@ impl Server {
         let waiting = watch::Sender::new(None);
         let own = settings.follow_address();
         let cluster = Box::pin(crate::damage::open(&mut settings, own, &waiting)).await?;
+        if settings.is_witness && cluster.is_alone() {
+            cluster.node.shutdown().await;
+            anyhow::bail!("--witness: this is the only server of its cluster; start it without that setting");
+        }
         Box::pin(crate::recovery::order::publish(&cluster, &settings.data_dir)).await?;
         let backend = encryption::backend(&cluster, settings.secrets_encryption);
         let resolver = Resolver::new(settings.node.resolv_conf.clone());
@@ -131,7 +135,11 @@ impl Server {
         let path = admin_kubeconfig(&settings.data_dir);
         security.write_admin_kubeconfig(&path, 0o600, &settings)?;
 
-        let service = BoxCloneSyncService::new(api.clone());
+        let served = api.clone();
+        let service = match settings.is_witness {
+            true => BoxCloneSyncService::new(tower::service_fn(move |request| crate::witness::serve(&served, request))),
+            false => BoxCloneSyncService::new(served),
+        };
         api.flow().set_seats(settings.seats);
         flow_objects::attach(&api);
         metrics::attach(&admin);
@@ -165,10 +173,13 @@ impl Server {
         if !self.cluster.is_alone() && standing == MembershipStatus::Member {
             let node = self.cluster.node.clone();
             let leave = async {
-                if let Err(error) = api_endpoints::set_leaving(&node, true).await {
+                let absent = api_endpoints::absent(&node);
+                if !absent.contains_key(&node.id())
+                    && let Err(error) = api_endpoints::set_absence(&node, Some(api_endpoints::Absence::Leaving)).await
+                {
                     tracing::debug!(%error, "failed to announce that this server is leaving");
                 }
-                node.transfer_leadership().await
+                node.transfer_leadership_to(&|id| !absent.contains_key(&id)).await || node.transfer_leadership().await
             };
             if tokio::time::timeout(TRANSFER_TIMEOUT, leave).await.is_err() {
                 tracing::info!("leadership was not transferred in time");

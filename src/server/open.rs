@@ -67,6 +67,7 @@ pub async fn open(
         dial: Some(Arc::new(RaftDialer(peers.clone()))),
         // Who has keys was in a cluster: if its log is gone, the others have it.
         join: keys.is_some() || super::damage::had_state(&settings.data_dir),
+        is_witness: settings.is_witness,
         watch_index: Some(coracle_apiserver::reading::node_index::WATCH_INDEX),
         ..coracle_raft::Options::new(&db)
     });

@@ -83,6 +83,11 @@ impl Running {
         spawn("recovery", Task::Recovery.observing(stop), |this, admin| {
             crate::recovery::rivals::run(admin, this.shutdown.clone()).boxed()
         });
+        if self.settings.is_witness {
+            spawn("witness", Task::Peering.until(stop).about("witness"), |_, admin| {
+                crate::witness::hand_over(admin.cluster.node).boxed()
+            });
+        }
         if self.settings.alerts.is_some() {
             spawn("alerts", Task::Alerts.until(stop), |_, admin| crate::alerts::run(admin).boxed());
         }
@@ -169,6 +174,9 @@ impl Running {
         }
         startup::open_api(&api, &cluster, &readiness).await;
         cluster_version::check_own(cluster.node.store())?;
+        if settings.is_witness {
+            startup::register_witness(&cluster, &readiness).await;
+        }
         let own = identities::at_start(&api);
         let leadership = cluster.node.leadership();
         let reconciled = cluster_settings::reconcile(&cluster, &settings);
@@ -180,6 +188,11 @@ impl Running {
         }
         let follow = Critical::Membership.run(follow_settings(cluster.clone(), settings.clone(), restart).boxed());
         let follow = coracle_tasks::spawn(shutdown.clone().run_until_cancelled_owned(follow).map(drop));
+        if settings.is_witness {
+            readiness.waiting.send_replace(None);
+            tracing::info!(address = %settings.listen(), "the witness is ready");
+            return Ok(vec![follow]);
+        }
         let context =
             coracle_controller_runtime::Context { client_for: identities::client_for(&api), leadership, shutdown };
         // Before all others: servers wait for these endpoints until they are ready.
@@ -200,6 +213,7 @@ impl Running {
             node_mask_sizes: settings.node_mask_sizes,
             root_ca_pem: cluster.keyring.root_ca.subscribe(),
             node_monitor: settings.node_monitor,
+            failover_after: settings.failover_after,
             terminated_pods_kept: settings.terminated_pods_kept,
             local_storage: settings.local_storage,
             load_balancers: load_balancer::source(&settings, &cluster, api.links()),

@@ -74,12 +74,16 @@ pub struct Settings {
     pub event_ttl: std::time::Duration,
     /// When a silent node is NotReady.
     pub node_monitor: coracle_controllers::NodeMonitor,
+    /// `--failover-after` in seconds; 0 for `never`. Cluster-wide.
+    pub failover_after: Option<u32>,
     /// How many ended pods are kept.
     pub terminated_pods_kept: usize,
     /// The node of this machine; its name is the server's, too.
     pub node: NodeSettings,
     /// Run a node.
     pub agent: bool,
+    /// Only vote and keep the log.
+    pub is_witness: bool,
     /// Snapshots of the store.
     pub snapshots: coracle_backup::snapshots::Settings,
     /// Who may call besides the holders of the cluster's own credentials, and who decides what they may do.

@@ -15,7 +15,8 @@ use coracle_apiserver::ApiServer;
 use coracle_apiserver::health::Health;
 use coracle_auth::rbac;
 use coracle_raft::MembershipStatus;
-use coracle_system_controllers::{api_endpoints, flow_objects};
+use coracle_system_controllers::api_endpoints::{self, Absence};
+use coracle_system_controllers::flow_objects;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -119,6 +120,12 @@ pub async fn bootstrap(
     retry(readiness, || bootstrap_once(client, api, settings, cluster)).await;
 }
 
+/// Keeps a witness out of the endpoints of the `kubernetes` Service.
+pub async fn register_witness(cluster: &Cluster, readiness: &Readiness) {
+    let register = || async { Ok(api_endpoints::set_absence(&cluster.node, Some(Absence::Witness)).await?) };
+    retry(readiness, register).await;
+}
+
 /// Does it as often as it takes.
 async fn retry<F: Future<Output = anyhow::Result<()>>>(readiness: &Readiness, attempt: impl Fn() -> F) {
     readiness.wait_for("system objects are being created");
@@ -143,7 +150,7 @@ async fn bootstrap_once(
         flow_objects::ensure(client, api.authorizer().objects()),
         bootstrap::ensure(client, settings)
     )?;
-    api_endpoints::set_leaving(&cluster.node, false).await?;
+    api_endpoints::set_absence(&cluster.node, None).await?;
     if cluster.is_alone() {
         // Nobody else could say so, and readiness need not wait for the leader's next check.
         let own = cluster.address.now();

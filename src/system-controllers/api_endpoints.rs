@@ -29,19 +29,46 @@ const ENDPOINTS: &str = "/api/v1/namespaces/default/endpoints";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
-/// Says that this server is about to stop, or (`false`) that it is back.
+/// Why a server takes no clients. Earlier releases read only the record's key, and so list no witness either.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// It is about to stop.
+    Leaving,
+    /// It never does.
+    Witness,
+}
+
+impl Absence {
+    fn record(self) -> &'static [u8] {
+        match self {
+            Self::Leaving => b"{}",
+            Self::Witness => br#"{"witness":true}"#,
+        }
+    }
+}
+
+/// Records that this server takes no clients, or (`None`) that it is back.
 ///
 /// # Errors
 /// There is no leader.
-pub async fn set_leaving(node: &Node, leaving: bool) -> Result<(), coracle_raft::ProposeError> {
+pub async fn set_absence(node: &Node, absence: Option<Absence>) -> Result<(), coracle_raft::ProposeError> {
     let key = Bytes::from(format!("{LEAVING}{}", to_text(node.id())));
-    let is_set = node.store().get(&key).ok().flatten().is_some();
-    let op = match leaving {
-        true => Op::Put { key, value: Bytes::from_static(b"{}"), lease: 0 },
-        false if !is_set => return Ok(()),
-        false => Op::Delete { key },
+    let op = match absence {
+        Some(absence) => Op::Put { key, value: Bytes::from_static(absence.record()), lease: 0 },
+        None if !absent(node).contains_key(&node.id()) => return Ok(()),
+        None => Op::Delete { key },
     };
     node.txn(Txn { then: vec![op], ..Txn::default() }).await.map(drop)
+}
+
+/// The servers that take no clients, by id.
+pub fn absent(node: &Node) -> BTreeMap<u64, Absence> {
+    let start = Bytes::from_static(LEAVING.as_bytes());
+    let rows = node.store().range(&RangeRequest { end: prefix_end(&start), start, ..RangeRequest::default() });
+    let rows = rows.map(|response| response.kvs).unwrap_or_default();
+    let id = |key: &[u8]| std::str::from_utf8(key.strip_prefix(LEAVING.as_bytes())?).ok().and_then(from_text);
+    let absence = |value: &[u8]| if value == Absence::Witness.record() { Absence::Witness } else { Absence::Leaving };
+    rows.iter().filter_map(|row| Some((id(&row.key)?, absence(&row.value)))).gather()
 }
 
 /// Keeps the endpoints right for a term of leadership.
@@ -105,7 +132,7 @@ impl Servers {
     }
 
     fn alive(&mut self, now: Instant) -> BTreeSet<SocketAddr> {
-        let leaving = self.leaving();
+        let absent = absent(&self.node);
         let mut alive = BTreeSet::new();
         for member in self.node.members() {
             let itself = member.id == self.node.id();
@@ -114,24 +141,11 @@ impl Servers {
                 *seen = now;
             }
             let fresh = now.saturating_duration_since(*seen) < UNREACHABLE_AFTER;
-            if fresh && !member.learner && !leaving.contains(&member.id) {
+            if fresh && !member.learner && !absent.contains_key(&member.id) {
                 alive.extend(member.address.parse::<SocketAddr>().ok());
             }
         }
         alive
-    }
-
-    fn leaving(&self) -> BTreeSet<u64> {
-        let start = Bytes::from_static(LEAVING.as_bytes());
-        let rows = self.node.store().range(&RangeRequest {
-            end: prefix_end(&start),
-            start,
-            keys_only: true,
-            ..RangeRequest::default()
-        });
-        let rows = rows.map(|answer| answer.kvs).unwrap_or_default();
-        let id = |key: &[u8]| std::str::from_utf8(key.strip_prefix(LEAVING.as_bytes())?).ok().and_then(from_text);
-        rows.iter().filter_map(|row| id(&row.key)).gather()
     }
 }
 

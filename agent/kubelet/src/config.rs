@@ -121,6 +121,8 @@ pub struct AgentConfig {
     pub reserves: Reserves,
     /// How long pods get to stop when the machine shuts down.
     pub shutdown: GracePeriods,
+    /// `--fence-watchdog`.
+    pub fence_watchdog: Option<PathBuf>,
     /// Run the service proxy (`false` with `--disable-kube-proxy`).
     pub service_proxy: bool,
     /// Enforce NetworkPolicies (`false` with `--disable-network-policy`).
@@ -196,6 +198,7 @@ impl AgentConfig {
             eviction: Thresholds::default(),
             reserves: Reserves::default(),
             shutdown: GracePeriods::default(),
+            fence_watchdog: None,
             service_proxy: true,
             network_policy: true,
             firewall_rules: true,

@@ -57,6 +57,8 @@ pub struct Context {
     pub pressure: watch::Sender<Pressure>,
     /// Which pods are being stopped because the machine shuts down.
     pub shutdown_turn: watch::Sender<Option<super::shutdown::Turn>>,
+    /// The pods that run only under the lease.
+    pub fence: crate::fence::Fence,
     /// `SystemTime::now`, unless a test says otherwise.
     pub clock: Clock,
 }

@@ -8,6 +8,7 @@
 //! | [`context`] | what all workers share |
 //! | [`devices`] | device plug-ins, `--device`, and which container has which device |
 //! | [`eviction`] | evicts pods when resources run out |
+//! | [`fence`] | stops pods that must run at most once when the node loses its lease |
 //! | [`lifecycle`] | starting and stopping the containers of a pod |
 //! | [`manager`] | gives every pod of this node its worker |
 //! | [`metrics`] | the kubelet's own metrics |
@@ -28,6 +29,7 @@
 //! | worker | one pod | when the pod appears | when nothing of it is left, or with the agent |
 //! | probe | one probe of one container | when it runs | when it ends |
 //! | node | Node object and lease | with the agent | with the agent |
+//! | fence | the watchdog, and renewals for fenced pods | with the agent | with the agent |
 //! | eviction | the node's shortages | with the agent | with the agent |
 //! | shutdown | the socket of `coracle stop-pods` | with the agent | with the agent |
 //! | devices | the sockets for plug-ins and exporters; the scan of `--device` | with the agent | with the agent |
@@ -42,6 +44,7 @@ pub mod config;
 pub mod context;
 pub mod devices;
 pub mod eviction;
+pub mod fence;
 #[cfg(test)]
 mod field_tests;
 pub mod lifecycle;

@@ -134,6 +134,7 @@ fn context(runtime: &FakeRuntime, api: &FakeApi, folder: &Path, agent: &Cancella
         memory: 1 << 34,
         pressure: watch::Sender::default(),
         shutdown_turn: watch::Sender::default(),
+        fence: crate::fence::Fence::load(&folder.join("run")),
         clock: Arc::new(move || clock.now()),
         config,
     })

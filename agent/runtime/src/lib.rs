@@ -39,6 +39,7 @@
 //! | [`project_quota`] | size limits of folders on XFS and ext4 |
 //! | [`cgroup`] | limits, statistics and the end of control groups: version 1, hybrid and 2 |
 //! | [`cgroup_check`], [`swap`] | findings about missing controllers, and about Secrets that can be swapped out |
+//! | [`watchdog`] | the device that resets a machine whose agent hangs |
 //! | [`own_process`] | keeps this process responsive when memory runs out |
 //! | [`program_pages`] | which pages of the binary stay resident |
 //! | `history` | what is known of containers after a reboot |
@@ -99,6 +100,7 @@ mod stream;
 pub mod swap;
 pub mod user;
 pub mod userns;
+pub mod watchdog;
 
 pub use cri::*;
 pub use embedded::{Embedded, RuntimeOptions};

@@ -275,7 +275,12 @@ impl Node {
     /// Hands leadership over, if this member leads and another can take it; returns when it is done, or after two
     /// seconds. True when this member doesn't lead then.
     pub async fn transfer_leadership(&self) -> bool {
-        transfer(&self.inner.raft, &self.inner.peers, self.inner.leader.clone()).await
+        self.transfer_leadership_to(&|_| true).await
+    }
+
+    /// As [`Node::transfer_leadership`], to one of the members whose id passes.
+    pub async fn transfer_leadership_to(&self, is_eligible: &(dyn Fn(u64) -> bool + Sync)) -> bool {
+        transfer(&self.inner.raft, &self.inner.peers, self.inner.leader.clone(), is_eligible).await
     }
 
     /// Serves one connection of a peer until it ends or this node stops. The caller has verified that the other end is

@@ -31,6 +31,8 @@ pub struct Options {
     pub dial: Option<Arc<dyn Dial>>,
     /// With an empty data directory: wait to be added to a cluster ([`crate::Node::add_member`]) instead of founding one.
     pub join: bool,
+    /// This member lets the others stand for election first, and never reports that it leads.
+    pub is_witness: bool,
     /// Bytes of a log segment.
     pub segment_size: u64,
     /// Bytes of log after which a snapshot is written (more when the state itself is larger).
@@ -58,6 +60,7 @@ impl Options {
             hardware: Fingerprint::default(),
             dial: None,
             join: false,
+            is_witness: false,
             segment_size: 8 << 20,
             snapshot_distance: 16 << 20,
             log_kept: 8 << 20,

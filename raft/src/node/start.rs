@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use coracle_tasks::{Critical, Task};
@@ -23,7 +23,7 @@ use crate::failover::Failover;
 use crate::files;
 use crate::forward::Forwards;
 use crate::holder::{self, Holders};
-use crate::leadership::{Contacts, Follower, LEASE, Leader, Watches, elections};
+use crate::leadership::{Contacts, Follower, LEASE, Leader, WITNESS_DELAY, Watches, elections};
 use crate::log::{Growth, Log, WeakLog};
 use crate::machine::{ApplyThread, Snapshots, StateMachine};
 use crate::majority::Majority;
@@ -49,6 +49,9 @@ const PREALLOCATION_DELAY: Duration = Duration::from_secs(5);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two attempts to notify the others of a new address.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The leadership of a witness, as its users see it.
+static NEVER_LEADS: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
 
 /// What opening the data directory yields.
 struct Opened {
@@ -134,7 +137,8 @@ impl Node {
         peers.holders.attach(&raft, &peers.own());
         spawn(Box::pin(holder::task::run(peers.clone())));
         spawn(Box::pin(follower.run()));
-        spawn(Box::pin(elections(raft.clone(), contacts.clone(), peers.clone())));
+        let delay = if options.is_witness { WITNESS_DELAY } else { Duration::ZERO };
+        spawn(Box::pin(elections(raft.clone(), contacts.clone(), peers.clone(), delay)));
         spawn(Box::pin(Failover { raft: raft.clone(), peers: peers.clone(), contacts: contacts.clone() }.run()));
         spawn(Box::pin(peers.clone().keep_in_touch()));
         spawn(Box::pin(members.clone().promote()));
@@ -208,7 +212,7 @@ impl Node {
             peers,
             members,
             serving: Arc::new(serving),
-            leads: leads_watch,
+            leads: if options.is_witness { NEVER_LEADS.subscribe() } else { leads_watch },
             leader: leader_watch,
             leader_id: leader_id_watch,
             voter: voter_watch,

@@ -96,11 +96,7 @@ fn print(status: &StatusView) {
     }
     print_line("");
     let row = |m: &MemberHealth| {
-        let role = match (m.member.leader, m.member.learner) {
-            (true, _) => "leader",
-            (false, true) => "learner",
-            (false, false) => "follower",
-        };
+        let role = m.member.role();
         let lag = m.member.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string());
         let clock = m.clock_ahead.map_or_else(|| "-".to_owned(), |ahead| format!("{ahead:+}s"));
         [m.member.name.clone(), m.member.address.clone(), role.to_owned(), lag, clock, m.health.to_string()]

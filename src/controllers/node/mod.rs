@@ -1,7 +1,7 @@
 //! Node lifecycle: a node that stops reporting becomes Unknown, taints follow from conditions, pods of lost nodes become
 //! unready. What has to leave tainted nodes is [`super::eviction`]'s business.
 
-mod zone;
+pub(crate) mod zone;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{LEASES, NODES, PODS};
-use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind, Subscription};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
 use coracle_apimachinery::conditions;
+use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
@@ -24,11 +25,10 @@ use tokio::time::Instant;
 
 use self::zone::{Count, EvictionRateLimiter, Zone};
 
-/// Where kubelets renew their leases.
-const LEASE_NAMESPACE: &str = "kube-node-lease";
-
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+/// Nodes with this label do not count for the brakes.
+pub(crate) const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// Conditions and the taint that `True` brings.
 const PRESSURES: [(&str, &str); 4] = [
@@ -84,7 +84,7 @@ pub fn start(term: &Term, monitor: NodeMonitor) {
 fn count_nodes(zones: &mut HashMap<Zone, Count>, delta: &Delta) {
     for (state, by) in [(&delta.old, -1), (&delta.new, 1)] {
         let Some(object) = state else { continue };
-        if object.labels.get("node.kubernetes.io/exclude-disruption").is_some() {
+        if object.labels.get(EXCLUDE_DISRUPTION).is_some() {
             continue;
         }
         let node: Option<Node> = object.decode().ok();
@@ -141,7 +141,7 @@ struct NodeLifecycle {
     monitor: NodeMonitor,
 }
 
-fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
+pub(crate) fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     conditions::find(&node.status.as_ref()?.conditions, kind)
 }
 
@@ -173,6 +173,21 @@ pub fn silent_conditions(node: &Node, now: Timestamp) -> Option<Vec<NodeConditio
         }
     }
     changed.then_some(conditions)
+}
+
+/// Makes the conditions of a node Unknown; `None` when they are already.
+pub(crate) async fn mark_silent(api: &Api, events: &Events, object: &Object) -> Result<Option<Arc<Object>>, ApiError> {
+    let mut node: Node = object.decode()?;
+    let Some(conditions) = silent_conditions(&node, Timestamp::now()) else { return Ok(None) };
+    let was_ready = condition(&node, "Ready").is_some_and(|ready| ready.status == "True");
+    let status = node.status.get_or_insert_default();
+    status.conditions = Some(conditions);
+    let marked = api.update_status(&NODES, object, status).await?;
+    if was_ready {
+        let message = format!("Node {} status is now: NodeNotReady", object.key.name());
+        events.record(&NODES, &marked, EventType::Normal, "NodeNotReady", message);
+    }
+    Ok(Some(marked))
 }
 
 /// The taints that a node's conditions ask for; `None` when it has just these. `evict`: NoExecute taints may be added.
@@ -234,17 +249,10 @@ impl NodeLifecycle {
         let silence = self.silence(&object, &node);
         let grace = if condition(&node, "Ready").is_none() { self.monitor.startup_grace } else { self.monitor.grace };
         if silence > grace
-            && let Some(conditions) = silent_conditions(&node, Timestamp::now())
+            && let Some(marked) = mark_silent(&self.api, &self.events, &object).await?
         {
-            let was_ready = condition(&node, "Ready").is_some_and(|ready| ready.status == "True");
-            let status = node.status.get_or_insert_default();
-            status.conditions = Some(conditions);
-            object = self.api.update_status(&NODES, &object, status).await?;
-            node = object.decode()?;
-            if was_ready {
-                let message = format!("Node {} status is now: NodeNotReady", key.name());
-                self.events.record(&NODES, &object, EventType::Normal, "NodeNotReady", message);
-            }
+            node = marked.decode()?;
+            object = marked;
         }
         let ready = condition(&node, "Ready").map(|ready| ready.status.clone());
         if ready.as_deref().is_some_and(|ready| ready != "True") {
@@ -329,7 +337,7 @@ impl NodeLifecycle {
 
     async fn mark_pods_not_ready(&self, node: &str) -> Result<(), ReconcileError> {
         let pods: Vec<Arc<Object>> =
-            self.pods.read().on_node(node).filter(|pod| pod.pod.ready && pod.is_active()).cloned().collect();
+            self.pods.read().on_node(node).filter(|pod| pod.pod.ready && !pod.is_finished()).cloned().collect();
         for object in pods {
             let pod: Pod = object.decode()?;
             let Some(mut status) = pod.status else { continue };

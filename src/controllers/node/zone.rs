@@ -39,7 +39,7 @@ pub struct Count {
 }
 
 /// How fast the nodes of a zone may be evicted; none: not at all.
-fn pace(count: Count) -> Option<Duration> {
+pub fn pace(count: Count) -> Option<Duration> {
     let all = count.ready + count.silent;
     let partly = count.ready > 0 && count.silent >= DISRUPTED_MIN && count.silent * 100 >= all * DISRUPTED_PERCENT;
     match partly {

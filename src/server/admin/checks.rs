@@ -101,7 +101,12 @@ impl Checks {
         checks.objects = Box::pin(objects::diagnose(admin)).await;
         let (charts, volumes) = (of_charts(admin).await, of_volumes(admin).await);
         checks.cost = begin.elapsed();
-        checks.network = Box::pin(network::check(admin, &checks.members, probes)).await;
+        // No node connects to a witness.
+        if admin.settings.is_witness {
+            checks.objects.unchecked.push(Unchecked::new("the network", "this server is a witness".to_owned()));
+        } else {
+            checks.network = Box::pin(network::check(admin, &checks.members, probes)).await;
+        }
         checks.services.extend(checks.network.firewall.take());
         for (name, findings) in [("helmcharts", charts), ("volume backups", volumes)] {
             let reason = || Unchecked::new(name, "they cannot be read from the store".to_owned());

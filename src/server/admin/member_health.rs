@@ -300,7 +300,7 @@ pub(super) fn problems(members: &[MemberHealth], own: &str, role: Role) -> Vec<F
     problems.extend(of_versions(members));
     if voters == 2 && has_leader {
         let what = "the cluster has two servers: it stops when either of them is lost";
-        problems.push(Finding::coded("two-servers", what, "add a third server"));
+        problems.push(Finding::coded("two-servers", what, "add a third server, which may be a --witness"));
     }
     problems
 }
@@ -381,6 +381,7 @@ mod tests {
             learner: false,
             lag: None,
             reachable: None,
+            witness: false,
         };
         MemberHealth {
             member,

@@ -26,12 +26,27 @@ pub struct MemberView {
     /// Whether it answered lately; only the leader knows of the others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reachable: Option<bool>,
+    /// It only votes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
+}
+
+impl MemberView {
+    /// For tables.
+    pub fn role(&self) -> &'static str {
+        match (self.leader, self.learner, self.witness) {
+            (true, ..) => "leader",
+            (_, true, _) => "learner",
+            (.., true) => "witness",
+            _ => "follower",
+        }
+    }
 }
 
 /// All servers.
 pub fn list(cluster: &Cluster) -> Vec<MemberView> {
     let own = cluster.node.id();
-    let leads = cluster.node.is_leader();
+    let (leads, witnesses) = (cluster.node.is_leader(), crate::witness::all(&cluster.node));
     let view = |member: coracle_raft::MemberState| MemberView {
         name: member.name,
         id: to_text(member.id),
@@ -39,6 +54,7 @@ pub fn list(cluster: &Cluster) -> Vec<MemberView> {
         leader: member.leader,
         learner: member.learner,
         lag: member.lag,
+        witness: witnesses.contains(&member.id),
         reachable: (leads || member.id == own).then_some(member.reachable),
     };
     cluster.node.members().into_iter().map(view).collect()
@@ -62,6 +78,11 @@ pub async fn remove(cluster: &Cluster, who: &str) -> Result<Vec<MemberView>, Sta
     }
     if member.id == cluster.node.id() && members.len() > 1 {
         let why = format!("server {} cannot remove itself: run this command on another server", member.name);
+        return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
+    }
+    let witnesses = crate::witness::all(&cluster.node);
+    if members.len() > 1 && members.iter().all(|other| other.id == member.id || witnesses.contains(&other.id)) {
+        let why = format!("only witnesses would be left without {}: first restart one without --witness", member.name);
         return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
     }
     cluster.remove(member.id).await?;

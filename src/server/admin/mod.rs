@@ -13,6 +13,7 @@
 //! | `objects` | its part about nodes and applications, by the rules of [`coracle_diagnosis`] |
 //! | `charts` | its part about HelmCharts |
 //! | `defaults` | its part about defaults that an upgraded cluster lacks |
+//! | [`failover`] | `outages`, and the part of the status about fences |
 //! | `clocks` | its part about the clocks of agents |
 //! | `traefik` | its part about Traefik's routes |
 //! | `network` | its part about the data path |
@@ -28,6 +29,7 @@ mod clocks;
 mod defaults;
 mod delegation;
 pub mod disk_usage;
+pub mod failover;
 pub mod member_health;
 pub mod members;
 pub(crate) mod network;
@@ -147,6 +149,9 @@ impl Admin {
                 json(&serde_json::json!({}))
             }
             (&Method::GET, ["status"]) => json(&status::collect(self).await),
+            (&Method::GET, ["outages", name @ ..]) => {
+                json(&Box::pin(failover::outages(self, name.first().copied())).await?)
+            }
             (&Method::POST, ["alerts", "test"]) => json(&Box::pin(crate::alerts::test(self)).await?),
             (method, ["upgrade", rest @ ..]) => {
                 let body = body.collect(MAX_REQUEST).await?;

@@ -94,6 +94,7 @@ fn of_coracle(objects: &Objects, own_node: Option<&str>) -> Result<Vec<Finding>,
     let classes = objects.list::<Value>("networking.k8s.io", "ingressclasses", "")?;
     let mut findings = super::traefik::problems(objects, &classes)?;
     findings.extend(super::defaults::problems(objects)?);
+    findings.extend(super::failover::problems(objects)?);
     if let Some(name) = own_node
         && objects.row("", "nodes", "", name)?.is_none()
     {

@@ -47,7 +47,7 @@ impl ApiAddresses {
             let instance_id = Instance::of(&settings.data_dir).id().to_owned();
             (*ip, FloatingAddress::start(instance_id, *ip, settings.listen()))
         };
-        ApiAddresses(settings.api_address.iter().map(start).collect())
+        ApiAddresses(settings.api_address.iter().filter(|_| !settings.is_witness).map(start).collect())
     }
 
     /// Assigns the addresses whenever this server leads, from its readiness until `shutdown`.

@@ -139,7 +139,12 @@ impl Dependents {
                 let (name, ip) = self.machines.iter().find(|(_, ip)| wanted.api_address.contains(ip))?;
                 Some(format!("{ip} is the address of {name}, and the API address must be unused"))
             }
-            Setting::NodePorts | Setting::Pool | Setting::MaskIpv4 | Setting::MaskIpv6 | Setting::Disable => None,
+            Setting::NodePorts
+            | Setting::Pool
+            | Setting::MaskIpv4
+            | Setting::MaskIpv6
+            | Setting::Disable
+            | Setting::FailoverAfter => None,
         }
     }
 }

@@ -33,6 +33,8 @@ pub enum Setting {
     Disable,
     /// `--api-address`.
     ApiAddress,
+    /// `--failover-after`.
+    FailoverAfter,
 }
 
 impl Setting {
@@ -62,6 +64,7 @@ impl Setting {
             Self::MaskIpv6 => "node-cidr-mask-size-ipv6",
             Self::Disable => "disable",
             Self::ApiAddress => "api-address",
+            Self::FailoverAfter => "failover-after",
         }
     }
 
@@ -79,6 +82,11 @@ impl Setting {
             Self::MaskIpv6 => of.node_cidr_mask_size_ipv6.to_string(),
             Self::Disable => joined(&of.disable),
             Self::ApiAddress => joined(&of.api_address),
+            Self::FailoverAfter => match of.failover_after {
+                None => "default".to_owned(),
+                Some(0) => "never".to_owned(),
+                Some(seconds) => format!("{seconds}s"),
+            },
         };
         if text.is_empty() { NONE.to_owned() } else { text }
     }
@@ -97,6 +105,7 @@ impl Setting {
             Self::MaskIpv6 => to.node_cidr_mask_size_ipv6 = from.node_cidr_mask_size_ipv6,
             Self::Disable => to.disable.clone_from(&from.disable),
             Self::ApiAddress => to.api_address.clone_from(&from.api_address),
+            Self::FailoverAfter => to.failover_after = from.failover_after,
         }
     }
 

@@ -3,7 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
+use coracle_apimachinery::duration;
 use coracle_apimachinery::load_balancer::AddressPool;
+use coracle_controllers::failover::DEFAULT_SECONDS;
 use coracle_host::addresses::is_global;
 use ipnet::IpNet;
 
@@ -87,6 +89,20 @@ pub fn api_address(text: &str) -> Result<Vec<IpAddr>, String> {
     match addresses[..] {
         [_] | [IpAddr::V4(_), IpAddr::V6(_)] => Ok(addresses),
         _ => Err("expected at most one IPv4 and one IPv6 address".to_owned()),
+    }
+}
+
+/// Parses `--failover-after`: `default`, `never` or a duration.
+///
+/// # Errors
+/// What would do.
+pub fn failover_after(text: &str) -> Result<Option<u32>, String> {
+    let seconds = duration::parse_unsigned(text).and_then(|time| u32::try_from(time.as_secs()).ok());
+    match (text, seconds) {
+        ("default", _) => Ok(None),
+        ("never", _) => Ok(Some(0)),
+        (_, Some(seconds @ DEFAULT_SECONDS..)) => Ok(Some(seconds)),
+        _ => Err(format!("expected a duration of \"{DEFAULT_SECONDS}s\" or more, \"never\" or \"default\"")),
     }
 }
 

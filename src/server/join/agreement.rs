@@ -53,6 +53,9 @@ pub struct Agreement {
     /// Addresses of the API that move between the servers, IPv4 first. Left out when empty, so that earlier versions write the same record.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub api_address: Vec<IpAddr>,
+    /// In seconds; 0 for `never`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover_after: Option<u32>,
 }
 
 /// A server of cluster version 2 restarts without end if `disable` has a name that it does not know, but ignores an unknown member.
@@ -98,6 +101,7 @@ impl Default for Agreement {
             node_cidr_mask_size_ipv6: masks.ipv6,
             disable: BTreeSet::new(),
             api_address: Vec::new(),
+            failover_after: None,
         }
     }
 }
@@ -124,6 +128,7 @@ impl Agreement {
             node_cidr_mask_size_ipv6: settings.node_mask_sizes.ipv6,
             disable: components.into_iter().filter(|(_, on)| !on).map(|(name, _)| name.to_owned()).collect(),
             api_address: settings.api_address.clone(),
+            failover_after: settings.failover_after,
         }
     }
 
@@ -138,6 +143,7 @@ impl Agreement {
         settings.cluster_cidr.clone_from(&self.cluster_cidr);
         settings.service_cidr.clone_from(&self.service_cidr);
         settings.backend = self.flannel_backend;
+        settings.failover_after = self.failover_after;
         settings.api_address.clone_from(&self.api_address);
         settings.cluster_dns.clone_from(&self.cluster_dns);
         settings.cluster_domain.clone_from(&self.cluster_domain);

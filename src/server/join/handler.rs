@@ -271,11 +271,13 @@ impl JoinHandler {
             sign::sign_between(&keys.client_ca, &asked, &usages, (now - BACKDATE, now + LIFETIME), marker);
         let certificate = certificate.map_err(Status::internal)?;
         tracing::info!(name = request.node_name, "an agent is joining");
+        let witnesses = crate::witness::all(&self.cluster.node);
+        let servers = self.cluster.node.members().into_iter().filter(|member| !witnesses.contains(&member.id));
         Ok(AgentResponse {
             certificate: jwt::pem("CERTIFICATE", &certificate),
             ca: keys.server_ca.certificate_pem().to_owned(),
             settings: self.node_settings(&keys)?,
-            servers: self.cluster.members().into_iter().map(|member| member.address).collect(),
+            servers: servers.map(|member| member.address).collect(),
         })
     }
 

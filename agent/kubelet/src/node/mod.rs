@@ -6,6 +6,7 @@
 //! | [`address`] | the node's addresses while it runs |
 //! | `cloud` | what a cloud controller manager sets in place of the node |
 //! | [`full_volumes`] | reports claims whose volumes are full as a finding |
+//! | `lease` | one renewal of its lease |
 //! | [`reserves`] | resources reserved for the system |
 //! | [`sync`] | keeps the Node object and its lease current |
 //! | [`usage`] | current resource usage of the node and its pods |
@@ -13,6 +14,7 @@
 pub mod address;
 mod cloud;
 pub mod full_volumes;
+pub(crate) mod lease;
 pub mod reserves;
 pub mod sync;
 pub mod usage;

@@ -262,13 +262,9 @@ impl NodeSync {
     async fn renew(&self) -> Result<(), ApiError> {
         let name = &self.context.config.node_name;
         let collection = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-        let renew_time = MicroTime(Timestamp::now());
-        let body = json!({"spec": {"renewTime": renew_time}});
-        let path = format!("{collection}/{name}");
-        let result: Result<IgnoredAny, _> = self.context.api.patch(&path, PatchKind::Merge, &body).await;
-        match result {
+        match super::lease::renew(&self.context).await {
             Err(error) if error.is_not_found() => {}
-            other => return other.map(|_| ()),
+            other => return other,
         }
         let lease = Lease {
             metadata: ObjectMeta {
@@ -286,7 +282,7 @@ impl NodeSync {
             spec: Some(LeaseSpec {
                 holder_identity: Some(name.clone()),
                 lease_duration_seconds: Some(LEASE_SECONDS),
-                renew_time: Some(renew_time),
+                renew_time: Some(MicroTime(Timestamp::now())),
                 ..LeaseSpec::default()
             }),
         };

@@ -14,6 +14,7 @@
 //! | here | `/coracle/usage`: what `metrics.k8s.io` is made of |
 //! | here | `/coracle/load-balancer`: addresses that this node announces |
 //! | here | `/coracle/network`: the probes of `coracle status` |
+//! | here | `/coracle/peers/<node>`: whether another machine responds to this one |
 //! | [`upgrade`] | `/coracle/upgrade` |
 //! | [`cadvisor`] | `/metrics/cadvisor` |
 //! | here | `/metrics/probes` |
@@ -49,7 +50,7 @@ use coracle_apimachinery::release::UPGRADE_PATH;
 use coracle_common::pod::containers;
 use coracle_common::query::Query;
 use coracle_network::announce::Announcer;
-use coracle_network::diagnosis;
+use coracle_network::{Network, diagnosis};
 use coracle_runtime::{ContainerFilter, ContainerState, ContainerStatus};
 use coracle_volume_types::{READ, WORK, WRITE};
 use futures::future::BoxFuture;
@@ -113,6 +114,7 @@ pub struct NodeService {
     usage: Usage,
     announcer: Announcer,
     ingress: IngressMetrics,
+    network: Network,
 }
 
 impl NodeService {
@@ -123,8 +125,9 @@ impl NodeService {
         usage: Usage,
         announcer: Announcer,
         ingress: IngressMetrics,
+        network: Network,
     ) -> Self {
-        Self { context, statuses, usage, announcer, ingress }
+        Self { context, statuses, usage, announcer, ingress, network }
     }
 
     async fn respond(self, request: Request<Incoming>) -> Response<Body> {
@@ -147,6 +150,9 @@ impl NodeService {
             }
             ["coracle", "local-path", folder] => {
                 Ok(local_path::respond(&self.context, request.method(), folder, &query).await)
+            }
+            ["coracle", "peers", node] => {
+                Ok(answer(StatusCode::OK, "application/json", json!(self.network.sighting(node)).to_string()))
             }
             ["coracle", "usage"] => self.usage(),
             ["coracle", "usage", namespace, pod] => {

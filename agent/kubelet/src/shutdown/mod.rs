@@ -16,9 +16,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::client::resource::NODES;
 use coracle_common::findings::Finding;
 use coracle_runtime::{PodSandboxFilter, PodSandboxState};
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
@@ -29,10 +30,13 @@ use super::status;
 use super::worker::PodStatuses;
 use super::worker::event::Suspension;
 
+const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const SOCKET: &str = "shutdown.sock";
 /// The agent's [`GracePeriods`], for a caller that has no configuration.
 const PERIODS_FILE: &str = "shutdown.json";
 const REQUEST: &[u8; 5] = b"stop\n";
+/// Only for the fenced pods.
+const FENCE_REQUEST: &[u8; 5] = b"shut\n";
 const RESPONSE: &[u8; 5] = b"done\n";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a turn may outlast its grace period: containers get two seconds after their hook, and sandboxes have to go.
@@ -108,10 +112,12 @@ pub async fn serve(context: Arc<Context>, statuses: PodStatuses, run_dir: PathBu
         };
         let mut request = [0; REQUEST.len()];
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, stream.read_exact(&mut request)).await;
-        if request == *REQUEST {
-            stop_pods(&context, &statuses).await;
-            let _ = stream.write_all(RESPONSE).await;
+        match &request {
+            REQUEST => tokio::join!(stop_pods(&context, &statuses), end_fenced_pods(&context, &statuses)).0,
+            FENCE_REQUEST => end_fenced_pods(&context, &statuses).await,
+            _ => continue,
         }
+        let _ = stream.write_all(RESPONSE).await;
     }
 }
 
@@ -127,8 +133,7 @@ async fn stop_pods(context: &Context, statuses: &PodStatuses) {
     if context.shutdown_turn.borrow().is_some() {
         return;
     }
-    let finding = Finding::blocking("node is shutting down", "its pods start again when Coracle is restarted");
-    context.config.findings.set("node-shutting-down", Some(finding));
+    report_shutdown(context);
     for turn in Turn::ALL {
         context.shutdown_turn.send_replace(Some(turn));
         let stopped = async {
@@ -148,6 +153,38 @@ async fn stop_pods(context: &Context, statuses: &PodStatuses) {
     };
     let _ = tokio::time::timeout(REPORT_TIMEOUT, reported).await;
     tracing::info!("pods stopped");
+}
+
+fn report_shutdown(context: &Context) {
+    let finding = Finding::blocking("node is shutting down", "its pods start again when Coracle is restarted");
+    context.config.findings.set("node-shutting-down", Some(finding));
+}
+
+/// Ends the fenced pods for good, so that they are replaced elsewhere and the watchdog stops.
+async fn end_fenced_pods(context: &Context, statuses: &PodStatuses) {
+    if !context.fence.is_armed() {
+        return;
+    }
+    report_shutdown(context);
+    // Without the taint, their replacements could be placed here.
+    let path = NODES.object("", &context.config.node_name);
+    let is_tainted = |node: Node| node.spec.and_then(|spec| spec.taints).iter().flatten().any(|it| it.key == NOT_READY);
+    let tainted = async {
+        while !context.api.get(&path).await.is_ok_and(is_tainted) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(REPORT_TIMEOUT, tainted).await;
+    let grace = context.config.shutdown.ordinary;
+    if tokio::time::timeout(grace.saturating_add(CLEANUP_TIMEOUT), context.fence.close(grace)).await.is_err() {
+        tracing::error!("fenced pods did not end in time; the watchdog will reset the machine");
+    }
+    let reported = async {
+        while !statuses.read().values().all(|pod| pod.is_reported) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(REPORT_TIMEOUT, reported).await;
 }
 
 /// Whether a pod of this turn or an earlier one still runs. One that has no worker yet counts as ordinary.

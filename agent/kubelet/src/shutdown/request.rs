@@ -15,7 +15,9 @@ use coracle_runtime::labels;
 use coracle_runtime::record;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{CLEANUP_TIMEOUT, GracePeriods, PERIODS_FILE, REPORT_TIMEOUT, REQUEST, RESPONSE, SOCKET, Turn};
+use super::{
+    CLEANUP_TIMEOUT, FENCE_REQUEST, GracePeriods, PERIODS_FILE, REPORT_TIMEOUT, REQUEST, RESPONSE, SOCKET, Turn,
+};
 use crate::lifecycle::stop;
 
 /// Stops all pods and shims of the instance in `data_dir`, and blocks until they are gone. The agent does it if one runs;
@@ -31,7 +33,7 @@ pub fn stop_pods(data_dir: &Path) -> io::Result<()> {
     }
     let periods: GracePeriods = record::load(&run_dir.join(PERIODS_FILE)).unwrap_or_default();
     let cgroups = Hierarchy::detect()?;
-    match request(&run_dir, periods) {
+    match request(&run_dir, REQUEST, periods) {
         Ok(()) => {}
         // The time is used up.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -40,11 +42,19 @@ pub fn stop_pods(data_dir: &Path) -> io::Result<()> {
     halt::kill_all(&cgroups, &cgroup)
 }
 
-fn request(run_dir: &Path, periods: GracePeriods) -> io::Result<()> {
+/// Has the agent end its fenced pods and stop the watchdog, and blocks until then.
+///
+/// # Errors
+/// No agent responds.
+pub fn end_fenced_pods(run_dir: &Path) -> io::Result<()> {
+    request(run_dir, FENCE_REQUEST, record::load(&run_dir.join(PERIODS_FILE)).unwrap_or_default())
+}
+
+fn request(run_dir: &Path, request: &[u8], periods: GracePeriods) -> io::Result<()> {
     let mut stream = UnixStream::connect(run_dir.join(SOCKET))?;
     let overhead = (CLEANUP_TIMEOUT + REPORT_TIMEOUT) * 2;
     stream.set_read_timeout(Some(periods.ordinary.saturating_add(periods.critical).saturating_add(overhead)))?;
-    stream.write_all(REQUEST)?;
+    stream.write_all(request)?;
     stream.read_exact(&mut [0; RESPONSE.len()])
 }
 

@@ -75,6 +75,10 @@ impl Wanted {
         Self { pod: Arc::new(pod), removed: false, mirror: None, pending_resize: None }
     }
 
+    fn is_ending(&self) -> bool {
+        self.removed || self.pod.metadata.deletion_timestamp.is_some()
+    }
+
     /// What the API shows of it.
     pub fn shown(&self) -> Option<&Pod> {
         match containers::is_static(&self.pod) {
@@ -245,10 +249,14 @@ impl Worker {
 
     /// Continues if the pod was evicted without the API, and must be adopted again.
     async fn supervise(&mut self, admission: &Admission) -> ControlFlow<()> {
+        self.register_fence(admission);
         if matches!(admission, Admission::After(_)) && self.awaits_replacement() {
             Box::pin(self.wait_for_api_or_room()).await;
         }
-        let refused = self.enter(admission).await.or_else(|| self.earlier_eviction());
+        let refused = match self.enter(admission).await.or_else(|| self.earlier_eviction()) {
+            None => self.pass_fence().await,
+            refused => refused,
+        };
         self.wait_while_set_aside(refused.is_some()).await;
         if self.shutdown.is_cancelled() {
             return ControlFlow::Break(());
@@ -262,7 +270,11 @@ impl Worker {
         let mut event = self.shutdown_event();
         loop {
             let mut is_stale = false;
-            for action in state.step(event, &self.context.facts()) {
+            let actions = state.step(event, &self.context.facts());
+            if state.is_torn_down() {
+                self.context.fence.release(containers::uid(state.pod()));
+            }
+            for action in actions {
                 match action {
                     Action::Observe => is_stale = true,
                     Action::Finish => {
@@ -310,13 +322,30 @@ impl Worker {
                 return Some(PodFailure { reason: reason.clone(), message, grace: None, is_disruption: false });
             }
         };
-        let is_ending = |wanted: &Wanted| wanted.removed || wanted.pod.metadata.deletion_timestamp.is_some();
         tokio::select! {
             _ = futures::future::join_all(others.iter().map(CancellationToken::cancelled)) => {}
-            _ = async { self.wanted.wait_for(is_ending).await.is_ok() } => {}
+            _ = async { self.wanted.wait_for(Wanted::is_ending).await.is_ok() } => {}
             () = self.shutdown.cancelled() => {}
         }
         None
+    }
+
+    fn register_fence(&self, admission: &Admission) {
+        let wanted = self.wanted.borrow().clone();
+        let has_ended = crate::status::is_terminal(wanted.pod.status.as_ref().and_then(|it| it.phase.as_deref()));
+        let is_ending = has_ended || wanted.is_ending() || matches!(admission, Admission::Refused(_));
+        crate::fence::register(&self.context, &wanted.pod, is_ending, &self.failures.0);
+    }
+
+    /// Waits until a fenced pod has its lease, or reports why it must stop.
+    async fn pass_fence(&mut self) -> Option<PodFailure> {
+        let uid = containers::uid(&self.wanted.borrow().pod).to_owned();
+        tokio::select! {
+            biased;
+            failure = self.context.fence.admission(&uid) => failure,
+            true = async { self.wanted.wait_for(Wanted::is_ending).await.is_ok() } => None,
+            () = self.shutdown.cancelled() => None,
+        }
     }
 
     /// An eviction by an earlier process that the pod's status does not show yet.

@@ -190,6 +190,11 @@ impl PodState {
         self.stage == Stage::Stopped
     }
 
+    /// Whether its volumes are gone too.
+    pub fn is_torn_down(&self) -> bool {
+        self.torn_down
+    }
+
     /// Whether the `postStart` hook of this container has not ended.
     pub fn is_in_hook(&self, id: &str) -> bool {
         self.in_hook.as_deref() == Some(id)

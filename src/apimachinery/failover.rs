@@ -1,0 +1,94 @@
+//! What nodes and the leader exchange so that the pods of a dead machine are replaced early.
+//!
+//! `tests/models/fence.pml` is the model of the fence, and docs/architecture.md has its argument.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use serde::{Deserialize, Serialize};
+
+/// Where nodes renew their leases.
+pub const LEASE_NAMESPACE: &str = "kube-node-lease";
+/// The path of a node's HTTP service that, followed by the name of another node, returns its [`Sighting`].
+pub const PEERS_PATH: &str = "/coracle/peers";
+
+/// On a pod, with the value `true`: it moves behind a fence.
+pub const FENCE: &str = "coracle.io/fence";
+/// On a node's Lease: its [`FencedPods`].
+pub const FENCED_PODS: &str = "coracle.io/fenced-pods";
+/// On a pod: the leader may delete it at any moment, so its node must not start it again.
+pub const FENCE_EXPIRED: &str = "coracle.io/fence-expired";
+
+/// A renewal that takes longer does not count, and the watchdog is not fed for it.
+pub const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// For the rates of the clocks, and for a reset that is late.
+const MARGIN: Duration = Duration::from_secs(4);
+
+/// Whether the machine of another node responds to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", tag = "state")]
+pub enum Sighting {
+    /// It does, or is not probed.
+    Responds,
+    /// It did until so long ago.
+    Lost {
+        /// Since its last response.
+        seconds: u64,
+    },
+    /// It never has, which a firewall may cause.
+    Unheard,
+}
+
+/// A node's promise that these pods end unless it renews its lease.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FencedPods {
+    /// Their uids.
+    pub pods: BTreeSet<String>,
+    /// The timeout of its watchdog.
+    pub watchdog_seconds: u16,
+    /// As `spec.renewTime`. A binary without fences renews the lease and leaves the annotation, which thereby becomes void.
+    pub renew_time: MicroTime,
+}
+
+impl FencedPods {
+    /// The promise in a lease, if it is current.
+    pub fn of(lease: &Lease) -> Option<Self> {
+        let fenced: Self = serde_json::from_str(lease.metadata.annotations.as_ref()?.get(FENCED_PODS)?).ok()?;
+        (lease.spec.as_ref()?.renew_time.as_ref() == Some(&fenced.renew_time)).then_some(fenced)
+    }
+
+    /// The time after a renewal from which none of the pods can run. The timeout counts twice, because the kernel feeds the
+    /// watchdog once more when a process that has hung is killed.
+    pub fn expiry(&self) -> Duration {
+        RENEWAL_TIMEOUT + 2 * Duration::from_secs(self.watchdog_seconds.into()) + MARGIN
+    }
+}
+
+/// Whether a pod requests a fence, and has a controller that would replace it on another node.
+pub fn wants_fence(pod: &Pod) -> bool {
+    let mut controllers = pod.metadata.owner_references.iter().flatten().filter(|owner| owner.controller == Some(true));
+    pod.metadata.annotations.as_ref().and_then(|all| all.get(FENCE)).is_some_and(|value| value == "true")
+        && controllers.any(|owner| owner.kind != "DaemonSet" && owner.kind != "Node")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_renewal_that_leaves_the_promise_makes_it_void() {
+        let expiry = |renewed: &str| {
+            let promise = json!({"pods": ["a"], "watchdogSeconds": 22, "renewTime": "2026-01-01T00:00:00.000001Z"});
+            let metadata = json!({"annotations": {FENCED_PODS: promise.to_string()}});
+            let lease = serde_json::from_value(json!({"metadata": metadata, "spec": {"renewTime": renewed}})).unwrap();
+            FencedPods::of(&lease).map(|fenced| fenced.expiry().as_secs())
+        };
+        assert_eq!([expiry("2026-01-01T00:00:00.000001Z"), expiry("2026-01-01T00:00:10.000001Z")], [Some(51), None]);
+    }
+}

@@ -1,0 +1,71 @@
+//! Removes the fenced pods of a node whose lease has expired. A later leader repeats all steps, after waiting again.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_apimachinery::client::resource::{LEASES, NODES, PODS};
+use coracle_apimachinery::client::{ApiError, Object, PatchKind};
+use coracle_apimachinery::failover::FENCE_EXPIRED;
+use coracle_controller_runtime::EventType;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Node;
+use serde_json::json;
+
+use super::{Failover, Inventory, REASON};
+
+impl Failover {
+    pub(super) async fn remove_fenced(
+        &self,
+        inventory: &Inventory,
+        node: &Object,
+        lease: &Object,
+        pods: &[&Arc<Object>],
+    ) -> Result<(), ApiError> {
+        if pods.is_empty() {
+            return Ok(());
+        }
+        for pod in pods {
+            let patch = json!({"metadata": {"uid": &*pod.uid, "annotations": {FENCE_EXPIRED: "true"}}});
+            self.api.patch(&PODS, &pod.key, "status", PatchKind::Merge, &patch).await?;
+        }
+        // A node that returns renews its lease and then reads its pods, so one of the two sees the other.
+        let current: Lease = self.reader.get(&LEASES, &lease.key).await?;
+        if current.metadata.resource_version != Some(lease.resource_version.to_string()) {
+            return Ok(());
+        }
+        self.release_volumes(inventory, node, pods).await?;
+        for pod in pods {
+            tracing::warn!(pod = %pod.key, node = node.key.name(), "removing a fenced pod");
+            let message = format!("Replacing the pod: the lease of node {} has expired", node.key.name());
+            self.events.record(&PODS, pod, EventType::Warning, REASON, message);
+            crate::podgc::force_delete(&self.api, pod, Some("Failover: the node's lease has expired")).await?;
+        }
+        Ok(())
+    }
+
+    /// Reports for the node that it has unmounted the volumes which only these pods had, so that they are detached.
+    async fn release_volumes(
+        &self,
+        inventory: &Inventory,
+        node: &Object,
+        pods: &[&Arc<Object>],
+    ) -> Result<(), ApiError> {
+        let (mut released, mut kept) = (BTreeSet::new(), BTreeSet::new());
+        for pod in inventory.pods_on(node.key.name()) {
+            let volumes = inventory.csi_volumes(&pod.decode()?).into_iter().map(|volume| volume.name);
+            match pods.iter().any(|leaving| leaving.uid == pod.uid) {
+                true => released.extend(volumes),
+                false => kept.extend(volumes.filter(|_| !pod.is_finished())),
+            }
+        }
+        let mut in_use = node.decode::<Node>()?.status.and_then(|status| status.volumes_in_use).unwrap_or_default();
+        let count = in_use.len();
+        in_use.retain(|name| !released.contains(name) || kept.contains(name));
+        if in_use.len() < count {
+            let version = node.resource_version.to_string();
+            let patch = json!({"metadata": {"resourceVersion": version}, "status": {"volumesInUse": in_use}});
+            self.api.patch(&NODES, &node.key, "status", PatchKind::Merge, &patch).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,134 @@
+use coracle_apimachinery::client::Resource;
+use coracle_apimachinery::client::object::parse;
+use coracle_apimachinery::client::resource::{DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, REPLICA_SETS};
+use serde_json::{Value, json};
+
+use super::outage::{Delays, Forecast};
+use super::*;
+
+fn object(resource: &Resource, name: &str, extra: Value) -> Arc<Object> {
+    let mut json =
+        json!({"metadata": {"name": name, "uid": name, "namespace": if resource.namespaced { "n" } else { "" }}});
+    json_patch::merge(&mut json, &extra);
+    Arc::new(parse(resource, json.to_string().as_bytes(), false).unwrap())
+}
+
+fn add(inventory: &mut Inventory, resource: &Resource, name: &str, extra: Value) {
+    inventory.add(resource, vec![object(resource, name, extra)]);
+}
+
+/// A node for each address, named `n0`, `n1` and so on.
+fn nodes(addresses: &[&str]) -> Inventory {
+    let mut inventory = Inventory::default();
+    for (number, address) in addresses.iter().enumerate() {
+        let status = json!({
+            "addresses": [{"type": "InternalIP", "address": address}], "conditions": [{"type": "Ready", "status": "True"}],
+            "allocatable": {"cpu": "4", "pods": "110"}, "volumesAttached": [{"name": "kubernetes.io/csi/d^h", "devicePath": ""}],
+        });
+        add(&mut inventory, &NODES, &format!("n{number}"), json!({"status": status}));
+    }
+    inventory
+}
+
+fn owned_by(kind: &str) -> Value {
+    json!({"ownerReferences": [{"apiVersion": "apps/v1", "kind": kind, "name": "web", "uid": "web", "controller": true}]})
+}
+
+/// When and why the only pod of a Deployment with this strategy and template leaves `n0`.
+fn recovery(strategy: Value, extra: Value, loses_majority: bool) -> (Option<u64>, String) {
+    let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
+    let mut spec = json!({"containers": [{"name": "c"}]});
+    json_patch::merge(&mut spec, &extra);
+    add(&mut inventory, &DEPLOYMENTS, "web", json!({"spec": {"strategy": strategy}}));
+    add(
+        &mut inventory,
+        &REPLICA_SETS,
+        "web",
+        json!({"metadata": owned_by("Deployment"), "spec": {"template": {"spec": spec}}}),
+    );
+    spec["nodeName"] = "n0".into();
+    if spec["tolerations"].is_null() {
+        spec["tolerations"] =
+            json!([{"key": UNREACHABLE, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300}]);
+    }
+    let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    add(&mut inventory, &PODS, "web-1", json!({"metadata": owned_by("ReplicaSet"), "spec": spec, "status": status}));
+    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n0"]}]});
+    for (name, spec) in [
+        ("local", json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}})),
+        ("disk", json!({"csi": {"driver": "d", "volumeHandle": "h"}, "accessModes": ["ReadWriteOnce"]})),
+        ("share", json!({"csi": {"driver": "d", "volumeHandle": "h"}, "accessModes": ["ReadWriteMany"]})),
+    ] {
+        add(&mut inventory, &PERSISTENT_VOLUMES, name, json!({"spec": spec}));
+        add(
+            &mut inventory,
+            &PERSISTENT_VOLUME_CLAIMS,
+            name,
+            json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}}),
+        );
+    }
+    let delays = Delays { failover: Some(Duration::from_secs(15)), grace: Duration::from_secs(50) };
+    let outage = Forecast::new(&inventory, delays).unwrap().without("n0", loses_majority).unwrap();
+    let [only] = &outage.workloads[..] else { panic!("{outage:?}") };
+    assert_eq!((&*only.kind, &*only.name, only.lost, only.remaining), ("Deployment", "web", 1, 0));
+    (only.replaced_after_seconds, only.reason.clone())
+}
+
+#[test]
+fn only_pods_without_state_of_a_workload_that_may_surge_leave_early() {
+    let surge = |amount: Value| json!({"rollingUpdate": {"maxSurge": amount}});
+    let claim = |name: &str| json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]});
+    let large = json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "5"}}}]});
+    for (extra, seconds, reason) in [
+        (json!({"volumes": [{"name": "v", "emptyDir": {}}]}), Some(15), "failover-after"),
+        (json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]}), Some(350), "host path"),
+        (json!({"volumes": [{"name": "v", "nfs": {"server": "s", "path": "/"}}]}), Some(350), "other storage"),
+        (json!({"resourceClaims": [{"name": "gpu", "resourceClaimName": "gpu"}]}), Some(350), "resource claim"),
+        (json!({"tolerations": [{"operator": "Exists", "tolerationSeconds": 300}]}), Some(350), "own toleration"),
+        (json!({"tolerations": [{"operator": "Exists"}]}), None, "without limit"),
+        (json!({"nodeName": "n0"}), None, "nodeName"),
+        (claim("share"), Some(350), "a claim"),
+        (claim("disk"), None, "behind a fence"),
+        (claim("local"), None, "claim local is pinned"),
+        (large, None, "1 Insufficient cpu"),
+    ] {
+        let found = recovery(surge("25%".into()), extra, false);
+        assert!(found.0 == seconds && found.1.contains(reason), "{reason}: {found:?}");
+    }
+    for strategy in [surge(0.into()), surge("0%".into()), json!({"type": "Recreate"})] {
+        assert_eq!(recovery(strategy, json!({}), false), (Some(350), "its workload may not surge".to_owned()));
+    }
+    assert_eq!(recovery(surge(1.into()), json!({}), true).0, None);
+}
+
+#[test]
+fn mass_failures_and_sites_without_uplink_are_braked() {
+    let inventory = nodes(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.1.1", "10.0.1.2"]);
+    let machines = |silent: &[&str]| Machines::new(&inventory, &silent.iter().map(ToString::to_string).collect());
+    let cases = [&["n3"][..], &["n3", "n0"], &["n3", "n4"], &["n3", "n0", "n1"]];
+    assert_eq!(cases.map(|silent| machines(silent).is_braked("n3")), [false, false, true, true]);
+    assert_eq!(machines(&["n3", "n1"]).observers("n3"), ["n4", "n2", "n0"]);
+}
+
+#[test]
+fn one_node_that_reaches_the_machine_outweighs_all_others() {
+    let is_lost = |sightings: &[Sighting]| machines::is_lost(sightings.iter().copied(), Duration::from_secs(15));
+    let lost = |seconds| Sighting::Lost { seconds };
+    assert!(is_lost(&[lost(15), Sighting::Unheard]));
+    for sightings in [&[][..], &[Sighting::Unheard], &[lost(99), lost(14)], &[lost(99), Sighting::Responds]] {
+        assert!(!is_lost(sightings), "{sightings:?}");
+    }
+}
+
+#[test]
+fn the_default_applies_to_new_clusters_with_the_usual_grace_period() {
+    let annotations = json!({WiderDefault::Failover.annotation(): "true"});
+    let [old, new] =
+        [json!({}), json!({"metadata": {"annotations": annotations}})].map(|it| object(&NAMESPACES, "s", it));
+    let seconds = |setting, grace, system| {
+        let monitor = NodeMonitor { grace: Duration::from_secs(grace), ..NodeMonitor::default() };
+        delay(setting, monitor, Some(system)).map(|delay| delay.as_secs())
+    };
+    assert_eq!([seconds(None, 50, &new), seconds(None, 51, &new), seconds(None, 50, &old)], [Some(15), None, None]);
+    assert_eq!([seconds(Some(0), 50, &new), seconds(Some(20), 51, &old)], [None, Some(20)]);
+}

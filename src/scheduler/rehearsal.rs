@@ -1,0 +1,146 @@
+//! Whether other nodes would take the pods of a node that has died. Preemption counts as room; dynamic resources are not considered.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use coracle_apimachinery::client::resource::{
+    CSI_NODES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
+};
+use coracle_apimachinery::client::{Object, Resource};
+use k8s_openapi::api::core::v1::Taint;
+
+use super::decide::{Decision, Nominations, decide};
+use super::pod_info::PodInfo;
+use super::volumes;
+use super::world::ClusterSnapshot;
+
+/// What a [`Rehearsal`] reads.
+pub static RESOURCES: [&Resource; 7] =
+    [&NODES, &PODS, &NAMESPACES, &PERSISTENT_VOLUME_CLAIMS, &PERSISTENT_VOLUMES, &STORAGE_CLASSES, &CSI_NODES];
+
+/// Why no other node would take a pod.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    /// The name of a claim whose volume no other node reaches.
+    #[error("claim {0} is pinned to this node")]
+    Pinned(String),
+    /// The scheduler's message.
+    #[error("{0}")]
+    NoRoom(String),
+}
+
+/// A pod that leaves the dead node.
+#[derive(Clone, Copy)]
+pub struct Departure<'a> {
+    /// Its uid.
+    pub uid: &'a str,
+    /// It is deleted by force. Otherwise it stays terminating, and counts for the rules of its replacement.
+    pub is_removed: bool,
+}
+
+/// A cluster as the scheduler would see it.
+#[derive(Default)]
+pub struct Rehearsal(ClusterSnapshot);
+
+impl Rehearsal {
+    /// Takes in an object; those of other resources than [`RESOURCES`] are left out.
+    ///
+    /// # Errors
+    /// It cannot be decoded.
+    pub fn add(&mut self, resource: &Resource, object: &Object) -> Result<(), serde_json::Error> {
+        let (world, key) = (&mut self.0, &object.key);
+        match &*resource.kind {
+            "Node" => world.set_node(&object.decode()?),
+            "Pod" if object.node.is_some() && !object.is_finished() => world.set_pod(PodInfo::new(&object.decode()?)),
+            "Namespace" => drop(world.namespaces.insert(key.name().into(), object.labels.clone())),
+            "PersistentVolumeClaim" => world.set_claim(key, &object.decode()?),
+            "PersistentVolume" => world.set_volume(key.name(), &object.decode()?),
+            "StorageClass" => world.set_class(key.name(), &object.decode()?),
+            "CSINode" => world.csi.set_node(key, Some(object.decode()?)),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// The obstacle of a pod whose volume only its own node reaches.
+    pub fn pinned(&self, uid: &str) -> Option<Obstacle> {
+        let pod = self.0.placed(uid)?;
+        pinned(&self.0, pod.node.as_deref()?, pod)
+    }
+
+    /// Places a replacement for each pod, and returns the obstacles by uid. The cluster is unchanged afterwards.
+    pub fn replace(&mut self, node: &str, departures: &[Departure<'_>]) -> HashMap<Box<str>, Obstacle> {
+        let world = &mut self.0;
+        let Some(dead) = world.node_mut(node) else { return HashMap::new() };
+        let before = (dead.taints.clone(), std::mem::take(&mut dead.max_pods));
+        let key = "node.kubernetes.io/unreachable".to_owned();
+        dead.taints.push(Taint { key, effect: "NoSchedule".to_owned(), ..Taint::default() });
+        let mut pods = Vec::new();
+        for Departure { uid, is_removed } in departures {
+            let Some(pod) = world.placed(uid).cloned() else { continue };
+            match is_removed {
+                true => drop(world.remove_pod(uid)),
+                false => world.set_pod(Arc::new(PodInfo { deleting: true, ..PodInfo::clone(&pod) })),
+            }
+            pods.push(pod);
+        }
+        pods.sort_by_cached_key(|pod| std::cmp::Reverse(pod.priority));
+        let place = |pod: &Arc<PodInfo>| Some((pod.uid.clone(), place(world, node, &replacement(pod)).err()?));
+        let obstacles = pods.iter().filter_map(place).collect();
+        for pod in pods {
+            world.remove_pod(&replacement(&pod).uid);
+            world.set_pod(pod);
+        }
+        if let Some(dead) = world.node_mut(node) {
+            (dead.taints, dead.max_pods) = before;
+        }
+        obstacles
+    }
+}
+
+fn replacement(pod: &PodInfo) -> PodInfo {
+    let mut new = PodInfo { uid: format!("{}+", pod.uid).into(), node: None, deleting: false, ..pod.clone() };
+    new.rules.iter_mut().for_each(|rules| rules.device_claims.clear());
+    new
+}
+
+fn pinned(world: &ClusterSnapshot, node: &str, pod: &PodInfo) -> Option<Obstacle> {
+    let claim = volumes::claims(pod).find(|claim| volumes::is_pinned(world, claim, node))?;
+    Some(Obstacle::Pinned(claim.name().to_owned()))
+}
+
+fn place(world: &mut ClusterSnapshot, dead: &str, pod: &PodInfo) -> Result<(), Obstacle> {
+    pinned(world, dead, pod).map_or(Ok(()), Err)?;
+    let node = match decide(world, &Nominations::new(), pod, &mut Box::default()) {
+        Decision::Bind(node) => node,
+        Decision::Unschedulable { preemption: Some(preemption), .. } => preemption.node,
+        Decision::Unschedulable { message, .. } => {
+            return Err(Obstacle::NoRoom(message.split(". preemption:").next().unwrap_or_default().to_owned()));
+        }
+    };
+    world.assume(pod, &node);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{node, pod, world};
+
+    #[test]
+    fn replacements_share_the_room_and_leave_no_trace() {
+        let using = |name| {
+            let containers = json!([{"name": "c", "resources": {"requests": {"cpu": "3"}}}]);
+            pod(name, json!({"spec": {"nodeName": "a", "containers": containers}}))
+        };
+        let mut rehearsal = Rehearsal(world(&[node("a", json!({})), node("b", json!({}))], &[using("x"), using("y")]));
+        let departures = ["x", "y"].map(|uid| Departure { uid, is_removed: false });
+        let message = "0/2 nodes are available: 1 Insufficient cpu, 1 node(s) had untolerated taint(s)";
+        for _ in 0..2 {
+            assert_eq!(rehearsal.replace("a", &departures), [("y".into(), Obstacle::NoRoom(message.into()))].into());
+        }
+        assert!(rehearsal.0.node("a").unwrap().taints.is_empty());
+    }
+}
