@@ -655,8 +655,12 @@ openrc_text() { # arguments of stop-pods
 
 	stop_pre() {
 	  if yesno "\${RC_GOINGDOWN:-no}"; then "\$command" stop-pods $(quote "$@"); fi
+	  # Fenced pods outlast a restart, but not a stop.
+	  if [ "\${RC_CMD:-}" = restart ]; then touch $(quote "$DATA_DIR/restarting"); fi
 	  return 0
 	}
+
+	stop_post() { rm -f $(quote "$DATA_DIR/restarting"); }
 	SERVICE
 }
 

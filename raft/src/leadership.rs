@@ -24,7 +24,7 @@ pub(crate) const LEASE: Duration = Duration::from_millis(1100);
 /// once; less when the leader's connections broke, which is what a dead process looks like.
 const SPREAD: (f64, f64) = (0.05, 0.4);
 const SPREAD_LOST: (f64, f64) = (0.0, 0.15);
-/// A witness waits this much longer, so it leads only if no other member can.
+/// A witness waits this much longer, so that it seldom has to hand over.
 pub(crate) const WITNESS_DELAY: Duration = Duration::from_millis(600);
 /// Before the next election when one brought no leader; doubled each time up to [`MAX_DOUBLINGS`], for a disk that takes
 /// long to keep a vote must not be asked for the next one meanwhile.

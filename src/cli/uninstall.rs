@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::instance::Instance;
+use coracle_kubelet::fence;
 use coracle_node::lock::DataDirLock;
+use coracle_runtime::watchdog::Watchdog;
 use coracle_server::recovery::survey::{LostMajority, majority_without};
 use coracle_server::{admin_kubeconfig, user_kubeconfig_link};
 use coracle_volumes::csi;
@@ -116,13 +118,22 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         confirm(&data::volumes_with_data(&data_dir))?;
     }
     let mut errors = Vec::new();
+    let run_dir = Instance::of(&data_dir).run_dir();
+    if fence::running_watchdog(&run_dir).is_some() {
+        // Without an agent, the watchdog is stopped below.
+        let _ = coracle_kubelet::shutdown::request::end_fenced_pods(&run_dir);
+    }
     if whole {
         service::remove_all(&layout, &mut errors);
     }
     stop_server(&data_dir, &mut errors);
     // A server that starts now would mount its run directory again. A failed disk cannot be locked, and must not stop the cleanup.
     let lock = owns_pid_file(&data_dir).then(|| DataDirLock::take(&data_dir));
+    let watchdog = fence::running_watchdog(&run_dir);
     remove_pods(&data_dir, &mut errors);
+    if let Some(Err(error)) = watchdog.map(|device| Watchdog::open(&device).and_then(Watchdog::stop)) {
+        println!("the watchdog could not be stopped, and will reset this machine: {error}");
+    }
     super::standard_dirs::release(&data_dir, whole);
     // On NFS, an open file keeps its directory from being removed.
     drop(lock);

@@ -10,6 +10,8 @@ use coracle_kubelet::shutdown::request;
 
 /// Programs that, as process 1, exit with their only child.
 const CONTAINER_INITS: [&str; 5] = ["docker-init", "podman-init", "tini", "dumb-init", "catatonit"];
+/// In the data directory. OpenRC's script creates it before the signal of a restart.
+const RESTART_MARKER: &str = "restarting";
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// To be called after SIGTERM or SIGINT, while the node still runs: stops the pods if they cannot outlive this process.
@@ -27,7 +29,8 @@ pub async fn stop_pods_if_going_down(data_dir: &Path) {
 /// Without a next process, the watchdog would reset the machine.
 async fn end_fenced_pods_unless_restarting(data_dir: &Path) {
     let run_dir = coracle_common::instance::Instance::of(data_dir).run_dir();
-    if !coracle_kubelet::fence::is_armed(&run_dir) {
+    let is_announced = fs::remove_file(data_dir.join(RESTART_MARKER)).is_ok();
+    if is_announced || coracle_kubelet::fence::running_watchdog(&run_dir).is_none() {
         return;
     }
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();

@@ -7,7 +7,7 @@ use coracle_apimachinery::client::resource::{
     CSI_NODES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Object, Resource};
-use k8s_openapi::api::core::v1::Taint;
+use k8s_openapi::api::core::v1::{Pod, Taint};
 
 use super::decide::{Decision, Nominations, decide};
 use super::pod_info::PodInfo;
@@ -51,7 +51,15 @@ impl Rehearsal {
         let (world, key) = (&mut self.0, &object.key);
         match &*resource.kind {
             "Node" => world.set_node(&object.decode()?),
-            "Pod" if object.node.is_some() && !object.is_finished() => world.set_pod(PodInfo::new(&object.decode()?)),
+            "Pod" if object.node.is_some() && !object.is_finished() => {
+                let mut pod: Pod = object.decode()?;
+                // Its replacement gets new claims for these.
+                pod.spec
+                    .iter_mut()
+                    .flat_map(|spec| &mut spec.volumes)
+                    .for_each(|all| all.retain(|it| it.ephemeral.is_none()));
+                world.set_pod(PodInfo::new(&pod));
+            }
             "Namespace" => drop(world.namespaces.insert(key.name().into(), object.labels.clone())),
             "PersistentVolumeClaim" => world.set_claim(key, &object.decode()?),
             "PersistentVolume" => world.set_volume(key.name(), &object.decode()?),

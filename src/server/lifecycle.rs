@@ -63,9 +63,9 @@ impl Server {
         let waiting = watch::Sender::new(None);
         let own = settings.follow_address();
         let cluster = Box::pin(crate::damage::open(&mut settings, own, &waiting)).await?;
-        if settings.is_witness && cluster.is_alone() {
+        if settings.is_witness && crate::witness::is_last(&cluster.node) {
             cluster.node.shutdown().await;
-            anyhow::bail!("--witness: this is the only server of its cluster; start it without that setting");
+            anyhow::bail!("--witness: the cluster would have no full server; start this one without that setting");
         }
         Box::pin(crate::recovery::order::publish(&cluster, &settings.data_dir)).await?;
         let backend = encryption::backend(&cluster, settings.secrets_encryption);

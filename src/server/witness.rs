@@ -27,6 +27,12 @@ pub(crate) fn all(node: &Node) -> BTreeSet<u64> {
         .gather()
 }
 
+/// Whether this member has only witnesses beside it. One that is joining knows no members.
+pub(crate) fn is_last(node: &Node) -> bool {
+    let (members, witnesses) = (node.members(), all(node));
+    !members.is_empty() && members.iter().all(|member| member.id == node.id() || witnesses.contains(&member.id))
+}
+
 /// Whenever this server is elected, makes a full server the leader as soon as that has its log.
 pub(crate) async fn hand_over(node: Node) {
     let mut leader = node.leader();

@@ -1,6 +1,6 @@
 //! The kernel's watchdog device (Documentation/watchdog/watchdog-api.rst).
 //!
-//! Opening it starts the timer, or feeds it. Closing it, also by the end of the process, feeds it once more and leaves it running.
+//! Opening it starts the timer. Closing it, also by the end of the process, feeds it once more and leaves it running.
 
 use std::fs::File;
 use std::io::{self, Write};

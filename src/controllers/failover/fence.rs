@@ -21,7 +21,8 @@ impl Failover {
         lease: &Object,
         pods: &[&Arc<Object>],
     ) -> Result<(), ApiError> {
-        if pods.is_empty() {
+        // A mark stays, and ends its pod at the next restart of a node that has returned.
+        if pods.is_empty() || self.is_renewed(lease).await? {
             return Ok(());
         }
         for pod in pods {
@@ -29,8 +30,7 @@ impl Failover {
             self.api.patch(&PODS, &pod.key, "status", PatchKind::Merge, &patch).await?;
         }
         // A node that returns renews its lease and then reads its pods, so one of the two sees the other.
-        let current: Lease = self.reader.get(&LEASES, &lease.key).await?;
-        if current.metadata.resource_version != Some(lease.resource_version.to_string()) {
+        if self.is_renewed(lease).await? {
             return Ok(());
         }
         self.release_volumes(inventory, node, pods).await?;
@@ -41,6 +41,11 @@ impl Failover {
             crate::podgc::force_delete(&self.api, pod, Some("Failover: the node's lease has expired")).await?;
         }
         Ok(())
+    }
+
+    async fn is_renewed(&self, lease: &Object) -> Result<bool, ApiError> {
+        let current: Lease = self.reader.get(&LEASES, &lease.key).await?;
+        Ok(current.metadata.resource_version != Some(lease.resource_version.to_string()))
     }
 
     /// Reports for the node that it has unmounted the volumes which only these pods had, so that they are detached.

@@ -60,14 +60,15 @@ impl Machines {
         Self(machines.collect())
     }
 
-    /// Whether upstream would stop the evictions in the node's zone, or all of several nodes of its site are silent.
+    /// Whether, with this node silent, upstream would stop the evictions in its zone, or its site of several nodes is gone.
     pub fn is_braked(&self, name: &str) -> bool {
         let Some(own) = self.0.iter().find(|machine| machine.name == name) else { return true };
+        let is_alive = |other: &Machine| other.name != name && !other.is_silent && other.is_ready != Some(false);
         let counted = self.0.iter().filter(|other| other.zone == own.zone && other.is_ready.is_some());
-        let ready = counted.clone().filter(|other| other.is_ready == Some(true) && !other.is_silent).count();
+        let ready = counted.clone().filter(|other| is_alive(other)).count();
         let mut site = self.0.iter().filter(|other| other.site == own.site);
         zone::pace(Count { ready, silent: counted.count() - ready }).is_none()
-            || (site.clone().count() > 1 && site.all(|other| other.is_silent))
+            || (site.clone().count() > 1 && !site.any(is_alive))
     }
 
     /// Live nodes that probe this one, first those of its site.

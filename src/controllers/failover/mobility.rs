@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Object;
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, REPLICA_SETS};
-use coracle_apimachinery::failover::FencedPods;
+use coracle_apimachinery::failover::{FencedPods, wants_fence};
 use coracle_apimachinery::taint::is_tolerated;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Volume};
@@ -46,6 +46,9 @@ pub(super) fn of(
         Some(_) => {}
     }
     let (pod, blank): (Pod, _) = (object.decode()?, PodSpec::default());
+    if wants_fence(&pod) {
+        return Ok(Mobility::Immobile("it requests a fence, and its node gives it none"));
+    }
     let spec = pod.spec.as_ref().unwrap_or(&blank);
     let taint = Taint { key: UNREACHABLE.to_owned(), effect: "NoExecute".to_owned(), ..Taint::default() };
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();

@@ -31,7 +31,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::{FencedPods, LEASE_NAMESPACE, PEERS_PATH, Sighting};
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{EventType, Events, Term};
-use coracle_scheduler::rehearsal::Departure;
+use coracle_scheduler::rehearsal::{Departure, Rehearsal};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use parking_lot::Mutex;
@@ -117,6 +117,7 @@ struct Round {
     /// The nodes with an overdue lease.
     silent: BTreeSet<String>,
     machines: Option<Machines>,
+    rehearsal: Option<Rehearsal>,
 }
 
 impl Failover {
@@ -137,9 +138,17 @@ impl Failover {
             let is_overdue =
                 |(name, renewal): (&String, &Renewal)| (renewal.seen + OVERDUE <= now).then(|| name.clone());
             let silent = renewals.lock().iter().filter_map(is_overdue).gather();
-            let mut round = Round { inventory: Arc::new(Inventory::cached(&self.informers)), silent, machines: None };
+            let mut round = Round {
+                inventory: Arc::new(Inventory::cached(&self.informers)),
+                silent,
+                machines: None,
+                rehearsal: None,
+            };
             for renewal in due {
                 let name = renewal.lease.key.name();
+                if renewals.lock().get(name).is_none_or(|known| known.seen != renewal.seen) {
+                    continue;
+                }
                 let poll = (renewal.seen.elapsed() / 20).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
                 let wait = Box::pin(self.examine(&mut round, &renewal, poll)).await.unwrap_or_else(|error| {
                     if !error.is_conflict() && !error.is_not_found() {
@@ -187,7 +196,7 @@ impl Failover {
         if expired.is_empty() && stateless.is_empty() {
             return Ok(poll);
         }
-        self.keep_placeable(&inventory, name, [&mut expired, &mut stateless]).await?;
+        self.keep_placeable(round, name, [&mut expired, &mut stateless]).await?;
         for pod in stateless {
             self.events.record(
                 &PODS,
@@ -221,20 +230,21 @@ impl Failover {
     /// Leaves out the pods that no other node would take: the fenced ones, then those without state.
     async fn keep_placeable(
         &self,
-        inventory: &Arc<Inventory>,
+        round: &mut Round,
         node: &str,
         groups: [&mut Vec<&Arc<Object>>; 2],
     ) -> Result<(), serde_json::Error> {
         let pods = groups.iter().zip([true, false]);
         let pods: Vec<_> =
             pods.flat_map(|(pods, is_removed)| pods.iter().map(move |it| (it.uid.clone(), is_removed))).collect();
-        let (inventory, node) = (inventory.clone(), node.to_owned());
+        let (inventory, known, node) = (round.inventory.clone(), round.rehearsal.take(), node.to_owned());
         let rehearsed = coracle_tasks::spawn_blocking(move || {
             let departures =
                 Vec::from_iter(pods.iter().map(|(uid, is_removed)| Departure { uid, is_removed: *is_removed }));
-            inventory.rehearsal().map(|mut rehearsal| rehearsal.replace(&node, &departures))
+            known.map_or_else(|| inventory.rehearsal(), Ok).map(|mut it| (it.replace(&node, &departures), it))
         });
-        let obstacles = rehearsed.await.ok().transpose()?;
+        let obstacles;
+        (obstacles, round.rehearsal) = rehearsed.await.ok().transpose()?.unzip();
         for pods in groups {
             pods.retain(|pod| {
                 let Some(obstacle) = obstacles.as_ref().map(|all| all.get(&pod.uid)) else { return false };

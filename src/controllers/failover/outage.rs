@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
 
 use super::Inventory;
+use super::machines::Machines;
 use super::mobility::{self, Mobility};
 
 /// The consequences of one machine's death.
@@ -62,6 +63,7 @@ pub struct Forecast<'a> {
     inventory: &'a Inventory,
     delays: Delays,
     rehearsal: Rehearsal,
+    machines: Machines,
     /// The ready pods of each.
     workloads: BTreeMap<Workload<'a>, usize>,
 }
@@ -88,7 +90,13 @@ impl<'a> Forecast<'a> {
             .all(&PODS)
             .filter_map(|pod| workload(inventory, pod))
             .for_each(|it| *workloads.entry(it).or_default() += 1);
-        Ok(Self { inventory, delays, rehearsal: inventory.rehearsal()?, workloads })
+        Ok(Self {
+            inventory,
+            delays,
+            rehearsal: inventory.rehearsal()?,
+            machines: Machines::new(inventory, &Default::default()),
+            workloads,
+        })
     }
 
     /// The names of all nodes.
@@ -120,11 +128,12 @@ impl<'a> Forecast<'a> {
         let departures =
             leaving.map(|(pod, it)| Departure { uid: &pod.uid, is_removed: matches!(it, Mobility::Fenced(_)) });
         let obstacles = self.rehearsal.replace(name, &departures.collect::<Vec<_>>());
+        let is_braked = self.machines.is_braked(name);
         let mut affected: BTreeMap<Workload<'_>, Affected> = BTreeMap::new();
         for (pod, mobility) in pods {
             let Some(key @ (kind, namespace, name)) = workload(inventory, pod) else { continue };
             let obstacle = obstacles.get(&pod.uid).cloned().or_else(|| self.rehearsal.pinned(&pod.uid));
-            let (after, reason) = self.recovery(mobility, obstacle, loses_majority);
+            let (after, reason) = self.recovery(mobility, obstacle, loses_majority, is_braked);
             let (kind, namespace, name) = (kind.to_owned(), namespace.to_owned(), name.to_owned());
             let (remaining, replaced_after_seconds) = (self.workloads[&key], Some(0));
             let new =
@@ -140,14 +149,23 @@ impl<'a> Forecast<'a> {
         Ok(Outage { node: name.to_owned(), loses_majority, workloads: workloads.collect() })
     }
 
-    fn recovery(&self, mobility: Mobility, obstacle: Option<Obstacle>, loses_majority: bool) -> (Option<u64>, String) {
+    fn recovery(
+        &self,
+        mobility: Mobility,
+        obstacle: Option<Obstacle>,
+        loses_majority: bool,
+        is_braked: bool,
+    ) -> (Option<u64>, String) {
         let evicted = |tolerated: Duration| Some(self.delays.grace.saturating_add(tolerated));
         let (after, reason) = match (mobility, obstacle) {
             (_, Some(obstacle)) => return (None, obstacle.to_string()),
             (Mobility::Immobile(reason), _) => (None, reason),
             _ if loses_majority => (None, "nothing is replaced without a majority"),
             (Mobility::Fenced(expiry), _) => (Some(expiry), "its fence must expire"),
-            (Mobility::Stateless(_), _) if self.delays.failover.is_some() => (self.delays.failover, "failover-after"),
+            _ if is_braked => (None, "too many nodes would be silent for a failover"),
+            (Mobility::Stateless(_), _) if self.delays.failover.is_some() => {
+                (self.delays.failover, "failover-after, if nodes exchange echo requests")
+            }
             (Mobility::Stateless(tolerated), _) => (evicted(tolerated), "failover-after is off"),
             (Mobility::Tolerating(tolerated, reason), _) => (evicted(tolerated), reason),
         };

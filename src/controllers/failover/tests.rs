@@ -102,6 +102,15 @@ fn only_pods_without_state_of_a_workload_that_may_surge_leave_early() {
 }
 
 #[test]
+fn a_pod_that_requests_a_fence_leaves_only_behind_one() {
+    let mut metadata = owned_by("ReplicaSet");
+    metadata["annotations"] = json!({"coracle.io/fence": "true"});
+    let pod = object(&PODS, "web-1", json!({"metadata": metadata}));
+    let found = mobility::of(&Inventory::default(), &Node::default(), None, &pod).unwrap();
+    assert!(matches!(found, Mobility::Immobile(_)), "{found:?}");
+}
+
+#[test]
 fn mass_failures_and_sites_without_uplink_are_braked() {
     let inventory = nodes(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.1.1", "10.0.1.2"]);
     let machines = |silent: &[&str]| Machines::new(&inventory, &silent.iter().map(ToString::to_string).collect());

@@ -155,17 +155,23 @@ impl Run {
             if !is_here && uid != self.uid {
                 continue;
             }
-            let is_dispensable = volume.site.is_shared || destination.is_some_and(|node| node != copy.node);
-            let observer = if !is_dispensable || self.cluster.responds(&copy.node).await {
-                // That attempt may still be syncing, and exchange afterwards.
-                self.bounded(&copy.node, uid, Action::Close).await?;
-                copy.node.clone()
-            } else if volume.site.is_shared {
-                self.cluster.any_node(&[]).await?
-            } else {
+            // A node that is merely silent may still reach a shared folder, so only the deletion of its Node dispenses with it.
+            if volume.site.is_shared && self.cluster.nodes.get(&Key::new("", &copy.node)).is_none() {
+                let found = self.cluster.inspect(&self.cluster.any_node(&[]).await?, volume.place()).await?.inode;
+                let unseen =
+                    || Failure::Refused(format!("the shared folder of {} is not mounted on all nodes", volume.name()));
+                if found.ok_or_else(unseen)? == *inode {
+                    return Ok(true);
+                }
                 continue;
-            };
-            if is_here && self.cluster.inspect(&observer, volume.place()).await?.inode == Some(*inode) {
+            }
+            let is_dispensable = !volume.site.is_shared && destination.is_some_and(|node| node != copy.node);
+            if is_dispensable && !self.cluster.responds(&copy.node).await {
+                continue;
+            }
+            // That attempt may still be syncing, and exchange afterwards.
+            self.bounded(&copy.node, uid, Action::Close).await?;
+            if is_here && self.cluster.inspect(&copy.node, volume.place()).await?.inode == Some(*inode) {
                 return Ok(true);
             }
         }

@@ -85,7 +85,7 @@ fn await_all(cluster: &Cluster, from: usize) {
     }
 }
 
-fn unplug(cluster: &Cluster, host: usize) -> Vec<usize> {
+pub(super) fn unplug(cluster: &Cluster, host: usize) -> Vec<usize> {
     let others: Vec<_> = (0..cluster.hosts.len()).filter(|other| *other != host).collect();
     cluster.part(&[host], &others);
     others

@@ -9,7 +9,7 @@
 //! - `disks`: disks that stall, fail and lose power
 //! - `client`, `load`, `history`: clients, their responses, and whether that can be
 //! - `accidents`: all faults composed at random
-//! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `address`, `api_address`, `agents`, `alerts`, `alone`, `clocks`, `dead_machine`, `watch`, `families`, `load_balancer`, `network_policy`, `node_identity`, `overlay`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
+//! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `address`, `api_address`, `agents`, `alerts`, `alone`, `clocks`, `dead_machine`, `failover`, `watch`, `witness`, `families`, `load_balancer`, `network_policy`, `node_identity`, `overlay`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
 
 mod client;
 mod disks;
@@ -30,6 +30,7 @@ mod cloud;
 mod dead_machine;
 mod disk;
 mod divergence;
+mod failover;
 mod families;
 mod form;
 mod full_disk;
@@ -49,3 +50,4 @@ mod storage;
 mod tasks;
 mod upgrade;
 mod watch;
+mod witness;

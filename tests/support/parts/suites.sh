@@ -121,7 +121,9 @@ part_cargo-install() { # the quick start with a binary that was built without .c
 
 part_soak() { use_binary; tests/benchmarks/figures soak 5; }
 part_api-address-figures() { stories --ignored --nocapture cluster::api_address::figures; }
-part_dead-machine-figures() { stories --ignored --nocapture cluster::dead_machine::figures; }
+part_dead-machine-figures() { stories --test-threads=1 --ignored --nocapture cluster::dead_machine::figures cluster::failover::fence::figures; }
+part_fence-faults() { stories --ignored --nocapture cluster::failover::fence::never_; }
+part_fence-model() { install_packages spin; tests/models/run; }
 part_false-alarms() { stories --ignored cluster::dead_machine::loss_; }
 part_acme() {
 	install_packages bind9 bind9-dnsutils
@@ -130,7 +132,7 @@ part_acme() {
 	PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::
 }
 part_faults() {
-	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: volumes::)
+	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: cluster::failover:: volumes::)
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
 part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; go_vet tests/cloud; }

@@ -3,14 +3,15 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::PODS;
 use coracle_apimachinery::failover::{FENCE_EXPIRED, RENEWAL_TIMEOUT, wants_fence};
 use coracle_common::findings::Finding;
 use coracle_common::pod::containers;
-use coracle_runtime::record;
 use coracle_runtime::watchdog::{Watchdog, WatchdogError};
+use coracle_runtime::{PodSandboxFilter, PodSandboxState, record};
 use k8s_openapi::api::core::v1::Pod;
 use nix::time::ClockId;
 use parking_lot::Mutex;
@@ -26,11 +27,18 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timers stand still during a suspension, so the clock is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SHARED_FILE_SYSTEMS: [&str; 10] =
+    ["nfs", "cifs", "smb", "ceph", "fuse.", "gfs2", "ocfs2", "lustre", "9p", "virtiofs"];
 const FINDING: &str = "watchdog-unusable";
 
 /// Never returns, and sleeps while no pod is fenced.
 pub async fn run(context: Arc<Context>) {
-    let keeper = Keeper { state: &context.fence.state, context: &context, watchdog: Mutex::default() };
+    let keeper = Keeper {
+        state: &context.fence.state,
+        context: &context,
+        watchdog: Mutex::default(),
+        had_network_mounts: false.into(),
+    };
     if let Some(device) = &context.config.fence_watchdog {
         keeper.report(device, std::fs::metadata(device).err().map(Into::into));
     }
@@ -42,11 +50,20 @@ fn now() -> Duration {
     ClockId::CLOCK_BOOTTIME.now().map_or(Duration::MAX, Duration::from)
 }
 
+/// Local disks are not shared, and a CSI driver's unmount has flushed a block device.
+fn has_network_mounts() -> bool {
+    let is_shared = |kind: &str| SHARED_FILE_SYSTEMS.iter().any(|name| kind.starts_with(name));
+    let mounts = std::fs::read("/proc/self/mounts").map(|table| String::from_utf8_lossy(&table).into_owned());
+    mounts.map_or(true, |table| table.lines().filter_map(|line| line.split(' ').nth(2)).any(is_shared))
+}
+
 struct Keeper<'a> {
     context: &'a Context,
     state: &'a watch::Sender<State>,
     /// A new process opens it only where it may be fed.
     watchdog: Mutex<Option<Watchdog>>,
+    /// When the lease ended.
+    had_network_mounts: AtomicBool,
 }
 
 impl Keeper<'_> {
@@ -85,10 +102,8 @@ impl Keeper<'_> {
             return false;
         }
         let mut watchdog = self.watchdog.lock();
-        let fed = match &mut *watchdog {
-            Some(open) => open.feed(),
-            None => Watchdog::open(&device).map(|open| *watchdog = Some(open)),
-        };
+        let open = watchdog.take().map_or_else(|| Watchdog::open(&device), Ok);
+        let fed = open.and_then(|open| watchdog.insert(open).feed());
         let is_fed = fed.is_ok();
         self.report(&device, fed.err().map(Into::into));
         if is_fed {
@@ -145,8 +160,7 @@ impl Keeper<'_> {
                 metadata.uid == pod.metadata.uid
                     && !metadata.annotations.is_some_and(|all| all.contains_key(FENCE_EXPIRED))
             }
-            // A node may not read the pods of other nodes, nor one that is gone.
-            Ok(Err(error)) if matches!(error.code(), Some(403 | 404)) => false,
+            // A pod that is gone ends through the watch, or with the lease.
             _ => return,
         };
         self.expire();
@@ -163,6 +177,7 @@ impl Keeper<'_> {
     fn expire(&self) {
         if self.state.send_if_modified(|state| state.expire(now())) {
             tracing::warn!("the node's lease was not renewed; stopping the fenced pods");
+            self.had_network_mounts.fetch_or(has_network_mounts(), Ordering::Relaxed);
         }
     }
 
@@ -170,6 +185,7 @@ impl Keeper<'_> {
         loop {
             self.until(|state| state.armed.is_some()).await;
             self.expire();
+            let _ = timeout(RENEWAL_TIMEOUT, self.kill_overdue()).await;
             // A pod that has left nothing behind gets no worker.
             let is_gone = |uid: &String| !self.context.volumes.pods_dir.join(uid).exists();
             let orphans: Vec<String> = {
@@ -180,6 +196,21 @@ impl Keeper<'_> {
             self.disarm();
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Without hooks or grace: after a suspension, their replacements may be running.
+    async fn kill_overdue(&self) {
+        let (uids, runtime) = (self.state.borrow().overdue(), &self.context.runtime);
+        futures::future::join_all(uids.into_iter().map(|uid| async move {
+            let state = Some(PodSandboxState::Ready);
+            let filter = PodSandboxFilter { pod_uid: Some(uid), state, ..PodSandboxFilter::default() };
+            for sandbox in runtime.list_pod_sandboxes(&filter).await.unwrap_or_default() {
+                if let Err(error) = runtime.stop_pod_sandbox(&sandbox.id).await {
+                    tracing::warn!(%error, sandbox = sandbox.id, "failed to kill a fenced pod");
+                }
+            }
+        }))
+        .await;
     }
 
     fn disarm(&self) {
@@ -204,8 +235,10 @@ impl Keeper<'_> {
         loop {
             self.until(|state| !stopped(state).is_empty()).await;
             let uids = stopped(&self.state.borrow());
-            match coracle_tasks::spawn_blocking(nix::unistd::sync).await {
-                Ok(()) => self.state.send_modify(|state| state.pods.retain(|uid, _| !uids.contains(uid))),
+            // A slow disk must not cause a reset where it is not needed.
+            let is_needed = self.had_network_mounts.load(Ordering::Relaxed) || has_network_mounts();
+            match coracle_tasks::spawn_blocking(move || is_needed.then(nix::unistd::sync)).await {
+                Ok(_) => self.state.send_modify(|state| state.pods.retain(|uid, _| !uids.contains(uid))),
                 Err(_) => sleep(RETRY_DELAY).await,
             }
         }

@@ -40,9 +40,9 @@ pub struct Fence {
     record: PathBuf,
 }
 
-/// Whether the instance with this run directory has a running watchdog.
-pub fn is_armed(run_dir: &Path) -> bool {
-    run_dir.join(RECORD).exists()
+/// The watchdog that runs for the instance with this run directory.
+pub fn running_watchdog(run_dir: &Path) -> Option<PathBuf> {
+    record::load::<state::Record>(&run_dir.join(RECORD)).ok().map(|record| record.armed.device)
 }
 
 impl Fence {
@@ -62,6 +62,11 @@ impl Fence {
     /// Whether the watchdog runs.
     pub(crate) fn is_armed(&self) -> bool {
         self.state.borrow().armed.is_some()
+    }
+
+    /// Whether the lease lists the pod, so that the watchdog runs until a worker has torn it down.
+    pub(crate) fn lists(&self, uid: &str) -> bool {
+        self.state.borrow().pods.get(uid).is_some_and(|entry| entry.is_listed)
     }
 
     /// Returns when the pod may run, or why it must not.

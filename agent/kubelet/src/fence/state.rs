@@ -14,7 +14,9 @@ use crate::worker::event::PodFailure;
 
 /// After the last renewal. It outlasts an agent's change to another server, which takes up to ten seconds.
 const STOP_AFTER: Duration = Duration::from_secs(15);
-/// In seconds. A preStop hook may add two, so containers are gone when the lease of 20 s ends.
+/// What still runs then is killed.
+const LEASE: Duration = Duration::from_secs(19);
+/// In seconds.
 const STOP_GRACE: u64 = 2;
 /// The rest of it is for unmounting.
 pub(super) const WATCHDOG_SECONDS: u16 = 22;
@@ -28,8 +30,10 @@ pub(super) enum Stage {
     Running,
     /// Coracle stops, and the pod has this many seconds.
     Closing(u64),
-    /// The lease has ended.
+    /// The lease is about to end.
     Expired,
+    /// It has ended.
+    Overdue,
     /// The kernel may still hold writes of the pod.
     Stopped,
 }
@@ -39,7 +43,9 @@ impl Stage {
         let (reason, message, grace) = match self {
             Self::Waiting | Self::Unconfirmed | Self::Running => return None,
             Self::Closing(grace) => ("Terminated", "Pod was terminated because its node stops fencing it.", grace),
-            Self::Expired | Self::Stopped => ("Fenced", "Pod was stopped because its node lost its lease.", STOP_GRACE),
+            Self::Expired | Self::Overdue | Self::Stopped => {
+                ("Fenced", "Pod was stopped because its node lost its lease.", STOP_GRACE)
+            }
         };
         Some(PodFailure { reason: reason.into(), message: message.into(), grace: Some(grace), is_disruption: true })
     }
@@ -110,6 +116,10 @@ impl State {
         entries.filter_map(|entry| Some(entry.worker.as_ref()?.pod.clone())).collect()
     }
 
+    pub fn overdue(&self) -> Vec<String> {
+        self.pods.iter().filter(|(_, entry)| entry.stage == Stage::Overdue).map(|(uid, _)| uid.clone()).collect()
+    }
+
     pub fn needs_renewals(&self) -> bool {
         let awaits_admission = |entry: &Entry| matches!(entry.stage, Stage::Waiting | Stage::Unconfirmed);
         self.pods.values().any(|entry| entry.is_listed || awaits_admission(entry))
@@ -145,11 +155,14 @@ impl State {
     pub fn expire(&mut self, now: Duration) -> bool {
         // A renewal in the future is one of an earlier boot.
         let age = self.armed.as_ref().and_then(|armed| now.checked_sub(armed.renewed));
-        if age.is_some_and(|age| age < STOP_AFTER) {
-            return false;
-        }
-        let is_due = |entry: &&mut Entry| entry.is_listed && !matches!(entry.stage, Stage::Expired | Stage::Stopped);
-        self.pods.values_mut().filter(is_due).map(|entry| entry.set(Stage::Expired)).count() > 0
+        let next = match age {
+            Some(age) if age < STOP_AFTER => return false,
+            Some(age) if age < LEASE => Stage::Expired,
+            _ => Stage::Overdue,
+        };
+        let is_due =
+            |entry: &&mut Entry| entry.is_listed && ![next, Stage::Overdue, Stage::Stopped].contains(&entry.stage);
+        self.pods.values_mut().filter(is_due).map(|entry| entry.set(next)).count() > 0
     }
 }
 
@@ -177,7 +190,8 @@ mod tests {
         assert!(!state.expire(RENEWED + STOP_AFTER / 2));
         assert_eq!([state.expire(RENEWED + STOP_AFTER), state.expire(RENEWED + STOP_AFTER)], [true, false]);
         assert_eq!(adopt(&mut state, "a", false).try_recv().unwrap().reason, "Fenced");
-        assert!(waiting.try_recv().is_err());
+        assert!(waiting.try_recv().is_err() && state.overdue().is_empty());
+        assert!(state.expire(RENEWED + LEASE) && state.overdue() == ["a"]);
         assert!(state.release("a") && state.release("b") && !state.release("c"));
         assert_eq!((state.listed().len(), state.stage("a"), state.stage("b")), (1, Some(Stage::Stopped), None));
         assert!(resumed().expire(RENEWED / 2), "after a reboot that kept the run directory");

@@ -404,7 +404,7 @@ impl Manager {
         for pod in files::load_durable(&self.context.volumes.pods_dir) {
             let uid = containers::uid(&pod).to_owned();
             if !self.workers.contains_key(&uid)
-                && pod.metadata.deletion_timestamp.is_none()
+                && (pod.metadata.deletion_timestamp.is_none() || self.context.fence.lists(&uid))
                 && !containers::is_static(&pod)
             {
                 tracing::info!(

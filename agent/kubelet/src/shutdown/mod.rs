@@ -43,6 +43,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the last statuses may take to reach the API, which may be unreachable.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// For fenced pods when only the service stops. Its manager kills it after 20 s, which would leave the watchdog running.
+const SERVICE_STOP_GRACE: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `--shutdown-grace-period`, divided.
@@ -112,9 +114,10 @@ pub async fn serve(context: Arc<Context>, statuses: PodStatuses, run_dir: PathBu
         };
         let mut request = [0; REQUEST.len()];
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, stream.read_exact(&mut request)).await;
+        let grace = context.config.shutdown.ordinary;
         match &request {
-            REQUEST => tokio::join!(stop_pods(&context, &statuses), end_fenced_pods(&context, &statuses)).0,
-            FENCE_REQUEST => end_fenced_pods(&context, &statuses).await,
+            REQUEST => tokio::join!(stop_pods(&context, &statuses), end_fenced_pods(&context, &statuses, grace)).0,
+            FENCE_REQUEST => end_fenced_pods(&context, &statuses, grace.min(SERVICE_STOP_GRACE)).await,
             _ => continue,
         }
         let _ = stream.write_all(RESPONSE).await;
@@ -161,7 +164,7 @@ fn report_shutdown(context: &Context) {
 }
 
 /// Ends the fenced pods for good, so that they are replaced elsewhere and the watchdog stops.
-async fn end_fenced_pods(context: &Context, statuses: &PodStatuses) {
+async fn end_fenced_pods(context: &Context, statuses: &PodStatuses, grace: Duration) {
     if !context.fence.is_armed() {
         return;
     }
@@ -175,7 +178,6 @@ async fn end_fenced_pods(context: &Context, statuses: &PodStatuses) {
         }
     };
     let _ = tokio::time::timeout(REPORT_TIMEOUT, tainted).await;
-    let grace = context.config.shutdown.ordinary;
     if tokio::time::timeout(grace.saturating_add(CLEANUP_TIMEOUT), context.fence.close(grace)).await.is_err() {
         tracing::error!("fenced pods did not end in time; the watchdog will reset the machine");
     }

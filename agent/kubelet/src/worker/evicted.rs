@@ -27,6 +27,7 @@ impl Worker {
         let pod = &wanted.pod;
         record::read(&self.context.pod_dir(pod)).is_some()
             && containers::restart_policy(pod) == "Always"
+            && !self.context.fence.lists(containers::uid(pod))
             && !wanted.removed
             && pod.metadata.deletion_timestamp.is_none()
             && !status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()))

@@ -1,0 +1,75 @@
+//! Two machines and a witness.
+
+use std::time::Duration;
+
+use super::agents::node_is;
+use super::dead_machine::unplug;
+use super::hosts::{Cluster, Role};
+use super::switch::Weather;
+use crate::assert_eventually;
+
+const WITNESS: usize = 2;
+
+fn write(cluster: &Cluster, server: usize, name: &str) {
+    assert_eventually!(90, format!("{name} is written"), {
+        let created = cluster
+            .kubectl(server, &["create", "deployment", name, "--image=x", "--replicas=0", "--request-timeout=5s"]);
+        created.or_else(|error| if error.contains("already exists") { Ok(error) } else { Err(error) })
+    });
+    assert_eventually!(90, "controllers run", {
+        let sets = cluster.kubectl(server, &["get", "replicasets", "-o", "name", "--request-timeout=5s"])?;
+        if sets.contains(name) { Ok(()) } else { Err(sets) }
+    });
+}
+
+#[test]
+fn a_witness_takes_no_clients_and_hands_its_log_to_the_surviving_server() {
+    let mut cluster = Cluster::of(2, 0, &[]);
+    cluster.add(Role::Server, &["--witness"]);
+    for server in 0..WITNESS {
+        for (from, to) in [(server, WITNESS), (WITNESS, server)] {
+            cluster.weather(from, to, Weather { delay: Duration::from_millis(100), ..Weather::default() });
+        }
+    }
+    cluster.start(WITNESS);
+    assert_eventually!(120, "the witness is ready", cluster.hosts[WITNESS].coracle(&["ready"]));
+    (0..WITNESS).for_each(|server| node_is(&mut cluster, 0, server, "True"));
+    assert_eq!(cluster.members(0).unwrap()[WITNESS]["witness"], true);
+    assert_eq!(cluster.kubectl(0, &["get", "nodes", "-o", "name"]).unwrap(), "node/s1\nnode/s2");
+    assert_eventually!(60, "only full servers are endpoints", {
+        let addresses =
+            cluster.kubectl(0, &["get", "endpointslice", "kubernetes", "-o", "jsonpath={..addresses[*]}"])?;
+        if addresses == "10.80.0.1 10.80.0.2" { Ok(()) } else { Err(addresses) }
+    });
+    let mut refused = cluster.hosts[0].command("curl");
+    let refused = refused.args(["-sk", "https://10.80.0.3:6443/readyz"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stdout).contains("is a witness"));
+    for host in [0, WITNESS] {
+        assert_eventually!(60, "nothing is wrong", cluster.hosts[host].coracle(&["status"]));
+    }
+
+    // Only the witness has this write when its leader dies, so only the witness can be elected.
+    let leader = cluster.wait_leader();
+    let other = 1 - leader;
+    cluster.hosts[other].kill9();
+    write(&cluster, leader, "before");
+    cluster.hosts[leader].kill9();
+    cluster.start(other);
+    write(&cluster, other, "after");
+    cluster.kubectl(other, &["get", "deployment", "before"]).unwrap();
+    assert_eq!(cluster.wait_leader(), other);
+    assert!(cluster.hosts[WITNESS].log().contains("transferring leadership"));
+
+    cluster.start(leader);
+    cluster.wait_ready(leader);
+    unplug(&cluster, other);
+    write(&cluster, leader, "again");
+}
+
+#[test]
+fn a_witness_founds_no_cluster() {
+    let mut cluster = Cluster::empty();
+    cluster.add(Role::Server, &["--witness"]);
+    cluster.start(0);
+    assert!(cluster.hosts[0].wait_for_end(60).contains("join one with --server"));
+}
