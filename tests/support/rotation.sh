@@ -2,7 +2,9 @@
 # The slow parts of `tests/run --ci`, of which a run has one turn. $log is set in tests/run.
 
 # With the tests, the linters and the first build of its tools, each turn must fit 70 minutes on two slow cores.
-turns=(conformance clients conformance-rotating volumes 'dashboard flannel')
+turns=(conformance clients conformance-rotating volumes 'security doc' 'dashboard flannel')
+# Of the default parts and the linters, these run only in their turn.
+only_in_turn='security|doc'
 tool_builders=()
 
 # In UTC. Unlike the clock, the commit selects the same tests when a run is repeated.
