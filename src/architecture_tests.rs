@@ -123,8 +123,8 @@ fn each_loop_of_the_leader_is_a_controller_or_is_listed() {
         // They only enqueue keys or start caches.
         "cronjob-clock garbage-collector-discovery root-ca-bundle serviceaccount-token-keys",
         // They have only the budget of a poll.
-        "extension-apiserver-authentication kubernetes-endpoints load-balancer-announcer manifests metrics-services
-         secrets-encryption upkeep volume-operations",
+        "extension-apiserver-authentication failover kubernetes-endpoints load-balancer-announcer manifests
+         metrics-services secrets-encryption upkeep volume-operations",
     ];
     let (mut paths, mut found) = (vec![PathBuf::from("src")], Vec::new());
     while let Some(path) = paths.pop() {

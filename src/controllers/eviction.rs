@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
-use coracle_apimachinery::failover::{FENCE, wants_fence};
 use coracle_apimachinery::taint::tolerates;
 use coracle_controller_runtime::{Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
@@ -118,7 +117,7 @@ impl TaintEviction {
         let node = pod.node.as_deref().and_then(|name| self.nodes.read().get(name).cloned());
         let mut taints = node.map(|node| executing(&node)).unwrap_or_default();
         // Its replacement would start while it may still run.
-        if !taints.is_empty() && pod.mentions(FENCE) && wants_fence(&pod.decode()?) {
+        if !taints.is_empty() && crate::failover::requests_fence(&pod)? {
             taints.retain(|taint| taint.key != crate::node::UNREACHABLE);
         }
         let tolerations = match taints.is_empty() {

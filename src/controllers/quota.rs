@@ -16,6 +16,7 @@ use coracle_apimachinery::quota::Evaluator;
 use coracle_apimachinery::resource::{ResourceList, add, from_json, to_json};
 use coracle_controller_runtime::{Controller, Discovery, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ResourceQuota;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -128,7 +129,7 @@ impl Quotas {
         if hard.keys().any(|name| self.devices.counts(name)) {
             measured.push((self.follow(&RESOURCE_CLAIMS, self.informers.of(&RESOURCE_CLAIMS)).await, &self.devices));
         }
-        let mut usage = usage(&measured, key.namespace(), &quota["spec"])?;
+        let (mut usage, next) = usage(&measured, key.namespace(), &quota["spec"])?;
         let mut used = ResourceList::new();
         for name in hard.keys() {
             let is_measured = measured.iter().any(|(_, evaluator)| evaluator.counts(name));
@@ -146,7 +147,7 @@ impl Quotas {
                 _ => {}
             }
         }
-        Ok(Next::After(RESYNC_INTERVAL))
+        Ok(Next::After(next))
     }
 
     /// The informer, once it is filled; from now on, its objects' coming and going is counted.
@@ -182,21 +183,33 @@ impl Quotas {
     }
 }
 
-/// What the objects of a namespace use, as far as the scopes of a quota's `spec` take them in.
+/// What the objects of a namespace use, as far as the scopes of a quota's `spec` take them in, and when to count again.
 fn usage(
     measured: &[(Arc<Informer>, &Evaluator)],
     namespace: &str,
     spec: &Value,
-) -> Result<ResourceList, serde_json::Error> {
-    let mut usage = ResourceList::new();
+) -> Result<(ResourceList, Duration), serde_json::Error> {
+    let (mut usage, mut next, now) = (ResourceList::new(), RESYNC_INTERVAL, Timestamp::now());
     for (informer, evaluator) in measured {
         let all: Vec<Arc<Object>> = informer.read().namespace(namespace).cloned().collect();
         for object in all {
-            let object: Value = object.decode()?;
+            let deleted = object.deleting.filter(|_| *informer.resource() == PODS);
+            let mut object: Value = object.decode()?;
+            match deleted.map(|deleted| charged_for(&object, deleted, now)) {
+                Some(Some(left)) => next = next.min(left.saturating_add(BATCH_DELAY)),
+                Some(None) => object["status"]["phase"] = "Failed".into(),
+                None => {}
+            }
             if evaluator.in_scope(spec, &object) {
                 add(&mut usage, &evaluator.usage(&object));
             }
         }
     }
-    Ok(usage)
+    Ok((usage, next))
+}
+
+/// How much longer a deleted pod counts. As in upstream, one that its lost node cannot end makes room for its replacement.
+fn charged_for(pod: &Value, deleted: Timestamp, now: Timestamp) -> Option<Duration> {
+    let grace = SignedDuration::from_secs(pod["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0));
+    Duration::try_from(deleted.duration_since(now).saturating_add(grace)).ok()
 }

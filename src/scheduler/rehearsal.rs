@@ -93,8 +93,10 @@ impl Rehearsal {
             pods.push(pod);
         }
         pods.sort_by_cached_key(|pod| std::cmp::Reverse(pod.priority));
-        let place = |pod: &Arc<PodInfo>| Some((pod.uid.clone(), place(world, node, &replacement(pod)).err()?));
-        let obstacles = pods.iter().filter_map(place).collect();
+        let mut place = |pod: &Arc<PodInfo>| Some((pod.uid.clone(), place(world, node, &replacement(pod)).err()?));
+        let first: HashMap<_, _> = pods.iter().filter_map(&mut place).collect();
+        // A pod may need another one beside it that came later.
+        let obstacles = pods.iter().filter(|pod| first.contains_key(&pod.uid)).filter_map(place).collect();
         for pod in pods {
             world.remove_pod(&replacement(&pod).uid);
             world.set_pod(pod);

@@ -16,6 +16,8 @@ use futures::future::{BoxFuture, FutureExt};
 use http::{Request, Response};
 use tower::Service;
 
+/// Paths of the command line that need the links to nodes.
+const NEED_NODES: [&str; 3] = ["certificates/rotation", "nodes/", "upgrade/"];
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The ids of the cluster's witnesses.
@@ -62,7 +64,9 @@ pub(crate) fn serve(api: &ApiServer, request: Request<Body>) -> BoxFuture<'stati
     let is_served = match request.uri().path() {
         "/readyz" => request.extensions().get::<Identity>().is_some_and(is_peer),
         "/livez" | "/version" | "/metrics" => true,
-        path => path.starts_with(crate::admin::PREFIX),
+        path => {
+            path.strip_prefix(crate::admin::PREFIX).is_some_and(|it| !NEED_NODES.iter().any(|no| it.starts_with(no)))
+        }
     };
     if is_served {
         return api.clone().call(request);

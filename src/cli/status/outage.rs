@@ -19,7 +19,8 @@ pub fn run(instance: &Instance, node: &str, output: Output) -> anyhow::Result<Ex
         Output::Table => {
             let rows: Vec<_> = outages.iter().flat_map(rows).collect();
             print_table(["IF LOST", "WORKLOAD", "READY", "REPLACED", "REASON"], &rows);
-            print_line("\nREADY counts the pods that remain. A replaced pod still has to start.");
+            print_line("");
+            print_line("READY counts the pods that remain. A replaced pod still has to start.");
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -34,5 +35,5 @@ fn rows(Outage { node, loses_majority, workloads }: &Outage) -> Vec<[String; 5]>
     };
     let api = loses_majority.then(|| note("the API", "no majority of the servers remains"));
     let rows: Vec<_> = api.into_iter().chain(workloads.iter().map(row)).collect();
-    if rows.is_empty() { vec![note("-", "nothing stops")] } else { rows }
+    if rows.is_empty() { vec![note("-", "nothing that is ready now would stop")] } else { rows }
 }

@@ -57,6 +57,7 @@ impl Failover {
     ) -> Result<(), ApiError> {
         let (mut released, mut kept) = (BTreeSet::new(), BTreeSet::new());
         for pod in inventory.pods_on(node.key.name()) {
+            tokio::task::yield_now().await;
             let volumes = inventory.csi_volumes(&pod.decode()?).into_iter().map(|volume| volume.name);
             match pods.iter().any(|leaving| leaving.uid == pod.uid) {
                 true => released.extend(volumes),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Object;
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, REPLICA_SETS};
-use coracle_apimachinery::failover::{FencedPods, wants_fence};
+use coracle_apimachinery::failover::{FENCE, FencedPods};
 use coracle_apimachinery::taint::is_tolerated;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Volume};
@@ -42,13 +42,11 @@ pub(super) fn of(
     }
     match object.controller().map(|owner| owner.kind.as_str()) {
         None | Some("DaemonSet" | "Node") => return Ok(Mobility::Immobile("no controller replaces it")),
+        _ if requests_fence(object)? => return Ok(Mobility::Immobile("it requests a fence, and has none")),
         Some("StatefulSet") => return Ok(Mobility::Immobile("a StatefulSet's pod moves only behind a fence")),
         Some(_) => {}
     }
     let (pod, blank): (Pod, _) = (object.decode()?, PodSpec::default());
-    if wants_fence(&pod) {
-        return Ok(Mobility::Immobile("it requests a fence, and its node gives it none"));
-    }
     let spec = pod.spec.as_ref().unwrap_or(&blank);
     let taint = Taint { key: UNREACHABLE.to_owned(), effect: "NoExecute".to_owned(), ..Taint::default() };
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();
@@ -71,6 +69,12 @@ pub(super) fn of(
         _ => return Ok(Mobility::Stateless(tolerated)),
     };
     Ok(Mobility::Tolerating(tolerated, reason))
+}
+
+/// Also with a mistyped value, which gets no fence but shows that two instances must not overlap.
+pub(crate) fn requests_fence(pod: &Object) -> Result<bool, serde_json::Error> {
+    let annotations = if pod.mentions(FENCE) { pod.decode::<Pod>()?.metadata.annotations } else { None };
+    Ok(annotations.is_some_and(|all| all.get(FENCE).is_some_and(|value| value != "false")))
 }
 
 /// The strategy of another controller than a Deployment is unknown.

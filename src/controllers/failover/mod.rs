@@ -40,6 +40,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 pub use self::inventory::Inventory;
 use self::machines::Machines;
 use self::mobility::Mobility;
+pub(crate) use self::mobility::requests_fence;
 use crate::node::{NodeMonitor, UNREACHABLE, condition, mark_silent};
 
 /// The least `--failover-after`, and its default, in seconds.
@@ -176,6 +177,8 @@ impl Failover {
         let poll = left.map_or(poll, |left| left.min(poll));
         let (mut expired, mut stateless) = (Vec::new(), Vec::new());
         for pod in inventory.pods_on(name) {
+            // Large pods must not exceed the budget of a poll, because a restart counts all leases afresh.
+            tokio::task::yield_now().await;
             match mobility::of(&inventory, &node, fenced.as_ref(), pod)? {
                 Mobility::Fenced(_) if left.is_none() => expired.push(pod),
                 Mobility::Stateless(_) if pod.is_active() => stateless.push(pod),

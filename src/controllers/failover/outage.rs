@@ -156,7 +156,8 @@ impl<'a> Forecast<'a> {
         loses_majority: bool,
         is_braked: bool,
     ) -> (Option<u64>, String) {
-        let evicted = |tolerated: Duration| Some(self.delays.grace.saturating_add(tolerated));
+        let tainted = self.delays.failover.map_or(self.delays.grace, |delay| delay.min(self.delays.grace));
+        let evicted = |tolerated: Duration| Some(tainted.saturating_add(tolerated));
         let (after, reason) = match (mobility, obstacle) {
             (_, Some(obstacle)) => return (None, obstacle.to_string()),
             (Mobility::Immobile(reason), _) => (None, reason),

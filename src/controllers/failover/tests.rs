@@ -81,13 +81,13 @@ fn only_pods_without_state_of_a_workload_that_may_surge_leave_early() {
     let large = json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "5"}}}]});
     for (extra, seconds, reason) in [
         (json!({"volumes": [{"name": "v", "emptyDir": {}}]}), Some(15), "failover-after"),
-        (json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]}), Some(350), "host path"),
-        (json!({"volumes": [{"name": "v", "nfs": {"server": "s", "path": "/"}}]}), Some(350), "other storage"),
-        (json!({"resourceClaims": [{"name": "gpu", "resourceClaimName": "gpu"}]}), Some(350), "resource claim"),
-        (json!({"tolerations": [{"operator": "Exists", "tolerationSeconds": 300}]}), Some(350), "own toleration"),
+        (json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]}), Some(315), "host path"),
+        (json!({"volumes": [{"name": "v", "nfs": {"server": "s", "path": "/"}}]}), Some(315), "other storage"),
+        (json!({"resourceClaims": [{"name": "gpu", "resourceClaimName": "gpu"}]}), Some(315), "resource claim"),
+        (json!({"tolerations": [{"operator": "Exists", "tolerationSeconds": 300}]}), Some(315), "own toleration"),
         (json!({"tolerations": [{"operator": "Exists"}]}), None, "without limit"),
         (json!({"nodeName": "n0"}), None, "nodeName"),
-        (claim("share"), Some(350), "a claim"),
+        (claim("share"), Some(315), "a claim"),
         (claim("disk"), None, "behind a fence"),
         (claim("local"), None, "claim local is pinned"),
         (large, None, "1 Insufficient cpu"),
@@ -96,7 +96,7 @@ fn only_pods_without_state_of_a_workload_that_may_surge_leave_early() {
         assert!(found.0 == seconds && found.1.contains(reason), "{reason}: {found:?}");
     }
     for strategy in [surge(0.into()), surge("0%".into()), json!({"type": "Recreate"})] {
-        assert_eq!(recovery(strategy, json!({}), false), (Some(350), "its workload may not surge".to_owned()));
+        assert_eq!(recovery(strategy, json!({}), false), (Some(315), "its workload may not surge".to_owned()));
     }
     assert_eq!(recovery(surge(1.into()), json!({}), true).0, None);
 }
@@ -104,7 +104,7 @@ fn only_pods_without_state_of_a_workload_that_may_surge_leave_early() {
 #[test]
 fn a_pod_that_requests_a_fence_leaves_only_behind_one() {
     let mut metadata = owned_by("ReplicaSet");
-    metadata["annotations"] = json!({"coracle.io/fence": "true"});
+    metadata["annotations"] = json!({"coracle.io/fence": "yes"});
     let pod = object(&PODS, "web-1", json!({"metadata": metadata}));
     let found = mobility::of(&Inventory::default(), &Node::default(), None, &pod).unwrap();
     assert!(matches!(found, Mobility::Immobile(_)), "{found:?}");

@@ -60,7 +60,7 @@ fn forecast(admin: &Admin, members: &[MemberHealth], only: Option<&str>) -> Resu
 
 /// One finding for each node and cause.
 pub(super) fn problems(objects: &Objects) -> Result<Vec<Finding>, ObjectError> {
-    let (mut findings, key) = (BTreeMap::new(), format!("\"{FENCE}\""));
+    let (mut findings, key) = (BTreeMap::<_, (Finding, Vec<Reference>)>::new(), format!("\"{FENCE}\""));
     for row in objects.rows(&prefix("", "pods", ""))? {
         if !std::str::from_utf8(&row.value).is_ok_and(|json| json.contains(&key)) {
             continue;
@@ -89,11 +89,15 @@ pub(super) fn problems(objects: &Objects) -> Result<Vec<Finding>, ObjectError> {
         };
         let [namespace, name] =
             [&pod.metadata.namespace, &pod.metadata.name].map(|it| it.as_deref().unwrap_or_default());
-        findings.entry((node.clone(), cause)).or_insert_with(|| {
-            let what = format!("pod {namespace}/{name} has {FENCE}, but would not leave node {node}: {cause}");
-            let finding = Finding::coded("pod-not-fenced", what, remedy).related_to(Reference::node(&node));
-            finding.about(Reference::new("v1", "Pod", namespace, name))
-        });
+        let object = Reference::new("v1", "Pod", namespace, name);
+        match findings.get_mut(&(node.clone(), cause)) {
+            Some((_, others)) => others.push(object),
+            None => {
+                let what = format!("pod {namespace}/{name} has {FENCE}, but would not leave node {node}: {cause}");
+                let finding = Finding::coded("pod-not-fenced", what, remedy).related_to(Reference::node(&node));
+                findings.insert((node, cause), (finding.about(object), Vec::new()));
+            }
+        }
     }
-    Ok(findings.into_values().collect())
+    Ok(findings.into_values().map(|(finding, others)| Finding { affected: others.into(), ..finding }).collect())
 }

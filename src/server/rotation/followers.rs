@@ -93,7 +93,8 @@ pub async fn all(admin: &Admin, keys: &ClusterKeys) -> Result<Vec<Follower>, Pki
     let issues = keys.rotation.as_ref().is_some_and(|rotation| rotation.phase == Phase::Issue);
     // A node that asked a server which is behind would get the old ones again.
     let ready = issues && !all.iter().any(|server| server.progress == Progress::Behind);
-    let mut nodes = nodes(admin, keys.generation, ready).await;
+    // No node connects to a witness.
+    let mut nodes = if admin.settings.is_witness { Vec::new() } else { nodes(admin, keys.generation, ready).await };
     if keys.rotation.as_ref().is_some_and(|rotation| rotation.early) {
         // A deleted node needs a token to follow, and the tokens have ended: it must not keep the old keys trusted.
         let store = admin.cluster.node.store();

@@ -124,7 +124,7 @@ part_api-address-figures() { stories --ignored --nocapture cluster::api_address:
 part_dead-machine-figures() { stories --test-threads=1 --ignored --nocapture cluster::dead_machine::figures cluster::failover::fence::figures; }
 part_fence-faults() { stories --ignored --nocapture cluster::failover::fence::never_; }
 part_fence-model() { install_packages spin; tests/models/run; }
-part_false-alarms() { stories --ignored cluster::dead_machine::loss_; }
+part_false-alarms() { stories --test-threads=2 --ignored cluster::dead_machine::loss_ cluster::failover::fence::loss_; }
 part_acme() {
 	install_packages bind9 bind9-dnsutils
 	install_go tests/pebble/go.mod

@@ -16,6 +16,7 @@ use crate::assert_eventually;
 use crate::cluster::agents::node_is;
 use crate::cluster::dead_machine::unplug;
 use crate::cluster::hosts::{Cluster, Role};
+use crate::cluster::switch::Weather;
 
 /// As process 1 it ignores SIGTERM.
 const WRITER: &str =
@@ -286,6 +287,32 @@ fn never_two_writers() {
             });
         }
     });
+}
+
+/// Beside the same story of `dead_machine`, which keeps the cores busy.
+#[test]
+#[ignore = "takes half an hour"]
+fn loss_delay_and_restarts_move_no_pod() {
+    let mut site = Site::new(3, 1, None);
+    site.start_writer("a1");
+    site.cluster.apply(0, &workload("Deployment", "web", "s2", &json!({})));
+    await_ready(&site.cluster, 0, "web", |node| node == "s2");
+    let end = Instant::now() + Duration::from_mins(std::env::var("MINUTES").map_or(30, |text| text.parse().unwrap()));
+    for (from, to) in (0..4).flat_map(|from| (0..4).map(move |to| (from, to))).filter(|(from, to)| from != to) {
+        site.cluster.weather(from, to, Weather { loss: 0.05, delay: Duration::from_millis(200), cut: false });
+    }
+    for host in (0..4).cycle().take_while(|_| Instant::now() < end) {
+        // As a service manager announces a restart.
+        std::fs::write(site.cluster.hosts[host].data_dir().join("restarting"), "").unwrap();
+        site.cluster.hosts[host].stop();
+        site.cluster.start(host);
+        std::thread::sleep(Duration::from_secs(45));
+        assert_eq!(site.writers().len(), 1, "after the restart of {}", site.cluster.hosts[host].name);
+    }
+    site.cluster.switch.heal();
+    assert_eq!((site.next_write(), site.writers().len()), (3, 1));
+    assert!(!site.cluster.hosts.iter().any(|host| host.log().contains("a machine is lost")));
+    await_ready(&site.cluster, 0, "web", |node| node == "s2");
 }
 
 /// The measurement in docs/figures.md: when a Deployment and a fenced StatefulSet are ready on another node.

@@ -63,7 +63,7 @@ fn only_pods_without_state_leave_and_only_a_machine_that_is_gone() {
     (0..3).for_each(|host| node_is(&mut cluster, 0, host, "True"));
     let with = |spec: Value| json!({"template": {"spec": spec}});
     let workloads = [
-        ("Deployment", "web", "a1", json!({})),
+        ("Deployment", "web", "a1", with(json!({"terminationGracePeriodSeconds": 1}))),
         ("Deployment", "recreate", "a1", json!({"strategy": {"type": "Recreate"}})),
         ("Deployment", "bound", "a1", with(json!({"nodeSelector": {"kubernetes.io/hostname": "a1"}}))),
         ("StatefulSet", "db", "a1", json!({"template": {"metadata": {"annotations": {"coracle.io/fence": "true"}}}})),
@@ -72,12 +72,14 @@ fn only_pods_without_state_leave_and_only_a_machine_that_is_gone() {
     workloads.iter().for_each(|(kind, name, node, extra)| cluster.apply(0, &workload(kind, name, node, extra)));
     workloads.iter().for_each(|(_, name, node, _)| await_ready(&cluster, 0, name, |found| found == *node));
 
-    assert_eq!(forecast(&cluster, "a1"), (false, json!({"web": 15, "recreate": 3900, "bound": null, "db": null})));
+    assert_eq!(forecast(&cluster, "a1"), (false, json!({"web": 15, "recreate": 315, "bound": null, "db": null})));
     assert_eq!(forecast(&cluster, "s1"), (true, json!({})));
     assert!(cluster.hosts[0].coracle(&["status", "--if-lost"]).unwrap().contains("deployment default/serving"));
     assert!(cluster.hosts[0].coracle(&["status", "--if-lost", "a9"]).unwrap_err().contains("no node or server"));
     assert!(cluster.get(0, "/coracle/v1/status").unwrap().1["problems"].to_string().contains("pod-not-fenced"));
 
+    // The replacement needs the room of the pod that cannot end.
+    cluster.kubectl(0, &["create", "quota", "full", "--hard=pods=5"]).unwrap();
     // This lease is overdue first, but its machine responds.
     cluster.hosts[stopped].kill9();
     cluster.kubectl(0, &["cordon", "a2"]).unwrap();
