@@ -129,10 +129,13 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     stop_server(&data_dir, &mut errors);
     // A server that starts now would mount its run directory again. A failed disk cannot be locked, and must not stop the cleanup.
     let lock = owns_pid_file(&data_dir).then(|| DataDirLock::take(&data_dir));
-    let watchdog = fence::running_watchdog(&run_dir);
+    let (watchdog, before) = (fence::running_watchdog(&run_dir), errors.len());
     remove_pods(&data_dir, &mut errors);
-    if let Some(Err(error)) = watchdog.map(|device| Watchdog::open(&device).and_then(Watchdog::stop)) {
-        println!("the watchdog could not be stopped, and will reset this machine: {error}");
+    // A fenced pod that may be left must not outlast its lease.
+    let is_stopped =
+        |device: &PathBuf| errors.len() == before && Watchdog::open(device).and_then(Watchdog::stop).is_ok();
+    if let Some(device) = watchdog.filter(|device| !is_stopped(device)) {
+        errors.push(format!("the watchdog {device:?} still runs, and will reset this machine"));
     }
     super::standard_dirs::release(&data_dir, whole);
     // On NFS, an open file keeps its directory from being removed.

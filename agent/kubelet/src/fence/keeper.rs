@@ -50,7 +50,7 @@ fn now() -> Duration {
     ClockId::CLOCK_BOOTTIME.now().map_or(Duration::MAX, Duration::from)
 }
 
-/// Local disks are not shared, and a CSI driver's unmount has flushed a block device.
+/// Local disks are not shared, and unstaging flushes the disk of a CSI driver.
 fn has_network_mounts() -> bool {
     let is_shared = |kind: &str| SHARED_FILE_SYSTEMS.iter().any(|name| kind.starts_with(name));
     let mounts = std::fs::read("/proc/self/mounts").map(|table| String::from_utf8_lossy(&table).into_owned());
@@ -235,6 +235,8 @@ impl Keeper<'_> {
         loop {
             self.until(|state| !stopped(state).is_empty()).await;
             let uids = stopped(&self.state.borrow());
+            // Unpublishing leaves the file system of a disk mounted.
+            self.context.volumes.csi.unstaged().await;
             // A slow disk must not cause a reset where it is not needed.
             let is_needed = self.had_network_mounts.load(Ordering::Relaxed) || has_network_mounts();
             match coracle_tasks::spawn_blocking(move || is_needed.then(nix::unistd::sync)).await {

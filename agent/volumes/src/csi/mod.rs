@@ -89,6 +89,13 @@ impl Csi {
         self.volumes.borrow().keys().filter(|(uid, _)| !is_holder(uid)).map(|(uid, _)| uid.clone()).gather()
     }
 
+    /// Returns when the volumes that no pod uses now are unstaged.
+    pub async fn unstaged(&self) {
+        let mut volumes = self.volumes.subscribe();
+        let holders: Vec<_> = volumes.borrow().keys().filter(|(uid, _)| is_holder(uid)).cloned().collect();
+        let _ = volumes.wait_for(|volumes| !holders.iter().any(|key| volumes.contains_key(key))).await.map(drop);
+    }
+
     /// A Node that was deleted and created again gets the drivers' labels and its CSINode again.
     pub fn set_node_uid(&self, uid: &str) {
         self.node_uid.send_if_modified(|known| std::mem::replace(known, uid.to_owned()) != uid);

@@ -130,9 +130,9 @@ fn a_node_that_is_cut_off_stops_the_pod_before_it_moves_and_a_stop_ends_it() {
     // The next process takes over pod and lease.
     site.cluster.hosts[1].kill9();
     site.cluster.start(1);
-    node_is(&mut site.cluster, 0, 1, "True");
-    site.next_write();
-    assert_eq!(site.writers().len(), 1);
+    // Longer than the lease and the watchdog's timeout.
+    std::thread::sleep(Duration::from_secs(25));
+    assert_eq!((site.next_write(), site.writers().len(), site.watchdogs[1].runs()), (1, 1, true));
 
     unplug(&site.cluster, 1);
     site.await_watchdog(1, "the watchdog stops", |watchdog| !watchdog.runs());
