@@ -242,6 +242,7 @@ fn disturb(site: &mut Site, random: &mut StdRng) -> String {
     }
     let second = ["nothing", "leader", "clock"][random.random_range(0..3)];
     std::thread::sleep(Duration::from_secs(random.random_range(0..seconds)).saturating_sub(begun.elapsed()));
+    site.cluster.hosts[host].reap();
     match second {
         "leader" if leader != host => {
             site.cluster.hosts[leader].kill9();
