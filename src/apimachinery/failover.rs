@@ -22,10 +22,11 @@ pub const FENCED_PODS: &str = "coracle.io/fenced-pods";
 /// On a pod: the leader may delete it at any moment, so its node must not start it again.
 pub const FENCE_EXPIRED: &str = "coracle.io/fence-expired";
 
-/// A renewal that takes longer does not count, and the watchdog is not fed for it.
-pub const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// A renewal that takes longer does not count, and the watchdog is not fed for it. Through a follower on a lossy, slow network,
+/// one takes several seconds.
+pub const RENEWAL_TIMEOUT: Duration = Duration::from_secs(7);
 /// For the rates of the clocks, and for a reset that is late.
-const MARGIN: Duration = Duration::from_secs(4);
+const MARGIN: Duration = Duration::from_secs(3);
 
 /// Whether the machine of another node responds to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +90,6 @@ mod tests {
             let lease = serde_json::from_value(json!({"metadata": metadata, "spec": {"renewTime": renewed}})).unwrap();
             FencedPods::of(&lease).map(|fenced| fenced.expiry().as_secs())
         };
-        assert_eq!([expiry("2026-01-01T00:00:00.000001Z"), expiry("2026-01-01T00:00:10.000001Z")], [Some(51), None]);
+        assert_eq!([expiry("2026-01-01T00:00:00.000001Z"), expiry("2026-01-01T00:00:10.000001Z")], [Some(54), None]);
     }
 }

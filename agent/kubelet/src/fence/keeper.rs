@@ -24,6 +24,8 @@ use crate::context::Context;
 use crate::node::lease;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// The next renewal waits for it.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timers stand still during a suspension, so the clock is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -89,7 +91,7 @@ impl Keeper<'_> {
                 let is_adopted = |stage| !state.pods_in(stage).is_empty();
                 is_adopted(Stage::Unconfirmed) || (is_adopted(Stage::Waiting) && !state.is_closed)
             };
-            let _ = timeout(RENEWAL_INTERVAL - RETRY_DELAY, self.until(has_news)).await;
+            let _ = timeout(RENEWAL_INTERVAL.saturating_sub(now().saturating_sub(sent)), self.until(has_news)).await;
         }
     }
 
@@ -155,7 +157,7 @@ impl Keeper<'_> {
     /// Lets a pod run unless the leader has given it up.
     async fn confirm(&self, pod: &Pod) {
         let path = PODS.object(containers::namespace(pod), containers::name(pod));
-        let is_kept = match timeout(RENEWAL_TIMEOUT, self.context.api.get::<Pod>(&path)).await {
+        let is_kept = match timeout(CONFIRMATION_TIMEOUT, self.context.api.get::<Pod>(&path)).await {
             Ok(Ok(Pod { metadata, .. })) => {
                 metadata.uid == pod.metadata.uid
                     && !metadata.annotations.is_some_and(|all| all.contains_key(FENCE_EXPIRED))
@@ -185,7 +187,7 @@ impl Keeper<'_> {
         loop {
             self.until(|state| state.armed.is_some()).await;
             self.expire();
-            let _ = timeout(RENEWAL_TIMEOUT, self.kill_overdue()).await;
+            let _ = timeout(RENEWAL_INTERVAL, self.kill_overdue()).await;
             // A pod that has left nothing behind gets no worker.
             let is_gone = |uid: &String| !self.context.volumes.pods_dir.join(uid).exists();
             let orphans: Vec<String> = {

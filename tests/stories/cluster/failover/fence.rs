@@ -124,7 +124,7 @@ fn a_node_that_is_cut_off_stops_the_pod_before_it_moves_and_a_stop_ends_it() {
     let mut site = Site::new(1, 1, None);
     site.start_writer("a1");
     assert_eq!((site.next_write(), site.watchdogs[1].runs(), site.watchdogs[0].runs()), (1, true, false));
-    assert_eq!(forecast(&site.cluster, "a1"), (false, json!({"writer": 51})));
+    assert_eq!(forecast(&site.cluster, "a1"), (false, json!({"writer": 54})));
     assert_eq!(forecast(&site.cluster, "s1"), (true, json!({"writer": null})));
 
     // The next process takes over pod and lease.
