@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154
+# shellcheck shell=bash disable=SC2154,SC2034
 # The slow parts of `tests/run --ci`, of which a run has one turn. $log is set in tests/run.
 
 # With the tests, the linters and the first build of its tools, each turn must fit 70 minutes on two slow cores.

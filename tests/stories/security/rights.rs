@@ -154,7 +154,7 @@ fn every_route_serves_only_its_callers() {
         ("GET", "/coracle/v1/join/unknown", 404),
         ("POST", "/coracle/ingress/feed", 404),
     ]) {
-        let (found, text) = admin.call(0, method, path, &json!({}));
+        let (found, text) = admin.call(0, method, &path.replace('*', "n1"), &json!({}));
         assert_eq!(found, code, "{method} {path}: {text}");
     }
 }
