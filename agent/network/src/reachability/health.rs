@@ -7,7 +7,7 @@ use super::Silence;
 /// Between the probes of a node that responds, and of one that is lost.
 const INTERVAL: u64 = 1000;
 /// After a probe without a response for so long, further ones follow quickly.
-const PATIENCE: u64 = 300;
+const RESPONSE_TIMEOUT: u64 = 300;
 const QUICK_INTERVAL: u64 = 100;
 /// In a row. On a path that loses a tenth and takes half a second, a false alarm then takes years.
 const LOSSES_MAX: u32 = 13;
@@ -56,7 +56,7 @@ impl Health {
         }
     }
 
-    pub fn hear(&mut self, path: Path, now: u64) {
+    pub fn record_response(&mut self, path: Path, now: u64) {
         let is_first = self.proof.replace((path, now)).is_none();
         if std::mem::take(&mut self.open) > 0 {
             self.recovery = self.recovery.map(|count| count + 1).filter(|count| *count < RESPONSES_MIN && !is_first);
@@ -75,7 +75,7 @@ impl Health {
         }
         self.due = match self.open {
             _ if self.recovery.is_some() => next_round(now),
-            ..=1 => now / QUICK_INTERVAL * QUICK_INTERVAL + PATIENCE,
+            ..=1 => now / QUICK_INTERVAL * QUICK_INTERVAL + RESPONSE_TIMEOUT,
             _ => (now / QUICK_INTERVAL + 1) * QUICK_INTERVAL,
         };
     }
@@ -100,7 +100,7 @@ mod tests {
         while health.due < seconds * 1000 {
             let (now, before) = (health.due, health.silence());
             while let Some((_, path)) = underway.pop_front_if(|(at, _)| *at <= now) {
-                health.hear(path, now);
+                health.record_response(path, now);
             }
             if health.due <= now {
                 health.step(now, |paths| {

@@ -105,7 +105,7 @@ impl Prober {
         for source in self.sockets.iter().flatten().flat_map(Echo::responders) {
             for Peer { addresses, health, .. } in self.peers.values_mut() {
                 let path = [Path::Overlay, Path::Machine].into_iter().find(|path| addresses.on(*path) == Some(source));
-                path.inspect(|path| health.hear(*path, now));
+                path.inspect(|path| health.record_response(*path, now));
             }
         }
         let mut send = |to: IpAddr| {
@@ -162,7 +162,7 @@ mod tests {
         let peers = |is_ready| Peers::from([("a".to_owned(), (addresses, is_ready))]);
         prober.set_peers(&peers(true), 0);
         let health = &mut prober.peers.get_mut("a").unwrap().health;
-        health.hear(Path::Machine, 0);
+        health.record_response(Path::Machine, 0);
         (0..20).for_each(|_| health.step(0, |_| true));
         let mut state = |peers: Peers, now| {
             prober.set_peers(&peers, now);
