@@ -1,0 +1,85 @@
+#!/usr/bin/env python3
+"""Rewrites the rows of tests/gates.txt for the version in src/apimachinery/kubernetes-version, from upstream's list of feature gates.
+
+    python3 -B tests/generators/gates.py    # fetches k8s.io/kubernetes with `go mod download`
+
+Verdicts are kept. A gate that is newly on gets the verdict `undecided`, which fails the table's test.
+"""
+import json
+import re
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+VERSION_FILE = ROOT / "src/apimachinery/kubernetes-version"
+TABLE = ROOT / "tests/gates.txt"
+UPSTREAM_LIST = "test/compatibility_lifecycle/reference/versioned_feature_list.yaml"
+UNDECIDED = "undecided"
+
+
+@dataclass(frozen=True)
+class Gate:
+    """A feature gate in one version. `stage` is Alpha, Beta, GA or Deprecated."""
+
+    default: bool
+    stage: str
+    locked: bool
+
+
+def gates(version: str) -> dict[str, Gate]:
+    """All gates of a version such as "v1.37.3", on or off, by name."""
+    major, minor = major_minor(version)
+    found = {}
+    for entry in (sources(version) / UPSTREAM_LIST).read_text().split("\n- name: ")[1:]:
+        heading, *specs = entry.split("\n  - ")
+        # Specs are in ascending order, so the last one that applies remains.
+        for text in specs:
+            spec = dict(re.findall(r'(\w+): "?([\w.]+)', text))
+            # By default, upstream stays compatible with the previous minor version.
+            is_compatible = major_minor(spec.get("minCompatibilityVersion", "0.0")) <= (major, minor - 1)
+            if is_compatible and major_minor(spec["version"]) <= (major, minor):
+                found[heading.split()[0]] = Gate(spec["default"] == "true", spec["preRelease"], spec["lockToDefault"] == "true")
+    if not found:
+        sys.exit(f"{UPSTREAM_LIST} of {version}: no gates found; its format may have changed")
+    return found
+
+
+def major_minor(version: str) -> tuple[int, int]:
+    major, minor = version.removeprefix("v").split(".")[:2]
+    return int(major), int(minor)
+
+
+def sources(version: str) -> Path:
+    """The directory of k8s.io/kubernetes in Go's module cache."""
+    command = ["go", "mod", "download", "-json", f"k8s.io/kubernetes@{version}"]
+    result = subprocess.run(command, cwd="/", stdout=subprocess.PIPE, text=True, check=False)
+    module = json.loads(result.stdout or "{}")
+    if result.returncode != 0:
+        sys.exit(f"{' '.join(command)}: {module.get('Error', 'failed')}")
+    return Path(module["Dir"])
+
+
+def main() -> None:
+    version = VERSION_FILE.read_text().strip()
+    enabled = {name: gate for name, gate in gates(version).items() if gate.default}
+    lines = TABLE.read_text().splitlines()
+    comments = [line for line in lines if line.startswith("#")]
+    rows = (line.split(maxsplit=3) for line in lines if line and not line.startswith(("#", "Kubernetes ")))
+    verdicts = {name: verdict for name, _stage, *verdict in rows}
+
+    table = [*comments, "", f"Kubernetes {version}, {len(enabled)} gates", ""]
+    width = max(map(len, enabled))
+    for name, gate in sorted(enabled.items()):
+        verdict, *evidence = verdicts.get(name) or [UNDECIDED]
+        table.append(f"{name:{width}}  {gate.stage:10}  {verdict:10}  {''.join(evidence)}".rstrip())
+        if verdict == UNDECIDED:
+            print(f"{name}: {UNDECIDED}")
+    for name in sorted(verdicts.keys() - enabled.keys()):
+        print(f"{name}: row removed, because the gate is off or gone")
+    TABLE.write_text("\n".join(table) + "\n")
+
+
+if __name__ == "__main__":
+    main()
