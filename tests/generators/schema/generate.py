@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
-"""Writes src/schema/table.txt (all API types of Kubernetes 1.35) from published sources; generate_texts.py writes their descriptions.
+"""Writes src/schema/table.txt (all API types of Kubernetes) from published sources; generate_texts.py writes their descriptions.
 
-    python3 tests/generators/schema/generate.py    # reads ~/go/pkg/mod, fetched by `go mod download MODULE@VERSION`
+    python3 -B tests/generators/schema/generate.py    # for the version in src/apimachinery/kubernetes-version
 
-Inputs, all from the Go module proxy (`go mod download` checks them against sum.golang.org; the files that are read are
-pinned below once more, by sha256 over name and content of each):
+Inputs, all from the Go module proxy (`go mod download` checks them against sum.golang.org):
 
   k8s.io/kubernetes                api/openapi-spec/v3/*.json: required, list and map types, patch strategies, GVKs, texts
   k8s.io/api, apimachinery,        Go structs of the same types: omitempty, pointers, named types, protobuf tags. They
@@ -29,27 +28,15 @@ Table format, one line each (see table.rs for the reader):
   list=    map:KEY,KEY | set | atomic      map= atomic | granular      patch= STRATEGY[,STRATEGY][:MERGEKEY]
   =        default that OpenAPI shows and the server sets       :=  default that only the server sets
 """
-import glob
-import hashlib
 import json
 import os
 import re
 import sys
 
-MODCACHE = os.path.join(os.environ.get("GOMODCACHE", os.path.expanduser("~/go/pkg/mod")), "k8s.io")
+sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+from upstream import current_version, locate
+
 SRC = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../../src")
-PINS = {
-    "kubernetes@v1.35.4/pkg/apis": "63115d5a61d115f9e6dce66a2ae51570d11400dc6db34be9ed461f7440122e61",
-    "kubernetes@v1.35.4/pkg/generated/openapi": "f6e518bbcd4522525eb74cde5c859fb950c9814bbb8bf71765ce6ac1ec68480a",
-    "kubernetes@v1.35.4/pkg/printers/internalversion": "6262c4767848b1e974add0630bc269f1f86e73939737a1c9358b83a2bda4d6ef",
-    "kube-aggregator@v0.35.4/pkg/registry/apiservice/etcd": "74fcfa6677df91f855a378e73fe6762cebd7afa4cb4549f0d049130702e75107",
-    "kubernetes@v1.35.4/api/openapi-spec/v3": "43c9add1c1f5f14823efefcf9d8e235d4ec33bd495a1065b466244dd0d7d8657",
-    "api@v0.35.4": "4be3608b51d13399982a402536fc389ea22d7e750474968f49ce2f9b67cdca6b",
-    "apimachinery@v0.35.4/pkg/apis/meta/v1": "d647c11d6658a2bdc82b5f8aea3b34ebbf1a950bf286aaaa8f990e4146dd8daf",
-    "apimachinery@v0.35.4/pkg/version": "ed83e5e9c39d111ae7dc61ccd1d5ba0b65e4cff607a7acdaf488047a38802bb6",
-    "apiextensions-apiserver@v0.35.4/pkg/apis/apiextensions/v1": "29764f42af39f3a559faec02e4de72b97ca7ca088816993cca238f98749e9585",
-    "kube-aggregator@v0.35.4/pkg/apis/apiregistration/v1": "56ed365dd7bafa8c9e2a10d684d2726f3786bd6fba436d56366102a48f3fce95",
-}
 META = "io.k8s.apimachinery.pkg.apis.meta.v1"
 # Lists that get a default when absent and are refused when empty. As pointers they stay when empty.
 EMPTY_IS_SET = ("HPAScalingPolicy]",)
@@ -74,38 +61,33 @@ def fail(text):
     sys.exit("generate.py: " + text)
 
 
-def pinned(folder, pattern):
-    """The files of a pinned folder, after checking their hash."""
-    files = sorted(f for f in glob.glob(os.path.join(MODCACHE, folder, pattern)) if not f.endswith("_test.go"))
+def source_files(folder, pattern):
+    """The matching files of a folder below k8s.io, without tests."""
+    files = sorted(str(f) for f in locate(folder).glob(pattern) if not f.name.endswith("_test.go"))
     if not files:
-        fail(f"{folder} is not in {MODCACHE}: run `go mod download k8s.io/{folder.split('/')[0]}`")
-    digest = hashlib.sha256()
-    for name in files:
-        digest.update(os.path.relpath(name, MODCACHE).encode() + b"\0" + open(name, "rb").read())
-    if PINS[folder] != digest.hexdigest():
-        if "--repin" not in sys.argv:
-            fail(f"{folder} has hash {digest.hexdigest()}, expected {PINS[folder]}")
-        PINS[folder] = digest.hexdigest()
+        fail(f"k8s.io/{folder} has no {pattern}")
     return files
 
 
 def openapi_schemas():
     schemas = {}
-    for name in pinned("kubernetes@v1.35.4/api/openapi-spec/v3", "*.json"):
+    for name in source_files("kubernetes/api/openapi-spec/v3", "*.json"):
         for key, schema in json.load(open(name)).get("components", {}).get("schemas", {}).items():
-            schemas.setdefault(key, schema)
+            # A document may list only the kinds of its own group for a type that belongs to every group.
+            kinds = schemas.setdefault(key, schema).get("x-kubernetes-group-version-kind", [])
+            kinds += [kind for kind in schema.get("x-kubernetes-group-version-kind", []) if kind not in kinds]
     return schemas
 
 
 def folder_of(package):
-    """Pinned folder and glob of the Go sources of an OpenAPI package."""
+    """Folder and glob of the Go sources of an OpenAPI package."""
     if package.startswith("io.k8s.api."):
-        return "api@v0.35.4", package[len("io.k8s.api."):].replace(".", "/") + "/*.go"
+        return "api", package[len("io.k8s.api."):].replace(".", "/") + "/*.go"
     if package.startswith("io.k8s.apimachinery."):
-        return "apimachinery@v0.35.4/" + package[len("io.k8s.apimachinery."):].replace(".", "/"), "*.go"
+        return "apimachinery/" + package[len("io.k8s.apimachinery."):].replace(".", "/"), "*.go"
     if package.startswith("io.k8s.apiextensions-apiserver."):
-        return "apiextensions-apiserver@v0.35.4/pkg/apis/apiextensions/v1", "*.go"
-    return "kube-aggregator@v0.35.4/pkg/apis/apiregistration/v1", "*.go"
+        return "apiextensions-apiserver/pkg/apis/apiextensions/v1", "*.go"
+    return "kube-aggregator/pkg/apis/apiregistration/v1", "*.go"
 
 
 def package_of_import(path):
@@ -122,13 +104,7 @@ class GoPackage:
 
     def __init__(self, package):
         self.structs, self.names = {}, {}
-        folder, pattern = folder_of(package)
-        if folder == "api@v0.35.4":
-            pinned(folder, "*/*/types*.go")
-            files = [f for f in glob.glob(os.path.join(MODCACHE, folder, pattern)) if not f.endswith("_test.go")]
-        else:
-            files = pinned(folder, pattern)
-        for name in sorted(files):
+        for name in source_files(*folder_of(package)):
             base = os.path.basename(name)
             if not base.startswith(("zz_", "generated", "types_swagger")):
                 self.read(package, open(name).read())
@@ -154,6 +130,8 @@ class GoPackage:
                 return SCALARS[t]
             if "." in t:
                 left, right = t.split(".", 1)
+                if imports.get(left) == "io.k8s.apimachinery.pkg.types":
+                    left = "types"
                 if left == "types" and right == "UID":
                     return "meta/v1.UID"
                 if left == "types":
@@ -162,6 +140,8 @@ class GoPackage:
             return package + "." + t
         text = re.sub(r"/\*.*?\*/", "", text, flags=re.S)
         for m in re.finditer(r"^type (\w+) struct \{\n(.*?)^\}", text, re.S | re.M):
+            if f"{package}.{m.group(1)}" in SPECIAL:
+                continue
             fields = []
             for line in m.group(2).splitlines():
                 line = line.strip()
@@ -361,10 +341,8 @@ def main():
     schemas = openapi_schemas()
     lines = Writer(schemas).table(static_defaults())
     with open(os.path.join(SRC, "schema/table.txt"), "w") as f:
-        f.write("# Written by tests/generators/schema/generate.py from Kubernetes 1.35.4; the format is described there. Do not edit.\n")
+        f.write(f"# Written by tests/generators/schema/generate.py from Kubernetes {current_version()[1:]}; the format is described there. Do not edit.\n")
         f.write("\n".join(lines) + "\n")
-    if "--repin" in sys.argv:
-        print(json.dumps(PINS, indent=4))
 
 
 if __name__ == "__main__":

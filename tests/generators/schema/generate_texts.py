@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the compressed tables of what clients read word for word, from the sources that generate.py pins. Read them with zcat.
+"""Writes the compressed tables of what clients read word for word, from the sources that generate.py reads. Read them with zcat.
 
     python3 -B tests/generators/schema/generate_texts.py
 
@@ -17,11 +17,10 @@ import gzip
 import json
 import os
 import re
-import sys
 
-from generate import META, MODCACHE, PINS, SRC, openapi_schemas, pinned
+from generate import META, SRC, locate, openapi_schemas, source_files
 
-KUBERNETES = "kubernetes@v1.35.4/"
+KUBERNETES = "kubernetes/"
 STRING = r'"(?:[^"\\]|\\.)*"'
 # Groups whose errors show structs, and their storage versions.
 GROUPS = dict.fromkeys("core apps authorization batch networking node policy rbac resource storage flowcontrol".split(), "v1")
@@ -36,7 +35,7 @@ METRIC_PATHS = {"target": "describedObject", "metricName": "metric/name", "selec
 
 
 def source(folder, pattern):
-    return "".join(open(name).read() for name in pinned(folder, pattern))
+    return "".join(open(name).read() for name in source_files(folder, pattern))
 
 
 def write(path, sections):
@@ -84,7 +83,7 @@ def descriptions(schemas):
 
 def parameters():
     sections = {}
-    paths = json.load(open(os.path.join(MODCACHE, KUBERNETES, "api/openapi-spec/v3/api__v1_openapi.json")))["paths"]
+    paths = json.load(open(locate(KUBERNETES + "api/openapi-spec/v3/api__v1_openapi.json")))["paths"]
     for path, item in paths.items():
         own = re.search(r"(\w+)/\{name\}/(attach|exec|log|portforward|proxy)", path)
         for method, operation in item.items():
@@ -105,7 +104,7 @@ def columns():
             return json.loads(expression)
         expression = expression.replace("Event{}.InvolvedObject", "ObjectReference{}")
         package, name, field = re.match(r'(\w+)\.(\w+)\{\}\.SwaggerDoc\(\)\["(\w*)"\]', expression).groups()
-        docs = open(os.path.join(MODCACHE, imports[package].replace("/", "@v0.35.4/", 1), "types_swagger_doc_generated.go")).read()
+        docs = open(locate(imports[package]) / "types_swagger_doc_generated.go").read()
         found = re.search(rf'^\t"{field}": +({STRING})', re.search(rf"^var map_{name} = .*?^\}}", docs, re.S | re.M)[0], re.M)
         return found and json.loads(found[1])
 
@@ -120,7 +119,7 @@ def columns():
         elif entries and (handler := re.search(r"TableHandler\(\w+, (\w+)\)", line)):
             kind = re.search(rf"^func {handler[1]}\(\w+ \*\w+\.(\w+?)(List)?,", text, re.M)[1]
             sections[kind], entries = ("", {k: v for k, v in entries.items() if common.get(k) != v}), {}
-    services = source("kube-aggregator@v0.35.4/pkg/registry/apiservice/etcd", "etcd.go")
+    services = source("kube-aggregator/pkg/registry/apiservice/etcd", "etcd.go")
     sections["APIService"] = "", dict(re.findall(r'\{Name: "(\w+)", .*Description: "(.*)"\}', services))
     return sections
 
@@ -141,13 +140,13 @@ def go_types(text, group):
 
 
 def internal():
-    types = go_types(source("apimachinery@v0.35.4/pkg/apis/meta/v1", "*.go"), "metav1")
+    types = go_types(source("apimachinery/pkg/apis/meta/v1", "*.go"), "metav1")
     types = {k: v for k, v in types.items() if re.search(r"\.(LabelSelector.*|ManagedFieldsEntry|ObjectMeta|OwnerReference)$", k)}
     served = {}
-    for name in pinned(KUBERNETES + "pkg/apis", "*/types.go"):
+    for name in source_files(KUBERNETES + "pkg/apis", "*/types.go"):
         if (group := name.split("/")[-2]) in GROUPS:
             types |= go_types(open(name).read(), group)
-            served |= go_types(open(f"{MODCACHE}/api@v0.35.4/{group}/{GROUPS[group]}/types.go").read(), group)
+            served |= go_types(open(locate(f"api/{group}/{GROUPS[group]}/types.go")).read(), group)
 
     def describe(go):
         """The zero value as JSON (`{}` for a struct), and the struct of the value or of its items."""
@@ -174,7 +173,7 @@ def internal():
             path = next((path for names, path in METRIC_PATHS.items() if re.fullmatch(names, shown)), shown)
             yield shown, path.format("current" if name.endswith("Status") else "target") + text.removeprefix(shown)
 
-    old = go_types(open(f"{MODCACHE}/api@v0.35.4/autoscaling/v1/types.go").read(), "autoscalingv1")
+    old = go_types(open(locate("api/autoscaling/v1/types.go")).read(), "autoscalingv1")
     types |= {k: v for k, v in old.items() if re.search("Metric|Condition|Reference", k)}
     def wanted(name):
         return isinstance(types[name], list) and not re.search(r"(List|(Pod|Proxy)\w*Options)$", name)
@@ -183,8 +182,8 @@ def internal():
 
 
 def template_types():
-    types = go_types(source("apimachinery@v0.35.4/pkg/apis/meta/v1", "*.go"), "metav1")
-    types |= go_types(open(f"{MODCACHE}/api@v0.35.4/core/v1/types.go").read(), "v1") | {"types.UID": "string"}
+    types = go_types(source("apimachinery/pkg/apis/meta/v1", "*.go"), "metav1")
+    types |= go_types(open(locate("api/core/v1/types.go")).read(), "v1") | {"types.UID": "string"}
     lines, wanted = {}, ["v1.PodTemplateSpec"]
     for name in wanted:
         if name in lines or name not in types or name in ("metav1.Time", "metav1.FieldsV1"):
@@ -205,5 +204,3 @@ if __name__ == "__main__":
     write("strategy/internal.txt.gz", internal())
     with open(os.path.join(SRC, "controllers/workload/go_types.txt"), "w") as f:
         f.write(template_types())
-    if "--repin" in sys.argv:
-        print(json.dumps(PINS, indent=4))
