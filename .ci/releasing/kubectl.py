@@ -17,7 +17,7 @@ def constant(path: str, name: str) -> str:
 
 
 def kubernetes_version() -> str:
-    return constant("src/apimachinery/lib.rs", "GIT_VERSION")
+    return (CHECKOUT / "src/apimachinery/kubernetes-version").read_text().strip()
 
 
 def program(source: str, arch: Architecture) -> bytes:

@@ -7,7 +7,7 @@ part_dra() {
 	DRA_TEST_DRIVER=$cache/dra-test-driver stories --test-threads=1 --ignored --nocapture dra::
 }
 
-# Upstream's tests, without those of alpha features and of the beta APIs, which 1.35 does not serve by default.
+# Upstream's tests, without those of alpha features and of the beta APIs, which upstream does not serve by default.
 part_dra-e2e() {
 	local dir=$log/hosts cache status=0
 	use_binary
