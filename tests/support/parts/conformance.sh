@@ -45,7 +45,13 @@ part_conformance-rotating() { # a twentieth of the other tests: the next one eac
 	sed '1,/^# Beyond/d; /^#/d' "$conformance_names" | awk -v slice=$slice 'NR % 20 == slice' >"$log/names"
 	PROCS=${PROCS:-4} upstream_tests five --names "$log/names"
 }
-part_conformance-ha() { chosen_tests; upstream_tests five --names "$log/names"; }
+part_conformance-ha() { # a run of all tests replaces the files for the CNCF
+	local submission=target/conformance-submission
+	chosen_tests
+	[ -n "${CONFORMANCE_NAMES:-}" ] || { install_pyyaml; rm -rf "$submission"; }
+	upstream_tests five --names "$log/names"
+	[ -n "${CONFORMANCE_NAMES:-}" ] || tests/conformance/submission "$log/$part-results" "$(coracle_binary)" "$submission"
+}
 part_conformance-ha-kills() { chosen_tests; upstream_tests five-with-kills --names "$log/names"; }
 part_network-policy-e2e() { upstream_tests five --focus 'Netpol (NetworkPolicy between|\[LinuxOnly\]|API)'; }
 part_gateway-conformance() { # GATEWAY_RESULTS names the folder that keeps the log and the report
