@@ -1,0 +1,92 @@
+"""Usage: python3 -m bump OLD NEW"""
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterable
+from functools import partial
+
+import gates
+from upstream import ROOT, VERSION_FILE, download
+
+from . import StepError, api, checkout, code, conformance, modules, run
+
+SOURCES = ("kubernetes", "api", "apimachinery", "apiserver", "apiextensions-apiserver", "kube-aggregator", "pod-security-admission")
+GENERATORS = ("schema/generate.py", "schema/generate_texts.py")
+
+# A step returns the items that it adds to the list, if any.
+Step = tuple[str, Callable[[], Iterable[str] | None]]
+
+
+def generate(script: str) -> None:
+    run(sys.executable, "-B", f"tests/generators/{script}")
+
+
+def gate_table() -> None:
+    with contextlib.redirect_stdout(None):
+        gates.main()
+
+
+def request_table() -> None:
+    # With the settings of tests/conformance/build, so that both use the same compiled packages.
+    table = run("env", "CGO_ENABLED=0", "go", "run", "-C", "tests/conformance", "-trimpath", "../generators/request_table.go")
+    (ROOT / "src/apiserver/routing/request_table.txt").write_text(table)
+
+
+def tables(new: str) -> list[Step]:
+    return [
+        *((f"Table of tests/generators/{script}", partial(generate, script)) for script in GENERATORS),
+        ("Table of tests/generators/gates.py", gate_table),
+        ("Table of tests/generators/request_table.go", request_table),
+        ("Lists of conformance tests", partial(conformance.update_lists, new)),
+    ]
+
+
+def go_modules(new: str) -> list[Step]:
+    return [
+        ("Imports of tests/conformance/conformance_test.go", partial(conformance.update_imports, new)),
+        *((f"Go module {path}", partial(modules.update, path, new)) for path in modules.followers(new)),
+    ]
+
+
+def comparisons(old: str, new: str) -> list[Step]:
+    sections = api.SECTIONS | code.SECTIONS | conformance.SECTIONS | checkout.SECTIONS
+    return [(title, partial(compare, old, new)) for title, compare in sections.items()]
+
+
+def perform(title: str, step: Callable[[], Iterable[str] | None]) -> bool:
+    """Prints the step's section of the list, and returns whether the step succeeded."""
+    print(f"== {title}", file=sys.stderr)
+    try:
+        items = list(step() or ())
+    # Upstream can move or reformat any file, and the other generators exit on errors.
+    except (Exception, SystemExit) as error:
+        print(f"\n## FAILED: {title}\n- {error if isinstance(error, StepError | SystemExit | OSError) else repr(error)}", flush=True)
+        return False
+    if items:
+        print(f"\n## {title}", *(f"- {item}" for item in items), sep="\n", flush=True)
+    return True
+
+
+def main(old: str, new: str) -> int:
+    try:
+        for version in (old, new):
+            for module in SOURCES:
+                download(module, version)
+    except SystemExit as error:
+        print(error, file=sys.stderr)
+        return 2
+    # Unlike its own download, this one works if upstream requires a newer Go.
+    gates.sources = partial(download, "kubernetes")
+    VERSION_FILE.write_text(f"{new}\n")
+    print(f"# Kubernetes {new}" if old == new else f"# From Kubernetes {old} to {new}")
+    steps = tables(new) if old == new else go_modules(new) + tables(new) + comparisons(old, new)
+    failures = sum(not perform(*step) for step in steps)
+    print(f"{len(steps) - failures} steps succeeded, {failures} failed", file=sys.stderr)
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main(*sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit("interrupted; repeat the command to finish")
