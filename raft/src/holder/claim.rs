@@ -232,7 +232,7 @@ pub(super) async fn attempt(peers: &Peers) -> io::Result<()> {
     let may_coexist = holders.is_sole() && order.as_ref().is_some_and(|order| order.force);
     if let Some(address) = poll.original.clone().filter(|_| !may_coexist) {
         holders.refuse(Refusal::Duplicate(address));
-        Takeover::remove(&holders.dir);
+        Takeover::reject(order.as_ref(), &holders.dir);
         return Ok(());
     }
     let is_member = poll.roster.members.iter().any(|member| member.id == peers.identity.id);
@@ -246,7 +246,7 @@ pub(super) async fn attempt(peers: &Peers) -> io::Result<()> {
         (None, Some(_)) => return Ok(()),
         (Some(Takeover { force: true, .. }), _) => Needed::Quorum,
         (Some(_), Some(Refusal::PredatesPeers)) => {
-            Takeover::remove(&holders.dir);
+            Takeover::reject(order.as_ref(), &holders.dir);
             return Ok(());
         }
         // Another holder has run since this disk was written, and only a fence yields a complete floor.
@@ -262,7 +262,7 @@ pub(super) async fn attempt(peers: &Peers) -> io::Result<()> {
         missing.extend(poll.details().filter(|it| it.in_use).map(|it| it.holder.peer.name.clone()));
     }
     if missing.is_empty() {
-        return retire(peers, poll, needed).await;
+        return retire(peers, poll, needed, order.as_ref()).await;
     }
     if refusal.is_none() {
         holders.set_state(HolderState::Waiting(missing));
@@ -286,7 +286,7 @@ fn review(peers: &Peers, poll: &Round, is_member: bool) -> Option<Refusal> {
 }
 
 /// The tenure is saved before a witness sees it, so that an interrupted claim is not taken for that of another machine.
-async fn retire(peers: &Peers, poll: Round, needed: Needed) -> io::Result<()> {
+async fn retire(peers: &Peers, poll: Round, needed: Needed, order: Option<&Takeover>) -> io::Result<()> {
     let holders = &peers.holders;
     let tenure = {
         let mut ledger = holders.ledger.lock();
@@ -302,7 +302,7 @@ async fn retire(peers: &Peers, poll: Round, needed: Needed) -> io::Result<()> {
     round.send(peers, poll.responses.into_iter().map(|(peer, _)| peer).collect(), Some(tenure)).await;
     if round.record().tenure > tenure {
         holders.refuse(Refusal::Retired);
-        Takeover::remove(&holders.dir);
+        Takeover::reject(order, &holders.dir);
         return Ok(());
     }
     let missing = round.missing(needed);

@@ -11,7 +11,7 @@ use crate::files;
 const FILE: &str = "takeover.json";
 
 /// Declares that the previous holder of a member is gone.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Takeover {
     /// The machine that takes over. Copies of its disk ignore the order.
     pub hardware: Fingerprint,
@@ -36,6 +36,13 @@ impl Takeover {
     pub(super) fn read(data_dir: &Path, hardware: &Fingerprint) -> Option<Takeover> {
         let order: Takeover = serde_json::from_slice(&std::fs::read(data_dir.join(FILE)).ok()?).ok()?;
         (order.hardware.compare(hardware) != Match::Different).then_some(order)
+    }
+
+    /// Removes the order that an attempt has considered. One that was left during the attempt stays for the next.
+    pub(super) fn reject(considered: Option<&Takeover>, data_dir: &Path) {
+        if considered.is_some_and(|order| Takeover::read(data_dir, &order.hardware).as_ref() == Some(order)) {
+            Takeover::remove(data_dir);
+        }
     }
 
     pub(super) fn remove(data_dir: &Path) {

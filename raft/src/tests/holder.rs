@@ -1,6 +1,7 @@
 //! Copied, moved and rolled-back disks.
 
 use std::process::Command;
+use std::time::Duration;
 
 use coracle_common::hardware::Fingerprint;
 use tempfile::TempDir;
@@ -80,6 +81,20 @@ async fn a_copy_of_a_running_member_is_refused_even_with_an_order() {
         }
         cluster.end().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_order_that_is_left_during_a_failing_attempt_is_carried_out() {
+    let mut cluster = Cluster::of(1).await;
+    let copy = cluster.copy(0).await;
+    cluster.start(0).await;
+    // The first poll then finds the original after 0.8 s or more.
+    cluster.network.set_delay(Duration::from_millis(200));
+    cluster.start(copy).await;
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    cluster.order_takeover(copy, true);
+    cluster.reaches(copy, HolderState::Active).await;
+    cluster.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
