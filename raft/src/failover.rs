@@ -54,12 +54,12 @@ impl Failover {
             self.contacts.closed().await;
             let vote = self.raft.server_metrics().borrow_watched().vote;
             // From then on the ordinary election runs, and a second campaign would only compete with it.
-            let deadline = tokio::time::Instant::from_std(self.contacts.deadline());
+            let deadline = tokio::time::Instant::from_std(self.contacts.deadline(self.peers.slack()));
             if tokio::time::timeout_at(deadline, self.should_campaign(vote)).await != Ok(true) {
                 continue;
             }
             tracing::info!("the leader refuses connections from a majority; starting an election");
-            self.contacts.called();
+            self.contacts.called(self.peers.slack());
             // The engine ignores the request if its vote has changed meanwhile.
             let request = TransferLeaderRequest::new(vote, self.peers.identity.id, None);
             if self.raft.handle_transfer_leader(request).await.is_err() {

@@ -18,7 +18,7 @@ use crate::peers::Peers;
 use crate::pending::Pending;
 
 /// For this time after its last contact with a leader, a member votes for no other; and a leader that reached no majority for this
-/// time doesn't act as one.
+/// time doesn't act as one. On a slow network, members wait for [`Peers::slack`] longer before they act on its end.
 pub(crate) const LEASE: Duration = Duration::from_millis(1100);
 /// When the lease is over, a member waits a random time of this range before it calls an election, so that few do at
 /// once; less when the leader's connections broke, which is what a dead process looks like.
@@ -35,6 +35,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const NEW_LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Between two heartbeats; the lease outlasts two of them and some delay.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
+/// For this long, a leader that gets no responses withholds its heartbeats, and then sends them again. It suffices for an election.
+const WITHHOLDING: Duration = Duration::from_millis(2700);
 /// A disk that takes longer for one write stalls.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(1000);
 /// From the attempt to hand leadership over because of a stall until nothing is said as leader any more.
@@ -155,9 +157,9 @@ impl Contacts {
     }
 
     /// Whether a leader other than this peer was in contact within the lease.
-    pub fn has_leader_besides(&self, peer: u64) -> bool {
+    pub fn has_leader_besides(&self, peer: u64, slack: Duration) -> bool {
         let state = self.state.lock();
-        state.leader.is_some_and(|leader| leader != peer) && state.last_contact.elapsed() < LEASE
+        state.leader.is_some_and(|leader| leader != peer) && state.last_contact.elapsed() < LEASE + slack
     }
 
     /// From now on a leader should make contact.
@@ -168,22 +170,24 @@ impl Contacts {
     }
 
     /// When this member should call an election if no leader makes contact until then.
-    pub fn deadline(&self) -> Instant {
+    pub fn deadline(&self, slack: Duration) -> Instant {
         let state = self.state.lock();
-        let spread = if state.lost { SPREAD_LOST } else { SPREAD };
-        (state.last_contact + LEASE + draw(spread, state.jitter)).max(state.not_before)
+        let wait = if state.lost { draw(SPREAD_LOST, state.jitter) } else { draw(SPREAD, state.jitter) + slack };
+        (state.last_contact + LEASE + wait).max(state.not_before)
     }
 
     /// An election has begun: the next one must leave it time.
-    pub fn called(&self) {
+    pub fn called(&self, slack: Duration) {
         let mut state = self.state.lock();
-        state.not_before = Instant::now() + draw(ELECTION_DELAY_SECONDS, rand::random()) * (1 << state.attempts);
+        let delay = draw(ELECTION_DELAY_SECONDS, rand::random()) * (1 << state.attempts);
+        // An election takes about three round trips.
+        state.not_before = Instant::now() + delay.max(slack.mul_f64(rand::random_range(0.4..0.6)));
         state.attempts = (state.attempts + 1).min(MAX_DOUBLINGS);
         state.jitter = rand::random();
     }
 }
 
-/// Calls elections. openraft would too, but only after twice the lease.
+/// Calls elections. openraft would too, but after twice the lease, whatever the network.
 pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<Peers>, delay: Duration) {
     let mut metrics = raft.server_metrics();
     let mut stood = false;
@@ -193,6 +197,7 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
             let voters = now.membership_config.voter_ids().collect::<Vec<_>>();
             now.state != ServerState::Leader && voters.len() > 1 && voters.contains(&now.id)
         };
+        raft.runtime_config().elect(!stands);
         if !stands {
             stood = false;
             if metrics.changed().await.is_err() {
@@ -205,7 +210,7 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
             stood = true;
             contacts.begin();
         }
-        let deadline = contacts.deadline() + delay;
+        let deadline = contacts.deadline(peers.slack()) + delay;
         if Instant::now() < deadline {
             tokio::select! {
                 () = tokio::time::sleep_until(deadline.into()) => {}
@@ -213,7 +218,7 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
             }
             continue;
         }
-        contacts.called();
+        contacts.called(peers.slack());
         if !peers.muted.load(Ordering::Relaxed) {
             tracing::debug!("no contact with a leader; starting an election");
             if raft.trigger().elect(true).await.is_err() {
@@ -261,14 +266,22 @@ impl Follower {
         let mut applied = self.pending.applied();
         let mut stalled_since = None;
         let mut beaten: Option<Instant> = None;
+        let mut elected = None;
         loop {
             let seen = self.observe();
+            elected = elected.filter(|(term, _)| *term == seen.term);
+            let age = (seen.leading && !seen.alone).then(|| {
+                let (_, since) = elected.get_or_insert((seen.term, Instant::now()));
+                self.acknowledged().unwrap_or_else(|| since.elapsed())
+            });
+            let withholds = age.is_some_and(|age| withholds_heartbeats(age, self.peers.slack()));
+            self.peers.withholds_heartbeats.store(withholds, Ordering::Relaxed);
             let acts = seen.leading && (seen.alone || self.has_majority(seen.term));
             let busy = seen.leading && seen.with_others;
             if busy || self.peers.muted.load(Ordering::Relaxed) {
                 self.watch_disk(&mut stalled_since, seen.leading).await;
             }
-            if busy && beaten.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
+            if busy && !withholds && beaten.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
                 beaten = Some(Instant::now());
                 if self.raft.trigger().heartbeat().await.is_err() {
                     break;
@@ -313,12 +326,15 @@ impl Follower {
         Seen { leading, alone, with_others, term }
     }
 
+    /// The time since a majority was last in contact with this leader.
+    fn acknowledged(&self) -> Option<Duration> {
+        self.raft.metrics().borrow_watched().last_quorum_acked.as_ref().map(|at| at.elapsed())
+    }
+
     /// As the leader of `term`: whether a majority was in contact lately and the state is up to date.
     fn has_majority(&self, term: u64) -> bool {
-        let metrics = self.raft.metrics();
-        let acknowledged = metrics.borrow_watched().last_quorum_acked.as_ref().map(|at| at.elapsed());
         let applied = *self.pending.applied().borrow();
-        acknowledged.is_some_and(|age| age < LEASE)
+        self.acknowledged().is_some_and(|age| age < LEASE + self.peers.slack())
             && applied.is_some_and(|id| id.term == term)
             && !self.peers.muted.load(Ordering::Relaxed)
     }
@@ -362,6 +378,13 @@ impl Follower {
     }
 }
 
+/// A leader whose heartbeats arrive while no response returns must not prevent elections for ever. `age` is the time since a
+/// majority has responded. A pause on a network that is merely slow would stall all writes, so the slack counts twice.
+fn withholds_heartbeats(age: Duration, slack: Duration) -> bool {
+    let overdue = age.checked_sub(LEASE + 2 * slack);
+    overdue.is_some_and(|overdue| (overdue.as_millis() / (WITHHOLDING + slack).as_millis()).is_multiple_of(2))
+}
+
 /// Which members may take over, by id.
 pub(crate) type Eligibility<'a> = dyn Fn(u64) -> bool + Sync + 'a;
 
@@ -385,16 +408,27 @@ mod tests {
         contacts.connected(3);
         contacts.connected(3);
         contacts.record_leader(3, 7);
-        let calm = contacts.deadline();
+        let calm = contacts.deadline(Duration::ZERO);
         contacts.disconnected(3);
-        assert_eq!(contacts.deadline(), calm, "one connection is left");
+        assert_eq!(contacts.deadline(Duration::ZERO), calm, "one connection is left");
         contacts.disconnected(3);
-        assert!(contacts.deadline() < calm);
-        assert!(contacts.deadline() >= contacts.state.lock().last_contact + LEASE, "the lease is always waited out");
+        assert!(contacts.deadline(Duration::ZERO) < calm);
+        assert!(
+            contacts.deadline(Duration::ZERO) >= contacts.state.lock().last_contact + LEASE,
+            "the lease is always waited out"
+        );
         contacts.record_leader(3, 7);
-        assert!(contacts.deadline() >= calm);
-        assert!(contacts.has_leader_besides(9) && !contacts.has_leader_besides(3));
+        assert!(contacts.deadline(Duration::ZERO) >= calm);
+        assert!(contacts.has_leader_besides(9, Duration::ZERO) && !contacts.has_leader_besides(3, Duration::ZERO));
         contacts.record_leader(9, 6);
         assert_eq!(contacts.state.lock().leader, Some(3), "an old leader is none");
+    }
+
+    #[test]
+    fn a_leader_without_responses_pauses_its_heartbeats_in_turns() {
+        let at = |slack| {
+            [1, 2, 4, 7, 8].map(|age| withholds_heartbeats(Duration::from_secs(age), Duration::from_secs(slack)))
+        };
+        assert_eq!([at(0), at(3)], [[false, true, false, true, true], [false, false, false, false, true]]);
     }
 }

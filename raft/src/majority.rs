@@ -67,7 +67,7 @@ impl Majority {
                     return;
                 }
             }
-            if tokio::time::timeout(LOSS_TIMEOUT, self.seen()).await.is_err() {
+            if tokio::time::timeout(LOSS_TIMEOUT + self.rounds.peers.slack(), self.seen()).await.is_err() {
                 tracing::warn!("no majority of the servers is reachable");
                 *self.lost.lock() = Some(Instant::now());
                 self.seen().await;
@@ -99,6 +99,6 @@ impl Majority {
         let metrics = self.rounds.raft.server_metrics();
         let voters: Vec<u64> = metrics.borrow_watched().membership_config.voter_ids().collect();
         let reached = voters.iter().filter(|id| **id == own || peers.is_reachable(**id)).count();
-        reached * 2 > voters.len() && self.contacts.has_leader_besides(own)
+        reached * 2 > voters.len() && self.contacts.has_leader_besides(own, peers.slack())
     }
 }

@@ -398,7 +398,7 @@ pub(crate) async fn transfer(
     is_eligible: &crate::leadership::Eligibility<'_>,
 ) -> bool {
     let own = peers.identity.id;
-    let deadline = Instant::now() + TRANSFER_TIMEOUT;
+    let deadline = Instant::now() + TRANSFER_TIMEOUT + peers.slack();
     while leader.borrow().id == Some(own) {
         let Some(to) = successor(raft, peers, is_eligible) else { return false };
         tracing::info!(to = format_args!("{to:016x}"), "transferring leadership");

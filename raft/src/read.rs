@@ -108,7 +108,7 @@ impl Rounds {
                 Some(id) => self.request_position(id).await,
             }
         };
-        tokio::time::timeout(READ_INDEX_TIMEOUT, requested)
+        tokio::time::timeout(READ_INDEX_TIMEOUT + self.peers.slack(), requested)
             .await
             .unwrap_or(Err(ProposeError::NotLeader { leader: None }))
     }

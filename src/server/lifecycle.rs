@@ -29,7 +29,7 @@ use crate::startup::Readiness;
 use crate::{RestartAction, Settings, admin_kubeconfig, service_network};
 use crate::{address, alerts, api_address, encryption, join, metrics, peering, rotation, upgrade_host};
 
-/// How long each part may take to end after a signal; the whole must be done within 5 s.
+/// How long each part may take to end after a signal; the whole must be done within 5 s, unless the network is slow.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// How long the handing over of leadership may take when stopping.
@@ -181,7 +181,7 @@ impl Server {
                 }
                 node.transfer_leadership_to(&|id| !absent.contains_key(&id)).await || node.transfer_leadership().await
             };
-            if tokio::time::timeout(TRANSFER_TIMEOUT, leave).await.is_err() {
+            if tokio::time::timeout(TRANSFER_TIMEOUT + node.network_slack(), leave).await.is_err() {
                 tracing::info!("leadership was not transferred in time");
             }
         }

@@ -272,8 +272,13 @@ impl Node {
         self.inner.peers.note_barred();
     }
 
+    /// What a slow network adds to the timeouts of consensus: nothing up to a round trip of 110 ms, and at most 3.9 s.
+    pub fn network_slack(&self) -> Duration {
+        self.inner.peers.slack()
+    }
+
     /// Hands leadership over, if this member leads and another can take it; returns when it is done, or after two
-    /// seconds. True when this member doesn't lead then.
+    /// seconds and the slack. True when this member doesn't lead then.
     pub async fn transfer_leadership(&self) -> bool {
         self.transfer_leadership_to(&|_| true).await
     }
@@ -420,7 +425,6 @@ impl Node {
 impl Node {
     /// No election of this member follows from a timeout any more.
     pub(crate) fn suspend_ordinary_elections(&self) {
-        self.inner.raft.runtime_config().elect(false);
         self.inner.serving.contacts.suspend_elections();
     }
 

@@ -283,7 +283,7 @@ fn open(options: &Options, sync: SyncFile) -> Result<Opened, StartError> {
     Ok(Opened { lock, identity: Identity::new(dir.clone(), member), wal, snapshots, state })
 }
 
-/// Elections are called by [`elections`]; the engine's own timeouts are the second line, and its lease is ours.
+/// Elections are called by [`elections`], except those of a sole or removed voter; the engine's lease is ours.
 /// Snapshots are triggered, and the log is purged, by [`upkeep::snapshots`].
 fn config() -> Result<Config, openraft::ConfigError> {
     let lease = LEASE.as_millis() as u64;
@@ -300,8 +300,8 @@ fn config() -> Result<Config, openraft::ConfigError> {
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
         enable_pre_vote: Some(true),
-        // A leader whose heartbeats arrive while no answer comes back must not hold the others off for ever.
-        quorum_loss_probe_interval: Some(2 * lease + 500),
+        // [`Follower`] does this, after a time that depends on the network.
+        quorum_loss_probe_interval: None,
         // A leader that was killed may have sent entries that its own log lost: only a new term makes them distinct.
         enable_leader_restore: Some(false),
         // A member without its log doesn't start ([`wal::must_exist`]). An old image that has taken over

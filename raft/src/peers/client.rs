@@ -33,6 +33,7 @@ pub(crate) struct Factory {
 pub(crate) struct Network {
     peers: Arc<Peers>,
     target: u64,
+    is_for_heartbeats: bool,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Factory {
@@ -40,7 +41,11 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 
     async fn new_client(&mut self, target: u64, contact: &Contact) -> Network {
         self.peers.known(target, Some(contact));
-        Network { peers: self.peers.clone(), target }
+        Network { peers: self.peers.clone(), target, is_for_heartbeats: false }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, contact: &Contact) -> Network {
+        Network { is_for_heartbeats: true, ..self.new_client(target, contact).await }
     }
 }
 
@@ -96,6 +101,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
         Box::pin(async move {
             if self.is_muted() {
                 return Err(muted());
+            }
+            if self.is_for_heartbeats && self.peers.withholds_heartbeats.load(Ordering::Relaxed) {
+                return Err(RPCError::Unreachable(Unreachable::from_string("no majority responds to this leader")));
             }
             // The engine waits out its backoff where the first request is made.
             let Some(first) = input.next().await else {

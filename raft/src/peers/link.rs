@@ -16,6 +16,7 @@ use tokio::task::AbortHandle;
 use super::{Peers, Refused};
 use crate::Peer;
 use crate::holder::gate::{Fenced, Summary};
+use crate::holder::task::SUMMARY_PATH;
 
 /// Time for a connection to be made, greeting included.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,6 +31,8 @@ const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
 /// Longest answer that is read whole.
 const MAX_ANSWER: usize = 1 << 20;
+/// The responses to these requests wait for no disk and no other member.
+const IMMEDIATE: [&str; 4] = ["/raft/append", "/raft/pre-vote", "/peers", SUMMARY_PATH];
 
 /// A request to a peer failed.
 #[derive(Debug, thiserror::Error)]
@@ -97,12 +100,16 @@ impl Link {
         if let Err(error) = requests.ready().await {
             return Err(CallError::NotSent(error.to_string()));
         }
+        let sent = Instant::now();
         let answer = match requests.try_send_request(request).await {
             Ok(answer) => answer,
             Err(error) if error.message().is_some() => return Err(CallError::NotSent(error.error().to_string())),
             Err(error) => return Err(CallError::Lost(describe(&error.into_error()))),
         };
         peers.record_contact(self.peer);
+        if IMMEDIATE.contains(&path) {
+            peers.record_round_trip(self.peer, sent.elapsed());
+        }
         if answer.status().is_success() {
             return Ok(answer);
         }

@@ -8,11 +8,13 @@
 //! | --- | --- |
 //! | [`wire`] | requests and answers in bytes |
 //! | [`link`] | one outgoing connection |
+//! | [`latency`] | longer timeouts on a slow network |
 //! | [`client`] | openraft's calls to a peer |
 //! | [`server`] | what peers ask of this member |
 //! | [`transfer`] | snapshots on their way |
 
 pub(crate) mod client;
+mod latency;
 pub(crate) mod link;
 pub(crate) mod server;
 pub(crate) mod transfer;
@@ -34,6 +36,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use self::latency::RoundTrips;
 use self::link::{CallError, Link, read_all};
 use self::transfer::Transfer;
 use crate::entry::Membership;
@@ -87,6 +90,8 @@ pub(crate) struct Peers {
     known: Mutex<HashMap<u64, Arc<Known>>>,
     /// While set, nothing that keeps this member's leadership alive is sent: its disk doesn't answer.
     pub muted: AtomicBool,
+    /// While set, heartbeats are not sent, so that followers whose responses do not arrive can elect another leader.
+    pub withholds_heartbeats: AtomicBool,
     standing: watch::Sender<MembershipStatus>,
     /// Log index of the membership that this member knows.
     membership: AtomicU64,
@@ -101,6 +106,7 @@ struct Known {
     bulk: Link,
     /// Milliseconds from the start to its last sign of life, plus one; 0 is never.
     last_contact: AtomicU64,
+    round_trips: Mutex<RoundTrips>,
     transfer: Mutex<Option<Transfer>>,
 }
 
@@ -166,6 +172,7 @@ impl Peers {
             own: watch::Sender::new(own),
             known: Mutex::default(),
             muted: AtomicBool::new(false),
+            withholds_heartbeats: AtomicBool::new(false),
             standing: watch::Sender::new(MembershipStatus::Member),
             membership: AtomicU64::new(0),
             started: Instant::now(),
@@ -205,6 +212,7 @@ impl Peers {
                 log: Link::new(id),
                 bulk: Link::new(id),
                 last_contact: AtomicU64::new(0),
+                round_trips: Mutex::default(),
                 transfer: Mutex::default(),
             })
         });
@@ -287,6 +295,18 @@ impl Peers {
         self.known(id, None).last_contact.store(now, Ordering::Relaxed);
     }
 
+    fn record_round_trip(&self, id: u64, duration: Duration) {
+        self.known(id, None).round_trips.lock().record(duration);
+    }
+
+    /// What a slow network adds to the lease and the timeouts that depend on it. The closest peer decides, so that one remote
+    /// member does not slow down the elections of the others.
+    pub fn slack(&self) -> Duration {
+        let known = self.known.lock();
+        let is_recent = |known: &&Arc<Known>| self.silence_of(known).is_some_and(|it| it < latency::MAX_SILENCE);
+        known.values().filter(is_recent).map(|known| known.round_trips.lock().slack()).min().unwrap_or_default()
+    }
+
     /// Whether a peer gave a sign of life lately.
     pub fn is_reachable(&self, id: u64) -> bool {
         self.silence(id).is_some_and(|silence| silence < CONTACT_TIMEOUT)
@@ -294,7 +314,11 @@ impl Peers {
 
     /// Time since the last sign of life of a peer; None when there was none.
     fn silence(&self, id: u64) -> Option<Duration> {
-        let last_contact = self.known.lock().get(&id)?.last_contact.load(Ordering::Relaxed).checked_sub(1)?;
+        self.silence_of(self.known.lock().get(&id)?)
+    }
+
+    fn silence_of(&self, known: &Known) -> Option<Duration> {
+        let last_contact = known.last_contact.load(Ordering::Relaxed).checked_sub(1)?;
         Some(self.started.elapsed().saturating_sub(Duration::from_millis(last_contact)))
     }
 

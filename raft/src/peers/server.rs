@@ -210,7 +210,9 @@ impl Serving {
         match path {
             // A leader that this member does not know may be legitimate: members were replaced while this one was
             // away. As long as another one leads it isn't.
-            "/raft/append" | "/raft/snapshot" if !self.is_member(peer) && self.contacts.has_leader_besides(peer) => {
+            "/raft/append" | "/raft/snapshot"
+                if !self.is_member(peer) && self.contacts.has_leader_besides(peer, Duration::ZERO) =>
+            {
                 return Err(refuse(NOT_A_MEMBER, "the caller is not a member of this cluster"));
             }
             "/raft/append" => return Ok(self.append(peer, epoch, body)),

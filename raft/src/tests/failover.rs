@@ -76,3 +76,25 @@ async fn a_live_leader_that_all_followers_give_up_on_serves_no_stale_read() {
     eventually("the old leader follows", async || value(deposed, "/a").as_deref() == Some("2")).await;
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_a_slow_network_a_stall_of_a_few_round_trips_keeps_the_leader() {
+    let cluster = Cluster::of(3).await;
+    cluster.network.set_delay(Duration::from_millis(250));
+    eventually("all have measured the delay", async || {
+        cluster.put(0, "/a", "1").await;
+        (0..3).all(|at| cluster.node(at).network_slack() > LEASE)
+    })
+    .await;
+    let leader = cluster.leader().await;
+    let term = cluster.node(leader).term().await;
+    cluster.isolate(leader);
+    tokio::time::sleep(2 * LEASE).await;
+    cluster.network.heal();
+    cluster.put((leader + 1) % 3, "/a", "2").await;
+    assert_eq!(cluster.node((leader + 1) % 3).term().await, term);
+
+    cluster.isolate(leader);
+    cluster.put((leader + 1) % 3, "/a", "3").await;
+    cluster.end().await;
+}
