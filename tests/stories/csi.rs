@@ -8,6 +8,7 @@ use std::sync::Once;
 use serde_json::{Value, json};
 
 use crate::assert_eventually;
+use crate::cluster::failover::watchdog::Watchdog;
 use crate::harness::{Server, run};
 use crate::image::ImageFiles;
 
@@ -49,11 +50,16 @@ struct Node {
 
 impl Node {
     fn start() -> Node {
+        Node::with(&[])
+    }
+
+    fn with(flags: &[&str]) -> Node {
         static BUILD: Once = Once::new();
         let build = ["build", "-C", "tests/csi", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", PROGRAM];
         BUILD.call_once(|| drop(run(Command::new("go").args(build).env("CGO_ENABLED", "0"))));
         let dir = tempfile::tempdir().unwrap();
-        let server = Server::start(&[&format!("--kubelet-root-dir={}/kubelet", dir.path().display())]);
+        let root = format!("--kubelet-root-dir={}/kubelet", dir.path().display());
+        let server = Server::start(&[&[root.as_str()], flags].concat());
         ImageFiles::shell(&server, "csi", &["sh", "sleep"]).copy(PROGRAM).import(
             &server,
             "csi:1",
@@ -303,4 +309,45 @@ fn volumes_are_published_together_and_unstaged_after_their_pod_has_gone() {
     node.server.start_again();
     node.shows("volumeattachments", ".items[*].spec.nodeName", "");
     assert!(!fs::read_to_string("/proc/self/mounts").unwrap().contains(node.path("kubelet/plugins").to_str().unwrap()));
+}
+
+#[test]
+fn the_watchdog_runs_until_the_volume_of_a_fenced_pod_is_unstaged() {
+    let folder = tempfile::tempdir().unwrap();
+    let device = folder.path().join("watchdog");
+    let watchdog = Watchdog::new(device.clone(), || {});
+    let node = Node::with(&[&format!("--fence-watchdog={}", device.display())]);
+    let skip = node.path("disks/skip-NodeUnstageVolume");
+    let run_once = |is_fenced: bool, volume: &str| {
+        node.server.apply(&format!(
+            "apiVersion: apps/v1\nkind: StatefulSet\nmetadata: {{name: db}}\nspec: {{selector: {{matchLabels: {{app: db}}}}, template: {{
+              metadata: {{labels: {{app: db}}, annotations: {{coracle.io/fence: '{is_fenced}'}}}},
+              spec: {{volumes: [{{name: v, {volume}}}],
+                containers: [{{name: c, image: coracle.local/hello, volumeMounts: [{{name: v, mountPath: /v}}]}}]}}}}}}"
+        ));
+        if volume == CLAIM {
+            node.attach_to("n1");
+        }
+        node.shows("pod/db-0", ".status.phase", "Running");
+        assert_eq!(watchdog.runs(), is_fenced);
+        node.kubectl("delete statefulset/db --cascade=foreground --timeout=60s");
+    };
+    let stops = || assert_eventually!(120, "the watchdog stops", (!watchdog.runs()).then_some(()).ok_or(String::new()));
+
+    fs::write(&skip, "").unwrap();
+    run_once(true, CLAIM);
+    assert_eventually!(60, "two retries", node.calls("NodeUnstageVolume").get(2).map(drop).ok_or(String::new()));
+    assert!(watchdog.runs());
+    fs::remove_file(&skip).unwrap();
+    stops();
+    node.shows("volumeattachments", ".items[*].spec.nodeName", "");
+
+    // The volume of another pod does not count.
+    fs::write(&skip, "").unwrap();
+    run_once(false, CLAIM);
+    run_once(true, "emptyDir: {}");
+    stops();
+    fs::remove_file(&skip).unwrap();
+    node.shows("volumeattachments", ".items[*].spec.nodeName", "");
+    assert_eq!(watchdog.resets(), 0);
 }

@@ -30,7 +30,7 @@ mod cloud;
 mod dead_machine;
 mod disk;
 mod divergence;
-mod failover;
+pub mod failover;
 mod families;
 mod form;
 mod full_disk;

@@ -238,7 +238,7 @@ impl Keeper<'_> {
             self.until(|state| !stopped(state).is_empty()).await;
             let uids = stopped(&self.state.borrow());
             // Unpublishing leaves the file system of a disk mounted.
-            self.context.volumes.csi.unstaged().await;
+            self.context.volumes.csi.unstaged(&uids).await;
             // A slow disk must not cause a reset where it is not needed.
             let is_needed = self.had_network_mounts.load(Ordering::Relaxed) || has_network_mounts();
             match coracle_tasks::spawn_blocking(move || is_needed.then(nix::unistd::sync)).await {

@@ -89,11 +89,10 @@ impl Csi {
         self.volumes.borrow().keys().filter(|(uid, _)| !is_holder(uid)).map(|(uid, _)| uid.clone()).gather()
     }
 
-    /// Returns when the volumes that no pod uses now are unstaged.
-    pub async fn unstaged(&self) {
-        let mut volumes = self.volumes.subscribe();
-        let holders: Vec<_> = volumes.borrow().keys().filter(|(uid, _)| is_holder(uid)).cloned().collect();
-        let _ = volumes.wait_for(|volumes| !holders.iter().any(|key| volumes.contains_key(key))).await.map(drop);
+    /// Returns when the volumes that these pods were the last to use are unstaged.
+    pub async fn unstaged(&self, uids: &[String]) {
+        let is_pending = |(name, _): &VolumeKey| uids.iter().any(|uid| unstage::is_holder_for(name, uid));
+        let _ = self.volumes.subscribe().wait_for(|volumes| !volumes.keys().any(is_pending)).await.map(drop);
     }
 
     /// A Node that was deleted and created again gets the drivers' labels and its CSINode again.

@@ -220,7 +220,7 @@ async fn unpublish(host: &VolumeHost, key: &VolumeKey, volume: &Arc<CsiVolume>) 
     volume.remove_target()?;
     if host.csi.other_users(key, volume).is_empty() {
         // A full disk has no room for a holder, and may stay full until this pod has gone.
-        let is_deferred = exists(&volume.staging) && unstage::begin(host, volume.clone()).await.is_ok();
+        let is_deferred = exists(&volume.staging) && unstage::begin(host, &key.0, volume.clone()).await.is_ok();
         if !is_deferred {
             unstage::now(host, volume).await?;
         }

@@ -22,9 +22,14 @@ pub fn is_holder(name: &str) -> bool {
     name.starts_with(PREFIX)
 }
 
+/// Whether it is the holder of a volume that this pod used last.
+pub(super) fn is_holder_for(name: &str, uid: &str) -> bool {
+    name.strip_prefix(PREFIX).and_then(|rest| rest.rsplit_once('-')).is_some_and(|(pod, _)| pod == uid)
+}
+
 /// Creates a holder. The caller has the volume's lock.
-pub(super) async fn begin(host: &VolumeHost, volume: Arc<CsiVolume>) -> Result<(), VolumeError> {
-    let (csi, holder) = (host.csi.clone(), format!("{PREFIX}{:016x}", rand::random::<u64>()));
+pub(super) async fn begin(host: &VolumeHost, uid: &str, volume: Arc<CsiVolume>) -> Result<(), VolumeError> {
+    let (csi, holder) = (host.csi.clone(), format!("{PREFIX}{uid}-{:016x}", rand::random::<u64>()));
     host.exclusively(&holder.clone(), move || csi.add_user((holder, "volume".to_owned()), volume)).await
 }
 

@@ -1,7 +1,7 @@
 //! Pods that leave a dead machine: those without state here, and fenced ones in `fence`.
 
 mod fence;
-mod watchdog;
+pub mod watchdog;
 
 use serde_json::{Value, json};
 
