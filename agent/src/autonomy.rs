@@ -106,13 +106,14 @@ impl Autonomy {
 
     /// Without the API, neither the status nor the events of a pod can be read.
     fn waiting_pods(&self) -> Option<Finding> {
-        let statuses = self.statuses.read();
-        let mut waiting = statuses.values().filter(|one| {
+        let (fenced, statuses) = (self.context.fence.waiting(), self.statuses.read());
+        let waiting = statuses.values().filter(|one| {
             !status::is_terminal(one.status.phase.as_deref())
                 && !status::has_running_container(&one.status)
                 && one.pod.metadata.deletion_timestamp.is_none()
         });
-        let first = &waiting.next()?.pod;
+        let mut waiting = fenced.iter().chain(waiting.map(|one| &one.pod));
+        let first = waiting.next()?;
         let (namespace, name, count) = (containers::namespace(first), containers::name(first), waiting.count() + 1);
         let what = format!("pod {namespace}/{name} waits for the API or keeps failing; pods that do not run: {count}");
         Some(Finding::new(what, "restore the connection to the servers, then run `kubectl describe pod`"))

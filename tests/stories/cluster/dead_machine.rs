@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+use coracle_common::instance::Instance;
+use coracle_node::lock::DataDirLock;
 use serde_json::json;
 
 use super::agents::node_is;
@@ -85,6 +88,21 @@ fn await_all(cluster: &Cluster, from: usize) {
     }
 }
 
+/// Ends the process and the pods of a machine, and empties its `/run`.
+pub(super) fn reset(data_dir: &Path) {
+    if let Some(pid) = DataDirLock::holder(data_dir) {
+        let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
+    }
+    assert_eventually!(
+        60,
+        "the process ends",
+        DataDirLock::holder(data_dir).map_or(Ok(()), |pid| Err(pid.to_string()))
+    );
+    let instance = Instance::of(data_dir);
+    let errors = coracle_runtime::purge(&instance.run_dir(), &instance.scoped_name());
+    assert!(errors.is_empty(), "{errors:?}");
+}
+
 pub(super) fn unplug(cluster: &Cluster, host: usize) -> Vec<usize> {
     let others: Vec<_> = (0..cluster.hosts.len()).filter(|other| *other != host).collect();
     cluster.part(&[host], &others);
@@ -138,14 +156,20 @@ fn no_call_fails_and_connections_last_until_their_endpoint_is_removed() {
 #[test]
 #[ignore = "takes minutes"]
 fn figures() {
-    let cluster = site(1);
-    for role in ["leader", "follower", "agent"].repeat(5) {
+    let mut cluster = site(1);
+    let cases = ["power cut", "cable", "frozen"].map(|fault| ["leader", "follower", "agent"].map(|role| (fault, role)));
+    for (fault, role) in cases.concat().repeat(2) {
         let leader = cluster.wait_leader();
         let dead =
             [leader, (leader + 1) % 3, 3][["leader", "follower", "agent"].iter().position(|it| *it == role).unwrap()];
         // The failure may come at any point of the nodes' rounds.
         std::thread::sleep(Duration::from_millis(4000 + rand::random_range(0..1000)));
         let (from, begun) = (unplug(&cluster, dead)[0], Instant::now());
+        match fault {
+            "power cut" => reset(&cluster.hosts[dead].data_dir()),
+            "frozen" => cluster.hosts[dead].freeze(),
+            _ => {}
+        }
         let mut calls = Vec::new();
         while begun.elapsed() < Duration::from_secs(8) {
             calls.push(ways(&cluster, from).map(|to| {
@@ -163,11 +187,15 @@ fn figures() {
             let last = slow.clone().map(|call| call.0).max().unwrap_or_default().as_millis();
             let longest = slow.map(|call| call.2 - call.0).max().unwrap_or_default().as_millis();
             println!(
-                "| {role} | {way} | affected for {last} ms | longest {longest} ms | {failed} of {} failed |",
+                "| {fault} | {role} | {way} | affected for {last} ms | longest {longest} ms | {failed} of {} failed |",
                 calls.len()
             );
         }
         cluster.switch.heal();
+        if fault != "cable" {
+            cluster.hosts[dead].kill9();
+            cluster.start(dead);
+        }
         (0..4).for_each(|host| await_all(&cluster, host));
     }
 }

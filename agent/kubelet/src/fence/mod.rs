@@ -59,6 +59,11 @@ impl Fence {
         (!pods.is_empty()).then_some(FencedPods { pods, watchdog_seconds, renew_time })
     }
 
+    /// The pods that do not start before the lease is renewed.
+    pub fn waiting(&self) -> Vec<Arc<Pod>> {
+        self.state.borrow().pods_in(Stage::Waiting)
+    }
+
     /// Whether the watchdog runs.
     pub(crate) fn is_armed(&self) -> bool {
         self.state.borrow().armed.is_some()

@@ -1,10 +1,8 @@
 //! A StatefulSet's pod appends to storage that all nodes share, and no two of its instances may ever overlap.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
-use coracle_common::instance::Instance;
 use coracle_node::lock::DataDirLock;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -14,7 +12,7 @@ use super::watchdog::Watchdog;
 use super::{await_ready, forecast, placement, workload};
 use crate::assert_eventually;
 use crate::cluster::agents::node_is;
-use crate::cluster::dead_machine::unplug;
+use crate::cluster::dead_machine::{reset, unplug};
 use crate::cluster::hosts::{Cluster, Role};
 use crate::cluster::switch::Weather;
 
@@ -26,21 +24,6 @@ struct Site {
     watchdogs: Vec<Watchdog>,
     cluster: Cluster,
     shared: tempfile::TempDir,
-}
-
-/// Ends the process and the pods of a machine, and empties its `/run`.
-fn reset(data_dir: &Path) {
-    if let Some(pid) = DataDirLock::holder(data_dir) {
-        let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
-    }
-    assert_eventually!(
-        60,
-        "the process ends",
-        DataDirLock::holder(data_dir).map_or(Ok(()), |pid| Err(pid.to_string()))
-    );
-    let instance = Instance::of(data_dir);
-    let errors = coracle_runtime::purge(&instance.run_dir(), &instance.scoped_name());
-    assert!(errors.is_empty(), "{errors:?}");
 }
 
 impl Site {
@@ -157,6 +140,10 @@ fn the_watchdog_resets_a_node_that_hangs_and_its_offline_boot_starts_no_fenced_p
     site.boot();
     assert_eq!((site.next_write(), site.writers().len()), (0, 2));
     assert!(site.cluster.hosts[1].log().contains("from its cached copy") && !site.watchdogs[1].runs());
+    assert_eventually!(90, "the pod is reported", {
+        let log = site.cluster.hosts[1].log();
+        if log.contains("pod default/writer-0 waits for the API") { Ok(()) } else { Err(log) }
+    });
     site.cluster.switch.heal();
     node_is(&mut site.cluster, 0, 1, "True");
     assert_eq!((site.next_write(), site.writers().len()), (0, 2));
