@@ -22,12 +22,18 @@ use k8s_openapi::api::core::v1::Pod;
 use super::Admin;
 use super::member_health::{self, MemberHealth};
 
+/// One at a time, because each holds all pods in memory.
+static FORECASTS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 /// Of all machines, or of one. It reads the local store, so it needs no leader.
 pub(super) async fn outages(admin: &Admin, only: Option<&str>) -> Result<Vec<Outage>, Status> {
     let (members, only, admin) = (member_health::collect(&admin.cluster).await, only.map(str::to_owned), admin.clone());
-    coracle_tasks::spawn_blocking(move || forecast(&admin, &members, only.as_deref()))
-        .await
-        .map_err(Status::internal)?
+    let turn = FORECASTS.lock().await;
+    let work = move || {
+        let _turn = turn;
+        forecast(&admin, &members, only.as_deref())
+    };
+    coracle_tasks::spawn_blocking(work).await.map_err(Status::internal)?
 }
 
 fn forecast(admin: &Admin, members: &[MemberHealth], only: Option<&str>) -> Result<Vec<Outage>, Status> {
