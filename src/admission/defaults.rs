@@ -6,11 +6,10 @@ use super::{Request, World};
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::selector::Lookup;
 use coracle_apimachinery::status::Status;
+use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE};
 use coracle_storage::scan::RawLabels;
 use serde_json::{Value, json};
 
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
-const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// How long a pod stays on a node that is gone unless it says otherwise (seconds).
 const TOLERATION_SECONDS: u32 = 300;
 

@@ -4,6 +4,12 @@ use k8s_openapi::api::core::v1::{Taint, Toleration};
 
 /// The effects that keep new pods off a node.
 pub const SCHEDULING: [&str; 2] = ["NoSchedule", "NoExecute"];
+/// On a node that reports that it is not ready.
+pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
+/// On a node that has stopped reporting.
+pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+/// On a cordoned node.
+pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
 /// Whether a toleration is for the taint. An empty effect or key is for all of them.
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {

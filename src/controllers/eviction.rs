@@ -118,7 +118,7 @@ impl TaintEviction {
         let mut taints = node.map(|node| executing(&node)).unwrap_or_default();
         // Its replacement would start while it may still run.
         if !taints.is_empty() && crate::failover::requests_fence(&pod)? {
-            taints.retain(|taint| taint.key != crate::node::UNREACHABLE);
+            taints.retain(|taint| taint.key != coracle_apimachinery::taint::UNREACHABLE);
         }
         let tolerations = match taints.is_empty() {
             true => Vec::new(),

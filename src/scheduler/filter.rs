@@ -109,7 +109,7 @@ pub fn check(world: &ClusterSnapshot, state: &PodState, pod: &PodInfo, node: &No
 
 fn unschedulable(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
     let taint = || Taint {
-        key: "node.kubernetes.io/unschedulable".to_owned(),
+        key: coracle_apimachinery::taint::UNSCHEDULABLE.to_owned(),
         effect: "NoSchedule".to_owned(),
         ..Taint::default()
     };

@@ -81,7 +81,7 @@ impl Rehearsal {
         let world = &mut self.0;
         let Some(dead) = world.node_mut(node) else { return HashMap::new() };
         let before = (dead.taints.clone(), std::mem::take(&mut dead.max_pods));
-        let key = "node.kubernetes.io/unreachable".to_owned();
+        let key = coracle_apimachinery::taint::UNREACHABLE.to_owned();
         dead.taints.push(Taint { key, effect: "NoSchedule".to_owned(), ..Taint::default() });
         let mut pods = Vec::new();
         for Departure { uid, is_removed } in departures {

@@ -5,13 +5,13 @@ use std::time::Duration;
 use coracle_apimachinery::client::Object;
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, REPLICA_SETS};
 use coracle_apimachinery::failover::{FENCE, FencedPods};
+use coracle_apimachinery::taint::UNREACHABLE;
 use coracle_apimachinery::taint::is_tolerated;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Volume};
 
 use super::Inventory;
 use crate::eviction::{TolerationPeriod, stay};
-use crate::node::UNREACHABLE;
 use crate::workload::scaled;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -30,6 +30,7 @@ use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::{FencedPods, LEASE_NAMESPACE, PEERS_PATH, Sighting};
 use coracle_apimachinery::ordering::Gather;
+use coracle_apimachinery::taint::UNREACHABLE;
 use coracle_controller_runtime::{EventType, Events, Term};
 use coracle_scheduler::rehearsal::{Departure, Rehearsal};
 use futures::future::join_all;
@@ -41,7 +42,7 @@ pub use self::inventory::Inventory;
 use self::machines::Machines;
 use self::mobility::Mobility;
 pub(crate) use self::mobility::requests_fence;
-use crate::node::{NodeMonitor, UNREACHABLE, condition, mark_silent};
+use crate::node::{NodeMonitor, condition, mark_silent};
 
 /// The least `--failover-after`, and its default, in seconds.
 pub const DEFAULT_SECONDS: u32 = 15;

@@ -12,6 +12,7 @@ use coracle_apimachinery::client::resource::{LEASES, NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
 use coracle_apimachinery::conditions;
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
+use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
@@ -25,11 +26,8 @@ use tokio::time::Instant;
 
 use self::zone::{Count, EvictionRateLimiter, Zone};
 
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
-pub(crate) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// Nodes with this label do not count for the brakes.
 pub(crate) const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
-const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// Conditions and the taint that `True` brings.
 const PRESSURES: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),

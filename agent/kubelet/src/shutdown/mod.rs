@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::NODES;
+use coracle_apimachinery::taint::NOT_READY;
 use coracle_common::findings::Finding;
 use coracle_runtime::{PodSandboxFilter, PodSandboxState};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -30,7 +31,6 @@ use super::status;
 use super::worker::PodStatuses;
 use super::worker::event::Suspension;
 
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const SOCKET: &str = "shutdown.sock";
 /// The agent's [`GracePeriods`], for a caller that has no configuration.
 const PERIODS_FILE: &str = "shutdown.json";
