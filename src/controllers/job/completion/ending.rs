@@ -105,9 +105,15 @@ impl Work<'_> {
         if succeeded + failed > 0 || terminating > 0 {
             return;
         }
+        // The API requires a start, which a suspended Job lacks, unless it has nothing to run.
+        if self.completions > 0 {
+            self.plan.status.start_time.get_or_insert(Time(self.now));
+        }
         if kind == "SuccessCriteriaMet" {
             self.set_condition("Complete", "True", reason, message);
-            self.plan.status.completion_time = Some(Time(self.now));
+            // The clock may have been set back since the start.
+            let end = self.plan.status.start_time.as_ref().map_or(self.now, |start| start.0.max(self.now));
+            self.plan.status.completion_time = Some(Time(end));
             if self.spec.completions.is_some_and(|completions| self.plan.status.succeeded.unwrap_or(0) > completions) {
                 let message = "Too many succeeded pods running after completion count reached".to_owned();
                 self.plan.events.push((EventType::Warning, "TooManySucceededPods".to_owned(), message));

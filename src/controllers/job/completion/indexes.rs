@@ -32,6 +32,22 @@ impl Indexes {
         self.add(index, index);
     }
 
+    pub(super) fn subtract(&mut self, other: &Indexes) {
+        for (&first, &last) in &other.0 {
+            while let Some((&start, &end)) = self.0.range(..=last).next_back()
+                && end >= first
+            {
+                self.0.remove(&start);
+                if start < first {
+                    self.0.insert(start, first - 1);
+                }
+                if end > last {
+                    self.0.insert(last + 1, end);
+                }
+            }
+        }
+    }
+
     pub(super) fn has(&self, index: i32) -> bool {
         self.end_of(index).is_some()
     }
@@ -81,5 +97,7 @@ mod tests {
         assert_eq!(all.common(&Indexes::parse("4-8,1999999999-2000000005", i32::MAX)), 5);
         all.insert(6);
         assert_eq!(all.to_string(), "0-1999999999");
+        all.subtract(&Indexes::parse("0,5-7", i32::MAX));
+        assert_eq!(all.to_string(), "1-4,8-1999999999");
     }
 }

@@ -225,7 +225,7 @@ impl Work<'_> {
                 || (pod.is_deleting() && self.job.metadata.deletion_timestamp.is_some())
             {
                 let in_range = !self.indexed || pod.index().is_some_and(|index| index < self.completions);
-                if !known(&uncounted.failed) && in_range && self.counts(pod) {
+                if !known(&uncounted.failed) && !known(&uncounted.succeeded) && in_range && self.counts(pod) {
                     uncounted.failed.get_or_insert_default().push(pod.uid().to_owned());
                     failures += 1;
                     let (now, times) = (self.now.as_second(), [self.plan.failures.last, pod.ended()]);
@@ -242,7 +242,12 @@ impl Work<'_> {
         }
         self.plan.failures.count += failures;
         if self.indexed {
-            self.plan.status.succeeded = Some(self.succeeded.len()).filter(|count| *count > 0);
+            // The API refuses an index in both sets, and a lower count unless the Job can be scaled down.
+            if let Some(failed) = &mut self.failed {
+                failed.subtract(&self.succeeded);
+            }
+            let floor = self.plan.status.succeeded.filter(|_| self.spec.completions != self.spec.parallelism);
+            self.plan.status.succeeded = Some(self.succeeded.len().max(floor.unwrap_or(0))).filter(|count| *count > 0);
             self.plan.status.completed_indexes = Some(self.succeeded.to_string()).filter(|text| !text.is_empty());
             self.plan.status.failed_indexes = self.failed.as_ref().map(ToString::to_string);
         }

@@ -146,3 +146,22 @@ fn indexes_are_written_as_ranges() {
     assert_eq!(text("8-20"), "8,9");
     assert_eq!(text(""), "");
 }
+
+#[test]
+fn the_status_is_one_that_the_api_accepts() {
+    let later = "2026-01-01T02:00:00Z";
+    let indexed = json!({"completionMode": "Indexed", "backoffLimitPerIndex": 0});
+    let counted = json!({"uncountedTerminatedPods": {"succeeded": ["a"]}});
+    for (spec, status, has_failed_pod, field, expected) in [
+        (json!({"suspend": true}), json!({"failed": 3}), false, "/startTime", json!(NOW)),
+        (json!({"suspend": true, "completions": 0}), json!({}), false, "/startTime", Value::Null),
+        (json!({}), json!({"succeeded": 3, "startTime": later}), false, "/completionTime", json!(later)),
+        (indexed.clone(), json!({"completedIndexes": "0", "succeeded": 1}), true, "/failedIndexes", json!("")),
+        (indexed, json!({"completedIndexes": "0,5", "succeeded": 2}), false, "/succeeded", json!(2)),
+        (json!({}), counted, true, "/uncountedTerminatedPods/failed", Value::Null),
+    ] {
+        let pods = Vec::from_iter(has_failed_pod.then(|| pod("a", "Failed", Some(0), json!({}))));
+        let status = serde_json::to_value(planned(&job(spec, status), &pods).status).unwrap();
+        assert_eq!(status.pointer(field).unwrap_or(&Value::Null), &expected, "{field}: {status}");
+    }
+}
