@@ -45,6 +45,8 @@ pub enum WiderDefault {
     ManifestFields,
     /// Pods without state leave a dead machine early although `--failover-after` is not set.
     Failover,
+    /// Validation that earlier releases lacked refuses a write, instead of warning.
+    StrictValidation,
 }
 
 impl WiderDefault {
@@ -65,6 +67,7 @@ impl WiderDefault {
         Self::SoftEviction,
         Self::ManifestFields,
         Self::Failover,
+        Self::StrictValidation,
     ];
 
     /// The key, whose value `true` turns it on.
@@ -86,6 +89,7 @@ impl WiderDefault {
             Self::SoftEviction => "defaults.coracle.io/soft-eviction",
             Self::ManifestFields => "defaults.coracle.io/manifest-fields",
             Self::Failover => "defaults.coracle.io/failover",
+            Self::StrictValidation => "defaults.coracle.io/strict-validation",
         }
     }
 

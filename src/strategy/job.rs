@@ -1,5 +1,7 @@
 //! Jobs and CronJobs: a selector made of the Job's own identity, policies for failures and successes, and what may change.
 
+mod status;
+
 use std::collections::BTreeSet;
 
 use coracle_apimachinery::conditions;
@@ -49,6 +51,7 @@ pub static JOB: Strategy = Strategy {
         "" => job_update(new, old),
         _ => job_status(new, old),
     },
+    stricter: status::rules,
     generation: true,
     ..Strategy::DEFAULT
 };
@@ -357,7 +360,12 @@ fn success_policy(spec: &Field, errors: &mut ErrorList) {
 
 /// How many indexes a list such as `1,3-5` names.
 fn count_indexes(list: &str, completions: i64) -> Result<i64, String> {
-    let (mut total, mut last) = (0, None::<i64>);
+    Ok(index_ranges(list, completions)?.iter().map(|(first, last)| last - first + 1).sum())
+}
+
+/// The first and last index of each part of such a list.
+fn index_ranges(list: &str, completions: i64) -> Result<Vec<(i64, i64)>, String> {
+    let mut ranges: Vec<(i64, i64)> = Vec::new();
     for part in list.split(',').filter(|_| !list.is_empty()) {
         let number = |text: &str| {
             let number =
@@ -377,13 +385,12 @@ fn count_indexes(list: &str, completions: i64) -> Result<i64, String> {
         if first > end {
             return Err(format!("non-increasing order, previous: {first}, current: {end}"));
         }
-        if let Some(last) = last.filter(|last| *last >= first) {
+        if let Some((_, last)) = ranges.last().filter(|(_, last)| *last >= first) {
             return Err(format!("non-increasing order, previous: {last}, current: {first}"));
         }
-        total += end - first + 1;
-        last = Some(end);
+        ranges.push((first, end));
     }
-    Ok(total)
+    Ok(ranges)
 }
 
 fn job_update(new: &Value, old: &Value) -> ErrorList {

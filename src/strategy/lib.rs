@@ -27,6 +27,7 @@
 //! | [`resources`] | amounts: requests and limits, LimitRanges, ResourceQuotas |
 //! | [`service`] | Services, their addresses and node ports |
 //! | [`storage`] | kinds of `storage.k8s.io` |
+//! | [`stricter`] | rules that only warn in an upgraded cluster |
 //! | [`volume`] | PersistentVolumes, claims, and the kinds of volumes |
 //! | [`warnings`] | what is accepted, but deprecated or probably a mistake |
 //! | [`workload`] | what has a selector, a template and a count |
@@ -63,6 +64,7 @@ pub mod resources;
 pub mod selector;
 pub mod service;
 pub mod storage;
+pub mod stricter;
 pub mod value;
 pub mod volume;
 pub mod warnings;
@@ -132,6 +134,8 @@ pub struct Strategy {
     pub validate_create: fn(&Context<'_>, new: &Value) -> ErrorList,
     /// Everything wrong with an update, in upstream's order; metadata is checked by the engine.
     pub validate_update: fn(&Context<'_>, new: &Value, old: &Value) -> ErrorList,
+    /// Rules that earlier releases did not check.
+    pub stricter: stricter::Rules,
     /// Adds texts for `Warning:` headers about a valid object; `old` is none for a create. Of subresources, only for scale.
     pub warnings: fn(new: &Field, old: Option<&Value>, &mut Warnings),
     /// The same for a write of the status.
@@ -184,6 +188,7 @@ impl Strategy {
         prepare_delete: |_| {},
         validate_create: no_validate_create,
         validate_update: fixed::changes,
+        stricter: |_, _, _| ErrorList::new(),
         warnings: |_, _, _| {},
         status_warnings: |_, _| {},
         allocate: None,

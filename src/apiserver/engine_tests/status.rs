@@ -1,6 +1,8 @@
-//! What a write of the status changes in the metadata.
+//! What a write of the status changes in the metadata, and whom its stricter rules refuse.
 
 use crate::testing::Harness;
+use coracle_apimachinery::defaults::WiderDefault;
+use coracle_auth::Identity;
 use serde_json::{Value, json};
 
 const MERGE: [(&str, &str); 1] = [("content-type", "application/merge-patch+json")];
@@ -16,4 +18,26 @@ async fn a_finalizer_is_added_and_removed_through_the_status() {
     assert_eq!(h.get(&url).await.0, 200);
     assert_eq!(h.send("PATCH", &status, &MERGE, json!({"metadata": {"finalizers": null}})).await.0, 200);
     assert_eq!(h.get(&url).await.0, 404);
+}
+
+#[tokio::test]
+async fn stricter_rules_refuse_only_in_a_new_cluster_and_never_a_node() {
+    let url = "/api/v1/namespaces/default/pods/p/status";
+    let (user, node) = (Identity::apiserver(), Identity::node("n"));
+    for (is_new, caller, code) in [(true, &user, 422), (true, &node, 200), (false, &user, 200)] {
+        let h = Harness::new();
+        let annotations = json!({WiderDefault::StrictValidation.annotation(): is_new.to_string()});
+        let namespace = json!({"metadata": {"name": "kube-system", "annotations": annotations}});
+        assert_eq!(h.post("/api/v1/namespaces", namespace).await.0, 201);
+        assert_eq!(h.post("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await.0, 201);
+        let spec = json!({"nodeName": "n", "restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
+        assert_eq!(h.post(super::PODS, json!({"metadata": {"name": "p"}, "spec": spec})).await.0, 201);
+        let state = |state: Value| json!({"status": {"containerStatuses": [{"name": "c", "state": state}]}});
+        assert_eq!(h.send("PATCH", url, &MERGE, state(json!({"terminated": {"exitCode": 1}}))).await.0, 200);
+        let response = h.raw_as(caller, "PATCH", url, &MERGE, state(json!({"running": {}})).to_string()).await;
+        assert_eq!((response.status().as_u16(), response.headers().contains_key("warning")), (code, code == 200));
+        let class = json!({"status": {"qosClass": "Guaranteed"}});
+        assert_eq!(h.send_as(caller, "PATCH", url, &MERGE, class).await.0, code);
+        assert_eq!(h.get(url).await.1["status"]["qosClass"], "BestEffort");
+    }
 }

@@ -11,7 +11,7 @@ use coracle_admission::{Operation, Request};
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_storage::object::{meta, metadata_mut};
-use coracle_strategy::{Context, built_in, internal, warnings};
+use coracle_strategy::{Context, built_in, internal, stricter, warnings};
 use serde_json::Value;
 use std::collections::HashSet;
 
@@ -82,6 +82,14 @@ pub async fn prepare(
         Some(old) => {
             errors.extend(metadata::validate_update(&object, old));
             errors.extend((strategy.validate_update)(&context, &object, old));
+        }
+    }
+    let strict = stricter::errors(strategy.stricter, call.subresource_name(), &object, old);
+    if !strict.is_empty() {
+        if stricter::is_enforced(&context) {
+            errors.extend(strict);
+        } else {
+            call.warn(strict.iter().map(ToString::to_string));
         }
     }
     // Validation has limits of cost, which a stored object can exceed in an update or under a later schema.

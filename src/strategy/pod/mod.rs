@@ -13,6 +13,7 @@
 //! | `os` | what only Linux or only Windows has |
 //! | `affinity` | affinity and topology spread |
 //! | `update` | what of a pod may change, by which subresource |
+//! | `status` | the stricter rules for its status |
 
 mod affinity;
 mod container;
@@ -23,6 +24,7 @@ mod probe;
 pub(crate) mod profiles;
 mod security;
 mod spec;
+mod status;
 mod update;
 mod volume;
 
@@ -35,7 +37,7 @@ use serde_json::{Value, json};
 use super::field::Field;
 use super::selector::{annotations, labels};
 use super::value::{list, object_mut};
-use super::{Context, Strategy, gated, warnings};
+use super::{Context, Strategy, gated, stricter, warnings};
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -59,6 +61,7 @@ pub static POD: Strategy = Strategy {
     prepare_update,
     validate_create: |_, new| create(new),
     validate_update: update::validate,
+    stricter: status::rules,
     generation: true,
     ..Strategy::DEFAULT
 };
@@ -96,9 +99,10 @@ fn prepare_create(context: &Context<'_>, new: &mut Value) {
 
 fn prepare_update(context: &Context<'_>, new: &mut Value, old: &Value) {
     if context.subresource == "status" {
-        // The class never changes, and a client that does not know of it must not drop it.
-        if let Some(class) = old.pointer("/status/qosClass").cloned() {
-            object_mut(new, "status").insert("qosClass".to_owned(), class);
+        // The class never changes: another one is refused or ignored, and a client that does not know of it must not drop it.
+        let (sent, class) = (&new["status"]["qosClass"], &old["status"]["qosClass"]);
+        if sent != class && (sent.as_str().is_none_or(str::is_empty) || !stricter::is_enforced(context)) {
+            object_mut(new, "status").insert("qosClass".to_owned(), class.clone());
         }
         return;
     }

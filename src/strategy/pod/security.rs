@@ -24,7 +24,7 @@ const IPC_SYSCTLS: [&str; 8] = [
     "kernel.msgmni",
 ];
 
-fn check_id(id: &Field, errors: &mut ErrorList) {
+pub(super) fn check_id(id: &Field, errors: &mut ErrorList) {
     if id.int().is_some_and(|number| !(0..=i64::from(i32::MAX)).contains(&number)) {
         errors.push(id.invalid("must be between 0 and 2147483647, inclusive"));
     }
