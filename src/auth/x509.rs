@@ -17,6 +17,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::sync::watch;
 
+/// The attribute of the subject that holds the user's UID, below the enterprise number of the CNCF.
+const UID_OID: &str = "1.3.6.1.4.1.57683.2";
+
 /// Why a certificate names nobody.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
@@ -26,6 +29,8 @@ pub enum CertificateError {
     Malformed,
     #[error("the certificate has no common name")]
     NoName,
+    #[error("the certificate has an empty UID, or several")]
+    InvalidUid,
     #[error("the certificate is revoked")]
     Revoked,
     #[error("the clock is before 1970")]
@@ -148,10 +153,16 @@ fn user(leaf: &CertificateDer<'_>) -> Result<UserInfo, CertificateError> {
     if !groups.iter().any(|group| group == SYSTEM_AUTHENTICATED) {
         groups.push(SYSTEM_AUTHENTICATED.to_owned());
     }
+    let uids = subject.iter_attributes().filter(|attribute| attribute.attr_type().to_id_string() == UID_OID);
+    let uid = match uids.map(text).collect::<Result<Vec<_>, _>>()?.as_slice() {
+        [] => String::new(),
+        [uid] if !uid.is_empty() => uid.clone(),
+        _ => return Err(CertificateError::InvalidUid),
+    };
     let fingerprint = hex::encode(ring::digest::digest(&ring::digest::SHA256, leaf));
     let credential = vec![format!("X509SHA256={fingerprint}")];
     let extra = [("authentication.kubernetes.io/credential-id".to_owned(), credential)].into();
-    Ok(UserInfo { name, uid: String::new(), groups, extra })
+    Ok(UserInfo { name, uid, groups, extra })
 }
 
 /// Asks for a certificate and checks that the client holds its key. Whether the chain means anything is
@@ -205,5 +216,26 @@ impl ClientCertVerifier for OptionalClientCertificate {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rcgen::{CertificateParams, DnType, KeyPair};
+
+    #[test]
+    fn the_subject_may_hold_the_uid_of_the_user() {
+        let user_with = |uid: Option<&str>| {
+            let mut params = CertificateParams::default();
+            if let Some(uid) = uid {
+                params.distinguished_name.push(DnType::CustomDnType(vec![1, 3, 6, 1, 4, 1, 57683, 2]), uid);
+            }
+            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            user(certificate.der())
+        };
+        assert_eq!(user_with(None).unwrap().uid, "");
+        assert_eq!(user_with(Some("u1")).unwrap().uid, "u1");
+        assert!(matches!(user_with(Some("")), Err(CertificateError::InvalidUid)));
     }
 }
