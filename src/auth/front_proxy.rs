@@ -167,4 +167,11 @@ mod tests {
         assert_eq!((first.chain.len(), second.chain.len()), (1, 2), "the old authority vouches for the new one");
         assert_ne!(first.chain[0], second.chain[0]);
     }
+
+    #[test]
+    fn the_uid_of_a_user_is_passed_on() {
+        let mut headers = HeaderMap::new();
+        set_identity(&mut headers, &UserInfo { name: "jane".into(), uid: "u1".into(), ..UserInfo::default() }).unwrap();
+        assert_eq!(headers["x-remote-uid"], "u1");
+    }
 }

@@ -488,3 +488,17 @@ async fn an_address_from_another_load_balancer_stays() {
     has("c", "192.0.2.1").await;
     has("a", "192.0.2.50").await;
 }
+
+#[tokio::test]
+async fn a_job_of_another_controller_is_left_alone() {
+    const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
+    let cluster = Cluster::start().await;
+    let template = json!({"spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}});
+    for (name, manager) in [("foreign", "example.com/queue"), ("own", "kubernetes.io/job-controller")] {
+        let job = json!({"metadata": {"name": name}, "spec": {"managedBy": manager, "template": template}});
+        cluster.post(JOBS, job).await;
+    }
+    cluster.eventually(&format!("{JOBS}/own"), |job| job["status"]["active"] == 1).await;
+    assert_eq!(cluster.items(PODS).await.len(), 1);
+    assert!(cluster.get(&format!("{JOBS}/foreign")).await["status"]["startTime"].is_null());
+}

@@ -3,10 +3,12 @@
 mod access;
 pub(crate) mod admission;
 mod defaults;
+mod gates;
 mod golden;
 mod node_writes;
 mod pod_change;
 mod status;
+mod tokens;
 
 use serde_json::{Value, json};
 

@@ -146,11 +146,12 @@ mod tests {
 
     #[test]
     fn a_pod_is_bound_once() {
-        let pod = json!({ "metadata": { "name": "p" }, "spec": {}, "status": {} });
+        let pod = json!({ "metadata": { "name": "p" }, "spec": {}, "status": { "nominatedNodeName": "m" } });
         let binding = json!({ "metadata": { "annotations": { "a": "b" } }, "target": { "name": "n" } });
         let bound = assign(pod, &binding, "p", "t").unwrap();
         assert_eq!((&bound["spec"]["nodeName"], &bound["metadata"]["annotations"]["a"]), (&json!("n"), &json!("b")));
         assert_eq!(bound["status"]["conditions"][0]["type"], "PodScheduled");
+        assert_eq!(bound["status"].get("nominatedNodeName"), None);
         let again = assign(bound, &binding, "p", "t").unwrap_err();
         assert_eq!(
             again.message(),

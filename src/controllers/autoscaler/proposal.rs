@@ -255,4 +255,12 @@ mod tests {
         let refused = too_many(65).unwrap();
         assert_eq!((refused.wanted, refused.summary.as_str()), (None, "spec.metrics has 65 entries; the limit is 64"));
     }
+
+    #[test]
+    fn each_direction_may_have_its_own_tolerance() {
+        let spec = serde_json::json!({"maxReplicas": 3, "scaleTargetRef": {"kind": "Deployment", "name": "d"},
+            "behavior": {"scaleUp": {"tolerance": "250m"}}});
+        let found = tolerance(&serde_json::from_value(spec).unwrap());
+        assert_eq!((found.down, found.up), (TOLERANCE, 0.25));
+    }
 }

@@ -155,4 +155,12 @@ mod tests {
             first_to_go(ranked, 7, Timestamp::now()).iter().map(|pod| pod.uid.to_string()).collect();
         assert_eq!(order, ["unassigned", "pending", "restarting", "unready", "crowded", "plain", "crowding"]);
     }
+
+    #[test]
+    fn ages_of_one_order_of_magnitude_are_ranked_by_uid() {
+        let [a, b] = ["a", "b"].map(|name| pod(name, "n1", "Running", true, "0", 0));
+        let now = 10_000;
+        assert_eq!(by_age(now - 5000, now - 4200, &a, &b, now), Ordering::Less);
+        assert_eq!(by_age(now - 5000, now - 100, &a, &b, now), Ordering::Greater);
+    }
 }

@@ -165,3 +165,13 @@ fn the_status_is_one_that_the_api_accepts() {
         assert_eq!(status.pointer(field).unwrap_or(&Value::Null), &expected, "{field}: {status}");
     }
 }
+
+#[test]
+fn the_replacement_policy_decides_whether_a_terminating_pod_is_replaced() {
+    // Without the finalizer it is not a new failure, which would delay its replacement.
+    let pods = [pod("a", "Running", None, json!({"metadata": {"deletionTimestamp": NOW, "finalizers": []}}))];
+    for (policy, created) in [("TerminatingOrFailed", 1), ("Failed", 0)] {
+        let job = job(json!({"parallelism": 1, "podReplacementPolicy": policy}), json!({}));
+        assert_eq!(planned(&job, &pods).create.len(), created, "{policy}");
+    }
+}

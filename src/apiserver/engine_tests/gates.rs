@@ -1,0 +1,68 @@
+//! Small changes of the API that upstream's feature gates bring. `tests/gates.txt` lists all gates.
+
+use crate::testing::Harness;
+use serde_json::json;
+
+const DEFAULT: &str = "/api/v1/namespaces/default";
+const MERGE: [(&str, &str); 1] = [("content-type", "application/merge-patch+json")];
+
+#[tokio::test]
+async fn a_container_may_have_any_printable_variable_name_and_sleep_for_no_time() {
+    let h = Harness::new();
+    for (name, seconds, expected) in [("1st name:", 0, 201), ("a=b", 0, 422), ("A", -1, 422)] {
+        let container = json!({"name": "c", "image": "i", "env": [{"name": name}],
+            "lifecycle": {"preStop": {"sleep": {"seconds": seconds}}}});
+        let pod = json!({"metadata": {"generateName": "p"}, "spec": {"containers": [container]}});
+        let (code, response) = h.post(&format!("{DEFAULT}/pods"), pod).await;
+        assert_eq!(code, expected, "{name}, {seconds}: {response}");
+    }
+}
+
+#[tokio::test]
+async fn a_service_cidr_adds_addresses_for_services() {
+    let (h, services) = (Harness::new(), format!("{DEFAULT}/services"));
+    let service = json!({"metadata": {"name": "s"}, "spec": {"clusterIP": "10.99.0.5", "ports": [{"port": 80}]}});
+    assert_eq!(h.post(&services, service.clone()).await.0, 422);
+    let range = json!({"metadata": {"name": "more"}, "spec": {"cidrs": ["10.99.0.0/24"]}});
+    assert_eq!(h.post("/apis/networking.k8s.io/v1/servicecidrs", range).await.0, 201);
+    assert_eq!(h.post(&services, service).await.0, 201);
+}
+
+#[tokio::test]
+async fn an_expansion_may_be_reduced_while_it_exceeds_the_capacity() {
+    let (h, claims) = (Harness::new(), format!("{DEFAULT}/persistentvolumeclaims"));
+    let class = json!({"metadata": {"name": "disk"}, "provisioner": "example.com/disk", "allowVolumeExpansion": true});
+    assert_eq!(h.post("/apis/storage.k8s.io/v1/storageclasses", class).await.0, 201);
+    let spec = json!({"storageClassName": "disk", "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": "1Gi"}}});
+    assert_eq!(h.post(&claims, json!({"metadata": {"name": "c"}, "spec": spec})).await.0, 201);
+    let bound = json!({"status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}});
+    assert_eq!(h.send("PATCH", &format!("{claims}/c/status"), &MERGE, bound).await.0, 200);
+    for (size, expected) in [("10Gi", 200), ("2Gi", 200), ("1Gi", 422)] {
+        let patch = json!({"spec": {"resources": {"requests": {"storage": size}}}});
+        let (code, response) = h.send("PATCH", &format!("{claims}/c"), &MERGE, patch).await;
+        assert_eq!(code, expected, "{size}: {response}");
+    }
+}
+
+#[tokio::test]
+async fn discovery_has_upstreams_storage_version_hash() {
+    let (_, list) = Harness::new().get("/api/v1").await;
+    let row = list["resources"].as_array().unwrap().iter().find(|row| row["name"] == "configmaps").unwrap();
+    assert_eq!(row["storageVersionHash"], "qFsyl6wFWjQ=");
+}
+
+#[tokio::test]
+async fn label_keys_of_a_spread_constraint_become_part_of_its_selector() {
+    let constraint = json!({"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule",
+        "labelSelector": {"matchLabels": {"app": "web"}}, "matchLabelKeys": ["version"]});
+    let spec = json!({"containers": [{"name": "c", "image": "i"}], "topologySpreadConstraints": [constraint]});
+    let pod = json!({"metadata": {"name": "p", "labels": {"version": "2"}}, "spec": spec});
+    let (_, created) = Harness::new().post(&format!("{DEFAULT}/pods"), pod).await;
+    let selector = &created["spec"]["topologySpreadConstraints"][0]["labelSelector"];
+    assert_eq!(
+        selector["matchExpressions"],
+        json!([{"key": "version", "operator": "In", "values": ["2"]}]),
+        "{created}"
+    );
+}
