@@ -326,4 +326,6 @@ mod controllers_tests;
 #[cfg(test)]
 mod field_table_tests;
 #[cfg(test)]
+mod gate_table_tests;
+#[cfg(test)]
 mod security_page_tests;
