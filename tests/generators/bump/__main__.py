@@ -56,15 +56,17 @@ def comparisons(old: str, new: str) -> list[Step]:
 def perform(title: str, step: Callable[[], Iterable[str] | None]) -> bool:
     """Prints the step's section of the list, and returns whether the step succeeded."""
     print(f"== {title}", file=sys.stderr)
+    items, succeeded = [], True
     try:
-        items = list(step() or ())
+        for item in step() or ():
+            items.append(item)
     # Upstream can move or reformat any file, and the other generators exit on errors.
     except (Exception, SystemExit) as error:
-        print(f"\n## FAILED: {title}\n- {error if isinstance(error, StepError | SystemExit | OSError) else repr(error)}", flush=True)
-        return False
+        items.append(str(error) if isinstance(error, StepError | SystemExit | OSError) else repr(error))
+        succeeded = False
     if items:
-        print(f"\n## {title}", *(f"- {item}" for item in items), sep="\n", flush=True)
-    return True
+        print(f"\n## {title if succeeded else f'FAILED: {title}'}", *(f"- {item}" for item in items), sep="\n", flush=True)
+    return succeeded
 
 
 def main(old: str, new: str) -> int:

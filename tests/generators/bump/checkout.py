@@ -44,8 +44,9 @@ def go_version(old: str, new: str) -> Iterator[str]:
 
 def mentions(old: str, new: str) -> Iterator[str]:
     _, minor = major_minor(old)
-    pattern = re.escape(old[1:]) if major_minor(old) == major_minor(new) else rf"(?<![\d.])(1\.{minor}(?!\d)|0\.{minor}\.\d)"
-    for line in grep(rf"^(?!.*// indirect).*?{pattern}", ":!*go.sum", ":!*.lock", ":!*.css", ":!*.svg"):
+    pattern = re.escape(old[1:]) if major_minor(old) == major_minor(new) else rf"(?<![\d.:])(1\.{minor}(?!\d)|0\.{minor}\.\d)"
+    # After a colon, the number is the tag of an image or of a test. Other Go modules reach the same numbers.
+    for line in grep(rf"^(?!.*(// indirect| => )).*?{pattern}", ":!*go.sum", ":!*.lock", ":!*.css", ":!*.svg"):
         path, number, text = line.split(":", 2)
         start = max(0, next(re.finditer(pattern, text)).start() - 50)
         yield f"{path}:{number}: {text[start : start + 90].strip()}"

@@ -6,8 +6,6 @@ from functools import partial
 
 from upstream import locate
 
-from . import StepError
-
 # Paths below k8s.io.
 FOLLOWED = {
     "Defaults: src/schema/defaults.txt, src/schema/default.rs": (
@@ -50,15 +48,15 @@ def declarations(source: str) -> dict[str, list[str]]:
 def files(pattern: str, version: str) -> dict[str, str]:
     module, _, rest = pattern.partition("/")
     root = locate(module, version)
-    found = {f"{module}/{file.relative_to(root)}": file.read_text() for file in root.glob(rest) if not file.name.endswith("_test.go")}
-    if not found:
-        raise StepError(f"k8s.io/{pattern} matches no file in {version}")
-    return found
+    return {f"{module}/{file.relative_to(root)}": file.read_text() for file in root.glob(rest) if not file.name.endswith("_test.go")}
 
 
 def compare(patterns: Iterable[str], old: str, new: str) -> Iterator[str]:
     for pattern in patterns:
         old_files, new_files = files(pattern, old), files(pattern, new)
+        if not new_files:
+            yield f"{pattern} matches no file: find its successor, and name it in tests/generators/bump/code.py"
+            continue
         for path in sorted(old_files | new_files):
             before, after = declarations(old_files.get(path, "")), declarations(new_files.get(path, ""))
             changes = {

@@ -86,7 +86,9 @@ def folder_of(package):
     if package.startswith("io.k8s.apimachinery."):
         return "apimachinery/" + package[len("io.k8s.apimachinery."):].replace(".", "/"), "*.go"
     if package.startswith("io.k8s.apiextensions-apiserver."):
-        return "apiextensions-apiserver/pkg/apis/apiextensions/v1", "*.go"
+        # From 1.38 on, the types are in a module of their own, under their old OpenAPI names.
+        module = "apiextensions-api" if "k8s.io/apiextensions-api " in locate("kubernetes/go.mod").read_text() else "apiextensions-apiserver"
+        return module + "/pkg/apis/apiextensions/v1", "*.go"
     return "kube-aggregator/pkg/apis/apiregistration/v1", "*.go"
 
 

@@ -112,13 +112,15 @@ def columns():
         return evaluate(f'metav1.ObjectMeta{{}}.SwaggerDoc()["{field}"]')
 
     common = {"Name": meta("name"), "Age": meta("creationTimestamp"), "Created_At": meta("creationTimestamp")}
-    sections, entries = {"*": ("", common)}, {}
+    sections, definitions = {"*": ("", common)}, {}
     for line in text.splitlines():
-        if column := re.search(r'\{Name: "(.*?)", .*Description: (.*)\},$', line):
+        if variable := re.search(r"(\w+) :?= \[\]metav1\.TableColumnDefinition\{", line):
+            entries = definitions[variable[1]] = {}
+        elif column := re.search(r'\{Name: "(.*?)", .*Description: (.*)\},$', line):
             entries[column[1].replace(" ", "_")] = evaluate(column[2])
-        elif entries and (handler := re.search(r"TableHandler\(\w+, (\w+)\)", line)):
-            kind = re.search(rf"^func {handler[1]}\(\w+ \*\w+\.(\w+?)(List)?,", text, re.M)[1]
-            sections[kind], entries = ("", {k: v for k, v in entries.items() if common.get(k) != v}), {}
+        elif (handler := re.search(r"TableHandler\((\w+), (\w+)\)", line)) and (entries := definitions.pop(handler[1], None)):
+            kind = re.search(rf"^func {handler[2]}\(\w+ \*\w+\.(\w+?)(List)?,", text, re.M)[1]
+            sections[kind] = "", {k: v for k, v in entries.items() if common.get(k) != v}
     services = source("kube-aggregator/pkg/registry/apiservice/etcd", "etcd.go")
     sections["APIService"] = "", dict(re.findall(r'\{Name: "(\w+)", .*Description: "(.*)"\}', services))
     return sections
