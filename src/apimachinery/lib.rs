@@ -33,6 +33,7 @@
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
 //! | [`quarantine`] | sets aside objects whose processing ends the process or exceeds its [`budget`] | |
 //! | [`defaults`] | wider defaults that only new clusters get | |
+//! | [`kubernetes`] | the version of Kubernetes | `component-base/version` |
 //! | [`release`] | which release this binary is, and the cluster versions that it supports | |
 //! | [`ordering`], `instances` | sorts and decoders that are compiled once for all crates | |
 //! | [`error_chain`] | an error with its causes as one line | |
@@ -56,6 +57,7 @@ pub mod ingress_ports;
 #[doc(hidden)]
 pub mod instances;
 pub mod json;
+pub mod kubernetes;
 pub mod load_balancer;
 pub mod metrics;
 pub mod mirror;
@@ -80,6 +82,3 @@ pub mod timezone;
 pub mod volume;
 
 pub use coracle_tasks::{budget, workers};
-
-/// The Kubernetes version that the API server and the kubelet implement.
-pub const GIT_VERSION: &str = "v1.35.4+coracle";

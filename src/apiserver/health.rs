@@ -2,8 +2,8 @@
 
 use crate::routing::query::Query;
 use crate::transport::protocols::Protocols;
-use coracle_apimachinery::GIT_VERSION;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::kubernetes::{GIT_VERSION, MINOR};
 use coracle_apimachinery::metrics::{HEALTH_ENDPOINTS, Text};
 use coracle_http::server::respond;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -131,11 +131,11 @@ fn go_arch() -> &'static str {
 pub fn version() -> Response<Body> {
     let version = json!({
         "major": "1",
-        "minor": "35",
+        "minor": MINOR.to_string(),
         "emulationMajor": "1",
-        "emulationMinor": "35",
+        "emulationMinor": MINOR.to_string(),
         "minCompatibilityMajor": "1",
-        "minCompatibilityMinor": "34",
+        "minCompatibilityMinor": (MINOR - 1).to_string(),
         "gitVersion": GIT_VERSION,
         "gitCommit": option_env!("CORACLE_GIT_COMMIT").unwrap_or_default(),
         "gitTreeState": "clean",

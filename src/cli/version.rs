@@ -4,7 +4,7 @@ use clap::Args;
 use serde::Serialize;
 
 use super::client::{Output, print_line};
-use coracle_apimachinery::GIT_VERSION;
+use coracle_apimachinery::kubernetes::GIT_VERSION;
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
 
 /// `coracle version`.

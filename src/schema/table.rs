@@ -10,7 +10,7 @@ use super::node::{Field, Gvk, Kind, ListType, Node, PatchStrategy, Schema, Text,
 /// The text of the table.
 pub static TABLE: &str = include_str!("table.txt");
 
-/// All types of Kubernetes 1.35, read on first use.
+/// All built-in types, read on first use.
 pub fn builtin() -> &'static Schema {
     static SCHEMA: Lazy<Schema> = Lazy::new(|| {
         // The text is compiled in and a test reads it: it cannot be malformed at run time.

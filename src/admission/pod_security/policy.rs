@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::fmt;
 
 /// The minor version of Kubernetes that `latest` means.
-const LATEST: u32 = 35;
+const LATEST: u32 = coracle_apimachinery::kubernetes::MINOR;
 pub(super) const PREFIX: &str = "pod-security.kubernetes.io/";
 
 /// How much a pod may do.

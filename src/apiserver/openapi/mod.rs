@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use crate::kinds::resources::Resource;
 
 /// The version of Kubernetes that the documents describe.
-const VERSION: &str = "1.35";
+const VERSION: &str = coracle_apimachinery::kubernetes::SERIES;
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 /// Descriptions of types, fields and parameters: 0.9 MB unpacked, so they are kept only while a document is written.
 static DESCRIPTIONS: &[u8] = include_bytes!("descriptions.txt.gz");

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use coracle_apimachinery::GIT_VERSION;
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::kubernetes::RELEASE;
 use coracle_images::registry::Registries;
 use coracle_images::{ImageStore, Progress, extract};
 use coracle_node::lock::DataDirLock;
@@ -40,11 +40,6 @@ fn is_fetched(name: &str) -> bool {
     name.strip_prefix(FETCHED_PREFIX).is_some_and(|version| version.chars().all(|c| c.is_ascii_digit() || c == '.'))
 }
 
-/// Such as `v1.35.4`.
-fn version() -> &'static str {
-    GIT_VERSION.split_once('+').map_or(GIT_VERSION, |(version, _)| version)
-}
-
 /// The path of the fetched kubectl.
 ///
 /// # Errors
@@ -55,7 +50,7 @@ pub(super) fn provide(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let owns_data_dir = is_root && data_dir.is_dir();
     let provided = (|| {
         let directory = if owns_data_dir { data_dir.join(DIRECTORY) } else { user_cache()? };
-        let program = directory.join(format!("{NAME}-{}", version()));
+        let program = directory.join(format!("{NAME}-{RELEASE}"));
         if !program.is_file() {
             install(&directory, &program, owns_data_dir.then_some(data_dir))?;
         }
@@ -71,7 +66,7 @@ fn user_cache() -> anyhow::Result<PathBuf> {
 }
 
 fn remedies(cause: &str, is_root: bool) -> String {
-    let (version, image) = (version(), format!("{REPOSITORY}:{}", version()));
+    let (version, image) = (RELEASE, format!("{REPOSITORY}:{RELEASE}"));
     let mut lines = vec![
         format!("kubectl is not installed and could not be fetched: {cause}"),
         "Do one of the following, then run the command again:".to_owned(),
@@ -103,7 +98,7 @@ fn install(directory: &Path, program: &Path, data_dir: Option<&Path>) -> anyhow:
     create(&work)?;
     let temporary = work.join(NAME);
     let mut file = File::create(&temporary).with_context(|| format!("create {}", temporary.display()))?;
-    let tagged = format!("{REPOSITORY}:{}", version());
+    let tagged = format!("{REPOSITORY}:{RELEASE}");
     let pinned =
         coracle_apimachinery::release::stamp().kubectl_digest.as_ref().map(|digest| format!("{tagged}@{digest}"));
     // An archive does not keep the digest of the index, so an imported image is found by its tag.

@@ -1,6 +1,6 @@
 //! Metrics of the process. All components of a machine share it.
 
-use coracle_apimachinery::GIT_VERSION;
+use coracle_apimachinery::kubernetes::GIT_VERSION;
 use coracle_apimachinery::metrics::Text;
 
 /// Writes all of them, for the one component that stands for the process.

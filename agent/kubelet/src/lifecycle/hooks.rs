@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use coracle_apimachinery::kubernetes::LIFECYCLE_AGENT;
 use coracle_host::events::EventType;
 use coracle_runtime::RuntimeError;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler, Pod};
@@ -10,8 +11,6 @@ use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler, Pod
 use crate::context::Context;
 use crate::probe::dial::EndpointError;
 use crate::probe::http_get::{Cause, GetError, Request};
-
-const AGENT: &str = "kube-lifecycle/1.35";
 
 /// A hook that failed.
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +83,7 @@ pub async fn run(hook: &LifecycleHandler, target: &Target<'_>) -> Result<(), Hoo
 /// Any response is a success, whatever its status.
 async fn http(action: &HTTPGetAction, target: &Target<'_>) -> Result<(), HookError> {
     let Target { context, pod, container, ip, .. } = *target;
-    let (request, resolver) = (Request::new(action, container, ip, AGENT)?, &context.volumes.resolver);
+    let (request, resolver) = (Request::new(action, container, ip, LIFECYCLE_AGENT)?, &context.volumes.resolver);
     let response = match request.send(resolver).await {
         // Before Kubernetes 1.26 the scheme of a hook was ignored, and manifests depend on it.
         Err(error @ GetError { cause: Cause::NotTls, .. }) => {

@@ -77,7 +77,7 @@ impl Machine {
                 container_runtime_version: format!("{}://{}", runtime.runtime_name, runtime.runtime_version),
                 kernel_version: kernel,
                 kube_proxy_version: String::new(),
-                kubelet_version: coracle_apimachinery::GIT_VERSION.to_owned(),
+                kubelet_version: coracle_apimachinery::kubernetes::GIT_VERSION.to_owned(),
                 system_uuid: if uuid.is_empty() { machine_id.clone() } else { uuid },
                 machine_id,
                 operating_system: "linux".to_owned(),

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use coracle_apimachinery::kubernetes::PROBE_AGENT;
 use coracle_common::pod::expansion::{ExpansionError, expand};
 use coracle_runtime::RuntimeError;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, Probe};
@@ -15,7 +16,6 @@ use crate::lifecycle::hooks::Target;
 use crate::probe::dial::{Endpoint, EndpointError};
 use crate::probe::http_get::{Cause, Request};
 
-pub(super) const AGENT: &str = "kube-probe/1.35";
 /// Bytes of a command's output that are shown.
 const MAX_OUTPUT: usize = 10 * 1024;
 /// How often a probe that cannot run is tried before its result is unknown.
@@ -74,7 +74,7 @@ async fn once(probe: &Probe, target: &Target<'_>, timeout: Duration) -> Result<O
 }
 
 async fn http(action: &HTTPGetAction, target: &Target<'_>, timeout: Duration) -> Result<Outcome, EndpointError> {
-    let request = Request::new(action, target.container, target.ip, AGENT)?;
+    let request = Request::new(action, target.container, target.ip, PROBE_AGENT)?;
     let deadline = Instant::now() + timeout;
     let response = timeout_at(deadline, request.send(&target.context.volumes.resolver)).await;
     let response = match response.unwrap_or_else(|_| Err(request.error(Cause::Timeout))) {

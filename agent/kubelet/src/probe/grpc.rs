@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use coracle_apimachinery::kubernetes::PROBE_AGENT;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::grpc::{self, GrpcError};
 
-use super::check::{AGENT, Outcome};
+use super::check::Outcome;
 use crate::lifecycle::backoff::go_duration;
 use crate::probe::dial::Endpoint;
 
@@ -36,7 +37,7 @@ async fn request(address: &Endpoint, resolver: &Resolver, service: &str) -> Outc
     };
     let url = format!("http://{address}/grpc.health.v1.Health/Check");
     let request = HealthCheckRequest { service: service.to_owned() };
-    match grpc::call(Box::new(stream), &url, AGENT, &request, grpc::SMALL).await {
+    match grpc::call(Box::new(stream), &url, PROBE_AGENT, &request, grpc::SMALL).await {
         Ok(HealthCheckResponse { status }) => verdict(status),
         Err(GrpcError::Status { code: grpc::Code::Unimplemented, message }) => Outcome::Failure(format!(
             "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {message}"
