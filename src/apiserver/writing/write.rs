@@ -260,6 +260,8 @@ enum Attempt {
     Done(Written),
     /// Somebody else wrote first. True when the caller insists on what it saw.
     Lost(bool),
+    /// The transaction failed. It has been applied here, so the local state is as recent as after a barrier.
+    Overtaken,
 }
 
 /// Reads, changes and writes the named object; creates it where the kind allows that.
@@ -308,10 +310,10 @@ pub async fn modify_or(
         match attempt {
             Ok(Attempt::Done(written)) => return Ok(written),
             Ok(Attempt::Lost(true)) if fresh => return Err(call.modified(&call.info.name)),
-            Ok(Attempt::Lost(_)) => {}
+            Ok(Attempt::Lost(_)) => _ = call.server.backend().barrier().await?,
+            Ok(Attempt::Overtaken) => {}
             Err(status) => return Err(status),
         }
-        call.server.backend().barrier().await?;
         fresh = true;
     }
     Err(call.modified(&call.info.name))
@@ -390,7 +392,7 @@ async fn attempt(
     txn.then.push(operation);
     let response = call.server.backend().txn(txn).await?;
     if !response.succeeded {
-        return Ok(Attempt::Lost(false));
+        return Ok(Attempt::Overtaken);
     }
     let revision = if deletes { existing.mod_revision } else { response.revision };
     Ok(Attempt::Done(Written { value, revision, created: false }))
