@@ -14,7 +14,7 @@ use coracle_store::types::Refusal;
 use coracle_store::{Command, Response};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use openraft::errors::ClientWriteError;
+use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::ProgressResponder;
 use openraft::vote::leader_id_std::CommittedLeaderId;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::entry::{Proposal, Ticket, TypeConfig, frame_command};
 use crate::forward::{Forward, forward};
-use crate::leadership::Leader;
+use crate::leadership::{LEASE, Leader};
 use crate::node::Engine;
 use crate::peers::Peers;
 use crate::pending::{Answered, Pending, Reply};
@@ -174,15 +174,23 @@ pub(crate) enum Submitted {
 
 /// Proposes an entry as the leader of `term`, and of no other.
 pub(crate) async fn submit(raft: &Engine, term: u64, proposal: Proposal) -> Submitted {
-    let (responder, done) = ProgressResponder::<TypeConfig, _>::complete_only();
-    let leader = CommittedLeaderId::new(term);
-    match raft.write(proposal).with_leader(leader).responder(responder).await {
-        Err(fatal) => Submitted::Stopped(fatal.to_string()),
-        Ok(()) => match done.await {
-            Ok(Ok(_)) => Submitted::Applied,
-            Ok(Err(ClientWriteError::LogEntryDiscarded(_))) | Err(_) => Submitted::Unknown,
-            Ok(Err(_)) => Submitted::NotDone,
-        },
+    let (leader, begun) = (CommittedLeaderId::new(term), Instant::now());
+    loop {
+        let (responder, done) = ProgressResponder::<TypeConfig, _>::complete_only();
+        if let Err(fatal) = raft.write(proposal.clone()).with_leader(leader).responder(responder).await {
+            return Submitted::Stopped(fatal.to_string());
+        }
+        match done.await {
+            Ok(Ok(_)) => return Submitted::Applied,
+            Ok(Err(ClientWriteError::LogEntryDiscarded(_))) | Err(_) => return Submitted::Unknown,
+            // A lost packet ends the lease for a moment. A follower's retry would cost it another round trip.
+            Ok(Err(ClientWriteError::ForwardToLeader(refusal)))
+                if refusal.reason == ForwardReason::LeaseExpired && begun.elapsed() < LEASE =>
+            {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Ok(Err(_)) => return Submitted::NotDone,
+        }
     }
 }
 
