@@ -19,6 +19,17 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// A connection, however it was made. The box forwards vectored writes.
 pub type Io = Box<dyn Stream>;
 
+/// For a connection between the machines of a cluster, whose small messages renew leases. It sends at once, and repeats a lost
+/// packet without the exponential backoff that turns three losses into a stall of seven timeouts.
+///
+/// # Errors
+/// The socket is closed.
+pub fn minimize_latency(stream: &tokio::net::TcpStream) -> io::Result<()> {
+    // A sandboxed kernel may lack the option.
+    let _ = socket2::SockRef::from(stream).set_tcp_thin_linear_timeouts(true);
+    stream.set_nodelay(true)
+}
+
 /// What hyper reads and writes. It has the fields of all users, since a wrapper for one of them would instantiate hyper again.
 pub(crate) struct Transport {
     pub io: Io,

@@ -40,4 +40,4 @@ pub mod tls;
 pub mod websocket;
 
 pub use executor::Executor;
-pub use io::{Io, Stream};
+pub use io::{Io, Stream, minimize_latency};

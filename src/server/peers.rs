@@ -160,7 +160,7 @@ impl Peers {
         let config = self.config(speaks)?;
         let work = async {
             let stream = TcpStream::connect(address).await?;
-            stream.set_nodelay(true)?;
+            coracle_http::minimize_latency(&stream)?;
             let stream = tls::connect(config.clone(), name, Box::new(stream)).await.map_err(name_other_ca)?;
             if stream.session().alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
                 return Err(io::Error::other("it does not support the peer protocol"));

@@ -161,7 +161,7 @@ impl Tls {
 async fn connect(config: &Arc<ClientConfig>, address: SocketAddr) -> Result<ClientStream, DialError> {
     let failed = |source| DialError::Connect { address, source };
     let stream = TcpStream::connect(address).await.map_err(failed)?;
-    stream.set_nodelay(true).map_err(failed)?;
+    coracle_http::minimize_latency(&stream).map_err(failed)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|error| failed(std::io::Error::other(error)))?;
     let stream = tls::connect(config.clone(), name, Box::new(stream)).await;
     if let Some(cause) = stream.as_ref().err().and_then(tls::ClocksDiffer::of) {

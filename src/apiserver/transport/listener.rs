@@ -194,7 +194,7 @@ struct Connection {
 
 impl Connection {
     async fn run(self, stream: TcpStream, service: ApiService) {
-        let _ = stream.set_nodelay(true);
+        let _ = coracle_http::minimize_latency(&stream);
         // Who says nothing costs no TLS session.
         let mut byte = [0];
         let first_byte = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut byte));
