@@ -75,11 +75,16 @@ impl Keeper<'_> {
 
     async fn keep_renewing(&self) {
         loop {
-            self.until(State::needs_renewals).await;
+            if !self.state.borrow().needs_renewals() {
+                self.context.fence.is_renewing.store(false, Ordering::Relaxed);
+                self.until(State::needs_renewals).await;
+            }
             // Before the renewal: the leader marks a pod and then reads the lease, so one of the two sees the other.
             let (unconfirmed, sent) = (self.state.borrow().pods_in(Stage::Unconfirmed), now());
-            let is_renewed = matches!(timeout(RENEWAL_TIMEOUT, lease::renew(self.context)).await, Ok(Ok(())));
-            if !is_renewed || !self.extend(sent) {
+            let renewal = timeout(RENEWAL_TIMEOUT, lease::renew(self.context)).await;
+            let is_missing = matches!(&renewal, Ok(Err(error)) if error.is_not_found());
+            self.context.fence.is_renewing.store(!is_missing, Ordering::Relaxed);
+            if !matches!(renewal, Ok(Ok(()))) || !self.extend(sent) {
                 sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -100,7 +105,8 @@ impl Keeper<'_> {
         // A pod that should have stopped may have been replaced since.
         self.expire();
         let Some(device) = self.state.borrow().armed.as_ref().map(|armed| armed.device.clone()) else { return true };
-        if now().saturating_sub(sent) >= RENEWAL_TIMEOUT {
+        let received = now();
+        if received.saturating_sub(sent) >= RENEWAL_TIMEOUT {
             return false;
         }
         let mut watchdog = self.watchdog.lock();
@@ -109,7 +115,7 @@ impl Keeper<'_> {
         let is_fed = fed.is_ok();
         self.report(&device, fed.err().map(Into::into));
         if is_fed {
-            self.state.send_modify(|state| state.armed.iter_mut().for_each(|armed| armed.renewed = sent));
+            self.state.send_modify(|state| state.armed.iter_mut().for_each(|armed| armed.renewed = received));
             // An outdated record only ends the lease sooner.
             let _ = self.save(None);
         }

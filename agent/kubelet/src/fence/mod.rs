@@ -15,6 +15,7 @@ mod state;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_apimachinery::failover::{FencedPods, wants_fence};
@@ -38,6 +39,7 @@ const MARKER: &str = "fenced";
 pub struct Fence {
     state: watch::Sender<State>,
     record: PathBuf,
+    is_renewing: AtomicBool,
 }
 
 /// The watchdog that runs for the instance with this run directory.
@@ -49,7 +51,13 @@ impl Fence {
     /// Takes over from an earlier process of this boot.
     pub fn load(run_dir: &Path) -> Self {
         let record = run_dir.join(RECORD);
-        Self { state: watch::Sender::new(record::load(&record).map(State::resumed).unwrap_or_default()), record }
+        let state = watch::Sender::new(record::load(&record).map(State::resumed).unwrap_or_default());
+        Self { state, record, is_renewing: false.into() }
+    }
+
+    /// Whether the lease exists and the fence renews it. Another renewal would only conflict with those.
+    pub(crate) fn is_renewing(&self) -> bool {
+        self.is_renewing.load(Ordering::Relaxed)
     }
 
     /// What the lease is to list.

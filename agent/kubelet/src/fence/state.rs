@@ -78,7 +78,7 @@ impl Entry {
 pub(super) struct Armed {
     pub device: PathBuf,
     pub seconds: u16,
-    /// When the last renewal that counted was sent.
+    /// When the watchdog was last fed for a renewal. The leader's wait includes the time that the request has taken.
     pub renewed: Duration,
 }
 

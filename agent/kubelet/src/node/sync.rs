@@ -190,7 +190,8 @@ impl NodeSync {
     async fn turn(&mut self) -> Result<(), ApiError> {
         let now = Instant::now();
         let age = |at: Option<Instant>| at.map(|at| now.duration_since(at));
-        if age(self.lease_at).is_none_or(|age| age + Duration::from_secs(1) >= LEASE_PERIOD) {
+        let is_due = age(self.lease_at).is_none_or(|age| age + Duration::from_secs(1) >= LEASE_PERIOD);
+        if is_due && !self.context.fence.is_renewing() {
             self.renew().await?;
             self.lease_at = Some(now);
         }
