@@ -1,21 +1,18 @@
-#!/usr/bin/env python3
+#!/usr/bin/env -S python3 -B
 """Rewrites the rows of tests/gates.txt for the version in src/apimachinery/kubernetes-version, from upstream's list of feature gates.
 
     python3 -B tests/generators/gates.py    # fetches k8s.io/kubernetes with `go mod download`
 
 Verdicts are kept. A gate that is newly on gets the verdict `undecided`, which fails the table's test.
 """
-import json
 import re
-import subprocess
 import sys
 from dataclasses import dataclass
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-VERSION_FILE = ROOT / "src/apimachinery/kubernetes-version"
+from upstream import ROOT, current_version, locate, major_minor
+
 TABLE = ROOT / "tests/gates.txt"
-UPSTREAM_LIST = "test/compatibility_lifecycle/reference/versioned_feature_list.yaml"
+UPSTREAM_LIST = "kubernetes/test/compatibility_lifecycle/reference/versioned_feature_list.yaml"
 UNDECIDED = "undecided"
 
 
@@ -32,7 +29,7 @@ def gates(version: str) -> dict[str, Gate]:
     """All gates of a version such as "v1.37.3", on or off, by name."""
     major, minor = major_minor(version)
     found = {}
-    for entry in (sources(version) / UPSTREAM_LIST).read_text().split("\n- name: ")[1:]:
+    for entry in locate(UPSTREAM_LIST, version).read_text().split("\n- name: ")[1:]:
         heading, *specs = entry.split("\n  - ")
         # Specs are in ascending order, so the last one that applies remains.
         for text in specs:
@@ -46,23 +43,8 @@ def gates(version: str) -> dict[str, Gate]:
     return found
 
 
-def major_minor(version: str) -> tuple[int, int]:
-    major, minor = version.removeprefix("v").split(".")[:2]
-    return int(major), int(minor)
-
-
-def sources(version: str) -> Path:
-    """The directory of k8s.io/kubernetes in Go's module cache."""
-    command = ["go", "mod", "download", "-json", f"k8s.io/kubernetes@{version}"]
-    result = subprocess.run(command, cwd="/", stdout=subprocess.PIPE, text=True, check=False)
-    module = json.loads(result.stdout or "{}")
-    if result.returncode != 0:
-        sys.exit(f"{' '.join(command)}: {module.get('Error', 'failed')}")
-    return Path(module["Dir"])
-
-
 def main() -> None:
-    version = VERSION_FILE.read_text().strip()
+    version = current_version()
     enabled = {name: gate for name, gate in gates(version).items() if gate.default}
     lines = TABLE.read_text().splitlines()
     comments = [line for line in lines if line.startswith("#")]

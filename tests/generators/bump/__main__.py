@@ -1,17 +1,15 @@
-"""Usage: python3 -m bump OLD NEW"""
+"""Usage: python3 -m bump [OLD NEW]"""
 
-import contextlib
 import sys
 from collections.abc import Callable, Iterable
 from functools import partial
 
-import gates
-from upstream import ROOT, VERSION_FILE, download
+from upstream import ROOT, VERSION_FILE, current_version, download
 
 from . import StepError, api, checkout, code, conformance, modules, run
 
 SOURCES = ("kubernetes", "api", "apimachinery", "apiserver", "apiextensions-apiserver", "kube-aggregator", "pod-security-admission")
-GENERATORS = ("schema/generate.py", "schema/generate_texts.py")
+GENERATORS = ("schema/generate.py", "schema/generate_texts.py", "gates.py")
 
 # A step returns the items that it adds to the list, if any.
 Step = tuple[str, Callable[[], Iterable[str] | None]]
@@ -19,11 +17,6 @@ Step = tuple[str, Callable[[], Iterable[str] | None]]
 
 def generate(script: str) -> None:
     run(sys.executable, "-B", f"tests/generators/{script}")
-
-
-def gate_table() -> None:
-    with contextlib.redirect_stdout(None):
-        gates.main()
 
 
 def request_table() -> None:
@@ -35,7 +28,6 @@ def request_table() -> None:
 def tables(new: str) -> list[Step]:
     return [
         *((f"Table of tests/generators/{script}", partial(generate, script)) for script in GENERATORS),
-        ("Table of tests/generators/gates.py", gate_table),
         ("Table of tests/generators/request_table.go", request_table),
         ("Lists of conformance tests", partial(conformance.update_lists, new)),
     ]
@@ -69,7 +61,8 @@ def perform(title: str, step: Callable[[], Iterable[str] | None]) -> bool:
     return succeeded
 
 
-def main(old: str, new: str) -> int:
+def main(versions: list[str]) -> int:
+    old, new = versions or [current_version()] * 2
     try:
         for version in (old, new):
             for module in SOURCES:
@@ -77,11 +70,9 @@ def main(old: str, new: str) -> int:
     except SystemExit as error:
         print(error, file=sys.stderr)
         return 2
-    # Unlike its own download, this one works if upstream requires a newer Go.
-    gates.sources = partial(download, "kubernetes")
     VERSION_FILE.write_text(f"{new}\n")
     print(f"# Kubernetes {new}" if old == new else f"# From Kubernetes {old} to {new}")
-    steps = tables(new) if old == new else go_modules(new) + tables(new) + comparisons(old, new)
+    steps = (go_modules(new) if versions else []) + tables(new) + (comparisons(old, new) if old != new else [])
     failures = sum(not perform(*step) for step in steps)
     print(f"{len(steps) - failures} steps succeeded, {failures} failed", file=sys.stderr)
     return 1 if failures else 0
@@ -89,6 +80,6 @@ def main(old: str, new: str) -> int:
 
 if __name__ == "__main__":
     try:
-        sys.exit(main(*sys.argv[1:]))
+        sys.exit(main(sys.argv[1:]))
     except KeyboardInterrupt:
         sys.exit("interrupted; repeat the command to finish")

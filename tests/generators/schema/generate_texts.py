@@ -17,6 +17,7 @@ import gzip
 import json
 import os
 import re
+from pathlib import Path
 
 from generate import META, SRC, locate, openapi_schemas, source_files
 
@@ -204,5 +205,4 @@ if __name__ == "__main__":
     write("apiserver/openapi/descriptions.txt.gz", descriptions(openapi_schemas()))
     write("apiserver/table/columns.txt.gz", columns())
     write("strategy/internal.txt.gz", internal())
-    with open(os.path.join(SRC, "controllers/workload/go_types.txt"), "w") as f:
-        f.write(template_types())
+    Path(SRC, "controllers/workload/go_types.txt").write_text(template_types())
