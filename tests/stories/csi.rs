@@ -347,7 +347,13 @@ fn the_watchdog_runs_until_the_volume_of_a_fenced_pod_is_unstaged() {
     run_once(false, CLAIM);
     run_once(true, "emptyDir: {}");
     stops();
+
+    // Unless the fenced pod has taken it over.
+    run_once(true, CLAIM);
+    let calls = node.calls("NodeUnstageVolume").len();
+    assert_eventually!(60, "retries", node.calls("NodeUnstageVolume").get(calls + 1).map(drop).ok_or(String::new()));
+    assert!(watchdog.runs());
     fs::remove_file(&skip).unwrap();
-    node.shows("volumeattachments", ".items[*].spec.nodeName", "");
+    stops();
     assert_eq!(watchdog.resets(), 0);
 }

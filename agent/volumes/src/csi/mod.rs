@@ -128,7 +128,9 @@ impl Csi {
     /// Who else uses the same volume on this node.
     fn other_users(&self, key: &VolumeKey, volume: &CsiVolume) -> Vec<VolumeKey> {
         let volumes = self.volumes.borrow();
-        let others = volumes.iter().filter(|(user, other)| *user != key && other.unique_name() == volume.unique_name());
+        // A holder does not count: the fence waits for that of the pod that was the last user.
+        let pods = volumes.iter().filter(|(user, _)| *user != key && !is_holder(&user.0));
+        let others = pods.filter(|(_, other)| other.unique_name() == volume.unique_name());
         others.map(|(user, _)| user.clone()).collect()
     }
 
