@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::PODS;
 use coracle_apimachinery::failover::{FENCE_EXPIRED, RENEWAL_TIMEOUT, wants_fence};
+use coracle_common::files::write_durably;
 use coracle_common::findings::Finding;
 use coracle_common::pod::containers;
 use coracle_runtime::watchdog::{Watchdog, WatchdogError};
@@ -44,7 +45,7 @@ pub async fn run(context: Arc<Context>) {
     if let Some(device) = &context.config.fence_watchdog {
         keeper.report(device, std::fs::metadata(device).err().map(Into::into));
     }
-    tokio::join!(keeper.keep_renewing(), keeper.enforce(), keeper.flush());
+    tokio::join!(keeper.mark(), keeper.keep_renewing(), keeper.enforce(), keeper.flush());
 }
 
 fn now() -> Duration {
@@ -71,6 +72,25 @@ struct Keeper<'a> {
 impl Keeper<'_> {
     async fn until(&self, condition: impl Fn(&State) -> bool) {
         let _ = self.state.subscribe().wait_for(condition).await.map(drop);
+    }
+
+    /// Apart from the renewals, which must not wait for the disk.
+    async fn mark(&self) {
+        loop {
+            self.until(|state| !state.pods_in(Stage::Marking).is_empty()).await;
+            let pods = self.state.borrow().pods_in(Stage::Marking);
+            for pod in pods {
+                let marker = self.context.pod_dir(&pod).join(MARKER);
+                // `arm` reports a failure.
+                let _ = coracle_tasks::spawn_blocking(move || write_durably(&marker, b"", 0o600)).await;
+                self.state.send_modify(|state| {
+                    let entry = state.pods.get_mut(containers::uid(&pod));
+                    if let Some(entry) = entry.filter(|entry| entry.stage == Stage::Marking) {
+                        entry.stage = Stage::Waiting;
+                    }
+                });
+            }
+        }
     }
 
     async fn keep_renewing(&self) {
@@ -142,7 +162,10 @@ impl Keeper<'_> {
     }
 
     fn arm(&self, device: &Path, pod: &Pod, renewed: Duration) -> Result<(), WatchdogError> {
-        coracle_common::files::write_durably(&self.context.pod_dir(pod).join(MARKER), b"", 0o600)?;
+        let marker = self.context.pod_dir(pod).join(MARKER);
+        if !marker.exists() {
+            write_durably(&marker, b"", 0o600)?;
+        }
         if self.state.borrow().armed.is_none() {
             let (watchdog, seconds) = Watchdog::start(device, WATCHDOG_SECONDS)?;
             tracing::info!(device = %device.display(), seconds, "started the watchdog for fenced pods");
@@ -168,7 +191,7 @@ impl Keeper<'_> {
                 metadata.uid == pod.metadata.uid
                     && !metadata.annotations.is_some_and(|all| all.contains_key(FENCE_EXPIRED))
             }
-            // A pod that is gone ends through the watch, or with the lease.
+            // A pod that is gone ends through the watch.
             _ => return,
         };
         self.expire();

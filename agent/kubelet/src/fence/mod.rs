@@ -84,7 +84,8 @@ impl Fence {
 
     /// Returns when the pod may run, or why it must not.
     pub(crate) async fn admission(&self, uid: &str) -> Option<PodFailure> {
-        let is_decided = |state: &State| !matches!(state.stage(uid), Some(Stage::Waiting | Stage::Unconfirmed));
+        let is_decided =
+            |state: &State| !matches!(state.stage(uid), Some(Stage::Marking | Stage::Waiting | Stage::Unconfirmed));
         self.state.subscribe().wait_for(is_decided).await.ok()?.stage(uid)?.failure()
     }
 

@@ -23,6 +23,8 @@ pub(super) const WATCHDOG_SECONDS: u16 = 22;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
+    /// Its marker is being written, which a busy disk may delay.
+    Marking,
     /// For a renewal, which shows that the API responds.
     Waiting,
     /// The leader may have given the pod up. A renewal and a later read of the pod decide.
@@ -41,7 +43,7 @@ pub(super) enum Stage {
 impl Stage {
     pub fn failure(self) -> Option<PodFailure> {
         let (reason, message, grace) = match self {
-            Self::Waiting | Self::Unconfirmed | Self::Running => return None,
+            Self::Marking | Self::Waiting | Self::Unconfirmed | Self::Running => return None,
             Self::Closing(grace) => ("Terminated", "Pod was terminated because its node stops fencing it.", grace),
             Self::Expired | Self::Overdue | Self::Stopped => {
                 ("Fenced", "Pod was stopped because its node lost its lease.", STOP_GRACE)
@@ -128,7 +130,7 @@ impl State {
     /// Returns whether the pod concerns the fence, as does [`State::release`].
     pub fn register(&mut self, uid: &str, worker: Worker, needs_admission: bool) -> bool {
         if needs_admission {
-            self.pods.entry(uid.to_owned()).or_insert(Entry { stage: Stage::Waiting, is_listed: false, worker: None });
+            self.pods.entry(uid.to_owned()).or_insert(Entry { stage: Stage::Marking, is_listed: false, worker: None });
         }
         let Some(entry) = self.pods.get_mut(uid) else { return false };
         entry.worker = Some(worker);
