@@ -59,7 +59,7 @@ impl Failover {
                 continue;
             }
             tracing::info!("the leader refuses connections from a majority; starting an election");
-            self.contacts.called(self.peers.slack());
+            self.contacts.called(vote.leader_id.term, self.peers.slack());
             // The engine ignores the request if its vote has changed meanwhile.
             let request = TransferLeaderRequest::new(vote, self.peers.identity.id, None);
             if self.raft.handle_transfer_leader(request).await.is_err() {

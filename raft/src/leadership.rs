@@ -26,8 +26,8 @@ const SPREAD: (f64, f64) = (0.05, 0.4);
 const SPREAD_LOST: (f64, f64) = (0.0, 0.15);
 /// A witness waits this much longer, so that it seldom has to hand over.
 pub(crate) const WITNESS_DELAY: Duration = Duration::from_millis(600);
-/// Before the next election when one brought no leader; doubled each time up to [`MAX_DOUBLINGS`], for a disk that takes
-/// long to keep a vote must not be asked for the next one meanwhile.
+/// Before the next election when one brought no leader; doubled with each new term up to [`MAX_DOUBLINGS`], for a disk that takes
+/// long to keep a vote must not be asked for the next one meanwhile. A pre-vote writes nothing, so it is doubled only once.
 const ELECTION_DELAY_SECONDS: (f64, f64) = (0.5, 1.0);
 const MAX_DOUBLINGS: u32 = 3;
 /// A leader checks its disk and its lease this often; one that is about to act as such, more often.
@@ -66,6 +66,8 @@ struct Contact {
     jitter: f64,
     /// Elections since a leader was in contact.
     attempts: u32,
+    /// This member's term when it last called one.
+    called_in: u64,
     /// No election before this.
     not_before: Instant,
     connections: HashMap<u64, usize>,
@@ -87,6 +89,7 @@ impl Contacts {
             lost: false,
             jitter: rand::random(),
             attempts: 0,
+            called_in: 0,
             not_before: now,
             connections: HashMap::new(),
             suspect: None,
@@ -177,12 +180,15 @@ impl Contacts {
     }
 
     /// An election has begun: the next one must leave it time.
-    pub fn called(&self, slack: Duration) {
+    pub fn called(&self, term: u64, slack: Duration) {
         let mut state = self.state.lock();
+        if std::mem::replace(&mut state.called_in, term) < term && state.attempts > 0 {
+            state.attempts = (state.attempts + 1).min(MAX_DOUBLINGS);
+        }
         let delay = draw(ELECTION_DELAY_SECONDS, rand::random()) * (1 << state.attempts);
         // An election takes about three round trips.
         state.not_before = Instant::now() + delay.max(slack.mul_f64(rand::random_range(0.4..0.6)));
-        state.attempts = (state.attempts + 1).min(MAX_DOUBLINGS);
+        state.attempts = state.attempts.max(1);
         state.jitter = rand::random();
     }
 }
@@ -218,7 +224,8 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
             }
             continue;
         }
-        contacts.called(peers.slack());
+        let term = metrics.borrow_watched().vote.leader_id.term;
+        contacts.called(term, peers.slack());
         if !peers.muted.load(Ordering::Relaxed) {
             tracing::debug!("no contact with a leader; starting an election");
             if raft.trigger().elect(true).await.is_err() {
@@ -266,7 +273,7 @@ impl Follower {
         let mut applied = self.pending.applied();
         let mut stalled_since = None;
         let mut beaten: Option<Instant> = None;
-        let mut elected = None;
+        let (mut elected, mut slack) = (None, Duration::ZERO);
         loop {
             let seen = self.observe();
             elected = elected.filter(|(term, _)| *term == seen.term);
@@ -274,7 +281,11 @@ impl Follower {
                 let (_, since) = elected.get_or_insert((seen.term, Instant::now()));
                 self.acknowledged().unwrap_or_else(|| since.elapsed())
             });
-            let withholds = age.is_some_and(|age| withholds_heartbeats(age, self.peers.slack()));
+            // Silent peers lose their measurements here, but keep their own.
+            if age.is_some_and(|age| age < LEASE) {
+                slack = self.peers.slack();
+            }
+            let withholds = age.is_some_and(|age| withholds_heartbeats(age, slack));
             self.peers.withholds_heartbeats.store(withholds, Ordering::Relaxed);
             let acts = seen.leading && (seen.alone || self.has_majority(seen.term));
             let busy = seen.leading && seen.with_others;
@@ -422,6 +433,16 @@ mod tests {
         assert!(contacts.has_leader_besides(9, Duration::ZERO) && !contacts.has_leader_besides(3, Duration::ZERO));
         contacts.record_leader(9, 6);
         assert_eq!(contacts.state.lock().leader, Some(3), "an old leader is none");
+    }
+
+    #[test]
+    fn only_elections_that_begin_a_term_keep_doubling_the_delay() {
+        let contacts = Contacts::new();
+        let attempts = [7, 7, 7, 8, 9, 10].map(|term| {
+            contacts.called(term, Duration::ZERO);
+            contacts.state.lock().attempts
+        });
+        assert_eq!(attempts, [1, 1, 1, 2, 3, 3]);
     }
 
     #[test]

@@ -228,7 +228,8 @@ impl Carrier {
                 Attempt::Failed(replies, error) => return fail(replies, &error),
                 Attempt::Never(back) => replies = back,
             }
-            if Instant::now() > deadline {
+            // The deadline must not interrupt a leader's wait for its lease, or the outcome would be unknown.
+            if Instant::now() + LEASE + LEASE / 2 > deadline {
                 return fail(replies, &ProposeError::NotLeader { leader: None });
             }
             // A change of leader is worth a new attempt at once.

@@ -10,23 +10,23 @@ use crate::leadership::LEASE;
 /// The lease lasts at least this many round trips, as etcd's manual advises for its election timeout.
 const ROUND_TRIPS: u32 = 10;
 const MAX_LEASE: Duration = Duration::from_secs(5);
-/// The latency of a peer that has been silent for longer says nothing about the remaining majority.
+/// The latency of a peer that has been silent for longer is irrelevant to the remaining majority.
 pub(super) const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 /// The durations of the latest requests to a peer.
 #[derive(Default)]
-pub(super) struct RoundTrips([Duration; 3]);
+pub(super) struct RoundTrips([Option<Duration>; 3]);
 
 impl RoundTrips {
     pub fn record(&mut self, duration: Duration) {
         self.0.rotate_left(1);
-        self.0[2] = duration;
+        self.0[2] = Some(duration);
     }
 
-    /// By the shortest, so that a retransmission or a busy peer does not count.
-    pub fn slack(&self) -> Duration {
-        let shortest = self.0.into_iter().min().unwrap_or_default();
-        shortest.saturating_mul(ROUND_TRIPS).min(MAX_LEASE).saturating_sub(LEASE)
+    /// By the shortest, so that a retransmission or a busy peer does not count. None before the first request.
+    pub fn slack(&self) -> Option<Duration> {
+        let shortest = self.0.into_iter().flatten().min()?;
+        Some(shortest.saturating_mul(ROUND_TRIPS).min(MAX_LEASE).saturating_sub(LEASE))
     }
 }
 
@@ -39,8 +39,8 @@ mod tests {
         let mut round_trips = RoundTrips::default();
         let slacks = [400, 9000, 500, 9000, 9000, 110].map(|millis| {
             round_trips.record(Duration::from_millis(millis));
-            round_trips.slack().as_millis()
+            round_trips.slack().unwrap().as_millis()
         });
-        assert_eq!(slacks, [0, 0, 2900, 3900, 3900, 0]);
+        assert_eq!(slacks, [2900, 2900, 2900, 3900, 3900, 0]);
     }
 }

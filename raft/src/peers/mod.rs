@@ -304,7 +304,7 @@ impl Peers {
     pub fn slack(&self) -> Duration {
         let known = self.known.lock();
         let is_recent = |known: &&Arc<Known>| self.silence_of(known).is_some_and(|it| it < latency::MAX_SILENCE);
-        known.values().filter(is_recent).map(|known| known.round_trips.lock().slack()).min().unwrap_or_default()
+        known.values().filter(is_recent).filter_map(|known| known.round_trips.lock().slack()).min().unwrap_or_default()
     }
 
     /// Whether a peer gave a sign of life lately.
