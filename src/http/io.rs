@@ -19,7 +19,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// A connection, however it was made. The box forwards vectored writes.
 pub type Io = Box<dyn Stream>;
 
-/// For a connection between the machines of a cluster, whose small messages renew leases. It sends at once, and repeats a lost
+/// For a connection to a server's port, on which small messages renew leases. It sends at once, and repeats a lost
 /// packet without the exponential backoff that turns three losses into a stall of seven timeouts.
 ///
 /// # Errors

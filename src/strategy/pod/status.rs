@@ -1,6 +1,6 @@
 //! The [stricter](crate::stricter) rules for a pod's status, after upstream's `ValidatePodStatusUpdate`.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
@@ -54,9 +54,10 @@ fn transitions(new: &[Value], old: &Field, spec: &Field, containers: &str, error
         return;
     }
     let live: HashSet<&str> = new.iter().filter(|status| !is_terminated(status)).map(name).collect();
+    let specified: HashMap<&str, &Value> = spec.get(containers).list().iter().map(|one| (name(one), one)).collect();
     for was in old.items().filter(|was| is_terminated(was.value) && live.contains(name(was.value))) {
         let code = was.get("state.terminated.exitCode").int().unwrap_or(0);
-        let container = spec.get(containers).items().map(|one| one.value).find(|one| name(one) == name(was.value));
+        let container = specified.get(name(was.value));
         let may_restart = containers != "ephemeralContainers"
             && container.is_some_and(|container| restarts(container, spec.get("restartPolicy").text(), code));
         if !may_restart {

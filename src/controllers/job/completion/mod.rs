@@ -179,6 +179,11 @@ impl Work<'_> {
         let tracked: HashSet<&str> = self.pods.iter().filter(|pod| pod.is_tracked()).map(JobPod::uid).collect();
         let status = &mut self.plan.status;
         let Some(uncounted) = status.uncounted_terminated_pods.as_mut() else { return };
+        // An earlier release could list a pod twice, which the API refuses.
+        if let (Some(succeeded), Some(failed)) = (&uncounted.succeeded, &mut uncounted.failed) {
+            let succeeded: HashSet<&String> = succeeded.iter().collect();
+            failed.retain(|uid| !succeeded.contains(uid));
+        }
         let settle = |uids: &mut Option<Vec<String>>| {
             let Some(uids) = uids else { return 0 };
             let before = uids.len();
