@@ -12,6 +12,7 @@ use openraft::{Instant as _, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use crate::entry::from_raft_vote;
 use crate::log::Log;
 use crate::node::Engine;
 use crate::peers::Peers;
@@ -179,6 +180,14 @@ impl Contacts {
         (state.last_contact + LEASE + wait).max(state.not_before)
     }
 
+    /// The same on a slow network, while an election that began at `since` has no result. There is no leader to wait for then. A
+    /// voter leaves the retry to its candidate, and candidates are spread over some round trips.
+    fn retry_deadline(&self, since: Instant, is_candidate: bool, slack: Duration) -> Instant {
+        let state = self.state.lock();
+        let wait = slack.mul_f64(state.jitter / 3.0 + if is_candidate { 0.0 } else { 0.5 });
+        (since + LEASE + wait).max(state.not_before)
+    }
+
     /// An election has begun: the next one must leave it time.
     pub fn called(&self, term: u64, slack: Duration) {
         let mut state = self.state.lock();
@@ -197,6 +206,7 @@ impl Contacts {
 pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<Peers>, delay: Duration) {
     let mut metrics = raft.server_metrics();
     let mut stood = false;
+    let mut voted = (metrics.borrow_watched().vote, Instant::now());
     loop {
         let stands = {
             let now = metrics.borrow_watched();
@@ -216,16 +226,24 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
             stood = true;
             contacts.begin();
         }
-        let deadline = contacts.deadline(peers.slack()) + delay;
+        let (vote, slack) = (metrics.borrow_watched().vote, peers.slack());
+        if voted.0 != vote {
+            voted = (vote, Instant::now());
+        }
+        let deadline = if vote.committed || slack.is_zero() {
+            contacts.deadline(slack)
+        } else {
+            contacts.retry_deadline(voted.1, from_raft_vote(&vote).member == peers.identity.id, slack)
+        } + delay;
         if Instant::now() < deadline {
             tokio::select! {
                 () = tokio::time::sleep_until(deadline.into()) => {}
                 () = contacts.changed.notified() => {}
+                changed = metrics.changed() => if changed.is_err() { return },
             }
             continue;
         }
-        let term = metrics.borrow_watched().vote.leader_id.term;
-        contacts.called(term, peers.slack());
+        contacts.called(vote.leader_id.term, slack);
         if !peers.muted.load(Ordering::Relaxed) {
             tracing::debug!("no contact with a leader; starting an election");
             if raft.trigger().elect(true).await.is_err() {
