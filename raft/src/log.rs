@@ -31,6 +31,7 @@ pub(crate) struct Log {
 }
 
 /// A [`Log`] that does not keep the directory locked.
+#[derive(Clone)]
 pub(crate) struct WeakLog(std::sync::Weak<Shared>);
 
 impl WeakLog {

@@ -97,7 +97,7 @@ impl Node {
         let holders = Holders::new(identity.clone(), WeakLog::new(&log), &options);
         let peers = Arc::new(Peers::new(identity.clone(), holders, own, options.dial.clone()));
         let config = Arc::new(config().map_err(engine)?);
-        let factory = Factory { peers: peers.clone() };
+        let factory = Factory { peers: peers.clone(), log: WeakLog::new(&log) };
         let raft = Engine::new(identity.id, config, factory, log.clone(), machine).await.map_err(engine)?;
         let started = begin(&raft, &peers, &options).await;
         if let Err(error) = started {

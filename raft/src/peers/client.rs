@@ -17,16 +17,19 @@ use openraft::raft::{
 };
 
 use super::link::{CallError, read_all};
+use super::shortcut::Shortcut;
 use super::wire::{self, append_answer, append_frame, frames};
 use super::{Lane, Peers, transfer};
 use crate::entry::{RaftVote, TypeConfig};
 use crate::holder::gate::Fenced;
+use crate::log::WeakLog;
 use crate::membership::Contact;
 use crate::snapshot::SnapshotFile;
 
 /// Makes [`Network`]s.
 pub(crate) struct Factory {
     pub peers: Arc<Peers>,
+    pub log: WeakLog,
 }
 
 /// The way to one peer.
@@ -34,6 +37,7 @@ pub(crate) struct Network {
     peers: Arc<Peers>,
     target: u64,
     is_for_heartbeats: bool,
+    shortcut: Shortcut,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Factory {
@@ -41,7 +45,12 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 
     async fn new_client(&mut self, target: u64, contact: &Contact) -> Network {
         self.peers.known(target, Some(contact));
-        Network { peers: self.peers.clone(), target, is_for_heartbeats: false }
+        Network {
+            peers: self.peers.clone(),
+            target,
+            is_for_heartbeats: false,
+            shortcut: Shortcut::new(self.log.clone()),
+        }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, contact: &Contact) -> Network {
@@ -110,11 +119,18 @@ impl RaftNetworkV2<TypeConfig> for Network {
                 return Ok(Box::pin(futures::stream::empty()) as BoxStream<'s, _>);
             };
             let (epoch, term) = (self.peers.holders.epoch(), first.vote.leader_id.term);
-            let input = futures::stream::once(futures::future::ready(first)).chain(input);
+            let guess = self.shortcut.replace(&first);
+            let (is_guess, has_entries) = (guess.is_some(), !first.entries.is_empty());
+            // Further requests would build on the entries that a guess omits.
+            let rest = input.take(if is_guess { 0 } else { usize::MAX });
+            let input = futures::stream::once(futures::future::ready(guess.unwrap_or(first))).chain(rest);
             let peers = self.peers.clone();
             let input = input.take_while(move |_| futures::future::ready(!peers.muted.load(Ordering::Relaxed)));
             let body = Body::stream(input.map(|request| Ok(append_frame(&request))));
             let answer = self.peers.send(self.target, Lane::Log, "/raft/append", body).await.map_err(failed)?;
+            if has_entries {
+                self.shortcut.sent(is_guess);
+            }
             let (peers, target) = (self.peers.clone(), self.target);
             let answers = frames(answer.into_body()).map(move |frame| {
                 let result = frame.and_then(append_answer).map_err(malformed)?;

@@ -10,6 +10,7 @@
 //! | [`link`] | one outgoing connection |
 //! | [`latency`] | longer timeouts on a slow network |
 //! | [`client`] | openraft's calls to a peer |
+//! | [`shortcut`] | the first of those calls after an election |
 //! | [`server`] | what peers ask of this member |
 //! | [`transfer`] | snapshots on their way |
 
@@ -17,6 +18,7 @@ pub(crate) mod client;
 mod latency;
 pub(crate) mod link;
 pub(crate) mod server;
+mod shortcut;
 pub(crate) mod transfer;
 pub(crate) mod wire;
 

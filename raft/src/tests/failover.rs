@@ -98,3 +98,27 @@ async fn on_a_slow_network_a_stall_of_a_few_round_trips_keeps_the_leader() {
     cluster.put((leader + 1) % 3, "/a", "3").await;
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_does_not_bisect_the_logs_of_its_followers() {
+    let (mut cluster, value) = (Cluster::of(3).await, "x".repeat(2000));
+    for _ in 0..400 {
+        cluster.put(0, "/a", &value).await;
+    }
+    cluster.agree("/a", &value).await;
+    let lagging = cluster.follower().await;
+    cluster.stop(lagging).await;
+    let leader = cluster.leader().await;
+    for _ in 0..10 {
+        cluster.put(leader, "/a", &value).await;
+    }
+    cluster.stop(leader).await;
+    cluster.network.take_carried();
+    cluster.start(lagging).await;
+    cluster.start(leader).await;
+    cluster.put(lagging, "/a", "1").await;
+    cluster.agree("/a", "1").await;
+    let carried = cluster.network.take_carried();
+    assert!(carried < 45 * value.len(), "{carried} bytes");
+    cluster.end().await;
+}

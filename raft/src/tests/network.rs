@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use coracle_http::Io;
@@ -26,6 +27,7 @@ struct Rules {
     /// (from, to): connections are refused.
     rejected: HashSet<(u64, u64)>,
     delay: Duration,
+    carried: Arc<AtomicUsize>,
 }
 
 struct Host {
@@ -67,6 +69,11 @@ impl Network {
         }
     }
 
+    /// The bytes that were sent since the last call.
+    pub fn take_carried(&self) -> usize {
+        self.rules.borrow().carried.swap(0, Ordering::Relaxed)
+    }
+
     pub fn set_delay(&self, delay: Duration) {
         self.rules.send_modify(|rules| rules.delay = delay);
     }
@@ -97,7 +104,9 @@ impl Network {
     }
 
     pub fn heal(&self) {
-        self.rules.send_modify(|rules| *rules = Rules { delay: rules.delay, ..Rules::default() });
+        self.rules.send_modify(|rules| {
+            *rules = Rules { delay: rules.delay, carried: rules.carried.clone(), ..Rules::default() }
+        });
     }
 
     async fn open(self: Arc<Self>, from: u64, peer: Peer) -> io::Result<Io> {
@@ -149,6 +158,7 @@ async fn pipe(
     let reading = async move {
         let mut buffer = vec![0; 64 << 10];
         while let Ok(count @ 1..) = from.read(&mut buffer).await {
+            delays.borrow().carried.fetch_add(count, Ordering::Relaxed);
             let arrives = Instant::now() + delays.borrow().delay;
             if sender.send((arrives, buffer[..count].to_vec())).await.is_err() {
                 break;
