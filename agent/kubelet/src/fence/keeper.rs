@@ -78,11 +78,17 @@ impl Keeper<'_> {
     async fn mark(&self) {
         loop {
             self.until(|state| !state.pods_in(Stage::Marking).is_empty()).await;
-            let pods = self.state.borrow().pods_in(Stage::Marking);
-            for pod in pods {
+            // One at a time, because a write would bring back the directory of a pod that has ended meanwhile.
+            let next = self.state.borrow().pods_in(Stage::Marking).pop();
+            if let Some(pod) = next {
                 let marker = self.context.pod_dir(&pod).join(MARKER);
-                // `arm` reports a failure.
-                let _ = coracle_tasks::spawn_blocking(move || write_durably(&marker, b"", 0o600)).await;
+                // After a failure `arm` finds no marker, and reports the error of its own attempt.
+                let write = move || {
+                    if !marker.exists() && write_durably(&marker, b"", 0o600).is_err() {
+                        let _ = std::fs::remove_file(&marker);
+                    }
+                };
+                let _ = coracle_tasks::spawn_blocking(write).await;
                 self.state.send_modify(|state| {
                     let entry = state.pods.get_mut(containers::uid(&pod));
                     if let Some(entry) = entry.filter(|entry| entry.stage == Stage::Marking) {
