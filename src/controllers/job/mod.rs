@@ -164,7 +164,7 @@ impl Jobs {
         let known = self.failures.lock().get(key).filter(|(uid, _)| *uid == object.uid).map(|(_, failures)| *failures);
         let mut plan = plan(&job, &views, known.unwrap_or_default(), Timestamp::now());
         let by_name: HashMap<&str, &Arc<Object>> = pods.iter().map(|pod| (pod.key.name(), pod)).collect();
-        let deleted = self.delete(&object, &plan.delete, &by_name).await;
+        let deleted = self.delete(&object, &plan, &by_name).await;
         let (missing, created) = self.create(&object, &job, &plan.create).await;
         // The counts of the plan are wrong now; the next pass sees what there is.
         deleted?;
@@ -199,9 +199,17 @@ impl Jobs {
         }
     }
 
-    async fn delete(&self, job: &Object, names: &[String], pods: &HashMap<&str, &Arc<Object>>) -> Result<(), ApiError> {
-        for name in names {
+    async fn delete(
+        &self,
+        job: &Object,
+        plan: &completion::Plan,
+        pods: &HashMap<&str, &Arc<Object>>,
+    ) -> Result<(), ApiError> {
+        for name in &plan.delete {
             let Some(pod) = pods.get(name.as_str()) else { continue };
+            if plan.discards {
+                untrack(&self.api, pod).await?;
+            }
             self.api.delete(&PODS, &pod.key, &pod.uid).await?;
             self.events.record(&JOBS, job, EventType::Normal, "SuccessfulDelete", format!("Deleted pod: {name}"));
         }

@@ -76,6 +76,8 @@ pub struct Plan {
     pub create: Vec<NewPod>,
     /// Names of pods to delete.
     pub delete: Vec<String>,
+    /// Those are surplus or suspended, so their end is no failure.
+    pub discards: bool,
     /// The new status.
     pub status: JobStatus,
     /// Names of pods whose end is counted once the status is written.
@@ -99,6 +101,8 @@ struct Work<'a> {
     plan: Plan,
     succeeded: Indexes,
     failed: Option<Indexes>,
+    /// Names of failed pods that stay tracked for their index.
+    kept: Vec<String>,
 }
 
 /// Plans one pass over a Job that has not ended.
@@ -117,6 +121,7 @@ pub fn plan(job: &Job, pods: &[JobPod], failures: Failures, now: Timestamp) -> P
         plan: Plan { status: job.status.clone().unwrap_or_default(), failures, ..Plan::default() },
         succeeded: Indexes::default(),
         failed: None,
+        kept: Vec::new(),
     };
     work.run();
     work.plan
@@ -146,10 +151,15 @@ impl Work<'_> {
         let leaving =
             self.pods.iter().filter(|pod| pod.is_deleting() && !matches!(pod.phase(), "Succeeded" | "Failed"));
         let mut terminating = i32::try_from(leaving.count()).unwrap_or(0);
+        if ending.is_some() || self.job.metadata.deletion_timestamp.is_some() {
+            // No pod will take over their counts.
+            self.plan.untrack.append(&mut self.kept);
+        }
         if ending.is_some() {
             self.plan.delete = active.iter().map(|pod| pod.name().to_owned()).collect();
         } else if self.job.metadata.deletion_timestamp.is_none() {
             self.manage(&active, terminating, suspended);
+            self.plan.discards = true;
         }
         let removed = i32::try_from(self.plan.delete.len()).unwrap_or(0);
         let deleted: HashSet<&str> = self.plan.delete.iter().map(String::as_str).collect();
@@ -237,9 +247,8 @@ impl Work<'_> {
                     self.plan.failures.last =
                         times.into_iter().filter(|time| !clock::is_future(*time, now)).fold(now - 1, i64::max);
                 }
-                if !keep.contains(pod.uid()) {
-                    self.plan.untrack.push(pod.name().to_owned());
-                }
+                let names = if keep.contains(pod.uid()) { &mut self.kept } else { &mut self.plan.untrack };
+                names.push(pod.name().to_owned());
             }
         }
         if last_success > self.plan.failures.last {

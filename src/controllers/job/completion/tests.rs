@@ -175,3 +175,26 @@ fn the_replacement_policy_decides_whether_a_terminating_pod_is_replaced() {
         assert_eq!(planned(&job, &pods).create.len(), created, "{policy}");
     }
 }
+
+#[test]
+fn a_deadline_releases_the_pod_that_is_kept_for_its_index() {
+    let pods = [pod("a", "Failed", Some(0), json!({}))];
+    for (seconds, untracked) in [(7200, 0), (5, 1)] {
+        let spec = json!({"completionMode": "Indexed", "backoffLimitPerIndex": 5, "activeDeadlineSeconds": seconds});
+        let plan = planned(&job(spec, json!({"startTime": "2026-01-01T00:00:00Z"})), &pods);
+        assert_eq!(plan.untrack.len(), untracked, "{seconds}");
+    }
+}
+
+#[test]
+fn only_the_pods_that_an_end_deletes_count_as_failed() {
+    let pods = [pod("a", "Running", None, json!({}))];
+    for (spec, status, discards) in [
+        (json!({"suspend": true}), json!({}), true),
+        (json!({"parallelism": 0}), json!({}), true),
+        (json!({}), json!({"failed": 3}), false),
+    ] {
+        let plan = planned(&job(spec, status), &pods);
+        assert_eq!((plan.delete.len(), plan.discards), (1, discards));
+    }
+}
