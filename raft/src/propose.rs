@@ -276,8 +276,11 @@ impl Carrier {
             // A task of its own, because the entry is often applied here before the leader's answer comes: a request
             // dropped then would reset its stream, and HTTP/2 ends a connection after so many answers to nobody.
             let forwarding = coracle_tasks::spawn(tokio::time::timeout_at(deadline, forwarding));
+            let mut applied = self.pending.applied();
             tokio::select! {
                 _ = &mut answered => return Attempt::Answered,
+                // A connection to a dead leader takes seconds to fail, and the log shows the outcome before.
+                _ = async { applied.wait_for(|id| id.is_some_and(|id| id.term > term)).await.map(drop) } => {}
                 forwarded = forwarding => match forwarded {
                     Ok(Ok(true)) => {}
                     Ok(Ok(false)) => return self.take_back(ticket),
