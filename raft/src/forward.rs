@@ -111,7 +111,11 @@ impl Seen {
         term: u64,
         ticket: Ticket,
     ) -> Result<watch::Sender<ForwardState>, watch::Receiver<ForwardState>> {
-        if term != self.term {
+        if term < self.term {
+            // A late request must not erase the tickets of the current term. A caller that repeats one distrusts a refusal.
+            return Err(watch::channel(ForwardState::NotDone).1);
+        }
+        if term > self.term {
             *self = Seen { term, ..Seen::default() };
         }
         if let Some(fate) = self.fates.get(&ticket)
@@ -181,6 +185,14 @@ mod tests {
         let again = seen.note(6, ticket).expect("another term has another log");
         again.send_replace(ForwardState::NotDone);
         assert!(seen.note(6, ticket).is_ok(), "what was not done may be asked for again");
+    }
+
+    #[test]
+    fn a_request_of_an_earlier_term_is_refused_and_erases_nothing() {
+        let (mut seen, ticket) = (Seen::default(), Ticket { origin: 1, number: 2 });
+        let _under_way = seen.note(6, ticket).unwrap();
+        assert_eq!(*seen.note(5, Ticket { number: 1, ..ticket }).unwrap_err().borrow(), ForwardState::NotDone);
+        assert!(seen.note(6, ticket).is_err());
     }
 
     #[test]

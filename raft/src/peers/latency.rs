@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::leadership::LEASE;
 
-/// The lease lasts at least this many round trips, as etcd's manual advises for its election timeout.
+/// Members wait this many round trips for a leader, as etcd's manual advises for its election timeout.
 const ROUND_TRIPS: u32 = 10;
 const MAX_LEASE: Duration = Duration::from_secs(5);
 /// The latency of a peer that has been silent for longer is irrelevant to the remaining majority.
