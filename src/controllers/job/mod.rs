@@ -205,15 +205,21 @@ impl Jobs {
         plan: &completion::Plan,
         pods: &HashMap<&str, &Arc<Object>>,
     ) -> Result<(), ApiError> {
+        let mut result = Ok(());
         for name in &plan.delete {
             let Some(pod) = pods.get(name.as_str()) else { continue };
-            if plan.discards {
-                untrack(&self.api, pod).await?;
+            // A pod that has just changed must not hold up the others.
+            if plan.discards
+                && is_tracked(pod)
+                && let Err(error) = untrack(&self.api, pod).await
+            {
+                result = Err(error);
+                continue;
             }
             self.api.delete(&PODS, &pod.key, &pod.uid).await?;
             self.events.record(&JOBS, job, EventType::Normal, "SuccessfulDelete", format!("Deleted pod: {name}"));
         }
-        Ok(())
+        result
     }
 
     /// Creates pods; also says how many are missing in the end.

@@ -76,8 +76,10 @@ impl Work<'_> {
     /// Failures of an index so far, and when the last one was.
     pub(super) fn index_failures(&self, index: i32) -> (i32, i64) {
         let failed = self.pods.iter().filter(|pod| pod.index() == Some(index) && pod.has_failed(self.only_failed));
+        // An untracked pod was discarded, or its successor has its failure.
+        let counts = |pod: &JobPod| pod.is_tracked() && self.counts(pod);
         failed
-            .map(|pod| (pod.failures_before().saturating_add(self.counts(pod).into()), pod.ended()))
+            .map(|pod| (pod.failures_before().saturating_add(counts(pod).into()), pod.ended()))
             .max()
             .unwrap_or((0, 0))
     }

@@ -220,11 +220,13 @@ impl Work<'_> {
         let mut uncounted = self.plan.status.uncounted_terminated_pods.take().unwrap_or_default();
         let (mut failures, mut last_success) = (0u32, 0);
         let keep = self.kept_for_index();
+        let listed: HashSet<String> = uncounted.succeeded.iter().chain(&uncounted.failed).flatten().cloned().collect();
         for pod in self.pods.iter().filter(|pod| pod.is_tracked()) {
             let gathered =
                 uncounted.succeeded.as_ref().map_or(0, Vec::len) + uncounted.failed.as_ref().map_or(0, Vec::len);
-            if gathered >= MAX_UNCOUNTED {
-                break;
+            // Pods that are listed must still be released, or a full list would stay full.
+            if gathered >= MAX_UNCOUNTED && !listed.contains(pod.uid()) {
+                continue;
             }
             let known = |uids: &Option<Vec<String>>| uids.iter().flatten().any(|uid| uid == pod.uid());
             if pod.phase() == "Succeeded" {

@@ -198,3 +198,18 @@ fn only_the_pods_that_an_end_deletes_count_as_failed() {
         assert_eq!((plan.delete.len(), plan.discards), (1, discards));
     }
 }
+
+#[test]
+fn a_full_list_of_uncounted_pods_is_released() {
+    let names: Vec<String> = (0..=MAX_UNCOUNTED).map(|number| number.to_string()).collect();
+    let pods: Vec<JobPod> = names.iter().map(|name| pod(name, "Succeeded", None, json!({}))).collect();
+    let status = json!({"uncountedTerminatedPods": {"succeeded": names[1..]}});
+    assert_eq!(planned(&job(json!({"completions": 999}), status), &pods).untrack, names[1..]);
+}
+
+#[test]
+fn a_pod_that_a_suspension_has_deleted_is_no_failure_of_its_index() {
+    let spec = json!({"completionMode": "Indexed", "backoffLimitPerIndex": 1, "parallelism": 1});
+    let pods = [pod("a", "Running", Some(0), json!({"metadata": {"deletionTimestamp": NOW, "finalizers": []}}))];
+    assert_eq!(planned(&job(spec, json!({})), &pods).create, [NewPod { index: Some(0), failures: Some(0) }]);
+}
