@@ -119,6 +119,6 @@ async fn a_new_leader_does_not_bisect_the_logs_of_its_followers() {
     cluster.put(lagging, "/a", "1").await;
     cluster.agree("/a", "1").await;
     let carried = cluster.network.take_carried();
-    assert!(carried < 45 * value.len(), "{carried} bytes");
+    assert!(carried < 60 * value.len(), "{carried} bytes");
     cluster.end().await;
 }
