@@ -27,7 +27,7 @@ const ATTRIBUTE_MAX: usize = 64;
 
 /// DeviceClasses.
 pub static CLASS: Strategy = Strategy {
-    gated: &[Gated { below: "spec", fields: &["extendedResourceName"] }],
+    gated: &[Gated::new("spec", &["extendedResourceName"])],
     validate_create: |_, new| class(&Field::new(&new["spec"], "spec")),
     // A stored selector that does not compile must not prevent changes of the metadata.
     validate_update: |_, new, old| match new["spec"] == old["spec"] {

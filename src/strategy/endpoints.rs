@@ -35,7 +35,7 @@ pub static ENDPOINTS: Strategy = Strategy {
 pub static SLICE: Strategy = Strategy {
     prepare_create: |_, new| null_if_empty(new, &["endpoints", "ports"]),
     prepare_update: |_, new, _| null_if_empty(new, &["endpoints", "ports"]),
-    gated: &[Gated { below: "endpoints[]", fields: &["deprecatedTopology"] }],
+    gated: &[Gated::new("endpoints[]", &["deprecatedTopology"])],
     warnings: warnings::network::endpoint_slice,
     validate_create: |context, new| slice(context, new, None),
     validate_update: |context, new, old| {

@@ -153,7 +153,7 @@ fn priority(class: &Field) -> ErrorList {
 
 /// Leases.
 pub static LEASE: Strategy = Strategy {
-    gated: &[Gated { below: "spec", fields: &["strategy", "preferredHolder"] }],
+    gated: &[Gated::new("spec", &["strategy", "preferredHolder"])],
     validate_create: |_, new| lease(&Field::new(&new["spec"], "spec")),
     validate_update: |_, new, _| lease(&Field::new(&new["spec"], "spec")),
     unconditional_update: false,

@@ -1,5 +1,6 @@
-//! Fields behind feature gates that are off in upstream 1.35. A write drops them, unless the stored object uses them already.
+//! Fields behind feature gates that are off in the served version. A write drops them, unless the stored object uses them already.
 
+use coracle_apimachinery::kubernetes;
 use serde_json::Value;
 
 use super::field::Field;
@@ -8,9 +9,11 @@ use super::value::each_mut;
 /// Gated fields of a kind.
 pub struct Gated {
     /// The path of the part that has them; empty for the object itself.
-    pub below: &'static str,
+    below: &'static str,
     /// Paths from there, through lists.
-    pub fields: &'static [&'static str],
+    fields: &'static [&'static str],
+    /// The minor version that turns their gate on.
+    until: u32,
 }
 
 /// Those of a pod's spec at this path.
@@ -23,16 +26,16 @@ pub const fn pod_spec(below: &'static str) -> Gated {
         "volumes[].projected.sources[].clusterTrustBundle",
         "volumes[].projected.sources[].podCertificate",
     ];
-    Gated { below, fields: FIELDS }
+    Gated::new(below, FIELDS)
 }
 
 /// Those of a workload's template.
 pub const TEMPLATE: Gated = pod_spec("spec.template.spec");
 
 /// Those of a pod's status.
-pub const POD_STATUS: Gated = Gated {
-    below: "status",
-    fields: &[
+pub const POD_STATUS: Gated = Gated::new(
+    "status",
+    &[
         "resources",
         "allocatedResources",
         "extendedResourceClaimStatus",
@@ -40,7 +43,7 @@ pub const POD_STATUS: Gated = Gated {
         "initContainerStatuses[].allocatedResourcesStatus",
         "ephemeralContainerStatuses[].allocatedResourcesStatus",
     ],
-};
+);
 
 /// Those of a claim for devices at this path.
 pub const fn device_claim(below: &'static str) -> Gated {
@@ -51,13 +54,13 @@ pub const fn device_claim(below: &'static str) -> Gated {
         "requests[].firstAvailable[].capacity",
         "requests[].firstAvailable[].tolerations",
     ];
-    Gated { below, fields: FIELDS }
+    Gated::new(below, FIELDS)
 }
 
 /// Those of a ResourceClaim's status.
-pub const DEVICE_STATUS: Gated = Gated {
-    below: "status",
-    fields: &[
+pub const DEVICE_STATUS: Gated = Gated::new(
+    "status",
+    &[
         "devices[].shareID",
         "allocation.allocationTimestamp",
         "allocation.devices.results[].shareID",
@@ -65,14 +68,14 @@ pub const DEVICE_STATUS: Gated = Gated {
         "allocation.devices.results[].bindingConditions",
         "allocation.devices.results[].bindingFailureConditions",
     ],
-};
+);
 
 /// Those of a ResourceSlice.
 pub const DEVICE_SLICE: &[Gated] = &[
-    Gated { below: "spec", fields: &["sharedCounters", "perDeviceNodeSelection"] },
-    Gated {
-        below: "spec.devices[]",
-        fields: &[
+    Gated::new("spec", &["sharedCounters", "perDeviceNodeSelection"]),
+    Gated::new(
+        "spec.devices[]",
+        &[
             "taints",
             "consumesCounters",
             "nodeName",
@@ -84,12 +87,27 @@ pub const DEVICE_SLICE: &[Gated] = &[
             "allowMultipleAllocations",
             "capacity[].requestPolicy",
         ],
-    },
+    ),
 ];
 
 impl Gated {
+    /// Fields that are dropped in every version that is served.
+    #[must_use]
+    pub const fn new(below: &'static str, fields: &'static [&'static str]) -> Gated {
+        Gated { below, fields, until: u32::MAX }
+    }
+
+    /// Keeps them from this minor version on.
+    #[must_use]
+    pub const fn until(self, minor: u32) -> Gated {
+        Gated { until: minor, ..self }
+    }
+
     /// Removes the fields from `new`; `old` is none for a create.
     pub fn drop_unused(&self, new: &mut Value, old: Option<&Value>) {
+        if kubernetes::serves(self.until) {
+            return;
+        }
         for path in self.fields {
             if self.is_used(new, path) && !old.is_some_and(|old| self.is_used(old, path)) {
                 each_mut(new, self.below, &mut |part| remove(part, path, |_| true));

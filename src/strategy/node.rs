@@ -17,7 +17,7 @@ const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// Nodes.
 pub static NODE: Strategy = Strategy {
-    gated: &[Gated { below: "", fields: &["spec.configSource", "status.declaredFeatures"] }],
+    gated: &[Gated::new("", &["spec.configSource", "status.declaredFeatures"])],
     warnings: warnings::cluster::node,
     prepare_create: |_, new| new["status"]["config"] = Value::Null,
     validate_create: |_, new| node(new),

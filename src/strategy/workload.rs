@@ -82,7 +82,7 @@ pub static REPLICATION_CONTROLLER: Strategy = Strategy {
 };
 /// StatefulSets.
 pub static STATEFUL_SET: Strategy = Strategy {
-    gated: &[gated::TEMPLATE, Gated { below: "spec.updateStrategy.rollingUpdate", fields: &["maxUnavailable"] }],
+    gated: &[gated::TEMPLATE, Gated::new("spec.updateStrategy.rollingUpdate", &["maxUnavailable"])],
     warnings: warnings::pod::stateful_set,
     prepare_create: |_, new| new["status"] = json!({}),
     validate_create: |_, new| stateful_set(&Field::new(&new["spec"], "spec"), None),

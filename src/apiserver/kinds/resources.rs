@@ -141,6 +141,7 @@ impl Resource {
             scale: None,
             deprecation: None,
             is_closing: false,
+            since: 0,
             storage_api_version: String::new(),
             shared: false,
             prefix: Bytes::new(),

@@ -13,6 +13,11 @@ impl Resource {
         self
     }
 
+    pub(crate) fn since(mut self, minor: u32) -> Resource {
+        self.since = minor;
+        self
+    }
+
     pub(crate) fn category(mut self, name: &'static str) -> Resource {
         self.categories.push(Text::Borrowed(name));
         self
