@@ -92,6 +92,8 @@ pub struct Resource {
     pub deprecation: Option<String>,
     /// Whether the kind is being deleted: no objects are created any more.
     pub is_closing: bool,
+    /// The minor version of Kubernetes that first served it by default; 0 if all that can be served do.
+    pub since: u32,
     /// `apiVersion` of stored values.
     storage_api_version: String,
     shared: bool,
