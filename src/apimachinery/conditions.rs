@@ -14,27 +14,25 @@ pub trait Condition {
 }
 
 macro_rules! conditions {
-    ($($name:ty),*) => {
+    ($text:path; $($name:ty),*) => {
         $(impl Condition for $name {
             fn kind(&self) -> &str {
-                &self.type_
+                $text(&self.type_)
             }
 
             fn status(&self) -> &str {
-                &self.status
+                $text(&self.status)
             }
         })*
     };
 }
 
-conditions!(
-    DeploymentCondition,
-    JobCondition,
-    NodeCondition,
-    PodCondition,
-    ReplicaSetCondition,
-    k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition
-);
+conditions!(String::as_str; JobCondition, NodeCondition, PodCondition, k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition);
+conditions!(or_empty; DeploymentCondition, ReplicaSetCondition);
+
+fn or_empty(text: &Option<String>) -> &str {
+    text.as_deref().unwrap_or_default()
+}
 
 /// The condition of a type.
 pub fn find<'a, C: Condition>(conditions: &'a Option<Vec<C>>, kind: &str) -> Option<&'a C> {
