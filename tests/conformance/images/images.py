@@ -1,10 +1,11 @@
 """Assembles the images that upstream's tests run, under upstream's names and without a registry. `../build images` runs this.
 
-Usage: images.py CACHE. Reads the programs in CACHE and files of Debian packages; writes CACHE/images/out/all.tar.
+Usage: images.py CACHE. Reads the programs and manifest.go in CACHE/images, and files of Debian packages; writes CACHE/images/out/all.tar.
 """
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -26,6 +27,12 @@ GROUP = "root:x:0:\ndaemon:x:1:\nwww-data:x:33:\nnogroup:x:65534:\n"
 def debian(program):
     """The path of Debian's program, whatever else is on PATH."""
     return shutil.which(program, path="/usr/sbin:/usr/bin:/sbin:/bin") or sys.exit(f"images.py: {program} is not installed")
+
+
+def upstream_names(cache):
+    """REPOSITORY:TAG of each test image, by the name of its constant in upstream's manifest."""
+    rows = re.findall(r'configs\[(\w+)\] = Config\{list\.(\w+), "(.+)", "(.+)"\}', (cache / "images/manifest.go").read_text())
+    return {key: f"{E2E if registry == 'PromoterE2eRegistry' else ''}{name}:{tag}" for key, registry, name, tag in rows}
 
 
 def compile_c(name, programs):
@@ -92,12 +99,15 @@ def nginx_layer():
 
 
 def website_layer(name):
-    return Layer().file(f"{name}.jpg", name).file("data.json", json.dumps({"image": f"{name}.jpg"}) + "\n")
+    layer = Layer().file(f"{name}.jpg", name).file("data.json", json.dumps({"image": f"{name}.jpg"}) + "\n")
+    # The test of image volumes looks for the name of upstream's base image in this file.
+    return layer.file("etc/os-release", 'NAME="Stand-in for Alpine Linux"\n')
 
 
 def main(cache):
     programs, out = cache / "images/bin", cache / "images/out"
-    pause = Image("pause:3.10.1", [Layer().copy(compile_c("pause", programs), "pause")], Entrypoint=["/pause"], User="65535:65535")
+    names = upstream_names(cache)
+    pause = Image(names["Pause"], [Layer().copy(compile_c("pause", programs), "pause")], Entrypoint=["/pause"], User="65535:65535")
     busybox, tools, nginx = busybox_layer(programs), tools_layer(), nginx_layer()
     agnhost = [busybox, tools, agnhost_layer(programs, pause)]
     nonewprivs = Layer().copy(programs / "nnp", "usr/local/bin/nnp", 0o6755)
@@ -107,25 +117,25 @@ def main(cache):
     consumer.program(debian("stress"), "usr/bin/stress")
     images = [
         pause,
-        *(Image(f"{E2E}agnhost:{tag}", agnhost, Entrypoint=["/agnhost"], Cmd=["pause"]) for tag in ("2.59", "2.55")),
+        *(Image(names[key], agnhost, Entrypoint=["/agnhost"], Cmd=["pause"]) for key in ("Agnhost", "AgnhostPrev")),
         *(
-            Image(f"{E2E}{name}:1.7", [*agnhost, website_layer(name)], Entrypoint=["/agnhost"], Cmd=["test-webserver"])
-            for name in ("nautilus", "kitten")
+            Image(names[key], [*agnhost, website_layer(key.lower())], Entrypoint=["/agnhost"], Cmd=["test-webserver"])
+            for key in ("Nautilus", "Kitten")
         ),
-        Image(f"{E2E}busybox:1.37.0-1", [busybox], Cmd=["sh"]),
-        Image(f"{E2E}jessie-dnsutils:1.7", [busybox, tools], Cmd=["/bin/bash"]),
+        Image(names["BusyBox"], [busybox], Cmd=["sh"]),
+        Image(names["GlibcDnsTesting"], [busybox, tools], Cmd=["/bin/bash"]),
         *(
-            Image(f"{E2E}nginx:{tag}", [busybox, nginx], Cmd=["nginx", "-g", "daemon off;"], StopSignal="SIGQUIT")
-            for tag in ("1.14-4", "1.15-4")
+            Image(names[key], [busybox, nginx], Cmd=["nginx", "-g", "daemon off;"], StopSignal="SIGQUIT")
+            for key in ("Nginx", "NginxNew")
         ),
-        Image(f"{E2E}nonewprivs:1.3", [busybox, nonewprivs], Cmd=["nnp"]),
-        Image(f"{E2E}nonroot:1.4", [busybox], Cmd=["sh"], User="1234"),
-        Image(f"{E2E}sample-apiserver:1.29.2", [apiserver], Entrypoint=["/sample-apiserver"]),
-        Image(f"{E2E}resource-consumer:1.13", [busybox, consumer], Entrypoint=["/consumer"]),
-        Image("etcd:3.6.6-0", [etcd], Cmd=["etcd"]),
+        Image(names["Nonewprivs"], [busybox, nonewprivs], Cmd=["nnp"]),
+        Image(names["NonRoot"], [busybox], Cmd=["sh"], User="1234"),
+        Image(names["APIServer"], [apiserver], Entrypoint=["/sample-apiserver"]),
+        Image(names["ResourceConsumer"], [busybox, consumer], Entrypoint=["/consumer"]),
+        Image(names["Etcd"], [etcd], Cmd=["etcd"]),
     ]
     # The sandbox image of tests/reference-node.
-    write_archive([pause], out / "pause-3.10.1.tar")
+    write_archive([pause], out / f"{pause.name.replace(':', '-')}.tar")
     write_archive(images, out / "all.tar")
 
 

@@ -80,5 +80,5 @@ def compare_images(old: str, new: str) -> Iterator[str]:
 
 SECTIONS: dict[str, Callable[[str, str], Iterable[str]]] = {
     "Conformance tests: give the new ones a section in tests/conformance/names.txt and a rung in groups.tsv": compare_tests,
-    "Test images: tags in tests/conformance/images/*.py, agnhost's also in tests/conformance/build": compare_images,
+    "Test images: tests/conformance/images/*.py follows the tags by itself": compare_images,
 }

@@ -22,7 +22,7 @@ upstream_tests() { # one | five | five-with-kills, then the selection for tests/
 	install_kubectl
 	tools_for_conformance
 	cache=$(tests/conformance/build where)
-	IMAGES=$cache/images/out/all.tar tests/hosts up "$dir" "${size[@]}"
+	MIRROR=1 IMAGES=$cache/images/out/all.tar tests/hosts up "$dir" "${size[@]}"
 	# Through the API's Service, as pods connect: it routes to the servers that are up.
 	sed 's#https://127.0.0.1:6443#https://10.43.0.1:443#' "$dir/s1/kubeconfig" >"$dir/service.kubeconfig"
 	[ "$cluster" != five-with-kills ] || { kill_leaders "$dir" & killer=$!; }

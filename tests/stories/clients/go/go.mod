@@ -2,7 +2,7 @@ module coracle/tests/clients
 
 go 1.26.0
 
-// All versions are those of Kubernetes 1.35.4, so that packages compiled for the conformance tests are reused.
+// All versions are those of tests/conformance, so that packages compiled for the conformance tests are reused.
 require (
 	k8s.io/api v0.37.3
 	k8s.io/apimachinery v0.37.3
