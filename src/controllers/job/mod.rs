@@ -208,18 +208,22 @@ impl Jobs {
         let mut result = Ok(());
         for name in &plan.delete {
             let Some(pod) = pods.get(name.as_str()) else { continue };
-            // A pod that has just changed must not hold up the others.
-            if plan.discards
-                && is_tracked(pod)
-                && let Err(error) = untrack(&self.api, pod).await
-            {
-                result = Err(error);
-                continue;
-            }
-            self.api.delete(&PODS, &pod.key, &pod.uid).await?;
-            self.events.record(&JOBS, job, EventType::Normal, "SuccessfulDelete", format!("Deleted pod: {name}"));
+            // One pod's failure must not hold up the others.
+            let deleted = self.delete_pod(job, pod, plan.discards).await;
+            result = result.and(deleted);
         }
         result
+    }
+
+    async fn delete_pod(&self, job: &Object, pod: &Object, discards: bool) -> Result<(), ApiError> {
+        // With the finalizer, its end would count as a failure.
+        if discards && is_tracked(pod) {
+            untrack(&self.api, pod).await?;
+        }
+        self.api.delete(&PODS, &pod.key, &pod.uid).await?;
+        let message = format!("Deleted pod: {}", pod.key.name());
+        self.events.record(&JOBS, job, EventType::Normal, "SuccessfulDelete", message);
+        Ok(())
     }
 
     /// Creates pods; also says how many are missing in the end.
@@ -336,5 +340,54 @@ fn index_variable() -> EnvVar {
             ..EnvVarSource::default()
         }),
         ..EnvVar::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::client::Informers;
+    use coracle_apimachinery::client::object::parse;
+    use coracle_apimachinery::client::testing::scripted;
+    use coracle_controller_runtime::Recorder;
+
+    use super::*;
+
+    /// Deletes the pods `a`, `b` and `c`. Returns the error and the requests.
+    async fn delete(discards: bool, codes: &[u16]) -> (String, Vec<String>) {
+        let answer = |(number, code): (usize, &u16)| {
+            (*code, json!({"metadata": {"name": "a"}, "message": format!("answer {number}")}).to_string())
+        };
+        let (client, requests) = scripted(codes.iter().enumerate().map(answer).collect());
+        let informers = Informers::new(scripted(Vec::new()).0, Default::default(), Default::default());
+        let api = Api::new(client, informers.clone());
+        let events = Recorder::new().0.events(&api, "job-controller");
+        let (jobs, pods) = (informers.of(&JOBS), informers.of(&PODS));
+        let controller = Jobs { api, events, jobs, pods, failures: Mutex::default() };
+
+        let objects = ["a", "b", "c"].map(|name| {
+            let pod = json!({"metadata": {"name": name, "namespace": "n", "uid": name, "finalizers": [TRACKING]}});
+            Arc::new(parse(&PODS, pod.to_string().as_bytes(), false).unwrap())
+        });
+        let by_name: HashMap<&str, &Arc<Object>> = objects.iter().map(|pod| (pod.key.name(), pod)).collect();
+        let delete = objects.iter().map(|pod| pod.key.name().to_owned()).collect();
+        let plan = completion::Plan { delete, discards, ..completion::Plan::default() };
+        let job = parse(&JOBS, br#"{"metadata": {"name": "j", "namespace": "n"}}"#, false).unwrap();
+        let error = controller.delete(&job, &plan, &by_name).await.unwrap_err();
+        let requests = requests.lock().iter().map(|line| line.replace("/api/v1/namespaces/n/pods/", "")).collect();
+        (error.to_string(), requests)
+    }
+
+    #[tokio::test]
+    async fn a_failed_deletion_does_not_hold_up_the_others_and_the_first_error_is_returned() {
+        let (error, requests) = delete(false, &[403, 403, 200]).await;
+        assert_eq!(error, "answer 0");
+        assert_eq!(requests, ["DELETE a", "DELETE b", "DELETE c"]);
+    }
+
+    #[tokio::test]
+    async fn a_surplus_pod_is_not_deleted_while_it_has_the_finalizer() {
+        let (error, requests) = delete(true, &[409, 200, 200, 200, 403]).await;
+        assert_eq!(error, "answer 0");
+        assert_eq!(requests, ["PATCH a", "PATCH b", "DELETE b", "PATCH c", "DELETE c"]);
     }
 }

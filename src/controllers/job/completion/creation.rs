@@ -28,7 +28,12 @@ impl Work<'_> {
         if missing == 0 {
             return;
         }
+        // With a limit per index, the pods themselves carry the counts, and only successors make room in the list.
         if self.failed.is_none() {
+            // The totals are too low. Releasing the listed pods causes the next pass.
+            if self.has_skipped {
+                return;
+            }
             let rest = self.plan.failures.remaining(self.now.as_second());
             if rest > 0 {
                 return self.again(rest);

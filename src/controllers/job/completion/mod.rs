@@ -103,6 +103,8 @@ struct Work<'a> {
     failed: Option<Indexes>,
     /// Names of failed pods that stay tracked for their index.
     kept: Vec<String>,
+    /// Some pods have ended for which the list of uncounted pods has no room.
+    has_skipped: bool,
 }
 
 /// Plans one pass over a Job that has not ended.
@@ -122,6 +124,7 @@ pub fn plan(job: &Job, pods: &[JobPod], failures: Failures, now: Timestamp) -> P
         succeeded: Indexes::default(),
         failed: None,
         kept: Vec::new(),
+        has_skipped: false,
     };
     work.run();
     work.plan
@@ -224,12 +227,17 @@ impl Work<'_> {
         for pod in self.pods.iter().filter(|pod| pod.is_tracked()) {
             let gathered =
                 uncounted.succeeded.as_ref().map_or(0, Vec::len) + uncounted.failed.as_ref().map_or(0, Vec::len);
-            // Pods that are listed must still be released, or a full list would stay full.
-            if gathered >= MAX_UNCOUNTED && !listed.contains(pod.uid()) {
+            let has_succeeded = pod.phase() == "Succeeded";
+            let has_failed =
+                pod.has_failed(self.only_failed) || (pod.is_deleting() && self.job.metadata.deletion_timestamp.is_some());
+            // Pods that are listed must still be released, or a full list would stay full. A completed index is never listed.
+            let needs_no_room = listed.contains(pod.uid()) || (self.indexed && has_succeeded);
+            if gathered >= MAX_UNCOUNTED && !needs_no_room {
+                self.has_skipped |= has_succeeded || has_failed;
                 continue;
             }
             let known = |uids: &Option<Vec<String>>| uids.iter().flatten().any(|uid| uid == pod.uid());
-            if pod.phase() == "Succeeded" {
+            if has_succeeded {
                 last_success = last_success.max(pod.ended());
                 match pod.index().filter(|index| self.indexed && *index < self.completions) {
                     Some(index) => self.succeeded.insert(index),
@@ -238,9 +246,7 @@ impl Work<'_> {
                     None => uncounted.succeeded.get_or_insert_default().push(pod.uid().to_owned()),
                 }
                 self.plan.untrack.push(pod.name().to_owned());
-            } else if pod.has_failed(self.only_failed)
-                || (pod.is_deleting() && self.job.metadata.deletion_timestamp.is_some())
-            {
+            } else if has_failed {
                 let in_range = !self.indexed || pod.index().is_some_and(|index| index < self.completions);
                 if !known(&uncounted.failed) && !known(&uncounted.succeeded) && in_range && self.counts(pod) {
                     uncounted.failed.get_or_insert_default().push(pod.uid().to_owned());

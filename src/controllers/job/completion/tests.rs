@@ -207,6 +207,44 @@ fn a_full_list_of_uncounted_pods_is_released() {
     assert_eq!(planned(&job(json!({"completions": 999}), status), &pods).untrack, names[1..]);
 }
 
+/// Ended pods with these phases, after as many failed ones as the list of uncounted pods takes.
+fn after_a_full_list(phases: &[&str]) -> Vec<JobPod> {
+    let phases = std::iter::repeat_n("Failed", MAX_UNCOUNTED).chain(phases.iter().copied());
+    phases.zip(0..).map(|(phase, index)| pod(&index.to_string(), phase, Some(index), json!({}))).collect()
+}
+
+/// A pass over pods whose failures are listed already, and so cause no backoff.
+fn planned_with_a_full_list(mut spec: Value, pods: &[JobPod]) -> Plan {
+    json_patch::merge(&mut spec, &json!({"completions": 502, "parallelism": 502, "backoffLimit": 9999}));
+    let listed: Vec<&str> = pods[..MAX_UNCOUNTED].iter().map(JobPod::uid).collect();
+    planned(&job(spec, json!({"uncountedTerminatedPods": {"failed": listed}})), pods)
+}
+
+#[test]
+fn no_pod_is_created_while_ended_pods_wait_to_be_counted() {
+    for (phase, created) in [("Succeeded", 0), ("Failed", 0), ("Running", BURST)] {
+        let plan = planned_with_a_full_list(json!({}), &after_a_full_list(&[phase]));
+        assert_eq!(plan.create.len(), created, "{phase}");
+    }
+}
+
+#[test]
+fn an_index_completes_although_the_list_of_uncounted_pods_is_full() {
+    let mut pods = after_a_full_list(&[]);
+    pods.push(pod("done", "Succeeded", Some(3), json!({})));
+    let plan = planned_with_a_full_list(json!({"completionMode": "Indexed"}), &pods);
+    assert_eq!(plan.status.completed_indexes.as_deref(), Some("3"));
+    assert_eq!(plan.create.len(), BURST);
+    assert!(plan.create.iter().all(|new| new.index != Some(3)));
+}
+
+#[test]
+fn a_list_that_is_full_of_pods_kept_for_their_indexes_does_not_stall_the_job() {
+    let spec = json!({"completionMode": "Indexed", "backoffLimitPerIndex": 1});
+    let plan = planned_with_a_full_list(spec, &after_a_full_list(&["Failed"]));
+    assert_eq!((plan.untrack.len(), plan.create.len()), (0, BURST));
+}
+
 #[test]
 fn a_pod_that_a_suspension_has_deleted_is_no_failure_of_its_index() {
     let spec = json!({"completionMode": "Indexed", "backoffLimitPerIndex": 1, "parallelism": 1});
