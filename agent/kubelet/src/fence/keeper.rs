@@ -60,6 +60,14 @@ fn has_network_mounts() -> bool {
     mounts.map_or(true, |table| table.lines().filter_map(|line| line.split(' ').nth(2)).any(is_shared))
 }
 
+/// A marker that exists is durable. One whose write failed after the rename might not survive a reset, so it is removed.
+fn ensure_marker(marker: &Path, write: fn(&Path, &[u8], u32) -> io::Result<()>) -> io::Result<()> {
+    if marker.exists() {
+        return Ok(());
+    }
+    write(marker, b"", 0o600).inspect_err(|_| _ = std::fs::remove_file(marker))
+}
+
 struct Keeper<'a> {
     context: &'a Context,
     state: &'a watch::Sender<State>,
@@ -83,12 +91,7 @@ impl Keeper<'_> {
             if let Some(pod) = next {
                 let marker = self.context.pod_dir(&pod).join(MARKER);
                 // After a failure `arm` finds no marker, and reports the error of its own attempt.
-                let write = move || {
-                    if !marker.exists() && write_durably(&marker, b"", 0o600).is_err() {
-                        let _ = std::fs::remove_file(&marker);
-                    }
-                };
-                let _ = coracle_tasks::spawn_blocking(write).await;
+                let _ = coracle_tasks::spawn_blocking(move || ensure_marker(&marker, write_durably)).await;
                 self.state.send_modify(|state| {
                     let entry = state.pods.get_mut(containers::uid(&pod));
                     if let Some(entry) = entry.filter(|entry| entry.stage == Stage::Marking) {
@@ -168,10 +171,7 @@ impl Keeper<'_> {
     }
 
     fn arm(&self, device: &Path, pod: &Pod, renewed: Duration) -> Result<(), WatchdogError> {
-        let marker = self.context.pod_dir(pod).join(MARKER);
-        if !marker.exists() {
-            write_durably(&marker, b"", 0o600)?;
-        }
+        ensure_marker(&self.context.pod_dir(pod).join(MARKER), write_durably)?;
         if self.state.borrow().armed.is_none() {
             let (watchdog, seconds) = Watchdog::start(device, WATCHDOG_SECONDS)?;
             tracing::info!(device = %device.display(), seconds, "started the watchdog for fenced pods");
@@ -291,5 +291,21 @@ impl Keeper<'_> {
             )
         });
         self.context.config.findings.set(FINDING, finding);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_marker_whose_write_fails_after_the_rename_is_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let marker = folder.path().join(MARKER);
+        let unsynced: fn(&Path, &[u8], u32) -> io::Result<()> =
+            |path, bytes, _| std::fs::write(path, bytes).and(Err(io::Error::other("fsync failed")));
+        assert!(ensure_marker(&marker, unsynced).is_err() && !marker.exists());
+        ensure_marker(&marker, write_durably).unwrap();
+        assert!(ensure_marker(&marker, unsynced).is_ok() && marker.exists(), "a durable marker is not written again");
     }
 }
