@@ -3,12 +3,13 @@
 //! Projects tune their schemas to just fit upstream's limits, so an estimate must not exceed upstream's, even where that is
 //! too low. Evaluation is bounded by its own budget.
 
+use super::Scope;
 use super::ast::{Binary, Expr, Fold, Loop, Node};
 use super::library::{self, Bound, Cost, Overload};
 use super::parse::SyntaxError;
 use super::types::{List, Map, REQUEST_MAX, Type};
 use coracle_apimachinery::regexp::{self, Steps};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// What making a list, a map and an object costs.
@@ -55,7 +56,7 @@ pub struct Checked {
 
 /// Walks an expression once.
 pub struct Checker<'s> {
-    declared: &'s BTreeMap<String, Type>,
+    scope: &'s Scope,
     locals: Vec<(String, Type)>,
     /// Declared names that the expression uses.
     pub used: BTreeSet<String>,
@@ -77,8 +78,8 @@ fn sum(costs: impl IntoIterator<Item = u64>) -> u64 {
 
 impl<'s> Checker<'s> {
     /// A checker that knows these names.
-    pub fn new(declared: &'s BTreeMap<String, Type>) -> Checker<'s> {
-        Checker { declared, locals: Vec::new(), used: BTreeSet::new(), pattern_steps: Steps::new(PATTERN_STEPS) }
+    pub fn new(scope: &'s Scope) -> Checker<'s> {
+        Checker { scope, locals: Vec::new(), used: BTreeSet::new(), pattern_steps: Steps::new(PATTERN_STEPS) }
     }
 
     /// Checks an expression.
@@ -138,7 +139,7 @@ impl<'s> Checker<'s> {
             }
             Node::Struct { name, fields } => {
                 let first = name.split('.').next().unwrap_or_default();
-                if !self.declared.contains_key(&format!("{first}{{}}")) {
+                if !self.scope.names.contains_key(&format!("{first}{{}}")) {
                     return Err(error(expr, format!("undeclared reference to '{name}' (in container '')")));
                 }
                 let mut cost = STRUCT;
@@ -195,7 +196,7 @@ impl<'s> Checker<'s> {
         if let Some((_, ty)) = self.locals.iter().rev().find(|(local, _)| local == name) {
             return known(ty.clone(), 1);
         }
-        if let Some(ty) = self.declared.get(name) {
+        if let Some(ty) = self.scope.names.get(name) {
             self.used.insert(name.to_owned());
             return known(ty.clone(), 1);
         }
@@ -212,7 +213,7 @@ impl<'s> Checker<'s> {
         let path = expr
             .tested_path()
             .or_else(|| expr.path())
-            .filter(|path| self.declared.contains_key(path) || is_type(path))?;
+            .filter(|path| self.scope.names.contains_key(path) || is_type(path))?;
         let root = path.split('.').next().unwrap_or_default();
         (!self.locals.iter().any(|(local, _)| local == root)).then_some(path)
     }
@@ -257,11 +258,27 @@ impl<'s> Checker<'s> {
 
     /// The type of the items of a list. Upstream gives the strings in a computed list the size of `self`.
     fn item(&self, of: &Expr, list: &List) -> Type {
-        match (&of.node, &list.item, self.declared.get("self")) {
+        match (&of.node, &list.item, self.scope.names.get("self")) {
             (Node::Call { .. } | Node::Choose(_), Type::String { .. }, Some(root)) => {
-                Type::String { max: schema_size(root) }
+                Type::String { max: self.schema_size(root) }
             }
             _ => list.item.clone(),
+        }
+    }
+
+    /// The size of an operand of `==`.
+    fn compared_size(&self, operand: &Expr, ty: &Type) -> u64 {
+        match operand.node {
+            Node::Ident(_) | Node::Select { .. } | Node::Index { .. } => self.schema_size(ty),
+            _ => self.scope.size(ty),
+        }
+    }
+
+    /// The size that upstream finds in the schema for a field.
+    fn schema_size(&self, ty: &Type) -> u64 {
+        match ty {
+            Type::Bool | Type::Int | Type::Double | Type::Object(_) | Type::Type => 0,
+            _ => self.scope.size(ty),
         }
     }
 
@@ -281,15 +298,15 @@ impl<'s> Checker<'s> {
         let is_null = matches!(a, Type::Null) || matches!(b, Type::Null);
         let (ty, cost) = match operator {
             Binary::Equal | Binary::NotEqual if numbers || is_null || a.fits(b) => {
-                (Type::Bool, compared_size(left, a).min(compared_size(right, b)).div_ceil(10))
+                (Type::Bool, self.compared_size(left, a).min(self.compared_size(right, b)).div_ceil(10))
             }
             Binary::Less | Binary::LessEqual | Binary::Greater | Binary::GreaterEqual
                 if numbers || (a.fits(b) && is_ordered(a) && is_ordered(b)) =>
             {
-                (Type::Bool, a.max().min(b.max()).div_ceil(10))
+                (Type::Bool, self.scope.size(a).min(self.scope.size(b)).div_ceil(10))
             }
             Binary::In => match b {
-                Type::Dyn => (Type::Bool, b.max()),
+                Type::Dyn => (Type::Bool, self.scope.size(b)),
                 Type::List(list) if list.item.fits(a) || (a.is_number() && list.item.is_number()) => {
                     (Type::Bool, list.max)
                 }
@@ -318,7 +335,7 @@ impl<'s> Checker<'s> {
 
     fn call(&mut self, expr: &Expr, name: &str, target: Option<&Expr>, args: &[Expr]) -> Outcome {
         let overloads = library::overloads(name);
-        if overloads.is_empty() {
+        if overloads.is_empty() || !self.scope.has_function(name) {
             return Err(error(expr, format!("undeclared reference to '{name}' (in container '')")));
         }
         let checked: Result<Vec<Checked>, _> = target.into_iter().chain(args).map(|arg| self.check(arg)).collect();
@@ -326,11 +343,12 @@ impl<'s> Checker<'s> {
         let cost = sum(checked.iter().map(|arg| arg.cost));
         let types: Vec<Type> = checked.into_iter().map(|arg| arg.ty).collect();
         // An int-or-string may have a `maxLength`, which `dyn` does not record.
-        let sizes: Vec<u64> = types.iter().map(|ty| if matches!(ty, Type::Dyn) { 1 } else { ty.max() }).collect();
+        let sizes: Vec<u64> =
+            types.iter().map(|ty| if matches!(ty, Type::Dyn) { 1 } else { self.scope.size(ty) }).collect();
         let mut found: Option<(Type, u64)> = None;
         for overload in overloads.iter().filter(|one| one.is_method == target.is_some()) {
             let Some(bound) = fits(overload, &types) else { continue };
-            let max = result_max(name, &types, args);
+            let max = result_max(self.scope, name, &types, args);
             let ty = overload.result.result(&bound, max);
             let own = match (name, target) {
                 // Upstream has no estimate for these.
@@ -358,7 +376,7 @@ impl<'s> Checker<'s> {
     fn each(&mut self, expr: &Expr, it: &Loop) -> Outcome {
         let range = self.check(&it.range)?;
         let (key, value, rounds) = match &range.ty {
-            Type::Dyn => (Type::Dyn, Type::Dyn, range.ty.max()),
+            Type::Dyn => (Type::Dyn, Type::Dyn, self.scope.size(&range.ty)),
             Type::List(list) => (Type::Int, self.item(&it.range, list), list.max),
             Type::Map(map) => (map.key.clone(), map.value.clone(), map.max),
             Type::Optional(inner) if matches!(it.fold, Fold::Optional | Fold::OptionalFlat) => {
@@ -419,8 +437,8 @@ fn fits(overload: &Overload, types: &[Type]) -> Option<Bound> {
 }
 
 /// The most elements that the result of a function can have.
-fn result_max(name: &str, types: &[Type], args: &[Expr]) -> u64 {
-    let size = |index: usize| types.get(index).map_or(0, Type::max);
+fn result_max(scope: &Scope, name: &str, types: &[Type], args: &[Expr]) -> u64 {
+    let size = |index: usize| types.get(index).map_or(0, |ty| scope.size(ty));
     let first = size(0);
     match (name, types, args) {
         ("replace", _, [Expr { node: Node::String(old), .. }, ..]) if !old.is_empty() => {
@@ -430,29 +448,13 @@ fn result_max(name: &str, types: &[Type], args: &[Expr]) -> u64 {
         ("replace", ..) => first.saturating_add(first.saturating_add(1).saturating_mul(size(2))).min(REQUEST_MAX),
         ("split", _, [_, Expr { node: Node::Int(limit), .. }]) => u64::try_from(*limit).unwrap_or(first),
         ("join", [Type::List(list), ..], _) => {
-            sum([first.saturating_mul(list.item.max()), first.saturating_sub(1).saturating_mul(size(1))])
+            sum([first.saturating_mul(scope.size(&list.item)), first.saturating_sub(1).saturating_mul(size(1))])
                 .min(REQUEST_MAX)
         }
         ("string", [Type::Bytes { .. } | Type::String { .. }], _) => first,
         ("quote" | "string" | "bytes", ..) => first.saturating_mul(4).saturating_add(2),
         ("join" | "format", ..) => REQUEST_MAX,
         _ => first,
-    }
-}
-
-/// The size of an operand of `==`.
-fn compared_size(operand: &Expr, ty: &Type) -> u64 {
-    match operand.node {
-        Node::Ident(_) | Node::Select { .. } | Node::Index { .. } => schema_size(ty),
-        _ => ty.max(),
-    }
-}
-
-/// The size that upstream finds in the schema for a field.
-fn schema_size(ty: &Type) -> u64 {
-    match ty {
-        Type::Bool | Type::Int | Type::Double | Type::Object(_) | Type::Type => 0,
-        _ => ty.max(),
     }
 }
 

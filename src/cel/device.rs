@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coracle_apimachinery::kubernetes;
+
 use super::types::{Map, Type};
 use super::value::{Entries, Key, Value};
 use super::{Budget, Failure, Program, Scope, foreign};
@@ -11,6 +13,13 @@ use super::{Budget, Failure, Program, Scope, foreign};
 const ENTRIES_MAX: u64 = 32;
 const DOMAIN: Type = Type::String { max: 63 };
 const IDENTIFIER: Type = Type::String { max: 32 };
+const ATTRIBUTE_MAX: u64 = 64;
+
+/// The field that came with consumable capacity, and the minor version that turned that on.
+const SHARING: &str = "allowMultipleAllocations";
+const SHARING_SINCE: u32 = 36;
+
+const MISSING_KEY_HINT: &str = "consider using CEL optional chaining (.? followed by orValue()) or guarding the check with has() for optional fields";
 
 /// An attribute or a capacity.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +40,11 @@ impl Device {
     ///
     /// # Errors
     /// A version or a quantity is malformed.
-    pub fn new<'a>(driver: &str, properties: impl Iterator<Item = (&'a str, Property<'a>)>) -> Result<Device, Failure> {
+    pub fn new<'a>(
+        driver: &str,
+        allows_multiple_allocations: bool,
+        properties: impl Iterator<Item = (&'a str, Property<'a>)>,
+    ) -> Result<Device, Failure> {
         let key = |name: &str| Key::String(name.to_owned().into());
         let parsed =
             |function, text: &str| foreign::call(function, false, &[Value::string(text)], &mut Budget::per_call());
@@ -48,7 +61,10 @@ impl Device {
             let of_kind = &mut domains[usize::from(matches!(property, Property::Capacity(_)))];
             of_kind.entry(domain).or_default().insert(key(name), value);
         }
-        let mut fields = Entries::from([(key("driver"), Value::string(driver))]);
+        let mut fields = Entries::from([
+            (key("driver"), Value::string(driver)),
+            (key(SHARING), Value::Bool(allows_multiple_allocations)),
+        ]);
         for (field, domains) in ["attributes", "capacity"].into_iter().zip(domains) {
             let maps = domains.into_iter().map(|(domain, entries)| Ok((key(domain), Value::map(entries)?)));
             fields.insert(key(field), Value::map_of_maps(maps.collect::<Result<_, Failure>>()?)?);
@@ -62,11 +78,29 @@ impl Device {
 pub struct Selector(Program);
 
 impl Selector {
-    /// Reads and checks an expression.
+    /// Compiles a stored expression, which may use everything. Validation calls [`Selector::compile_new`].
     ///
     /// # Errors
     /// What is wrong with it, as upstream prints it.
     pub fn compile(source: &str) -> Result<Selector, String> {
+        Selector::compile_in(Scope::default(), true, source)
+    }
+
+    /// Compiles an expression that is about to be stored: it may use only what the served version offers.
+    ///
+    /// # Errors
+    /// See [`Selector::compile`].
+    pub fn compile_new(source: &str) -> Result<Selector, String> {
+        Selector::compile_in(Scope::default().for_new_expressions(), kubernetes::serves(SHARING_SINCE), source)
+    }
+
+    /// Whether its estimated cost exceeds that of one evaluation, for which upstream reports `too complex, exceeds cost limit`.
+    #[must_use]
+    pub fn is_too_complex(&self) -> bool {
+        self.0.cost > Budget::PER_CALL
+    }
+
+    fn compile_in(scope: Scope, has_sharing: bool, source: &str) -> Result<Selector, String> {
         let map = |key, value| Type::Map(Arc::new(Map { key, value, max: ENTRIES_MAX }));
         let by_domain = |value| map(DOMAIN, map(IDENTIFIER, value));
         let fields = [
@@ -74,7 +108,9 @@ impl Selector {
             ("attributes", by_domain(Type::Dyn)),
             ("capacity", by_domain(Type::Opaque("quantity"))),
         ];
-        let scope = Scope::default().with("device", Type::object("kubernetes.DRADevice", fields));
+        let fields = fields.into_iter().chain(has_sharing.then_some((SHARING, Type::Bool)));
+        let scope = Scope { dyn_max: Some(ATTRIBUTE_MAX), ..scope };
+        let scope = scope.with("device", Type::object("kubernetes.DRADevice", fields));
         let program = Program::compile(source, &scope).map_err(|error| format!("compilation failed: {error}"))?;
         match &program.ty {
             Type::Bool | Type::Dyn => Ok(Selector(program)),
@@ -85,18 +121,22 @@ impl Selector {
     /// Whether it selects the device. One evaluation takes at most [`Budget::PER_CALL`] of `budget`.
     ///
     /// # Errors
-    /// The expression has no value for this device, or not a boolean one.
+    /// The expression has no value for this device, or not a boolean one. The error for a missing key ends with upstream's hint.
     pub fn matches(&self, device: &Device, budget: &mut Budget) -> Result<bool, Failure> {
         let granted = budget.left().min(Budget::PER_CALL);
         let mut own = Budget::new(granted);
         let variables = |name: &str, _: &mut Budget| Ok((name == "device").then(|| device.0.clone()));
         let result = self.0.evaluate(&variables, None, &mut own);
         budget.spend(granted - own.left() + 1)?;
-        match result? {
-            Value::Bool(matches) => Ok(matches),
-            other => {
+        match result {
+            Ok(Value::Bool(matches)) => Ok(matches),
+            Ok(other) => {
                 Err(Failure::Error(format!("CEL result of type {} could not be converted to bool", other.type_name())))
             }
+            Err(Failure::Error(text)) if text.starts_with("no such key:") => {
+                Err(Failure::Error(format!("{text}. {MISSING_KEY_HINT}")))
+            }
+            Err(failure) => Err(failure),
         }
     }
 }
@@ -113,14 +153,15 @@ mod tests {
             ("firmware", Property::Version("1.10.0-rc.1")),
             ("memory", Property::Capacity("40Gi")),
         ];
-        let device = Device::new("gpu.org", properties.into_iter()).unwrap();
+        let device = Device::new("gpu.org", true, properties.into_iter()).unwrap();
         Selector::compile(source)?.matches(&device, &mut Budget::new(u64::MAX)).map_err(|error| error.to_string())
     }
 
     #[test]
     fn selectors_see_attributes_and_capacities_by_domain() {
         for source in [
-            "device.driver == 'gpu.org'",
+            "device.driver == 'gpu.org' && device.allowMultipleAllocations",
+            "device.attributes['gpu.org'].model.includes('a100')",
             "device.attributes['gpu.org'].shared",
             "device.attributes['gpu.org'].model.startsWith('a') && device.attributes['other.org'].cores > 4",
             "device.attributes['gpu.org'].firmware.isGreaterThan(semver('1.9.0'))",
@@ -136,11 +177,30 @@ mod tests {
     }
 
     #[test]
+    fn new_selectors_use_only_what_is_served() {
+        let sharing = "device.allowMultipleAllocations";
+        assert!(Selector::compile_new(sharing).is_ok());
+        let error = Selector::compile_new("device.attributes['a'].b.includes(1)").unwrap_err();
+        assert!(error.contains("undeclared reference to 'includes'"), "{error}");
+        let _old = kubernetes::Emulation::on_this_thread();
+        assert!(Selector::compile_new(sharing).unwrap_err().contains("undefined field 'allowMultipleAllocations'"));
+        assert!(Selector::compile(sharing).is_ok());
+    }
+
+    #[test]
+    fn estimates_know_that_attributes_are_short() {
+        let is_too_complex = |source: &str| Selector::compile_new(source).unwrap().is_too_complex();
+        assert!(!is_too_complex("device.attributes['a'].b.split(',').exists(part, part in device.attributes['a'].c)"));
+        let ten = "[0,1,2,3,4,5,6,7,8,9]";
+        assert!(is_too_complex(&(0..7).fold("true".to_owned(), |body, level| format!("{ten}.all(x{level}, {body})"))));
+    }
+
+    #[test]
     fn selectors_without_a_boolean_value_fail() {
         let ten = "[0,1,2,3,4,5,6,7,8,9]";
         let endless = (0..7).fold("true".to_owned(), |body, level| format!("{ten}.all(x{level}, {body})"));
         for (source, error) in [
-            ("device.attributes['none.org'].model == 'x'", "no such key: model"),
+            ("device.attributes['none.org'].model == 'x'", "no such key: model. consider using CEL optional"),
             ("device.attributes['gpu.org'].model", "CEL result of type string could not be converted to bool"),
             ("device.driver", "must evaluate to bool or the unknown type, not string"),
             ("device.vendor == 'x'", "undefined field 'vendor'"),

@@ -1,7 +1,7 @@
 //! What functions do. Those of the language are here; those of the libraries are `kube-cel`'s.
 
 use super::ast::Binary;
-use super::compare::{position, sort, within};
+use super::compare::{equal, position, sort, within};
 use super::url::{self, Url};
 use super::value::{List, Text, Value, print_duration, timestamp};
 use super::{Budget, Failure, Host, foreign, patterns};
@@ -149,6 +149,8 @@ pub fn call<'a>(name: &str, is_method: bool, args: &[Value<'a>], budget: &mut Bu
             let end = text.floor_char_boundary(last.saturating_add(part.len()));
             place(text, text[..end].rfind(&**part))
         }
+        ("includes", [L(list), wanted]) => Bool(position(list, wanted, budget)?.is_some()),
+        ("includes", [single, wanted]) => Bool(equal(single, wanted, budget)?),
         ("optional.none", []) => Optional(None),
         ("optional.of", [value]) => return Value::optional(Some(value.clone())),
         ("optional.ofNonZeroValue", [value]) => return Value::optional((!value.is_zero()).then(|| value.clone())),
@@ -268,7 +270,7 @@ fn lists<'a>(
             let mut kept: Vec<Value<'a>> = Vec::new();
             'items: for item in list.iter() {
                 for known in &kept {
-                    if super::compare::equal(known, &item, budget)? {
+                    if equal(known, &item, budget)? {
                         continue 'items;
                     }
                 }

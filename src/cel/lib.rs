@@ -40,6 +40,7 @@ pub mod types;
 mod url;
 pub mod value;
 
+use coracle_apimachinery::kubernetes;
 use eval::Evaluator;
 pub use eval::Variables;
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,6 +55,9 @@ pub const STACK_SIZE: usize = 8 * 1024 * 1024;
 #[derive(Debug, Default)]
 pub struct Scope {
     names: BTreeMap<String, Type>,
+    is_for_new: bool,
+    /// The most elements of a `dyn` value, where that is less than a request can hold.
+    dyn_max: Option<u64>,
 }
 
 impl Scope {
@@ -62,6 +66,26 @@ impl Scope {
     pub fn with(mut self, name: &str, ty: Type) -> Scope {
         self.names.insert(name.to_owned(), ty);
         self
+    }
+
+    /// The scope of an expression that is about to be stored. As in upstream, it lacks the functions that the minor version
+    /// before the served one cannot compile. Other scopes have all functions.
+    #[must_use]
+    pub fn for_new_expressions(self) -> Scope {
+        Scope { is_for_new: true, ..self }
+    }
+
+    fn has_function(&self, name: &str) -> bool {
+        !self.is_for_new || library::since(name) < kubernetes::served()
+    }
+
+    /// The most elements of a value of this type.
+    fn size(&self, ty: &Type) -> u64 {
+        match (ty, self.dyn_max) {
+            (Type::Dyn, Some(max)) => max,
+            (Type::Optional(inner), _) => self.size(inner),
+            _ => ty.max(),
+        }
     }
 }
 
@@ -166,7 +190,7 @@ impl Program {
     pub fn compile(source: &str, scope: &Scope) -> Result<Program, String> {
         let shown = |error: parse::SyntaxError| error.render(source);
         let expr = parse::parse(source).map_err(shown)?;
-        let mut checker = check::Checker::new(&scope.names);
+        let mut checker = check::Checker::new(scope);
         let checked = checker.check(&expr).map_err(shown)?;
         let qualified = checker.used.iter().filter(|name| name.contains('.')).cloned().collect();
         Ok(Program { expr, ty: checked.ty, cost: checked.cost, used: checker.used, qualified })

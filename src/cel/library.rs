@@ -158,6 +158,7 @@ const FUNCTIONS: &[(&str, Cost)] = &[
     ("list<A>.max() A", Cost::Read),
     ("list<A>.indexOf(A) int", Cost::Read),
     ("list<A>.lastIndexOf(A) int", Cost::Read),
+    ("dyn.includes(dyn) bool", Cost::Read),
     ("list<A>.slice(int,int) list<A>", Cost::Read),
     ("list<A>.flatten() list<dyn>", Cost::Copy),
     ("list<A>.flatten(int) list<dyn>", Cost::Copy),
@@ -250,6 +251,9 @@ const FUNCTIONS: &[(&str, Cost)] = &[
     ("decision.errored() bool", Cost::One),
     ("decision.error() string", Cost::One),
 ];
+
+/// Functions that Coracle's first release lacked, with the minor version of Kubernetes that added them.
+const ADDED: &[(&str, u32)] = &[("includes", 37)];
 
 /// Names before a dot that are no types: what follows is a function without target.
 const NAMESPACES: [&str; 6] = ["strings", "lists", "sets", "jsonpatch", "optional", "format"];
@@ -394,6 +398,11 @@ fn is_space(space: &str, path: &str) -> bool {
 /// All ways to call a function.
 pub fn overloads(name: &str) -> &'static [Overload] {
     TABLE.get(name).map(Vec::as_slice).unwrap_or_default()
+}
+
+/// The minor version of Kubernetes that added a function; 0 if every supported one has it.
+pub fn since(name: &str) -> u32 {
+    ADDED.iter().find(|(added, _)| *added == name).map_or(0, |(_, minor)| *minor)
 }
 
 /// Whether a name with a dot is a function of a namespace.
