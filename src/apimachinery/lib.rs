@@ -15,6 +15,7 @@
 //! | [`failover`] | sightings of other machines, and the lease of fenced pods | |
 //! | [`helm`] | the kinds and the namespace of the Helm controller | |
 //! | [`taint`] | taints and tolerations | `component-helpers/scheduling/corev1` |
+//! | [`node_features`] | what pods need of a kubelet, and what it can do | `component-helpers/nodedeclaredfeatures` |
 //! | [`volume`] | names of claims, CSI volumes and their attachments | `pkg/volume/csi` |
 //! | [`names`] | names of objects, labels and annotations | `apimachinery/pkg/util/validation` |
 //! | [`duration`] | durations in Go's notation | `time` |
@@ -62,6 +63,7 @@ pub mod load_balancer;
 pub mod metrics;
 pub mod mirror;
 pub mod names;
+pub mod node_features;
 pub mod ordering;
 pub mod percent;
 pub mod printable;
