@@ -1,6 +1,6 @@
 //! How pods refer to ResourceClaims, for the scheduler, the claim controller and the kubelet.
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod, PodExtendedResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
 };
@@ -9,6 +9,10 @@ use crate::client::Key;
 
 /// On a claim that the scheduler has allocated. The controller deallocates only such claims.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
+/// With the value `true`, on the claim that the scheduler creates for the extended resources of a pod (KEP-5004).
+pub const EXTENDED_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
+/// With the name of a DeviceClass, the extended resource that every class provides.
+pub const CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 /// Devices of one claim.
 pub const MAX_DEVICES: usize = 32;
 /// Pods that share one claim.
@@ -61,6 +65,33 @@ pub fn pod_claims(pod: &Pod) -> Vec<PodClaim> {
         })
     });
     claims.collect()
+}
+
+/// [`pod_claims`], and then the claim for the pod's extended resources, whose entry is empty.
+pub fn all_claims(pod: &Pod) -> Vec<PodClaim> {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let mut claims = pod_claims(pod);
+    claims.extend(extended(pod).map(|status| PodClaim {
+        entry: String::new(),
+        template: None,
+        claim: Some(Key::new(namespace, &status.resource_claim_name)),
+    }));
+    claims
+}
+
+/// Whether the pod names a claim, in its spec or for its extended resources.
+pub fn has_claims(pod: &Pod) -> bool {
+    extended(pod).is_some() || pod.spec.iter().any(|spec| spec.resource_claims.iter().flatten().next().is_some())
+}
+
+/// `status.extendedResourceClaimStatus`.
+pub fn extended(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
+    pod.status.as_ref()?.extended_resource_claim_status.as_ref()
+}
+
+/// Which requests of that claim provide which extended resource to which container.
+pub fn extended_requests(pod: &Pod) -> &[ContainerExtendedResourceRequest] {
+    extended(pod).map(|status| status.request_mappings.as_slice()).unwrap_or_default()
 }
 
 impl PodClaim {

@@ -7,6 +7,7 @@
 //! | [`selector`] | labels and what selects by them | `apimachinery/pkg/labels` |
 //! | [`conditions`] | what is observed of an object | `apimachinery/pkg/api/meta` |
 //! | [`device_claim`] | how pods refer to ResourceClaims | `dynamic-resource-allocation/resourceclaim` |
+//! | [`device_taint`] | taints of devices, their rules and tolerations | `dynamic-resource-allocation/resourceclaim` |
 //! | [`resource`], [`qos`] | what containers and pods request and are limited to | `component-helpers/resource` |
 //! | [`quota`] | what objects use of a ResourceQuota | `apiserver/pkg/quota` |
 //! | [`address`] | which addresses may be endpoints | `core/validation` |
@@ -48,6 +49,7 @@ pub mod clock;
 pub mod conditions;
 pub mod defaults;
 pub mod device_claim;
+pub mod device_taint;
 pub mod duration;
 pub mod error_chain;
 pub mod failover;

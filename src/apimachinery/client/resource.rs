@@ -111,6 +111,7 @@ resources! {
     RESOURCE_CLAIM_TEMPLATES = namespaced k8s_openapi::api::resource::v1::ResourceClaimTemplate;
     RESOURCE_SLICES = cluster k8s_openapi::api::resource::v1::ResourceSlice;
     DEVICE_CLASSES = cluster k8s_openapi::api::resource::v1::DeviceClass;
+    DEVICE_TAINT_RULES = cluster k8s_openapi::api::resource::v1::DeviceTaintRule;
     DEPLOYMENTS = namespaced k8s_openapi::api::apps::v1::Deployment;
     REPLICA_SETS = namespaced k8s_openapi::api::apps::v1::ReplicaSet;
     STATEFUL_SETS = namespaced k8s_openapi::api::apps::v1::StatefulSet;
