@@ -106,12 +106,36 @@ impl Requirements {
     }
 }
 
-/// What the kubelet says that a container has. While a pod is resized this differs from what its specification says.
+/// What the kubelet says that a container or a pod has. While a pod is resized this differs from what its specification says.
 #[derive(Clone, Debug)]
 struct Observed {
-    resources: Requirements,
+    /// What is in force; none while nothing runs.
+    resources: Option<Requirements>,
     allocated: ResourceList,
 }
+
+impl Observed {
+    fn from_json(status: &Value) -> Option<Observed> {
+        let resources = status.get("resources").map(|own| Requirements::from_json(Some(own)));
+        let allocated = from_json(status.get("allocatedResources"));
+        (resources.is_some() || !allocated.is_empty()).then_some(Observed { resources, allocated })
+    }
+
+    fn from_api(
+        resources: Option<&api::ResourceRequirements>,
+        allocated: Option<&ApiResourceList>,
+    ) -> Option<Observed> {
+        let (resources, allocated) = (resources.map(|own| Requirements::from_api(Some(own))), from_api(allocated));
+        (resources.is_some() || !allocated.is_empty()).then_some(Observed { resources, allocated })
+    }
+
+    fn requests(&self) -> &ResourceList {
+        self.resources.as_ref().map_or(&self.allocated, |resources| &resources.requests)
+    }
+}
+
+/// One of the lists of a status, if it has that.
+type View = fn(&Observed) -> Option<&ResourceList>;
 
 #[derive(Clone, Debug, Default)]
 struct Container {
@@ -130,6 +154,8 @@ pub struct PodResources {
     /// `spec.resources`.
     pub pod_level: Option<Requirements>,
     overhead: ResourceList,
+    /// What the status says that the pod as a whole holds of the resources of that level, without the overhead.
+    held: ResourceList,
     /// The node cannot grant the resize that is asked for: it does not count.
     resize_infeasible: bool,
 }
@@ -161,21 +187,20 @@ impl PodResources {
                 .filter(|own| own.is_object())
                 .map(|own| Requirements::from_json(Some(own))),
             overhead: from_json(spec.get("overhead")),
+            held: ResourceList::new(),
             resize_infeasible: false,
         }
     }
 
-    /// Of a pod. A container that is being resized counts with the most of what it has and what it wants.
+    /// Of a pod. Containers that are being resized count with the most of what they have and what they want. As upstream's
+    /// quotas do, it ignores the status of the pod as a whole.
     pub fn from_json_pod(pod: &Value) -> PodResources {
         let Some(spec) = pod.get("spec").and_then(Value::as_object) else { return PodResources::default() };
         let mut resources = PodResources::from_json_spec(spec);
         let items = |at: &str| pod.pointer(at).and_then(Value::as_array).into_iter().flatten();
         let mut observed = HashMap::new();
         for status in items("/status/containerStatuses").chain(items("/status/initContainerStatuses")) {
-            if let (Some(name), Some(own)) = (status.get("name").and_then(Value::as_str), status.get("resources")) {
-                let allocated = from_json(status.get("allocatedResources"));
-                observed.insert(name, Observed { resources: Requirements::from_json(Some(own)), allocated });
-            }
+            observed.extend(status.get("name").and_then(Value::as_str).zip(Observed::from_json(status)));
         }
         resources.observe(observed);
         resources.resize_infeasible = conditions::find_json(pod, "PodResizePending")
@@ -199,35 +224,44 @@ impl PodResources {
             init_containers: spec.init_containers.iter().flatten().map(container).collect(),
             pod_level: spec.resources.as_ref().map(|own| Requirements::from_api(Some(own))),
             overhead: from_api(spec.overhead.as_ref()),
+            held: ResourceList::new(),
             resize_infeasible: false,
         }
     }
 
-    /// Of a pod. A container that is being resized counts with the most of what it has and what it wants.
+    /// Of a pod. One that is being resized counts with the most of what it has and what it wants.
     pub fn from_pod(pod: &api::Pod) -> PodResources {
         let mut resources = pod.spec.as_ref().map(PodResources::from_spec).unwrap_or_default();
         let Some(status) = &pod.status else { return resources };
         let mut observed = HashMap::new();
         for status in status.container_statuses.iter().chain(&status.init_container_statuses).flatten() {
-            if let Some(own) = &status.resources {
-                let allocated = from_api(status.allocated_resources.as_ref());
-                observed
-                    .insert(status.name.as_str(), Observed { resources: Requirements::from_api(Some(own)), allocated });
-            }
+            let own = Observed::from_api(status.resources.as_ref(), status.allocated_resources.as_ref());
+            observed.extend(own.map(|own| (status.name.as_str(), own)));
         }
         resources.observe(observed);
+        if let Some(own) = Observed::from_api(status.resources.as_ref(), status.allocated_resources.as_ref()) {
+            resources.observe_pod(&own);
+        }
         resources.resize_infeasible = conditions::find(&status.conditions, "PodResizePending")
             .filter(|condition| is_current(condition.observed_generation, pod.metadata.generation))
             .is_some_and(|condition| condition.reason.as_deref() == Some("Infeasible"));
         resources
     }
 
-    /// Only what goes on running can be resized.
     fn observe(&mut self, mut observed: HashMap<&str, Observed>) {
-        let sidecars = self.init_containers.iter_mut().filter(|container| container.is_sidecar);
-        for container in self.containers.iter_mut().chain(sidecars) {
+        for container in self.containers.iter_mut().chain(&mut self.init_containers) {
             container.observed = observed.remove(container.name.as_str());
         }
+    }
+
+    /// The kubelet's figures for the pod include its overhead.
+    fn observe_pod(&mut self, observed: &Observed) {
+        self.held.clone_from(&observed.allocated);
+        raise(&mut self.held, observed.requests());
+        self.held.retain(|name, amount| {
+            amount.sub(self.overhead.get(name).copied().unwrap_or_default());
+            is_pod_level(name) && amount.nanos() > 0
+        });
     }
 
     /// Without what the pod's runtime class takes for itself.
@@ -276,7 +310,10 @@ impl PodResources {
     pub fn requests(&self) -> ResourceList {
         let mut total = self.container_requests();
         let own = self.pod_level.iter().flat_map(|pod| &pod.requests);
-        total.extend(own.filter(|(name, _)| is_pod_level(name)).map(|(name, amount)| (name.clone(), *amount)));
+        for (name, amount) in own.filter(|(name, _)| is_pod_level(name)) {
+            total.insert(name.clone(), *self.held.get(name).filter(|_| self.resize_infeasible).unwrap_or(amount));
+        }
+        raise(&mut total, &self.held);
         add(&mut total, &self.overhead);
         total
     }
@@ -304,27 +341,27 @@ impl PodResources {
 
     /// What the containers request together.
     pub fn container_requests(&self) -> ResourceList {
-        self.total(|container| {
-            let Some(observed) = &container.observed else { return container.resources.requests.clone() };
-            let mut most = observed.resources.requests.clone();
-            raise(&mut most, &observed.allocated);
-            if !self.resize_infeasible {
-                raise(&mut most, &container.resources.requests);
-            }
-            most
-        })
+        self.most(|own| &own.requests, &[|observed| Some(observed.requests()), |observed| Some(&observed.allocated)])
     }
 
     /// What the containers are limited to together.
     pub fn container_limits(&self) -> ResourceList {
-        self.total(|container| {
-            let Some(observed) = &container.observed else { return container.resources.limits.clone() };
-            let mut most = observed.resources.limits.clone();
-            if !self.resize_infeasible {
-                raise(&mut most, &container.resources.limits);
-            }
-            most
-        })
+        self.most(|own| &own.limits, &[|observed| Some(&observed.resources.as_ref()?.limits)])
+    }
+
+    /// The largest of the totals by the specification and by each view of the status. The kubelet shrinks containers before it
+    /// grows others, so what moves between them counts once.
+    fn most(&self, wanted: fn(&Requirements) -> &ResourceList, views: &[View]) -> ResourceList {
+        let is_observed = self.containers.iter().chain(&self.init_containers).any(|one| one.observed.is_some());
+        let mut most = ResourceList::new();
+        if !is_observed || !self.resize_infeasible {
+            most = self.total(|container| wanted(&container.resources).clone());
+        }
+        for view in views.iter().filter(|_| is_observed) {
+            let of = |one: &Container| one.observed.as_ref().and_then(view).unwrap_or(wanted(&one.resources)).clone();
+            raise(&mut most, &self.total(of));
+        }
+        most
     }
 
     /// All containers at once, or the init container that needs most, beside the sidecars started before it (KEP-753).

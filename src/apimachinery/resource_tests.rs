@@ -61,6 +61,32 @@ fn a_pod_that_is_being_resized_counts_with_the_most_of_both_sizes() {
 }
 
 #[test]
+fn what_moves_between_containers_counts_once_and_init_containers_count_as_they_run() {
+    let sized = |name: &str, cpu: &str| json!({"name": name, "resources": {"requests": {"cpu": cpu}}});
+    let moved = json!({"spec": {"containers": [sized("a", "1"), sized("b", "3")]},
+        "status": {"containerStatuses": [sized("a", "3"), sized("b", "1")]}});
+    assert_eq!(cpu(&read(moved).requests()), "4");
+    let shrunk = json!({"spec": {"containers": [], "initContainers": [sized("i", "1")]},
+        "status": {"initContainerStatuses": [sized("i", "2")]}});
+    assert_eq!(cpu(&read(shrunk).requests()), "2");
+}
+
+#[test]
+fn a_pod_whose_own_requests_change_counts_with_the_most_of_both_sizes() {
+    let requests = |wanted: &str, reason: &str| {
+        let spec = json!({"containers": [], "overhead": {"cpu": "100m"}, "resources": {"requests": {"cpu": wanted}}});
+        let status = json!({"allocatedResources": {"cpu": "1100m"}, "resources": {"requests": {"cpu": "2100m"}},
+            "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]});
+        let pod = serde_json::from_value(json!({"spec": spec, "status": status})).unwrap();
+        cpu(&PodResources::from_pod(&pod).requests())
+    };
+    assert_eq!(
+        [requests("1", ""), requests("3", "Deferred"), requests("3", "Infeasible")],
+        ["2100m", "3100m", "2100m"]
+    );
+}
+
+#[test]
 fn a_limit_holds_when_every_container_or_the_pod_has_one() {
     let limit = |spec: Value| read(json!({"spec": spec})).enforced_limit("cpu").map(|limit| limit.to_string());
     let unlimited = json!({"name": "u"});
