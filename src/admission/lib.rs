@@ -22,6 +22,7 @@
 //! | [`optional`], [`event_rate`] | off by default: AlwaysPullImages, DenyServiceExternalIPs; EventRateLimit |
 //! | [`claim_resize`] | PersistentVolumeClaimResize |
 //! | [`certificates`] | CertificateApproval, CertificateSigning, CertificateSubjectRestriction |
+//! | [`node_features`], [`pod_resize`] | NodeDeclaredFeatureValidator; PodResizeValidator |
 //! | [`rbac_escalation`] | nobody grants what they do not hold |
 //! | [`helm`] | only administrators write HelmCharts |
 //! | [`volume_operations`] | only they request backups, restores and moves of volumes |
@@ -42,11 +43,13 @@ pub mod interfaces;
 pub mod limit_ranger;
 pub mod matching;
 pub mod namespace_lifecycle;
+pub mod node_features;
 pub mod node_restriction;
 pub mod node_writes;
 pub mod optional;
 pub mod plugins;
 pub mod pod;
+pub mod pod_resize;
 pub mod pod_security;
 pub mod policy;
 pub mod priority;
@@ -244,6 +247,8 @@ impl Admission {
         when!(world, PersistentVolumeClaimResize, claim_resize::validate(world, request)?);
         certificates::validate(world, request)?;
         when!(world, DenyServiceExternalIPs, optional::deny_external_ips(request)?);
+        when!(world, NodeDeclaredFeatureValidator, node_features::validate(world, request)?);
+        when!(world, PodResizeValidator, pod_resize::validate(world, request)?);
         rbac_escalation::check(world, request).await?;
         helm::check(world, request).await?;
         volume_operations::check(world, request).await?;

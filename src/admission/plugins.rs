@@ -39,6 +39,8 @@ plugins! {
     DefaultIngressClass: On,
     DenyServiceExternalIPs: Off,
     PodTopologyLabels: On,
+    NodeDeclaredFeatureValidator: On,
+    PodResizeValidator: On,
     MutatingAdmissionPolicy: On,
     MutatingAdmissionWebhook: On,
     ValidatingAdmissionPolicy: On,

@@ -5,6 +5,7 @@ pub(crate) mod admission;
 mod defaults;
 mod gates;
 mod golden;
+mod node_features;
 mod node_writes;
 mod pod_change;
 mod status;
