@@ -14,19 +14,56 @@ pub struct Gated {
     fields: &'static [&'static str],
     /// The minor version that turns their gate on.
     until: u32,
+    /// Further paths, each with a version of its own.
+    others: &'static [(&'static str, u32)],
+}
+
+/// These paths, and those after `containers` in every container of a pod's spec.
+macro_rules! pod_paths {
+    ($($path:literal,)* containers: $($own:literal,)*) => {
+        &[
+            $($path,)*
+            $(concat!("containers[].", $own), concat!("initContainers[].", $own), concat!("ephemeralContainers[].", $own),)*
+        ]
+    };
 }
 
 /// Those of a pod's spec at this path.
 pub const fn pod_spec(below: &'static str) -> Gated {
-    const FIELDS: &[&str] = &[
+    const FIELDS: &[&str] = pod_paths![
+        "evictionResponders",
+        "schedulingGroup",
         "workloadRef",
-        "containers[].lifecycle.stopSignal",
-        "initContainers[].lifecycle.stopSignal",
-        "ephemeralContainers[].lifecycle.stopSignal",
-        "volumes[].projected.sources[].clusterTrustBundle",
-        "volumes[].projected.sources[].podCertificate",
+        "volumes[].emptyDir.mode",
+        "volumes[].configMap.defaultUser",
+        "volumes[].configMap.items[].user",
+        "volumes[].downwardAPI.defaultUser",
+        "volumes[].downwardAPI.items[].user",
+        "volumes[].secret.defaultUser",
+        "volumes[].secret.items[].user",
+        "volumes[].projected.defaultUser",
+        "volumes[].projected.sources[].clusterTrustBundle.user",
+        "volumes[].projected.sources[].configMap.items[].user",
+        "volumes[].projected.sources[].downwardAPI.items[].user",
+        "volumes[].projected.sources[].podCertificate.user",
+        "volumes[].projected.sources[].secret.items[].user",
+        "volumes[].projected.sources[].serviceAccountToken.user",
+        containers:
+        "lifecycle.postStart.httpGet.protocol",
+        "lifecycle.preStop.httpGet.protocol",
+        "lifecycle.stopSignal",
+        "livenessProbe.grpc.mode",
+        "livenessProbe.httpGet.protocol",
+        "readinessProbe.grpc.mode",
+        "readinessProbe.httpGet.protocol",
+        "startupProbe.grpc.mode",
+        "startupProbe.httpGet.protocol",
+        "volumeMounts[].bindMountOptions",
     ];
-    Gated::new(below, FIELDS)
+    Gated::new(below, FIELDS).and_until(&[
+        ("volumes[].projected.sources[].clusterTrustBundle", 37),
+        ("volumes[].projected.sources[].podCertificate", 37),
+    ])
 }
 
 /// Those of a workload's template.
@@ -36,14 +73,25 @@ pub const TEMPLATE: Gated = pod_spec("spec.template.spec");
 pub const POD_STATUS: Gated = Gated::new(
     "status",
     &[
-        "resources",
-        "allocatedResources",
-        "extendedResourceClaimStatus",
-        "containerStatuses[].allocatedResourcesStatus",
-        "initContainerStatuses[].allocatedResourcesStatus",
-        "ephemeralContainerStatuses[].allocatedResourcesStatus",
+        "nodeAllocatableResourceClaimStatuses",
+        "volumeHealth",
+        "containerStatuses[].volumeMounts[].volumeStatus",
+        "initContainerStatuses[].volumeMounts[].volumeStatus",
+        "ephemeralContainerStatuses[].volumeMounts[].volumeStatus",
     ],
-);
+)
+.and_until(&[
+    ("resources", 36),
+    ("allocatedResources", 36),
+    ("extendedResourceClaimStatus", 36),
+    ("containerStatuses[].allocatedResourcesStatus", 36),
+    ("initContainerStatuses[].allocatedResourcesStatus", 36),
+    ("ephemeralContainerStatuses[].allocatedResourcesStatus", 36),
+]);
+
+/// Those of a Node.
+pub const NODE: Gated = Gated::new("", &["spec.configSource", "spec.podPreemptionPolicy"])
+    .and_until(&[("status.declaredFeatures", 36), ("status.nodeInfo.runningInUserNamespace", 37)]);
 
 /// Those of a claim for devices at this path.
 pub const fn device_claim(below: &'static str) -> Gated {
@@ -94,7 +142,7 @@ impl Gated {
     /// Fields that are dropped in every version that is served.
     #[must_use]
     pub const fn new(below: &'static str, fields: &'static [&'static str]) -> Gated {
-        Gated { below, fields, until: u32::MAX }
+        Gated { below, fields, until: u32::MAX, others: &[] }
     }
 
     /// Keeps them from this minor version on.
@@ -103,12 +151,16 @@ impl Gated {
         Gated { until: minor, ..self }
     }
 
+    /// Adds fields that are each kept from a minor version on.
+    #[must_use]
+    pub const fn and_until(self, others: &'static [(&'static str, u32)]) -> Gated {
+        Gated { others, ..self }
+    }
+
     /// Removes the fields from `new`; `old` is none for a create.
     pub fn drop_unused(&self, new: &mut Value, old: Option<&Value>) {
-        if kubernetes::serves(self.until) {
-            return;
-        }
-        for path in self.fields {
+        let all = self.fields.iter().map(|path| (*path, self.until)).chain(self.others.iter().copied());
+        for (path, _) in all.filter(|(_, until)| !kubernetes::serves(*until)) {
             if self.is_used(new, path) && !old.is_some_and(|old| self.is_used(old, path)) {
                 each_mut(new, self.below, &mut |part| remove(part, path, |_| true));
                 // A life cycle that had nothing but the signal goes with it.
@@ -151,5 +203,32 @@ mod tests {
         assert_eq!(new, old);
         pod_spec("spec").drop_unused(&mut new, None);
         assert_eq!(new, json!({"spec": {"containers": [{}]}}));
+    }
+
+    #[test]
+    fn fields_of_alpha_features_are_dropped_from_pods() {
+        let container = json!({"livenessProbe": {"httpGet": {"port": 80, "protocol": "HTTP2"}},
+            "startupProbe": {"grpc": {"port": 81, "mode": "TLS"}}, "volumeMounts": [{"bindMountOptions": ["noexec"]}]});
+        let volumes = json!([{"emptyDir": {"mode": 448}}, {"secret": {"defaultUser": 1, "items": [{"user": 1}]}},
+            {"projected": {"sources": [{"podCertificate": {"user": 1}}]}}]);
+        let mut pod = json!({"spec": {"initContainers": [container], "volumes": volumes, "schedulingGroup": {}}});
+        pod_spec("spec").drop_unused(&mut pod, None);
+        let container = json!({"livenessProbe": {"httpGet": {"port": 80}}, "startupProbe": {"grpc": {"port": 81}},
+            "volumeMounts": [{}]});
+        let volumes = json!([{"emptyDir": {}}, {"secret": {"items": [{}]}},
+            {"projected": {"sources": [{"podCertificate": {}}]}}]);
+        assert_eq!(pod, json!({"spec": {"initContainers": [container], "volumes": volumes}}));
+    }
+
+    #[test]
+    fn fields_of_a_status_are_kept_once_their_version_is_served() {
+        let kept = |gated: Gated| {
+            let mut object = json!({"status": {"resources": {}, "volumeHealth": [{}], "declaredFeatures": ["A"]}});
+            gated.drop_unused(&mut object, None);
+            ["resources", "volumeHealth", "declaredFeatures"].map(|key| !object["status"][key].is_null())
+        };
+        assert_eq!([kept(POD_STATUS), kept(NODE)], [[true, false, true], [true; 3]]);
+        let _old = kubernetes::Emulation::on_this_thread();
+        assert_eq!([kept(POD_STATUS), kept(NODE)], [[false, false, true], [true, true, false]]);
     }
 }

@@ -16,6 +16,7 @@ use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
 use super::field::Field;
+use super::gated::Gated;
 use super::selector::label_selector;
 use super::value::{object_mut, truth};
 use super::workload::{finds, mismatch};
@@ -35,7 +36,7 @@ const SUCCEEDED_INDEXES_MAX: usize = 64 * 1024;
 
 /// Jobs.
 pub static JOB: Strategy = Strategy {
-    gated: &[gated::TEMPLATE],
+    gated: &[gated::TEMPLATE, Gated::new("spec", &["scheduling"])],
     warnings: warnings::pod::workload,
     prepare_create: |_, new| {
         new["status"] = json!({});
@@ -58,7 +59,10 @@ pub static JOB: Strategy = Strategy {
 
 /// CronJobs.
 pub static CRON_JOB: Strategy = Strategy {
-    gated: &[gated::pod_spec("spec.jobTemplate.spec.template.spec")],
+    gated: &[
+        gated::pod_spec("spec.jobTemplate.spec.template.spec"),
+        Gated::new("spec.jobTemplate.spec", &["scheduling"]),
+    ],
     warnings: warnings::pod::workload,
     prepare_create: |_, new| new["status"] = json!({}),
     validate_create: |context, new| {

@@ -8,16 +8,15 @@ use serde_json::{Value, json};
 
 use super::address::{parse_range, range_faults};
 use super::field::Field;
-use super::gated::Gated;
 use super::resources;
 use super::selector::labels;
-use super::{Context, Strategy, fixed, internal, warnings};
+use super::{Context, Strategy, fixed, gated, internal, warnings};
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// Nodes.
 pub static NODE: Strategy = Strategy {
-    gated: &[Gated::new("", &["spec.configSource", "status.declaredFeatures"])],
+    gated: &[gated::NODE],
     warnings: warnings::cluster::node,
     prepare_create: |_, new| new["status"]["config"] = Value::Null,
     validate_create: |_, new| node(new),

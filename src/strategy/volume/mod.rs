@@ -212,6 +212,7 @@ fn same_affinity(new: &Value, old: &Value) -> bool {
 
 /// PersistentVolumeClaims: pending until bound, and a spec that only grows.
 pub static CLAIM: Strategy = Strategy {
+    gated: &[crate::gated::Gated::new("status", &["healthStatus"])],
     warnings: warnings::storage::claim,
     prepare_create: |_, new| {
         new["status"] = json!({"phase": "Pending"});
