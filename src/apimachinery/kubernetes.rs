@@ -12,15 +12,10 @@ use tokio::sync::Notify;
 
 /// As upstream's tag.
 pub const RELEASE: &str = include_str!("kubernetes-version").trim_ascii_end();
-/// What the API server and the kubelet report.
+/// What the kubelet and `coracle version` report.
 pub const GIT_VERSION: &str = concatcp!(RELEASE, "+coracle");
-/// Every minor version that Coracle can implement has two digits.
-pub const MINOR: u32 = match RELEASE.as_bytes() {
-    [b'v', b'1', b'.', tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'.', ..] => {
-        (*tens - b'0') as u32 * 10 + (*ones - b'0') as u32
-    }
-    _ => panic!("the file kubernetes-version must hold a tag such as v1.30.0"),
-};
+/// That of [`RELEASE`].
+pub const MINOR: u32 = minor_of(RELEASE);
 /// Without the patch version.
 pub const SERIES: &str = concatcp!("1.", MINOR);
 /// The `User-Agent` of the kubelet's probes.
@@ -28,16 +23,36 @@ pub const PROBE_AGENT: &str = concatcp!("kube-probe/", SERIES);
 /// That of its hooks.
 pub const LIFECYCLE_AGENT: &str = concatcp!("kube-lifecycle/", SERIES);
 
-/// The minor version of the previous release.
-pub const EMULATED_MINOR: u32 = 35;
+/// The version of Kubernetes that the previous release implements, as upstream's tag.
+pub const EMULATED_RELEASE: &str = include_str!("kubernetes-emulated-version").trim_ascii_end();
+/// That of [`EMULATED_RELEASE`].
+pub const EMULATED_MINOR: u32 = minor_of(EMULATED_RELEASE);
 /// The first cluster version in which the API is that of [`MINOR`].
 pub const CLUSTER_VERSION: u32 = 4;
+/// The header in which a server reports [`served`] to nodes, with every response.
+pub const SERVED_HEADER: &str = "coracle-kubernetes-minor";
 
 static SERVED: AtomicU32 = AtomicU32::new(MINOR);
 static CHANGED: Notify = Notify::const_new();
 
 thread_local! {
     static IS_EMULATED_HERE: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Every minor version that Coracle can implement has two digits. Only called at compile time.
+const fn minor_of(tag: &str) -> u32 {
+    match tag.as_bytes() {
+        [b'v', b'1', b'.', tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'.', ..] => {
+            (*tens - b'0') as u32 * 10 + (*ones - b'0') as u32
+        }
+        _ => panic!("a file with a version of Kubernetes must hold a tag such as v1.30.0"),
+    }
+}
+
+/// The minor version of the API in a cluster version.
+#[must_use]
+pub const fn minor_in(cluster_version: u32) -> u32 {
+    if cluster_version >= CLUSTER_VERSION { MINOR } else { EMULATED_MINOR }
 }
 
 /// The minor version of the cluster's API, as far as this process knows. It can rise while the process runs.
@@ -52,7 +67,8 @@ pub fn serves(minor: u32) -> bool {
     served() >= minor
 }
 
-/// Sets what [`served`] returns. A server takes it from the cluster version, an agent from its server.
+/// Sets what [`served`] returns. A server takes it from the cluster version, an agent from its server. It falls only when a
+/// snapshot from before the rise is restored.
 pub fn set_served(minor: u32) {
     if SERVED.swap(minor, Ordering::AcqRel) != minor {
         CHANGED.notify_waiters();

@@ -28,6 +28,7 @@ use crate::transport::listener::{self, RemoteAddress};
 use coracle_admission::Admission;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::Status;
 use coracle_auth::routes::{self, Entrance};
 use coracle_auth::{Authorizer, Identity};
@@ -290,6 +291,9 @@ impl ApiServer {
         if let Some(class) = class {
             flowcontrol::mark(&mut response, &class);
         }
+        if parts.extensions.get::<Identity>().is_some_and(|identity| identity.user().as_node().is_some()) {
+            response.headers_mut().insert(kubernetes::SERVED_HEADER, kubernetes::served().into());
+        }
         response
     }
 
@@ -384,11 +388,11 @@ impl ApiServer {
         }
         self.check_open()?;
         let mut snapshot = self.inner.registry.snapshot();
-        let is_known = is_builtin_group(info.group)
+        let is_known = (is_builtin_group(info.group) && kubernetes::serves(kubernetes::MINOR))
             || snapshot.find(info.group, info.version, info.resource).is_some()
             || snapshot.remote_at(info.path).is_some();
         if !is_known {
-            // Another server may have accepted the definition just now.
+            // Another server may have accepted the definition, or raised the cluster version, just now.
             self.backend().barrier().await?;
             snapshot = self.inner.registry.snapshot();
         }

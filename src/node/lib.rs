@@ -40,6 +40,7 @@ use coracle_agent::Access;
 use coracle_agent::join::holder::Holder;
 use coracle_agent::join::{JoinOptions, Membership};
 use coracle_agent::servers::Pool;
+use coracle_apimachinery::kubernetes;
 use coracle_common::findings::Findings;
 use coracle_common::join::JoinToken;
 use coracle_images::ImageOptions;
@@ -268,6 +269,8 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     conflicts::check_new_node(&config.agent_dir(), &config.cluster_cidr, &config.service_cidr, config.backend)?;
 
     let (servers, keys) = (membership.servers.clone(), membership.keys.clone());
+    // Until a response through the pool reports the version.
+    kubernetes::set_served(kubernetes::EMULATED_MINOR);
     let pool = Pool::new(servers.clone());
     let client = pool.client();
     local_api::start(settings.node.local_api_port, &config, local_api::Upstream::Pool(pool.clone()), &shutdown);

@@ -15,6 +15,7 @@
 //! | [`index`] | watchers grouped by something in the values |
 //! | `hub` | routes events to the rings of those who watch them |
 //! | [`decoder`] | values that are stored encrypted and read in the clear |
+//! | [`observer`] | a key whose changes are reported before readers see them |
 //! | `view` | reads at a revision: memory over the engine |
 //! | `recent` | what changed lately: all versions that can still be read, and the events |
 //! | `block` | superseded values, packed |
@@ -45,6 +46,7 @@ pub mod decoder;
 pub mod engine;
 mod hub;
 pub mod index;
+pub mod observer;
 mod recent;
 mod rows;
 pub mod store;
@@ -55,6 +57,7 @@ pub mod writer;
 
 pub use engine::EngineKind;
 pub use index::WatchIndex;
+pub use observer::KeyObserver;
 pub use store::{Options, Pinned, SnapshotMeta, Store, StoreError};
 pub use types::{
     Command, Compare, Event, EventKind, KeyValue, Op, OpResponse, RangeRequest, RangeResponse, Response, Txn,

@@ -72,6 +72,9 @@ impl Writer {
                 };
             }
         }
+        if let Some(observer) = shared.observer {
+            observer.follow(&events);
+        }
         let publish = || shared.revision.store(after, Ordering::Release);
         if restarted {
             shared.hub.restart(after, publish);
@@ -112,8 +115,12 @@ impl Writer {
         let mut batch = Batch::default();
         batch.put(rows::UNFINISHED, Bytes::new());
         engine.write(std::mem::take(&mut batch)).map_err(StoreError::from)?;
+        let mut observed = None;
         for kv in kvs {
             let kv = kv?;
+            if shared.observer.is_some_and(|observer| kv.key[..] == *observer.key) {
+                observed = Some(kv.value.to_vec());
+            }
             if kv.lease != 0 {
                 batch.put(rows::lease_key_row(kv.lease, &kv.key), Bytes::new());
             }
@@ -132,6 +139,9 @@ impl Writer {
         batch.remove(rows::UNFINISHED);
         engine.write(batch).map_err(StoreError::from)?;
         *shared.leases.lock() = snapshot.leases.iter().map(|(id, ttl)| (*id, Lease::new(*ttl))).collect();
+        if let Some(observer) = shared.observer {
+            (observer.observe)(observed.as_deref());
+        }
         shared.compacted.store(snapshot.revision, Ordering::Release);
         shared.hub.restart(snapshot.revision, || shared.revision.store(snapshot.revision, Ordering::Release));
         shared.generation.fetch_add(1, Ordering::AcqRel);

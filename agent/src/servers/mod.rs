@@ -9,6 +9,7 @@
 //! | [`dial`] | TLS to one server: the cluster's CA, any address |
 //! | [`channel`] | one HTTP/2 connection to one server |
 //! | [`pool`] | the API over whichever server is well |
+//! | `served` | the version of the API, from the servers' responses |
 //! | [`tunnels`] | keeps one tunnel to every known server |
 //!
 //! # Tasks
@@ -24,6 +25,7 @@ pub mod identity;
 pub mod learn;
 pub mod list;
 pub mod pool;
+mod served;
 pub mod tunnels;
 
 pub use dial::{DialError, Dialer};

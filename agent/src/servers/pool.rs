@@ -21,6 +21,7 @@ use std::time::Duration;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{Backoff, Client, WaitForServer};
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::kubernetes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -32,8 +33,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::Servers;
 use super::channel::{Channel, ChannelError};
+use super::{Servers, served};
 
 /// How often the server in use is asked whether it is ready.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
@@ -144,6 +145,7 @@ impl Pool {
             request
         };
         let safe = matches!(parts.method, Method::GET | Method::HEAD);
+        let minor = kubernetes::served();
         let channel = self.acquire(patient, None).await?;
         match attempt(&channel, request(), safe).await {
             Ok(response) => {
@@ -153,6 +155,7 @@ impl Pool {
                 if matches!(response.status().as_u16(), 500 | 503 | 504) {
                     self.inner.doubt.notify_one();
                 }
+                served::follow(minor, &parts, &response);
                 Ok(response.map(Body::new))
             }
             Err(Failure { error, unsent }) => {
@@ -163,6 +166,7 @@ impl Pool {
                 tracing::debug!(%error, "retrying the request on another server");
                 let other = self.acquire(patient, Some(&channel)).await?;
                 let answer = attempt(&other, request(), safe).await.map_err(|failure| failure.error)?;
+                served::follow(minor, &parts, &answer);
                 Ok(answer.map(Body::new))
             }
         }

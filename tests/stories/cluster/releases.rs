@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use coracle_apimachinery::kubernetes;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -232,6 +233,25 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
     assert_eq!(containers(&cluster), before);
     assert_eq!(cluster_version(&cluster), version, "the version must not rise within the rollback window");
     assert_eq!(user_of(&cluster, token), "colleague");
+
+    let serves = |minor: u32| {
+        for server in cluster.servers() {
+            assert_eventually!(60, format!("the API is that of 1.{minor}"), {
+                let text = cluster.kubectl(server, &["get", "--raw=/version"])?;
+                text.contains(&format!("\"gitVersion\":\"v1.{minor}.")).then_some(()).ok_or(text)
+            });
+        }
+    };
+    let new_role = ["get", "clusterrole", "system:cluster-trust-bundle-discovery"];
+    let new_service = ["get", "apiservice", "v1.storagemigration.k8s.io"];
+    serves(kubernetes::EMULATED_MINOR);
+    assert!(cluster.kubectl(0, &new_role).is_err() && cluster.kubectl(0, &new_service).is_err());
+    assert_eventually!(60, "the upgrade is finalized", cluster.hosts[0].coracle(&["upgrade", "--finalize"]));
+    serves(kubernetes::MINOR);
+    assert_eventually!(60, "the new roles exist", cluster.kubectl(0, &new_role));
+    assert_eventually!(60, "the new group is registered", cluster.kubectl(0, &new_service));
+    assert_eq!(containers(&cluster), before);
     scale(&cluster, 12);
+    assert_eq!(cluster.kubectl(0, &["get", "replicasets", "-o", "name"]).unwrap().lines().count(), 1);
     assert_eventually!(120, "no problem is reported", cluster.hosts[0].coracle(&["status"]));
 }

@@ -90,7 +90,10 @@ fn only_a_signed_release_is_installed_and_one_that_crashes_is_taken_back() {
     let release = publisher.release("0.2.0");
     assert_has(&upgrade(host, &[&release, "--dry-run"]).unwrap(), "can be upgraded to 0.2.0");
     let before = status(host).unwrap();
-    assert_eq!((&before["plan"], &before["clusterVersion"]), (&Value::Null, &3.into()));
+    assert_eq!(
+        (&before["plan"], &before["clusterVersion"]),
+        (&Value::Null, &coracle_apimachinery::release::CLUSTER_VERSIONS.max.into())
+    );
 
     assert_has(&upgrade(host, &[&release]).unwrap(), "The cluster is upgraded to 0.2.0.");
     assert_eq!(sha256(program), sha256(&Publisher::binary_of(&release)));
