@@ -11,7 +11,7 @@ use crate::assert_eventually;
 use crate::harness::{Background, Host, binary, run};
 use crate::registry::Registry;
 
-const TAG: &str = "v1.35.4";
+const TAG: &str = coracle_apimachinery::kubernetes::RELEASE;
 const KUBECONFIG: &str = "/the/kubeconfig";
 
 struct Machine {

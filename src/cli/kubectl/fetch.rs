@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::kubernetes::RELEASE;
+use coracle_apimachinery::kubernetes::{EMULATED_RELEASE, RELEASE};
 use coracle_images::registry::Registries;
 use coracle_images::{ImageStore, Progress, extract};
 use coracle_node::lock::DataDirLock;
@@ -51,8 +51,17 @@ pub(super) fn provide(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let provided = (|| {
         let directory = if owns_data_dir { data_dir.join(DIRECTORY) } else { user_cache()? };
         let program = directory.join(format!("{NAME}-{RELEASE}"));
-        if !program.is_file() {
-            install(&directory, &program, owns_data_dir.then_some(data_dir))?;
+        if !program.is_file()
+            && let Err(error) = install(&directory, &program, owns_data_dir.then_some(data_dir))
+        {
+            // An upgrade must not leave a machine that cannot reach the registry without kubectl.
+            let previous = directory.join(format!("{NAME}-{EMULATED_RELEASE}"));
+            if !previous.is_file() {
+                return Err(error);
+            }
+            let cause = explain(error.as_ref());
+            eprintln!("coracle: warning: using kubectl {EMULATED_RELEASE}; failed to fetch {RELEASE}: {cause}");
+            return Ok(previous);
         }
         anyhow::Ok(program)
     })();

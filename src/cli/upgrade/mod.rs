@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::{ArgGroup, Args};
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::release::stamp;
 use coracle_node::upgrade::binaries::{Binaries, copy_verified};
 use coracle_node::upgrade::is_restarting;
@@ -63,7 +64,7 @@ pub struct UpgradeArgs {
     /// Time that each machine has to become healthy before it goes back (default: 3m)
     #[arg(long, value_name = "TIME", value_parser = duration::parse, conflicts_with_all = OTHER_ACTIONS)]
     pub timeout: Option<Duration>,
-    /// Time after the upgrade during which new data formats stay off, so that --rollback works (default: 24h)
+    /// Time after the upgrade during which new data formats and a newer Kubernetes API stay off, so that --rollback works (default: 24h)
     #[arg(long, value_name = "TIME", value_parser = duration::parse, conflicts_with_all = OTHER_ACTIONS)]
     pub rollback_window: Option<Duration>,
     /// Resolver file for the download
@@ -75,7 +76,7 @@ pub struct UpgradeArgs {
     /// Take every machine back to the binary that it ran before the latest upgrade
     #[arg(long)]
     pub rollback: bool,
-    /// End the rollback window now and turn on the new data formats
+    /// End the rollback window now and turn on the new data formats and the newer Kubernetes API
     #[arg(long)]
     pub finalize: bool,
     /// Output format of --status
@@ -98,8 +99,9 @@ pub fn run(args: &UpgradeArgs) -> anyhow::Result<ExitCode> {
     if args.finalize {
         let view: UpgradeView = call(instance, Method::POST, "/finalize", &())?;
         print_line(format_args!(
-            "The cluster version is {}, the newest that all servers support.",
-            view.cluster_version
+            "The cluster version is {}, the newest that all servers support. The API is that of Kubernetes 1.{}.",
+            view.cluster_version,
+            kubernetes::minor_in(view.cluster_version)
         ));
         return Ok(ExitCode::SUCCESS);
     }
@@ -296,7 +298,14 @@ fn follow(args: &UpgradeArgs, view: UpgradeView, wanted: Phase) -> anyhow::Resul
             (plan, responded) = (latest, Instant::now());
         }
     }
-    conclude(&plan, wanted)
+    let code = conclude(&plan, wanted)?;
+    if wanted == Phase::Upgraded
+        && let Ok(view) = call::<UpgradeView>(&args.instance, Method::GET, "", &())
+        && let Some(emulation) = view.emulation()
+    {
+        print_line(format_args!("{emulation}."));
+    }
+    Ok(code)
 }
 
 fn conclude(plan: &PlanView, wanted: Phase) -> anyhow::Result<ExitCode> {
@@ -324,6 +333,8 @@ fn print_status(view: &UpgradeView) {
     }
     let rises = view.rises_at.map(|end| format!("; it rises at {end:.0}, which ends the time to roll back"));
     print_line(format_args!("Cluster version  {}{}", view.cluster_version, rises.unwrap_or_default()));
+    let served = || format!("Kubernetes 1.{}", kubernetes::minor_in(view.cluster_version));
+    print_line(format_args!("API              {}", view.emulation().unwrap_or_else(served)));
     print_line("");
     print_machines(&view.machines);
 }

@@ -8,7 +8,8 @@ use coracle_common::findings::{Finding, Reference, Severity};
 use coracle_diagnosis::Unchecked;
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;
-use coracle_upgrade::view::PlanView;
+use coracle_upgrade::plan::Stored;
+use coracle_upgrade::view::{PlanView, UpgradeView};
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
@@ -66,6 +67,9 @@ pub struct StatusView {
     /// The latest upgrade, while it is under way or has left something to do.
     #[serde(default)]
     pub upgrade: Option<PlanView>,
+    /// When the API gets this release's version of Kubernetes, while it has that of the previous one.
+    #[serde(default)]
+    pub emulation: Option<String>,
     /// What is wrong: first with the servers, last with applications.
     pub problems: Vec<Finding>,
     /// Findings that are no problem.
@@ -127,6 +131,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
     let (problems, advice) = all.into_iter().partition(Finding::is_problem);
     StatusView {
         upgrade,
+        emulation: Stored::read(&cluster.node).ok().and_then(|stored| UpgradeView::of(&stored).emulation()),
         offsite,
         rotation,
         name: cluster.name.clone(),
