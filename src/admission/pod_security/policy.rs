@@ -1,10 +1,9 @@
 //! Levels and versions of Pod Security Standards, and the labels that choose them.
 
+use coracle_apimachinery::kubernetes;
 use serde_json::Value;
 use std::fmt;
 
-/// The minor version of Kubernetes that `latest` means.
-const LATEST: u32 = coracle_apimachinery::kubernetes::MINOR;
 pub(super) const PREFIX: &str = "pod-security.kubernetes.io/";
 
 /// How much a pod may do.
@@ -25,9 +24,9 @@ pub struct LevelVersion {
 }
 
 impl LevelVersion {
-    /// The minor version whose checks run.
+    /// The minor version whose checks run: at most the served one, which `latest` means.
     pub fn effective_minor(self) -> u32 {
-        self.minor.unwrap_or(LATEST).min(LATEST)
+        self.minor.unwrap_or(u32::MAX).min(kubernetes::served())
     }
 }
 
@@ -119,6 +118,16 @@ impl Policy {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn no_version_is_later_than_the_served_one() {
+        let effective = || {
+            [None, Some(99), Some(30)].map(|minor| LevelVersion { minor, ..LevelVersion::default() }.effective_minor())
+        };
+        assert_eq!(effective(), [kubernetes::MINOR, kubernetes::MINOR, 30]);
+        let _old = kubernetes::Emulation::on_this_thread();
+        assert_eq!(effective(), [kubernetes::EMULATED_MINOR, kubernetes::EMULATED_MINOR, 30]);
+    }
 
     #[test]
     fn labels_choose_level_and_version() {
