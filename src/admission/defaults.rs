@@ -7,6 +7,7 @@ use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::selector::Lookup;
 use coracle_apimachinery::status::Status;
 use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE};
+use coracle_storage::objects::Objects;
 use coracle_storage::scan::RawLabels;
 use serde_json::{Value, json};
 
@@ -103,6 +104,17 @@ fn default_of(classes: Vec<Value>, annotations: &[&str]) -> Option<Value> {
     })
 }
 
+/// The class that a claim gets when it names none.
+///
+/// # Errors
+/// The classes cannot be read.
+pub fn default_storage_class(objects: &Objects) -> Result<Option<String>, Status> {
+    let classes = objects.list("storage.k8s.io", "storageclasses", "").map_err(Status::internal)?;
+    let annotations =
+        ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
+    Ok(default_of(classes, &annotations).map(|class| text(&class["metadata"], "name").to_owned()))
+}
+
 /// DefaultStorageClass: a claim that names no class gets the default one, if there is one.
 pub fn storage_class(world: &World, request: &mut Request<'_>) -> Result<(), Status> {
     let names_none = request.is("", "persistentvolumeclaims")
@@ -112,11 +124,8 @@ pub fn storage_class(world: &World, request: &mut Request<'_>) -> Result<(), Sta
     if !names_none {
         return Ok(());
     }
-    let classes = world.list("storage.k8s.io", "storageclasses", "")?;
-    let annotations =
-        ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-    if let Some(class) = default_of(classes, &annotations) {
-        request.object["spec"]["storageClassName"] = class["metadata"]["name"].clone();
+    if let Some(name) = default_storage_class(world.authorizer.objects())? {
+        request.object["spec"]["storageClassName"] = name.into();
     }
     Ok(())
 }

@@ -12,8 +12,10 @@ use tokio::sync::Notify;
 
 /// As upstream's tag.
 pub const RELEASE: &str = include_str!("kubernetes-version").trim_ascii_end();
+/// What follows the tag in a reported version.
+pub const BUILD_SUFFIX: &str = "+coracle";
 /// What the kubelet and `coracle version` report.
-pub const GIT_VERSION: &str = concatcp!(RELEASE, "+coracle");
+pub const GIT_VERSION: &str = concatcp!(RELEASE, BUILD_SUFFIX);
 /// That of [`RELEASE`].
 pub const MINOR: u32 = minor_of(RELEASE);
 /// Without the patch version.

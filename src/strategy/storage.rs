@@ -8,6 +8,7 @@ use coracle_apimachinery::ordering::Gather;
 use serde_json::{Value, json};
 
 use super::field::Field;
+use super::gated::Gated;
 use super::selector::label_selector;
 use super::value::list;
 use super::volume::{self, source::driver_name};
@@ -46,6 +47,8 @@ pub static DRIVER: Strategy = Strategy {
 };
 /// CSINodes.
 pub static NODE: Strategy = Strategy {
+    gated: &[Gated::new("status", &["storageHealth"])],
+    status_keeps_metadata: true,
     validate_update: |_, new, old| ErrorList::from([node(&Field::new(new, "")), changed_drivers(new, old)]),
     unconditional_update: false,
     ..checked!(node)

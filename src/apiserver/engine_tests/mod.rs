@@ -3,6 +3,7 @@
 mod access;
 pub(crate) mod admission;
 mod defaults;
+mod emulation;
 mod gates;
 mod golden;
 mod node_features;
@@ -179,7 +180,7 @@ async fn unknown_paths_and_verbs() {
         assert_eq!(h.get(url).await.0, 404, "{url}");
     }
     assert_eq!(h.send("DELETE", "/api/v1/namespaces", &[], Value::Null).await.0, 405);
-    assert_eq!(h.get("/version").await.1["gitVersion"], "v1.35.4+coracle");
+    assert_eq!(h.get("/version").await.1["gitVersion"], coracle_apimachinery::kubernetes::GIT_VERSION);
 }
 
 #[tokio::test]

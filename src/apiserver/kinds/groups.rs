@@ -1,7 +1,7 @@
 //! The built-in API groups and their order in discovery.
 
 /// API groups and upstream's priorities, which order `/apis`; the core group left out.
-pub const GROUPS: [(&str, i64); 21] = [
+pub const GROUPS: [(&str, i64); 22] = [
     ("apiregistration.k8s.io", 20_001),
     ("apps", 17_800),
     ("events.k8s.io", 17_750),
@@ -22,6 +22,7 @@ pub const GROUPS: [(&str, i64); 21] = [
     ("discovery.k8s.io", 16_200),
     ("resource.k8s.io", 16_200),
     ("flowcontrol.apiserver.k8s.io", 16_100),
+    ("storagemigration.k8s.io", 15_800),
     ("metrics.k8s.io", 100),
 ];
 

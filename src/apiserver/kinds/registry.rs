@@ -1,11 +1,12 @@
 //! What is served right now: the built-in rows, rows that appear at run time, and beside them the groups and versions that aggregated
 //! servers answer for.
 
-use super::resources::{RESOURCES, Resource, priorities};
+use super::resources::{Resource, priorities, rows_in};
 use crate::aggregation::api_service::{ApiService, Remote};
 use crate::aggregation::{self, GROUP as REGISTRATION};
 use crate::definitions;
 use crate::definitions::bundled::Bundled;
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Order;
 use coracle_storage::live::Live;
 use coracle_storage::objects::ObjectError;
@@ -181,14 +182,19 @@ struct Stored {
 
 struct Current {
     snapshot: Arc<Snapshot>,
-    /// The generations of the definitions and APIServices that are in it.
-    of: (u64, u64),
+    /// The generations of the definitions and APIServices that are in it, and the served version.
+    of: (u64, u64, u32),
 }
 
 impl Default for Registry {
     fn default() -> Registry {
-        let snapshot = Arc::new(Snapshot::new(RESOURCES.iter().cloned(), Vec::new(), 0));
-        Registry { current: RwLock::new(Current { snapshot, of: (0, 0) }), stored: None, bundled: RwLock::default() }
+        let minor = kubernetes::served();
+        let snapshot = Arc::new(Snapshot::new(rows_in(minor).iter().cloned(), Vec::new(), 0));
+        Registry {
+            current: RwLock::new(Current { snapshot, of: (0, 0, minor) }),
+            stored: None,
+            bundled: RwLock::default(),
+        }
     }
 }
 
@@ -203,7 +209,7 @@ impl Registry {
     /// Serves the kind of a bundled definition whenever the store has no definition of its name.
     pub fn add_bundled(&self, definition: &Bundled) {
         self.bundled.write().extend(definition.rows().into_iter().map(|row| (definition.name.to_string(), row)));
-        self.current.write().of = (u64::MAX, u64::MAX);
+        self.current.write().of = (u64::MAX, u64::MAX, 0);
     }
 
     /// The kinds as of now.
@@ -218,7 +224,8 @@ impl Registry {
             }
             None => return self.current.read().snapshot.clone(),
         };
-        let of = (definitions.generation, services.generation);
+        let minor = kubernetes::served();
+        let of = (definitions.generation, services.generation, minor);
         let current = self.current.read();
         if current.of == of {
             return current.snapshot.clone();
@@ -228,7 +235,7 @@ impl Registry {
         if current.of != of {
             let bundled = self.bundled.read();
             let bundled = bundled.iter().filter(|(name, _)| !definitions.serves(name)).map(|(_, row)| row.clone());
-            let rows = RESOURCES.iter().cloned().chain(definitions.rows()).chain(bundled);
+            let rows = rows_in(minor).iter().cloned().chain(definitions.rows()).chain(bundled);
             let generation = current.snapshot.generation + 1;
             *current = Current { snapshot: Arc::new(Snapshot::new(rows, services.services(), generation)), of };
         }

@@ -18,6 +18,18 @@ impl Resource {
         self
     }
 
+    /// One of the row's versions, subresources or selectable fields exists only from this minor version on. The storage version
+    /// must exist in all.
+    pub(crate) fn part_since(mut self, name: &'static str, minor: u32) -> Resource {
+        self.later_parts.push((name, minor));
+        self
+    }
+
+    pub(crate) fn later_defaults(mut self) -> Resource {
+        self.has_later_defaults = true;
+        self
+    }
+
     pub(crate) fn category(mut self, name: &'static str) -> Resource {
         self.categories.push(Text::Borrowed(name));
         self

@@ -5,13 +5,21 @@ use crate::definitions;
 use crate::encoding::convert;
 use crate::table::{Printing, cluster as print, pod, storage, workloads as work};
 use coracle_apimachinery::budget::Lazy;
+use coracle_apimachinery::kubernetes::{EMULATED_MINOR, MINOR};
 use coracle_strategy::fixed;
 use std::sync::Arc;
 
 /// All built-in kinds in the order discovery lists groups.
 pub static RESOURCES: Lazy<Vec<Arc<Resource>>> = Lazy::new(|| rows().into_iter().map(Arc::new).collect());
 
-/// The row of a built-in kind.
+/// The rows that the API has while it serves this minor version.
+pub fn rows_in(minor: u32) -> &'static [Arc<Resource>] {
+    static EMULATED: Lazy<Vec<Arc<Resource>>> =
+        Lazy::new(|| RESOURCES.iter().filter_map(|row| row.as_of(EMULATED_MINOR)).collect());
+    if minor < MINOR { EMULATED.as_slice() } else { RESOURCES.as_slice() }
+}
+
+/// The row of a built-in kind, even if it is not served yet: no definition may take its place in the store.
 pub fn builtin(group: &str, plural: &str) -> Option<&'static Resource> {
     RESOURCES.iter().find(|r| r.group == group && r.plural == plural).map(Arc::as_ref)
 }
@@ -210,6 +218,7 @@ fn workloads() -> Vec<Resource> {
             .short(&["sts"])
             .category("all")
             .strategy(&coracle_strategy::workload::STATEFUL_SET)
+            .later_defaults()
             .scale()
             .status(),
         Resource::new("autoscaling", &["v2", "v1"], "HorizontalPodAutoscaler", "horizontalpodautoscalers", Namespaced)
@@ -309,12 +318,15 @@ fn cluster() -> Vec<Resource> {
         row(storage, "CSIDriver", "csidrivers", Cluster)
             .prints(&storage::CSI_DRIVER)
             .fixed(fixed::CSI_DRIVER)
+            .later_defaults()
             .returned()
             .strategy(&coracle_strategy::storage::DRIVER),
         row(storage, "CSINode", "csinodes", Cluster)
             .prints(&storage::CSI_NODE)
             .returned()
-            .strategy(&coracle_strategy::storage::NODE),
+            .strategy(&coracle_strategy::storage::NODE)
+            .status()
+            .part_since("status", 37),
         row(storage, "CSIStorageCapacity", "csistoragecapacities", Namespaced)
             .fixed(fixed::CSI_CAPACITY)
             .strategy(&coracle_strategy::storage::CAPACITY),
@@ -374,7 +386,8 @@ fn cluster() -> Vec<Resource> {
             .returned()
             .strategy(&coracle_strategy::device::SLICE)
             .fixed(fixed::RESOURCE_SLICE)
-            .fields(&["spec.nodeName", "spec.driver"]),
+            .fields(&["spec.nodeName", "spec.driver", "spec.pool.name"])
+            .part_since("spec.pool.name", 37),
         row(flow, "FlowSchema", "flowschemas", Cluster)
             .prints(&print::FLOW_SCHEMA)
             .strategy(&coracle_strategy::flow::SCHEMA)
@@ -396,6 +409,7 @@ fn extension() -> Vec<Resource> {
     let admission = "admissionregistration.k8s.io";
     let definition = row("apiextensions.k8s.io", "CustomResourceDefinition", "customresourcedefinitions")
         .short(&["crd", "crds"])
+        .prints(&print::DEFINITION)
         .strategy(&definitions::writing::DEFINITION)
         .status();
     let beta = |kind: &'static str, plural: &'static str| {
@@ -471,6 +485,17 @@ mod tests {
             assert!(seen.insert((row.group.clone(), row.plural.clone())), "{row:?} twice");
             assert!(is_builtin_group(&row.group), "{row:?}: unknown group");
         }
+    }
+
+    #[test]
+    fn later_parts_exist_and_leave_the_storage_version() {
+        for row in RESOURCES.iter() {
+            for (part, _) in &row.later_parts {
+                let is_field = row.fields.iter().any(|field| field == part);
+                assert!(row.serves(part) || row.subresource(part).is_some() || is_field, "{row:?}: {part}");
+            }
+        }
+        assert!(rows_in(EMULATED_MINOR).iter().all(|row| row.since == 0 && row.serves(&row.storage_version)));
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub mod v2;
 pub use serve::answer;
 
 use coracle_apimachinery::budget::Lazy;
+use coracle_apimachinery::kubernetes;
 use coracle_schema::node::Schema;
 use coracle_strategy::catalog::Catalog;
 use serde::Serialize;
@@ -27,8 +28,6 @@ use serde_json::{Value, json};
 
 use crate::kinds::resources::Resource;
 
-/// The version of Kubernetes that the documents describe.
-const VERSION: &str = coracle_apimachinery::kubernetes::SERIES;
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 /// Descriptions of types, fields and parameters: 0.9 MB unpacked, so they are kept only while a document is written.
 static DESCRIPTIONS: &[u8] = include_bytes!("descriptions.txt.gz");
@@ -53,7 +52,7 @@ pub fn hash(group: &str, version: &str, rows: &[&Resource]) -> String {
             .chain_update(DESCRIPTIONS)
     });
     let mut digest = TABLE.clone();
-    digest.update(format!("{group}/{version}"));
+    digest.update(format!("{} {group}/{version}", kubernetes::served()));
     for row in rows {
         digest.update(format!("\n{} {:?} {:?}", row.plural, row.verbs, row.subresources));
         if let Some(definition) = row.definition() {
@@ -61,6 +60,11 @@ pub fn hash(group: &str, version: &str, rows: &[&Resource]) -> String {
         }
     }
     hex::encode_upper(digest.finalize())
+}
+
+/// The `info` of a document, with the version of Kubernetes that it describes.
+fn info() -> Value {
+    json!({"title": "Kubernetes", "version": format!("1.{}", kubernetes::served())})
 }
 
 /// A short name of a text that changes when the text does.
@@ -125,7 +129,7 @@ impl Serialize for Document<'_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         let mut map = out.serialize_map(None)?;
         map.serialize_entry("components", &Components(self))?;
-        map.serialize_entry("info", &json!({"title": "Kubernetes", "version": VERSION}))?;
+        map.serialize_entry("info", &info())?;
         map.serialize_entry("openapi", "3.0.0")?;
         let paths = paths::Paths::new(self.schema, &self.texts, self.group, self.version);
         let all = || std::iter::once(paths.root()).chain(self.rows.iter().flat_map(|row| paths.of(row)));

@@ -55,11 +55,11 @@ pub async fn answer(
     let mut response = if unchanged {
         respond(StatusCode::NOT_MODIFIED, "application/json", Body::empty())
     } else {
-        let (group, version) = (group.to_owned(), version.to_owned());
+        let (types, group, version) = (schema::builtin(), group.to_owned(), version.to_owned());
         // Tens of milliseconds of work, so not on a thread that serves others.
         let made = coracle_tasks::spawn_blocking(move || {
             let rows: Vec<&Resource> = rows.iter().map(|r| &**r).collect();
-            openapi::document(schema::builtin(), &group, &version, &rows)
+            openapi::document(types, &group, &version, &rows)
         });
         match made.await {
             Ok(document) => respond(StatusCode::OK, "application/json", Body::full(document)),

@@ -55,7 +55,7 @@ impl Document<'_> {
     fn head(&self) -> Value {
         json!({
             "swagger": "2.0",
-            "info": {"title": "Kubernetes", "version": super::VERSION},
+            "info": super::info(),
             "securityDefinitions": {"BearerToken": {"description": "Bearer Token authentication", "in": "header",
                 "name": "authorization", "type": "apiKey"}},
             "security": [{"BearerToken": []}],

@@ -14,6 +14,7 @@ use crate::routing::negotiate::{Accepted, Format, View};
 use crate::routing::options::ListOptions;
 use crate::table;
 use bytes::{Bytes, BytesMut};
+use coracle_admission::defaults::default_storage_class;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::status::Status;
 use coracle_http::server::respond;
@@ -42,7 +43,14 @@ pub async fn list(call: &Call<'_>) -> Result<Response<Body>, Status> {
     }
     let deadline = Instant::now() + deadline::of(call.query)?;
     let page = collection::page(call, &options).await?;
+    let is_classes = call.resource.plural == "storageclasses" && call.resource.definition().is_none();
+    let default_class = if is_classes && accepted.view == View::Table {
+        default_storage_class(call.server.authorizer().objects())?
+    } else {
+        None
+    };
     let shape = Shape {
+        default_class,
         resource: call.resource.clone(),
         version: call.info.version.to_owned(),
         accepted,
@@ -98,6 +106,8 @@ struct Shape {
     version: String,
     accepted: Accepted,
     include: table::Include,
+    /// In a table of StorageClasses, the one that claims get. Others may have the annotation too.
+    default_class: Option<String>,
     dialer: Dialer,
 }
 
@@ -193,7 +203,13 @@ impl Shape {
                 }
             }
             View::Network => pod_network::project(&item),
-            View::Table => table::row(&self.resource, &item, self.include, self.accepted.meta_version),
+            View::Table => {
+                let mut row = table::row(&self.resource, &item, self.include, self.accepted.meta_version);
+                if let Some(name) = self.default_class.as_deref().filter(|name| row["cells"][0] == *name) {
+                    row["cells"][0] = table::default_name(name);
+                }
+                row
+            }
         };
         match self.accepted.format {
             Format::Json => out.extend_from_slice(shown.to_string().as_bytes()),

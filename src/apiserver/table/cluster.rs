@@ -96,7 +96,9 @@ pub const INGRESS_CLASS: Printer = Printer {
             let dot = if group.is_empty() { "" } else { "." };
             format!("{}{dot}{group}/{}", text_at(p, "/kind"), text_at(p, "/name"))
         });
-        vec![name(class), json!(text_at(class, "/spec/controller")), json!(parameters), age(class)]
+        let is_default = class["metadata"]["annotations"]["ingressclass.kubernetes.io/is-default-class"] == "true";
+        let shown = if is_default { super::default_name(meta(class, "name")) } else { name(class) };
+        vec![shown, json!(text_at(class, "/spec/controller")), json!(parameters), age(class)]
     },
 };
 
@@ -206,6 +208,11 @@ pub const NODE: Printer = Printer {
             json!(found.map_or("<none>", |a| text_at(a, "/address")))
         };
         let info = |key: &str| json!(or(text_at(node, &format!("/status/nodeInfo/{key}")), "<unknown>"));
+        let kernel = or(text_at(node, "/status/nodeInfo/kernelVersion"), "<unknown>");
+        let kernel = match text_at(node, "/status/nodeInfo/architecture") {
+            "" => kernel.to_owned(),
+            architecture => format!("{kernel} ({architecture})"),
+        };
         vec![
             name(node),
             json!(status),
@@ -215,7 +222,7 @@ pub const NODE: Printer = Printer {
             address("InternalIP"),
             address("ExternalIP"),
             info("osImage"),
-            info("kernelVersion"),
+            json!(kernel),
             info("containerRuntimeVersion"),
         ]
     },
@@ -526,6 +533,40 @@ pub const RESOURCE_SLICE: Printer = Printer {
             json!(text_at(slice, "/spec/driver")),
             json!(text_at(slice, "/spec/pool/name")),
             age(slice),
+        ]
+    },
+};
+
+pub const DEFINITION: Printer = Printer {
+    columns: &[
+        Column::NAME,
+        Column::text("Scope"),
+        Column::text("Versions"),
+        Column { kind: "date", ..Column::text("Created At") },
+        Column::wide("Group"),
+        Column::wide("Kind"),
+        Column::wide("ShortNames"),
+        Column { kind: "boolean", ..Column::wide("Established") },
+    ],
+    cells: |definition| {
+        let label = |version: &Value| {
+            format!("{}{}", text_at(version, "/name"), if flag(version, "/storage") { "(storage)" } else { "" })
+        };
+        let served = items(definition, "/spec/versions").filter(|version| flag(version, "/served"));
+        let mut versions: Vec<String> = served.map(label).collect();
+        versions.sort();
+        let short_names: Vec<&str> = items(definition, "/spec/names/shortNames").filter_map(Value::as_str).collect();
+        let is_established =
+            items(definition, "/status/conditions").any(|c| c["type"] == "Established" && c["status"] == "True");
+        vec![
+            name(definition),
+            json!(text_at(definition, "/spec/scope")),
+            json!(versions.join(",")),
+            json!(meta(definition, "creationTimestamp")),
+            json!(text_at(definition, "/spec/group")),
+            json!(text_at(definition, "/spec/names/kind")),
+            json!(short_names.join(",")),
+            json!(is_established),
         ]
     },
 };

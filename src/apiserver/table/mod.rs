@@ -165,6 +165,11 @@ pub fn row(resource: &Resource, object: &Value, include: Include, meta_version: 
     row
 }
 
+/// The cell for the name of a default class.
+pub fn default_name(name: &str) -> Value {
+    json!(format!("{name} (default)"))
+}
+
 /// What a column shows. Section `*` has the columns that all kinds share.
 fn description(kind: &str, column: &str) -> String {
     static COLUMNS: Lazy<Catalog> = Lazy::new(|| Catalog::unpack(include_bytes!("columns.txt.gz")));

@@ -3,7 +3,6 @@
 use super::format::{access_modes, age, flag, items, name, or, scalar};
 use super::{Column, Printer};
 use coracle_apimachinery::json::text_at;
-use coracle_storage::object::meta;
 use serde_json::{Value, json};
 
 const AGE: Column = Column::text("Age");
@@ -95,14 +94,8 @@ pub const STORAGE_CLASS: Printer = Printer {
         AGE,
     ],
     cells: |class| {
-        let annotations = class.pointer("/metadata/annotations");
-        let default =
-            ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"]
-                .iter()
-                .any(|key| annotations.and_then(|a| a.get(key)) == Some(&json!("true")));
-        let mark = if default { " (default)" } else { "" };
         vec![
-            json!(format!("{}{mark}", meta(class, "name"))),
+            name(class),
             json!(text_at(class, "/provisioner")),
             json!(or(text_at(class, "/reclaimPolicy"), "Delete")),
             json!(or(text_at(class, "/volumeBindingMode"), "Immediate")),

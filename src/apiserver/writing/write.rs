@@ -16,6 +16,7 @@ use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::json::Shape;
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_storage::heavy;
@@ -232,8 +233,11 @@ pub async fn update(call: &Call<'_>, body: Body) -> Result<Response<Body>, Statu
         Ok::<_, Status>(object)
     };
     // Nearly all updates need one attempt, so no copy is kept for a second.
+    let minor = kubernetes::served();
     let first = Mutex::new(Some(decode()?));
-    modify(call, &options, &|_| first.lock().take().map_or_else(decode, Ok)).await?.respond(call).await
+    // After a rise, the stored object may have fields that the first decoding has dropped.
+    let decoded = || first.lock().take().filter(|_| kubernetes::served() == minor);
+    modify(call, &options, &|_| decoded().map_or_else(decode, Ok)).await?.respond(call).await
 }
 
 /// The body may leave the name out, but may not give another one.
@@ -338,7 +342,11 @@ async fn attempt(
     let mut old = object::decode(&before, existing.mod_revision)?;
     if resource.definition().is_some() {
         codec::from_storage(resource, call.info.version, &mut old);
+    } else if resource.has_later_defaults {
+        // Else the writer would own the default, and the generation would count it as a change.
+        codec::default(call.storage_kind(), &mut old);
     }
+    (resource.strategy.default_stored)(&mut old);
     let object = change(Some(&old))?;
     match meta(&object, "resourceVersion") {
         "" | "0" if resource.strategy.unconditional_update || call.subresource.is_some() => {}

@@ -164,7 +164,7 @@ pub fn reset_fields(schema: &Schema, id: TypeId, group: &str, kind: &str, subres
                 ("", "Pod") => &[&["metadata", "deletionTimestamp"], &["metadata", "ownerReferences"]],
                 ("apps", "Deployment") => &[&["metadata", "labels"]],
                 ("flowcontrol.apiserver.k8s.io", _)
-                | ("storage.k8s.io", "VolumeAttachment")
+                | ("storage.k8s.io", "VolumeAttachment" | "CSINode")
                 | ("resource.k8s.io", _)
                 | ("internal.apiserver.k8s.io", _)
                 | ("storagemigration.k8s.io", _)
