@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::address::{NO_ADDRESS, address_faults};
+use super::address::{address_faults, ambiguous_ip, check_new, parse_ip, unparsed};
 use super::field::{Field, TextRule};
 use super::gated::Gated;
 use super::value::{int, list, null_if_empty};
@@ -27,6 +27,9 @@ pub static ENDPOINTS: Strategy = Strategy {
     warnings: warnings::network::endpoints,
     validate_create: |context, new| subsets(context, new, None),
     validate_update: |context, new, old| subsets(context, new, Some(old)),
+    stricter: |_, new, old| {
+        check_new(new, old, &["subsets[].addresses[].ip", "subsets[].notReadyAddresses[].ip"], ambiguous_ip)
+    },
     create_on_update: true,
     ..Strategy::DEFAULT
 };
@@ -42,6 +45,10 @@ pub static SLICE: Strategy = Strategy {
         let mut errors = slice(context, new, Some(old));
         errors.extend(fixed::changes(context, new, old));
         errors
+    },
+    stricter: |_, new, old| match text_at(new, "/addressType") {
+        "IPv4" => check_new(new, old, &["endpoints[].addresses[]"], ambiguous_ip),
+        _ => ErrorList::new(),
     },
     generation: true,
     counted_metadata: Some("labels"),
@@ -97,12 +104,11 @@ fn subsets(context: &Context<'_>, new: &Value, old: Option<&Value>) -> ErrorList
 fn endpoint_address(address: &Value, at: &str) -> ErrorList {
     let (ip, field) = (text_at(address, "/ip"), format!("{at}.ip"));
     let mut errors = ErrorList::new();
-    let parsed = ip.parse::<IpAddr>();
-    if parsed.is_err() {
-        errors.push(FieldError::invalid(&field, ip, NO_ADDRESS));
+    if ip.parse::<IpAddr>().is_err() {
+        errors.push(FieldError::invalid(&field, ip, unparsed(ip)));
     }
     errors.extend(host(address, at, ["hostname", "nodeName"]));
-    if let Ok(parsed) = parsed {
+    if let Some(parsed) = parse_ip(ip) {
         errors.extend(all(&field, ip, not_endpoint(parsed)));
     } else {
         errors.push(FieldError::invalid(&field, ip, "must be a valid IP address"));
@@ -139,29 +145,25 @@ fn endpoint_port(port: &Value, at: &str) -> ErrorList {
 }
 
 fn slice(context: &Context<'_>, new: &Value, old: Option<&Value>) -> ErrorList {
-    let mut errors = ErrorList::new();
+    // Upstream reports the errors of its declarative rules last.
+    let (mut errors, mut declared) = (slice_ports(list(new, "/ports")), ErrorList::new());
     let kind = text_at(new, "/addressType");
-    if kind.is_empty() {
-        errors.push(FieldError::required("addressType", ""));
-    } else if !ADDRESS_TYPES.contains(&kind) {
-        errors.push(FieldError::not_supported("addressType", kind, &ADDRESS_TYPES));
-    }
-    errors.extend(slice_ports(list(new, "/ports")));
+    Field::new(&new["addressType"], "addressType").check_required_one_of(&mut declared, &ADDRESS_TYPES);
     if is_own(context) || old.is_some_and(|old| old["endpoints"] == new["endpoints"]) {
-        return errors;
+        return ErrorList::from([errors, declared]);
     }
     let endpoints = list(new, "/endpoints");
     if endpoints.len() > ENDPOINTS_MAX {
         errors.push(FieldError::too_many("endpoints", endpoints.len(), ENDPOINTS_MAX));
-        return errors;
+        return ErrorList::from([errors, declared]);
     }
     for (i, endpoint) in endpoints.iter().enumerate() {
         let at = format!("endpoints[{i}]");
         let (addresses, field) = (list(endpoint, "/addresses"), format!("{at}.addresses"));
         if addresses.is_empty() {
-            errors.push(FieldError::required(&field, "must contain at least 1 address"));
+            declared.push(FieldError::required(&field, ""));
         } else if addresses.len() > ADDRESSES_MAX {
-            errors.push(FieldError::too_many(&field, addresses.len(), ADDRESSES_MAX));
+            declared.push(FieldError::too_many(&field, addresses.len(), ADDRESSES_MAX));
         }
         for (j, address) in addresses.iter().filter_map(Value::as_str).enumerate() {
             errors.extend(slice_address(kind, address, &field, j));
@@ -169,7 +171,7 @@ fn slice(context: &Context<'_>, new: &Value, old: Option<&Value>) -> ErrorList {
         errors.extend(host(endpoint, &at, ["nodeName", "hostname"]));
         errors.extend(hints(endpoint, &at));
     }
-    errors
+    ErrorList::from([errors, declared])
 }
 
 fn slice_ports(ports: &[Value]) -> ErrorList {
@@ -196,7 +198,7 @@ fn slice_address(kind: &str, address: &str, field: &str, index: usize) -> ErrorL
         "IPv4" | "IPv6" => {
             let faults = match (kind, &parsed) {
                 ("IPv6", _) => address_faults(address),
-                (_, Err(_)) => vec![NO_ADDRESS.to_owned()],
+                (_, Err(_)) => vec![unparsed(address)],
                 _ => Vec::new(),
             };
             if !faults.is_empty() {

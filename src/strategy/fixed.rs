@@ -16,6 +16,8 @@ const IMMUTABLE: &str = "field is immutable";
 enum Refusal {
     /// `Invalid value: ...: field is immutable`.
     Immutable,
+    /// The same by a declarative rule, which shows `null` for the value.
+    Declared,
     /// `Forbidden: <text>`.
     Forbidden(&'static str),
 }
@@ -30,9 +32,9 @@ pub const CSI_DRIVER: &[Fixed] = &[
 ];
 pub const CSI_CAPACITY: &[Fixed] =
     &[Fixed(&["nodeTopology"], Refusal::Immutable), Fixed(&["storageClassName"], Refusal::Immutable)];
-pub const ENDPOINT_SLICE: &[Fixed] = &[Fixed(&["addressType"], Refusal::Immutable)];
+pub const ENDPOINT_SLICE: &[Fixed] = &[Fixed(&["addressType"], Refusal::Declared)];
 pub const INGRESS_CLASS: &[Fixed] = &[Fixed(&["spec", "controller"], Refusal::Immutable)];
-pub const IP_ADDRESS: &[Fixed] = &[Fixed(&["spec", "parentRef"], Refusal::Immutable)];
+pub const IP_ADDRESS: &[Fixed] = &[Fixed(&["spec", "parentRef"], Refusal::Declared)];
 pub const PRIORITY_CLASS: &[Fixed] = &[
     Fixed(&["value"], Refusal::Forbidden("may not be changed in an update.")),
     Fixed(&["preemptionPolicy"], Refusal::Immutable),
@@ -42,7 +44,7 @@ pub const RESOURCE_SLICE: &[Fixed] = &[
     Fixed(&["spec", "driver"], Refusal::Immutable),
     Fixed(&["spec", "nodeName"], Refusal::Immutable),
 ];
-pub const RUNTIME_CLASS: &[Fixed] = &[Fixed(&["handler"], Refusal::Immutable)];
+pub const RUNTIME_CLASS: &[Fixed] = &[Fixed(&["handler"], Refusal::Declared)];
 pub const STORAGE_CLASS: &[Fixed] = &[
     Fixed(&["parameters"], Refusal::Forbidden("updates to parameters are forbidden.")),
     Fixed(&["provisioner"], Refusal::Forbidden("updates to provisioner are forbidden.")),
@@ -69,6 +71,7 @@ pub(crate) fn changes(context: &Context<'_>, new: &Value, old: &Value) -> ErrorL
         if now != at(old, path) {
             errors.push(match refusal {
                 Refusal::Immutable => FieldError::invalid(path.join("."), now.clone(), IMMUTABLE),
+                Refusal::Declared => super::declarative::immutable(path.join(".")),
                 Refusal::Forbidden(text) => FieldError::forbidden(path.join("."), *text),
             });
         }

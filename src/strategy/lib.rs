@@ -11,6 +11,7 @@
 //! | [`built_in`] | the Deployments that stand for built-in components |
 //! | [`certificate`] | CertificateSigningRequests |
 //! | [`config`] | ConfigMaps, Secrets, Namespaces |
+//! | [`declarative`] | errors of the rules that upstream declares in its types |
 //! | [`device`] | kinds of `resource.k8s.io` |
 //! | [`event`] | Events of both groups |
 //! | [`endpoints`] | Endpoints and EndpointSlices |
@@ -46,6 +47,7 @@ pub mod built_in;
 pub mod catalog;
 pub mod certificate;
 pub mod config;
+pub mod declarative;
 pub mod device;
 pub mod diff;
 pub mod endpoints;
@@ -112,8 +114,8 @@ pub enum NameRule {
     Subdomain,
     /// RFC 1123 label: namespaces.
     Label,
-    /// RFC 1035 label: Services.
-    Label1035,
+    /// RFC 1123 label, and before 1.36 RFC 1035 label.
+    Service,
     /// Anything that fits in one path segment: RBAC, webhooks' kinds of old.
     PathSegment,
     /// An IP address in its canonical form.

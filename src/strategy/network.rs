@@ -6,15 +6,26 @@ use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use serde_json::Value;
 
-use super::address::{ip_faults, parse_ip, parse_range, range_faults};
+use super::address::{
+    ambiguous_ip, ambiguous_range, check_new, ip_faults, parse_ip, parse_range, range_faults, texts_at,
+};
 use super::field::Field;
 use super::selector::label_selector;
-use super::{Context, Strategy, fixed, warnings};
+use super::{Context, Strategy, declarative, fixed, service, warnings};
 
 /// What named the class of an Ingress before `spec.ingressClassName`.
 pub(crate) const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const CONTROLLER_MAX: usize = 250;
 const PROTOCOLS: [&str; 3] = ["TCP", "UDP", "SCTP"];
+/// Where an Ingress or a Service has the addresses of its load balancer.
+pub(crate) const BALANCER_IPS: &str = "status.loadBalancer.ingress[].ip";
+/// Where a NetworkPolicy has ranges.
+const POLICY_RANGES: [&str; 4] = [
+    "spec.ingress[].from[].ipBlock.cidr",
+    "spec.ingress[].from[].ipBlock.except[]",
+    "spec.egress[].to[].ipBlock.cidr",
+    "spec.egress[].to[].ipBlock.except[]",
+];
 
 /// Ingresses.
 pub static INGRESS: Strategy = Strategy {
@@ -35,6 +46,7 @@ pub static INGRESS: Strategy = Strategy {
         "" => ingress(&Field::new(new, "").get("spec"), Some(&Field::new(old, "").get("spec"))),
         _ => balancer_status(&Field::new(new, "").get("status.loadBalancer")),
     },
+    stricter: |_, new, old| check_new(new, old, &[BALANCER_IPS], ambiguous_ip),
     generation: true,
     ..Strategy::DEFAULT
 };
@@ -128,7 +140,7 @@ fn ingress_backend(backend: &Field, errors: &mut ErrorList) {
         (true, false) => reference(&resource, errors),
         (false, false) => errors.push(refuse("resource or service backend is required")),
         (false, true) => {
-            service.get("name").check_required(errors, names::dns1035_label);
+            service.get("name").check_required(errors, service::name_faults);
             let (name, number) = (service.get("port.name"), service.get("port.number"));
             match (!name.is_empty(), number.int().unwrap_or(0) != 0) {
                 (true, true) => errors.push(refuse("cannot set both port name & port number")),
@@ -208,7 +220,7 @@ fn ingress_class(class: &Value) -> ErrorList {
         "Cluster" => {}
         _ => errors.push(scope.not_supported(&["Cluster", "Namespace"])),
     }
-    errors
+    declarative::missing_last(errors, &["parameters.kind", "parameters.name"])
 }
 
 /// NetworkPolicies.
@@ -216,6 +228,7 @@ pub static POLICY: Strategy = Strategy {
     warnings: warnings::network::policy,
     validate_create: |_, new| policy(new, None),
     validate_update: |_, new, old| policy(new, Some(old)),
+    stricter: |_, new, old| check_new(new, old, &POLICY_RANGES, ambiguous_range),
     generation: true,
     ..Strategy::DEFAULT
 };
@@ -224,7 +237,8 @@ fn policy(new: &Value, old: Option<&Value>) -> ErrorList {
     let mut errors = ErrorList::new();
     let root = Field::new(new, "");
     let spec = root.get("spec");
-    let known = old.map(ranges).unwrap_or_default();
+    // The ranges that it names already stay valid.
+    let known = texts_at(old, &POLICY_RANGES);
     errors.extend(label_selector(&spec.get("podSelector")));
     for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
         for rule in spec.get(direction).items() {
@@ -235,23 +249,10 @@ fn policy(new: &Value, old: Option<&Value>) -> ErrorList {
     let types = spec.get("policyTypes");
     if types.list().len() > 2 {
         errors.push(types.invalid("may not specify more than two policyTypes"));
-        return errors;
+    } else {
+        types.items().for_each(|one| one.check_one_of(&mut errors, &["Ingress", "Egress"]));
     }
-    types.items().for_each(|one| one.check_one_of(&mut errors, &["Ingress", "Egress"]));
-    errors
-}
-
-/// The ranges that a policy names already: they stay valid.
-fn ranges(policy: &Value) -> HashSet<&str> {
-    let rules = |direction: &str, peers: &'static str| {
-        let rules = policy["spec"][direction].as_array().into_iter().flatten();
-        rules.flat_map(move |rule| rule[peers].as_array().into_iter().flatten())
-    };
-    let blocks = rules("ingress", "from").chain(rules("egress", "to")).map(|peer| &peer["ipBlock"]);
-    let all = blocks.flat_map(|block| {
-        block["except"].as_array().into_iter().flatten().chain([&block["cidr"]]).filter_map(Value::as_str)
-    });
-    all.collect()
+    declarative::missing_last(errors, &["ipBlock.cidr"])
 }
 
 fn policy_port(port: &Field, errors: &mut ErrorList) {
@@ -262,7 +263,7 @@ fn policy_port(port: &Field, errors: &mut ErrorList) {
             number.check_port(errors);
             if let Some(last) = last {
                 if last < first {
-                    errors.push(FieldError::invalid(end.to_string(), first, "must be greater than or equal to `port`"));
+                    errors.push(end.invalid("must be greater than or equal to `port`"));
                 }
                 end.check_port(errors);
             }
@@ -382,5 +383,18 @@ mod tests {
             faults(json!({"controller": "a.b/c", "parameters": parameters})),
             ["spec.parameters.namespace: Required value: `parameters.scope` is set to 'Namespace'"]
         );
+    }
+
+    #[test]
+    fn a_range_of_a_policy_with_host_bits_is_a_stricter_error() {
+        let new =
+            json!({"spec": {"egress": [{"to": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.1/16"]}}]}]}});
+        assert!(policy(&new, None).is_empty());
+        assert_eq!((POLICY.stricter)("", &new, None)[0].field, "spec.egress[0].to[0].ipBlock.except[0]");
+    }
+
+    #[test]
+    fn a_backend_may_be_a_service_whose_name_begins_with_a_digit() {
+        assert!(ingress_of(json!({"defaultBackend": {"service": {"name": "1st", "port": {"number": 80}}}})).is_empty());
     }
 }

@@ -6,7 +6,7 @@ use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use serde_json::{Value, json};
 
-use super::address::{parse_range, range_faults};
+use super::address::{ambiguous_range, check_new, parse_range, range_faults};
 use super::field::Field;
 use super::resources;
 use super::selector::labels;
@@ -25,6 +25,7 @@ pub static NODE: Strategy = Strategy {
         errors.extend(node_update(new, old));
         errors
     },
+    stricter: |_, new, old| check_new(new, old, &["spec.podCIDRs[]"], ambiguous_range),
     deleted_with: Some(coracle_auth::node_claims::admission_key),
     ..Strategy::DEFAULT
 };
@@ -44,7 +45,7 @@ pub fn label_successor(label: &str) -> Option<(&'static str, &'static str)> {
 fn node(node: &Value) -> ErrorList {
     // Upstream reports taints below `metadata`.
     let mut errors = taints(&Field::new(&node["spec"]["taints"], "metadata.taints"));
-    errors.extend(amounts(node));
+    errors.extend(status(node));
     let root = Field::new(node, "");
     let ranges = root.get("spec.podCIDRs");
     ranges.items().for_each(|range| range.check(&mut errors, range_faults));
@@ -56,7 +57,7 @@ fn node(node: &Value) -> ErrorList {
     errors
 }
 
-fn amounts(node: &Value) -> ErrorList {
+fn status(node: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
     for list in ["capacity", "allocatable"] {
         let amounts = Field::new(&node["status"][list], "");
@@ -64,11 +65,37 @@ fn amounts(node: &Value) -> ErrorList {
             resources::check_amount(name, &Field::new(amount.value, &format!("status.{list}.{name}")), &mut errors);
         }
     }
+    let mut previous = None;
+    for feature in Field::new(&node["status"]["declaredFeatures"], "status.declaredFeatures").items() {
+        match previous.replace(feature.text()) {
+            Some(previous) if previous == feature.text() => errors.push(feature.duplicate()),
+            Some(previous) if previous > feature.text() => {
+                errors.push(feature.invalid("list must be sorted alphabetically"));
+            }
+            _ => {}
+        }
+        feature.check(&mut errors, feature_faults);
+    }
     errors
 }
 
+/// What is wrong with the name of a declared feature (KEP-5328).
+fn feature_faults(name: &str) -> Vec<String> {
+    let is_segment = |segment: &str| {
+        segment.starts_with(|c: char| c.is_ascii_alphabetic()) && segment.bytes().all(|b| b.is_ascii_alphanumeric())
+    };
+    let why = if name.len() > names::SUBDOMAIN_MAX {
+        "must be no more than 253 characters"
+    } else if !name.starts_with(|c: char| c.is_ascii_uppercase()) || !name.split('/').all(is_segment) {
+        "must start with an UpperCamelCase segment, with subsequent segments separated by '/' (e.g., MyFeature or MyFeature/mySubFeature), and contain only alphanumeric characters and slashes"
+    } else {
+        return Vec::new();
+    };
+    vec![format!("invalid feature name {name:?}: {why}")]
+}
+
 fn node_update(new: &Value, old: &Value) -> ErrorList {
-    let mut errors = amounts(new);
+    let mut errors = status(new);
     let (is, was) = (&new["spec"], &old["spec"]);
     let addresses = new["status"]["addresses"].as_array().map(Vec::as_slice).unwrap_or_default();
     let mut seen = HashSet::new();
@@ -80,8 +107,8 @@ fn node_update(new: &Value, old: &Value) -> ErrorList {
         errors.push(FieldError::forbidden("spec.podCIDRs", why));
     }
     if was["providerID"].as_str().is_some_and(|id| !id.is_empty()) && was["providerID"] != is["providerID"] {
-        let why = "node updates may not change providerID except from \"\" to valid";
-        errors.push(FieldError::forbidden("spec.providerID", why));
+        let verb = if is["providerID"].as_str().is_none_or(str::is_empty) { "cleared" } else { "modified" };
+        errors.push(FieldError::invalid("spec.providerID", Value::Null, format!("field cannot be {verb} once set")));
     }
     errors.extend(taints(&Field::new(&is["taints"], "metadata.taints")));
     errors
@@ -159,7 +186,6 @@ pub static RUNTIME_CLASS: Strategy = Strategy {
 
 fn runtime_class(class: &Field) -> ErrorList {
     let mut errors = ErrorList::new();
-    class.get("handler").check(&mut errors, names::dns1123_label);
     let overhead = json!({"limits": class.get("overhead.podFixed").value});
     errors.extend(resources::requirements(&Field::new(&overhead, "overhead"), false, &Default::default()));
     errors.extend(labels(&class.get("scheduling.nodeSelector")));
@@ -171,6 +197,7 @@ fn runtime_class(class: &Field) -> ErrorList {
             errors.push(toleration.duplicate());
         }
     }
+    class.get("handler").check_required(&mut errors, names::dns1123_label);
     errors
 }
 
@@ -205,5 +232,17 @@ mod tests {
         assert!(faults(json!({"operator": "Exists"})).is_empty());
         assert!(faults(json!({"value": "v"}))[0].contains("operator must be Exists when `key` is empty"));
         assert!(faults(json!({"key": "k", "operator": "Exists", "tolerationSeconds": 5}))[0].contains("'NoExecute'"));
+    }
+
+    #[test]
+    fn declared_features_are_sorted_names() {
+        let faults = |features: Value| texts(node(&json!({"status": {"declaredFeatures": features}}))).join("; ");
+        assert_eq!(faults(json!(["A", "B/c1"])), "");
+        assert_eq!(faults(json!(["A", "A"])), r#"status.declaredFeatures[1]: Duplicate value: "A""#);
+        assert!(faults(json!(["B", "A"])).ends_with("list must be sorted alphabetically"));
+        for name in ["a", "A/", "A/1", "A-b", ""] {
+            assert!(faults(json!([name])).contains("must start with an UpperCamelCase segment"), "{name}");
+        }
+        assert!(faults(json!(["A".repeat(254)])).ends_with("must be no more than 253 characters"));
     }
 }

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::field::Field;
 use super::selector::label_selector;
 use super::value::list;
-use super::{NameRule, Strategy};
+use super::{NameRule, Strategy, declarative};
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
@@ -65,7 +65,7 @@ fn cluster_role(role: &Value) -> ErrorList {
             errors.extend(faults.into_iter().chain(summary));
         }
     }
-    errors
+    declarative::missing_last(errors, &[".verbs"])
 }
 
 fn rules(role: &Value, namespaced: bool) -> ErrorList {
@@ -74,7 +74,7 @@ fn rules(role: &Value, namespaced: bool) -> ErrorList {
         let at = |key: &str| format!("rules[{i}].{key}");
         let lacks = |key: &str| rule[key].as_array().is_none_or(Vec::is_empty);
         if lacks("verbs") {
-            errors.push(FieldError::required(at("verbs"), "verbs must contain at least one value"));
+            errors.push(FieldError::required(at("verbs"), ""));
         }
         if !lacks("nonResourceURLs") {
             let urls = &rule["nonResourceURLs"];
@@ -94,7 +94,7 @@ fn rules(role: &Value, namespaced: bool) -> ErrorList {
             errors.push(FieldError::required(at("resources"), "resource rules must supply at least one resource"));
         }
     }
-    errors
+    declarative::missing_last(errors, &[".verbs"])
 }
 
 fn binding(binding: &Value, namespaced: bool) -> ErrorList {
@@ -114,7 +114,7 @@ fn binding(binding: &Value, namespaced: bool) -> ErrorList {
     errors.extend(names::path_segment(name, false).into_iter().map(|f| FieldError::invalid("roleRef.name", name, f)));
     let subjects = list(binding, "/subjects").iter().enumerate();
     errors.extend(subjects.flat_map(|(i, one)| subject(one, &format!("subjects[{i}]"), namespaced)));
-    errors
+    declarative::missing_last(errors, &["].name", "roleRef.name"])
 }
 
 fn subject(subject: &Value, at: &str, namespaced: bool) -> ErrorList {
@@ -148,7 +148,7 @@ fn subject(subject: &Value, at: &str, namespaced: bool) -> ErrorList {
 fn rebinding(new: &Value, old: &Value, namespaced: bool) -> ErrorList {
     let mut errors = binding(new, namespaced);
     if new["roleRef"] != old["roleRef"] {
-        errors.push(FieldError::invalid("roleRef", new["roleRef"].clone(), "cannot change roleRef"));
+        errors.push(FieldError::invalid("roleRef", new["roleRef"].clone(), "field is immutable"));
     }
     errors
 }
@@ -179,7 +179,7 @@ mod tests {
         let jane = json!([{ "kind": "User", "apiGroup": GROUP, "name": "jane" }]);
         let (view, edit) = (to("ClusterRole", "view", jane.clone()), to("ClusterRole", "edit", jane.clone()));
         assert!(binding(&view, false).is_empty() && rebinding(&view, &view, true).is_empty());
-        assert!(texts(&rebinding(&edit, &view, true))[0].ends_with("cannot change roleRef"));
+        assert!(texts(&rebinding(&edit, &view, true))[0].ends_with("field is immutable"));
         assert!(texts(&binding(&to("Role", "x", jane), false))[0].starts_with("roleRef.kind: Unsupported value"));
         let robot = to("Role", "x", json!([{ "kind": "ServiceAccount", "name": "r" }]));
         assert!(binding(&robot, true).is_empty());

@@ -157,12 +157,17 @@ fn decrement(budget: &Value, pod: &str, now: &str) -> Result<Value, Status> {
     if number("observedGeneration") < generation {
         return Err(still_processed(name, 10));
     }
-    let forbidden = |why: &str| Err(Status::forbidden("policy", "poddisruptionbudget", name, why));
+    let forbidden = |why: &str, reason: &str| {
+        let message = format!("The disruption budget {name} does not allow evicting pods currently: {reason}");
+        Err(cause(Status::forbidden("policy", "poddisruptionbudget", name, why), message))
+    };
     if number("disruptionsAllowed") < 0 {
-        return forbidden("pdb disruptions allowed is negative");
+        let why = "pdb disruptions allowed is negative";
+        return forbidden(why, why);
     }
     if budget.pointer("/status/disruptedPods").and_then(Value::as_object).is_some_and(|p| p.len() > DISRUPTED_MAX) {
-        return forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller");
+        let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
+        return forbidden(why, "too many pending evictions not confirmed by PDB controller");
     }
     if number("disruptionsAllowed") == 0 {
         return Err(cause(Status::too_many_requests(VIOLATES, 0), why_not(budget, name)));

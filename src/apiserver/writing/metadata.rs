@@ -35,7 +35,7 @@ pub fn check_name(rule: NameRule, name: &str, prefix: bool) -> Vec<String> {
     match rule {
         NameRule::Subdomain => names::dns1123_subdomain(name),
         NameRule::Label => names::dns1123_label(name),
-        NameRule::Label1035 => names::dns1035_label(name),
+        NameRule::Service => coracle_strategy::service::name_faults(name),
         NameRule::PathSegment => names::path_segment(name, prefix),
         NameRule::Address => coracle_strategy::address::address_faults(name),
     }
@@ -89,25 +89,25 @@ fn validate_owners(object: &Value, errors: &mut ErrorList) {
     const PATH: &str = "metadata.ownerReferences";
     let Some(owners) = object["metadata"].get("ownerReferences") else { return };
     let mut controller: Option<String> = None;
-    for owner in owners.as_array().into_iter().flatten() {
+    for (index, owner) in owners.as_array().into_iter().flatten().enumerate() {
         if errors.is_full() {
             return;
         }
         let text = |key: &str| owner.get(key).and_then(Value::as_str).unwrap_or_default();
         let api_version = text("apiVersion");
         let version = api_version.rsplit('/').next().unwrap_or_default();
-        if version.is_empty() || api_version.matches('/').count() > 1 {
-            let why = "version must not be empty";
-            errors.push(FieldError::invalid(format!("{PATH}.apiVersion"), api_version, why));
+        if !api_version.is_empty() && (version.is_empty() || api_version.matches('/').count() > 1) {
+            let why = "must be <group>/<version> or <version>";
+            errors.push(FieldError::invalid(format!("{PATH}[{index}].apiVersion"), api_version, why));
         }
-        for key in ["kind", "name", "uid"] {
+        for key in ["apiVersion", "kind", "name", "uid"] {
             if text(key).is_empty() {
-                errors.push(FieldError::invalid(format!("{PATH}.{key}"), "", "must not be empty"));
+                errors.push(FieldError::required(format!("{PATH}[{index}].{key}"), "must not be empty"));
             }
         }
         if (api_version, text("kind")) == ("v1", "Event") {
             let why = "/v1, Kind=Event is disallowed from being an owner";
-            errors.push(FieldError::invalid(PATH, owner.clone(), why));
+            errors.push(FieldError::invalid(format!("{PATH}[{index}]"), owner.clone(), why));
         }
         if owner.get("controller").and_then(Value::as_bool) == Some(true) {
             let this = format!("{}/{}", text("kind"), text("name"));

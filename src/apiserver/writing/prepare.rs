@@ -84,7 +84,9 @@ pub async fn prepare(
             errors.extend((strategy.validate_update)(&context, &object, old));
         }
     }
-    let strict = stricter::errors(strategy.stricter, call.subresource_name(), &object, old);
+    let mut strict = stricter::errors(strategy.stricter, call.subresource_name(), &object, old);
+    // Some cases of such a rule have always been refused.
+    strict.retain(|error| !errors.contains(error));
     if !strict.is_empty() {
         if stricter::is_enforced(&context) {
             errors.extend(strict);

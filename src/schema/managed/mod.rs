@@ -149,7 +149,8 @@ pub fn apply(
 /// takes nothing else.
 pub fn reset_fields(schema: &Schema, id: TypeId, group: &str, kind: &str, subresource: &str) -> Set {
     let (spec, status) = (schema.field(id, "spec").is_some(), schema.field(id, "status").is_some());
-    if !status || group == "networking.k8s.io" && kind == "ServiceCIDR" {
+    if !status || group == "networking.k8s.io" && kind == "ServiceCIDR" && !coracle_apimachinery::kubernetes::serves(36)
+    {
         return Set::default();
     }
     let csr = kind == "CertificateSigningRequest";
@@ -164,6 +165,7 @@ pub fn reset_fields(schema: &Schema, id: TypeId, group: &str, kind: &str, subres
                 ("", "Pod") => &[&["metadata", "deletionTimestamp"], &["metadata", "ownerReferences"]],
                 ("apps", "Deployment") => &[&["metadata", "labels"]],
                 ("flowcontrol.apiserver.k8s.io", _)
+                | ("networking.k8s.io", "ServiceCIDR")
                 | ("storage.k8s.io", "VolumeAttachment" | "CSINode")
                 | ("resource.k8s.io", _)
                 | ("internal.apiserver.k8s.io", _)

@@ -231,23 +231,16 @@ fn level(name: &str, object: &Value) -> ErrorList {
     }
     let (exempt, limited) = (&spec["exempt"], &spec["limited"]);
     match kind {
-        "Exempt" => {
-            if limited.is_object() {
-                errors.push(FieldError::forbidden("spec.limited", "must be nil if the type is not Limited"));
-            }
-            errors.extend(seats(exempt, "spec.exempt"));
-        }
-        "Limited" => {
-            if exempt.is_object() {
-                errors.push(FieldError::forbidden("spec.exempt", "must be nil if the type is Limited"));
-            }
-            if limited.is_object() {
-                errors.extend(limits(limited));
-            } else {
-                errors.push(FieldError::required("spec.limited", "must not be empty when type is Limited"));
-            }
-        }
+        "Exempt" => errors.extend(seats(exempt, "spec.exempt")),
+        "Limited" if limited.is_object() => errors.extend(limits(limited)),
+        "Limited" => errors.push(FieldError::required("spec.limited", "")),
+        "" => errors.push(FieldError::required("spec.type", "")),
         other => errors.push(FieldError::not_supported("spec.type", other, &["Exempt", "Limited"])),
+    }
+    for (key, owner) in [("exempt", "Exempt"), ("limited", "Limited")] {
+        if spec[key].is_object() && kind != owner {
+            errors.push(FieldError::forbidden(format!("spec.{key}"), ""));
+        }
     }
     if let Some(fixed) = mandatory(mandatory_levels(), name) {
         // How much the exempt level gets and lends is the administrator's to say.
@@ -261,7 +254,10 @@ fn level(name: &str, object: &Value) -> ErrorList {
         }
     }
     errors.extend(status(object));
-    errors
+    crate::declarative::missing_last(
+        errors,
+        &["spec.exempt", "spec.limited", "spec.type", ".queuing", "limitResponse.type"],
+    )
 }
 
 fn seats(config: &Value, at: &str) -> ErrorList {
@@ -291,19 +287,17 @@ fn limits(limited: &Value) -> ErrorList {
 
 fn response(response: &Value, at: &str) -> ErrorList {
     let (kind, queuing, queuing_at) = (text_at(response, "/type"), &response["queuing"], format!("{at}.queuing"));
-    match kind {
-        "Reject" if queuing.is_object() => ErrorList::from([FieldError::forbidden(
-            queuing_at,
-            "must be nil if limited.limitResponse.type is not Limited",
-        )]),
+    let mut errors = match kind {
         "Reject" => ErrorList::new(),
         "Queue" if queuing.is_object() => queues(queuing, &queuing_at),
-        "Queue" => ErrorList::from([FieldError::required(
-            queuing_at,
-            "must not be empty if limited.limitResponse.type is Limited",
-        )]),
+        "Queue" => ErrorList::from([FieldError::required(&queuing_at, "")]),
+        "" => ErrorList::from([FieldError::required(format!("{at}.type"), "")]),
         other => ErrorList::from([FieldError::not_supported(format!("{at}.type"), other, &["Queue", "Reject"])]),
+    };
+    if queuing.is_object() && kind != "Queue" {
+        errors.push(FieldError::forbidden(queuing_at, ""));
     }
+    errors
 }
 
 fn queues(queuing: &Value, at: &str) -> ErrorList {

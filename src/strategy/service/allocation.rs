@@ -170,7 +170,7 @@ fn any_address(context: &Context<'_>, ranges: &[IpNet]) -> Result<IpAddr, Status
             return Ok(ip);
         }
     }
-    Err(Status::internal("failed to allocate a serviceIP: range is full"))
+    Err(Status::internal(format!("failed to allocate a serviceIP for Service {:?}: range is full", context.name)))
 }
 
 fn address_of(backend: &StoreHandle, range: IpNet) -> Result<Option<IpAddr>, Status> {

@@ -11,7 +11,7 @@ use coracle_apimachinery::json::text_at;
 use serde_json::{Map, Value, json};
 
 use super::{has_cluster_ip, is_headless};
-use crate::address::NO_ADDRESS;
+use crate::address::unparsed;
 use crate::value::list;
 
 /// `IPv4`.
@@ -269,7 +269,7 @@ pub(super) fn related(spec: &Value) -> ErrorList {
             }
         } else if ip.parse::<IpAddr>().is_err() {
             unreadable = true;
-            errors.push(FieldError::invalid(format!("spec.clusterIPs[{i}]"), ip, NO_ADDRESS));
+            errors.push(FieldError::invalid(format!("spec.clusterIPs[{i}]"), ip, unparsed(ip)));
         }
     }
     if ips.len() > 2 {

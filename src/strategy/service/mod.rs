@@ -13,6 +13,7 @@ pub mod validation;
 use std::collections::{HashMap, HashSet};
 
 use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::{kubernetes, names};
 use serde_json::{Map, Value, json};
 
 use super::value::{each_mut, int, list, object_mut};
@@ -31,12 +32,18 @@ pub static SERVICE: Strategy = Strategy {
     prepare_update,
     validate_create: validation::create,
     validate_update: validation::update,
+    stricter: validation::stricter,
     allocate: Some(allocation::allocate),
     reservations: Some(allocation::reservations),
-    names: NameRule::Label1035,
+    names: NameRule::Service,
     create_on_update: true,
     ..Strategy::DEFAULT
 };
+
+/// What is wrong with the name of a Service. From 1.36 on it may begin with a digit (KEP-5311).
+pub fn name_faults(name: &str) -> Vec<String> {
+    if kubernetes::serves(36) { names::dns1123_label(name) } else { names::dns1035_label(name) }
+}
 
 /// Whether the Service has cluster addresses: all but ExternalName.
 pub(crate) fn has_cluster_ip(spec: &Value) -> bool {

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 
 use super::allocation::ServiceNetwork;
 use super::{TOPOLOGY_HINTS, TOPOLOGY_MODE, families, has_health_check, is_balancer, is_exposed, is_headless};
-use crate::address::{NO_ADDRESS, NO_RANGE};
+use crate::address::{NO_RANGE, ambiguous_ip, ambiguous_range, check_new, unparsed};
 use crate::field::Field;
-use crate::network::balancer_status;
+use crate::network::{BALANCER_IPS, balancer_status};
 use crate::selector::labels;
 use crate::value::list;
 use crate::{Context, internal};
@@ -57,6 +57,33 @@ pub(super) fn update(context: &Context<'_>, new: &Value, old: &Value) -> ErrorLi
     errors.extend(service(new));
     errors.extend(allocated_addresses(is, was, context.services));
     errors
+}
+
+pub(super) fn stricter(subresource: &str, new: &Value, old: Option<&Value>) -> ErrorList {
+    if subresource == "status" {
+        return check_new(new, old, &[BALANCER_IPS], ambiguous_ip);
+    }
+    let mut errors = check_new(new, old, &["spec.clusterIPs[]", "spec.externalIPs[]"], ambiguous_ip);
+    let mut stored = HashSet::new();
+    if let Some(old) = old {
+        each_source_range(old, &mut |_, range| _ = stored.insert(range));
+    }
+    each_source_range(new, &mut |field, range| {
+        let faults = ambiguous_range(range).into_iter().filter(|_| !stored.contains(range));
+        errors.extend(faults.map(|why| FieldError::invalid(field.to_string(), range, why)));
+    });
+    errors
+}
+
+/// Visits the ranges that may reach the load balancer of a Service, each with the field that upstream blames for it.
+fn each_source_range<'v>(service: &'v Value, visit: &mut dyn FnMut(&Field, &'v str)) {
+    let listed = Field::new(&service["spec"]["loadBalancerSourceRanges"], "spec.LoadBalancerSourceRanges");
+    listed.items().for_each(|item| visit(&item, item.text().trim()));
+    let annotations = Field::new(&service["metadata"]["annotations"], "metadata.annotations");
+    let annotated = annotations.key(SOURCE_RANGES_ANNOTATION);
+    if !listed.is_set() && !annotated.text().trim().is_empty() {
+        annotated.text().split(',').for_each(|range| visit(&annotated, range.trim()));
+    }
 }
 
 /// Whoever may write Services would get the traffic of others by naming their addresses: those of the pool and cluster
@@ -106,11 +133,11 @@ fn service(object: &Value) -> ErrorList {
     }
     errors.extend(families::related(spec.value));
     for ip in spec.get("externalIPs").items() {
-        ip.check(&mut errors, |ip| ip.parse().map_or_else(|_| vec![NO_ADDRESS.to_owned()], not_endpoint));
+        ip.check(&mut errors, |ip| ip.parse().map_or_else(|_| vec![unparsed(ip)], not_endpoint));
     }
     spec.get("type").check_required_one_of(&mut errors, &TYPES);
     port_conflicts(&spec, &mut errors);
-    balancer(&spec, &annotations, &mut errors);
+    balancer(object, &spec, &annotations, &mut errors);
     traffic_policies(&spec, &mut errors);
     errors
 }
@@ -165,18 +192,18 @@ fn port_conflicts(spec: &Field, errors: &mut ErrorList) {
 }
 
 /// What only Services of type LoadBalancer have.
-fn balancer(spec: &Field, annotations: &Field, errors: &mut ErrorList) {
+fn balancer(service: &Value, spec: &Field, annotations: &Field, errors: &mut ErrorList) {
     let listed = spec.get("LoadBalancerSourceRanges").with(spec.get("loadBalancerSourceRanges").value);
     let ranges = if listed.is_set() { listed } else { annotations.key(SOURCE_RANGES_ANNOTATION) };
     let forbidden =
         |field: &Field| (field.is_set() && !is_balancer(spec.value)).then(|| field.forbidden(ONLY_BALANCERS));
     errors.extend(forbidden(&ranges));
-    let annotated = ranges.text().split(',').filter(|_| !ranges.text().trim().is_empty()).map(|range| (ranges, range));
-    for (field, range) in ranges.items().map(|item| (item, item.text())).chain(annotated) {
-        if range.trim().parse::<ipnet::IpNet>().is_err() {
-            errors.push(FieldError::invalid(field.to_string(), range.trim(), NO_RANGE));
+    each_source_range(service, &mut |field, range| {
+        if range.parse::<ipnet::IpNet>().is_err() {
+            let why = ambiguous_range(range).pop().unwrap_or_else(|| NO_RANGE.to_owned());
+            errors.push(FieldError::invalid(field.to_string(), range, why));
         }
-    }
+    });
     errors.extend(forbidden(&spec.get("allocateLoadBalancerNodePorts")));
     spec.each("loadBalancerClass", &mut |class| match forbidden(class) {
         Some(error) => errors.push(error),
@@ -215,5 +242,24 @@ mod tests {
         assert!(faults[1].to_string().contains("--service-cidr"), "{}", faults[1]);
         assert!(faults[0].to_string().contains("spec.externalIPs[1]"), "{}", faults[0]);
         assert!(allocated_addresses(&spec, &spec, &network).is_empty(), "what was there before stays");
+    }
+
+    #[test]
+    fn ambiguous_addresses_of_a_service_are_stricter_errors() {
+        let service = json!({"metadata": {"annotations": {SOURCE_RANGES_ANNOTATION: "10.0.0.0/8, 192.0.2.1/24"}},
+            "spec": {"externalIPs": ["::ffff:192.0.2.1"]}, "status": {"loadBalancer": {"ingress": [{"ip": "010.0.0.1"}]}}});
+        let values = |subresource: &str, old: Option<&Value>| -> Vec<String> {
+            stricter(subresource, &service, old).into_iter().filter_map(|error| error.value).collect()
+        };
+        assert_eq!(values("", None), [r#""::ffff:192.0.2.1""#, r#""192.0.2.1/24""#]);
+        assert_eq!(values("status", None), [r#""010.0.0.1""#]);
+        assert!(values("", Some(&service)).is_empty());
+    }
+
+    #[test]
+    fn a_name_may_begin_with_a_digit_once_that_is_served() {
+        assert!(crate::service::name_faults("1st").is_empty());
+        let _old = coracle_apimachinery::kubernetes::Emulation::on_this_thread();
+        assert!(!crate::service::name_faults("1st").is_empty());
     }
 }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use coracle_apimachinery::kubernetes;
 use serde_json::Value;
 
 use super::Warnings;
@@ -10,7 +11,6 @@ use crate::field::Field;
 use crate::network::CLASS_ANNOTATION;
 use crate::service::{TOPOLOGY_HINTS, TOPOLOGY_MODE, is_headless};
 
-const FUTURE: &str = "will be considered invalid in a future Kubernetes release: use";
 const CANONICAL: &str = "should be in RFC 5952 canonical format";
 
 /// The addresses at a path, see [`Field::each`].
@@ -19,7 +19,7 @@ pub(super) fn addresses(of: &Field, path: &str, out: &mut Warnings) {
         let text = field.text();
         match parse_ip(text).map(|ip| ip.to_canonical()) {
             Some(ip @ IpAddr::V4(_)) if text.parse() != Ok(ip) => {
-                out.at(field, &format_args!("non-standard IP address {text:?} {FUTURE} \"{ip}\""));
+                out.at(field, &format_args!("non-standard IP address {text:?} is invalid: use \"{ip}\""));
             }
             Some(IpAddr::V6(ip)) if ip.to_string() != text => {
                 out.at(field, &format_args!("IPv6 address {text:?} {CANONICAL} (\"{ip}\")"));
@@ -40,7 +40,7 @@ pub(super) fn ranges(of: &Field, path: &str, out: &mut Warnings) {
             out.at(field, &format_args!("CIDR value {text:?} is ambiguous in this context ({choice})"));
         }
         if !is_canonical && range.addr().is_ipv4() {
-            out.at(field, &format_args!("non-standard CIDR value {text:?} {FUTURE} \"{network}\""));
+            out.at(field, &format_args!("non-standard CIDR value {text:?} is invalid: use \"{network}\""));
         } else if !is_canonical && range == network {
             out.at(field, &format_args!("IPv6 CIDR value {text:?} {CANONICAL} (\"{range}\")"));
         }
@@ -62,10 +62,13 @@ pub fn service(new: &Field, _: Option<&Value>, out: &mut Warnings) {
         }
     }
     addresses(&spec, "externalIPs[]", out);
+    let is_name = spec.get("type").text() == "ExternalName";
+    if has("externalIPs") && !is_headless(spec.value) && !is_name && kubernetes::serves(36) {
+        out.add(&"spec.externalIPs is deprecated and may no longer be implemented in some clusters");
+    }
     addresses(&spec, "loadBalancerIP", out);
     ranges(&spec, "loadBalancerSourceRanges[]", out);
-    let (ignored, is) =
-        if spec.get("type").text() == "ExternalName" { ("externalIPs", "is") } else { ("externalName", "is not") };
+    let (ignored, is) = if is_name { ("externalIPs", "is") } else { ("externalName", "is not") };
     if has(ignored) {
         out.add(&format_args!("spec.{ignored} is ignored when spec.type {is} \"ExternalName\""));
     }
@@ -119,5 +122,26 @@ pub fn pod_status(status: &Field, out: &mut Warnings) {
 pub fn load_balancer(status: &Field, out: &mut Warnings) {
     for ingress in status.get("loadBalancer.ingress").items() {
         addresses(&ingress.with(&ingress.value["ip"]), "", out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn external_addresses_are_deprecated_where_they_have_an_effect() {
+        let is_deprecated = |kind: &str, cluster_ip: &str| {
+            let new = json!({"spec": {"type": kind, "clusterIP": cluster_ip, "externalIPs": ["192.0.2.1"]}});
+            let mut out = Warnings::default();
+            service(&Field::new(&new, ""), None, &mut out);
+            out.texts.iter().any(|text| text.starts_with("spec.externalIPs is deprecated"))
+        };
+        assert!(is_deprecated("ClusterIP", "10.43.0.5"));
+        assert!(!is_deprecated("ClusterIP", "None") && !is_deprecated("ExternalName", ""));
+        let _old = kubernetes::Emulation::on_this_thread();
+        assert!(!is_deprecated("ClusterIP", "10.43.0.5"));
     }
 }
