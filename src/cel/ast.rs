@@ -62,8 +62,8 @@ pub enum Node {
     Map(Vec<Entry>),
     /// `Object{field: value}`
     Struct {
-        name: String,
-        fields: Vec<(String, Item)>,
+        name: Arc<str>,
+        fields: Vec<(Arc<str>, Item)>,
     },
     /// Functions of a namespace (`math.greatest`) have no target.
     Call {

@@ -22,6 +22,9 @@ pub const ROUND: u64 = 3;
 /// Lists in lists, and so on, in one type.
 const LEVELS_MAX: usize = 64;
 
+/// Coracle's release of 1.35 cannot compile `Object{a: 1}.a`.
+const INITIALIZER_FIELDS: u32 = 36;
+
 /// Names that stand for types.
 const TYPES: &[&str] = &[
     "bool",
@@ -138,8 +141,7 @@ impl<'s> Checker<'s> {
                 known(Type::Map(Arc::new(Map { key, value, max: entries.len() as u64 })), cost)
             }
             Node::Struct { name, fields } => {
-                let first = name.split('.').next().unwrap_or_default();
-                if !self.scope.names.contains_key(&format!("{first}{{}}")) {
+                if !self.scope.has_initializer(name) {
                     return Err(error(expr, format!("undeclared reference to '{name}' (in container '')")));
                 }
                 let mut cost = STRUCT;
@@ -232,6 +234,7 @@ impl<'s> Checker<'s> {
             Type::Map(map) => map.value.clone(),
             Type::Object(object) => match object.field(field) {
                 Some(field) => field.ty.clone(),
+                None if self.scope.has_initializer(&object.name) && self.scope.offers(INITIALIZER_FIELDS) => Type::Dyn,
                 None => return Err(error(expr, format!("undefined field '{field}'"))),
             },
             other => return Err(error(expr, format!("type '{other}' does not support field selection"))),
@@ -334,8 +337,9 @@ impl<'s> Checker<'s> {
     }
 
     fn call(&mut self, expr: &Expr, name: &str, target: Option<&Expr>, args: &[Expr]) -> Outcome {
-        let overloads = library::overloads(name);
-        if overloads.is_empty() || !self.scope.has_function(name) {
+        let scope = self.scope;
+        let overloads = library::overloads(name).iter().filter(|one| scope.offers(one.since));
+        if overloads.clone().next().is_none() {
             return Err(error(expr, format!("undeclared reference to '{name}' (in container '')")));
         }
         let checked: Result<Vec<Checked>, _> = target.into_iter().chain(args).map(|arg| self.check(arg)).collect();
@@ -346,12 +350,12 @@ impl<'s> Checker<'s> {
         let sizes: Vec<u64> =
             types.iter().map(|ty| if matches!(ty, Type::Dyn) { 1 } else { self.scope.size(ty) }).collect();
         let mut found: Option<(Type, u64)> = None;
-        for overload in overloads.iter().filter(|one| one.is_method == target.is_some()) {
+        for overload in overloads.filter(|one| one.is_method == target.is_some()) {
             let Some(bound) = fits(overload, &types) else { continue };
             let max = result_max(self.scope, name, &types, args);
             let ty = overload.result.result(&bound, max);
             let own = match (name, target) {
-                // Upstream has no estimate for these.
+                // Upstream has no estimate for the first. Up to 1.35 it had none for the second, and stored rules rely on that.
                 ("isURL" | "matches", None) => 1,
                 _ => overload.cost.of(&sizes),
             };

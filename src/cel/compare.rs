@@ -1,7 +1,7 @@
 //! Equality and order of values, and what is built on them. Each element that is checked is paid for.
 
 use super::types::Merge;
-use super::value::{List, Map, Value};
+use super::value::{List, Map, Origin, Value};
 use super::{Budget, Failure};
 use std::cmp::Ordering;
 
@@ -112,7 +112,7 @@ pub fn add<'a>(a: &List<'a>, b: &List<'a>, budget: &mut Budget) -> Result<Value<
             None => all.push(item),
         }
     }
-    Value::list(all)
+    Value::list_from(Origin::Concatenation, all)
 }
 
 /// How two values of comparable types are ordered; none when they are not.

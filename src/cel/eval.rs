@@ -2,8 +2,9 @@
 
 use super::ast::{Binary, Expr, Fold, Item, Loop, Node};
 use super::check::{LIST, MAP, ROUND, STRUCT, is_type};
-use super::value::{Entries, Key, List, Map, Text, Value};
+use super::value::{Entries, Key, List, Map, Origin, Text, Value};
 use super::{Budget, Failure, Host, compare, functions, library};
+use coracle_apimachinery::kubernetes;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
@@ -90,15 +91,15 @@ impl<'e, 'a> Evaluator<'e, 'a> {
                 }
                 return Value::map(all);
             }
-            Node::Struct { fields, .. } => {
+            Node::Struct { name, fields } => {
                 self.budget.spend(STRUCT)?;
                 let mut all = Entries::new();
-                for (name, item) in fields {
+                for (field, item) in fields {
                     if let Some(value) = self.item(item)? {
-                        insert(&mut all, Key::String(name.clone().into()), value)?;
+                        insert(&mut all, Key::String(Text::Shared(field.clone())), value)?;
                     }
                 }
-                return Value::map(all);
+                return Value::map_from(Origin::Initializer(name.clone()), all);
             }
             Node::Call { name, target, args } => return self.call(name, target.as_deref(), args),
             Node::Not(inner) => {
@@ -253,6 +254,9 @@ impl<'e, 'a> Evaluator<'e, 'a> {
     }
 
     fn call(&mut self, name: &str, target: Option<&'e Expr>, args: &'e [Expr]) -> Outcome<Value<'a>> {
+        if let ("or" | "orValue", Some(optional), [fallback]) = (name, target, args) {
+            return self.or(optional, fallback, name == "orValue");
+        }
         let mut values = Vec::with_capacity(args.len() + 1);
         for arg in target.into_iter().chain(args) {
             values.push(self.eval(arg)?);
@@ -265,6 +269,18 @@ impl<'e, 'a> Evaluator<'e, 'a> {
             return functions::authorize(host, name, state, &values[1..]);
         }
         functions::call(name, target.is_some(), &values, self.budget)
+    }
+
+    /// Evaluates the fallback only if the optional is empty.
+    fn or(&mut self, optional: &'e Expr, fallback: &'e Expr, unwraps: bool) -> Outcome<Value<'a>> {
+        self.budget.spend(1)?;
+        match self.eval(optional)? {
+            Value::Optional(None) => self.eval(fallback),
+            Value::Optional(Some(inner)) if unwraps => Ok(inner.of.clone()),
+            present @ Value::Optional(_) => Ok(present),
+            _ if kubernetes::serves(37) => Err(Failure::NoSuchOverload),
+            other => Ok(other),
+        }
     }
 
     fn each(&mut self, it: &'e Loop) -> Outcome<Value<'a>> {

@@ -5,13 +5,16 @@ use super::compare::{equal, position, sort, within};
 use super::url::{self, Url};
 use super::value::{List, Text, Value, print_duration, timestamp};
 use super::{Budget, Failure, Host, foreign, patterns};
-use coracle_apimachinery::duration;
+use coracle_apimachinery::{duration, kubernetes};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use kube_cel::cel::objects::Value as Foreign;
 use serde_json::{Value as Json, json};
 use std::net::IpAddr;
 use std::sync::Arc;
+
+/// Upstream's limit for `lists.range`.
+const RANGE_MAX: i64 = 1_000_000;
 
 type Outcome<'a> = Result<Value<'a>, Failure>;
 
@@ -139,6 +142,9 @@ pub fn call<'a>(name: &str, is_method: bool, args: &[Value<'a>], budget: &mut Bu
         }
         // `kube-cel` has functions of these names that compile without limits.
         ("matches" | "find" | "findAll", _) => return Err(Failure::NoSuchOverload),
+        ("indexOf" | "lastIndexOf", [S(text), S(part), offset @ Int(_)]) if part.is_empty() => {
+            place(text, Some(character(text, std::slice::from_ref(offset), 0)?.unwrap_or(text.len())))
+        }
         ("indexOf", [S(text), S(part), from @ ..]) => {
             let from = character(text, from, 0)?;
             let found = from.and_then(|from| Some(from + text[from..].find(&**part)?));
@@ -157,10 +163,13 @@ pub fn call<'a>(name: &str, is_method: bool, args: &[Value<'a>], budget: &mut Bu
         ("hasValue", [Optional(inner)]) => Bool(inner.is_some()),
         ("value", [Optional(Some(inner))]) => inner.of.clone(),
         ("value", [Optional(None)]) => return fail("optional.none() dereference"),
-        ("or", [Optional(None), other]) => other.clone(),
-        ("or", [some, _]) => some.clone(),
-        ("orValue", [Optional(Some(inner)), _]) => inner.of.clone(),
-        ("orValue", [Optional(None), other]) => other.clone(),
+        ("sign", [Value::Foreign(_)]) => return foreign::call(name, true, args, budget),
+        ("lists.range", [Int(count)]) if *count < 0 && kubernetes::serves(37) => {
+            return fail(format!("lists.range: size must be non-negative, got {count}"));
+        }
+        ("lists.range", [Int(count)]) if *count > RANGE_MAX => {
+            return fail(format!("lists.range: size {count} exceeds maximum allowed ({RANGE_MAX})"));
+        }
         ("lists.range", [Int(count)]) => {
             let count = (*count).max(0);
             budget.spend(count.unsigned_abs())?;
@@ -361,6 +370,7 @@ fn convert<'a>(to: &str, value: &Value<'a>) -> Outcome<'a> {
         },
         ("int", S(text)) => Int(text.parse().map_err(|_| conversion())?),
         ("int", T(time)) => Int(time.as_second()),
+        ("int", Duration(span)) => Int(i64::try_from(span.as_nanos()).map_err(|_| range())?),
         ("uint", Int(number)) => Uint(u64::try_from(*number).map_err(|_| range())?),
         ("uint", S(text)) => Uint(text.parse().map_err(|_| conversion())?),
         ("double", Int(number)) => Double(*number as f64),
@@ -385,9 +395,7 @@ fn calendar<'a>(getter: &str, time: Timestamp, zone: &[Value<'a>]) -> Outcome<'a
         [Value::String(name)] => match coracle_apimachinery::timezone::load(name) {
             Ok(zone) => zone,
             Err(_) if matches!(&**name, "" | "UTC" | "Z") => TimeZone::UTC,
-            Err(_) => {
-                TimeZone::fixed(offset(name).ok_or_else(|| Failure::Error(format!("unknown time zone {}", &**name)))?)
-            }
+            Err(_) => TimeZone::fixed(offset(name)?),
         },
         _ => return Err(Failure::NoSuchOverload),
     };
@@ -408,10 +416,16 @@ fn calendar<'a>(getter: &str, time: Timestamp, zone: &[Value<'a>]) -> Outcome<'a
 }
 
 /// `+05:30`, `-02:00`
-fn offset(text: &str) -> Option<jiff::tz::Offset> {
-    let (hours, minutes) = text.trim_start_matches(['+', '-']).split_once(':')?;
-    let seconds = i32::from(hours.parse::<i16>().ok()?) * 3600 + i32::from(minutes.parse::<i16>().ok()?) * 60;
-    jiff::tz::Offset::from_seconds(if text.starts_with('-') { -seconds } else { seconds }).ok()
+fn offset(text: &str) -> Result<jiff::tz::Offset, Failure> {
+    let unknown = || Failure::Error(format!("unknown time zone {text}"));
+    let number = |digits: &str| digits.parse::<i16>().map(i32::from).map_err(|_| unknown());
+    let (hours, minutes) = text.trim_start_matches(['+', '-']).split_once(':').ok_or_else(unknown)?;
+    let (hours, minutes) = (number(hours)?, number(minutes)?);
+    if !(0..60).contains(&minutes) && kubernetes::serves(37) {
+        return Err(Failure::Error(format!("timezone offset minutes out of range [0, 59]: {text}")));
+    }
+    let seconds = hours * 3600 + minutes * 60;
+    jiff::tz::Offset::from_seconds(if text.starts_with('-') { -seconds } else { seconds }).map_err(|_| unknown())
 }
 
 /// Steps of `authorizer.group('apps').resource('deployments').check('create').allowed()`: each adds to what is asked.

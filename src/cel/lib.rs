@@ -22,6 +22,7 @@
 //! | `check` | names, types, the worst cost |
 //! | [`value`], [`compare`] | views of JSON and what expressions make of them |
 //! | `eval`, `functions`, `foreign`, `patterns`, `url` | evaluation; what functions do |
+//! | [`initializer`] | the type names in what a mutation makes |
 //! | [`device`] | selectors of dynamic resource allocation |
 #![forbid(unsafe_code)]
 
@@ -32,6 +33,7 @@ pub mod device;
 mod eval;
 mod foreign;
 mod functions;
+pub mod initializer;
 pub mod lex;
 pub mod library;
 pub mod parse;
@@ -75,8 +77,14 @@ impl Scope {
         Scope { is_for_new: true, ..self }
     }
 
-    fn has_function(&self, name: &str) -> bool {
-        !self.is_for_new || library::since(name) < kubernetes::served()
+    /// Whether expressions may use what this minor version added.
+    fn offers(&self, minor: u32) -> bool {
+        !self.is_for_new || minor < kubernetes::served()
+    }
+
+    /// Whether expressions can make objects of this type.
+    fn has_initializer(&self, name: &str) -> bool {
+        self.names.contains_key(&format!("{}{{}}", name.split('.').next().unwrap_or_default()))
     }
 
     /// The most elements of a value of this type.

@@ -67,6 +67,7 @@ const FUNCTIONS: &[(&str, Cost)] = &[
     ("int(double) int", Cost::One),
     ("int(string) int", Cost::One),
     ("int(timestamp) int", Cost::One),
+    ("int(duration) int", Cost::One),
     ("uint(uint) uint", Cost::One),
     ("uint(int) uint", Cost::One),
     ("uint(double) uint", Cost::One),
@@ -199,6 +200,7 @@ const FUNCTIONS: &[(&str, Cost)] = &[
     ("cidr.masked() cidr", Cost::One),
     ("quantity(string) quantity", Cost::Read),
     ("isQuantity(string) bool", Cost::Read),
+    ("sign(quantity) int", Cost::One),
     ("quantity.sign() int", Cost::One),
     ("quantity.isInteger() bool", Cost::One),
     ("quantity.asInteger() int", Cost::One),
@@ -252,8 +254,8 @@ const FUNCTIONS: &[(&str, Cost)] = &[
     ("decision.error() string", Cost::One),
 ];
 
-/// Functions that Coracle's first release lacked, with the minor version of Kubernetes that added them.
-const ADDED: &[(&str, u32)] = &[("includes", 37)];
+/// Signatures that Coracle's release of 1.35 cannot compile, with the minor version that counts as having added them.
+const ADDED: &[(&str, u32)] = &[("int(duration) int", 36), ("sign(quantity) int", 36), ("dyn.includes(dyn) bool", 37)];
 
 /// Names before a dot that are no types: what follows is a function without target.
 const NAMESPACES: [&str; 6] = ["strings", "lists", "sets", "jsonpatch", "optional", "format"];
@@ -350,6 +352,8 @@ pub struct Overload {
     pub is_method: bool,
     pub result: Pattern,
     pub cost: Cost,
+    /// The minor version that added it; 0 if all have it.
+    pub since: u32,
 }
 
 /// Parts of a list that are not within angle brackets.
@@ -385,7 +389,9 @@ static TABLE: Lazy<HashMap<&'static str, Vec<Overload>>> = Lazy::new(|| {
             }
             None => (path, false),
         };
-        table.entry(name).or_default().push(Overload { args, is_method, result: Pattern::parse(result), cost: *cost });
+        let since = ADDED.iter().find(|(added, _)| added == signature).map_or(0, |(_, minor)| *minor);
+        let overload = Overload { args, is_method, result: Pattern::parse(result), cost: *cost, since };
+        table.entry(name).or_default().push(overload);
     }
     table
 });
@@ -400,11 +406,6 @@ pub fn overloads(name: &str) -> &'static [Overload] {
     TABLE.get(name).map(Vec::as_slice).unwrap_or_default()
 }
 
-/// The minor version of Kubernetes that added a function; 0 if every supported one has it.
-pub fn since(name: &str) -> u32 {
-    ADDED.iter().find(|(added, _)| *added == name).map_or(0, |(_, minor)| *minor)
-}
-
 /// Whether a name with a dot is a function of a namespace.
 pub fn is_namespaced(name: &str) -> bool {
     TABLE.contains_key(name)
@@ -417,6 +418,7 @@ mod tests {
     #[test]
     fn signatures_read() {
         assert_eq!(TABLE.values().map(Vec::len).sum::<usize>(), FUNCTIONS.len());
+        assert_eq!(TABLE.values().flatten().filter(|overload| overload.since > 0).count(), ADDED.len());
         assert!(
             is_namespaced("optional.ofNonZeroValue") && is_namespaced("ip.isCanonical") && !is_namespaced("ip.family")
         );

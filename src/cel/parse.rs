@@ -3,6 +3,7 @@
 use super::ast::{Binary, Bind, Entry, Expr, Fold, Item, Loop, Node};
 use super::lex::{Lexer, Token, is_reserved};
 use super::library;
+use std::sync::Arc;
 
 /// Levels of a tree. Walks recurse this deep at most.
 pub const DEPTH_MAX: u16 = 200;
@@ -334,9 +335,9 @@ impl<'s> Parser<'s> {
             let Token::Ident(field) = parser.token else { return Err(parser.unexpected("IDENTIFIER")) };
             parser.advance()?;
             parser.expect(":")?;
-            Ok((field.to_owned(), Item { value: parser.expression()?, optional }))
+            Ok((Arc::<str>::from(field), Item { value: parser.expression()?, optional }))
         })?;
-        over(at, deepest(fields.iter().map(|(_, item)| &item.value)), Node::Struct { name, fields })
+        over(at, deepest(fields.iter().map(|(_, item)| &item.value)), Node::Struct { name: name.into(), fields })
     }
 }
 

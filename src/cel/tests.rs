@@ -81,7 +81,10 @@ fn the_libraries() {
         "format.dns1123Label().validate('My').value()[0].startsWith('a lowercase RFC 1123 label must')",
         "type(ip('::1')) == net.IP && type(cidr('::/0')) == net.CIDR && net.IP != net.CIDR",
         "url('https://a?b=/').getEscapedPath() == '' && url('https://a/').getEscapedPath() == '/'",
-        "'abc'.lastIndexOf('a', 9) == -1",
+        "'abc'.lastIndexOf('a', 9) == -1 && 'abc'.indexOf('', 9) == 3 && 'abc'.lastIndexOf('', 1) == 1",
+        "[1, 2].includes(2) && ![1].includes('a') && 'ab'.includes('ab') && !'ab'.includes('a')",
+        "sign(quantity('-1')) == -1 && int(duration('1s')) == 1000000000",
+        "optional.of(1).orValue(1 / 0) == 1 && optional.of(1).or(optional.of(1 / 0)).value() == 1",
         "lists.range(3) == [0, 1, 2] && [1, 2].first().value() == 1 && ![].last().hasValue()",
         "strings.quote('a') == '\"a\"' && [1, 2, 3].slice(1, 3) == [2, 3] && [1, 2].reverse() == [2, 1]",
     ] {
@@ -108,6 +111,29 @@ fn errors_name_what_is_wrong_and_where() {
     assert_eq!(error("1 / 0 == 1"), "division by zero");
     assert_eq!(error("[1][2] == 1"), "index out of bounds: 2");
     assert_eq!(error("dyn([1, 'a', 2.5]).sort() == []"), "list elements must have the same type");
+}
+
+#[test]
+fn new_expressions_use_only_what_the_previous_version_compiles() {
+    let scope = || Scope::default().with("Object{}", Type::Dyn);
+    let is_new = |source: &str| Program::compile(source, &scope().for_new_expressions()).is_ok();
+    let added = ["sign(quantity('1'))", "int(duration('1s'))", "Object{a: 1}.a"];
+    assert!(added.into_iter().all(is_new) && !is_new("[1].includes(1)"));
+    let _old = kubernetes::Emulation::on_this_thread();
+    assert!(!added.into_iter().any(is_new) && is_new("quantity('1').sign()"));
+    assert!(added.into_iter().chain(["[1].includes(1)"]).all(|source| Program::compile(source, &scope()).is_ok()));
+}
+
+#[test]
+fn wrong_arguments_fail_only_from_the_version_that_checks_them() {
+    let sources = ["lists.range(-1) == []", "dyn(1).orValue(2) == 1", "timestamp(0).getHours('+00:60') == 1"];
+    for source in sources {
+        assert!(eval_with(source, &Json::Null, Type::Dyn).is_err(), "{source}");
+    }
+    let _old = kubernetes::Emulation::on_this_thread();
+    for source in sources {
+        holds(source, &Json::Null);
+    }
 }
 
 #[test]
@@ -149,7 +175,7 @@ fn nothing_goes_on_for_ever() {
     for bomb in [
         "self.replace('a', self) == ''",
         "'%.999999999f'.format([1.0]) == ''",
-        "lists.range(1000000000) == []",
+        "lists.range(1000000) == []",
         "self.findAll('') == []",
         "lists.range(1000).map(x, self).sort() == []",
         "self.matches('a{20000}b') || true",

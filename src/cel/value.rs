@@ -43,16 +43,27 @@ pub enum Value<'a> {
 pub struct Constructed<T> {
     pub of: T,
     depth: u16,
+    pub(crate) origin: Origin,
+}
+
+/// How a value was made, where that changes what it does.
+#[derive(Debug)]
+pub(crate) enum Origin {
+    Plain,
     /// See [`Value::map_of_maps`].
-    has_default: bool,
+    MapOfMaps,
+    /// `Object.spec{...}`, with that name.
+    Initializer(Arc<str>),
+    /// The sum of two lists.
+    Concatenation,
 }
 
 impl<T> Constructed<T> {
-    fn over(of: T, deepest: u16) -> Result<Arc<Constructed<T>>, Failure> {
+    fn over(of: T, deepest: u16, origin: Origin) -> Result<Arc<Constructed<T>>, Failure> {
         if deepest >= DEPTH_MAX {
             return Err(Failure::Error(format!("values nested more than {DEPTH_MAX} levels deep")));
         }
-        Ok(Arc::new(Constructed { of, depth: deepest + 1, has_default: false }))
+        Ok(Arc::new(Constructed { of, depth: deepest + 1, origin }))
     }
 }
 
@@ -200,8 +211,12 @@ impl<'a> Value<'a> {
     /// # Errors
     /// It is too deep; so with the others.
     pub fn list(items: Vec<Value<'a>>) -> Result<Value<'a>, Failure> {
+        Value::list_from(Origin::Plain, items)
+    }
+
+    pub(crate) fn list_from(origin: Origin, items: Vec<Value<'a>>) -> Result<Value<'a>, Failure> {
         let deepest = items.iter().map(Value::depth).max().unwrap_or(0);
-        Ok(Value::List(List::Constructed(Constructed::over(items, deepest)?)))
+        Ok(Value::List(List::Constructed(Constructed::over(items, deepest, origin)?)))
     }
 
     /// A map that was made.
@@ -209,8 +224,12 @@ impl<'a> Value<'a> {
     /// # Errors
     /// See [`Value::list`].
     pub fn map(entries: Entries<'a>) -> Result<Value<'a>, Failure> {
+        Value::map_from(Origin::Plain, entries)
+    }
+
+    pub(crate) fn map_from(origin: Origin, entries: Entries<'a>) -> Result<Value<'a>, Failure> {
         let deepest = entries.values().map(Value::depth).max().unwrap_or(0);
-        Ok(Value::Map(Map::Constructed(Constructed::over(entries, deepest)?)))
+        Ok(Value::Map(Map::Constructed(Constructed::over(entries, deepest, origin)?)))
     }
 
     /// A map in which selecting or indexing an absent key gives an empty map.
@@ -219,11 +238,7 @@ impl<'a> Value<'a> {
     /// See [`Value::list`].
     pub fn map_of_maps(entries: Entries<'a>) -> Result<Value<'a>, Failure> {
         let deepest = entries.values().map(Value::depth).max().unwrap_or(1);
-        let mut made = Constructed::over(entries, deepest)?;
-        if let Some(made) = Arc::get_mut(&mut made) {
-            made.has_default = true;
-        }
-        Ok(Value::Map(Map::Constructed(made)))
+        Ok(Value::Map(Map::Constructed(Constructed::over(entries, deepest, Origin::MapOfMaps)?)))
     }
 
     /// An optional with or without a value.
@@ -233,7 +248,7 @@ impl<'a> Value<'a> {
     pub fn optional(inner: Option<Value<'a>>) -> Result<Value<'a>, Failure> {
         let made = inner.map(|inner| {
             let depth = inner.depth();
-            Constructed::over(inner, depth)
+            Constructed::over(inner, depth, Origin::Plain)
         });
         Ok(Value::Optional(made.transpose()?))
     }
@@ -406,7 +421,8 @@ impl<'a> Map<'a> {
 
     /// What stands for absent keys; see [`Value::map_of_maps`].
     pub fn default_value(&self) -> Option<Value<'a>> {
-        matches!(self, Map::Constructed(made) if made.has_default).then(|| Value::map(Entries::new()).ok())?
+        let has_default = matches!(self, Map::Constructed(made) if matches!(made.origin, Origin::MapOfMaps));
+        has_default.then(|| Value::map(Entries::new()).ok())?
     }
 
     /// The value of a key as it is in JSON, whether expressions can name it or not.

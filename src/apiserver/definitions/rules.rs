@@ -2,6 +2,7 @@
 
 use super::cost::Costs;
 use coracle_apimachinery::field::{ErrorList, ErrorType, FieldError, quote};
+use coracle_apimachinery::kubernetes;
 use coracle_cel::types::{self, Merge, REQUEST_MAX, Type};
 use coracle_cel::value::Value;
 use coracle_cel::{Budget, Failure, Program, Scope};
@@ -14,6 +15,8 @@ use std::sync::Arc;
 const OBJECT_BUDGET: u64 = 10_000_000;
 /// Longest text that a `messageExpression` may make, in bytes.
 const MESSAGE_MAX: usize = 5 * 1024;
+/// Bytes that estimates assume for an object's name: four for each of 253 characters.
+const NAME_MAX: u64 = 4 * 253;
 const OVER_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
 
@@ -55,6 +58,8 @@ struct Site<'s> {
     count: Option<u64>,
     /// The list or map whose values have no counterpart in the old object.
     unrelated: Option<String>,
+    /// Whether the rules are about to be stored.
+    is_new: bool,
     costs: &'s mut Costs,
     errors: &'s mut ErrorList,
 }
@@ -63,16 +68,28 @@ impl Rules {
     /// The rules of the schema of an object; none when there are none.
     pub fn compile(schema: &Structural) -> Option<Rules> {
         let (mut costs, mut errors) = (Costs::default(), ErrorList::new());
-        let mut site =
-            Site { path: String::new(), count: Some(1), unrelated: None, costs: &mut costs, errors: &mut errors };
+        let mut site = Site {
+            path: String::new(),
+            count: Some(1),
+            unrelated: None,
+            is_new: false,
+            costs: &mut costs,
+            errors: &mut errors,
+        };
         compile(schema, true, &mut site).rules
     }
 
     /// All that keeps the rules of a schema from being used.
     pub fn check(schema: &Structural, path: &str) -> ErrorList {
         let (mut costs, mut errors) = (Costs::default(), ErrorList::new());
-        let mut site =
-            Site { path: path.to_owned(), count: Some(1), unrelated: None, costs: &mut costs, errors: &mut errors };
+        let mut site = Site {
+            path: path.to_owned(),
+            count: Some(1),
+            unrelated: None,
+            is_new: true,
+            costs: &mut costs,
+            errors: &mut errors,
+        };
         compile(schema, true, &mut site);
         errors.extend(costs.total_errors(path));
         errors
@@ -205,7 +222,8 @@ fn object(
         }
     }
     if whole {
-        let metadata = Type::object("object", [("name", Type::STRING), ("generateName", Type::STRING)]);
+        let names = ["name", "generateName"].map(|name| (name, name_type(fields.get("metadata"), name)));
+        let metadata = Type::object("object", names);
         for (name, ty) in [("apiVersion", Type::STRING), ("kind", Type::STRING), ("metadata", metadata)] {
             fields.insert(name.to_owned(), types::Field { json: name.to_owned(), ty });
         }
@@ -213,6 +231,19 @@ fn object(
     // Each object has a type of its own: two with the same fields are still told apart.
     let name = format!("object{}", site.costs.next_name());
     (Some(Type::Object(Arc::new(types::Object { name, fields }))), least)
+}
+
+/// The type of `name` or `generateName`, given the `metadata` that the schema declares. Before 1.37 nothing bounded its size.
+fn name_type(metadata: Option<&types::Field>, name: &str) -> Type {
+    if !kubernetes::serves(37) {
+        return Type::STRING;
+    }
+    let declared = metadata.and_then(|metadata| match &metadata.ty {
+        Type::Object(object) => object.field(name),
+        _ => None,
+    });
+    let most = if name == "name" { NAME_MAX } else { NAME_MAX - 4 };
+    Type::String { max: declared.map_or(most, |field| field.ty.max().min(most)) }
 }
 
 fn string(limits: Option<&Limits>) -> (Option<Type>, u64) {
@@ -242,6 +273,7 @@ fn own(schema: &Structural, ty: &Type, least: u64, site: &mut Site<'_>) -> Vec<R
             _ => ty.clone(),
         };
         let scope = Scope::default().with("self", ty.clone()).with("oldSelf", old);
+        let scope = if site.is_new { scope.for_new_expressions() } else { scope };
         let count = site.count.unwrap_or(REQUEST_MAX / (least + 1));
         let invalid = |field: &str, detail: String| FieldError {
             kind: ErrorType::Invalid,

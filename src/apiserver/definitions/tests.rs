@@ -52,6 +52,19 @@ fn widget(spec: Value) -> Value {
     json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "w"}, "spec": spec})
 }
 
+#[test]
+fn rules_on_the_name_are_estimated_by_its_longest_size_from_1_37_on() {
+    let errors = |rule: &str| {
+        let schema = json!({"type": "object", "x-kubernetes-validations": [{"rule": rule}]});
+        super::rules::Rules::check(&coracle_schema::structural::Structural::read(&schema), "schema")
+    };
+    let rule = "self.metadata.name.contains(self.metadata.generateName)";
+    assert!(errors(rule).is_empty());
+    assert!(errors("[1].includes(1)")[0].to_string().contains("undeclared reference to 'includes'"));
+    let _old = coracle_apimachinery::kubernetes::Emulation::on_this_thread();
+    assert!(!errors(rule).is_empty());
+}
+
 /// Creates a definition and does what the controller does.
 pub(super) async fn define(h: &Harness, definition: Value) {
     let (code, created) = h.post(DEFINITIONS, definition).await;
