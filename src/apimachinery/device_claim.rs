@@ -17,6 +17,8 @@ pub const CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 pub const MAX_DEVICES: usize = 32;
 /// Pods that share one claim.
 pub const MAX_CONSUMERS: usize = 256;
+/// Bytes of the message about the health of a device.
+pub const MAX_HEALTH_MESSAGE: usize = 1024;
 
 /// An entry of `spec.resourceClaims`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -91,7 +91,7 @@ async fn selectors_and_the_status_of_claims_are_validated() {
         (allocated("other", "d", false), Some("must be the name of a request")),
         (allocated("r", "d", true), Some("admin access to devices requires")),
         (allocated("r", "d", false), None),
-        (allocated("r", "e", false), Some("field is immutable")),
+        (allocated("r", "e", false), Some("field cannot be modified once set")),
         (json!({"devices": [{"driver": "gpu.org", "pool": "p", "device": "e"}]}), Some("must be an allocated device")),
     ] {
         let patch = json!({"status": status});

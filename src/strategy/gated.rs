@@ -93,51 +93,6 @@ pub const POD_STATUS: Gated = Gated::new(
 pub const NODE: Gated = Gated::new("", &["spec.configSource", "spec.podPreemptionPolicy"])
     .and_until(&[("status.declaredFeatures", 36), ("status.nodeInfo.runningInUserNamespace", 37)]);
 
-/// Those of a claim for devices at this path.
-pub const fn device_claim(below: &'static str) -> Gated {
-    const FIELDS: &[&str] = &[
-        "constraints[].distinctAttribute",
-        "requests[].exactly.capacity",
-        "requests[].exactly.tolerations",
-        "requests[].firstAvailable[].capacity",
-        "requests[].firstAvailable[].tolerations",
-    ];
-    Gated::new(below, FIELDS)
-}
-
-/// Those of a ResourceClaim's status.
-pub const DEVICE_STATUS: Gated = Gated::new(
-    "status",
-    &[
-        "devices[].shareID",
-        "allocation.allocationTimestamp",
-        "allocation.devices.results[].shareID",
-        "allocation.devices.results[].consumedCapacity",
-        "allocation.devices.results[].bindingConditions",
-        "allocation.devices.results[].bindingFailureConditions",
-    ],
-);
-
-/// Those of a ResourceSlice.
-pub const DEVICE_SLICE: &[Gated] = &[
-    Gated::new("spec", &["sharedCounters", "perDeviceNodeSelection"]),
-    Gated::new(
-        "spec.devices[]",
-        &[
-            "taints",
-            "consumesCounters",
-            "nodeName",
-            "nodeSelector",
-            "allNodes",
-            "bindsToNode",
-            "bindingConditions",
-            "bindingFailureConditions",
-            "allowMultipleAllocations",
-            "capacity[].requestPolicy",
-        ],
-    ),
-];
-
 impl Gated {
     /// Fields that are dropped in every version that is served.
     #[must_use]

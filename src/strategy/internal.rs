@@ -7,7 +7,7 @@
 //! The annotations of `autoscaling/v1` hold such JSON too; the paths of the structs `autoscalingv1.*` lead into `autoscaling/v2`.
 
 use coracle_apimachinery::budget::Lazy;
-use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::field::{ErrorList, ErrorType, FieldError};
 use serde_json::{Value, json};
 
 use crate::catalog::Catalog;
@@ -40,6 +40,8 @@ fn members(of: &str) -> impl Iterator<Item = Member<'static>> + use<> {
 struct Encoder {
     text: String,
     indented: bool,
+    /// Writes the versioned struct, which has the same order, the names of the API and no unset fields.
+    is_versioned: bool,
 }
 
 impl Encoder {
@@ -55,7 +57,12 @@ impl Encoder {
                 let find =
                     |path: &str| path.split('/').fold(value, |at, key| if key == ".." { parent } else { &at[key] });
                 let all = members(member.of).map(|member| (member, find(member.path)));
-                all.filter(|(member, value)| member.zero != "-" || !value.is_null()).collect()
+                let is_versioned = self.is_versioned;
+                all.filter(|(member, value)| (member.zero != "-" && !is_versioned) || !value.is_null())
+                    .map(|(member, value)| {
+                        (if is_versioned { Member { name: member.path, ..member } } else { member }, value)
+                    })
+                    .collect()
             }
             scalar => return self.scalar(scalar),
         };
@@ -90,7 +97,7 @@ impl Encoder {
 }
 
 fn encode(of: &str, zero: &str, value: &Value, indented: bool) -> String {
-    let mut encoder = Encoder { text: String::new(), indented };
+    let mut encoder = Encoder { text: String::new(), indented, is_versioned: false };
     encoder.value(Member { of, zero, ..Member::default() }, value, &Value::Null, 0);
     encoder.text
 }
@@ -98,6 +105,13 @@ fn encode(of: &str, zero: &str, value: &Value, indented: bool) -> String {
 /// A value, or a list of them, as JSON of the struct `of`.
 pub fn to_json(of: &str, value: &Value) -> String {
     encode(of, "null", value, false)
+}
+
+/// A value as declared rules show it: in the order of the struct `of`, which must have the same shape as its version.
+pub fn versioned(of: &str, value: &Value) -> String {
+    let mut encoder = Encoder { text: String::new(), indented: false, is_versioned: true };
+    encoder.value(Member { of, zero: "null", ..Member::default() }, value, &Value::Null, 0);
+    encoder.text
 }
 
 /// The reverse of [`to_json`]. As in Go, the case of names does not matter and unknown ones are ignored.
@@ -142,7 +156,8 @@ pub fn restate(group: &str, kind: &str, object: &Value, errors: &mut ErrorList) 
     let root = struct_name(group, kind);
     let is_composite = |text: &String| text.starts_with(['{', '[', 'n']);
     for error in errors.iter_mut().filter(|error| error.value.as_ref().is_some_and(is_composite)).take(ERRORS_MAX) {
-        if let Some(text) = error.value.as_mut()
+        let is_versioned = group == "resource.k8s.io" && error.kind == ErrorType::Duplicate;
+        if let Some(text) = error.value.as_mut().filter(|_| !is_versioned)
             && let Some((member, value)) = resolve(&root, object, &error.field)
             && member.zero != "-"
             && serde_json::from_str::<Value>(text).is_ok_and(|shown| shown == *value)

@@ -10,6 +10,7 @@
 //! | [`autoscaler`] | HorizontalPodAutoscalers |
 //! | [`built_in`] | the Deployments that stand for built-in components |
 //! | [`certificate`] | CertificateSigningRequests |
+//! | [`conditions`] | lists of `metav1.Condition` |
 //! | [`config`] | ConfigMaps, Secrets, Namespaces |
 //! | [`declarative`] | errors of the rules that upstream declares in its types |
 //! | [`device`] | kinds of `resource.k8s.io` |
@@ -46,6 +47,7 @@ pub mod autoscaler;
 pub mod built_in;
 pub mod catalog;
 pub mod certificate;
+pub mod conditions;
 pub mod config;
 pub mod declarative;
 pub mod device;
@@ -80,7 +82,7 @@ use bytes::Bytes;
 use coracle_admission::interfaces::ObjectInterfaces;
 use coracle_apimachinery::field::ErrorList;
 use coracle_apimachinery::status::Status;
-use coracle_auth::Identity;
+use coracle_auth::{Authorizer, Identity};
 use coracle_storage::backend::StoreHandle;
 use futures::future::BoxFuture;
 use serde_json::Value;
@@ -96,6 +98,10 @@ pub struct Context<'a> {
     pub namespace: &'a str,
     pub name: &'a str,
     pub identity: &'a Identity,
+    /// As authorization saw it: `create`, `update`, `patch`, ...
+    pub verb: &'a str,
+    /// For fields that need a right of their own.
+    pub authorizer: &'a Authorizer,
     /// Now, RFC 3339 in seconds, as it goes into `metav1.Time` fields.
     pub now: &'a str,
     pub dry_run: bool,
@@ -138,6 +144,8 @@ pub struct Strategy {
     pub validate_update: fn(&Context<'_>, new: &Value, old: &Value) -> ErrorList,
     /// Rules that earlier releases did not check.
     pub stricter: stricter::Rules,
+    /// Rights that an update needs and that earlier releases did not require. They are enforced as those rules are.
+    pub stricter_rights: fn(&Context<'_>, new: &Value, old: &Value) -> ErrorList,
     /// Adds texts for `Warning:` headers about a valid object; `old` is none for a create. Of subresources, only for scale.
     pub warnings: fn(new: &Field, old: Option<&Value>, &mut Warnings),
     /// The same for a write of the status.
@@ -191,6 +199,7 @@ impl Strategy {
         validate_create: no_validate_create,
         validate_update: fixed::changes,
         stricter: |_, _, _| ErrorList::new(),
+        stricter_rights: |_, _, _| ErrorList::new(),
         warnings: |_, _, _| {},
         status_warnings: |_, _| {},
         allocate: None,

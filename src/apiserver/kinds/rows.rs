@@ -370,10 +370,15 @@ fn cluster() -> Vec<Resource> {
             .prints(&print::NAME_AND_AGE)
             .returned()
             .strategy(&coracle_strategy::device::CLASS),
+        row(resource, "DeviceTaintRule", "devicetaintrules", Cluster)
+            .since(37)
+            .prints(&print::DEVICE_TAINT_RULE)
+            .strategy(&coracle_strategy::device::TAINT_RULE)
+            .returned()
+            .status(),
         row(resource, "ResourceClaim", "resourceclaims", Namespaced)
             .strategy(&coracle_strategy::device::CLAIM)
             .prints(&print::RESOURCE_CLAIM)
-            .fixed(fixed::SPEC)
             .returned()
             .status(),
         row(resource, "ResourceClaimTemplate", "resourceclaimtemplates", Namespaced)

@@ -503,6 +503,29 @@ pub const PRIORITY_LEVEL: Printer = Printer {
     },
 };
 
+pub const DEVICE_TAINT_RULE: Printer = Printer {
+    columns: &[
+        Column::NAME,
+        Column::text("Key"),
+        Column::text("Value"),
+        Column::text("Effect"),
+        Column::text("TimeAdded"),
+        AGE,
+    ],
+    cells: |rule| {
+        let taint = &rule["spec"]["taint"];
+        let [key, value, effect] = ["/key", "/value", "/effect"].map(|pointer| json!(text_at(taint, pointer)));
+        vec![
+            name(rule),
+            key,
+            value,
+            effect,
+            json!(taint["timeAdded"].as_str().map(since).unwrap_or_default()),
+            age(rule),
+        ]
+    },
+};
+
 pub const RESOURCE_CLAIM: Printer = Printer {
     columns: &[Column::NAME, Column::text("State"), AGE],
     cells: |claim| {

@@ -85,6 +85,9 @@ pub async fn prepare(
         }
     }
     let mut strict = stricter::errors(strategy.stricter, call.subresource_name(), &object, old);
+    if let Some(old) = old {
+        strict.extend((strategy.stricter_rights)(&context, &object, old));
+    }
     // Some cases of such a rule have always been refused.
     strict.retain(|error| !errors.contains(error));
     if !strict.is_empty() {
@@ -163,6 +166,8 @@ impl Call<'_> {
             namespace: self.namespace(),
             name,
             identity: self.identity,
+            verb: self.info.verb,
+            authorizer: self.server.authorizer(),
             now,
             dry_run,
             interfaces: self,

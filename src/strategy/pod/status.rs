@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::security::check_id;
 use crate::address::parse_ip;
+use crate::device::pod_status;
 use crate::field::Field;
 
 /// The lists of a status, each with that of the spec.
@@ -33,6 +34,7 @@ pub(super) fn rules(subresource: &str, new: &Value, old: Option<&Value>) -> Erro
         transitions(status.get(statuses).list(), &was.get(statuses), &spec, containers, &mut errors);
     }
     claims(&status.get("resourceClaimStatuses"), spec.get("resourceClaims").list(), &mut errors);
+    pod_status::extended_claim(&status, spec.value, &mut errors);
     addresses(&status, &mut errors);
     let is_windows = spec.get("os.name").text() == "windows";
     for (statuses, _) in CONTAINER_LISTS {
@@ -40,6 +42,7 @@ pub(super) fn rules(subresource: &str, new: &Value, old: Option<&Value>) -> Erro
             user(&container.get("user.linux"), is_windows, &mut errors);
         }
     }
+    pod_status::health(&status, spec.value, &mut errors);
     errors
 }
 

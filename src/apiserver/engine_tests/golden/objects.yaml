@@ -53,6 +53,7 @@
 - {apiVersion: resource.k8s.io/v1, kind: ResourceClaim, metadata: {name: gpu}, status: {allocation: {}, reservedFor: [{name: web}]}}
 - {apiVersion: resource.k8s.io/v1, kind: ResourceClaimTemplate, metadata: {name: gpu}}
 - {apiVersion: resource.k8s.io/v1, kind: DeviceClass, metadata: {name: gpu}}
+- {apiVersion: resource.k8s.io/v1, kind: DeviceTaintRule, metadata: {name: r}, spec: {taint: {key: k, value: v, effect: NoExecute}}}
 - {apiVersion: resource.k8s.io/v1, kind: ResourceSlice, metadata: {name: s}, spec: {nodeName: n1, driver: d.example, pool: {name: p}}}
 - {apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.apps}, status: {conditions: [{type: Available, status: "False", reason: MissingEndpoints}]}}
 - {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: w}, webhooks: [{name: a}, {name: b}]}
