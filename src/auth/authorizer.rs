@@ -4,7 +4,7 @@ use super::authz_config::{AuthorizationConfig, Mode};
 use super::node::{self, NodeGraph};
 use super::rbac::{self, RbacIndex, Rules, Verdict};
 use super::routes::{self, Callers, Entrance};
-use super::{Attributes, Decision, Identity, UserInfo, identity};
+use super::{Attributes, Decision, Identity, UserInfo, identity, impersonation};
 use coracle_storage::live::Live;
 use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::Store;
@@ -59,9 +59,9 @@ impl Authorizer {
         if !decision.allowed || attributes.is_resource || !routes::is_own(attributes.path) {
             return decision;
         }
-        // Without a row, administrators go on to a 404.
-        let callers =
-            routes::callers(Entrance::Api, attributes.verb, attributes.path).unwrap_or(Callers::Administrators);
+        // The row binds a constrained impersonator too. Without a row, administrators go on to a 404.
+        let method = impersonation::underlying_verb(attributes.verb);
+        let callers = routes::callers(Entrance::Api, method, attributes.path).unwrap_or(Callers::Administrators);
         let is_included = Box::pin(callers.include_user(self, user, attributes)).await;
         if is_included { decision } else { Decision::deny(callers.refusal()) }
     }

@@ -1,6 +1,7 @@
 //! Who is calling. An [`Identity`] exists only when a credential was checked or when this process made it for one of
 //! its own tasks. The public constructors are for those tasks and must never receive a name from a request.
 
+use crate::impersonation::Mode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,18 +101,19 @@ pub struct Identity {
     user: Arc<UserInfo>,
     /// Who really called when `user` is impersonated.
     impersonator: Option<Arc<UserInfo>>,
+    constraint: Option<Mode>,
     is_control_loop: bool,
 }
 
 impl Identity {
     /// A checked credential; only [`crate`]'s authentication calls this, on behalf of the listener.
     pub(crate) fn authenticated(user: impl Into<Arc<UserInfo>>) -> Identity {
-        Identity { user: user.into(), impersonator: None, is_control_loop: false }
+        Identity { user: user.into(), impersonator: None, constraint: None, is_control_loop: false }
     }
 
     /// The same connection acting as `user`, after authorization of each impersonated attribute.
-    pub(crate) fn acting_as(&self, user: UserInfo) -> Identity {
-        Identity { user: Arc::new(user), impersonator: Some(self.user.clone()), is_control_loop: false }
+    pub(crate) fn acting_as(&self, user: UserInfo, constraint: Option<Mode>) -> Identity {
+        Identity { user: Arc::new(user), impersonator: Some(self.user.clone()), constraint, is_control_loop: false }
     }
 
     /// A task of this process, e.g. `system:kube-scheduler`; `system:authenticated` is added to `groups`.
@@ -159,5 +161,10 @@ impl Identity {
     /// The caller whose credential it was, when it acts as somebody else.
     pub fn impersonator(&self) -> Option<&UserInfo> {
         self.impersonator.as_deref()
+    }
+
+    /// The mode that allowed the impersonation; none for the legacy verb.
+    pub fn constraint(&self) -> Option<Mode> {
+        self.constraint
     }
 }

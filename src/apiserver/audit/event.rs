@@ -219,6 +219,8 @@ struct Wire<'a> {
     user: User<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     impersonated_user: Option<User<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    authentication_metadata: Option<AuthenticationMetadata>,
     #[serde(rename = "sourceIPs", skip_serializing_if = "<[_]>::is_empty")]
     source_ips: &'a [IpAddr],
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -237,6 +239,12 @@ struct Wire<'a> {
     stage_timestamp: Timestamp,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     annotations: BTreeMap<&'a str, &'a str>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct AuthenticationMetadata {
+    impersonation_constraint: &'static str,
 }
 
 #[derive(Serialize)]
@@ -299,6 +307,9 @@ impl<'a> Wire<'a> {
             impersonated_user: caller
                 .filter(|caller| caller.impersonator().is_some())
                 .map(|caller| User::new(Some(caller.user()))),
+            authentication_metadata: caller
+                .and_then(Identity::constraint)
+                .map(|mode| AuthenticationMetadata { impersonation_constraint: mode.verb() }),
             source_ips: &origin.source_ips,
             user_agent: &origin.user_agent,
             object_ref,

@@ -175,15 +175,17 @@ async fn pod_security_says_what_it_would_refuse() {
 
 #[tokio::test]
 async fn who_acts_as_somebody_else_is_recorded_with_both_names() {
-    let (admin, mut headers) = (Identity::apiserver(), http::HeaderMap::new());
-    headers.insert("impersonate-user", HeaderValue::from_static("jane"));
+    let wanted = coracle_auth::UserInfo { name: "jane".to_owned(), ..Default::default() };
+    let (admin, request) = (Identity::apiserver(), coracle_auth::Attributes::default());
     let scene = Scene::new("omitStages: [RequestReceived]\nrules: [{level: Metadata}]").await;
-    let jane =
-        coracle_auth::impersonation::impersonate(admin, &mut headers, scene.harness.server.authorizer()).await.unwrap();
+    let jane = coracle_auth::impersonation::impersonate(&admin, wanted, &request, scene.harness.server.authorizer())
+        .await
+        .unwrap();
     assert_eq!(scene.get(|extensions| drop(extensions.insert(jane))).await, 403);
     let events = scene.events().await;
     assert_eq!(events[0]["user"]["username"], "system:apiserver");
     assert_eq!(events[0]["impersonatedUser"], json!({ "username": "jane", "groups": ["system:authenticated"] }));
+    assert_eq!(events[0]["authenticationMetadata"], json!({ "impersonationConstraint": "impersonate:user-info" }));
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::status::Status;
 use coracle_auth::routes::{self, Entrance};
+use coracle_auth::{Attributes, impersonation};
 use coracle_http::Io;
 use coracle_http::client::{Http1Options, http1};
 use coracle_storage::object;
@@ -71,12 +72,18 @@ pub async fn proxy(call: &Call<'_>, incoming: Incoming) -> Result<Response<Body>
         }
         if routes::is_own(&path) {
             let callers = routes::callers(Entrance::NodeProxy, incoming.method.as_str(), &path)?;
-            if !callers.include_user(call.server.authorizer(), call.identity.user(), &call.info.attributes()).await {
-                return Err(call.info.forbidden(call.identity.user(), callers.refusal()));
+            // A constraint that names `nodes/proxy` does not open these routes, as a role that names it does not.
+            let constrained = call.identity.constraint().and(call.identity.impersonator());
+            for user in std::iter::once(call.identity.user()).chain(constrained) {
+                if !callers.include_user(call.server.authorizer(), user, &call.info.attributes()).await {
+                    return Err(call.info.forbidden(user, callers.refusal()));
+                }
             }
         }
         if kubelet_paths::acts(&path) && call.info.verb != "create" {
             call.authorize("create").await?;
+            let create = Attributes { verb: "create", ..call.info.attributes() };
+            impersonation::check_constraint(call.identity, &create, call.server.authorizer()).await?;
         }
         return to_node(call, name, &target, incoming).await;
     }

@@ -24,14 +24,14 @@ use coracle_auth::authn::{self, KeyChanges, Unauthenticated};
 use coracle_auth::identity::SYSTEM_ANONYMOUS;
 use coracle_auth::pki::{PkiError, ServerLeaf};
 use coracle_auth::token_nodes::TokenNodes;
-use coracle_auth::{Authenticator, Authorizer, PeerCertificate, UserInfo, impersonation};
+use coracle_auth::{Authenticator, Authorizer, Identity, PeerCertificate, UserInfo, impersonation};
 use coracle_common::join::exchange::SessionBinding;
 use coracle_http::listener::{Connections, when_woken};
 use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
 use coracle_http::server;
 use coracle_http::tls::{self, ServerStream};
 use futures::FutureExt;
-use http::{HeaderMap, Method, Request, Response, StatusCode, Version, header};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version, header};
 use http_body::Body as _;
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -429,8 +429,13 @@ impl Gate {
             self.place.promote(Rank::Caller);
         }
         let refused = |status| Refused { caller: Some(caller.clone()), status };
-        let identity = impersonation::impersonate(caller.clone(), request.headers_mut(), &self.shared.authorizer);
-        let identity = identity.await.map_err(refused)?;
+        let identity = match impersonation::take_headers(request.headers_mut()).map_err(refused)? {
+            None => caller.clone(),
+            Some(wanted) => {
+                let (method, uri) = (request.method().clone(), request.uri().clone());
+                Box::pin(self.impersonate(&caller, wanted, method, uri)).await.map_err(refused)?
+            }
+        };
         if declared_length(request.headers()).is_some_and(|length| length > MAX_BODY as u64) {
             return Err(refused(Status::too_large(format_args!("limit is {MAX_BODY}"))));
         }
@@ -438,6 +443,19 @@ impl Gate {
         authn::remove_credential(request.headers_mut());
         request.extensions_mut().insert(identity);
         Ok(())
+    }
+
+    async fn impersonate(
+        &self,
+        caller: &Identity,
+        wanted: UserInfo,
+        method: Method,
+        uri: Uri,
+    ) -> Result<Identity, Status> {
+        let path = query::decode(uri.path(), false).ok_or_else(|| Status::bad_request("the path cannot be decoded"))?;
+        let info = RequestInfo::new(&method, &path, &Query::parse(uri.query())).map_err(Status::bad_request)?;
+        let request = info.attributes();
+        impersonation::impersonate(caller, wanted, &request, &self.shared.authorizer).await
     }
 }
 
