@@ -176,7 +176,8 @@ mod tests {
         let policy = defaulted("networking.k8s.io", "v1", "NetworkPolicy", json!({"spec": {"egress": [{}]}}));
         assert_eq!(policy["spec"]["policyTypes"], json!(["Ingress", "Egress"]));
         let set = defaulted("apps", "v1", "StatefulSet", json!({"spec": {}}));
-        assert_eq!(set["spec"]["updateStrategy"], json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}));
+        let update = json!({"maxUnavailable": 1, "partition": 0});
+        assert_eq!(set["spec"]["updateStrategy"], json!({"type": "RollingUpdate", "rollingUpdate": update}));
         assert_eq!(set["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"], "Retain");
     }
 

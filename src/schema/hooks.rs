@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
 use super::default::Hook;
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::resource::PodResources;
 
 type Object = Map<String, Value>;
@@ -401,6 +402,9 @@ fn stateful_set_spec(spec: &mut Object) {
         && let Some(update) = object(strategy, "rollingUpdate")
     {
         default(update, "partition", 0);
+        if kubernetes::serves(37) {
+            default(update, "maxUnavailable", 1);
+        }
     }
 }
 

@@ -8,10 +8,16 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 VERSION_FILE = ROOT / "src/apimachinery/kubernetes-version"
+EMULATED_VERSION_FILE = ROOT / "src/apimachinery/kubernetes-emulated-version"
 
 
 def current_version() -> str:
     return VERSION_FILE.read_text().strip()
+
+
+def emulated_version() -> str:
+    """That of the previous release, which the API has until the cluster version rises."""
+    return EMULATED_VERSION_FILE.read_text().strip()
 
 
 def major_minor(version: str) -> tuple[int, int]:

@@ -11,6 +11,7 @@ from upstream import ROOT, locate, major_minor
 from . import run
 
 RECORDINGS = (
+    "src/apimachinery/kubernetes-emulated-version: the version of the last release; kubernetes.rs: the cluster version that ends it",
     "src/apiserver/upstream/*.txt: record them again, as tests/differential/README.md describes",
     "src/schema/yaml/upstream.txt and the hashes in the tests of src/controllers/workload/hash.rs: compare with the new version",
     "golden files: `CORACLE_GOLDEN=write cargo test --workspace --lib`",

@@ -3,6 +3,8 @@
 
     python3 -B tests/generators/schema/generate.py    # for the version in src/apimachinery/kubernetes-version
 
+A field that differs from the version in src/apimachinery/kubernetes-emulated-version has a line for each of the two that has it.
+
 Inputs, all from the Go module proxy (`go mod download` checks them against sum.golang.org):
 
   k8s.io/kubernetes                api/openapi-spec/v3/*.json: required, list and map types, patch strategies, GVKs, texts
@@ -18,23 +20,25 @@ Table format, one line each (see table.rs for the reader):
   package ALIAS OPENAPI-PREFIX          the types that follow belong to it; other packages refer to them as ALIAS.Type
   alias NAME TYPE                       a named scalar or list type of Go (its name shows in decoding errors)
   TYPE [atomic] [gvk=GROUP/VERSION/KIND]...
-   NAME TYPE FLAGS [#TAG] [list=..] [map=..] [patch=..] [=DEFAULT] [:=DEFAULT]
+   NAME TYPE FLAGS [since=MINOR | until=MINOR] [#TAG] [list=..] [map=..] [patch=..] [=DEFAULT] [:=DEFAULT]
    + TYPE #TAG                          an embedded struct whose fields are spliced in; TAG is its protobuf field
 
   TYPE     string bool int32 int64 float64 bytes time microtime quantity intstr raw any fields, an alias, a struct,
            orbool orarray orstrings (a JSONSchemaProps or a boolean, a list of them, a list of strings),
            [TYPE] list, {TYPE} map by string, *TYPE pointer
   FLAGS    ? omitempty   0 omitzero   ! required   - neither
+  since=   the line counts while at least this minor version is served       until=  while an earlier one is
   list=    map:KEY,KEY | set | atomic      map= atomic | granular      patch= STRATEGY[,STRATEGY][:MERGEKEY]
   =        default that OpenAPI shows and the server sets       :=  default that only the server sets
 """
+import difflib
 import json
 import os
 import re
 import sys
 
 sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-from upstream import current_version, locate
+from upstream import current_version, emulated_version, locate, major_minor
 
 SRC = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../../src")
 META = "io.k8s.apimachinery.pkg.apis.meta.v1"
@@ -61,17 +65,17 @@ def fail(text):
     sys.exit("generate.py: " + text)
 
 
-def source_files(folder, pattern):
+def source_files(folder, pattern, version=None):
     """The matching files of a folder below k8s.io, without tests."""
-    files = sorted(str(f) for f in locate(folder).glob(pattern) if not f.name.endswith("_test.go"))
+    files = sorted(str(f) for f in locate(folder, version).glob(pattern) if not f.name.endswith("_test.go"))
     if not files:
         fail(f"k8s.io/{folder} has no {pattern}")
     return files
 
 
-def openapi_schemas():
+def openapi_schemas(version=None):
     schemas = {}
-    for name in source_files("kubernetes/api/openapi-spec/v3", "*.json"):
+    for name in source_files("kubernetes/api/openapi-spec/v3", "*.json", version):
         for key, schema in json.load(open(name)).get("components", {}).get("schemas", {}).items():
             # A document may list only the kinds of its own group for a type that belongs to every group.
             kinds = schemas.setdefault(key, schema).get("x-kubernetes-group-version-kind", [])
@@ -79,7 +83,7 @@ def openapi_schemas():
     return schemas
 
 
-def folder_of(package):
+def folder_of(package, version):
     """Folder and glob of the Go sources of an OpenAPI package."""
     if package.startswith("io.k8s.api."):
         return "api", package[len("io.k8s.api."):].replace(".", "/") + "/*.go"
@@ -87,7 +91,7 @@ def folder_of(package):
         return "apimachinery/" + package[len("io.k8s.apimachinery."):].replace(".", "/"), "*.go"
     if package.startswith("io.k8s.apiextensions-apiserver."):
         # From 1.38 on, the types are in a module of their own, under their old OpenAPI names.
-        module = "apiextensions-api" if "k8s.io/apiextensions-api " in locate("kubernetes/go.mod").read_text() else "apiextensions-apiserver"
+        module = "apiextensions-api" if "k8s.io/apiextensions-api " in locate("kubernetes/go.mod", version).read_text() else "apiextensions-apiserver"
         return module + "/pkg/apis/apiextensions/v1", "*.go"
     return "kube-aggregator/pkg/apis/apiregistration/v1", "*.go"
 
@@ -104,9 +108,9 @@ def package_of_import(path):
 class GoPackage:
     """Structs and named types of one Go package, by a line parser that knows the style of types.go."""
 
-    def __init__(self, package):
+    def __init__(self, package, version):
         self.structs, self.names = {}, {}
-        for name in source_files(*folder_of(package)):
+        for name in source_files(*folder_of(package, version), version):
             base = os.path.basename(name)
             if not base.startswith(("zz_", "generated", "types_swagger")):
                 self.read(package, open(name).read())
@@ -175,13 +179,14 @@ class GoPackage:
 
 
 class Writer:
-    def __init__(self, schemas):
+    def __init__(self, version):
+        schemas = openapi_schemas(version)
         self.schemas, self.go, self.out = schemas, {}, []
         packages = sorted({k.rsplit(".", 1)[0] for k in schemas if k not in SPECIAL})
         self.alias = {p: "/".join(p.rsplit(".", 2)[-2:]) for p in packages}
         self.alias["io.k8s.apimachinery.pkg.version"] = "version"
         for p in packages:
-            self.go[p] = GoPackage(p)
+            self.go[p] = GoPackage(p, version)
         if len(set(self.alias.values())) != len(packages):
             fail("package aliases collide")
         self.aliases_used = {}
@@ -298,6 +303,7 @@ class Writer:
         return line
 
     def table(self, static):
+        """Removes the defaults that it uses from `static`."""
         order = sorted(self.alias, key=lambda p: (p != META, p != "io.k8s.api.core.v1", p))
         bodies = {}
         self.parents, self.embedded = {}, []
@@ -311,8 +317,6 @@ class Writer:
         for full in sorted(set(self.embedded) - set(self.schemas)):
             p = full.rsplit(".", 1)[0]
             bodies[p] += self.struct(full, p, static)
-        if static:
-            fail(f"defaults.txt names unknown fields: {sorted(static)}")
         out = []
         for p in order:
             out.append(f"package {self.alias[p]} {p}")
@@ -339,9 +343,61 @@ def static_defaults():
     return result
 
 
+def by_type(lines):
+    """{(package line, type): its lines}. The package's own line has an empty type."""
+    blocks, package = {}, None
+    for line in lines:
+        words = line.split()
+        if line[0] != " ":
+            package = line if words[0] == "package" else package
+            block = blocks[package, {"package": "", "alias": words[-2:][0]}.get(words[0], words[0])] = []
+        block.append(line)
+    return blocks
+
+
+def with_column(line, column):
+    _, name, kind, *rest = line.split(" ", 4)
+    if name == "+":
+        fail(f"the column cannot express that the embedded struct {kind} is in only one version")
+    return " ".join(["", name, kind, rest[0], column, *rest[1:]])
+
+
+def differences(old, new):
+    """Yields the items of both lists, each with `until` if only the old one has it, `since` if only the new one, or None."""
+    for change, old_start, old_end, start, end in difflib.SequenceMatcher(None, old, new, autojunk=False).get_opcodes():
+        if change != "equal":
+            yield from ((item, "until") for item in old[old_start:old_end])
+        yield from ((item, None if change == "equal" else "since") for item in new[start:end])
+
+
+def merge(old_lines, new_lines, minor):
+    """The new table with the fields that only the old one has, and their types. Types that are new need no column."""
+    old, new = by_type(old_lines), by_type(new_lines)
+    packages = {package.split()[1]: package for package, _ in old}
+    needed = []
+    for key, (head, *fields) in new.items():
+        old_head, *old_fields = old.get(key, [head, *fields])
+        if re.sub(r" gvk=\S+", "", old_head) != re.sub(r" gvk=\S+", "", head):
+            fail(f"the column cannot express the change from `{old_head}` to `{head}`")
+        changes = list(differences(old_fields, fields))
+        new[key] = [head] + [with_column(line, f"{side}={minor}") if side else line for line, side in changes]
+        needed += [(key[0], line.split()[1]) for line, side in changes if side == "until"]
+    for package, kind in needed:
+        alias, _, name = kind.strip("*[]{}").rpartition(".")
+        key = packages.get(alias, package), name
+        if key in old and key not in new:
+            head, *fields = new[key] = old[key]
+            needed += [(key[0], line.split()[1]) for line in fields] + [(key[0], head.split()[-1])] * head.startswith("alias ")
+    order = [package for package, name in new if not name]
+    return [line for package in order for key, block in new.items() if key[0] == package for line in block]
+
+
 def main():
-    schemas = openapi_schemas()
-    lines = Writer(schemas).table(static_defaults())
+    static = static_defaults()
+    lines = Writer(current_version()).table(static)
+    if static:
+        fail(f"defaults.txt names unknown fields: {sorted(static)}")
+    lines = merge(Writer(emulated_version()).table(static_defaults()), lines, major_minor(current_version())[1])
     with open(os.path.join(SRC, "schema/table.txt"), "w") as f:
         f.write(f"# Written by tests/generators/schema/generate.py from Kubernetes {current_version()[1:]}; the format is described there. Do not edit.\n")
         f.write("\n".join(lines) + "\n")

@@ -19,7 +19,7 @@ import os
 import re
 from pathlib import Path
 
-from generate import META, SRC, locate, openapi_schemas, source_files
+from generate import META, SRC, current_version, differences, emulated_version, locate, major_minor, openapi_schemas, source_files
 
 KUBERNETES = "kubernetes/"
 STRING = r'"(?:[^"\\]|\\.)*"'
@@ -35,8 +35,8 @@ METRIC_PATHS = {"target": "describedObject", "metricName": "metric/name", "selec
                 "(target|current)Value": "{}/value", ".*verageValue": "{}/averageValue", ".*Utilization": "{}/averageUtilization"}
 
 
-def source(folder, pattern):
-    return "".join(open(name).read() for name in source_files(folder, pattern))
+def source(folder, pattern, version=None):
+    return "".join(open(name).read() for name in source_files(folder, pattern, version))
 
 
 def write(path, sections):
@@ -82,6 +82,16 @@ def descriptions(schemas):
     return sections | parameters()
 
 
+def with_removed(schemas):
+    """Adds the fields that only the emulated version has, and its types in the packages that remain."""
+    packages = {name.rpartition(".")[0] for name in schemas}
+    for name, old in openapi_schemas(emulated_version()).items():
+        if name.rpartition(".")[0] in packages and "properties" in old:
+            schema = schemas.setdefault(name, old)
+            schema["properties"] = old["properties"] | schema.get("properties", {})
+    return schemas
+
+
 def parameters():
     sections = {}
     paths = json.load(open(locate(KUBERNETES + "api/openapi-spec/v3/api__v1_openapi.json")))["paths"]
@@ -124,6 +134,8 @@ def columns():
             sections[kind] = "", {k: v for k, v in entries.items() if common.get(k) != v}
     services = source("kube-aggregator/pkg/registry/apiservice/etcd", "etcd.go")
     sections["APIService"] = "", dict(re.findall(r'\{Name: "(\w+)", .*Description: "(.*)"\}', services))
+    definitions = source("apiextensions-apiserver/pkg/registry/customresourcedefinition/tableconvertor", "tableconvertor.go")
+    sections["CustomResourceDefinition"] = "", dict(re.findall(r'\{Name: "(\w+)", .*Description: "(.*)"\}', definitions))
     return sections
 
 
@@ -184,9 +196,9 @@ def internal():
     return {name: ("", dict((annotation_fields if name in old else fields)(name))) for name in types if wanted(name)}
 
 
-def template_types():
-    types = go_types(source("apimachinery/pkg/apis/meta/v1", "*.go"), "metav1")
-    types |= go_types(open(locate("api/core/v1/types.go")).read(), "v1") | {"types.UID": "string"}
+def template_lines(version):
+    types = go_types(source("apimachinery/pkg/apis/meta/v1", "*.go", version), "metav1")
+    types |= go_types(open(locate("api/core/v1/types.go", version)).read(), "v1") | {"types.UID": "string"}
     lines, wanted = {}, ["v1.PodTemplateSpec"]
     for name in wanted:
         if name in lines or name not in types or name in ("metav1.Time", "metav1.FieldsV1"):
@@ -196,13 +208,22 @@ def template_types():
         else:
             lines[name] = " ".join(f"{field or go.split('.')[-1]}:{tag.split(',')[0]}:{go}" for field, go, tag in types[name])
         wanted += re.findall(r"\w+\.\w+", lines[name])
+    return lines
+
+
+def template_types():
+    old, new, minor = template_lines(emulated_version()), template_lines(current_version()), major_minor(current_version())[1]
+    lines = old | new
+    for name in old.keys() & new.keys():
+        fields = differences(old[name].split(), new[name].split())
+        lines[name] = " ".join(f"{field}:{side}={minor}" if side else field for field, side in fields)
     text = "".join(f"{name} {line}\n" for name, line in sorted(lines.items()) if line != "string")
     header = "# Written by tests/generators/schema/generate_texts.py; the format is described in hash.rs. Do not edit.\n"
     return header + text.replace("metav1.", "v1.")
 
 
 if __name__ == "__main__":
-    write("apiserver/openapi/descriptions.txt.gz", descriptions(openapi_schemas()))
+    write("apiserver/openapi/descriptions.txt.gz", descriptions(with_removed(openapi_schemas())))
     write("apiserver/table/columns.txt.gz", columns())
     write("strategy/internal.txt.gz", internal())
     Path(SRC, "controllers/workload/go_types.txt").write_text(template_types())
