@@ -268,6 +268,7 @@ impl Host for Rights<'_> {
             path: text("path"),
             is_resource,
             field_selector: text("fieldSelector"),
+            label_selector: text("labelSelector"),
         };
         let account = text("user").strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
         let account = account.map(|(namespace, name)| UserInfo::service_account(namespace, name, ""));

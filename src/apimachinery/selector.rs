@@ -169,6 +169,16 @@ pub struct Requirement {
     pub values: Vec<Box<str>>,
 }
 
+impl Requirement {
+    /// Those of a `labelSelector=`, not merged.
+    ///
+    /// # Errors
+    /// Upstream's text for what is wrong.
+    pub fn parse_all(text: &str) -> Result<Vec<Requirement>, String> {
+        parse::requirements(text)
+    }
+}
+
 /// What all requirements on one key come to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Rule {

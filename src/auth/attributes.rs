@@ -24,6 +24,8 @@ pub struct Attributes<'a> {
     /// The `fieldSelector` of a list, watch or deletecollection as sent (decoded), else empty: a node may list the pods with
     /// `spec.nodeName=<itself>`.
     pub field_selector: &'a str,
+    /// The same of the `labelSelector`. Only webhooks use it.
+    pub label_selector: &'a str,
 }
 
 impl Attributes<'_> {

@@ -30,7 +30,7 @@ impl Variable {
             }
             Variable::Request => {
                 let resource = strings(&["namespace", "verb", "group", "version", "resource", "subresource", "name"]);
-                let resource = resource.chain([("fieldSelector", Type::Dyn)]);
+                let resource = resource.chain([("fieldSelector", Type::Dyn), ("labelSelector", Type::Dyn)]);
                 fields.extend([
                     ("user", Type::STRING),
                     ("resourceAttributes", Type::object("kubernetes.ResourceAttributes", resource)),

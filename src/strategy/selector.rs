@@ -54,15 +54,15 @@ pub fn label_selector(selector: &Field) -> ErrorList {
     errors
 }
 
-fn check_values(requirement: &Field, errors: &mut ErrorList) {
+/// The values of a requirement on a label.
+pub fn check_values(requirement: &Field, errors: &mut ErrorList) {
     requirement.get("values").items().for_each(|value| value.check(errors, names::label_value));
 }
 
-/// A requirement on a label; those of nodes may compare numbers.
-fn requirement(requirement: &Field, of_node: bool) -> ErrorList {
-    let mut errors = ErrorList::new();
-    let (operator, values) = (requirement.get("operator"), requirement.get("values"));
-    match operator.text() {
+/// The values that `In`, `NotIn`, `Exists` and `DoesNotExist` require or forbid. Returns whether the operator is one of these.
+pub fn check_operator(requirement: &Field, errors: &mut ErrorList) -> bool {
+    let values = requirement.get("values");
+    match requirement.get("operator").text() {
         "In" | "NotIn" if values.is_empty() => {
             errors.push(values.required("must be specified when `operator` is 'In' or 'NotIn'"));
         }
@@ -70,6 +70,18 @@ fn requirement(requirement: &Field, of_node: bool) -> ErrorList {
             errors.push(values.forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'"));
         }
         "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
+        _ => return false,
+    }
+    true
+}
+
+/// A requirement on a label; those of nodes may compare numbers.
+fn requirement(requirement: &Field, of_node: bool) -> ErrorList {
+    let mut errors = ErrorList::new();
+    let (operator, values) = (requirement.get("operator"), requirement.get("values"));
+    let is_common = check_operator(requirement, &mut errors);
+    match operator.text() {
+        _ if is_common => {}
         "Gt" | "Lt" if of_node => {
             if values.list().len() != 1 {
                 errors.push(values.required("must be specified single value when `operator` is 'Lt' or 'Gt'"));

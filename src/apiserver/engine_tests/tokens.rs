@@ -54,6 +54,16 @@ async fn a_request_for_an_account_with_another_uid_conflicts() {
 }
 
 #[tokio::test]
+async fn no_token_has_attestations() {
+    let h = cluster().await;
+    let mut request = json!({"spec": {"attestations": {"admissionReviewAPIGroups": ["apps"]}}});
+    assert_eq!(h.post(TOKEN, request.clone()).await.0, 422);
+    request["spec"]["boundObjectRef"] =
+        json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingWebhookConfiguration", "name": "w"});
+    assert_eq!(h.post(TOKEN, request).await.0, 400);
+}
+
+#[tokio::test]
 async fn a_node_gets_tokens_that_name_it_and_only_for_the_audiences_of_its_pod() {
     let h = cluster().await;
     let sources = json!([{"serviceAccountToken": {"audience": "vault", "path": "token"}}]);

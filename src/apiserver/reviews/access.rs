@@ -1,8 +1,9 @@
 //! Answers to questions: access reviews, token reviews, who am I.
 
+use super::selectors::Kind;
 use crate::kinds::resources::Virtual;
 use crate::writing::metadata;
-use coracle_apimachinery::field::FieldError;
+use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::status::Status;
 use coracle_auth::{Attributes, Authenticator, Authorizer, Identity, ServiceAccountTokens, UserInfo};
 use coracle_strategy::field::Field;
@@ -49,7 +50,8 @@ impl Answers {
     }
 
     async fn decide(&self, user: &UserInfo, spec: &Value) -> Value {
-        let selector = field_selector(&spec["resourceAttributes"]);
+        let (fields, labels) =
+            (Kind::Field.read(&spec["resourceAttributes"]), Kind::Label.read(&spec["resourceAttributes"]));
         let text = |at: &'static str, key: &'static str| spec[at][key].as_str().unwrap_or("");
         let attributes = if spec["resourceAttributes"].is_object() {
             let of = |key| text("resourceAttributes", key);
@@ -63,7 +65,8 @@ impl Answers {
                 namespace: of("namespace"),
                 path: "",
                 is_resource: true,
-                field_selector: &selector,
+                field_selector: &fields.text,
+                label_selector: &labels.text,
             }
         } else {
             let of = |key| text("nonResourceAttributes", key);
@@ -76,6 +79,10 @@ impl Answers {
         }
         if !decision.reason.is_empty() {
             status["reason"] = decision.reason.into();
+        }
+        let errors: Vec<String> = fields.error.into_iter().chain(labels.error).collect();
+        if !errors.is_empty() {
+            status["evaluationError"] = errors.join("; ").into();
         }
         status
     }
@@ -162,83 +169,32 @@ fn strings(value: &Value) -> Vec<String> {
     value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// The field selector of resource attributes as text. Requirements that text cannot express are left out, which asks for
-/// more, never for less.
-fn field_selector(resource: &Value) -> String {
-    let selector = &resource["fieldSelector"];
-    if let Some(raw) = selector["rawSelector"].as_str() {
-        return raw.to_owned();
-    }
-    let escape = |text: &str| text.replace('\\', "\\\\").replace(',', "\\,").replace('=', "\\=");
-    let one = |requirement: &Value| {
-        let sign = match requirement["operator"].as_str()? {
-            "In" => "=",
-            "NotIn" => "!=",
-            _ => return None,
-        };
-        match strings(&requirement["values"]).as_slice() {
-            [value] => Some(format!("{}{sign}{}", requirement["key"].as_str()?, escape(value))),
-            _ => None,
-        }
-    };
-    selector["requirements"].as_array().into_iter().flatten().filter_map(one).collect::<Vec<_>>().join(",")
-}
-
 /// What is wrong with a review of this user's access. Only a local review has a namespace.
-fn validate(user: &UserInfo, namespace: &str, review: &Value) -> Vec<FieldError> {
-    let mut errors = validate_attributes(&review["spec"]);
+fn validate(user: &UserInfo, namespace: &str, review: &Value) -> ErrorList {
+    let mut errors = ErrorList::new();
+    let review = Field::new(review, "");
+    let (resource, path) = (review.get("spec.resourceAttributes"), review.get("spec.nonResourceAttributes"));
+    if resource.is_set() == path.is_set() {
+        let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+        errors.push(internal::shown_as(NON_RESOURCE, FieldError::invalid("spec", path.value.clone(), why)));
+    }
     if user.name.is_empty() && user.groups.is_empty() {
         errors.push(FieldError::invalid("spec.user", "", "at least one of user or group must be specified"));
     }
-    let review = Field::new(review, "");
+    Kind::Field.validate(&resource, &mut errors);
+    Kind::Label.validate(&resource, &mut errors);
     let metadata = review.get("metadata");
     if metadata.entries().any(|(key, field)| !matches!(key, "namespace" | "managedFields") && !field.is_empty()) {
         let why = if namespace.is_empty() { "must be empty" } else { "must be empty except for namespace" };
         errors.push(internal::shown_as("metav1.ObjectMeta", metadata.invalid(why)));
     }
     if !namespace.is_empty() {
-        let (resource, path) = (review.get("spec.resourceAttributes"), review.get("spec.nonResourceAttributes"));
         let asked = resource.get("namespace");
         if resource.is_set() && asked.text() != namespace {
             errors.push(FieldError::invalid(asked.to_string(), asked.text(), "must match metadata.namespace"));
         }
         if path.is_set() {
             errors.push(internal::shown_as(NON_RESOURCE, path.invalid("disallowed on this kind of request")));
-        }
-    }
-    errors
-}
-
-fn validate_attributes(spec: &Value) -> Vec<FieldError> {
-    let (resource, path) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
-    let mut errors = Vec::new();
-    match (resource.is_object(), path.is_object()) {
-        (true, true) => errors.push(internal::shown_as(
-            NON_RESOURCE,
-            FieldError::invalid(
-                "spec.nonResourceAttributes",
-                path.clone(),
-                "cannot be specified in combination with resourceAttributes",
-            ),
-        )),
-        (false, false) => errors.push(FieldError::invalid(
-            "spec.resourceAttributes",
-            Value::Null,
-            "exactly one of nonResourceAttributes or resourceAttributes must be specified",
-        )),
-        _ => {}
-    }
-    for (selector, requirement) in [("fieldSelector", "requirements"), ("labelSelector", "requirements")] {
-        let given = &resource[selector];
-        let raw = given["rawSelector"].as_str().unwrap_or("");
-        let listed = given[requirement].as_array().is_some_and(|list| !list.is_empty());
-        let at = format!("spec.resourceAttributes.{selector}");
-        if given.is_object() && !raw.is_empty() && listed {
-            let why = "may not specified at the same time as requirements";
-            errors.push(FieldError::invalid(format!("{at}.rawSelector"), raw, why));
-        } else if given.is_object() && raw.is_empty() && !listed {
-            let why = format!("when {at} is specified, requirements or rawSelector is required");
-            errors.push(FieldError::required(format!("{at}.requirements"), why));
         }
     }
     errors

@@ -3,9 +3,11 @@
 //! | file | what it holds |
 //! | --- | --- |
 //! | [`access`] | [`Answers`]: access reviews, token reviews, who am I |
+//! | `selectors` | the selectors of an access review |
 //! | [`token_request`] | fresh tokens of service accounts |
 
 pub mod access;
+mod selectors;
 pub mod token_request;
 
 pub use access::Answers;

@@ -8,6 +8,7 @@ use coracle_admission::{Operation, Request};
 use coracle_apimachinery::clock;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::json::text;
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::Status;
 use coracle_apimachinery::time::from_epoch;
 use coracle_auth::service_account::{EXTENDED_EXPIRATION, ObjectRef, TokenSpec, WARN_ONLY_EXPIRATION};
@@ -120,6 +121,7 @@ fn prepare(request: &mut Value, account: &Meta, namespace: &str) -> Result<(), S
     metadata["namespace"] = namespace.into();
     metadata["uid"] = account.uid.as_str().into();
     metadata["creationTimestamp"] = metadata::now().into();
+    check_attestations(&mut request["spec"])?;
     let seconds = request["spec"]["expirationSeconds"].as_i64().unwrap_or(0);
     let why = if seconds < 600 {
         "may not specify a duration less than 10 minutes"
@@ -130,6 +132,28 @@ fn prepare(request: &mut Value, account: &Meta, namespace: &str) -> Result<(), S
     };
     let errors = [FieldError::invalid("spec.expirationSeconds", seconds, why)];
     Err(Status::invalid(GROUP, KIND, "", &errors))
+}
+
+/// Attestations belong to tokens for webhook configurations, which [`bind`] refuses. Before 1.37 the field is unknown.
+fn check_attestations(spec: &mut Value) -> Result<(), Status> {
+    if !kubernetes::serves(37)
+        && let Some(fields) = spec.as_object_mut()
+    {
+        fields.remove("attestations");
+    }
+    let attestations = &spec["attestations"];
+    if attestations.as_object().is_none_or(serde_json::Map::is_empty)
+        || is_webhook_configuration(&spec["boundObjectRef"])
+    {
+        return Ok(());
+    }
+    let why = "attestations may only be specified with a webhook bound object reference";
+    Err(Status::invalid(GROUP, KIND, "", &[FieldError::invalid("spec.attestations", attestations.clone(), why)]))
+}
+
+fn is_webhook_configuration(bound: &Value) -> bool {
+    text(bound, "apiVersion") == "admissionregistration.k8s.io/v1"
+        && matches!(text(bound, "kind"), "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration")
 }
 
 fn bind(answers: &Answers, bound: &Value, spec: &mut TokenSpec) -> Result<(), Status> {
@@ -166,8 +190,10 @@ fn bind(answers: &Answers, bound: &Value, spec: &mut TokenSpec) -> Result<(), St
         }
         _ => {
             let (group, version) = version.split_once('/').unwrap_or(("", version));
+            let gate = " (feature gate APIServerWebhookAuthenticationToken is disabled)";
+            let cause = if is_webhook_configuration(bound) { gate } else { "" };
             return Err(Status::bad_request(format!(
-                "cannot bind token to object of type {group}/{version}, Kind={kind}"
+                "cannot bind token to object of type {group}/{version}, Kind={kind}{cause}"
             )));
         }
     };

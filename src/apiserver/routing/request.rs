@@ -31,6 +31,8 @@ pub struct RequestInfo<'a> {
     pub has_rest: bool,
     /// The `fieldSelector` of a list, watch or deletecollection; the node authorizer judges by it.
     pub field_selector: String,
+    /// Their `labelSelector`.
+    pub label_selector: String,
     /// A list or watch in the view of [`pod_network`].
     pub is_network_view: bool,
 }
@@ -150,6 +152,7 @@ impl<'a> RequestInfo<'a> {
         }
         if matches!(self.verb, "list" | "watch" | "deletecollection") {
             self.field_selector = query.get("fieldSelector").unwrap_or_default().to_owned();
+            self.label_selector = query.get("labelSelector").unwrap_or_default().to_owned();
         }
     }
 
@@ -166,6 +169,7 @@ impl<'a> RequestInfo<'a> {
             path: self.path,
             is_resource: self.is_resource,
             field_selector: &self.field_selector,
+            label_selector: &self.label_selector,
         }
     }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_apimachinery::field_selector::{FieldSelector, Term};
+use coracle_apimachinery::selector::{Operator, Requirement};
 use coracle_cel::types::Type;
 use coracle_webhook::Dialer;
 use serde_json::{Value, json};
@@ -14,7 +15,7 @@ use crate::expression::{Expression, Variable};
 use crate::{Attributes, Decision, UserInfo};
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of a field selector that is passed on. Without it the question is about more objects, never fewer.
+/// Bytes of a selector that is passed on. Without it the question is about more objects, never fewer.
 const MAX_SELECTOR: usize = 1024;
 /// Bytes of a question. Larger ones are denied: their sender could make the call fail, and so skip a webhook that would deny.
 const MAX_SPEC: usize = 96 * 1024;
@@ -132,5 +133,41 @@ fn spec(user: &UserInfo, attributes: &Attributes<'_>) -> Value {
         spec["resourceAttributes"]["fieldSelector"]["requirements"] =
             selector.terms().iter().map(requirement).collect();
     }
+    if (1..=MAX_SELECTOR).contains(&attributes.label_selector.len())
+        && let Ok(requirements) = Requirement::parse_all(attributes.label_selector)
+    {
+        let requirements: Vec<Value> = requirements.iter().filter_map(label_requirement).collect();
+        if !requirements.is_empty() {
+            spec["resourceAttributes"]["labelSelector"]["requirements"] = requirements.into();
+        }
+    }
     spec
+}
+
+/// A `LabelSelectorRequirement`; none for a comparison of numbers, which it cannot express.
+fn label_requirement(Requirement { key, operator, values }: &Requirement) -> Option<Value> {
+    Some(match operator {
+        Operator::In => json!({ "key": key, "operator": "In", "values": values }),
+        Operator::NotIn => json!({ "key": key, "operator": "NotIn", "values": values }),
+        Operator::Exists => json!({ "key": key, "operator": "Exists" }),
+        Operator::DoesNotExist => json!({ "key": key, "operator": "DoesNotExist" }),
+        Operator::Gt | Operator::Lt => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_review_has_the_requirements_of_a_label_selector() {
+        let sent = |label_selector| {
+            let list = Attributes { verb: "list", is_resource: true, label_selector, ..Attributes::default() };
+            spec(&UserInfo::default(), &list)["resourceAttributes"]["labelSelector"].clone()
+        };
+        let expected =
+            json!([{"key": "a", "operator": "In", "values": ["1"]}, {"key": "b", "operator": "DoesNotExist"}]);
+        assert_eq!(sent("a=1,!b,c>2"), json!({ "requirements": expected }));
+        assert!(["", "c>2", "a b"].into_iter().all(|text| sent(text).is_null()));
+    }
 }
