@@ -10,6 +10,8 @@ use ring::signature::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub use coracle_common::pem::encode as pem;
+
 /// DER of a P-256 SubjectPublicKeyInfo up to the point (RFC 5480).
 const SPKI_PREFIX: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce,
@@ -168,18 +170,6 @@ pub fn verify<T: serde::de::DeserializeOwned>(token: &str, keys: &[SigningKey]) 
         return Err(JwtError::BadSignature);
     }
     serde_json::from_slice(&claims).map_err(|_| JwtError::Malformed)
-}
-
-/// PEM of a DER value.
-pub fn pem(label: &str, der: &[u8]) -> String {
-    let body = base64::engine::general_purpose::STANDARD.encode(der);
-    let mut text = format!("-----BEGIN {label}-----\n");
-    for line in body.as_bytes().chunks(64) {
-        text.push_str(&String::from_utf8_lossy(line));
-        text.push('\n');
-    }
-    text.push_str(&format!("-----END {label}-----\n"));
-    text
 }
 
 #[cfg(test)]

@@ -128,6 +128,8 @@ resources! {
     SERVICE_CIDRS = cluster k8s_openapi::api::networking::v1::ServiceCIDR;
     IP_ADDRESSES = cluster k8s_openapi::api::networking::v1::IPAddress;
     CERTIFICATE_SIGNING_REQUESTS = cluster k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+    CLUSTER_TRUST_BUNDLES = cluster k8s_openapi::api::certificates::v1::ClusterTrustBundle;
+    POD_CERTIFICATE_REQUESTS = namespaced k8s_openapi::api::certificates::v1::PodCertificateRequest;
     FLOW_SCHEMAS = cluster k8s_openapi::api::flowcontrol::v1::FlowSchema;
     PRIORITY_LEVEL_CONFIGURATIONS = cluster k8s_openapi::api::flowcontrol::v1::PriorityLevelConfiguration;
     STORAGE_CLASSES = cluster k8s_openapi::api::storage::v1::StorageClass;

@@ -10,6 +10,8 @@ pub const REASON: &str = "PodTooLarge";
 const CONTAINERS: usize = 256;
 /// Volumes, each source of a projected one counted: every source is a watch or a token.
 const VOLUME_SOURCES: usize = 1024;
+/// Each needs a key, which may take seconds to generate.
+const POD_CERTIFICATES: usize = 64;
 /// Volume mounts and devices of all containers.
 const MOUNTS: usize = 4096;
 /// `PATH_MAX`.
@@ -104,6 +106,8 @@ pub fn past_limit(pod: &Pod) -> Option<String> {
     let all = containers::containers(pod);
     let all = || all.iter().map(|found| &*found.container);
     let projected = spec.volumes.iter().flatten().map(|volume| volume.projected.as_ref());
+    let certificates = projected.clone().flatten().flat_map(|projected| projected.sources.iter().flatten());
+    let certificates = certificates.filter(|source| source.pod_certificate.is_some());
     let sources = projected.map(|projected| count(projected.and_then(|projected| projected.sources.as_ref())).max(1));
     let mounts = all().map(|one| count(one.volume_mounts.as_ref()) + count(one.volume_devices.as_ref()));
     let paths = all().flat_map(|one| one.volume_mounts.iter().flatten()).map(|mount| mount.mount_path.len());
@@ -112,6 +116,7 @@ pub fn past_limit(pod: &Pod) -> Option<String> {
     let sizes = [
         ("containers", all().count(), CONTAINERS),
         ("volumes and sources of projected volumes", sources.sum(), VOLUME_SOURCES),
+        ("podCertificate sources", certificates.count(), POD_CERTIFICATES),
         ("volume mounts and devices", mounts.sum(), MOUNTS),
         ("bytes in a mountPath", paths.max().unwrap_or(0), MOUNT_PATH),
         ("supplementalGroups", count(groups), GROUPS),
@@ -163,13 +168,18 @@ mod tests {
             "volumes" => {
                 json!({"containers": [], "volumes": [{"name": "v", "projected": {"sources": vec![json!({}); n]}}]})
             }
+            "podCertificate" => {
+                let sources = vec![json!({"podCertificate": {}}); n];
+                json!({"containers": [], "volumes": [{"name": "v", "projected": {"sources": sources}}]})
+            }
             "volume mounts" => json!({"containers": [{"name": "c", "volumeMounts": vec![mount("/".into()); n]}]}),
             "bytes" => json!({"containers": [{"name": "c", "volumeMounts": [mount("/".repeat(n))]}]}),
             "supplementalGroups" => json!({"containers": [], "securityContext": {"supplementalGroups": vec![1; n]}}),
             _ => json!({"containers": [], "dnsConfig": {"options": vec![json!({"name": "o"}); n]}}),
         };
-        let limits = [256, 1024, 4096, 4096, 1024, 256];
-        let names = ["containers", "volumes", "volume mounts", "bytes", "supplementalGroups", "dnsConfig"];
+        let limits = [256, 1024, 64, 4096, 4096, 1024, 256];
+        let names =
+            ["containers", "volumes", "podCertificate", "volume mounts", "bytes", "supplementalGroups", "dnsConfig"];
         for (what, limit) in names.into_iter().zip(limits) {
             assert_eq!(exceeded(&pod(spec(what, limit))), None);
             let mut past = pod(spec(what, limit + 1));
