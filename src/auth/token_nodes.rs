@@ -13,7 +13,7 @@ use super::UserInfo;
 use super::authn::KeyChanges;
 use super::pki::{ClusterKeys, user_tokens};
 
-pub(crate) /// The key in `extra` of the node that a token is bound to.
+/// The key in `extra` of the node that a token is bound to.
 pub const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 /// Most connections carry one pod's token. That of a proxy may carry those of every node.
 const MAX_NODES: usize = 5000;
