@@ -7,6 +7,7 @@ use coracle_apimachinery::client::resource::CONTROLLER_REVISIONS;
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Resource};
 use coracle_apimachinery::ordering::Order;
 use coracle_controller_runtime::ReconcileError;
+use coracle_schema::{default, typed};
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
@@ -58,12 +59,10 @@ pub async fn sync(
 ) -> Result<History, ReconcileError> {
     let body: Value = serde_json::from_slice(&owner.bytes)?;
     let template = body.pointer("/spec/template").cloned().unwrap_or_default();
-    let wanted = without_empty(template.clone());
-    let is_wanted = |revision: &Revision| without_empty(revision.template.clone()) == wanted;
     let mut objects: Vec<Arc<Object>> = revisions.read().controlled_by(&owner.uid).cloned().collect();
     let mut all = read(&objects)?;
     // An orphan must not displace an equal revision that the pods already have.
-    if !all.iter().any(is_wanted)
+    if position(resource, &all, &template).is_none()
         && let Some(selector) = owner.selector.as_deref()
     {
         claim_all(api, resource, owner, selector, revisions).await?;
@@ -72,9 +71,8 @@ pub async fn sync(
         objects.retain(|object| selector.matches(&object.labels));
         all = read(&objects)?;
     }
-    all.order_by_key(|revision| revision.number);
     let newest = all.last().map_or(0, |revision| revision.number);
-    if let Some(index) = all.iter().rposition(is_wanted) {
+    if let Some(index) = position(resource, &all, &template) {
         let mut update = all.remove(index);
         if update.number < newest {
             update.number = newest + 1;
@@ -92,13 +90,32 @@ pub async fn sync(
     }
 }
 
+/// The newest of the revisions that have this template. The last one of a StatefulSet also counts if only defaults differ, which
+/// the API has added to the set since.
+fn position(resource: &Resource, all: &[Revision], template: &Value) -> Option<usize> {
+    let wanted = without_empty(template.clone());
+    all.iter().rposition(|revision| without_empty(revision.template.clone()) == wanted).or_else(|| {
+        let last = all.last().filter(|_| resource.kind == "StatefulSet")?;
+        (without_empty(with_defaults(&last.template)?) == wanted).then_some(all.len() - 1)
+    })
+}
+
+/// None if it is no template: the API does not check the data of a revision.
+fn with_defaults(template: &Value) -> Option<Value> {
+    let schema = coracle_schema::builtin();
+    let id = schema.by_name("io.k8s.api.core.v1.PodTemplateSpec")?;
+    let mut template = typed::normalize(schema, id, template.clone()).ok()?;
+    default::apply(schema, id, &mut template);
+    Some(template)
+}
+
+/// Oldest first.
 fn read(objects: &[Arc<Object>]) -> Result<Vec<Revision>, serde_json::Error> {
-    objects
+    let mut all = objects
         .iter()
         .map(|object| {
             let revision: ControllerRevision = object.decode()?;
-            let mut template =
-                revision.data.and_then(|data| data.0.pointer("/spec/template").cloned()).unwrap_or_default();
+            let mut template = revision.data.0.pointer("/spec/template").cloned().unwrap_or_default();
             if let Some(fields) = template.as_object_mut() {
                 fields.remove("$patch");
             }
@@ -107,11 +124,13 @@ fn read(objects: &[Arc<Object>]) -> Result<Vec<Revision>, serde_json::Error> {
                 name: object.key.name().to_owned(),
                 uid: object.uid.to_string(),
                 hash: hash.unwrap_or(object.key.name()).to_owned(),
-                number: revision.revision,
+                number: revision.revision.unwrap_or(0),
                 template,
             })
         })
-        .collect()
+        .collect::<Result<Vec<Revision>, serde_json::Error>>()?;
+    all.order_by_key(|revision| revision.number);
+    Ok(all)
 }
 
 async fn create(
@@ -146,8 +165,8 @@ async fn create(
             owner_references: Some(vec![controller_reference(resource, owner)]),
             ..ObjectMeta::default()
         },
-        data: Some(k8s_openapi::apimachinery::pkg::runtime::RawExtension(data)),
-        revision: number,
+        data: k8s_openapi::apimachinery::pkg::runtime::RawExtension(data),
+        revision: Some(number),
     };
     let created = api.create(&CONTROLLER_REVISIONS, owner.key.namespace(), &revision).await?;
     Ok(Revision { name, uid: created.uid.to_string(), hash, number, template: template.clone() })
@@ -168,4 +187,48 @@ pub async fn clean_up(
         api.delete(&CONTROLLER_REVISIONS, &Key::new(namespace, &revision.name), &revision.uid).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use coracle_apimachinery::client::resource::{DAEMON_SETS, STATEFUL_SETS};
+    use coracle_apimachinery::kubernetes::Emulation;
+
+    /// With the parts that have new fields in 1.37.
+    fn manifest(image: &str) -> Value {
+        let container = json!({"name": "c", "image": image, "volumeMounts": [{"name": "a", "mountPath": "/a"}],
+            "livenessProbe": {"httpGet": {"port": 80}}, "readinessProbe": {"grpc": {"port": 81}}});
+        let volumes = json!([{"name": "a"}, {"name": "b", "configMap": {"name": "b", "items": [{"key": "k", "path": "p"}]}},
+            {"name": "c", "secret": {"secretName": "c"}},
+            {"name": "d", "projected": {"sources": [{"serviceAccountToken": {"path": "t"}}]}}]);
+        json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [container], "volumes": volumes}})
+    }
+
+    fn revision(template: Value) -> Revision {
+        Revision { template, hash: "any".to_owned(), ..Revision::default() }
+    }
+
+    #[test]
+    fn a_template_keeps_its_revision_when_the_version_rises() {
+        let emulation = Emulation::on_this_thread();
+        let before = with_defaults(&manifest("a:1")).unwrap();
+        drop(emulation);
+        let after = with_defaults(&manifest("a:1")).unwrap();
+        assert_eq!((&after, &with_defaults(&before).unwrap()), (&before, &before), "applied again, or rewritten");
+        let all = [revision(before), revision(manifest("a:2"))];
+        for resource in [&DAEMON_SETS, &STATEFUL_SETS] {
+            assert_eq!(position(resource, &all, &after), Some(0));
+        }
+    }
+
+    #[test]
+    fn the_last_revision_of_a_stateful_set_is_compared_after_defaulting() {
+        let all = [revision(manifest("a:1")), revision(manifest("a:2"))];
+        let found =
+            |resource: &Resource, image: &str| position(resource, &all, &with_defaults(&manifest(image)).unwrap());
+        assert_eq!(["a:1", "a:2", "a:3"].map(|image| found(&STATEFUL_SETS, image)), [None, Some(1), None]);
+        assert_eq!(found(&DAEMON_SETS, "a:2"), None);
+        assert_eq!(position(&STATEFUL_SETS, &[revision(json!({"spec": 1}))], &manifest("a:1")), None);
+    }
 }

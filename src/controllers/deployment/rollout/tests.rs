@@ -63,6 +63,21 @@ fn events(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
+fn a_replica_set_stays_current_when_the_served_version_changes_its_hash() {
+    let web = deployment(3, "a", json!({}));
+    let in_version = |is_emulated: bool, sets: Vec<ReplicaSet>| {
+        let _old = is_emulated.then(coracle_apimachinery::kubernetes::Emulation::on_this_thread);
+        planned(&web, sets).changes.into_iter().find_map(|change| match change {
+            Change::Create(set) => Some(*set),
+            _ => None,
+        })
+    };
+    let [old, new] = [true, false].map(|is_emulated| in_version(is_emulated, Vec::new()).unwrap());
+    assert_ne!(old.metadata.name, new.metadata.name);
+    assert_eq!([in_version(false, vec![old]), in_version(true, vec![new])], [None, None]);
+}
+
+#[test]
 fn a_new_deployment_gets_its_replica_set_at_full_size_with_the_hash_everywhere() {
     let plan = planned(&deployment(3, "a", json!({})), vec![]);
     let Change::Create(set) = &plan.changes[0] else { panic!("{plan:?}") };
