@@ -14,7 +14,7 @@
 mod capacity;
 mod claim;
 mod errors;
-mod formats;
+pub(crate) mod formats;
 pub(crate) mod pod_status;
 mod rights;
 mod slice;

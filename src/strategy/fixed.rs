@@ -46,11 +46,12 @@ pub const RESOURCE_SLICE: &[Fixed] = &[
 ];
 pub const RUNTIME_CLASS: &[Fixed] = &[Fixed(&["handler"], Refusal::Declared)];
 pub const STORAGE_CLASS: &[Fixed] = &[
-    Fixed(&["parameters"], Refusal::Forbidden("updates to parameters are forbidden.")),
-    Fixed(&["provisioner"], Refusal::Forbidden("updates to provisioner are forbidden.")),
-    Fixed(&["reclaimPolicy"], Refusal::Forbidden("updates to reclaimPolicy are forbidden.")),
-    Fixed(&["volumeBindingMode"], Refusal::Immutable),
+    Fixed(&["provisioner"], Refusal::Declared),
+    Fixed(&["parameters"], Refusal::Declared),
+    Fixed(&["reclaimPolicy"], Refusal::Declared),
+    Fixed(&["volumeBindingMode"], Refusal::Declared),
 ];
+pub const ATTACHMENT: &[Fixed] = &[Fixed(&["spec"], Refusal::Declared)];
 pub const ATTRIBUTES_CLASS: &[Fixed] = &[
     Fixed(&["driverName"], Refusal::Forbidden("updates to driverName are forbidden.")),
     Fixed(&["parameters"], Refusal::Forbidden("updates to parameters are forbidden.")),

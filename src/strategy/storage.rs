@@ -7,12 +7,13 @@ use coracle_apimachinery::names;
 use coracle_apimachinery::ordering::Gather;
 use serde_json::{Value, json};
 
+use super::device::formats::declared_driver;
 use super::field::Field;
 use super::gated::Gated;
 use super::selector::label_selector;
 use super::value::list;
 use super::volume::{self, source::driver_name};
-use super::{Context, Strategy, fixed, internal, warnings};
+use super::{Context, Strategy, declarative, fixed, internal, warnings};
 
 /// Parameters of a class: how many, and how many bytes together.
 const PARAMETERS_MAX: usize = 512;
@@ -75,7 +76,7 @@ fn storage_class(class: &Field) -> ErrorList {
             errors.push(FieldError::duplicate(term.get("matchLabelExpressions").to_string(), ""));
         }
     }
-    errors
+    declarative::missing_last(errors, &["provisioner"])
 }
 
 fn topology<'v>(requirements: &Field<'v, '_>, errors: &mut ErrorList) -> BTreeMap<&'v str, BTreeSet<&'v str>> {
@@ -230,7 +231,6 @@ fn attachment(attachment: &Field) -> ErrorList {
     let mut errors = ErrorList::new();
     let (spec, status) = (attachment.get("spec"), attachment.get("status"));
     let (attacher, source) = (spec.get("attacher"), spec.get("source"));
-    driver_name(&attacher, &mut errors);
     let (volume, inline) = (source.get("persistentVolumeName"), source.get("inlineVolumeSpec"));
     const ONE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (volume.is_set(), inline.is_set()) {
@@ -250,12 +250,13 @@ fn attachment(attachment: &Field) -> ErrorList {
     for key in ["attachError", "detachError"] {
         let message = status.get(key);
         if message.get("message").text().len() > ERROR_MAX {
-            errors.push(FieldError::too_long(message.get("message").to_string(), PARAMETERS_SIZE_MAX));
+            errors.push(FieldError::too_long(message.get("message").to_string(), ERROR_MAX));
         }
     }
     if volume.is_set() {
         volume.check(&mut errors, names::dns1123_subdomain);
     }
+    declared_driver(&attacher, &mut errors);
     errors
 }
 

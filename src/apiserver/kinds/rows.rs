@@ -338,7 +338,7 @@ fn cluster() -> Vec<Resource> {
             .short(&["sc"]),
         row(storage, "VolumeAttachment", "volumeattachments", Cluster)
             .prints(&storage::ATTACHMENT)
-            .fixed(fixed::SPEC)
+            .fixed(fixed::ATTACHMENT)
             .returned()
             .strategy(&coracle_strategy::storage::ATTACHMENT)
             .status(),
@@ -417,8 +417,11 @@ fn extension() -> Vec<Resource> {
         .prints(&print::DEFINITION)
         .strategy(&definitions::writing::DEFINITION)
         .status();
+    // Stored in the version that the previous release serves.
     let beta = |kind: &'static str, plural: &'static str| {
-        Resource::new(admission, &["v1beta1"], kind, plural, Scope::Cluster).category("api-extensions").any_finalizer()
+        let mut row = Resource::new(admission, &["v1beta1"], kind, plural, Scope::Cluster);
+        row.versions.insert(0, "v1".into());
+        row.part_since("v1", 36).category("api-extensions").any_finalizer()
     };
     let mut service = row("apiregistration.k8s.io", "APIService", "apiservices").status();
     service.strategy = &coracle_strategy::api_service::API_SERVICE;

@@ -26,7 +26,7 @@ pub(super) fn declared_subdomain(name: &str) -> Vec<String> {
     in_bytes(names::dns1123_subdomain(name))
 }
 
-pub(super) fn declared_driver(driver: &Field, errors: &mut ErrorList) {
+pub(crate) fn declared_driver(driver: &Field, errors: &mut ErrorList) {
     driver.check_required(errors, |name| {
         let reword = |fault: String| {
             let fault = fault.replace("a lowercase RFC", "an RFC").replace("lower case ", "");
