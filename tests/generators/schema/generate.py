@@ -357,8 +357,6 @@ def by_type(lines):
 
 def with_column(line, column):
     _, name, kind, *rest = line.split(" ", 4)
-    if name == "+":
-        fail(f"the column cannot express that the embedded struct {kind} is in only one version")
     return " ".join(["", name, kind, rest[0], column, *rest[1:]])
 
 
@@ -371,15 +369,18 @@ def differences(old, new):
 
 
 def merge(old_lines, new_lines, minor):
-    """The new table with the fields that only the old one has, and their types. Types that are new need no column."""
+    """The new table with the fields that only the old one has, and their types; and the changes that no column can express."""
     old, new = by_type(old_lines), by_type(new_lines)
     packages = {package.split()[1]: package for package, _ in old}
-    needed = []
+    needed, inexpressible = [], []
     for key, (head, *fields) in new.items():
         old_head, *old_fields = old.get(key, [head, *fields])
         if re.sub(r" gvk=\S+", "", old_head) != re.sub(r" gvk=\S+", "", head):
-            fail(f"the column cannot express the change from `{old_head}` to `{head}`")
+            inexpressible.append(f"`{old_head}` became `{head}`")
         changes = list(differences(old_fields, fields))
+        if any(side and line.startswith(" + ") for line, side in changes):
+            inexpressible.append(f"`{head}` embeds other structs")
+            continue
         new[key] = [head] + [with_column(line, f"{side}={minor}") if side else line for line, side in changes]
         needed += [(key[0], line.split()[1]) for line, side in changes if side == "until"]
     for package, kind in needed:
@@ -389,7 +390,7 @@ def merge(old_lines, new_lines, minor):
             head, *fields = new[key] = old[key]
             needed += [(key[0], line.split()[1]) for line in fields] + [(key[0], head.split()[-1])] * head.startswith("alias ")
     order = [package for package, name in new if not name]
-    return [line for package in order for key, block in new.items() if key[0] == package for line in block]
+    return [line for package in order for key, block in new.items() if key[0] == package for line in block], inexpressible
 
 
 def main():
@@ -397,10 +398,12 @@ def main():
     lines = Writer(current_version()).table(static)
     if static:
         fail(f"defaults.txt names unknown fields: {sorted(static)}")
-    lines = merge(Writer(emulated_version()).table(static_defaults()), lines, major_minor(current_version())[1])
+    lines, inexpressible = merge(Writer(emulated_version()).table(static_defaults()), lines, major_minor(current_version())[1])
     with open(os.path.join(SRC, "schema/table.txt"), "w") as f:
         f.write(f"# Written by tests/generators/schema/generate.py from Kubernetes {current_version()[1:]}; the format is described there. Do not edit.\n")
         f.write("\n".join(lines) + "\n")
+    if inexpressible:
+        fail("the table is written, but these changes also apply to the emulated version: " + "; ".join(inexpressible))
 
 
 if __name__ == "__main__":
