@@ -306,6 +306,28 @@ impl PodResources {
         self
     }
 
+    /// With the further defaults of 1.37: a pod with any resources of its own requests what its containers do, and is limited
+    /// where all of them are. Only for pods on their way into the store: those that are stored keep their meaning.
+    pub fn with_all_defaults(self) -> PodResources {
+        let mut all = self.with_defaults();
+        let (requests, mut limits) = (all.container_requests(), all.container_limits());
+        let containers = all.containers.iter().chain(&all.init_containers);
+        limits.retain(|name, _| {
+            is_pod_level(name) && containers.clone().all(|one| one.resources.limits.contains_key(name))
+        });
+        if let Some(pod) = all.pod_level.as_mut().filter(|pod| **pod != Requirements::default()) {
+            for (name, request) in requests.into_iter().filter(|(name, _)| is_pod_level(name) && !is_huge_pages(name)) {
+                pod.requests.entry(name).or_insert(request);
+            }
+            for (name, limit) in limits {
+                if let Some(&request) = pod.requests.get(&name) {
+                    pod.limits.entry(name).or_insert(if request > limit { request } else { limit });
+                }
+            }
+        }
+        all
+    }
+
     /// What the pod requests: its own word goes before the sum over its containers; the overhead is added.
     pub fn requests(&self) -> ResourceList {
         let mut total = self.container_requests();
@@ -394,7 +416,25 @@ impl PodResources {
     /// The resources that quality of service goes by: those of the pod as a whole, else those of each container.
     pub(crate) fn of_qos(&self) -> impl Iterator<Item = &Requirements> {
         let containers = self.containers.iter().chain(&self.init_containers).map(|container| &container.resources);
-        self.pod_level.iter().chain(containers.filter(move |_| self.pod_level.is_none()))
+        let own =
+            self.pod_level.as_ref().filter(|own| **own != Requirements::default() || !crate::kubernetes::serves(37));
+        own.into_iter().chain(containers.filter(move |_| own.is_none()))
+    }
+}
+
+/// Adds to the `resources` of a pod's spec in JSON the amounts that `defaults` gives them.
+pub fn default_pod_level(spec: &mut Map<String, Value>, defaults: fn(PodResources) -> PodResources) {
+    if !spec.get("resources").is_some_and(Value::is_object) {
+        return;
+    }
+    let Some(defaulted) = defaults(PodResources::from_json_spec(spec)).pod_level else { return };
+    let Some(resources) = spec.get_mut("resources").and_then(Value::as_object_mut) else { return };
+    for (key, amounts) in [("limits", defaulted.limits), ("requests", defaulted.requests)] {
+        for (name, amount) in amounts {
+            if let Value::Object(list) = resources.entry(key).or_insert_with(|| Value::Object(Map::new())) {
+                list.entry(name).or_insert_with(|| amount.to_string().into());
+            }
+        }
     }
 }
 

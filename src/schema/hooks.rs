@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::default::Hook;
 use coracle_apimachinery::kubernetes;
-use coracle_apimachinery::resource::PodResources;
+use coracle_apimachinery::resource::{PodResources, default_pod_level};
 
 type Object = Map<String, Value>;
 
@@ -98,7 +98,10 @@ fn pod(pod: &mut Object) {
             }
         }
     }
-    pod_resources(spec);
+    // Later versions wait for admission; see the strategy of pods.
+    if !kubernetes::serves(37) {
+        default_pod_level(spec, PodResources::with_defaults);
+    }
     default(spec, "enableServiceLinks", true);
     if flag(spec, "hostNetwork") {
         for list in ["containers", "initContainers"] {
@@ -123,23 +126,6 @@ fn requests_from_limits(resources: &mut Object) {
     if let Some(requests) = object(resources, "requests") {
         for (name, limit) in limits {
             requests.entry(name).or_insert(limit);
-        }
-    }
-}
-
-/// Pod-level resources follow the containers, then the pod's own limits.
-fn pod_resources(spec: &mut Object) {
-    if !spec.get("resources").is_some_and(Value::is_object) {
-        return;
-    }
-    let Some(defaulted) = PodResources::from_json_spec(spec).with_defaults().pod_level else { return };
-    let Some(resources) = object(spec, "resources") else { return };
-    for (key, amounts) in [("limits", defaulted.limits), ("requests", defaulted.requests)] {
-        for (name, amount) in amounts {
-            default(resources, key, json!({}));
-            if let Some(list) = object(resources, key) {
-                list.entry(name).or_insert_with(|| amount.to_string().into());
-            }
         }
     }
 }
@@ -526,6 +512,7 @@ mod tests {
 
     #[test]
     fn pod_level_requests_follow_containers_then_limits() {
+        let _old = kubernetes::Emulation::on_this_thread();
         let mut value = json!({"spec": {"resources": {"limits": {"cpu": "2", "memory": "1Gi"}},
             "containers": [{"resources": {"requests": {"cpu": "500m"}}}, {"resources": {"requests": {"cpu": "250m"}}}],
             "initContainers": [{"resources": {"requests": {"cpu": "1"}}}]}});

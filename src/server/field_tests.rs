@@ -75,7 +75,7 @@ async fn what_can_have_no_effect_is_refused() {
     for (field, mut spec, mut container) in [
         ("spec.securityContext.windowsOptions", windows.clone(), json!({})),
         ("containers[0].securityContext.windowsOptions", json!({}), windows),
-        ("seLinuxChangePolicy", json!({"securityContext": {"seLinuxChangePolicy": "MountOption"}}), json!({})),
+        ("seLinuxChangePolicy", json!({"securityContext": {"seLinuxChangePolicy": "Never"}}), json!({})),
         ("fieldRef", json!({}), json!({"env": [reference]})),
     ] {
         (container["name"], container["image"]) = (json!("c"), json!("i"));

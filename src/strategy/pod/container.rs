@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::names;
+use coracle_apimachinery::{kubernetes, names};
 use serde_json::Value;
 
 use super::{env, mounts, probe, security};
@@ -57,10 +57,10 @@ pub(super) fn init(spec: &Field, around: &Surroundings, errors: &mut ErrorList) 
         common(&container, around, errors);
         let (name, policy) = (container.get("name"), container.get("restartPolicy"));
         let (rules, is_sidecar) = (container.get("restartPolicyRules"), policy.text() == "Always");
-        if is_sidecar && !rules.is_empty() {
+        if is_sidecar && !rules.is_empty() && !kubernetes::serves(36) {
             let why = "restartPolicyRules are not allowed for init containers with restart policy Always";
             errors.push(rules.forbidden(why));
-        } else if !is_sidecar {
+        } else {
             restart_policy(&container, errors);
         }
         if !seen.insert(name.text()) && !name.is_empty() {
@@ -196,7 +196,7 @@ fn host_port_conflicts<'v: 'p, 'p>(
     }
 }
 
-/// `restartPolicy` and `restartPolicyRules` (KEP-5307).
+/// `restartPolicy` and `restartPolicyRules` (KEP-5307, KEP-5532).
 fn restart_policy(container: &Field, errors: &mut ErrorList) {
     let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
     if !policy.is_set() && !rules.is_empty() {
@@ -204,12 +204,13 @@ fn restart_policy(container: &Field, errors: &mut ErrorList) {
     }
     policy.check_one_of(errors, &RESTART_POLICIES);
     if rules.list().len() > RULES_MAX {
-        errors.push(FieldError::too_long(rules.to_string(), RULES_MAX));
+        errors.push(FieldError::too_many(rules.to_string(), rules.list().len(), RULES_MAX));
     }
+    let actions: &[&str] = if kubernetes::serves(36) { &["Restart", "RestartAllContainers"] } else { &["Restart"] };
     for rule in rules.items() {
         let (action, codes) = (rule.get("action"), rule.get("exitCodes"));
-        if action.text() != "Restart" {
-            errors.push(action.not_supported(&["Restart"]));
+        if !actions.contains(&action.text()) {
+            errors.push(action.not_supported(actions));
         }
         if !codes.is_set() {
             errors.push(codes.required("must be specified"));
@@ -219,8 +220,9 @@ fn restart_policy(container: &Field, errors: &mut ErrorList) {
         if !["In", "NotIn"].contains(&operator.text()) {
             errors.push(operator.not_supported(&["In", "NotIn"]));
         }
-        if codes.get("values").list().len() > EXIT_CODES_MAX {
-            errors.push(FieldError::too_long(codes.get("values").to_string(), EXIT_CODES_MAX));
+        let values = codes.get("values");
+        if values.list().len() > EXIT_CODES_MAX {
+            errors.push(FieldError::too_many(values.to_string(), values.list().len(), EXIT_CODES_MAX));
         }
     }
 }
@@ -243,7 +245,7 @@ fn resize_policy(policies: &Field, around: &Surroundings, errors: &mut ErrorList
             errors.push(FieldError::duplicate(policy.to_string(), resource));
         }
         if around.restart_policy == "Never" && restart != "NotRequired" {
-            let why = "must be 'NotRequired' when `restartPolicy` is 'Never'";
+            let why = "must be 'NotRequired' when pod `restartPolicy` is 'Never'";
             errors.push(FieldError::invalid(policies.to_string(), restart, why));
         }
     }

@@ -13,6 +13,7 @@
 //! | `os` | what only Linux or only Windows has |
 //! | `affinity` | affinity and topology spread |
 //! | `update` | what of a pod may change, by which subresource |
+//! | `resize` | what the subresource `resize` may change |
 //! | `status` | the stricter rules for its status |
 
 mod affinity;
@@ -22,18 +23,23 @@ mod mounts;
 mod os;
 mod probe;
 pub(crate) mod profiles;
+mod resize;
 mod security;
 mod spec;
 mod status;
+#[cfg(test)]
+mod tests;
 mod update;
 mod volume;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::qos::QosClass;
-use coracle_apimachinery::resource::PodResources;
+use coracle_apimachinery::resource::{PodResources, default_pod_level};
 use serde_json::{Value, json};
 
+use super::address::ambiguous_ip;
 use super::field::Field;
 use super::selector::{annotations, labels};
 use super::value::{list, object_mut};
@@ -61,7 +67,10 @@ pub static POD: Strategy = Strategy {
     prepare_update,
     validate_create: |_, new| create(new),
     validate_update: update::validate,
-    stricter: status::rules,
+    stricter: |subresource, new, old| match subresource {
+        "status" => status::rules(subresource, new, old),
+        _ => stricter_spec(new, "spec"),
+    },
     generation: true,
     ..Strategy::DEFAULT
 };
@@ -72,6 +81,7 @@ pub static TEMPLATE: Strategy = Strategy {
     warnings: warnings::pod::pod_template,
     validate_create: |_, new| template(&Field::new(&new["template"], "template")),
     validate_update: |_, new, _| template(&Field::new(&new["template"], "template")),
+    stricter: |_, new, _| stricter_spec(new, "template.spec"),
     generation: true,
     ..Strategy::DEFAULT
 };
@@ -81,9 +91,32 @@ fn qos_class(spec: &Value) -> QosClass {
     QosClass::of(&spec.as_object().map(PodResources::from_json_spec).unwrap_or_default())
 }
 
+fn is_mirror(pod: &Value) -> bool {
+    pod["metadata"]["annotations"].get(MIRROR).is_some()
+}
+
+/// From 1.37 on, the pod's own resources get their defaults only here, after admission has given the containers theirs.
+fn default_resources(pod: &mut Value) {
+    if kubernetes::serves(37)
+        && let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut)
+    {
+        default_pod_level(spec, PodResources::with_all_defaults);
+    }
+}
+
+/// Keeps the fields of a part that a client has omitted, perhaps because it does not know them.
+fn keep_omitted(new: &mut Value, old: &Value, part: &str, keys: &[&str]) {
+    for key in keys {
+        if let (None, Some(stored)) = (new[part].get(key), old[part].get(key)) {
+            object_mut(new, part).insert((*key).to_owned(), stored.clone());
+        }
+    }
+}
+
 fn prepare_create(context: &Context<'_>, new: &mut Value) {
     affinity::merge_label_keys(new);
     profiles::fill_fields(new);
+    default_resources(new);
     // Admission may have chosen the account.
     if let Some(account) = new["spec"].get("serviceAccountName").cloned() {
         new["spec"]["serviceAccount"] = account;
@@ -104,9 +137,15 @@ fn prepare_update(context: &Context<'_>, new: &mut Value, old: &Value) {
         if sent != class && (sent.as_str().is_none_or(str::is_empty) || !stricter::is_enforced(context)) {
             object_mut(new, "status").insert("qosClass".to_owned(), class.clone());
         }
-        return;
+        return keep_omitted(new, old, "status", &["resourceClaimStatuses", "extendedResourceClaimStatus"]);
+    }
+    if context.subresource == "resize" {
+        default_resources(new);
     }
     if context.subresource.is_empty() {
+        if kubernetes::serves(37) {
+            keep_omitted(new, old, "spec", &["resources"]);
+        }
         let mut status = old["status"].clone();
         let was_gated = !list(old, "/spec/schedulingGates").is_empty();
         if was_gated
@@ -194,6 +233,27 @@ pub(crate) fn template(template: &Field) -> ErrorList {
     let ephemeral = spec.get("ephemeralContainers");
     if !ephemeral.is_empty() {
         errors.push(ephemeral.forbidden("ephemeral containers not allowed in pod template"));
+    }
+    errors
+}
+
+/// The [stricter] rules for the spec of a pod or a template at this path of an object.
+pub(crate) fn stricter_spec(object: &Value, path: &str) -> ErrorList {
+    let mut errors = ErrorList::new();
+    let root = Field::new(object, "");
+    let spec = root.get(path);
+    spec.each("volumes[].image", &mut |image| {
+        let reference = image.get("reference");
+        errors.extend(reference.is_empty().then(|| reference.required("")));
+    });
+    for container in spec.get("initContainers").items().filter(|one| one.get("restartPolicy").text() != "Always") {
+        container.each("resizePolicy[].restartPolicy", &mut |policy| {
+            let why = "must not be set to 'RestartContainer' for non-sidecar initContainers";
+            errors.extend((policy.text() == "RestartContainer").then(|| policy.invalid(why)));
+        });
+    }
+    for path in ["dnsConfig.nameservers[]", "hostAliases[].ip"] {
+        spec.each(path, &mut |ip| ip.check(&mut errors, ambiguous_ip));
     }
     errors
 }

@@ -11,19 +11,19 @@ const WINDOWS_OPTIONS: &str = "securityContext.windowsOptions";
 const LINUX_POD: [&str; 15] = [
     "appArmorProfile",
     "seLinuxOptions",
-    "hostUsers",
-    "hostPID",
-    "hostIPC",
     "seccompProfile",
     "fsGroup",
     "fsGroupChangePolicy",
     "sysctls",
-    "shareProcessNamespace",
     "runAsUser",
     "runAsGroup",
     "supplementalGroups",
     "supplementalGroupsPolicy",
     "seLinuxChangePolicy",
+    "hostUsers",
+    "hostPID",
+    "hostIPC",
+    "shareProcessNamespace",
 ];
 /// The same in a container's security context.
 const LINUX_CONTAINER: [&str; 10] = [

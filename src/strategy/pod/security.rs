@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::names;
+use coracle_apimachinery::{kubernetes, names};
 use serde_json::Value;
 
 use super::volume::descending_path;
@@ -35,18 +35,19 @@ pub(super) fn pod(spec: &Field, errors: &mut ErrorList) {
     let context = spec.get("securityContext");
     ["fsGroup", "runAsUser", "runAsGroup"].iter().for_each(|key| check_id(&context.get(key), errors));
     context.get("supplementalGroups").items().for_each(|id| check_id(&id, errors));
-    if spec.get("shareProcessNamespace").truth() && spec.get("hostPID").truth() {
-        let why = "ShareProcessNamespace and HostPID cannot both be enabled";
-        errors.push(context.get("shareProcessNamespace").with(spec.get("shareProcessNamespace").value).invalid(why));
-    }
     sysctls(spec, &context.get("sysctls"), errors);
     context.get("fsGroupChangePolicy").check_one_of(errors, &["Always", "OnRootMismatch"]);
     seccomp(&context.get("seccompProfile"), errors);
     super::os::windows_options(&context, errors);
     app_armor(&context.get("appArmorProfile"), errors);
     context.get("supplementalGroupsPolicy").check_one_of(errors, &["Merge", "Strict"]);
-    // `MountOption` is behind a feature gate.
-    context.get("seLinuxChangePolicy").check_one_of(errors, &["Recursive"]);
+    // `MountOption` means what no policy means: volumes that cannot be mounted with a label are relabelled.
+    let policies: &[&str] = if kubernetes::serves(37) { &["MountOption", "Recursive"] } else { &["Recursive"] };
+    context.get("seLinuxChangePolicy").check_one_of(errors, policies);
+    let shared = spec.get("shareProcessNamespace");
+    if shared.truth() && spec.get("hostPID").truth() {
+        errors.push(shared.invalid("ShareProcessNamespace and HostPID cannot both be enabled"));
+    }
 }
 
 fn sysctls(spec: &Field, sysctls: &Field, errors: &mut ErrorList) {

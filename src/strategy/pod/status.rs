@@ -7,7 +7,7 @@ use coracle_apimachinery::names;
 use serde_json::Value;
 
 use super::security::check_id;
-use crate::address::parse_ip;
+use crate::address::{ambiguous_ip, parse_ip};
 use crate::device::pod_status;
 use crate::field::Field;
 
@@ -30,8 +30,11 @@ pub(super) fn rules(subresource: &str, new: &Value, old: Option<&Value>) -> Erro
     if class.text() != was.get("qosClass").text() {
         errors.push(class.invalid("field is immutable"));
     }
+    let restarts_all = may_restart_all(&spec);
     for (statuses, containers) in CONTAINER_LISTS {
-        transitions(status.get(statuses).list(), &was.get(statuses), &spec, containers, &mut errors);
+        if !restarts_all || containers == "ephemeralContainers" {
+            transitions(status.get(statuses).list(), &was.get(statuses), &spec, containers, &mut errors);
+        }
     }
     claims(&status.get("resourceClaimStatuses"), spec.get("resourceClaims").list(), &mut errors);
     pod_status::extended_claim(&status, spec.value, &mut errors);
@@ -48,6 +51,14 @@ pub(super) fn rules(subresource: &str, new: &Value, old: Option<&Value>) -> Erro
 
 fn name(item: &Value) -> &str {
     item["name"].as_str().unwrap_or_default()
+}
+
+fn may_restart_all(spec: &Field) -> bool {
+    let mut found = false;
+    for path in ["initContainers[].restartPolicyRules[].action", "containers[].restartPolicyRules[].action"] {
+        spec.each(path, &mut |action| found |= action.text() == "RestartAllContainers");
+    }
+    found
 }
 
 /// A terminated container stays so unless it is to be restarted. Errors have its index in the old list.
@@ -97,8 +108,7 @@ fn claims(statuses: &Field, specified: &[Value], errors: &mut ErrorList) {
             errors.push(entry.duplicate());
         }
         if claim.is_set() {
-            // Upstream reports it under the entry's name.
-            entry.with(claim.value).check(errors, names::dns1123_subdomain);
+            claim.check(errors, names::dns1123_subdomain);
         }
     }
 }
@@ -113,6 +123,9 @@ fn addresses(status: &Field, errors: &mut ErrorList) {
         };
         (!is_valid).then(|| list.invalid("may specify no more than one IP for each IP family"))
     };
+    for list in ["podIPs[]", "hostIPs[]"] {
+        status.each(list, &mut |entry| entry.with(&entry.value["ip"]).check(errors, ambiguous_ip));
+    }
     errors.extend(families(&status.get("podIPs")));
     let host = status.get("hostIPs");
     if let Some(first) = host.list().first().map(|entry| entry["ip"].as_str().unwrap_or_default())
@@ -128,7 +141,11 @@ fn user(linux: &Field, is_windows: bool, errors: &mut ErrorList) {
         errors.extend(linux.is_set().then(|| linux.forbidden("cannot be set for a windows pod")));
         return;
     }
-    check_id(&linux.get("uid"), errors);
+    // An image can name any user.
+    let uid = linux.get("uid");
+    if uid.int().is_some_and(|number| u32::try_from(number).is_err()) {
+        errors.push(uid.invalid("must be between 0 and 4294967295, inclusive"));
+    }
     check_id(&linux.get("gid"), errors);
     linux.get("supplementalGroups").items().for_each(|group| check_id(&group, errors));
 }
@@ -151,6 +168,7 @@ mod tests {
             json!({"name": "c", "restartPolicy": "Never",
                 "restartPolicyRules": [{"action": "Restart", "exitCodes": {"operator": operator, "values": [42]}}]})
         };
+        let all = json!({"name": "other", "restartPolicyRules": [{"action": "RestartAllContainers"}]});
         let [regular, init, ephemeral] = CONTAINER_LISTS;
         for ((statuses, containers), policy, container, code, is_allowed) in [
             (regular, "Always", json!({"name": "c"}), 0, true),
@@ -161,6 +179,7 @@ mod tests {
             (regular, "Never", rule("In"), 42, true),
             (regular, "Never", rule("NotIn"), 1, true),
             (regular, "Always", rule("In"), 1, false),
+            (regular, "Never", all, 0, true),
             (init, "Always", json!({"name": "c"}), 0, true),
             (init, "OnFailure", json!({"name": "c"}), 0, false),
             (init, "Never", json!({"name": "c", "restartPolicy": "Always"}), 0, true),
@@ -185,12 +204,13 @@ mod tests {
             (json!({"qosClass": "Burstable"}), r#"status.qosClass: Invalid value: "Burstable": field is immutable"#),
             (json!({"podIPs": ips("10.0.0.1", "10.0.0.2")}), "no more than one IP for each IP family"),
             (json!({"hostIP": "fd00::1", "hostIPs": ips("fd00::1", "fd00::2")}), "no more than one IP"),
+            (json!({"podIPs": [{"ip": "010.0.0.1"}]}), "must not have leading 0s"),
             (json!({"hostIPs": [{"ip": "10.0.0.1"}]}), "must be equal to `hostIP`"),
             (json!({"resourceClaimStatuses": [{"name": "b"}]}), "must match the name of an entry"),
             (json!({"resourceClaimStatuses": [{"name": "a"}, {"name": "a"}]}), "[1].name: Duplicate value"),
             (
                 json!({"resourceClaimStatuses": [{"name": "a", "resourceClaimName": "_"}]}),
-                r#".name: Invalid value: "_""#,
+                r#".resourceClaimName: Invalid value: "_""#,
             ),
             (json!({"containerStatuses": [{"user": {"linux": {"uid": -1}}}]}), "[0].user.linux.uid: Invalid value: -1"),
         ] {

@@ -4,25 +4,24 @@ use std::collections::{HashMap, HashSet};
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
-use coracle_apimachinery::qos::QosClass;
 use coracle_common::pod::limits::past_limit;
 use serde_json::Value;
 
 use super::profiles::APP_ARMOR;
-use super::{MIRROR, qos_class, whole};
+use super::{MIRROR, is_mirror, resize, whole};
 use crate::Context;
 use crate::address::ip_faults;
 use crate::field::Field;
 use crate::internal;
 use crate::node::tolerations;
-use crate::value::{int, list, object_mut};
+use crate::value::{int, list};
 
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 pub(super) fn validate(context: &Context<'_>, new: &Value, old: &Value) -> ErrorList {
     match context.subresource {
         "ephemeralcontainers" => ephemeral(new, old),
-        "resize" => resize(new, old),
+        "resize" => resize::validate(new, old),
         "status" => status(new, old),
         "" => update(new, old),
         _ => ErrorList::new(),
@@ -163,10 +162,6 @@ fn with_mutable_fields_of(new: &Value, old: &Value, gated: bool) -> Value {
     munged
 }
 
-fn is_mirror(pod: &Value) -> bool {
-    pod["metadata"]["annotations"].get(MIRROR).is_some()
-}
-
 fn ephemeral(new: &Value, old: &Value) -> ErrorList {
     if is_mirror(old) {
         return ErrorList::from([FieldError::forbidden("", "static pods do not support ephemeral containers")]);
@@ -195,86 +190,6 @@ fn ephemeral(new: &Value, old: &Value) -> ErrorList {
         errors.extend(past.map(|why| FieldError::forbidden("spec.ephemeralContainers", why)));
     }
     errors
-}
-
-/// In-place resize: only cpu and memory of what goes on running, and the quality of service class stays.
-fn resize(new: &Value, old: &Value) -> ErrorList {
-    if is_mirror(old) {
-        return ErrorList::from([FieldError::forbidden("", "static pods cannot be resized")]);
-    }
-    let mut errors = whole(new);
-    let class = QosClass::parse(text_at(old, "/status/qosClass")).unwrap_or_else(|| qos_class(&old["spec"]));
-    if class != qos_class(&new["spec"]) {
-        let why = "Pod QOS Class may not change as a result of resizing";
-        errors.push(FieldError::invalid("spec", text_at(new, "/status/qosClass"), why));
-    }
-    let has_own = |pod: &Value| {
-        ["requests", "limits"].iter().any(|list| !Field::new(&pod["spec"]["resources"][list], "").is_empty())
-    };
-    if has_own(old) || has_own(new) {
-        let why = "resize of pods with pod-level resources is forbidden when InPlacePodLevelResourcesVerticalScalingEnabled feature gate is disabled";
-        errors.push(FieldError::forbidden("", why));
-        return errors;
-    }
-    let before = errors.len();
-    let mut munged = new["spec"].clone();
-    for key in ["initContainers", "containers"] {
-        let had = list(&old["spec"], &format!("/{key}"));
-        let Some(Value::Array(containers)) = munged.get_mut(key) else { continue };
-        if containers.len() != had.len() {
-            errors.push(FieldError::forbidden(
-                format!("spec.{key}"),
-                format!("{key} may not be added or removed on resize"),
-            ));
-            continue;
-        }
-        for (i, (container, old)) in containers.iter_mut().zip(had).enumerate() {
-            let at = format!("spec.{key}[{i}]");
-            if container["name"] != old["name"] {
-                let why = format!("{key} may not be renamed or reordered on resize");
-                errors.push(FieldError::forbidden(format!("{at}.name"), why));
-            } else if key == "containers" || text_at(old, "/restartPolicy") == "Always" {
-                errors.extend(removed(&container["resources"], &old["resources"], &at));
-                keep_compute(container, old);
-            } else if container != old {
-                errors.push(FieldError::forbidden("spec", "resources for non-sidecar init containers are immutable"));
-            }
-        }
-    }
-    if errors.len() == before && munged != old["spec"] {
-        errors.push(FieldError::forbidden("spec", "only cpu and memory resources are mutable"));
-    }
-    errors
-}
-
-fn removed(new: &Value, old: &Value, at: &str) -> ErrorList {
-    let gone = |list: &&str| {
-        let had = old[*list].as_object().into_iter().flatten();
-        had.into_iter().any(|(name, _)| new[*list].get(name).is_none())
-    };
-    let fault = |list: &str| {
-        FieldError::forbidden(format!("{at}.resources.{list}"), format!("resource {list} cannot be removed"))
-    };
-    ["requests", "limits"].into_iter().filter(gone).map(fault).collect()
-}
-
-/// Gives a container its old cpu and memory back.
-fn keep_compute(container: &mut Value, old: &Value) {
-    for list in ["requests", "limits"] {
-        let mut amounts = container["resources"][list].as_object().cloned().unwrap_or_default();
-        for name in ["cpu", "memory"] {
-            match old["resources"][list].get(name) {
-                Some(amount) => amounts.insert(name.to_owned(), amount.clone()),
-                None => amounts.remove(name),
-            };
-        }
-        let resources = object_mut(container, "resources");
-        if amounts.is_empty() {
-            resources.remove(list);
-        } else {
-            resources.insert(list.to_owned(), Value::Object(amounts));
-        }
-    }
 }
 
 fn status(new: &Value, old: &Value) -> ErrorList {
@@ -318,24 +233,10 @@ mod tests {
     }
 
     #[test]
-    fn an_update_changes_images_and_a_resize_amounts() {
+    fn an_update_changes_images_and_no_amounts() {
         assert!(update(&pod("1", "b"), &pod("1", "a")).is_empty());
         let refused = texts(update(&pod("2", "a"), &pod("1", "a")));
         assert!(refused[0].starts_with("spec: Forbidden: pod updates may not change fields other than"), "{refused:?}");
         assert!(refused[0].contains("-      \"cpu\": \"1\"") || refused[0].contains("\"cpu\": \"2\""), "{refused:?}");
-        assert!(resize(&pod("2", "a"), &pod("1", "a")).is_empty());
-        assert_eq!(
-            texts(resize(&pod("1", "b"), &pod("1", "a"))),
-            ["spec: Forbidden: only cpu and memory resources are mutable"]
-        );
-    }
-
-    #[test]
-    fn a_resize_keeps_the_class_and_what_is_requested_at_all() {
-        let mut none = pod("1", "a");
-        none["spec"]["containers"][0]["resources"] = json!({});
-        let faults = texts(resize(&none, &pod("1", "a")));
-        assert!(faults[0].contains("Pod QOS Class may not change"), "{faults:?}");
-        assert_eq!(faults[1], "spec.containers[0].resources.requests: Forbidden: resource requests cannot be removed");
     }
 }
