@@ -1,11 +1,13 @@
 //! HorizontalPodAutoscalers.
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::names;
-use serde_json::Value;
+use coracle_apimachinery::{kubernetes, names};
+use serde_json::{Value, json};
 
 use super::Strategy;
 use super::field::Field;
+use super::gated::Gated;
+use super::resources::container_resource_name;
 
 const WINDOW_MAX: i64 = 3600;
 const PERIOD_MAX: i64 = 1800;
@@ -21,47 +23,76 @@ const SOURCES: [(&str, &str); 5] = [
 
 /// HorizontalPodAutoscalers.
 pub static AUTOSCALER: Strategy = Strategy {
+    gated: &[Gated::new("status", &["conditions[].observedGeneration"]).until(37)],
+    prepare_create: |_, new| count_generation(new, None),
+    prepare_update: |_, new, old| count_generation(new, Some(old)),
     validate_create: |_, new| autoscaler(&Field::new(&new["spec"], "spec"), None),
     validate_update: |context, new, old| match context.subresource {
-        "" => autoscaler(&Field::new(&new["spec"], "spec"), Some(&old["spec"]["scaleTargetRef"])),
+        "" => autoscaler(&Field::new(&new["spec"], "spec"), Some(&old["spec"])),
         _ => {
             let status = Field::new(&new["status"], "status");
             let mut errors = ErrorList::new();
+            status
+                .each("conditions[].observedGeneration", &mut |generation| generation.check_not_negative(&mut errors));
             status.get("currentReplicas").check_not_negative(&mut errors);
             status.get("desiredReplicas").check_not_negative(&mut errors);
             errors
         }
     },
+    stricter: |_, new, _| {
+        let mut errors = ErrorList::new();
+        let path = "spec.metrics[].containerResource.name";
+        Field::new(new, "").each(path, &mut |name| name.check_set(&mut errors, container_resource_name));
+        errors
+    },
     ..Strategy::DEFAULT
 };
 
-/// `old`: the target that it had; its version may stay, whatever it is.
+/// Autoscalers have had a generation only since 1.37.
+fn count_generation(new: &mut Value, old: Option<&Value>) {
+    if kubernetes::serves(37) && old.is_none_or(|old| old["spec"] != new["spec"]) {
+        let before = old.and_then(|old| old["metadata"]["generation"].as_i64()).unwrap_or(0);
+        new["metadata"]["generation"] = json!(before.saturating_add(1));
+    }
+}
+
+/// `old`: the spec that it had; the version of its target may stay, whatever it is.
 fn autoscaler(spec: &Field, old: Option<&Value>) -> ErrorList {
     let mut errors = ErrorList::new();
     let (min, max) = (spec.get("minReplicas"), spec.get("maxReplicas"));
     let most = max.int().unwrap_or(0);
-    if min.int().is_some_and(|least| least < 1) {
-        errors.push(min.invalid("must be greater than or equal to 1"));
-    }
-    if most < 1 {
-        errors.push(max.invalid("must be greater than 0"));
-    }
     if min.int().is_some_and(|least| most < least) {
         errors.push(max.invalid("must be greater than or equal to `minReplicas`"));
     }
     let reference = spec.get("scaleTargetRef");
     target(&reference, &mut errors);
-    let stays = old.is_some_and(|old| ["apiVersion", "kind"].iter().all(|key| reference.get(key).value == &old[key]));
+    let stays = old.is_some_and(|old| {
+        ["apiVersion", "kind"].iter().all(|key| reference.get(key).value == &old["scaleTargetRef"][key])
+    });
     if !stays {
         version(&reference, reference.get("kind").text() != "ReplicationController", &mut errors);
     }
     let metrics = spec.get("metrics");
     metrics.items().for_each(|one| metric(&one, &mut errors));
+    let floor = i64::from(!kubernetes::serves(37) && !old.is_some_and(|old| old["minReplicas"] == 0));
+    // Only these can be measured without pods.
+    if min.int() == Some(0) && !metrics.items().any(|one| matches!(one.get("type").text(), "Object" | "External")) {
+        let why = "must specify at least one Object or External metric to support scaling to zero replicas";
+        errors.push(metrics.forbidden(why));
+    }
     for direction in ["behavior.scaleUp", "behavior.scaleDown"] {
         let rules = spec.get(direction);
         if rules.is_set() {
             scaling(&rules, &mut errors);
         }
+    }
+    if min.int().is_some_and(|least| least < floor) {
+        errors.push(min.invalid(format!("must be greater than or equal to {floor}")));
+    }
+    match most {
+        0 => errors.push(max.required("")),
+        ..0 => errors.push(max.invalid("must be greater than or equal to 1")),
+        _ => {}
     }
     errors
 }
@@ -217,7 +248,6 @@ fn scaling(rules: &Field, errors: &mut ErrorList) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn texts(metric: Value) -> Vec<String> {
         let reference = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
@@ -236,5 +266,33 @@ mod tests {
         let both = json!({"type": "Pods", "pods": {"metric": {"name": "m"}, "target": {"type": "AverageValue", "averageValue": "1"}},
             "resource": {"name": "cpu", "target": target}});
         assert_eq!(texts(both), ["spec.metrics[0].resource: Forbidden: must populate the given metric source only"]);
+    }
+
+    #[test]
+    fn only_a_metric_that_needs_no_pods_scales_to_zero() {
+        let faults = |metrics: &Value| -> Vec<String> {
+            let reference = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
+            let spec = json!({"minReplicas": 0, "maxReplicas": 3, "scaleTargetRef": reference, "metrics": metrics});
+            autoscaler(&Field::new(&spec, "spec"), None).into_iter().map(|error| error.field).collect()
+        };
+        let source = json!({"metric": {"name": "queue"}, "target": {"type": "Value", "value": "1"}});
+        let external = json!([{"type": "External", "external": source}]);
+        assert!(faults(&external).is_empty());
+        assert_eq!(faults(&json!([])), ["spec.metrics"]);
+        let _old = kubernetes::Emulation::on_this_thread();
+        assert_eq!(faults(&external), ["spec.minReplicas"]);
+    }
+
+    #[test]
+    fn changes_of_the_spec_count_once_that_is_served() {
+        let counted = |most: i64, old: Option<&Value>| {
+            let mut new = json!({"metadata": {}, "spec": {"maxReplicas": most}});
+            count_generation(&mut new, old);
+            new["metadata"]["generation"].as_i64()
+        };
+        let old = json!({"metadata": {"generation": 4}, "spec": {"maxReplicas": 1}});
+        assert_eq!([counted(1, None), counted(1, Some(&old)), counted(2, Some(&old))], [Some(1), None, Some(5)]);
+        let _old = kubernetes::Emulation::on_this_thread();
+        assert_eq!([counted(1, None), counted(2, Some(&old))], [None, None]);
     }
 }

@@ -1,6 +1,7 @@
 //! Jobs and CronJobs: a selector made of the Job's own identity, policies for failures and successes, and what may change.
 
 mod status;
+mod update;
 
 use std::collections::BTreeSet;
 
@@ -19,8 +20,8 @@ use super::field::Field;
 use super::gated::Gated;
 use super::selector::label_selector;
 use super::value::{object_mut, truth};
-use super::workload::{finds, mismatch};
-use super::{Context, Strategy, gated, pod, warnings};
+use super::workload::{finds, mismatch, stricter_template};
+use super::{Context, Strategy, declarative, gated, pod, warnings};
 
 const IMMUTABLE: &str = "field is immutable";
 const INDEXED_ONLY: &str = "requires indexed completion mode";
@@ -49,10 +50,13 @@ pub static JOB: Strategy = Strategy {
     prepare_update: |_, new, _| default_labels(new),
     validate_create: |_, new| job(new),
     validate_update: |context, new, old| match context.subresource {
-        "" => job_update(new, old),
+        "" => update::validate(new, old),
         _ => job_status(new, old),
     },
-    stricter: status::rules,
+    stricter: |subresource, new, old| match subresource {
+        "" => ErrorList::from([stricter_template(subresource, new, old), host_names(new)]),
+        _ => status::rules(subresource, new, old),
+    },
     generation: true,
     ..Strategy::DEFAULT
 };
@@ -76,6 +80,7 @@ pub static CRON_JOB: Strategy = Strategy {
         "" => cron_job(&Field::new(&new["spec"], "spec"), Some(&Field::new(&old["spec"], "spec"))),
         _ => ErrorList::new(),
     },
+    stricter: |_, new, _| pod::stricter_spec(new, "spec.jobTemplate.spec.template.spec"),
     generation: true,
     ..Strategy::DEFAULT
 };
@@ -129,8 +134,14 @@ fn job(job: &Value) -> ErrorList {
     if !truth(job, "/spec/manualSelector") {
         generated_selector(job, &mut errors);
     }
-    let spec = Field::new(&job["spec"], "spec");
-    selected_spec(&spec, &mut errors);
+    selected_spec(&Field::new(&job["spec"], "spec"), &mut errors);
+    errors.extend(host_names(job));
+    errors
+}
+
+/// The pods of an indexed Job are named after it and their index.
+fn host_names(job: &Value) -> ErrorList {
+    let (mut errors, spec) = (ErrorList::new(), Field::new(&job["spec"], "spec"));
     let (name, completions) = (text_at(job, "/metadata/name"), spec.get("completions").int().unwrap_or(0));
     let host = format!("{name}-{}", completions - 1);
     if spec.get("completionMode").text() == "Indexed" && completions > 0 && !names::dns1123_label(&host).is_empty() {
@@ -397,55 +408,6 @@ fn index_ranges(list: &str, completions: i64) -> Result<Vec<(i64, i64)>, String>
     Ok(ranges)
 }
 
-fn job_update(new: &Value, old: &Value) -> ErrorList {
-    let mut errors = ErrorList::new();
-    let spec = Field::new(&new["spec"], "spec");
-    let (is, was) = (&new["spec"], &old["spec"]);
-    selected_spec(&spec, &mut errors);
-    let completions = spec.get("completions");
-    if is["completions"] != was["completions"] {
-        if text_at(is, "/completionMode") != "Indexed" {
-            errors.push(completions.invalid(IMMUTABLE));
-        } else if completions.is_set() && is["completions"] != is["parallelism"] {
-            errors.push(completions.invalid("can only be modified in tandem with spec.parallelism"));
-        }
-    }
-    let mut keep = |key: &str| {
-        if is[key] != was[key] {
-            errors.push(spec.get(key).invalid(IMMUTABLE));
-        }
-    };
-    keep("selector");
-    let never_started = truth(was, "/suspend") && old["status"]["startTime"].is_null();
-    if template_that_stays(is, never_started) != template_that_stays(was, never_started) {
-        errors.push(spec.get("template").invalid(IMMUTABLE));
-    }
-    for key in ["completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy"] {
-        if is[key] != was[key] {
-            errors.push(spec.get(key).invalid(IMMUTABLE));
-        }
-    }
-    errors
-}
-
-/// The template without what a suspended Job that never ran may change (KEP-2926).
-fn template_that_stays(spec: &Value, never_started: bool) -> Value {
-    let mut template = spec["template"].clone();
-    if never_started {
-        for key in ["nodeSelector", "tolerations", "schedulingGates"] {
-            template["spec"].as_object_mut().map(|spec| spec.remove(key));
-        }
-        template["spec"]["affinity"].as_object_mut().map(|affinity| affinity.remove("nodeAffinity"));
-        if Field::new(&template["spec"]["affinity"], "").is_empty() {
-            template["spec"].as_object_mut().map(|spec| spec.remove("affinity"));
-        }
-        for key in ["labels", "annotations"] {
-            template["metadata"].as_object_mut().map(|metadata| metadata.remove(key));
-        }
-    }
-    template
-}
-
 /// What is over stays over.
 fn job_status(new: &Value, old: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
@@ -500,7 +462,7 @@ fn cron_job(spec: &Field, old: Option<&Field>) -> ErrorList {
     }
     spec.get("successfulJobsHistoryLimit").check_not_negative(&mut errors);
     spec.get("failedJobsHistoryLimit").check_not_negative(&mut errors);
-    errors
+    declarative::missing_last(errors, &["spec.schedule"])
 }
 
 fn zone_fault(name: &str) -> Option<String> {

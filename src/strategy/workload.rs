@@ -30,6 +30,7 @@ macro_rules! workload {
                 errors.extend(same_selector(new, old).filter(|_| crate::built_in::Component::of(old).is_none()));
                 errors
             },
+            stricter: stricter_template,
             warnings: warnings::pod::workload,
             generation: true,
             ..Strategy::DEFAULT
@@ -70,6 +71,7 @@ pub static DAEMON_SET: Strategy = Strategy {
 /// ReplicationControllers.
 pub static REPLICATION_CONTROLLER: Strategy = Strategy {
     gated: &[gated::TEMPLATE],
+    stricter: stricter_template,
     warnings: warnings::pod::workload,
     prepare_create: |_, new| new["status"] = json!({"replicas": 0}),
     validate_create: |_, new| replication_controller(&Field::new(&new["spec"], "spec")),
@@ -82,7 +84,8 @@ pub static REPLICATION_CONTROLLER: Strategy = Strategy {
 };
 /// StatefulSets.
 pub static STATEFUL_SET: Strategy = Strategy {
-    gated: &[gated::TEMPLATE, Gated::new("spec.updateStrategy.rollingUpdate", &["maxUnavailable"])],
+    gated: &[gated::TEMPLATE, Gated::new("spec.updateStrategy.rollingUpdate", &["maxUnavailable"]).until(37)],
+    stricter: stricter_template,
     warnings: warnings::pod::stateful_set,
     prepare_create: |_, new| new["status"] = json!({}),
     validate_create: |_, new| stateful_set(&Field::new(&new["spec"], "spec"), None),
@@ -94,6 +97,11 @@ pub static STATEFUL_SET: Strategy = Strategy {
 
 /// The annotation in which a DaemonSet counts changes of its template.
 pub const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+
+/// The [stricter](crate::stricter) rules for `spec.template`.
+pub(crate) fn stricter_template(subresource: &str, new: &Value, _: Option<&Value>) -> ErrorList {
+    if subresource.is_empty() { pod::stricter_spec(new, "spec.template.spec") } else { ErrorList::new() }
+}
 
 /// The annotation of a DaemonSet counts changes of its template, whatever the client makes of it.
 fn count_template(context: &Context<'_>, new: &mut Value, old: &Value) {
@@ -269,14 +277,13 @@ fn replica_set(spec: &Field) -> ErrorList {
 fn replication_controller(spec: &Field) -> ErrorList {
     let mut errors = ErrorList::new();
     let selector = spec.get("selector");
-    spec.get("minReadySeconds").check_not_negative(&mut errors);
     if selector.is_empty() {
         errors.push(selector.required(""));
     }
-    spec.get("replicas").check_not_negative(&mut errors);
     let labels = spec.get("template.metadata.labels");
     let found = selector.entries().all(|(key, wanted)| labels.key(key).value == wanted.value);
     template(spec, found, "ReplicationController", &mut errors);
+    ["replicas", "minReadySeconds"].iter().for_each(|key| spec.get(key).check_not_negative(&mut errors));
     errors
 }
 
@@ -373,42 +380,32 @@ fn with_claims(spec: &Value, claims: &[Value]) -> Value {
     spec
 }
 
-/// What of a StatefulSet's spec may change.
-const MUTABLE: [&str; 7] = [
-    "replicas",
-    "ordinals",
-    "template",
-    "updateStrategy",
-    "revisionHistoryLimit",
-    "persistentVolumeClaimRetentionPolicy",
-    "minReadySeconds",
-];
-
 fn stateful_set_update(context: &Context<'_>, new: &Value, old: &Value) -> ErrorList {
     if !context.subresource.is_empty() {
         return status(new, &["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"]);
     }
     let before = Field::new(&old["spec"], "spec");
     let mut errors = stateful_set(&Field::new(&new["spec"], "spec"), Some(&before));
-    let fixed = |object: &Value| {
-        let mut spec = object["spec"].clone();
-        if let Some(map) = spec.as_object_mut() {
-            map.retain(|key, _| !MUTABLE.contains(&key.as_str()));
-        }
-        // They say nothing, and a stored template may have only one of them.
-        for claim in spec.get_mut("volumeClaimTemplates").and_then(Value::as_array_mut).into_iter().flatten() {
-            claim
-                .as_object_mut()
-                .into_iter()
-                .for_each(|claim| claim.retain(|key, _| key != "apiVersion" && key != "kind"));
-        }
-        spec
-    };
-    if fixed(new) != fixed(old) {
-        let why = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
-        errors.push(FieldError::forbidden("spec", why));
-    }
+    errors.extend(stateful_set_changes(new, old));
     errors
+}
+
+/// The refusals of changes to what identifies the pods of a StatefulSet and their claims.
+fn stateful_set_changes(new: &Value, old: &Value) -> ErrorList {
+    let comparable = |set: &Value, key: &str| {
+        let mut value = set["spec"][key].clone();
+        // They say nothing, and a stored template of a claim may have only one of them.
+        for claim in value.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+            claim.retain(|key, _| key != "apiVersion" && key != "kind");
+        }
+        value
+    };
+    let spec = Field::new(&new["spec"], "spec");
+    let fixed = ["selector", "volumeClaimTemplates", "serviceName", "podManagementPolicy"].into_iter();
+    fixed
+        .filter(|key| comparable(new, key) != comparable(old, key))
+        .map(|key| spec.get(key).invalid(IMMUTABLE))
+        .collect()
 }
 
 #[cfg(test)]
@@ -457,5 +454,13 @@ mod tests {
         set["template"]["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
         let errors = stateful_set(&Field::new(&set, "spec"), None);
         assert!(errors.is_empty(), "{errors:?}");
+    }
+
+    #[test]
+    fn each_fixed_field_of_a_stateful_set_is_named() {
+        let old = json!({"spec": spec(json!({"serviceName": "a", "volumeClaimTemplates": [{"kind": "PersistentVolumeClaim"}]}))});
+        let new = json!({"spec": spec(json!({"serviceName": "b", "volumeClaimTemplates": [{}], "replicas": 2}))});
+        let errors: Vec<String> = stateful_set_changes(&new, &old).iter().map(ToString::to_string).collect();
+        assert_eq!(errors, [r#"spec.serviceName: Invalid value: "b": field is immutable"#]);
     }
 }

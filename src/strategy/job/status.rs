@@ -124,7 +124,7 @@ fn times(status: &Field, was: &Field, spec: &Field, errors: &mut ErrorList) {
     }
     let is_resuming = has(was, "Suspended", "True") && has(status, "Suspended", "False");
     if is_changed("startTime") && !is_suspended && !is_resuming {
-        errors.push(start.required("startTime cannot be removed for unsuspended job"));
+        errors.push(start.invalid("field is immutable for unsuspended job once set"));
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
             (&plain, &none, failed(uncounted), "must be empty for finished job"),
             (&plain, &none, failed(json!({"terminating": 1})), "terminating>0 is invalid for finished job"),
             (&suspended, &none, failed(json!({})), "startTime is required for finished job"),
-            (&plain, &started, json!({"startTime": LATE}), "startTime cannot be removed for unsuspended job"),
+            (&plain, &started, json!({"startTime": LATE}), "immutable for unsuspended job once set"),
             (&plain, &none, with(&["Failed"], json!({})), "without the FailureTarget=true condition"),
             (&plain, &none, with(&["Complete"], json!({})), "without the SuccessCriteriaMet=true condition"),
             (&plain, &none, with(&[SUCCESS, "FailureTarget"], json!({})), "and FailureTarget=true conditions"),
