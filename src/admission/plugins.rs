@@ -6,6 +6,7 @@ use coracle_auth::component_config::{self, Section};
 use serde_json::Value;
 
 use super::event_rate::EventRateLimit;
+use super::manifests::{Directory, Validate};
 use super::pod_security::config::PodSecurityConfig;
 
 macro_rules! plugins {
@@ -31,6 +32,8 @@ plugins! {
     EventRateLimit: Off,
     DefaultStorageClass: On,
     StorageObjectInUseProtection: On,
+    // It has nothing to do, as upstream's: PodGroups are not served.
+    PodGroupProtection: On,
     PersistentVolumeClaimResize: On,
     RuntimeClass: On,
     CertificateApproval: Required,
@@ -46,6 +49,23 @@ plugins! {
     ValidatingAdmissionPolicy: On,
     ValidatingAdmissionWebhook: On,
     ResourceQuota: On,
+}
+
+/// Those that take a configuration.
+const CONFIGURABLE: [Plugin; 6] = [
+    Plugin::PodSecurity,
+    Plugin::EventRateLimit,
+    Plugin::MutatingAdmissionPolicy,
+    Plugin::MutatingAdmissionWebhook,
+    Plugin::ValidatingAdmissionPolicy,
+    Plugin::ValidatingAdmissionWebhook,
+];
+
+impl Plugin {
+    /// Upstream's name.
+    pub fn name(self) -> &'static str {
+        ALL[self as usize].1
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,6 +84,8 @@ pub struct Plugins {
     pub toleration_seconds: [Option<u32>; 2],
     pub(crate) pod_security: PodSecurityConfig,
     pub(crate) event_rate: Option<EventRateLimit>,
+    /// At most one for each plug-in, and only for those that run.
+    pub manifests: Vec<Directory>,
 }
 
 impl Plugins {
@@ -92,11 +114,11 @@ impl Plugins {
         Ok(())
     }
 
-    /// Reads an `AdmissionConfiguration`, after all switches.
+    /// Reads an `AdmissionConfiguration`, after all switches. `validate` is for the objects of static manifests.
     ///
     /// # Errors
     /// A file is wrong, configures a plug-in that does not run, or none configures one that needs it.
-    pub fn configure(&mut self, file: Option<&Path>) -> Result<(), String> {
+    pub fn configure(&mut self, file: Option<&Path>, validate: Validate) -> Result<(), String> {
         if let Some(file) = file {
             let document = component_config::read(file)?;
             let versions = ["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"];
@@ -106,7 +128,7 @@ impl Plugins {
             for (index, item) in items.iter().enumerate() {
                 let name = item.get("name");
                 name.require(items[..index].iter().all(|other| other.value["name"] != *name.value), "duplicate")?;
-                self.configure_one(&name, &configuration(item, file)?)?;
+                self.configure_one(&name, &configuration(item, file)?, validate)?;
             }
         }
         if self.has(Plugin::EventRateLimit) && self.event_rate.is_none() {
@@ -115,14 +137,16 @@ impl Plugins {
         Ok(())
     }
 
-    fn configure_one(&mut self, name: &Section<'_>, document: &Value) -> Result<(), String> {
-        let plugin = if name.one_of(&["PodSecurity", "EventRateLimit"])? == "PodSecurity" {
-            self.pod_security = PodSecurityConfig::parse(document).map_err(|why| name.error(why))?;
-            Plugin::PodSecurity
-        } else {
-            self.event_rate = Some(EventRateLimit::parse(document).map_err(|why| name.error(why))?);
-            Plugin::EventRateLimit
+    fn configure_one(&mut self, name: &Section<'_>, document: &Value, validate: Validate) -> Result<(), String> {
+        let (text, wrong) = (name.text()?, |why: String| name.error(why));
+        let Some(plugin) = CONFIGURABLE.into_iter().find(|plugin| plugin.name() == text) else {
+            return Err(wrong(format!("expected one of {:?}", CONFIGURABLE.map(Plugin::name))));
         };
+        match plugin {
+            Plugin::PodSecurity => self.pod_security = PodSecurityConfig::parse(document).map_err(wrong)?,
+            Plugin::EventRateLimit => self.event_rate = Some(EventRateLimit::parse(document).map_err(wrong)?),
+            _ => self.manifests.extend(Directory::open(plugin, document, validate).map_err(wrong)?),
+        }
         name.require(self.has(plugin), "the plug-in is not enabled: see --enable-admission-plugins")
     }
 }
