@@ -40,6 +40,10 @@ pub trait Log: Send + Sync {
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Response, LogError>>;
     /// The revision that a linearizable read must see; returns when the store has it.
     fn read_barrier(&self) -> BoxFuture<'_, Result<u64, LogError>>;
+    /// Whether the value of a key would be stored in another form if it were written again, as after a change of encryption keys.
+    fn is_stale(&self, _key: &[u8]) -> bool {
+        false
+    }
 }
 
 /// Store and log. Cheap to clone.
@@ -99,6 +103,11 @@ impl StoreHandle {
     /// 500 when the store is damaged.
     pub fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Status> {
         self.store.get(key).map_err(|error| store_status(&error))
+    }
+
+    /// See [`Log::is_stale`].
+    pub fn is_stale(&self, key: &[u8]) -> bool {
+        self.log.is_stale(key)
     }
 
     /// A range of keys.

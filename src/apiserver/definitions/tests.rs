@@ -77,6 +77,25 @@ pub(super) async fn define(h: &Harness, definition: Value) {
 }
 
 #[tokio::test]
+async fn an_empty_patch_writes_only_an_object_in_an_older_version() {
+    let (h, path) = (Harness::new(), format!("{WIDGETS}/w"));
+    define(&h, definition()).await;
+    assert_eq!(h.post(WIDGETS, widget(json!({}))).await.0, 201);
+    let stored = || h.server.backend().get(b"/registry/example.com/widgets/default/w").unwrap().unwrap();
+    let mut changed = definition();
+    changed["spec"]["versions"][0]["storage"] = json!(false);
+    changed["spec"]["versions"][1]["storage"] = json!(true);
+    let patch = json!({"spec": changed["spec"]});
+    assert_eq!(h.send("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), &MERGE, patch).await.0, 200);
+    let (code, patched) = h.send("PATCH", &path, &MERGE, json!({})).await;
+    assert_eq!((code, &patched["metadata"]["generation"]), (200, &json!(1)), "{patched}");
+    let migrated = stored();
+    assert!(migrated.value.starts_with(br#"{"apiVersion":"example.com/v1beta1""#));
+    assert_eq!(h.send("PATCH", &path, &MERGE, json!({})).await.0, 200);
+    assert_eq!(stored().mod_revision, migrated.mod_revision);
+}
+
+#[tokio::test]
 async fn a_defined_kind_is_served_like_a_built_in_one() {
     let h = Harness::new();
     assert_eq!(h.get(WIDGETS).await.0, 404);

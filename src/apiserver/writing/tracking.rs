@@ -87,8 +87,18 @@ pub fn split_replicas(resource: &Resource, object: &mut Value) {
     entries.append(&mut others);
 }
 
+/// Undoes a change of nothing but the times of `managedFields`.
+pub fn keep_times(new: &mut Value, old: &Value) {
+    if let Some(entries) = old["metadata"].get("managedFields")
+        && new["metadata"].get("managedFields") != Some(entries)
+        && only_times_differ(new, old)
+    {
+        metadata_mut(new).insert("managedFields".to_owned(), entries.clone());
+    }
+}
+
 /// Whether two versions of an object differ in nothing but the times of their `managedFields`.
-pub fn only_times_differ(new: &Value, old: &Value) -> bool {
+fn only_times_differ(new: &Value, old: &Value) -> bool {
     let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return false };
     let same = |key: &str| new.get(key) == old.get(key);
     if !new.keys().chain(old.keys()).all(|key| key == "metadata" || same(key)) {

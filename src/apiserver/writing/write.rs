@@ -346,7 +346,6 @@ async fn attempt(
         // Else the writer would own the default, and the generation would count it as a change.
         codec::default(call.storage_kind(), &mut old);
     }
-    (resource.strategy.default_stored)(&mut old);
     let object = change(Some(&old))?;
     match meta(&object, "resourceVersion") {
         "" | "0" if resource.strategy.unconditional_update || call.subresource.is_some() => {}
@@ -366,15 +365,13 @@ async fn attempt(
         );
         return Err(Status::conflict(&resource.group, &resource.plural, &call.info.name, why));
     }
-    let object = prepare(call, object, Some(&old), options).await?;
-    let mut value = encode(resource, &*conversion::close(call.dialer(), resource, &object).await?)?;
+    let mut object = prepare(call, object, Some(&old), options).await?;
+    tracking::keep_times(&mut object, &old);
+    let value = encode(resource, &*conversion::close(call.dialer(), resource, &object).await?)?;
     let deletes = completes_deletion(resource, &object, &old);
     if !deletes {
-        if value == existing.value {
-            return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));
-        }
-        if tracking::only_times_differ(&object, &old) {
-            value = existing.value.clone();
+        // Bytes are compared, so a write that changes nothing still migrates an object to the current version, schema and key.
+        if value == existing.value && !call.server.backend().is_stale(key) {
             return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));
         }
         let is_lifecycle =

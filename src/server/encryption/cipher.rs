@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_auth::pki::data_keys::key_of;
 use coracle_auth::pki::record::{self, KEYS_RECORD};
 use coracle_auth::pki::{ClusterKey, DataKeys, PkiError};
 use coracle_storage::backend::{Log, LogError, StoreHandle};
-use coracle_store::{Command, Compare, KeyValue, Op, Response, Store, Txn};
+use coracle_store::{Command, Compare, KeyValue, Op, RangeRequest, Response, Store, Txn, key_after};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
@@ -99,6 +100,19 @@ impl Log for EncryptingLog {
     fn read_barrier(&self) -> BoxFuture<'_, Result<u64, LogError>> {
         self.log.read_barrier()
     }
+
+    /// What cannot be checked counts as stale: the write then reports the cause.
+    fn is_stale(&self, key: &[u8]) -> bool {
+        if !key.starts_with(SECRETS) {
+            return false;
+        }
+        let request =
+            RangeRequest { start: Bytes::copy_from_slice(key), end: key_after(key), ..RangeRequest::default() };
+        match (self.store.range_stored(&request), self.cipher.newest(&self.store)) {
+            (Ok(stored), Ok((_, keys))) => stored.kvs.iter().any(|kv| key_of(&kv.value) != keys.active()),
+            _ => true,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -106,7 +120,7 @@ mod tests {
     use super::*;
     use coracle_auth::pki::{ClusterKeys, data_keys};
     use coracle_storage::backend::memory;
-    use coracle_store::{RangeRequest, WatchRequest};
+    use coracle_store::WatchRequest;
 
     /// A log in which another server's transaction comes first.
     struct Overtaken(StoreHandle, Mutex<Option<Txn>>);
@@ -138,6 +152,7 @@ mod tests {
         keys.data.rotate().unwrap();
         let enable = put(KEYS_RECORD, record::seal(&cluster_key, &keys).unwrap());
         let (store, log) = (plain.store().clone(), Arc::new(Overtaken(plain, Mutex::new(Some(enable)))));
+        let sealing_key = cluster_key.clone();
         let backend = backend(store.clone(), log, cluster_key, DataKeys::default());
         let all = RangeRequest { start: "/registry/".into(), ..RangeRequest::default() };
         let mut watcher =
@@ -152,5 +167,10 @@ mod tests {
         let stored = store.range_stored(&all).unwrap().kvs;
         assert_eq!(data_keys::key_of(&stored[0].value), keys.data.active());
         assert_eq!(stored[1].value, "{}");
+
+        assert!(!backend.is_stale(&stored[0].key));
+        keys.data.rotate().unwrap();
+        backend.txn(put(KEYS_RECORD, record::seal(&sealing_key, &keys).unwrap())).await.unwrap();
+        assert!(backend.is_stale(&stored[0].key) && !backend.is_stale(&stored[1].key));
     }
 }
