@@ -22,6 +22,7 @@
 //! | [`gated`] | fields that are dropped because their feature gate is off |
 //! | [`internal`], [`diff`] | values and changes as upstream's errors show them |
 //! | [`job`] | Jobs and CronJobs |
+//! | [`migration`] | StorageVersionMigrations |
 //! | [`network`] | Ingresses, IngressClasses, NetworkPolicies |
 //! | [`node`] | Nodes, taints, tolerations, RuntimeClasses |
 //! | [`pod`] | pods and pod templates |
@@ -60,6 +61,7 @@ pub mod flow;
 pub mod gated;
 pub mod internal;
 pub mod job;
+pub mod migration;
 pub mod network;
 pub mod node;
 pub mod pod;

@@ -3,7 +3,7 @@
 use super::resources::{Dependents, Resource, Scope, SubresourceKind, Verbs, Virtual};
 use crate::definitions;
 use crate::encoding::convert;
-use crate::table::{Printing, cluster as print, pod, storage, workloads as work};
+use crate::table::{Printing, cluster as print, extensions, pod, storage, workloads as work};
 use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::kubernetes::{EMULATED_MINOR, MINOR};
 use coracle_strategy::fixed;
@@ -416,6 +416,7 @@ fn extension() -> Vec<Resource> {
         .short(&["crd", "crds"])
         .prints(&print::DEFINITION)
         .strategy(&definitions::writing::DEFINITION)
+        .prints(&extensions::DEFINITION)
         .status();
     // Stored in the version that the previous release serves.
     let beta = |kind: &'static str, plural: &'static str| {
@@ -448,6 +449,18 @@ fn extension() -> Vec<Resource> {
             .prints(&print::WEBHOOKS),
         definition,
         service,
+        Resource::new(
+            "storagemigration.k8s.io",
+            &["v1"],
+            "StorageVersionMigration",
+            "storageversionmigrations",
+            Scope::Cluster,
+        )
+        .since(37)
+        .strategy(&coracle_strategy::migration::MIGRATION)
+        .prints(&extensions::MIGRATION)
+        .fixed(fixed::SPEC)
+        .status(),
     ]
 }
 

@@ -8,10 +8,12 @@
 //! | [`workloads`] | what makes pods |
 //! | [`cluster`] | network, nodes, access, policy |
 //! | [`storage`] | volumes and claims |
+//! | [`extensions`] | definitions of custom kinds, migrations |
 //! | `paths`, `jsonpath` | custom kinds: columns by JSON path |
 //! | `format` | how values read in cells |
 
 pub mod cluster;
+pub mod extensions;
 mod format;
 mod jsonpath;
 mod paths;
