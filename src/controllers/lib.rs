@@ -12,6 +12,7 @@
 //! | `endpoints` | what is behind Services |
 //! | `serviceaccount`, `namespace`, `quota`, `clusterrole` | what belongs to namespaces and policy |
 //! | `definition` | CustomResourceDefinitions: names, and removal of their objects |
+//! | `migration` | StorageVersionMigrations |
 //! | `garbage`, `podgc` | owners and dependents, pods nobody finishes |
 //! | `volume` + `binding`, `protection`, `ephemeral` | PersistentVolumes and claims |
 //! | `attachment` | VolumeAttachments of CSI volumes |
@@ -41,6 +42,7 @@ pub mod failover;
 mod garbage;
 mod job;
 pub mod local_path;
+mod migration;
 mod namespace;
 mod node;
 mod nodecidr;
@@ -105,6 +107,7 @@ pub fn start(term: &Term, settings: &Settings) {
     serviceaccount::start(term, &settings.root_ca_pem);
     namespace::start(term, &discovery);
     definition::start(term);
+    migration::start(term, &discovery);
     quota::start(term, &discovery);
     garbage::start(term, &discovery);
     autoscaler::start(term, &discovery);

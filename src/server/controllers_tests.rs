@@ -4,6 +4,8 @@
 mod claim_tests;
 #[path = "field_tests.rs"]
 mod field_tests;
+#[path = "migration_tests.rs"]
+mod migration_tests;
 #[path = "standby_tests.rs"]
 mod standby_tests;
 

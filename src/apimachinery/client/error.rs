@@ -32,6 +32,13 @@ pub struct Failure {
     /// The text for people; never empty.
     pub message: String,
     details: Option<Details>,
+    metadata: Option<ListMeta>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
+struct ListMeta {
+    #[serde(rename = "continue")]
+    token: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
@@ -99,6 +106,12 @@ impl ApiError {
     #[must_use]
     pub fn retry_after(&self) -> Option<u64> {
         self.failure()?.details.as_ref()?.retry_after_seconds
+    }
+
+    /// After a continue token has expired: the token that goes on at the same key in the newest state.
+    #[must_use]
+    pub fn continue_token(&self) -> Option<&str> {
+        self.failure()?.metadata.as_ref()?.token.as_deref()
     }
 
     /// The object (or its namespace) does not exist.

@@ -138,6 +138,7 @@ resources! {
     CSI_STORAGE_CAPACITIES = namespaced k8s_openapi::api::storage::v1::CSIStorageCapacity;
     VOLUME_ATTACHMENTS = cluster k8s_openapi::api::storage::v1::VolumeAttachment;
     CUSTOM_RESOURCE_DEFINITIONS = cluster k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+    STORAGE_VERSION_MIGRATIONS = cluster k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
     API_SERVICES = cluster k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 }
 
