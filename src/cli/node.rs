@@ -238,6 +238,7 @@ impl NodeArgs {
         let ingress = self.ingress.check(faults);
         let (reserves, shutdown) =
             (self.resources.reserves(&self.data_dir, faults), self.resources.grace_periods(faults));
+        let cpu_period = self.resources.cpu_period(faults);
         let fence_watchdog = self.resources.fence_watchdog.clone();
         if let Some(device) = fence_watchdog.as_ref().filter(|device| !device.is_absolute()) {
             faults
@@ -263,6 +264,7 @@ impl NodeArgs {
             eviction: eviction.unwrap_or_default().with_policy(policy),
             pressure_transition: transition.filter(|period| !period.is_zero()).unwrap_or(TRANSITION_PERIOD),
             reserves,
+            cpu_period,
             shutdown,
             fence_watchdog,
             resolv_conf: self.resolv_conf.clone(),

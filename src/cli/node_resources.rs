@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use coracle_apimachinery::quantity::Quantity;
 use coracle_auth::component_config::duration;
+use coracle_kubelet::config::CPU_PERIOD;
 use coracle_kubelet::node::Machine;
 use coracle_kubelet::node::reserves::{Reserved, Reserves};
 use coracle_kubelet::shutdown::GracePeriods;
@@ -43,6 +44,9 @@ pub struct NodeResourceArgs {
     /// Memory for the environments and Secret volumes of one namespace's pods (default: 1/128 of memory, at least 128Mi)
     #[arg(long, env = "CORACLE_NAMESPACE_MEMORY_SHARE", value_name = "QUANTITY", help_heading = "Node")]
     pub namespace_memory_share: Option<String>,
+    /// Period in which the CPU limits of new pods are measured, from 1ms to 1s (default: 100ms)
+    #[arg(long, env = "CORACLE_CPU_CFS_QUOTA_PERIOD", value_name = "DURATION", help_heading = "Node")]
+    pub cpu_cfs_quota_period: Option<String>,
     /// Total time allowed for pods to stop when the machine shuts down (default: 30s)
     #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", help_heading = "Node")]
     pub shutdown_grace_period: Option<String>,
@@ -81,6 +85,12 @@ impl NodeResourceArgs {
         reserves
     }
 
+    /// The CPU bandwidth period in microseconds; what is wrong is noted.
+    pub(super) fn cpu_period(&self, faults: &mut Faults) -> u64 {
+        let given = self.cpu_cfs_quota_period.as_ref();
+        given.and_then(|text| faults.check("cpu-cfs-quota-period", text, cpu_period(text))).unwrap_or(CPU_PERIOD)
+    }
+
     /// The grace periods; what is wrong is noted.
     pub(super) fn grace_periods(&self, faults: &mut Faults) -> GracePeriods {
         let mut parse =
@@ -97,6 +107,11 @@ impl NodeResourceArgs {
         }
         GracePeriods { ordinary: total.saturating_sub(critical), critical }
     }
+}
+
+fn cpu_period(text: &str) -> Result<u64, &'static str> {
+    let micros = u64::try_from(duration(text)?.as_micros()).ok();
+    micros.filter(|micros| (1_000..=1_000_000).contains(micros)).ok_or("expected a duration from 1ms to 1s")
 }
 
 fn memory_share(text: &str) -> Result<usize, &'static str> {
@@ -125,6 +140,12 @@ mod tests {
         assert_eq!(periods(Some("9s"), None), Some((6, 3)));
         assert_eq!(periods(Some("2m"), Some("30s")), Some((90, 30)));
         assert_eq!([periods(None, Some("1m")), periods(Some("soon"), None)], [None, None]);
+    }
+
+    #[test]
+    fn a_cpu_period_is_one_that_the_kernel_takes() {
+        let periods = ["10ms", "1s", "999us", "2s", "10"].map(|text| cpu_period(text).ok());
+        assert_eq!(periods, [Some(10_000), Some(1_000_000), None, None, None]);
     }
 
     #[test]

@@ -93,6 +93,8 @@ pub struct NodeSettings {
     pub pressure_transition: std::time::Duration,
     /// What pods leave to the system and to this process.
     pub reserves: Reserves,
+    /// `--cpu-cfs-quota-period`, in microseconds.
+    pub cpu_period: u64,
     /// How long pods get to stop when the machine shuts down.
     pub shutdown: GracePeriods,
     /// The watchdog behind fenced pods.
@@ -155,6 +157,7 @@ impl NodeSettings {
             eviction: self.eviction.clone(),
             pressure_transition: self.pressure_transition,
             reserves: self.reserves,
+            cpu_period: self.cpu_period,
             shutdown: self.shutdown,
             fence_watchdog: self.fence_watchdog.clone(),
             resolv_conf: self.resolv_conf.clone(),

@@ -9,6 +9,7 @@ use coracle_common::overlay::OverlayBackend;
 use coracle_host::contact::Contact;
 use coracle_host::secret_file::Seal;
 use coracle_images::ImageOptions;
+pub use coracle_runtime::qos::CPU_PERIOD;
 use coracle_volumes::VolumeOptions;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Taint;
@@ -119,6 +120,8 @@ pub struct AgentConfig {
     pub pressure_transition: std::time::Duration,
     /// What pods leave to the system and to this process.
     pub reserves: Reserves,
+    /// Microseconds in which CPU limits are measured (`--cpu-cfs-quota-period`).
+    pub cpu_period: u64,
     /// How long pods get to stop when the machine shuts down.
     pub shutdown: GracePeriods,
     /// `--fence-watchdog`.
@@ -197,6 +200,7 @@ impl AgentConfig {
             pressure_transition: crate::eviction::signals::TRANSITION_PERIOD,
             eviction: Thresholds::default(),
             reserves: Reserves::default(),
+            cpu_period: CPU_PERIOD,
             shutdown: GracePeriods::default(),
             fence_watchdog: None,
             service_proxy: true,

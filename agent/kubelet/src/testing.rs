@@ -309,13 +309,15 @@ fn merge(old: &mut Value, patch: &Value) {
             let mut all = old[key].as_array().cloned().unwrap_or_default();
             for new in value.as_array().into_iter().flatten() {
                 all.retain(|known| known["type"] != new["type"]);
-                all.push(without_nulls(new));
+                all.extend(new.get("$patch").is_none().then(|| without_nulls(new)));
             }
             old[key] = json!(all);
         } else if value.is_null() {
             if let Some(old) = old.as_object_mut() {
                 old.remove(key);
             }
+        } else if value.is_object() && old[key].is_object() {
+            merge(&mut old[key], value);
         } else {
             let mut value = value.clone();
             if let Some(list) = value.as_array_mut() {
@@ -405,8 +407,11 @@ impl StreamServer for NoStreams {
 struct NoStats;
 
 impl StatsProvider for NoStats {
-    fn container_stats<'a>(&'a self, _: &'a str) -> BoxFuture<'a, RuntimeResult<ContainerStats>> {
-        Box::pin(std::future::pending())
+    fn container_stats<'a>(&'a self, id: &'a str) -> BoxFuture<'a, RuntimeResult<ContainerStats>> {
+        Box::pin(std::future::ready(Err(coracle_runtime::RuntimeError::NotFound {
+            kind: "container",
+            id: id.to_owned(),
+        })))
     }
 
     fn list_pod_sandbox_stats<'a>(

@@ -18,6 +18,7 @@ fn sandbox_status(sandbox: &Sandbox, network: &dyn PodNetwork) -> PodSandboxStat
         state: if is_ready { PodSandboxState::Ready } else { PodSandboxState::NotReady },
         created_at: record::time(record.created_at),
         ips: record.ips.clone(),
+        resources: record.config.linux.resources.clone(),
         labels: record.config.labels.clone(),
         annotations: record.config.annotations.clone(),
     }

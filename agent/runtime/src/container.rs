@@ -465,7 +465,7 @@ impl Embedded {
             } else if container.phase == Phase::Exited {
                 return Err(RuntimeError::WrongState(format!("container {id:?} is not running")));
             }
-            merge(&mut container.record.config.linux.resources, resources);
+            container.record.config.linux.resources.merge(resources);
             container.record.clone()
         };
         record::save(&self.container_dir(&record).join("container.json"), &record).map_err(step("record the container"))
@@ -496,28 +496,6 @@ fn summary(said: &str) -> String {
         },
         _ => "the container could not be created".to_owned(),
     }
-}
-
-fn merge(known: &mut LinuxContainerResources, new: &LinuxContainerResources) {
-    macro_rules! take {
-        ($($field:ident),*) => { $( if new.$field.is_some() { known.$field = new.$field; } )* };
-    }
-    take!(
-        cpu_period,
-        cpu_quota,
-        cpu_shares,
-        memory_limit_in_bytes,
-        memory_swap_limit_in_bytes,
-        oom_score_adj,
-        pids_limit
-    );
-    for (known, new) in [(&mut known.cpuset_cpus, &new.cpuset_cpus), (&mut known.cpuset_mems, &new.cpuset_mems)] {
-        if !new.is_empty() {
-            known.clone_from(new);
-        }
-    }
-    known.hugepage_limits.extend(new.hugepage_limits.clone());
-    known.unified.extend(new.unified.clone());
 }
 
 /// The number of a signal as images and pods write it; SIGTERM for what is unknown, as upstream.

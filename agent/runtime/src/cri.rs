@@ -159,6 +159,8 @@ pub struct PodSandboxStatus {
     pub created_at: SystemTime,
     /// Addresses of the pod, primary first; empty with the host's network.
     pub ips: Vec<IpAddr>,
+    /// Limits of the pod's cgroup as they were last set; without `cpu_shares` they are unknown.
+    pub resources: LinuxContainerResources,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
 }
@@ -303,6 +305,26 @@ pub struct LinuxContainerResources {
     pub pids_limit: Option<i64>,
     /// Raw cgroup v2 files (`memory.high`), ignored on v1.
     pub unified: BTreeMap<String, String>,
+}
+
+impl LinuxContainerResources {
+    /// Takes what an update sets, and keeps the rest.
+    pub fn merge(&mut self, new: &Self) {
+        self.cpu_period = new.cpu_period.or(self.cpu_period);
+        self.cpu_quota = new.cpu_quota.or(self.cpu_quota);
+        self.cpu_shares = new.cpu_shares.or(self.cpu_shares);
+        self.memory_limit_in_bytes = new.memory_limit_in_bytes.or(self.memory_limit_in_bytes);
+        self.memory_swap_limit_in_bytes = new.memory_swap_limit_in_bytes.or(self.memory_swap_limit_in_bytes);
+        self.oom_score_adj = new.oom_score_adj.or(self.oom_score_adj);
+        self.pids_limit = new.pids_limit.or(self.pids_limit);
+        for (known, new) in [(&mut self.cpuset_cpus, &new.cpuset_cpus), (&mut self.cpuset_mems, &new.cpuset_mems)] {
+            if !new.is_empty() {
+                known.clone_from(new);
+            }
+        }
+        self.hugepage_limits.extend(new.hugepage_limits.clone());
+        self.unified.extend(new.unified.clone());
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

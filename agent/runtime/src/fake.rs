@@ -287,6 +287,7 @@ impl FakeRuntime {
             state: PodSandboxState::Ready,
             created_at: self.now(),
             ips: own_network.then(|| IpAddr::from([10, 42, 0, last])).into_iter().collect(),
+            resources: config.linux.resources.clone(),
             labels: config.labels.clone(),
             annotations: config.annotations.clone(),
         };
@@ -399,9 +400,14 @@ impl PodSandboxManager for FakeRuntime {
     fn update_pod_sandbox_resources<'a>(
         &'a self,
         sandbox_id: &'a str,
-        _: &'a LinuxContainerResources,
+        resources: &'a LinuxContainerResources,
     ) -> BoxFuture<'a, RuntimeResult<()>> {
-        Box::pin(self.change(format!("update {sandbox_id}"), NOW, move || Ok(())))
+        Box::pin(self.change(format!("update {sandbox_id}"), NOW, move || {
+            if let Some(sandbox) = self.machine.state.lock().sandboxes.get_mut(sandbox_id) {
+                sandbox.resources.merge(resources);
+            }
+            Ok(())
+        }))
     }
 }
 

@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::LinuxContainerResources;
 
-/// Microseconds of a CPU bandwidth period.
-const CPU_PERIOD: u64 = 100_000;
+/// Microseconds of a CPU bandwidth period, by default.
+pub const CPU_PERIOD: u64 = 100_000;
 const MIN_SHARES: i64 = 2;
 const MAX_SHARES: i64 = 262_144;
 const MIN_QUOTA: i64 = 1_000;
@@ -26,7 +26,7 @@ pub fn class(pod: &Pod) -> QosClass {
 }
 
 /// What the specification says, with the defaults that a pod from a file lacks.
-fn resources(pod: &Pod) -> PodResources {
+pub fn resources(pod: &Pod) -> PodResources {
     PodResources::from_spec(containers::spec(pod)).with_defaults()
 }
 
@@ -47,13 +47,18 @@ pub fn shares(milli: i64) -> u64 {
     u64::try_from(shares).unwrap_or(2)
 }
 
-/// `cpu.cfs_quota_us` for a limit in milli-CPU.
-pub fn quota(milli: i64) -> i64 {
-    (milli.saturating_mul(100_000) / 1000).max(MIN_QUOTA)
+/// `cpu.cfs_quota_us` for a limit in milli-CPU, and a period in microseconds.
+pub fn quota(milli: i64, period: u64) -> i64 {
+    (milli.saturating_mul(period.cast_signed()) / 1000).max(MIN_QUOTA)
 }
 
 /// Limits of one container's cgroup. What the container does not limit, the pod as a whole may.
-pub fn container_resources(pod: &Pod, container: &Container, node_memory: i64) -> LinuxContainerResources {
+pub fn container_resources(
+    pod: &Pod,
+    container: &Container,
+    node_memory: i64,
+    cpu_period: u64,
+) -> LinuxContainerResources {
     let own = Requirements::from_api(container.resources.as_ref());
     let whole = Requirements::from_api(containers::spec(pod).resources.as_ref());
     let positive = |limit: &&Quantity| limit.nanos() > 0;
@@ -66,8 +71,8 @@ pub fn container_resources(pod: &Pod, container: &Container, node_memory: i64) -
     let memory_limit = limit("memory").map(|limit| limit.value());
     let huge_pages = whole.limits.iter().chain(&own.limits).filter_map(|(name, amount)| huge_pages(name, amount));
     LinuxContainerResources {
-        cpu_period: Some(CPU_PERIOD),
-        cpu_quota: Some(cpu_limit.map_or(-1, quota)),
+        cpu_period: Some(cpu_period),
+        cpu_quota: Some(cpu_limit.map_or(-1, |milli| quota(milli, cpu_period))),
         cpu_shares: Some(shares(cpu_request.unwrap_or(0))),
         memory_limit_in_bytes: Some(memory_limit.unwrap_or(-1)),
         memory_swap_limit_in_bytes: memory_limit,
@@ -91,15 +96,15 @@ fn huge_pages(name: &str, amount: &Quantity) -> Option<(String, u64)> {
 }
 
 /// Limits of the pod's cgroup: quota and memory only when they hold for all of its containers.
-pub fn pod_resources(pod: &Pod) -> LinuxContainerResources {
+pub fn pod_resources(pod: &Pod, cpu_period: u64) -> LinuxContainerResources {
     if class(pod) == QosClass::BestEffort {
         return LinuxContainerResources { cpu_shares: Some(shares(0)), ..LinuxContainerResources::default() };
     }
     let resources = resources(pod);
     let request = resources.requests().get("cpu").map_or(0, Quantity::milli_value);
     LinuxContainerResources {
-        cpu_period: Some(CPU_PERIOD),
-        cpu_quota: resources.enforced_limit("cpu").map(|limit| quota(limit.milli_value())),
+        cpu_period: Some(cpu_period),
+        cpu_quota: resources.enforced_limit("cpu").map(|limit| quota(limit.milli_value(), cpu_period)),
         cpu_shares: Some(shares(request)),
         memory_limit_in_bytes: resources.enforced_limit("memory").map(|limit| limit.value()),
         ..LinuxContainerResources::default()
@@ -160,13 +165,14 @@ mod tests {
         let limits = json!({"limits": {"cpu": "1", "memory": "1Gi"}});
         let guaranteed = pod(json!({"containers": [{"name": "a", "resources": limits}]}));
         assert_eq!(cgroup_parent("coracle-1", &guaranteed), "coracle-1/kubepods/podu");
-        assert_eq!(pod_resources(&guaranteed).cpu_quota, Some(100_000));
+        assert_eq!(pod_resources(&guaranteed, CPU_PERIOD).cpu_quota, Some(100_000));
         let burstable = pod(json!({"containers": [{"name": "a", "resources": limits}, {"name": "b"}]}));
         assert_eq!(class(&burstable), QosClass::Burstable);
-        assert_eq!(pod_resources(&burstable).memory_limit_in_bytes, None);
+        assert_eq!(pod_resources(&burstable, CPU_PERIOD).memory_limit_in_bytes, None);
         let best_effort = pod(json!({"containers": [{"name": "a"}]}));
         assert_eq!(cgroup_parent("c", &best_effort), "c/kubepods/besteffort/podu");
-        assert_eq!((pod_resources(&best_effort).cpu_shares, pod_resources(&best_effort).cpu_quota), (Some(2), None));
+        let least = pod_resources(&best_effort, CPU_PERIOD);
+        assert_eq!((least.cpu_shares, least.cpu_quota), (Some(2), None));
         let known = json!({"metadata": {"uid": "u"}, "spec": {"containers": []}, "status": {"qosClass": "Guaranteed"}});
         assert_eq!(cgroup_parent("c", &serde_json::from_value(known).unwrap()), "c/kubepods/podu");
     }
@@ -176,12 +182,17 @@ mod tests {
         let whole = json!({"limits": {"cpu": "2", "memory": "1Gi", "hugepages-2Mi": "4Mi"}});
         let pod = pod(json!({"resources": whole, "containers": [{"name": "a"},
             {"name": "b", "resources": {"limits": {"cpu": "1"}}}]}));
-        let of = |index: usize| container_resources(&pod, &pod.spec.as_ref().unwrap().containers[index], 1 << 40);
+        let of = |index: usize| {
+            container_resources(&pod, &pod.spec.as_ref().unwrap().containers[index], 1 << 40, CPU_PERIOD)
+        };
         assert_eq!((of(0).cpu_quota, of(1).cpu_quota), (Some(200_000), Some(100_000)));
         assert_eq!((of(0).memory_limit_in_bytes, of(1).memory_limit_in_bytes), (Some(1 << 30), Some(1 << 30)));
         assert_eq!(of(1).hugepage_limits, BTreeMap::from([("2MB".to_owned(), 4 << 20)]));
         // Container b requests one CPU, and so does the pod.
-        assert_eq!((class(&pod), pod_resources(&pod).memory_limit_in_bytes), (QosClass::Burstable, Some(1 << 30)));
+        assert_eq!(
+            (class(&pod), pod_resources(&pod, CPU_PERIOD).memory_limit_in_bytes),
+            (QosClass::Burstable, Some(1 << 30))
+        );
     }
 
     #[test]
@@ -204,6 +215,6 @@ mod tests {
     #[test]
     fn cpu_shares_and_quota_scale_as_upstream() {
         assert_eq!((shares(0), shares(1), shares(500), shares(1_000_000_000)), (2, 2, 512, 262_144));
-        assert_eq!((quota(5), quota(100)), (1000, 10_000));
+        assert_eq!((quota(5, CPU_PERIOD), quota(100, CPU_PERIOD), quota(500, 10_000)), (1000, 10_000, 5000));
     }
 }

@@ -177,12 +177,15 @@ impl Embedded {
 
     /// New limits for the pod as a whole.
     pub(crate) fn limit_pod(&self, id: &str, resources: &LinuxContainerResources) -> RuntimeResult<()> {
-        let cgroup = {
-            let state = self.inner.state.lock();
-            let sandbox = state.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
-            sandbox.record.config.linux.cgroup_parent.clone()
-        };
-        self.inner.cgroups.apply_supported(&cgroup, resources).map_err(step("set the pod's limits"))
+        let mut record = self.inner.state.lock().sandboxes.get(id).ok_or_else(|| no_sandbox(id))?.record.clone();
+        let linux = &mut record.config.linux;
+        self.inner.cgroups.apply_supported(&linux.cgroup_parent, resources).map_err(step("set the pod's limits"))?;
+        linux.resources.merge(resources);
+        record::save(&self.sandbox_dir(id).join("sandbox.json"), &record).map_err(step("record the sandbox"))?;
+        if let Some(sandbox) = self.inner.state.lock().sandboxes.get_mut(id) {
+            sandbox.record.config.linux.resources = record.config.linux.resources;
+        }
+        Ok(())
     }
 
     pub(crate) async fn stop_sandbox(&self, id: &str) -> RuntimeResult<()> {

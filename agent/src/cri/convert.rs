@@ -201,6 +201,7 @@ pub(super) fn sandbox_status(id: &str, status: wire::PodSandboxStatus) -> Option
         state: sandbox_state(status.state),
         created_at: time(status.created_at).unwrap_or(SystemTime::UNIX_EPOCH),
         ips: ips.filter_map(|ip| ip.parse().ok()).collect(),
+        resources: LinuxContainerResources::default(),
         labels: status.labels,
         annotations: status.annotations,
     })

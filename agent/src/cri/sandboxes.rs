@@ -202,7 +202,9 @@ impl Remote {
 
     /// A sandbox for which nothing is held cannot be used, so the kubelet must replace it.
     fn usable(&self, mut status: PodSandboxStatus) -> PodSandboxStatus {
-        match self.config_of(&status.metadata) {
+        let config = self.config_of(&status.metadata);
+        status.resources = config.as_ref().map(|config| config.linux.resources.clone()).unwrap_or_default();
+        match config {
             None => status.state = PodSandboxState::NotReady,
             // CRI-O reports the node's.
             Some(config) if config.linux.namespace_options.network == NamespaceMode::Node => status.ips.clear(),
@@ -277,8 +279,16 @@ impl PodSandboxManager for Remote {
         resources: &'a LinuxContainerResources,
     ) -> BoxFuture<'a, RuntimeResult<()>> {
         Box::pin(async move {
-            let cgroup = self.cgroup_path(&self.current_config(sandbox_id).await?.linux.cgroup_parent);
-            self.limit(cgroup, resources.clone()).await
+            // Or the record of a pod that is being released would come back.
+            let _releasing = self.releasing.lock().await;
+            let mut config = self.current_config(sandbox_id).await?;
+            self.limit(self.cgroup_path(&config.linux.cgroup_parent), resources.clone()).await?;
+            config.linux.resources.merge(resources);
+            record::save(&self.record_file(&config.metadata.uid), &config).map_err(failed("record the sandbox"))?;
+            if let Some(pod) = self.state.lock().pods.get_mut(&config.metadata.uid) {
+                pod.config = config;
+            }
+            Ok(())
         })
     }
 }

@@ -313,7 +313,7 @@ fn empty_dir(
         return EmptyDir::of_huge_pages(path, medium, &requests, group);
     }
     let of_node = host.node.read().allocatable.get("memory").map(quantity::value);
-    let limit = qos::pod_resources(pod).memory_limit_in_bytes.into_iter().chain(of_node).min();
+    let limit = qos::pod_resources(pod, qos::CPU_PERIOD).memory_limit_in_bytes.into_iter().chain(of_node).min();
     EmptyDir::new(path, source, limit, group)
 }
 

@@ -182,6 +182,7 @@ fn plan(mut pod: Pod, shared: &ConfigMap) {
             seccomp_dir: Path::new("/seccomp"),
             seccomp_default: true,
             node_memory: 1 << 30,
+            cpu_period: 100_000,
         };
         let _ = config::container(&pod, &found.container, &input);
     }

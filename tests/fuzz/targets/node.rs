@@ -322,10 +322,10 @@ fn object(bytes: &[u8]) {
     let Ok(pod) = serde_json::from_slice::<Pod>(bytes) else { return };
     let _ = coracle_kubelet::admission::unsupported(&pod, &[]);
     let _ = hosts::hostname(&pod, "cluster.local", "n");
-    let _ = coracle_runtime::qos::pod_resources(&pod);
+    let _ = coracle_runtime::qos::pod_resources(&pod, 100_000);
     for container in pod.spec.iter().flat_map(|spec| &spec.containers) {
         let _ = env::environment(&pod, container, &env::Sources::default(), &[], &NodeFacts::default());
-        let _ = coracle_runtime::qos::container_resources(&pod, container, 1 << 30);
+        let _ = coracle_runtime::qos::container_resources(&pod, container, 1 << 30, 100_000);
     }
 }
 

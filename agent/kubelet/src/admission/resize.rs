@@ -30,13 +30,15 @@ fn resizable(pod: &Pod) -> impl Iterator<Item = &Container> {
 
 /// Whether two versions of a pod differ in resources.
 pub fn is_resize(desired: &Pod, allocated: &Pod) -> bool {
-    resizable(desired).zip(resizable(allocated)).any(|(new, old)| new.resources != old.resources)
+    containers::spec(desired).resources != containers::spec(allocated).resources
+        || resizable(desired).zip(resizable(allocated)).any(|(new, old)| new.resources != old.resources)
 }
 
 /// The desired pod with the resources of the allocated one.
 pub fn held_back(desired: &Pod, allocated: &Pod) -> Pod {
     let mut pod = desired.clone();
     let spec = pod.spec.get_or_insert_default();
+    spec.resources.clone_from(&containers::spec(allocated).resources);
     let all = spec.init_containers.iter_mut().flatten().chain(&mut spec.containers);
     all.zip(resizable(allocated)).for_each(|(new, old)| new.resources.clone_from(&old.resources));
     pod

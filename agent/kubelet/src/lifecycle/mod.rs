@@ -8,6 +8,7 @@
 //! | [`image_pull`] | makes sure that a container has its image |
 //! | [`observed`] | the observed state of a pod |
 //! | [`plan`] | what to do next for a pod that should run |
+//! | [`resize`] | compares cgroups with the specification, and updates them |
 //! | `start` | starts one container |
 //! | [`steps`] | executes the steps of a [`plan`] in order |
 //! | [`stop`] | stops containers with their hooks and grace periods |
@@ -17,6 +18,7 @@ pub mod hooks;
 pub mod image_pull;
 pub mod observed;
 pub mod plan;
+pub mod resize;
 mod start;
 pub mod steps;
 pub mod stop;

@@ -6,7 +6,9 @@ use std::time::SystemTime;
 
 use coracle_apimachinery::ordering::Order;
 use coracle_common::pod::containers;
-use coracle_runtime::{ContainerState, ContainerStatus, PodSandboxState, PodSandboxStatus};
+use coracle_runtime::{
+    ContainerState, ContainerStatus, LinuxContainerResources, PodSandboxState, PodSandboxStatus, qos,
+};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -47,6 +49,16 @@ impl Observed {
     /// The newest sandbox when it can hold containers.
     pub fn ready_sandbox(&self) -> Option<&PodSandboxStatus> {
         self.sandboxes.first().filter(|sandbox| sandbox.state == PodSandboxState::Ready)
+    }
+
+    /// The limits of the pod as a whole, if it has a cgroup and they are known.
+    pub fn pod_cgroup(&self) -> Option<&LinuxContainerResources> {
+        self.ready_sandbox().map(|sandbox| &sandbox.resources).filter(|resources| resources.cpu_shares.is_some())
+    }
+
+    /// Microseconds of a CPU bandwidth period. A pod keeps that of its sandbox, so a new setting resizes nothing.
+    pub fn cpu_period(&self) -> u64 {
+        self.pod_cgroup().and_then(|cgroup| cgroup.cpu_period).unwrap_or(qos::CPU_PERIOD)
     }
 
     /// Containers that run.

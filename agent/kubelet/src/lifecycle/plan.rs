@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use coracle_common::pod::containers::{self, ContainerKind};
-use coracle_runtime::qos;
 use coracle_runtime::{ContainerState, ContainerStatus};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::backoff::{Backoffs, go_duration};
 use super::observed::{Observed, ProbeKind, ProbeResults, WaitReason, WaitReasons};
+use super::resize::{self, Change};
 
 /// One thing to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -248,7 +248,12 @@ impl Draft<'_> {
                         }
                     }
                 }
-                ContainerState::Running => {}
+                ContainerState::Running if resize::change(pod, container, status) == Change::Restart => {
+                    let message = format!("Container {} resize requires restart", container.name);
+                    self.kill(status, message, KillCause::Other);
+                    starts.push(index);
+                }
+                ContainerState::Running => self.resize(container, status),
                 ContainerState::Exited if sidecar => starts.push(index),
                 ContainerState::Exited if status.exit_code == 0 => done(&mut starts),
                 ContainerState::Exited => {
@@ -329,7 +334,7 @@ impl Draft<'_> {
 
     /// A running container whose limits are not those of the specification any more.
     fn resize(&mut self, container: &Container, status: &ContainerStatus) {
-        if resized(self.input.pod, container, status) != Resized::default() {
+        if resize::change(self.input.pod, container, status) == Change::InPlace {
             self.resizes.push((status.id.clone(), container.name.clone()));
         }
     }
@@ -352,9 +357,7 @@ impl Draft<'_> {
         if recorded.is_some_and(|recorded| *recorded != containers::hash(container)) {
             return Some((format!("{what} {name} definition changed"), KillCause::Other));
         }
-        let resized = resized(self.input.pod, container, status);
-        let policy = |resource| restarts_on_resize(container, resource);
-        if (resized.cpu && policy("cpu")) || (resized.memory && policy("memory")) {
+        if resize::change(self.input.pod, container, status) == Change::Restart {
             return Some((format!("{what} {name} resize requires restart"), KillCause::Other));
         }
         for (kind, word) in [(ProbeKind::Liveness, "liveness"), (ProbeKind::Startup, "startup")] {
@@ -403,50 +406,11 @@ impl Draft<'_> {
             plan.steps.extend(superseded.map(|status| Step::Remove { id: status.id.clone() }));
             plan.steps.push(Step::Start { name: container.name.clone(), kind });
         }
-        // A container that starts may have been resized while it did not run: the pod's cgroup must have room for it.
-        let may_be_resized = self.input.pod.metadata.generation > Some(1) && plan.steps.len() > kills;
-        if may_be_resized || !self.resizes.is_empty() {
+        // Before the starts: the pod's cgroup must have room for a container that was resized while it did not run.
+        if !self.resizes.is_empty() || resize::is_pod_outdated(self.input.pod, self.input.observed) {
             plan.steps.insert(kills, Step::Resize { containers: self.resizes });
         }
         plan
-    }
-}
-
-/// What of a running container's limits has changed.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Resized {
-    cpu: bool,
-    memory: bool,
-}
-
-fn restarts_on_resize(container: &Container, resource: &str) -> bool {
-    let mut policies = container.resize_policy.iter().flatten();
-    policies.any(|policy| policy.resource_name == resource && policy.restart_policy == "RestartContainer")
-}
-
-/// Whether a running container does not have the resources of the specification yet.
-pub fn is_resizing(pod: &Pod, observed: &Observed) -> bool {
-    observed.running().any(|status| {
-        let found = containers::find(pod, &status.metadata.name);
-        found.is_some_and(|found| resized(pod, &found.container, status) != Resized::default())
-    })
-}
-
-fn resized(pod: &Pod, container: &Container, status: &ContainerStatus) -> Resized {
-    let wanted = qos::container_resources(pod, container, 0);
-    let actual = &status.resources;
-    // A runtime that does not say what it limits is left alone.
-    let differs = |wanted: Option<i64>, actual: Option<i64>| actual.is_some_and(|actual| Some(actual) != wanted);
-    let shares = actual.cpu_shares.is_some_and(|actual| Some(actual) != wanted.cpu_shares);
-    // A request of memory changes nothing in place.
-    let recorded = status
-        .annotations
-        .get(coracle_runtime::labels::MEMORY_REQUEST)
-        .filter(|_| restarts_on_resize(container, "memory"));
-    let request = recorded.is_some_and(|recorded| *recorded != qos::memory_request(container).to_string());
-    Resized {
-        cpu: shares || differs(wanted.cpu_quota, actual.cpu_quota),
-        memory: request || differs(wanted.memory_limit_in_bytes, actual.memory_limit_in_bytes),
     }
 }
 

@@ -1,5 +1,5 @@
 use super::*;
-use coracle_runtime::{ContainerMetadata, PodSandboxMetadata, PodSandboxState, PodSandboxStatus};
+use coracle_runtime::{ContainerMetadata, PodSandboxMetadata, PodSandboxState, PodSandboxStatus, qos};
 use serde_json::json;
 
 pub(crate) fn at(seconds: u64) -> SystemTime {
@@ -13,6 +13,7 @@ pub(crate) fn sandbox(attempt: u32, ready: bool) -> PodSandboxStatus {
         state: if ready { PodSandboxState::Ready } else { PodSandboxState::NotReady },
         created_at: at(0),
         ips: vec![[10, 42, 0, 9].into()],
+        resources: Default::default(),
         labels: Default::default(),
         annotations: Default::default(),
     }
@@ -224,7 +225,8 @@ fn changed_limits_are_applied_in_place_unless_the_policy_asks_for_a_restart() {
     let steps = |policy: &str| {
         let before = pod(json!({"containers": [limited("1")]}));
         let mut running = container("c", 0, Running, 0);
-        running.resources = qos::container_resources(&before, &before.spec.as_ref().unwrap().containers[0], 0);
+        running.resources =
+            qos::container_resources(&before, &before.spec.as_ref().unwrap().containers[0], 0, qos::CPU_PERIOD);
         let mut after = limited("2");
         after["resizePolicy"] = json!([{"resourceName": "cpu", "restartPolicy": policy}]);
         World::new(json!({"containers": [after]}), vec![running]).plan().steps
@@ -241,4 +243,16 @@ fn a_container_that_cannot_start_holds_up_only_itself() {
     let mut world = World::new(json!({"containers": [{"name": "a"}, {"name": "b"}]}), vec![]);
     world.held.insert("a".into());
     assert_eq!(world.plan().steps, [start("b", ContainerKind::Regular)]);
+}
+
+#[test]
+fn a_pod_keeps_the_cpu_period_of_its_sandbox() {
+    let limited = json!({"name": "c", "resources": {"limits": {"cpu": "500m"}}});
+    let mut world = World::new(json!({"containers": [limited]}), vec![container("c", 0, Running, 0)]);
+    world.pod.metadata.generation = Some(2);
+    let spec = &containers::spec(&world.pod).containers[0];
+    world.observed.containers[0].resources = qos::container_resources(&world.pod, spec, 0, 10_000);
+    world.observed.sandboxes[0].resources = qos::pod_resources(&world.pod, 10_000);
+    assert_eq!((world.observed.cpu_period(), world.observed.containers[0].resources.cpu_quota), (10_000, Some(5000)));
+    assert_eq!(world.plan().steps, []);
 }

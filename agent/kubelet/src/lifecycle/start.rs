@@ -194,6 +194,7 @@ impl Run {
             seccomp_dir: &self.context.config.agent_dir().join("seccomp"),
             seccomp_default: self.context.config.seccomp_default,
             node_memory: self.context.memory,
+            cpu_period: self.observed.cpu_period(),
         };
         let mut setup =
             config::container(pod, container, &input).map_err(|error| failed("CreateContainerConfigError", error))?;

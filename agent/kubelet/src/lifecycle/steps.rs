@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::kubernetes;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_common::pod::limits::{self, Budget, Exceeded};
 use coracle_host::events::EventType;
@@ -115,7 +116,8 @@ impl Run {
                 }
                 Step::Resize { containers } => {
                     // Other containers start all the same.
-                    if let Err(why) = self.resize(&containers).await {
+                    if let Err(error) = self.resize(&containers).await {
+                        let why = error.to_string();
                         self.context.recorder.pod(&self.pod, EventType::Warning, "ResizeError", why.clone());
                         let _ = self.progress.send(Progress::ResizeFailed(why));
                         ended = Ended::Failed;
@@ -204,6 +206,8 @@ impl Run {
             log_dir,
             hostname: names.hostname.clone(),
             dns: dns.clone(),
+            // The previous release would take another period for a resize.
+            cpu_period: if kubernetes::serves(36) { self.context.config.cpu_period } else { qos::CPU_PERIOD },
         };
         let mut wanted = config::sandbox(pod, input);
         wanted.linux.resources.pids_limit = self.context.config.reserves.pod_max_pids;
@@ -277,38 +281,6 @@ impl Run {
             }
         }
         Ok(())
-    }
-
-    /// Applies as much as it can; the pod is limited at every moment. The error is for people.
-    async fn resize(&self, ids: &[(String, String)]) -> Result<(), String> {
-        let runtime = self.context.runtime.as_ref();
-        let Some(sandbox) = self.observed.ready_sandbox() else { return Ok(()) };
-        let (mut wanted, mut refused, mut outcome) = (qos::pod_resources(&self.pod), Vec::new(), Ok(()));
-        for (id, name) in ids {
-            let Some(found) = containers::find(&self.pod, name) else { continue };
-            let mut resources = qos::container_resources(&self.pod, &found.container, self.context.memory);
-            resources.oom_score_adj = None;
-            resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
-            let stats = self.context.stats.container_stats(id).await;
-            let used = stats.map_or(0, |stats| stats.usage.memory_working_set_bytes);
-            let limit = resources.memory_limit_in_bytes.and_then(|limit| u64::try_from(limit).ok());
-            if let Some(limit) = limit.filter(|limit| *limit < used) {
-                // With cgroup v2 the kernel would kill the container.
-                wanted.memory_limit_in_bytes = None;
-                outcome = Err(format!(
-                    "attempting to set container {name:?} memory limit ({limit}) below current usage ({used})"
-                ));
-            } else if runtime.update_container_resources(id, &resources).await.is_err() {
-                // With cgroup v1 a container cannot grow before its pod has.
-                refused.push((id, resources));
-            }
-        }
-        let failed = |error: RuntimeError| format!("resize of pod failed: {error}");
-        outcome = outcome.and(runtime.update_pod_sandbox_resources(&sandbox.id, &wanted).await.map_err(failed));
-        for (id, resources) in refused {
-            outcome = outcome.and(runtime.update_container_resources(id, &resources).await.map_err(failed));
-        }
-        outcome
     }
 }
 

@@ -18,10 +18,11 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
 use coracle_host::tree;
-use coracle_runtime::PodSandboxFilter;
+use coracle_runtime::{PodSandboxFilter, qos};
 use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::broadcast::error::RecvError;
@@ -111,9 +112,15 @@ impl Manager {
         self.wake(None);
         let timeout = tokio::time::sleep(API_TIMEOUT);
         tokio::pin!(timeout);
-        let mut waiting = true;
+        let (mut waiting, mut is_emulated) = (true, false);
         loop {
+            is_emulated |= !kubernetes::serves(kubernetes::MINOR);
             tokio::select! {
+                // Statuses get the fields that the API keeps from now on.
+                () = kubernetes::until_served(kubernetes::MINOR), if is_emulated => {
+                    is_emulated = false;
+                    self.wake(None);
+                }
                 Some(event) = changes.recv() => self.handle(event).await,
                 (node, pods) = self.queue.next(), if self.may_admit() => {
                     pods.into_iter().for_each(|pod| self.admit(Wanted::new(pod), node.as_ref()));
@@ -277,7 +284,7 @@ impl Manager {
     }
 
     /// A file has a new static pod. Another one of its name ends first: it may have the same ports.
-    fn apply_static(&mut self, pod: Pod) {
+    fn apply_static(&mut self, mut pod: Pod) {
         let is_in_the_way = |handle: &Handle| {
             let wanted = handle.wanted.borrow();
             let is_namesake = containers::namespace(&wanted.pod) == containers::namespace(&pod)
@@ -289,6 +296,9 @@ impl Manager {
             self.successors.insert(uid, pod);
             return;
         }
+        // Like a pod of the API it keeps its class, and so its cgroup, when the rule for classes changes.
+        let class = qos::class(self.allocated(&pod).as_deref().unwrap_or(&pod));
+        pod.status.get_or_insert_default().qos_class = Some(class.to_string());
         let mirror = self.mirror_of(&pod);
         let wanted = Wanted { mirror, ..Wanted::new(pod) };
         // It does not wait for the API, which may need it.
@@ -544,6 +554,19 @@ mod tests {
         node.until("gone", |node| node.api.pod("web-node").is_none() && node.runtime.is_empty()).await;
         write("two");
         node.until("back", |node| shows(node, "two")).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_static_pod_keeps_its_class_when_the_rule_changes() {
+        let (old, node) = (kubernetes::Emulation::on_this_thread(), TestNode::new());
+        let spec = "{resources: {}, containers: [{name: c, image: i, resources: {requests: {memory: 1Mi}}}]}";
+        let file = node.context.config.agent_dir().join("pod-manifests/web.yaml");
+        std::fs::write(&file, format!("metadata: {{name: web}}\nspec: {spec}")).unwrap();
+        node.until("shown", |node| node.status("web-node").phase.as_deref() == Some("Running")).await;
+        drop(old);
+        let node = node.restart();
+        node.until("adopted", |node| node.status("web-node").resources.is_some()).await;
+        assert_eq!(node.status("web-node").qos_class.as_deref(), Some("BestEffort"));
     }
 
     #[tokio::test(start_paused = true)]

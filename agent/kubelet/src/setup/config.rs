@@ -30,6 +30,8 @@ pub struct SandboxInput<'a> {
     pub hostname: String,
     /// Resolver settings.
     pub dns: cri::DnsConfig,
+    /// Microseconds of a CPU bandwidth period.
+    pub cpu_period: u64,
 }
 
 /// The sandbox of a pod.
@@ -58,7 +60,7 @@ pub fn sandbox(pod: &Pod, input: SandboxInput<'_>) -> cri::PodSandboxConfig {
             cgroup_parent: qos::cgroup_parent(input.cgroup_root, pod),
             namespace_options: namespaces(pod),
             sysctls: sysctls.into_iter().flatten().map(|one| (one.name.clone(), one.value.clone())).collect(),
-            resources: qos::pod_resources(pod),
+            resources: qos::pod_resources(pod, input.cpu_period),
         },
     }
 }
@@ -124,6 +126,8 @@ pub struct ContainerInput<'a> {
     pub seccomp_default: bool,
     /// Bytes of memory of the machine.
     pub node_memory: i64,
+    /// That of its sandbox.
+    pub cpu_period: u64,
 }
 
 /// A subPath mount that must be bound before the container is created.
@@ -188,7 +192,7 @@ pub fn container(pod: &Pod, container: &Container, input: &ContainerInput<'_>) -
         tty: container.tty == Some(true),
         stop_signal: container.lifecycle.as_ref().and_then(|hooks| hooks.stop_signal.clone()).unwrap_or_default(),
         linux: cri::LinuxContainerConfig {
-            resources: qos::container_resources(pod, container, input.node_memory),
+            resources: qos::container_resources(pod, container, input.node_memory, input.cpu_period),
             security_context: security_context(pod, container, input),
         },
     };
@@ -444,6 +448,7 @@ mod tests {
             seccomp_dir: Path::new("/seccomp"),
             seccomp_default: true,
             node_memory: 1 << 30,
+            cpu_period: qos::CPU_PERIOD,
         };
         container(&pod, &containers::spec(&pod).containers[0], &input)
     }

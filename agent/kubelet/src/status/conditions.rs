@@ -5,6 +5,7 @@ use coracle_common::pod::containers;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus as ApiStatus, PodCondition, PodStatus};
 
 use super::Input;
+use crate::lifecycle::resize;
 
 /// Conditions the kubelet writes; all others belong to somebody else and are kept.
 pub const OWNED: [&str; 5] = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
@@ -44,7 +45,7 @@ pub(crate) fn conditions(input: &Input<'_>, status: &PodStatus) -> Vec<PodCondit
             Verdict { met: true, reason: pending.reason, message: pending.message.clone() },
         ));
     }
-    if crate::lifecycle::plan::is_resizing(input.pod, input.observed) {
+    if resize::is_in_progress(input.pod, input.observed) {
         let failed = |why: &str| Verdict { met: true, reason: "Error", message: why.to_owned() };
         all.push(build(input, RESIZE_IN_PROGRESS, input.resize_error.map_or_else(Verdict::met, failed)));
     }

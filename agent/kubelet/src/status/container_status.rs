@@ -1,6 +1,5 @@
 //! `status.containerStatuses[]`: what was observed of each container, and what it was before.
 
-use coracle_apimachinery::quantity::{Notation, Quantity, milli_value, value};
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_runtime::{ContainerState, ContainerStatus};
 use k8s_openapi::api::core::v1 as api;
@@ -9,6 +8,7 @@ use k8s_openapi::api::core::v1::{
     ContainerStatus as ApiStatus, Pod, VolumeMountStatus,
 };
 
+use super::resources;
 use crate::lifecycle::observed::{Observed, ProbeKind, ProbeResults, WaitReasons, api_time};
 
 /// The name of the node's runtime, if it is an external one.
@@ -157,7 +157,7 @@ fn convert(found: &ContainerStatus, container: &Container, old: Option<&ApiStatu
         container_id: Some(id),
         state: Some(state),
         volume_mounts: mounts(container),
-        resources: container.resources.as_ref().map(|wanted| actual_resources(wanted, found)),
+        resources: container.resources.as_ref().map(|wanted| resources::of_container(wanted, found)),
         allocated_resources: container.resources.as_ref().and_then(|resources| resources.requests.clone()),
         user: found.user.as_ref().map(|user| api::ContainerUser {
             linux: Some(api::LinuxContainerUser {
@@ -190,43 +190,6 @@ fn terminated(found: &ContainerStatus, id: &str) -> ContainerStateTerminated {
     }
 }
 
-/// The wanted resources, with what the cgroup says for a running container.
-fn actual_resources(wanted: &api::ResourceRequirements, found: &ContainerStatus) -> api::ResourceRequirements {
-    let mut actual = wanted.clone();
-    if found.state != ContainerState::Running {
-        return actual;
-    }
-    let cgroup = &found.resources;
-    if let Some(limits) = actual.limits.as_mut() {
-        if let (Some(quota), Some(period)) = (cgroup.cpu_quota.filter(|quota| *quota > 0), cgroup.cpu_period)
-            && let Ok(period) = i64::try_from(period)
-            && period > 0
-            && let Some(cpu) = limits.get_mut("cpu")
-        {
-            let milli = quota * 1000 / period;
-            let wanted = milli_value(cpu);
-            if milli != wanted && (milli > 10 || wanted > 10) {
-                *cpu = Quantity::from_milli(milli).into();
-            }
-        }
-        if let Some(bytes) = cgroup.memory_limit_in_bytes.filter(|bytes| *bytes > 0)
-            && let Some(memory) = limits.get_mut("memory")
-            && value(memory) != bytes
-        {
-            *memory = Quantity::from_int(bytes, Notation::Binary).into();
-        }
-    }
-    if let Some(requests) = actual.requests.as_mut()
-        && let Some(shares) = cgroup.cpu_shares
-        && let Some(cpu) = requests.get_mut("cpu")
-        && coracle_runtime::qos::shares(milli_value(cpu)) != shares
-        && shares > 2
-    {
-        *cpu = Quantity::from_milli(i64::try_from(shares * 1000).unwrap_or(i64::MAX).div_euclid(1024) + 1).into();
-    }
-    actual
-}
-
 fn mounts(container: &Container) -> Option<Vec<VolumeMountStatus>> {
     let mounts: Vec<_> = container
         .volume_mounts
@@ -240,6 +203,7 @@ fn mounts(container: &Container) -> Option<Vec<VolumeMountStatus>> {
                 let wanted = matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
                 if wanted { "Enabled" } else { "Disabled" }.to_owned()
             }),
+            volume_status: None,
         })
         .collect();
     (!mounts.is_empty()).then_some(mounts)

@@ -6,10 +6,12 @@
 //! | [`conditions`] | the pod conditions that the kubelet owns |
 //! | [`container_status`] | `status.containerStatuses` |
 //! | [`report`] | the patch that writes a status to the API |
+//! | `resources` | what the pod and its containers were allocated, and what their cgroups have |
 
 pub mod conditions;
 pub mod container_status;
 pub mod report;
+mod resources;
 
 use std::net::IpAddr;
 
@@ -68,6 +70,7 @@ pub fn status(input: &Input<'_>) -> PodStatus {
         terminate(input, &mut status);
     }
     addresses(input, &mut status);
+    resources::of_pod(input, &mut status);
     status.conditions = Some(conditions::conditions(input, &status));
     status
 }

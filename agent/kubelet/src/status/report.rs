@@ -27,7 +27,7 @@ pub fn patch(uid: &str, old: &PodStatus, new: &PodStatus) -> Option<Value> {
                 list.push(json!({"$patch": "replace"}));
                 Value::Array(list)
             }
-            _ => value.clone(),
+            _ => replacing(old.get(key), value),
         };
         changes.insert(key.clone(), value);
     }
@@ -35,6 +35,14 @@ pub fn patch(uid: &str, old: &PodStatus, new: &PodStatus) -> Option<Value> {
         changes.insert(key.clone(), Value::Null);
     }
     (!changes.is_empty()).then(|| json!({"metadata": {"uid": uid}, "status": changes}))
+}
+
+/// `new` with a null for each field that only `old` has, because objects are merged.
+fn replacing(old: Option<&Value>, new: &Value) -> Value {
+    let (Some(Value::Object(old)), Value::Object(new)) = (old, new) else { return new.clone() };
+    let mut fields: Map<String, Value> = old.keys().map(|key| (key.clone(), Value::Null)).collect();
+    fields.extend(new.iter().map(|(key, value)| (key.clone(), replacing(old.get(key), value))));
+    Value::Object(fields)
 }
 
 fn object(status: &PodStatus) -> Map<String, Value> {
@@ -53,13 +61,7 @@ fn conditions(old: Option<&Value>, new: &[Value]) -> Option<Value> {
         if before == Some(condition) {
             continue;
         }
-        let mut condition = condition.clone();
-        if let (Some(Value::Object(before)), Value::Object(after)) = (before, &mut condition) {
-            for key in before.keys().filter(|key| !after.contains_key(*key)).cloned().collect::<Vec<_>>() {
-                after.insert(key, Value::Null);
-            }
-        }
-        changed.push(condition);
+        changed.push(replacing(before, condition));
     }
     let has = |list: &[Value], kind: &str| list.iter().any(|condition| condition["type"] == kind);
     let ended = super::conditions::TRANSIENT.into_iter().filter(|kind| has(old, kind) && !has(new, kind));
@@ -111,6 +113,14 @@ mod tests {
         assert!(is_only_newer(&old, &new));
         new.phase = Some("Failed".into());
         assert!(!is_only_newer(&old, &new));
+    }
+
+    #[test]
+    fn an_amount_that_is_gone_is_removed() {
+        let old = status(json!({"resources": {"requests": {"cpu": "1", "memory": "1"}, "limits": {"cpu": "1"}}}));
+        let new = status(json!({"resources": {"requests": {"cpu": "2"}}}));
+        let resources = json!({"requests": {"cpu": "2", "memory": null}, "limits": null});
+        assert_eq!(patch("u", &old, &new).unwrap()["status"], json!({"resources": resources}));
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub mod api_status;
 pub mod event;
 mod evicted;
 mod perform;
+#[cfg(test)]
+mod resize_tests;
 pub mod set_aside;
 pub mod state;
 #[cfg(test)]

@@ -499,8 +499,10 @@ impl PodState {
         }
         self.backing_off = plan.waiting;
         self.backing_off_until = plan.wake.map(|wake| facts.instant + wake);
-        if plan.steps.is_empty() {
-            let outdated = self.volumes_outdated || self.renew_at.is_some_and(|at| at <= facts.now);
+        let outdated = self.volumes_outdated || self.renew_at.is_some_and(|at| at <= facts.now);
+        // A resize may fail for good, and tokens must not expire meanwhile.
+        let is_stuck = self.resize_error.is_some() && matches!(plan.steps[..], [Step::Resize { .. }]);
+        if plan.steps.is_empty() || (is_stuck && outdated) {
             if outdated {
                 self.volumes_outdated = false;
                 self.running = Some(Running::Steps);

@@ -32,6 +32,7 @@ fn sandbox() -> Observed {
         state: PodSandboxState::Ready,
         created_at: SystemTime::UNIX_EPOCH,
         ips: vec![IpAddr::from([10, 0, 0, 1])],
+        resources: Default::default(),
         labels: BTreeMap::new(),
         annotations: BTreeMap::new(),
     };

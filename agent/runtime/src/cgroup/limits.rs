@@ -156,7 +156,7 @@ mod tests {
     fn of_container(resources: Value) -> LinuxContainerResources {
         let pod = json!({"spec": {"containers": [{"name": "c", "resources": resources}]}});
         let pod: k8s_openapi::api::core::v1::Pod = serde_json::from_value(pod).unwrap();
-        qos::container_resources(&pod, &pod.spec.as_ref().unwrap().containers[0], 1 << 30)
+        qos::container_resources(&pod, &pod.spec.as_ref().unwrap().containers[0], 1 << 30, qos::CPU_PERIOD)
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use super::limits::weight;
 use crate::LinuxContainerResources;
+use crate::qos::CPU_PERIOD;
 
 /// Where `systemctl set-property --runtime` keeps the properties.
 const DROP_INS: &str = "/run/systemd/system.control";
@@ -61,7 +62,7 @@ fn remove_drop_ins(folder: &Path, unit: &str) -> io::Result<()> {
 
 fn properties(is_v2: bool, resources: &LinuxContainerResources) -> Vec<String> {
     let limit = |value: i64| if value < 0 { "infinity".to_owned() } else { value.to_string() };
-    let period = resources.cpu_period.filter(|period| *period > 0).unwrap_or(100_000);
+    let period = resources.cpu_period.filter(|period| *period > 0).unwrap_or(CPU_PERIOD);
     let quota = |quota: i64| match u64::try_from(quota) {
         // systemd keeps whole percents across a reload, so a fraction is rounded up, as runc does.
         Ok(quota) => format!("CPUQuota={}%", quota.saturating_mul(100).div_ceil(period)),
@@ -72,6 +73,7 @@ fn properties(is_v2: bool, resources: &LinuxContainerResources) -> Vec<String> {
     [
         resources.cpu_shares.filter(|shares| *shares > 0).map(shares),
         set(resources.cpu_quota).map(quota),
+        (period != CPU_PERIOD).then(|| format!("CPUQuotaPeriodSec={period}us")),
         set(resources.memory_limit_in_bytes).map(|bytes| format!("MemoryMax={}", limit(bytes))),
         set(resources.pids_limit).map(|count| format!("TasksMax={}", limit(count))),
     ]

@@ -1,0 +1,90 @@
+//! Resizes of pods as a whole and of init containers, on a node without a kernel.
+
+use std::time::Duration;
+
+use coracle_apimachinery::conditions::find;
+use coracle_apimachinery::kubernetes::Emulation;
+use serde_json::{Value, json};
+
+use crate::testing::TestNode;
+
+const PATH: &str = "/api/v1/namespaces/default/pods/p";
+
+fn sized(cpu: &str, memory: &str) -> Value {
+    json!({"requests": {"cpu": cpu, "memory": memory}, "limits": {"cpu": cpu, "memory": memory}})
+}
+
+/// Starts the pod on a node with two CPUs, and waits for its first container.
+async fn started(spec: Value) -> TestNode {
+    let node = TestNode::new();
+    node.context.node.write().allocatable =
+        serde_json::from_value(json!({"cpu": "2", "memory": "1Gi", "pods": "9"})).unwrap();
+    node.start("p", spec);
+    node.until("started", |node| !node.runtime.running_containers().is_empty()).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    node
+}
+
+fn resize(node: &TestNode, pointer: &str, resources: Value) {
+    let mut pod = node.api.get(PATH).unwrap();
+    *pod.pointer_mut(pointer).unwrap() = resources;
+    pod["metadata"]["generation"] = json!(pod["metadata"]["generation"].as_i64().unwrap() + 1);
+    node.api.put(PATH, pod);
+}
+
+fn shown(node: &TestNode) -> Value {
+    json!(node.status("p"))
+}
+
+fn reason(node: &TestNode, condition: &str) -> Option<String> {
+    Some(find(&node.status("p").conditions, condition)?.reason.clone().unwrap_or_default())
+}
+
+fn count(node: &TestNode, call: &str) -> usize {
+    node.runtime.calls().iter().filter(|known| *known == call).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_is_resized_as_a_whole_with_the_containers_that_inherit_its_limits() {
+    let own = json!({"name": "own", "image": "app", "resources": sized("100m", "32Mi")});
+    let containers = json!([{"name": "heir", "image": "app"}, own]);
+    let node = started(json!({"resources": sized("500m", "128Mi"), "containers": containers})).await;
+    assert_eq!(shown(&node)["resources"], sized("500m", "128Mi"));
+    resize(&node, "/spec/resources", sized("1", "256Mi"));
+    node.until("resized", |node| shown(node)["resources"] == sized("1", "256Mi")).await;
+    assert_eq!(shown(&node)["allocatedResources"], json!({"cpu": "1", "memory": "256Mi"}));
+    assert_eq!(["update heir", "update own", "start heir"].map(|call| count(&node, call)), [1, 0, 1]);
+    resize(&node, "/spec/resources", sized("3", "256Mi"));
+    node.until("refused", |node| reason(node, "PodResizePending").as_deref() == Some("Infeasible")).await;
+    assert_eq!(shown(&node)["allocatedResources"]["cpu"], "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_shows_its_old_limits_until_its_cgroup_has_the_new_ones() {
+    let container = json!({"name": "c", "image": "app", "resources": sized("100m", "32Mi")});
+    let node = started(json!({"resources": sized("500m", "128Mi"), "containers": [container]})).await;
+    node.runtime.fail("update s1", Some("busy"));
+    resize(&node, "/spec/resources", sized("250m", "128Mi"));
+    node.until("failed", |node| reason(node, "PodResizeInProgress").as_deref() == Some("Error")).await;
+    assert_eq!(shown(&node)["resources"], sized("500m", "128Mi"));
+    node.runtime.fail("update s1", None);
+    node.until("done", |node| reason(node, "PodResizeInProgress").is_none()).await;
+    assert_eq!(shown(&node)["resources"], sized("250m", "128Mi"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_init_container_is_resized_in_place() {
+    let init = json!({"name": "init", "image": "app", "resources": sized("100m", "32Mi")});
+    let node = started(json!({"initContainers": [init], "containers": [{"name": "c", "image": "app"}]})).await;
+    resize(&node, "/spec/initContainers/0/resources", sized("200m", "64Mi"));
+    node.until("resized", |node| shown(node)["initContainerStatuses"][0]["resources"] == sized("200m", "64Mi")).await;
+    assert_eq!(["update init", "update s1", "start init"].map(|call| count(&node, call)), [1, 1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_resources_of_a_pod_are_not_written_while_the_api_would_drop_them() {
+    let _old = Emulation::on_this_thread();
+    let container = json!({"name": "c", "image": "app", "resources": sized("100m", "32Mi")});
+    let status = started(json!({"containers": [container]})).await.status("p");
+    assert_eq!((status.phase.as_deref(), status.resources, status.allocated_resources), (Some("Running"), None, None));
+}
