@@ -144,6 +144,20 @@ pub fn restart_policy(pod: &Pod) -> &str {
     spec(pod).restart_policy.as_deref().unwrap_or("Always")
 }
 
+/// The action of a rule in `restartPolicyRules` that starts the whole pod over.
+pub const RESTART_ALL: &str = "RestartAllContainers";
+
+/// The action of the container's first rule that matches `exit_code`.
+pub fn rule_action(container: &Container, exit_code: i32) -> Option<&str> {
+    let rule = container.restart_policy_rules.iter().flatten().find(|rule| {
+        rule.exit_codes.as_ref().is_some_and(|codes| {
+            let is_listed = codes.values.iter().flatten().any(|code| *code == exit_code);
+            codes.operator == if is_listed { "In" } else { "NotIn" }
+        })
+    });
+    rule.map(|rule| rule.action.as_str())
+}
+
 /// Whether a container that ended with `exit_code` runs again: its own rules, its own policy, the pod's policy.
 pub fn restarts_after_exit(pod: &Pod, kind: ContainerKind, container: &Container, exit_code: i32) -> bool {
     match kind {
@@ -151,17 +165,8 @@ pub fn restarts_after_exit(pod: &Pod, kind: ContainerKind, container: &Container
         ContainerKind::Sidecar => return true,
         ContainerKind::Init | ContainerKind::Regular => {}
     }
-    for rule in container.restart_policy_rules.iter().flatten() {
-        let Some(codes) = &rule.exit_codes else { continue };
-        let listed = codes.values.iter().flatten().any(|code| *code == exit_code);
-        let matches = match codes.operator.as_str() {
-            "In" => listed,
-            "NotIn" => !listed,
-            _ => false,
-        };
-        if matches {
-            return rule.action == "Restart";
-        }
+    if let Some(action) = rule_action(container, exit_code) {
+        return matches!(action, "Restart" | RESTART_ALL);
     }
     let policy = container.restart_policy.as_deref().unwrap_or_else(|| restart_policy(pod));
     match policy {

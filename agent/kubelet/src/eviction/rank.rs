@@ -151,7 +151,8 @@ pub fn over_storage_limit(pod: &Pod, usage: &PodUsage) -> Option<String> {
     if let Some(limit) = storage_limit(pod).filter(|limit| bytes(usage.disk()) > *limit) {
         return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
     }
-    for container in &containers::spec(pod).containers {
+    let sidecars = containers::init_containers(pod).iter().filter(|container| containers::is_sidecar(container));
+    for container in containers::spec(pod).containers.iter().chain(sidecars) {
         let limits = Requirements::from_api(container.resources.as_ref()).limits;
         let limit = limits.get("ephemeral-storage").filter(|limit| **limit > bytes(0));
         let used = usage.containers.get(&container.name).map_or(0, |used| used.disk);
@@ -257,6 +258,17 @@ mod tests {
         let total = "Pod ephemeral local storage usage exceeds the total limit of containers 40Mi. ";
         assert_eq!(says(0, 41, 0).unwrap(), total);
         assert_eq!(says(0, 0, 21).unwrap(), "Container a exceeded its local ephemeral storage limit \"20Mi\". ");
+    }
+
+    #[test]
+    fn a_sidecar_is_held_to_its_limit_of_storage() {
+        let limit = |amount: &str| json!({"limits": {"ephemeral-storage": amount}});
+        let sidecar = json!({"name": "s", "restartPolicy": "Always", "resources": limit("1Mi")});
+        let spec = json!({"initContainers": [sidecar], "containers": [{"name": "a", "resources": limit("1Gi")}]});
+        let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+        let containers = BTreeMap::from([("s".to_owned(), ContainerUsage { memory: 0, disk: 2 * MIB })]);
+        let message = over_storage_limit(&pod, &PodUsage { containers, ..PodUsage::default() });
+        assert!(message.unwrap().starts_with("Container s exceeded"));
     }
 
     #[test]

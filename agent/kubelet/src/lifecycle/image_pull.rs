@@ -58,7 +58,7 @@ pub async fn ensure(
     let event = |kind, reason, message: String| {
         context.recorder.container(pod, &container.name, kind, reason, message);
     };
-    let credentials = credentials(context, pod, reference).await;
+    let (credentials, missing) = credentials(context, pod, reference).await;
     let result = match context.images.resolve(reference, policy, &credentials).await {
         Ok(Some(image)) => {
             let message =
@@ -94,6 +94,13 @@ pub async fn ensure(
     event(EventType::Warning, "Failed", format!("Error: {reason}"));
     if !matches!(error, ImageError::Pull { .. } | ImageError::NotFound(_)) {
         return Err(ImageFailure { reason, message, retry: INITIAL_RESTART_DELAY });
+    }
+    if !missing.is_empty() {
+        let message = format!(
+            "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+            missing.join(", ")
+        );
+        context.recorder.pod(pod, EventType::Warning, "FailedToRetrieveImagePullSecret", message);
     }
     failed.note(reference, message.clone());
     Err(ImageFailure { reason, message, retry: Duration::from_secs(1) })
@@ -132,10 +139,11 @@ async fn pull(
 }
 
 /// Credentials for the image from the pod's `imagePullSecrets`, among which admission has put those of its service account.
-async fn credentials(context: &Context, pod: &Pod, image: &str) -> Vec<PullCredentials> {
+/// Also returns the names of the Secrets that cannot be used.
+async fn credentials<'a>(context: &Context, pod: &'a Pod, image: &str) -> (Vec<PullCredentials>, Vec<&'a str>) {
     let secrets = containers::spec(pod).image_pull_secrets.as_deref().unwrap_or_default();
     let Some(name) = Reference::parse(image).ok().filter(|_| !secrets.is_empty()).map(|name| name.name) else {
-        return Vec::new();
+        return (Vec::new(), Vec::new());
     };
     let (reads, namespace) = (context.volumes.reads(pod), containers::namespace(pod));
     let (mut found, mut missing) = (Vec::new(), Vec::new());
@@ -155,14 +163,7 @@ async fn credentials(context: &Context, pod: &Pod, image: &str) -> Vec<PullCrede
             }
         }
     }
-    if !missing.is_empty() {
-        let message = format!(
-            "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
-            missing.join(", ")
-        );
-        context.recorder.pod(pod, EventType::Warning, "FailedToRetrieveImagePullSecret", message);
-    }
-    found
+    (found, missing)
 }
 
 /// What a Secret of either type holds.

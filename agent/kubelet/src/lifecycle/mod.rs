@@ -9,6 +9,7 @@
 //! | [`observed`] | the observed state of a pod |
 //! | [`plan`] | what to do next for a pod that should run |
 //! | [`resize`] | compares cgroups with the specification, and updates them |
+//! | [`restart_all`] | removes all containers when a rule of one demands it |
 //! | `start` | starts one container |
 //! | [`steps`] | executes the steps of a [`plan`] in order |
 //! | [`stop`] | stops containers with their hooks and grace periods |
@@ -19,6 +20,7 @@ pub mod image_pull;
 pub mod observed;
 pub mod plan;
 pub mod resize;
+pub mod restart_all;
 mod start;
 pub mod steps;
 pub mod stop;

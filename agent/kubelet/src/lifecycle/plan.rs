@@ -39,6 +39,11 @@ pub enum Step {
         /// A failed probe may have a grace period of its own.
         cause: KillCause,
     },
+    /// Kill these containers at once, without hooks or grace.
+    Abort {
+        /// (Container id, container name).
+        containers: Vec<(String, String)>,
+    },
     /// Bring the cgroups of the pod and of these running containers to what the specification says.
     Resize {
         /// (Container id, container name).

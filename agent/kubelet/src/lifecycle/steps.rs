@@ -114,6 +114,9 @@ impl Run {
                         () = self.cancel.cancelled() => return Ended::Cancelled,
                     }
                 }
+                Step::Abort { containers } => {
+                    stop::abort(&self.context, &self.pod, &containers).await.map_err(|_| NodeFailure)
+                }
                 Step::Resize { containers } => {
                     // Other containers start all the same.
                     if let Err(error) = self.resize(&containers).await {
@@ -161,11 +164,15 @@ impl Run {
             tracing::warn!(%error, container = id, "failed to remove a container");
             return Err(NodeFailure);
         }
-        // The log of an init container's last run stays: it is the previous one of the next run, and provides its restart count.
-        if let Some(found) = found.filter(|found| self.observed.latest(&found.metadata.name) != Some(*found)) {
-            let (folder, name) = (self.context.log_dir(&self.pod), &found.metadata.name);
-            pod_logs::remove(&folder, &self.pod, name, found.metadata.attempt, id);
+        let Some(found) = found else { return Ok(()) };
+        let (folder, name, attempt) = (self.context.log_dir(&self.pod), &found.metadata.name, found.metadata.attempt);
+        // The log of a container's last run stays: it is the previous one of the next run, and provides its restart count.
+        if self.observed.latest(name) == Some(found) {
+            pod_logs::remove_earlier(&folder, name, attempt);
+        } else {
+            pod_logs::remove(&folder, &self.pod, name, attempt, id);
         }
+        let _ = std::fs::remove_file(config::termination_message(&self.context.pod_dir(&self.pod), name, attempt));
         Ok(())
     }
 

@@ -59,6 +59,19 @@ pub async fn kill(
     end(context, pod, &found.container, id, grace, None).await
 }
 
+/// Kills containers (id, name) at once, without hooks and with the least grace; returns when they have exited.
+///
+/// # Errors
+/// The first failure; the others have been tried, too.
+pub async fn abort(context: &Context, pod: &Pod, running: &[(String, String)]) -> Result<(), RuntimeError> {
+    let mut kills = Vec::new();
+    for (id, name) in running {
+        context.recorder.container(pod, name, EventType::Normal, "Killing", "killing");
+        kills.push(measured("stop_container", context.runtime.stop_container(id, MINIMUM_GRACE)));
+    }
+    join_all(kills).await.into_iter().try_for_each(ignore_missing)
+}
+
 /// Everything [`pod`] needs.
 #[derive(Clone, Copy)]
 pub struct StopRequest<'a> {

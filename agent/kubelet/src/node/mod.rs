@@ -25,6 +25,7 @@ use std::path::Path;
 use coracle_apimachinery::metrics::KUBELET_PORT;
 use coracle_apimachinery::quantity::{Notation, Quantity as Amount};
 use coracle_apimachinery::resource::{ApiResourceList, is_extended};
+use coracle_apimachinery::{kubernetes, node_features};
 use coracle_common::files::block_size;
 use coracle_host::huge_pages::huge_pages;
 use coracle_images::Image;
@@ -77,11 +78,12 @@ impl Machine {
                 container_runtime_version: format!("{}://{}", runtime.runtime_name, runtime.runtime_version),
                 kernel_version: kernel,
                 kube_proxy_version: String::new(),
-                kubelet_version: coracle_apimachinery::kubernetes::GIT_VERSION.to_owned(),
+                kubelet_version: kubernetes::GIT_VERSION.to_owned(),
                 system_uuid: if uuid.is_empty() { machine_id.clone() } else { uuid },
                 machine_id,
                 operating_system: "linux".to_owned(),
                 os_image: os_image.to_owned(),
+                running_in_user_namespace: Some(is_user_namespace(&text("/proc/self/uid_map"))),
                 swap: None,
             },
             ..Self::read_capacity(data_dir)
@@ -146,6 +148,11 @@ impl Machine {
         list.insert("ephemeral-storage".to_owned(), Quantity(storage.to_string()));
         list
     }
+}
+
+/// The initial namespace maps all ids to themselves, and a kernel without user namespaces has no map.
+fn is_user_namespace(uid_map: &str) -> bool {
+    !uid_map.is_empty() && !uid_map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
 /// GOARCH's word.
@@ -240,6 +247,8 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
         names: Some(image.repo_digests.iter().chain(&image.repo_tags).take(5).cloned().collect()),
         size_bytes: i64::try_from(image.size).ok(),
     });
+    let mut info = input.machine.info.clone();
+    info.running_in_user_namespace.take_if(|_| !kubernetes::serves(37));
     NodeStatus {
         addresses: Some(addresses),
         allocatable: Some(allocatable(input)),
@@ -250,9 +259,10 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
                 port: if *input.config.metrics_ports.kubelet.borrow() { KUBELET_PORT.into() } else { 0 },
             }),
         }),
+        declared_features: Some(node_features::declared()).filter(|names| !names.is_empty()),
         features: Some(NodeFeatures { supplemental_groups_policy: Some(true) }),
         images: Some(images.collect()),
-        node_info: Some(input.machine.info.clone()),
+        node_info: Some(info),
         runtime_handlers: input.runtime.as_ref().ok().map(runtime_handlers),
         ..NodeStatus::default()
     }
@@ -373,6 +383,7 @@ pub fn says(held: &NodeStatus, wanted: &NodeStatus) -> bool {
         && held.volumes_in_use.iter().flatten().eq(wanted.volumes_in_use.iter().flatten())
         && held.daemon_endpoints == wanted.daemon_endpoints
         && held.node_info == wanted.node_info
+        && (wanted.declared_features.is_none() || held.declared_features == wanted.declared_features)
         && (wanted.runtime_handlers.is_none() || features(held) == features(wanted))
 }
 
@@ -413,6 +424,31 @@ mod tests {
         assert_eq!(conditions[3].last_transition_time, Some(input.now.clone()));
         assert_eq!(conditions[0].last_transition_time, first.conditions.as_ref().unwrap()[0].last_transition_time);
         assert!(!says(&first, &second));
+    }
+
+    #[test]
+    fn features_and_the_user_namespace_are_reported_once_the_api_keeps_them() {
+        let config = AgentConfig::new("/data".into(), "n1".into());
+        let mut machine = Machine::default();
+        machine.info.running_in_user_namespace = Some(is_user_namespace("0 100000 65536"));
+        let input = Input {
+            config: &config,
+            machine: &machine,
+            ips: &[],
+            runtime: Ok(RuntimeStatus::default()),
+            pressure: Pressure::default(),
+            images: &[],
+            old: None,
+            now: api_time(SystemTime::UNIX_EPOCH),
+        };
+        let new = status(&input);
+        assert_eq!(new.declared_features, Some(node_features::declared()));
+        assert!(!says(&NodeStatus { declared_features: None, ..new.clone() }, &new));
+        assert_eq!(new.node_info.unwrap().running_in_user_namespace, Some(true));
+        assert!(!is_user_namespace("0          0 4294967295") && !is_user_namespace(""));
+        let _old = kubernetes::Emulation::on_this_thread();
+        let old = status(&input);
+        assert_eq!((old.declared_features, old.node_info.unwrap().running_in_user_namespace), (None, None));
     }
 
     #[test]

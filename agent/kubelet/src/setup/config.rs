@@ -165,7 +165,7 @@ pub struct ContainerSetup {
 pub fn container(pod: &Pod, container: &Container, input: &ContainerInput<'_>) -> Result<ContainerSetup, String> {
     verify_non_root(pod, container, input.image)?;
     let (mut mounts, sub_paths) = volume_mounts(container, input)?;
-    let termination_message = input.pod_dir.join(format!("{}.{}.message", container.name, input.attempt));
+    let termination_message = termination_message(input.pod_dir, &container.name, input.attempt);
     add_managed_files(container, input, &termination_message, &mut mounts);
     let mut room = expansion::ROOM;
     let mut expand_all = |texts: Option<&Vec<String>>| -> Result<Vec<String>, String> {
@@ -197,6 +197,11 @@ pub fn container(pod: &Pod, container: &Container, input: &ContainerInput<'_>) -
         },
     };
     Ok(ContainerSetup { config, sub_paths, termination_message })
+}
+
+/// The file behind `terminationMessagePath` for one run of a container.
+pub fn termination_message(pod_dir: &Path, container: &str, attempt: u32) -> PathBuf {
+    pod_dir.join(format!("{container}.{attempt}.message"))
 }
 
 fn container_labels(pod: &Pod, container: &Container) -> BTreeMap<String, String> {

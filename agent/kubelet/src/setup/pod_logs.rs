@@ -67,6 +67,26 @@ pub fn remove(folder: &Path, pod: &Pod, container: &str, attempt: u32, id: &str)
     }
 }
 
+/// Removes the logs of a container's runs before this one, and the links to them.
+pub fn remove_earlier(folder: &Path, container: &str, attempt: u32) {
+    let own = folder.join(container);
+    let is_earlier = |name: &OsStr| {
+        let number = name.to_str().and_then(|name| name.split('.').next()?.parse::<u32>().ok());
+        number.is_some_and(|number| number < attempt)
+    };
+    let Ok(logs) = LogFolder::open(&own) else { return };
+    for name in logs.names(OsStr::new("")).unwrap_or_default().iter().filter(|name| is_earlier(name)) {
+        let _ = logs.remove(name);
+    }
+    let Ok(links) = LogFolder::create_links(&links(folder)) else { return };
+    let is_removed = |target: PathBuf| target.starts_with(&own) && target.file_name().is_some_and(is_earlier);
+    for link in links.names(OsStr::new("")).unwrap_or_default() {
+        if links.target(&link).is_ok_and(is_removed) {
+            let _ = links.remove(&link);
+        }
+    }
+}
+
 /// Removes all logs of the pod whose own folder is `pod_dir`, and the links to them.
 ///
 /// # Errors
@@ -203,6 +223,10 @@ mod tests {
         remove(&folder, &pod, "main", 0, "c0ffee");
         assert_eq!(names(&folder.join("main")), ["1.log"]);
         assert_eq!(names(&dir.path().join("log/containers")), ["a_default_main-beef.log"]);
+        announce(&folder, &pod, "main", 2, "f00d").unwrap();
+        remove_earlier(&folder, "main", 2);
+        assert_eq!(names(&folder.join("main")), ["2.log"]);
+        assert_eq!(names(&dir.path().join("log/containers")), ["a_default_main-f00d.log"]);
     }
 
     #[test]

@@ -1,14 +1,15 @@
 //! The pod conditions that the kubelet owns.
 
-use coracle_apimachinery::conditions::find as condition;
+use coracle_apimachinery::conditions::{find as condition, is_true};
 use coracle_common::pod::containers;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus as ApiStatus, PodCondition, PodStatus};
 
 use super::Input;
-use crate::lifecycle::resize;
+use crate::lifecycle::{resize, restart_all};
 
 /// Conditions the kubelet writes; all others belong to somebody else and are kept.
-pub const OWNED: [&str; 5] = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
+pub const OWNED: [&str; 6] =
+    ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled", restart_all::CONDITION];
 
 /// Conditions of the kubelet that exist only while they are true.
 pub const TRANSIENT: [&str; 2] = [RESIZE_PENDING, RESIZE_IN_PROGRESS];
@@ -34,7 +35,7 @@ impl Verdict {
 }
 
 /// Foreign conditions first, then the kubelet's own in upstream's order.
-pub(crate) fn conditions(input: &Input<'_>, status: &PodStatus) -> Vec<PodCondition> {
+pub(crate) fn conditions(input: &Input<'_>, status: &PodStatus, restarts_all: bool) -> Vec<PodCondition> {
     let foreign = input.pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     let mut all: Vec<_> = foreign.iter().filter(|other| !OWNED.contains(&other.type_.as_str())).cloned().collect();
     all.retain(|other| !TRANSIENT.contains(&other.type_.as_str()));
@@ -51,9 +52,8 @@ pub(crate) fn conditions(input: &Input<'_>, status: &PodStatus) -> Vec<PodCondit
     }
     let containers_ready = containers_ready(input, status);
     let ready = ready(input, &all, &containers_ready);
-    let sandbox = input.observed.sandbox_change(input.pod).is_none();
     let own = [
-        ("PodReadyToStartContainers", Verdict { met: sandbox, ..Verdict::default() }),
+        ("PodReadyToStartContainers", sandbox(input)),
         ("Initialized", initialized(input, status)),
         ("Ready", ready),
         ("ContainersReady", containers_ready),
@@ -62,6 +62,10 @@ pub(crate) fn conditions(input: &Input<'_>, status: &PodStatus) -> Vec<PodCondit
     for (kind, verdict) in own {
         let condition = build(input, kind, verdict);
         all.push(condition);
+    }
+    if restart_all::is_possible(input.pod) {
+        let condition = build(input, restart_all::CONDITION, restarting(status, restarts_all));
+        all.push(PodCondition { observed_generation: None, ..condition });
     }
     if let Some(message) = input.disruption {
         let verdict = Verdict { met: true, reason: "TerminationByKubelet", message: message.to_owned() };
@@ -85,6 +89,28 @@ fn build(input: &Input<'_>, kind: &str, verdict: Verdict) -> PodCondition {
         last_transition_time: since.or_else(|| Some(input.now.clone())),
         observed_generation: input.pod.metadata.generation,
         ..PodCondition::default()
+    }
+}
+
+fn sandbox(input: &Input<'_>) -> Verdict {
+    let message = match input.observed.sandbox_change(input.pod) {
+        None => return Verdict::met(),
+        Some(0) => "no pod sandbox exists",
+        Some(_) if input.observed.ready_sandbox().is_none() => "pod sandbox is not ready",
+        Some(_) => "pod sandbox has no IP address",
+    };
+    Verdict::unmet("PodSandboxNotReady", message.to_owned())
+}
+
+fn restarting(status: &PodStatus, restarts_all: bool) -> Verdict {
+    match status.phase.as_deref() {
+        Some("Succeeded") => Verdict::unmet("PodCompleted", String::new()),
+        Some("Failed") => Verdict::unmet("PodFailed", String::new()),
+        _ if restarts_all => {
+            let message = "container exited with restart policy rule".to_owned();
+            Verdict { met: true, reason: "RestartAllContainersStarted", message }
+        }
+        _ => Verdict::default(),
     }
 }
 
@@ -172,7 +198,8 @@ fn initialized(input: &Input<'_>, status: &PodStatus) -> Verdict {
         };
         ran(&found.state) || ran(&found.last_state)
     });
-    if started && !containers::spec(input.pod).containers.is_empty() {
+    // It stays true when the init containers run again.
+    if started || is_true(&input.old.conditions, "Initialized") {
         return Verdict::met();
     }
     explain("ContainersNotInitialized", &unknown, &incomplete, "incomplete").unwrap_or_else(Verdict::met)

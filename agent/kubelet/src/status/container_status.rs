@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{
 
 use super::resources;
 use crate::lifecycle::observed::{Observed, ProbeKind, ProbeResults, WaitReasons, api_time};
+use crate::lifecycle::restart_all;
 
 /// The name of the node's runtime, if it is an external one.
 pub static RUNTIME_NAME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
@@ -36,6 +37,8 @@ pub(crate) struct Input<'a> {
     pub observed: &'a Observed,
     pub probes: &'a ProbeResults,
     pub waiting: &'a WaitReasons,
+    /// A container that is gone was removed for a restart of all.
+    pub may_restart_all: bool,
 }
 
 /// The statuses of `list`, in the order of the API: init containers as specified, the others by name.
@@ -67,7 +70,7 @@ fn status(input: &Input<'_>, kind: ContainerKind, container: &Container, old: Op
             });
             status
         }
-        None => missing(input, container, old),
+        None => missing(input, kind, container, old),
     };
     apply_waiting(input, kind, container, &mut status);
     status.started = Some(started(input, kind, container, &status, old));
@@ -81,11 +84,11 @@ fn carried_last_state(old: &ApiStatus, newest: &ContainerStatus) -> Option<ApiSt
     if same {
         return old.last_state.clone();
     }
-    old.state.as_ref().filter(|state| state.terminated.is_some()).cloned()
+    [&old.state, &old.last_state].into_iter().flatten().find(|state| state.terminated.is_some()).cloned()
 }
 
 /// A container the runtime does not know: not made yet, or lost.
-fn missing(input: &Input<'_>, container: &Container, old: Option<&ApiStatus>) -> ApiStatus {
+fn missing(input: &Input<'_>, kind: ContainerKind, container: &Container, old: Option<&ApiStatus>) -> ApiStatus {
     let initializing = !containers::init_containers(input.pod).is_empty();
     let reason = if initializing { "PodInitializing" } else { "ContainerCreating" };
     let mut status = ApiStatus {
@@ -96,14 +99,25 @@ fn missing(input: &Input<'_>, container: &Container, old: Option<&ApiStatus>) ->
         volume_mounts: mounts(container),
         ..ApiStatus::default()
     };
-    let Some(old) = old else { return status };
-    if old.state.as_ref().is_some_and(|state| state.terminated.is_some()) {
-        return old.clone();
+    let state = old.and_then(|old| old.state.as_ref());
+    let was_running = state.is_some_and(|state| state.running.is_some());
+    let has_ended = state.is_some_and(|state| state.terminated.is_some());
+    let is_passed = kind == ContainerKind::Init && is_initialized(input);
+    if let Some(old) = old {
+        status.restart_count = old.restart_count;
+        status.last_state.clone_from(&old.last_state);
     }
-    status.restart_count = old.restart_count;
-    status.last_state.clone_from(&old.last_state);
-    let was_running = old.state.as_ref().is_some_and(|state| state.running.is_some());
-    if was_running && old.last_state.as_ref().is_none_or(|state| state.terminated.is_none()) {
+    if input.may_restart_all && kind != ContainerKind::Ephemeral && !is_passed && (was_running || has_ended) {
+        let message = "The container is removed because RestartAllContainers in place";
+        status.state = Some(waiting(restart_all::REASON, message));
+        status.last_state = Some(presumed_end(LOST_EXIT_CODE, restart_all::REASON, message));
+        status.restart_count = status.restart_count.saturating_add(1);
+    } else if let Some(old) = old.filter(|_| has_ended) {
+        return old.clone();
+    } else if is_passed {
+        let message = "Unable to get init container status from container runtime and pod has been initialized, treat it as exited normally";
+        status.state = Some(presumed_end(0, "Completed", message));
+    } else if was_running && status.last_state.as_ref().is_none_or(|state| state.terminated.is_none()) {
         let message = "The container could not be located when the pod was deleted.  The container used to be Running";
         status.last_state = Some(lost(message));
         if input.pod.metadata.deletion_timestamp.is_none() {
@@ -113,11 +127,24 @@ fn missing(input: &Input<'_>, container: &Container, old: Option<&ApiStatus>) ->
     status
 }
 
+/// Whether a regular container runs, which it does only after all init containers have completed.
+fn is_initialized(input: &Input<'_>) -> bool {
+    let runs = |container: &Container| {
+        input.observed.latest(&container.name).is_some_and(|found| found.state == ContainerState::Running)
+    };
+    containers::spec(input.pod).containers.iter().any(runs)
+}
+
 fn lost(message: &str) -> ApiState {
+    presumed_end(LOST_EXIT_CODE, LOST_REASON, message)
+}
+
+/// An end that the runtime has not reported.
+fn presumed_end(exit_code: i32, reason: &str, message: &str) -> ApiState {
     ApiState {
         terminated: Some(ContainerStateTerminated {
-            exit_code: LOST_EXIT_CODE,
-            reason: Some(LOST_REASON.to_owned()),
+            exit_code,
+            reason: Some(reason.to_owned()),
             message: Some(message.to_owned()),
             ..ContainerStateTerminated::default()
         }),

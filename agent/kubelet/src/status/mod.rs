@@ -15,6 +15,7 @@ mod resources;
 
 use std::net::IpAddr;
 
+use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::ordering::Order;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_runtime::qos;
@@ -23,6 +24,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::admission::resize::PendingResize;
 use crate::lifecycle::observed::{Observed, ProbeResults, WaitReasons};
+use crate::lifecycle::restart_all;
 
 /// Everything a status follows from.
 #[derive(Debug)]
@@ -53,6 +55,16 @@ pub struct Input<'a> {
     pub now: Time,
 }
 
+impl Input<'_> {
+    /// Whether the pod has a rule that restarts all containers, and is not ending.
+    fn may_restart_all(&self) -> bool {
+        let api_phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
+        let is_ending = self.stopped || self.failed.is_some() || self.pod.metadata.deletion_timestamp.is_some();
+        let has_ended = is_terminal(self.old.phase.as_deref()) || is_terminal(api_phase);
+        !is_ending && !has_ended && restart_all::is_possible(self.pod)
+    }
+}
+
 /// Computes the status.
 pub fn status(input: &Input<'_>) -> PodStatus {
     let pod = input.pod;
@@ -65,13 +77,19 @@ pub fn status(input: &Input<'_>) -> PodStatus {
         ..PodStatus::default()
     };
     container_statuses(input, &mut status);
-    phase(input, &mut status);
+    let implied = computed_phase(input, &status);
+    // The containers that a restart has killed do not end the pod, and the sidecars that its end has killed do not restart it.
+    let restarts_all = input.may_restart_all()
+        && restart_all::cause(pod, input.observed).is_some()
+        && (!is_terminal(Some(implied)) || is_true(&input.old.conditions, restart_all::CONDITION));
+    let held = input.old.phase.as_deref().filter(|_| restarts_all && is_terminal(Some(implied)));
+    phase(input, held.unwrap_or(implied), &mut status);
     if input.stopped {
         terminate(input, &mut status);
     }
     addresses(input, &mut status);
     resources::of_pod(input, &mut status);
-    status.conditions = Some(conditions::conditions(input, &status));
+    status.conditions = Some(conditions::conditions(input, &status, restarts_all));
     status
 }
 
@@ -81,6 +99,7 @@ fn container_statuses(input: &Input<'_>, status: &mut PodStatus) {
         observed: input.observed,
         probes: input.probes,
         waiting: input.waiting,
+        may_restart_all: input.may_restart_all(),
     };
     let all = containers::containers(input.pod);
     let of = |ephemeral: bool, init: bool, old: &Option<Vec<ApiStatus>>| {
@@ -126,10 +145,10 @@ pub fn is_terminal(phase: Option<&str>) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-fn phase(input: &Input<'_>, status: &mut PodStatus) {
+fn phase(input: &Input<'_>, implied: &str, status: &mut PodStatus) {
     let api_phase = input.pod.status.as_ref().and_then(|status| status.phase.as_deref());
     let old_phase = input.old.phase.as_deref();
-    let mut phase = computed_phase(input, status).to_owned();
+    let mut phase = implied.to_owned();
     if !is_terminal(Some(&phase))
         && let Some(terminal) = [old_phase, api_phase].into_iter().flatten().find(|phase| is_terminal(Some(phase)))
     {
@@ -174,14 +193,16 @@ fn computed_phase(input: &Input<'_>, status: &PodStatus) -> &'static str {
             count.sidecar(found.as_ref());
         } else {
             count.init(found.as_ref(), |code| {
-                containers::restarts_after_exit(pod, ContainerKind::Init, container, code)
+                found.as_ref().is_some_and(awaits_restart_of_all)
+                    || containers::restarts_after_exit(pod, ContainerKind::Init, container, code)
             });
         }
     }
     for container in &containers::spec(pod).containers {
         let found = find(&status.container_statuses, &container.name);
         count.regular(found.as_ref(), |code| {
-            containers::restarts_after_exit(pod, ContainerKind::Regular, container, code)
+            found.as_ref().is_some_and(awaits_restart_of_all)
+                || containers::restarts_after_exit(pod, ContainerKind::Regular, container, code)
         });
     }
     let has_initialized = containers::spec(pod)
@@ -259,6 +280,12 @@ impl Count {
         let ended = if self.stopped == self.succeeded { "Succeeded" } else { "Failed" };
         if stopped_for_good || self.stopped == self.not_restartable { ended } else { "Running" }
     }
+}
+
+/// Whether a container was removed to run again, whatever its own policy.
+fn awaits_restart_of_all(status: &ApiStatus) -> bool {
+    let last = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
+    !is_terminated(status) && last.is_some_and(|last| last.reason.as_deref() == Some(restart_all::REASON))
 }
 
 /// Exit code of a container that has ended, also of one that waits to be started again.

@@ -24,6 +24,8 @@ mod evicted;
 mod perform;
 #[cfg(test)]
 mod resize_tests;
+#[cfg(test)]
+mod restart_all_tests;
 pub mod set_aside;
 pub mod state;
 #[cfg(test)]
@@ -38,6 +40,7 @@ use coracle_apimachinery::clock;
 use coracle_common::pod::containers;
 use coracle_runtime::{ContainerFilter, PodSandboxFilter};
 use coracle_tasks::Task;
+use coracle_volumes::pod_copy;
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use parking_lot::RwLock;
@@ -52,6 +55,7 @@ use super::probe::{Probes, Verdict};
 use super::shutdown::Turn;
 use crate::admission::resize::PendingResize;
 use crate::lifecycle::observed::Observed;
+use crate::lifecycle::restart_all;
 use crate::lifecycle::steps::{Progress, Tools};
 use crate::manager::mirror;
 use crate::setup::files;
@@ -267,6 +271,11 @@ impl Worker {
         let is_running = |status: &PodStatus| status.phase.as_deref() == Some("Running");
         let mut starting_since = (!wanted.pod.status.as_ref().is_some_and(is_running)).then(Instant::now);
         let mut state = PodState::new(wanted, refused);
+        if restart_all::is_possible(state.pod())
+            && let Some(saved) = pod_copy::load_copy(&self.context.pod_dir(state.pod())).and_then(|copy| copy.status)
+        {
+            state.resume(saved);
+        }
         self.perform(Action::Watch, &state);
         let shutdown = self.shutdown.clone();
         let mut event = self.shutdown_event();

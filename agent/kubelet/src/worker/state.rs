@@ -25,7 +25,7 @@ use crate::lifecycle::backoff::Backoffs;
 use crate::lifecycle::observed::{Observed, ProbeKind, ProbeResults, WaitReasons, api_time};
 use crate::lifecycle::plan::{self, Step};
 use crate::lifecycle::steps::{Ended, Progress};
-use crate::lifecycle::stop;
+use crate::lifecycle::{restart_all, stop};
 use crate::status;
 use crate::status::container_status::runtime_id;
 
@@ -143,6 +143,18 @@ impl PodState {
             mirror: wanted.mirror,
             pod: wanted.pod,
         }
+    }
+
+    /// Continues a restart of all containers that the durable copy shows. The API may not know of it, and the containers that
+    /// it has killed would then end the pod.
+    pub fn resume(&mut self, saved: PodStatus) {
+        if is_true(&saved.conditions, restart_all::CONDITION) {
+            self.status = Arc::new(saved);
+        }
+    }
+
+    fn restarts_all(&self) -> bool {
+        is_true(&self.status.conditions, restart_all::CONDITION)
     }
 
     /// The pod as its source has it.
@@ -368,7 +380,13 @@ impl PodState {
         if self.status.start_time.is_none() || is_newly_deleted {
             self.merge_until = Some(facts.instant + MERGE_WINDOW);
         }
+        let restarted_all = self.restarts_all();
         self.compute(facts);
+        if self.restarts_all() != restarted_all && !self.removed {
+            // Before a container is killed: see `resume`.
+            self.saved = Some(self.status.phase.clone());
+            actions.push(Action::Save);
+        }
         if self.stage == Stage::Running && self.must_stop() {
             self.stage = Stage::Stopping;
             self.retry_at = None;
@@ -483,14 +501,16 @@ impl PodState {
     fn keep(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
         self.not_before.retain(|_, at| *at > facts.instant);
         let held: BTreeSet<String> = self.not_before.keys().cloned().gather();
-        let plan = plan::plan(&plan::Input {
+        let input = plan::Input {
             pod: &self.pod,
             observed: &self.observed,
             probes: &self.probes,
             backoffs: &self.backoffs,
             held: &held,
             now: facts.now,
-        });
+        };
+        let restart = self.restarts_all().then(|| restart_all::plan(&self.pod, &self.observed, facts.now));
+        let plan = restart.flatten().unwrap_or_else(|| plan::plan(&input));
         for name in plan.waiting.keys().filter(|name| !self.backing_off.contains_key(*name)) {
             let message =
                 format!("Back-off restarting failed container {name} in pod {}", containers::describe(&self.pod));
