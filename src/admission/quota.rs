@@ -3,7 +3,7 @@
 //! usage, so a charge for a write that then failed does not stay.
 
 use super::{Operation, Request, World};
-use coracle_apimachinery::quota::Evaluator;
+use coracle_apimachinery::quota::{Evaluator, devices};
 use coracle_apimachinery::resource::{ResourceList, add, from_json, to_json};
 use coracle_apimachinery::status::Status;
 use coracle_storage::object;
@@ -18,6 +18,7 @@ use tokio::sync::Mutex;
 const ATTEMPTS: usize = 10;
 /// What upstream says when somebody else was always faster.
 const BUSY: &str = "object updated concurrently";
+const DEVICES_GROUP: &str = "resource.k8s.io";
 
 /// One lock for each namespace that is being charged. Of concurrent charges only one can succeed, and the others would each write
 /// the whole quotas to the log and retry.
@@ -48,6 +49,10 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
     if !evaluator.is_charged(request.subresource, request.old, request.object) {
         return Ok(());
     }
+    let mut asked = evaluator.usage(request.object);
+    if request.is(DEVICES_GROUP, "resourceclaims") {
+        add(&mut asked, &devices::extended_usage(request.object, &Stored { world, namespace: request.namespace })?);
+    }
     let mut guard = None;
     for _ in 0..ATTEMPTS {
         let rows = world
@@ -58,7 +63,7 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
         if rows.is_empty() {
             return Ok(());
         }
-        let charges = plan(&evaluator, request, &rows)?;
+        let charges = plan(&evaluator, request, &asked, &rows)?;
         if charges.is_empty() || request.dry_run {
             return Ok(());
         }
@@ -80,16 +85,50 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
     Err(Status::conflict("", "resourcequotas", "", BUSY))
 }
 
+/// The objects around a new ResourceClaim.
+struct Stored<'a> {
+    world: &'a World,
+    namespace: &'a str,
+}
+
+impl devices::Lookup for Stored<'_> {
+    type Error = Status;
+
+    fn class(&self, name: &str) -> Result<Option<Value>, Status> {
+        self.world.get(DEVICES_GROUP, "deviceclasses", "", name)
+    }
+
+    fn pod(&self, name: &str) -> Result<Option<Value>, Status> {
+        self.world.get("", "pods", self.namespace, name)
+    }
+
+    fn is_first(&self, _: &str, pod: &str) -> Result<bool, Status> {
+        let prefix = prefix(DEVICES_GROUP, "resourceclaims", self.namespace);
+        let rows = self.world.authorizer.objects().rows(&prefix).map_err(Status::internal)?;
+        for row in rows.iter().filter(|row| std::str::from_utf8(&row.value).is_ok_and(|json| json.contains(pod))) {
+            let claim: Value = decode(row).map_err(Status::internal)?;
+            if devices::owner(&claim).is_some_and(|(_, uid)| uid == pod) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
 /// A quota with its new status.
 struct Charge<'a> {
     row: &'a KeyValue,
     quota: Value,
 }
 
-fn plan<'a>(evaluator: &Evaluator, request: &Request<'_>, rows: &'a [KeyValue]) -> Result<Vec<Charge<'a>>, Status> {
+fn plan<'a>(
+    evaluator: &Evaluator,
+    request: &Request<'_>,
+    asked: &ResourceList,
+    rows: &'a [KeyValue],
+) -> Result<Vec<Charge<'a>>, Status> {
     let object = &*request.object;
     let mut charges = Vec::new();
-    let asked = evaluator.usage(object);
     for row in rows {
         let mut quota: Value = decode(row).map_err(Status::internal)?;
         let name = quota["metadata"]["name"].as_str().unwrap_or("").to_owned();
@@ -110,7 +149,7 @@ fn plan<'a>(evaluator: &Evaluator, request: &Request<'_>, rows: &'a [KeyValue]) 
             );
         }
         let before = request.old.filter(|old| request.updates() && evaluator.in_scope(&quota["spec"], old));
-        let more = delta(&asked, before.map(|old| evaluator.usage(old)), &hard);
+        let more = delta(asked, before.map(|old| evaluator.usage(old)), &hard);
         if more.is_empty() {
             continue;
         }

@@ -1,6 +1,10 @@
 //! What an object uses of a namespace's quota. Pods, services and claims of volumes and devices are measured; everything else is counted.
 
+pub mod devices;
+
+use crate::device_claim::CLASS_RESOURCE_PREFIX;
 use crate::json::{items, text};
+use crate::kubernetes;
 use crate::ordering::Gather;
 use crate::qos::QosClass;
 use crate::quantity::Quantity;
@@ -86,7 +90,7 @@ impl Evaluator {
             Kind::Pod => {
                 POD.contains(&resource)
                     || is_huge_pages(resource)
-                    || resource.strip_prefix("requests.").is_some_and(|name| is_huge_pages(name) || !is_native(name))
+                    || resource.strip_prefix("requests.").is_some_and(|name| is_huge_pages(name) || is_device(name))
             }
             Kind::Service => matches!(resource, "services" | "services.nodeports" | "services.loadbalancers"),
             Kind::Claim => {
@@ -94,12 +98,12 @@ impl Evaluator {
                     || resource.ends_with(".storageclass.storage.k8s.io/requests.storage")
                     || resource.ends_with(".storageclass.storage.k8s.io/persistentvolumeclaims")
             }
-            Kind::DeviceClaim => resource.ends_with(DEVICES_OF_CLASS),
+            Kind::DeviceClaim => resource.ends_with(DEVICES_OF_CLASS) || is_extended_quota(resource),
             Kind::Other => false,
         }
     }
 
-    /// What the object uses.
+    /// What the object uses. A ResourceClaim also uses [`devices::extended_usage`].
     pub fn usage(&self, object: &Value) -> ResourceList {
         let mut used = ResourceList::from([(self.count_name.clone(), count(1))]);
         if let Some(alias) = self.alias {
@@ -181,6 +185,16 @@ impl Evaluator {
     }
 }
 
+/// An extended resource, or the one that every DeviceClass provides.
+fn is_device(name: &str) -> bool {
+    !is_native(name) || name.starts_with(CLASS_RESOURCE_PREFIX)
+}
+
+/// Whether a quota of this name limits an extended resource, which ResourceClaims may use beside pods.
+pub fn is_extended_quota(resource: &str) -> bool {
+    resource.strip_prefix("requests.").is_some_and(is_device) && kubernetes::serves(36)
+}
+
 fn is_terminating(pod: &Value) -> bool {
     pod["spec"]["activeDeadlineSeconds"].as_i64().is_some_and(|seconds| seconds >= 0)
 }
@@ -209,7 +223,7 @@ fn pod_usage(resources: &Requirements) -> ResourceList {
         if matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage") || is_huge_pages(name) {
             used.insert(name.clone(), *amount);
             used.insert(format!("requests.{name}"), *amount);
-        } else if !is_native(name) {
+        } else if is_device(name) {
             used.insert(format!("requests.{name}"), *amount);
         }
     }

@@ -5,14 +5,15 @@
 //! charged already); what goes is counted at once.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{
-    PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, SERVICES,
+    DEVICE_CLASSES, PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, SERVICES,
 };
 use coracle_apimachinery::client::{Api, Informer, Informers, Key, Object, Resource, Subscription};
-use coracle_apimachinery::quota::Evaluator;
+use coracle_apimachinery::device_claim::EXTENDED_ANNOTATION;
+use coracle_apimachinery::quota::{Evaluator, devices, is_extended_quota};
 use coracle_apimachinery::resource::{ResourceList, add, from_json, to_json};
 use coracle_controller_runtime::{Controller, Discovery, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
@@ -50,6 +51,7 @@ pub fn start(term: &Term, discovery: &Arc<Discovery>) {
         ],
         devices: Evaluator::new("resource.k8s.io", "resourceclaims"),
         followed: Mutex::default(),
+        class_changes: OnceLock::new(),
     });
     let needs = vec![quotas, pods, services, claims];
     term.start(Controller { name: "resourcequota", queue, concurrency: 4, needs, subscriptions, reconcile });
@@ -111,6 +113,8 @@ struct Quotas {
     devices: Evaluator,
     /// Resources that are watched since a quota named them.
     followed: Mutex<HashMap<Resource, (Weak<Informer>, Subscription)>>,
+    /// Set once a quota depends on the extended resources of DeviceClasses.
+    class_changes: OnceLock<Subscription>,
 }
 
 impl Reconcile for Quotas {
@@ -126,10 +130,16 @@ impl Quotas {
         let hard = from_json(quota["spec"].get("hard"));
         let mut measured: Vec<_> =
             self.measured.iter().map(|(informer, evaluator)| (informer.clone(), evaluator)).collect();
-        if hard.keys().any(|name| self.devices.counts(name)) {
-            measured.push((self.follow(&RESOURCE_CLAIMS, self.informers.of(&RESOURCE_CLAIMS)).await, &self.devices));
+        let mut around = None;
+        if hard.keys().any(|name| self.devices.counts(name)) && self.has_device_claims(key.namespace()).await {
+            let claims = self.follow(&RESOURCE_CLAIMS, self.informers.of(&RESOURCE_CLAIMS)).await;
+            measured.push((claims.clone(), &self.devices));
+            if hard.keys().any(|name| is_extended_quota(name)) {
+                let (classes, pods) = (self.device_classes().await, self.informers.of(&PODS));
+                around = Some(Cached { classes, pods, claims, namespace: key.namespace() });
+            }
         }
-        let (mut usage, next) = usage(&measured, key.namespace(), &quota["spec"])?;
+        let (mut usage, next) = usage(&measured, around.as_ref(), key.namespace(), &quota["spec"])?;
         let mut used = ResourceList::new();
         for name in hard.keys() {
             let is_measured = measured.iter().any(|(_, evaluator)| evaluator.counts(name));
@@ -148,6 +158,24 @@ impl Quotas {
             }
         }
         Ok(Next::After(next))
+    }
+
+    /// Needs only metadata, so that a quota for the resource of a device plug-in starts no watch.
+    async fn has_device_claims(&self, namespace: &str) -> bool {
+        let claims = self.follow(&RESOURCE_CLAIMS, self.informers.metadata_of(&RESOURCE_CLAIMS)).await;
+        claims.read().namespace(namespace).next().is_some()
+    }
+
+    /// Their informer, once it is filled; from now on, a change of a class has all quotas counted again.
+    async fn device_classes(&self) -> Arc<Informer> {
+        let classes = self.informers.of(&DEVICE_CLASSES);
+        classes.synced().await;
+        self.class_changes.get_or_init(|| {
+            let (queue, quotas) = (self.queue.clone(), self.quotas.clone());
+            classes
+                .subscribe(move |_| quotas.read().iter().for_each(|quota| queue.add_after(quota.key.clone(), SETTLE)))
+        });
+        classes
     }
 
     /// The informer, once it is filled; from now on, its objects' coming and going is counted.
@@ -183,9 +211,40 @@ impl Quotas {
     }
 }
 
+/// The objects around the ResourceClaims of a namespace.
+struct Cached<'a> {
+    classes: Arc<Informer>,
+    pods: Arc<Informer>,
+    claims: Arc<Informer>,
+    namespace: &'a str,
+}
+
+impl devices::Lookup for Cached<'_> {
+    type Error = serde_json::Error;
+
+    fn class(&self, name: &str) -> serde_json::Result<Option<Value>> {
+        self.classes.get(&Key::new("", name)).map(|class| class.decode()).transpose()
+    }
+
+    fn pod(&self, name: &str) -> serde_json::Result<Option<Value>> {
+        let Some(object) = self.pods.get(&Key::new(self.namespace, name)) else { return Ok(None) };
+        let pod: Value = object.decode()?;
+        let is_charged = object.deleting.is_none_or(|deleted| charged_for(&pod, deleted, Timestamp::now()).is_some());
+        Ok(is_charged.then_some(pod))
+    }
+
+    fn is_first(&self, claim: &str, pod: &str) -> serde_json::Result<bool> {
+        let claims = self.claims.read();
+        let own = claims.controlled_by(pod).filter(|one| one.key.namespace() == self.namespace);
+        let first = own.filter(|one| one.mentions(EXTENDED_ANNOTATION)).map(|one| (one.created, one.key.name())).min();
+        Ok(first.is_none_or(|(_, name)| name == claim))
+    }
+}
+
 /// What the objects of a namespace use, as far as the scopes of a quota's `spec` take them in, and when to count again.
 fn usage(
     measured: &[(Arc<Informer>, &Evaluator)],
+    around: Option<&Cached<'_>>,
     namespace: &str,
     spec: &Value,
 ) -> Result<(ResourceList, Duration), serde_json::Error> {
@@ -202,6 +261,9 @@ fn usage(
             }
             if evaluator.in_scope(spec, &object) {
                 add(&mut usage, &evaluator.usage(&object));
+                if let Some(around) = around.filter(|_| *informer.resource() == RESOURCE_CLAIMS) {
+                    add(&mut usage, &devices::extended_usage(&object, around)?);
+                }
             }
         }
     }
