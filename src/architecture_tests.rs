@@ -119,7 +119,7 @@ fn crates_that_run_in_units_have_no_static_that_can_be_poisoned() {
 fn each_loop_of_the_leader_is_a_controller_or_is_listed() {
     let listed = [
         // They run a `Controller` or units of their own.
-        "controller.name helm ingress resource-claim scheduler",
+        "controller.name device-taint-eviction helm ingress resource-claim scheduler",
         // They only enqueue keys or start caches.
         "cronjob-clock garbage-collector-discovery root-ca-bundle serviceaccount-token-keys",
         // They have only the budget of a poll.

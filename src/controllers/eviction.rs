@@ -161,8 +161,13 @@ impl TaintEviction {
 
 /// Deletes a pod because of its node's taint.
 pub async fn evict(api: &Api, pod: &Object, message: &str) -> Result<(), ApiError> {
+    evict_for(api, pod, "DeletionByTaintManager", message).await
+}
+
+/// Deletes a pod after giving it the condition `DisruptionTarget`.
+pub async fn evict_for(api: &Api, pod: &Object, reason: &str, message: &str) -> Result<(), ApiError> {
     let patch = json!({"metadata": {"uid": &*pod.uid}, "status": {"conditions": [
-        {"type": "DisruptionTarget", "status": "True", "reason": "DeletionByTaintManager",
+        {"type": "DisruptionTarget", "status": "True", "reason": reason,
             "message": message, "lastTransitionTime": Time(Timestamp::now())}]}});
     match api.patch(&PODS, &pod.key, "status", PatchKind::Strategic, &patch).await {
         Err(error) if error.is_not_found() => return Ok(()),

@@ -16,7 +16,7 @@
 //! | `garbage`, `podgc` | owners and dependents, pods nobody finishes |
 //! | `volume` + `binding`, `protection`, `ephemeral` | PersistentVolumes and claims |
 //! | `attachment` | VolumeAttachments of CSI volumes |
-//! | `resource_claim` | ResourceClaims of pods |
+//! | `resource_claim`, `device_taint` | ResourceClaims of pods; pods that leave tainted devices |
 //! | `local_path` | the provisioner of the storage class `local-path` |
 //! | `servicecidr` | ranges of Service addresses |
 //! | `exported` | finalizers and volumes that were exported from k3s |
@@ -33,6 +33,7 @@ mod cronjob;
 mod daemonset;
 mod definition;
 mod deployment;
+mod device_taint;
 mod disruption;
 mod endpoints;
 mod ephemeral;
@@ -131,6 +132,7 @@ pub fn start(term: &Term, settings: &Settings) {
     protection::start(term);
     ephemeral::start(term);
     resource_claim::start(term);
+    device_taint::start(term);
     servicecidr::start(term);
     exported::start(term, &settings.load_balancers);
     servicelb::start(term, &settings.load_balancers);

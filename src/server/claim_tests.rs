@@ -100,3 +100,51 @@ async fn selectors_and_the_status_of_claims_are_validated() {
         assert!(refusal.map_or(code == 200, |text| message.to_string().contains(text)), "{status}: {message}");
     }
 }
+
+#[tokio::test]
+async fn a_rule_first_previews_and_then_evicts_the_pods_of_its_devices() {
+    let cluster = Cluster::start().await;
+    offer_one_device(&cluster).await;
+    cluster.post(CLAIMS, json!({"metadata": {"name": "c"}, "spec": one_device()})).await;
+    cluster.post(PODS, pod_with("a", json!({"resourceClaimName": "c"}), Value::Null)).await;
+    let (pod, rule) = (format!("{PODS}/a"), format!("{API}/devicetaintrules/r"));
+    cluster.eventually(&pod, |pod| pod["spec"]["nodeName"] == "one").await;
+    let spec = json!({"deviceSelector": {"driver": "gpu.org"}, "taint": {"key": "broken", "effect": "None"}});
+    cluster.post(&format!("{API}/devicetaintrules"), json!({"metadata": {"name": "r"}, "spec": spec})).await;
+    let has_reason = |reason: &'static str| move |rule: &Value| rule["status"]["conditions"][0]["reason"] == reason;
+    let preview = cluster.eventually(&rule, has_reason("NoEffect")).await;
+    let counts = "1 published device selected. 1 allocated device selected. 1 pod would be evicted in 1 namespace";
+    assert!(preview["status"]["conditions"][0]["message"].as_str().unwrap().starts_with(counts), "{preview}");
+    assert!(cluster.get(&pod).await["metadata"]["deletionTimestamp"].is_null());
+
+    cluster.merge(&rule, json!({"spec": {"taint": {"effect": "NoExecute"}}})).await;
+    let evicted = cluster.eventually(&pod, |pod| pod["metadata"]["deletionTimestamp"].is_string()).await;
+    assert!(evicted["status"]["conditions"].to_string().contains("DeletionByDeviceTaintManager"), "{evicted}");
+    cluster.eventually(&rule, has_reason("Completed")).await;
+}
+
+#[tokio::test]
+async fn a_drivers_taint_evicts_a_pod_that_has_its_device() {
+    let cluster = Cluster::start().await;
+    offer_one_device(&cluster).await;
+    cluster.post(CLAIMS, json!({"metadata": {"name": "c"}, "spec": one_device()})).await;
+    cluster.post(PODS, pod_with("a", json!({"resourceClaimName": "c"}), Value::Null)).await;
+    cluster.eventually(&format!("{PODS}/a"), |pod| pod["spec"]["nodeName"] == "one").await;
+    let devices = json!([{"name": "d", "taints": [{"key": "broken", "effect": "NoExecute"}]}]);
+    cluster.merge(&format!("{API}/resourceslices/s"), json!({"spec": {"devices": devices}})).await;
+    cluster.eventually(&format!("{PODS}/a"), |pod| pod["metadata"]["deletionTimestamp"].is_string()).await;
+}
+
+#[tokio::test]
+async fn a_claim_uses_the_quota_of_an_extended_resource() {
+    const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
+    let cluster = Cluster::start().await;
+    let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "gpu.org/gpu"}});
+    cluster.post(&format!("{API}/deviceclasses"), class).await;
+    let claim = |name: &str| json!({"metadata": {"name": name}, "spec": one_device()});
+    cluster.post(CLAIMS, claim("first")).await;
+    cluster.post(QUOTAS, json!({"metadata": {"name": "q"}, "spec": {"hard": {"requests.gpu.org/gpu": "1"}}})).await;
+    cluster.eventually(&format!("{QUOTAS}/q"), |quota| quota["status"]["used"]["requests.gpu.org/gpu"] == "1").await;
+    let (code, message) = cluster.call("POST", CLAIMS, "application/json", claim("second")).await;
+    assert!(code == 403 && message.to_string().contains("exceeded quota"), "{message}");
+}

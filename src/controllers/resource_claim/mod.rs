@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{PODS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS};
 use coracle_apimachinery::client::{Api, Informer, Informers, Key, Object, Subscription};
-use coracle_apimachinery::device_claim::pod_claims;
+use coracle_apimachinery::device_claim::all_claims;
 use coracle_controller_runtime::{Controller, Events, Queue, Term, enqueue_self};
 use futures::future::join;
 use tokio::sync::Notify;
@@ -32,8 +32,9 @@ pub fn start(term: &Term) {
     });
 }
 
-fn has_claims(pod: &Object) -> bool {
-    pod.mentions("\"resourceClaims\"")
+/// Whether a pod may name a claim, in its spec or for its extended resources.
+pub fn has_claims(pod: &Object) -> bool {
+    pod.mentions("\"resourceClaims\"") || pod.mentions("\"extendedResourceClaimStatus\"")
 }
 
 /// A pod that will start no container any more.
@@ -98,7 +99,7 @@ fn enqueue_pods(pods: &Arc<Informer>, pod_queue: &Arc<Queue>, claim_queue: &Arc<
             if after.is_some_and(|(uid, _, is_done)| *uid == pod.uid && !is_done) {
                 pod_queue.add(pod.key.clone());
             } else if let Ok(pod) = pod.decode() {
-                pod_claims(&pod).into_iter().filter_map(|entry| entry.claim).for_each(|key| claim_queue.add(key));
+                all_claims(&pod).into_iter().filter_map(|entry| entry.claim).for_each(|key| claim_queue.add(key));
             }
         }
     })

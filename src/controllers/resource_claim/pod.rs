@@ -86,7 +86,7 @@ impl PodClaims {
                 "resource claim template \"{template}\": resourceclaimtemplate.resource.k8s.io \"{template}\" not found"
             )));
         };
-        let spec = found.decode::<ResourceClaimTemplate>()?.spec;
+        let spec = found.decode::<ResourceClaimTemplate>()?.spec.unwrap_or_default();
         let given = spec.metadata.unwrap_or_default();
         let mut annotations = given.annotations.unwrap_or_default();
         annotations.insert(ENTRY.to_owned(), entry.to_owned());

@@ -216,6 +216,22 @@ claim-templates:
       <<: *workload
       template: {metadata: {labels: *app}, spec: {<<: *remote, resourceClaims*: [{name: c#, resourceClaimTemplateName: a0}]}}
 
+device-taints:
+  effect: {DeviceTaintRule: NoEffect}
+  Node: *node
+  DeviceClass: {spec: {}}
+  ResourceSlice:
+    metadata: {name: OWN-#}
+    spec:
+      driver: OWN.test
+      nodeName: OWN-0
+      pool: {name: p#, generation: 1, resourceSliceCount: 1}
+      devices*: [{name: d#, taints*: [{key: k#, effect: NoExecute}]}]
+  ResourceClaim:
+    spec: {devices: {requests*: [{name: r#, exactly: {deviceClassName: OWN, tolerations*: [{key: k#, operator: Exists}]}}]}}
+  Pod: {metadata: *many, spec: {<<: *remote, resourceClaims: [{name: c, resourceClaimName: a0}]}}
+  DeviceTaintRule: {metadata: {name: OWN-#}, spec: {deviceSelector: {driver: OWN.test}, taint: {key: k#, effect: None}}}
+
 devices:
   effect: *placed
   Node: *node
