@@ -61,7 +61,7 @@ impl Client {
             None => Target::Host { host: bare, port },
         };
         let tls = tls::config(Trust::Authorities(config.ca_bundle.as_deref()), None)?;
-        Ok(Client::at(&uri, Connections::new(target, name, tls), None))
+        Ok(Client::at(&uri, Connections::new(target, name, tls).rotating(), None))
     }
 
     /// A client of the webhook that a kubeconfig names.

@@ -1,6 +1,7 @@
 //! Connections to one HTTPS server, kept while they are of use.
 
-use super::dial::{Dialer, Target};
+use super::dial::{Dialed, Dialer, Target};
+use super::rotation::Rotation;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
@@ -13,11 +14,14 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Connections that are kept while nobody needs them.
-const IDLE_MAX: usize = 8;
+/// Connections to one address that are kept while nobody needs them.
+const IDLE_PER_ADDRESS_MAX: usize = 8;
+/// The same for all addresses together.
+const IDLE_MAX: usize = 32;
 /// How long a connection is kept that nobody needs. Servers close theirs after 90 seconds or more.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the TLS handshake may take.
@@ -27,18 +31,30 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Connections {
     target: Target,
     tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
-    idle: Mutex<Vec<(Http1Sender, Instant)>>,
+    rotation: Option<Rotation>,
+    /// With the time of their last use, the oldest first.
+    idle: Mutex<Vec<(Connection, Instant)>>,
+}
+
+struct Connection {
+    sender: Http1Sender,
+    address: Option<SocketAddr>,
 }
 
 impl Connections {
     /// Connects when it is called; the server must prove to have this name.
     pub fn new(target: Target, name: ServerName<'static>, tls: Arc<ClientConfig>) -> Connections {
-        Connections { target, tls: Some((tls, name)), idle: Mutex::default() }
+        Connections { target, tls: Some((tls, name)), rotation: None, idle: Mutex::default() }
     }
 
     /// Plain HTTP, for a server on this machine.
     pub(crate) fn without_tls(target: Target) -> Connections {
-        Connections { target, tls: None, idle: Mutex::default() }
+        Connections { target, tls: None, rotation: None, idle: Mutex::default() }
+    }
+
+    /// Sends requests to the ready endpoints of a Service in turn, instead of over any connection that is kept.
+    pub(crate) fn rotating(self) -> Connections {
+        Connections { rotation: Some(Rotation::default()), ..self }
     }
 
     /// Sends a request over a kept connection if there is one. What `repeats` may arrive twice, when the other side closes the
@@ -52,11 +68,12 @@ impl Connections {
         request: Request<Bytes>,
         repeats: bool,
     ) -> Result<Response<Incoming>, String> {
+        let endpoint = self.rotation.as_ref().and_then(|rotation| rotation.next(dialer, &self.target));
         // The other side may close a kept connection at any moment; a new one gets the truth.
-        while let Some(mut sender) = self.take_idle() {
-            match sender.try_send_request(request.clone().map(Body::full)).await {
+        while let Some(mut connection) = self.take_idle(endpoint) {
+            match connection.sender.try_send_request(request.clone().map(Body::full)).await {
                 Ok(response) => {
-                    self.keep(sender);
+                    self.keep(connection);
                     return Ok(response);
                 }
                 Err(mut error) => {
@@ -67,9 +84,10 @@ impl Connections {
                 }
             }
         }
-        let mut sender = self.connect(dialer).await?;
-        let response = sender.send_request(request.map(Body::full)).await.map_err(|error| explain(&error))?;
-        self.keep(sender);
+        let mut connection = self.connect(dialer, endpoint).await?;
+        let response =
+            connection.sender.send_request(request.map(Body::full)).await.map_err(|error| explain(&error))?;
+        self.keep(connection);
         Ok(response)
     }
 
@@ -78,42 +96,52 @@ impl Connections {
     /// # Errors
     /// As [`Connections::send`].
     pub async fn send_alone(&self, dialer: &Dialer, request: Request<Body>) -> Result<Response<Incoming>, String> {
-        let mut sender = self.connect(dialer).await?;
+        let mut sender = self.connect(dialer, None).await?.sender;
         sender.send_request(request).await.map_err(|error| explain(&error))
     }
 
-    fn take_idle(&self) -> Option<Http1Sender> {
+    /// A kept connection to this endpoint, or to any if there is none.
+    fn take_idle(&self, endpoint: Option<SocketAddr>) -> Option<Connection> {
         let mut idle = self.idle.lock();
-        idle.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < IDLE_TIMEOUT);
-        let at = idle.iter().rposition(|(sender, _)| sender.is_ready())?;
-        Some(idle.swap_remove(at).0)
+        idle.retain(|(kept, since)| !kept.sender.is_closed() && since.elapsed() < IDLE_TIMEOUT);
+        let fits = |kept: &Connection| kept.sender.is_ready() && (endpoint.is_none() || kept.address == endpoint);
+        let at = idle.iter().rposition(|(kept, _)| fits(kept))?;
+        Some(idle.remove(at).0)
     }
 
     /// It is ready again when its answer has been read.
-    fn keep(&self, sender: Http1Sender) {
+    fn keep(&self, connection: Connection) {
         let mut idle = self.idle.lock();
-        if idle.len() < IDLE_MAX {
-            idle.push((sender, Instant::now()));
+        if idle.iter().filter(|(kept, _)| kept.address == connection.address).count() >= IDLE_PER_ADDRESS_MAX {
+            return;
         }
+        if idle.len() >= IDLE_MAX {
+            idle.remove(0);
+        }
+        idle.push((connection, Instant::now()));
     }
 
     /// Boxed, so that it is not compiled again in each crate that calls a webhook.
-    fn connect<'a>(&'a self, dialer: &'a Dialer) -> BoxFuture<'a, Result<Http1Sender, String>> {
+    fn connect<'a>(
+        &'a self,
+        dialer: &'a Dialer,
+        first: Option<SocketAddr>,
+    ) -> BoxFuture<'a, Result<Connection, String>> {
         Box::pin(async move {
-            let stream: Io = match &self.tls {
-                None => dialer.dial(&self.target).await?,
+            let (stream, address): Dialed = match &self.tls {
+                None => dialer.dial(&self.target, first).await?,
                 Some((config, name)) => {
-                    let handshake =
-                        tls::connect(config.clone(), name.clone(), dialer.dial_https(&self.target, config).await?);
+                    let (stream, address) = dialer.dial_https(&self.target, first, config).await?;
+                    let handshake = tls::connect(config.clone(), name.clone(), stream);
                     match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
-                        Ok(Ok(stream)) => stream,
+                        Ok(Ok(stream)) => (stream as Io, address),
                         Ok(Err(error)) => return Err(HandshakeError::from(error).to_string()),
                         Err(_) => return Err("net/http: TLS handshake timeout".to_owned()),
                     }
                 }
             };
             let (sender, _) = client::http1(Http1Options::new(), stream).await.map_err(|error| explain(&error))?;
-            Ok(sender)
+            Ok(Connection { sender, address })
         })
     }
 }

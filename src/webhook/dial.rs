@@ -20,6 +20,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Addresses of a target that are tried.
 const ATTEMPTS: usize = 3;
 
+/// A connection and the address that took it; none behind a proxy.
+pub type Dialed = (Io, Option<SocketAddr>);
+
 /// Where a connection leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
@@ -63,17 +66,22 @@ impl Dialer {
     }
 
     /// As [`Dialer::dial`], but through the proxy for HTTPS if one applies. `tls` is for a proxy that needs it.
-    pub(crate) async fn dial_https(&self, target: &Target, tls: &Arc<ClientConfig>) -> Result<Io, String> {
+    pub(crate) async fn dial_https(
+        &self,
+        target: &Target,
+        first: Option<SocketAddr>,
+        tls: &Arc<ClientConfig>,
+    ) -> Result<Dialed, String> {
         if let (Target::Host { host, port }, Some(proxies)) = (target, self.proxies.get()) {
             let address = host_and_port(host, *port);
             let url = format!("https://{address}").parse().map_err(|error| format!("dial tcp {address}: {error}"))?;
             if let Some(proxy) = proxies.find(&url).map_err(|error| error.to_string())? {
                 let connector = Connector::new(Arc::new(self.resolver.clone()), proxies.clone(), tls.clone());
                 let tunnel = connector.tunnel(proxy, &address).await;
-                return tunnel.map_err(|error| format!("proxyconnect {proxy}: {error}"));
+                return tunnel.map(|stream| (stream, None)).map_err(|error| format!("proxyconnect {proxy}: {error}"));
             }
         }
-        self.dial(target).await
+        self.dial(target, first).await
     }
 
     /// Where Services are looked up.
@@ -86,16 +94,19 @@ impl Dialer {
         self.resolver.resolve(&shown).await.map_err(|error| format!("dial tcp: lookup {host}: {error}"))
     }
 
-    /// Connects to one of the addresses of a target.
+    /// Connects to one of the addresses of a target. Of the endpoints of a Service, `first` is tried first.
     ///
     /// # Errors
     /// There is none, or none of them takes the connection.
-    pub async fn dial(&self, target: &Target) -> Result<Io, String> {
+    pub async fn dial(&self, target: &Target, first: Option<SocketAddr>) -> Result<Dialed, String> {
         let addresses: Vec<(SocketAddr, Option<Pod>)> = match target {
             Target::Service { namespace, name, port } => {
                 match endpoints::of_service(&self.objects, namespace, name, *port).map_err(|why| why.to_string())? {
                     Endpoints::Addresses(mut ready) => {
                         ready.shuffle(&mut rand::rng());
+                        if let Some(at) = ready.iter().position(|ready| Some(ready.address) == first) {
+                            ready.swap(0, at);
+                        }
                         ready.into_iter().map(|ready| (ready.address, ready.pod)).collect()
                     }
                     // The name is anybody's to write, as endpoints are.
@@ -111,7 +122,7 @@ impl Dialer {
         for (address, pod) in addresses.into_iter().take(ATTEMPTS) {
             let connection = reach(self.pods.get().map(Arc::as_ref), address, pod.as_ref());
             match tokio::time::timeout(CONNECT_TIMEOUT, connection).await {
-                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Ok(stream)) => return Ok((stream, Some(address))),
                 Ok(Err(why)) => last = format!("dial tcp {address}: {why}"),
                 Err(_) => last = format!("dial tcp {address}: i/o timeout"),
             }

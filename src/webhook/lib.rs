@@ -11,6 +11,7 @@
 //! | [`config`] | [`ClientConfig`]: `url` or `service`, and the authority that must vouch for it |
 //! | [`dial`], [`endpoints`] | [`Dialer`]: from a URL or a Service to a connection |
 //! | [`connections`] | [`Connections`] to one server, which are kept |
+//! | `rotation` | which endpoint of a Service gets the next call |
 //! | [`client`] | [`Client`]: calls of a webhook |
 //! | [`tls`] | whom a server must prove to be |
 #![forbid(unsafe_code)]
@@ -20,6 +21,7 @@ pub mod config;
 pub mod connections;
 pub mod dial;
 pub mod endpoints;
+mod rotation;
 pub mod tls;
 
 #[cfg(any(test, feature = "testing"))]

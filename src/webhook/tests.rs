@@ -2,14 +2,21 @@
 
 use super::client::Client;
 use super::config::{ClientConfig, ServiceReference};
-use super::dial::Dialer;
+use super::dial::{Dialer, PodNetwork};
+use super::endpoints::Pod;
+use super::testing::HttpsPods;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use coracle_apimachinery::body::Body;
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::Io;
 use coracle_http::testing::MockProxy;
 use coracle_storage::objects::testing::World;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use rustls_pki_types::PrivatePkcs8KeyDer;
+use serde_json::json;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -90,6 +97,42 @@ async fn connections_are_kept_and_redirects_are_not_followed() {
     assert_eq!(elsewhere, "the server responded with the status code 302 but did not return more information");
     let broken = Hook::start(answer("500 Internal Server Error", "oh\n"), false).await.ask().await.unwrap_err();
     assert_eq!(broken, "an error on the server (\"oh\") has prevented the request from succeeding");
+}
+
+/// Notes the pod of each connection.
+struct Recording(Arc<HttpsPods>, Mutex<Vec<String>>);
+
+impl PodNetwork for Recording {
+    fn is_here(&self) -> bool {
+        false
+    }
+
+    fn connect<'a>(&'a self, pod: &'a Pod, port: u16) -> BoxFuture<'a, Result<Io, String>> {
+        self.1.lock().push(pod.name.clone());
+        self.0.connect(pod, port)
+    }
+}
+
+#[tokio::test]
+async fn calls_go_to_the_endpoints_of_a_service_in_turn_over_kept_connections() {
+    let [(_, mut service), (_, mut slice)] = HttpsPods::service("hook", 443);
+    let endpoint =
+        |n: u8| json!({ "addresses": [format!("10.42.0.{n}")], "targetRef": { "kind": "Pod", "name": n.to_string() } });
+    slice["endpoints"] = json!([endpoint(5), endpoint(6)]);
+    service["metadata"]["namespace"] = json!("a");
+    slice["metadata"]["namespace"] = json!("a");
+    let mut world = World::new();
+    world.put("", "services", service).put("discovery.k8s.io", "endpointslices", slice);
+    let pods = HttpsPods::new("hook.a.svc", None, |_| http::Response::new(Body::from("{}".to_owned())));
+    let service = ServiceReference { namespace: "a".into(), name: "hook".into(), ..ServiceReference::default() };
+    let config = ClientConfig { url: None, service: Some(service), ca_bundle: Some(pods.ca_bundle.clone()) };
+    let (client, network) = (Client::new(&config).unwrap(), Arc::new(Recording(pods, Mutex::default())));
+    let dialer = Dialer::new(world.objects.clone(), Resolver::new("/dev/null".into()));
+    dialer.set_pod_network(network.clone());
+    for _ in 0..6 {
+        client.post(&dialer, Bytes::from_static(b"{}"), Duration::from_secs(20)).await.unwrap();
+    }
+    assert_eq!(*network.1.lock(), ["6", "5"]);
 }
 
 #[tokio::test]
