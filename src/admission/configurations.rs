@@ -22,6 +22,42 @@ pub struct Configured {
     pub validating_webhooks: Arc<[Arc<Hook>]>,
 }
 
+impl Configured {
+    /// What these objects configure, each under `plural/name`.
+    pub fn of(objects: &BTreeMap<String, Value>) -> Configured {
+        let mut index = Index::default();
+        for (key, object) in objects {
+            index.insert(key, Some(object));
+        }
+        index.assemble()
+    }
+
+    /// These, followed by `later`.
+    #[must_use]
+    pub fn before(self, later: Configured) -> Configured {
+        Configured {
+            mutating_policies: joined(self.mutating_policies, later.mutating_policies),
+            mutating_webhooks: joined(self.mutating_webhooks, later.mutating_webhooks),
+            validating_policies: joined(self.validating_policies, later.validating_policies),
+            validating_webhooks: joined(self.validating_webhooks, later.validating_webhooks),
+        }
+    }
+
+    /// The webhooks alone.
+    #[must_use]
+    pub fn without_policies(self) -> Configured {
+        Configured { mutating_policies: Arc::default(), validating_policies: Arc::default(), ..self }
+    }
+}
+
+fn joined<T: Clone>(first: Arc<[T]>, second: Arc<[T]>) -> Arc<[T]> {
+    match (first.is_empty(), second.is_empty()) {
+        (true, _) => second,
+        (_, true) => first,
+        _ => first.iter().chain(second.iter()).cloned().collect(),
+    }
+}
+
 /// All configurations. Cheap to read.
 pub struct Configurations {
     live: Live<Index>,
@@ -57,6 +93,11 @@ const VALIDATING: usize = 1;
 impl Index {
     /// Takes in one configuration; none deletes it.
     fn set(&mut self, key: &str, object: Option<&Value>) {
+        self.insert(key, object);
+        self.configured = self.assemble();
+    }
+
+    fn insert(&mut self, key: &str, object: Option<&Value>) {
         let Some((resource, name)) = key.split_once('/') else { return };
         let kind = if resource.starts_with("mutating") { MUTATING } else { VALIDATING };
         match resource {
@@ -74,14 +115,17 @@ impl Index {
             "mutatingadmissionpolicybindings" | "validatingadmissionpolicybindings" => {
                 put(&mut self.bindings[kind], name, object.and_then(Binding::new).map(Arc::new));
             }
-            _ => return,
+            _ => {}
         }
-        self.configured = Configured {
+    }
+
+    fn assemble(&self) -> Configured {
+        Configured {
             mutating_policies: self.bound(MUTATING),
             mutating_webhooks: self.hooks[MUTATING].values().flatten().cloned().collect(),
             validating_policies: self.bound(VALIDATING),
             validating_webhooks: self.hooks[VALIDATING].values().flatten().cloned().collect(),
-        };
+        }
     }
 
     /// Policies with their bindings; one without does nothing.

@@ -67,6 +67,15 @@ pub trait ObjectInterfaces: Send + Sync {
     /// The configuration does not fit the type, or would replace a list or map as a whole of which it may know only a part.
     fn merge(&self, object: &Value, configuration: Value, form: &Form) -> Result<Value, String>;
 
+    /// Go's texts for the fields of an object that its form does not have. Custom resources have none: they are pruned.
+    ///
+    /// # Errors
+    /// A value has the wrong type.
+    fn unknown_fields(&self, object: &Value, form: &Form) -> Result<Vec<String>, String>;
+
+    /// Whether rules that earlier releases did not check refuse this request. Reads the store.
+    fn is_strict(&self) -> bool;
+
     /// The kind of a served resource (named by its plural).
     fn kind_of(&self, resource: &GroupVersion) -> Option<GroupVersion>;
 
@@ -138,6 +147,14 @@ pub mod testing {
 
         fn merge(&self, object: &Value, configuration: Value, _: &Form) -> Result<Value, String> {
             Ok(coracle_schema::patch::merge(object.clone(), configuration))
+        }
+
+        fn unknown_fields(&self, _: &Value, _: &Form) -> Result<Vec<String>, String> {
+            Ok(Vec::new())
+        }
+
+        fn is_strict(&self) -> bool {
+            true
         }
 
         fn kind_of(&self, _: &GroupVersion) -> Option<GroupVersion> {

@@ -27,9 +27,11 @@
 //! | [`helm`] | only administrators write HelmCharts |
 //! | [`volume_operations`] | only they request backups, restores and moves of volumes |
 //! | [`configurations`], [`matching`] | webhooks and policies in force; which requests they are for |
+//! | [`manifests`] | webhooks and policies from files |
 //! | [`webhooks`] | MutatingAdmissionWebhook, ValidatingAdmissionWebhook |
 //! | [`policy`], [`expressions`] | MutatingAdmissionPolicy, ValidatingAdmissionPolicy; what CEL sees |
 //! | [`quota`] | ResourceQuota |
+//! | [`metrics`] | what is counted |
 #![forbid(unsafe_code)]
 
 pub mod certificates;
@@ -41,7 +43,9 @@ pub mod expressions;
 pub mod helm;
 pub mod interfaces;
 pub mod limit_ranger;
+pub mod manifests;
 pub mod matching;
+pub mod metrics;
 pub mod namespace_lifecycle;
 pub mod node_features;
 pub mod node_restriction;
@@ -63,6 +67,7 @@ pub mod webhooks;
 pub use request::{Operation, Request, Warnings};
 
 use configurations::{Configurations, Configured};
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::Status;
 use coracle_auth::Authorizer;
 use coracle_common::dns::resolve::Resolver;
@@ -173,8 +178,24 @@ impl Admission {
         &self.world.dialer
     }
 
-    /// The webhooks and policies that a request passes.
+    /// The directories of static manifests.
+    pub fn manifests(&self) -> &[manifests::Directory] {
+        &self.world.plugins.manifests
+    }
+
+    /// The webhooks and policies that a request passes: first the static ones.
     fn configured(&self, request: &Request<'_>) -> Result<Configured, Status> {
+        let is_review = matching::is_review(request);
+        if is_review && kubernetes::serves(matching::REVIEWS_EXCLUDED_SINCE) {
+            return Ok(Configured::default());
+        }
+        let stored = self.stored(request)?;
+        let all = self.manifests().iter().fold(stored, |later, directory| directory.configured().before(later));
+        Ok(if is_review { all.without_policies() } else { all })
+    }
+
+    /// Those of the API.
+    fn stored(&self, request: &Request<'_>) -> Result<Configured, Status> {
         let (skips_policies, skips_webhooks) = (matching::skips_policies(request), matching::skips_webhooks(request));
         if skips_policies && skips_webhooks {
             return Ok(Configured::default());
@@ -205,7 +226,7 @@ impl Admission {
                 return Ok(warnings);
             }
             // Boxed: their state is large, and most clusters have none of them.
-            Box::pin(policy::mutating::mutate(policies, world, request, &mut rounds)).await?;
+            warnings.extend(Box::pin(policy::mutating::mutate(policies, world, request, &mut rounds)).await?);
             warnings.extend(Box::pin(webhooks::mutating::mutate(hooks, world, request, &mut rounds)).await?);
             if rounds.is_again || !rounds.wanted {
                 return Ok(warnings);

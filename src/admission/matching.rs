@@ -7,6 +7,22 @@ use coracle_apimachinery::status::Status;
 use serde::Deserialize;
 use serde_json::Value;
 
+/// The API group of webhook configurations, policies and bindings.
+pub const CONFIGURATION_GROUP: &str = "admissionregistration.k8s.io";
+
+/// Group and resource of the reviews, on which authentication and authorization in other servers depend. No policy sees them,
+/// and from [`REVIEWS_EXCLUDED_SINCE`] on no webhook does.
+pub const REVIEWS: [(&str, &str); 6] = [
+    ("authentication.k8s.io", "selfsubjectreviews"),
+    ("authentication.k8s.io", "tokenreviews"),
+    ("authorization.k8s.io", "localsubjectaccessreviews"),
+    ("authorization.k8s.io", "selfsubjectaccessreviews"),
+    ("authorization.k8s.io", "selfsubjectrulesreviews"),
+    ("authorization.k8s.io", "subjectaccessreviews"),
+];
+/// The minor version that turned on `ExcludeAdmissionWebhookVirtualResources`.
+pub const REVIEWS_EXCLUDED_SINCE: u32 = 37;
+
 /// `RuleWithOperations`, for policies with names.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -124,14 +140,17 @@ fn selects(selector: &Selector, object: &Value) -> bool {
     }
 }
 
-/// Configurations of admission itself pass no webhook: it must be possible to repair a wrong one.
+/// Configurations of admission itself pass no webhook of the API: it must be possible to repair a wrong one.
 pub fn skips_webhooks(request: &Request<'_>) -> bool {
-    request.group == "admissionregistration.k8s.io"
+    request.group == CONFIGURATION_GROUP
 }
 
-/// For the same reason policies and their bindings pass no policy. Configurations of webhooks do. Token and access reviews
-/// pass webhooks only, as upstream.
+/// For the same reason policies and their bindings pass no policy of the API. Configurations of webhooks do.
 pub fn skips_policies(request: &Request<'_>) -> bool {
-    matches!(request.group, "authentication.k8s.io" | "authorization.k8s.io")
-        || (skips_webhooks(request) && !request.resource.ends_with("webhookconfigurations"))
+    skips_webhooks(request) && !request.resource.ends_with("webhookconfigurations")
+}
+
+/// Whether the request is for one of [`REVIEWS`].
+pub fn is_review(request: &Request<'_>) -> bool {
+    REVIEWS.iter().any(|(group, resource)| request.resource == *resource && request.group == *group)
 }

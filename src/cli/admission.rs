@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use coracle_admission::plugins::Plugins;
+use coracle_strategy::admission::manifests;
 
 use super::settings::Faults;
 
@@ -18,7 +19,8 @@ pub struct AdmissionArgs {
     /// Default admission plug-ins to disable
     #[arg(long, env = "CORACLE_DISABLE_ADMISSION_PLUGINS", value_delimiter = ',', value_name = "NAME")]
     disable_admission_plugins: Vec<String>,
-    /// AdmissionConfiguration file with PodSecurity defaults and exemptions and EventRateLimit limits
+    /// AdmissionConfiguration file with PodSecurity defaults and exemptions, EventRateLimit limits, and directories of
+    /// static webhooks and policies
     #[arg(long, env = "CORACLE_ADMISSION_CONTROL_CONFIG_FILE", value_name = "FILE")]
     admission_control_config_file: Option<PathBuf>,
     /// How long a pod stays on a node that is not ready, unless it has a toleration of its own (default: 300)
@@ -44,7 +46,7 @@ impl AdmissionArgs {
         }
         let file = self.admission_control_config_file.as_deref();
         let shown = file.map(|file| file.to_string_lossy()).unwrap_or_default();
-        faults.check("admission-control-config-file", &shown, plugins.configure(file));
+        faults.check("admission-control-config-file", &shown, plugins.configure(file, manifests::validate));
         plugins
     }
 }

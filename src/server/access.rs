@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_admission::manifests::Directory;
 use coracle_auth::authn::External;
 use coracle_auth::authn_config::AuthenticationConfig;
 use coracle_auth::authz_config::AuthorizationConfig;
@@ -78,11 +79,16 @@ impl AccessSettings {
         security.authenticator.configure(External { config, webhook, no_anonymous: self.no_anonymous, dialer });
     }
 
-    /// Follows the files, if there are any, until `shutdown`.
+    /// Follows the files and the static manifests of admission, if there are any, until `shutdown`.
     pub async fn follow(&mut self, security: Security, shutdown: CancellationToken) {
-        let has_files = self.authentication_file.is_some() || self.authorization_file.is_some();
+        let manifests = security.admission.manifests();
+        let has_files =
+            self.authentication_file.is_some() || self.authorization_file.is_some() || !manifests.is_empty();
         while has_files && shutdown.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
-            coracle_tasks::workers::off_workers(|| self.reload(security.tokens.issuer()));
+            coracle_tasks::workers::off_workers(|| {
+                self.reload(security.tokens.issuer());
+                manifests.iter().for_each(Directory::reload);
+            });
             self.apply(&security);
         }
     }

@@ -50,6 +50,7 @@ async fn answer(
             findings.write(&mut text).await;
             metrics::write(&mut text, &api.registry().snapshot());
             text.append(&api.flow().metrics());
+            coracle_admission::metrics::write(&mut text, api.admission().manifests());
             coracle_storage::metrics::write(&mut text, node);
             crate::divergence::write_metrics(&mut text, node);
             coracle_backup::metrics::write(&mut text);

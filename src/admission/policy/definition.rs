@@ -6,8 +6,8 @@ use crate::matching::{Criteria, Rule};
 use crate::webhooks::conditions::Conditions;
 use crate::webhooks::hook::without_nulls;
 use coracle_apimachinery::selector::Selector;
-use coracle_cel::Program;
 use coracle_cel::types::Type;
+use coracle_cel::{Program, Scope};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -117,8 +117,9 @@ pub struct Policy {
     pub conditions: Conditions,
     pub validations: Vec<Validation>,
     pub annotations: Vec<AuditAnnotation>,
+    /// Each with its expression.
+    pub mutations: Vec<(Patch, String)>,
     variables: Vec<Variable>,
-    mutations: Vec<(Patch, String)>,
     compiled: OnceLock<Compiled>,
 }
 
@@ -131,7 +132,7 @@ pub struct Compiled {
     /// One for each validation: its expression, and its message if that is one.
     pub validations: Vec<(Compilation, Option<Compilation>)>,
     pub annotations: Vec<Compilation>,
-    pub mutations: Vec<(Patch, Compilation)>,
+    pub mutations: Vec<Compilation>,
 }
 
 impl Policy {
@@ -165,11 +166,20 @@ impl Policy {
 
     /// Compiles for objects and parameters of these types; also gives what is wrong with variables, by their names.
     pub fn compile(&self, object: &Type, params: &Type) -> (Compiled, HashMap<String, String>) {
+        self.compile_in(&|declared| scope(declared, object, params))
+    }
+
+    /// As [`Policy::compile`], for a policy that is about to be stored.
+    pub fn compile_new(&self) -> (Compiled, HashMap<String, String>) {
+        self.compile_in(&|declared| scope(declared, &Type::Dyn, &Type::Dyn).for_new_expressions())
+    }
+
+    fn compile_in(&self, scope: &dyn Fn(Declared) -> Scope) -> (Compiled, HashMap<String, String>) {
         let patches = !self.mutations.is_empty();
         let declared = Declared { params: self.param_kind.is_some(), authorizer: true, patches };
         let (mut variables, mut faults) = (Variables::default(), HashMap::new());
-        let mut all = scope(declared, object, params);
-        let mut quiet = scope(Declared { authorizer: false, ..declared }, object, params);
+        let mut all = scope(declared);
+        let mut quiet = scope(Declared { authorizer: false, ..declared });
         for own in &self.variables {
             match Program::compile(&own.expression, &all) {
                 Ok(program) => {
@@ -189,7 +199,7 @@ impl Policy {
         let compiled = Compiled {
             validations: self.validations.iter().map(|own| (compile(&own.expression), message(own))).collect(),
             annotations: self.annotations.iter().map(|own| compile(&own.value_expression)).collect(),
-            mutations: self.mutations.iter().map(|(patch, text)| (*patch, compile(text))).collect(),
+            mutations: self.mutations.iter().map(|(_, text)| compile(text)).collect(),
             variables,
         };
         (compiled, faults)

@@ -8,7 +8,7 @@
 //! | [`authorization`] | who may refer to which parameters |
 //! | [`params`] | the parameters of a binding |
 //! | [`validating`] | who refuses, warns and notes |
-//! | [`mutating`] | changes to the object |
+//! | [`mutating`], `result` | changes to the object; what their expressions make |
 //! | [`typecheck`] | what is wrong with expressions for the types that a policy names |
 //! | [`types`] | types of built-in kinds |
 
@@ -16,6 +16,7 @@ pub mod authorization;
 pub mod definition;
 pub mod mutating;
 pub mod params;
+mod result;
 pub mod typecheck;
 pub mod types;
 pub mod validating;

@@ -1,19 +1,56 @@
 //! MutatingAdmissionPolicy: each policy works on what those before it left.
 
 use super::definition::{Binding, Patch, Policy};
-use super::{Bound, params};
-use crate::expressions::{Context, Facts, POLICY_BUDGET};
+use super::{Bound, params, result};
+use crate::expressions::{Context, Facts};
 use crate::interfaces::Form;
 use crate::webhooks::mutating::Rounds;
-use crate::{Request, World};
+use crate::{Request, Warnings, World, metrics};
 use coracle_apimachinery::status::Status;
-use coracle_cel::value::Value as Cel;
-use coracle_cel::{Budget, Program};
+use coracle_cel::Program;
 use coracle_schema::patch::{JsonPatchError, run_operations};
+use http::StatusCode;
 use serde_json::{Value, json};
+use std::time::Instant;
 
-/// What a result may cost to be written out: as many values as fit into the largest object.
-const RESULT_BUDGET: u64 = 80_000;
+/// A policy with one of its bindings, and the form in which the request matches them.
+#[derive(Clone, Copy)]
+struct Match<'a> {
+    policy: &'a Policy,
+    binding: &'a Binding,
+    form: &'a Form,
+    /// The places of policy and binding. Their names do not identify them: a static manifest can have the same.
+    place: (usize, usize),
+}
+
+/// Why a mutation was not applied.
+enum Fault {
+    /// The failure policy decides about this and the next.
+    Compilation(String),
+    Invalid(String),
+    /// It fails the request whatever the failure policy is.
+    Request(Status),
+}
+
+impl From<Status> for Fault {
+    fn from(status: Status) -> Fault {
+        Fault::Request(status)
+    }
+}
+
+/// One round of all policies.
+struct Round<'a> {
+    world: &'a World,
+    /// The form of the request itself.
+    own: &'a Form,
+    /// Policies and bindings that cannot be used, in the order of the response's causes; then the failures of expressions.
+    misconfigured: Vec<String>,
+    failed: Vec<String>,
+    warnings: Warnings,
+    /// Whether a mutation has succeeded, even without a change.
+    has_applied: bool,
+    has_changed: bool,
+}
 
 /// Has the policies change the object of a request.
 ///
@@ -24,130 +61,177 @@ pub async fn mutate(
     world: &World,
     request: &mut Request<'_>,
     rounds: &mut Rounds,
-) -> Result<(), Status> {
-    if bound.is_empty() || request.object.is_null() {
-        return Ok(());
+) -> Result<Warnings, Status> {
+    if bound.is_empty() || request.object.is_null() || (rounds.is_again && rounds.policies.is_empty()) {
+        return Ok(Warnings::new());
     }
     let forms = request.interfaces.forms(request.subresource);
-    let mut refusals = Vec::new();
-    for Bound { policy, bindings } in bound {
-        let mut refused = |binding: Option<&Binding>, why: String| {
-            if !policy.ignores_failure {
-                refusals.push(match binding {
-                    Some(binding) => {
-                        format!("policy '{}' with binding '{}' denied request: {why}", policy.name, binding.name)
-                    }
-                    None => format!("policy {:?} denied request: {why}", policy.name),
-                });
-            }
-        };
-        let form = match policy.criteria.matches(world, request, &forms) {
-            Ok(Some(form)) => form,
-            Ok(None) => continue,
+    let mut round = Round::new(world, &forms[0]);
+    for found in round.matches(bound, request, &forms) {
+        let params = match params::collect(found.policy, found.binding, request).await {
+            Ok(params) => params,
             Err(error) => {
-                refused(None, format!("failed to configure policy: {error}"));
+                round.misconfigured.extend(found.refusal(&format!("failed to configure binding: {error}")));
                 continue;
             }
         };
-        for binding in bindings {
-            let matches = binding.criteria.as_ref().map_or(Ok(Some(form)), |own| own.matches(world, request, &forms));
-            let params = match matches {
-                Ok(None) => continue,
-                Ok(Some(_)) => params::collect(policy, binding, request).await,
-                Err(error) => Err(error.to_string()),
-            };
-            let params = match params {
-                Ok(params) => params,
-                Err(error) => {
-                    refused(Some(binding), format!("failed to configure binding: {error}"));
-                    continue;
-                }
-            };
-            for param in &params {
-                let metadata = &param["metadata"];
-                let id = format!("{}/{}/{}/{}", policy.name, binding.name, metadata["namespace"], metadata["name"]);
-                if !rounds.includes(&id) {
-                    continue;
-                }
-                match invoke(policy, world, request, (&forms[0], form), param).await? {
-                    Ok(true) => rounds.changed(),
-                    Ok(false) => {}
-                    Err(why) => refused(Some(binding), why),
-                }
-                if policy.is_reinvoked {
-                    rounds.called(id);
-                }
+        for param in &params {
+            let id = format!("{:?}/{}/{}", found.place, param["metadata"]["namespace"], param["metadata"]["name"]);
+            if (rounds.is_again && !rounds.policies.contains(&id)) || !round.holds(found, request, param).await? {
+                continue;
+            }
+            round.invoke(found, request, param).await?;
+            if found.policy.is_reinvoked {
+                rounds.policies.insert(id);
             }
         }
     }
-    let Some(first) = refusals.first() else { return Ok(()) };
-    let causes = refusals.iter().map(|refusal| json!({ "message": refusal })).collect();
-    let status = Status::forbidden_message(request.group, request.resource, request.display_name(), first.clone());
-    Err(status.with_reason(http::StatusCode::UNPROCESSABLE_ENTITY, "Invalid").with_causes(causes))
+    // Unlike a webhook, a policy that asks for it runs again even if nothing has changed after it.
+    rounds.wanted |= round.has_changed || (round.has_applied && !rounds.policies.is_empty());
+    round.finish(request)
 }
 
-/// Runs all mutations of a policy with one parameter. True when they changed the object; the inner error is the policy's fault.
-async fn invoke(
-    policy: &Policy,
-    world: &World,
-    request: &mut Request<'_>,
-    (own, form): (&Form, &Form),
-    param: &Value,
-) -> Result<Result<bool, String>, Status> {
-    let compiled = policy.compiled();
-    let mut changed = false;
-    for (index, (patch, program)) in compiled.mutations.iter().enumerate() {
-        let program = match program {
-            Ok(program) => program,
-            Err(error) => return Ok(Err(format!("compilation error: {error}"))),
-        };
-        let context = Context::new(world, request, own, form).await?.with_namespace()?;
-        let work = |facts: &Facts<'_>| {
-            // Conditions are about the object before the first mutation.
-            if index == 0 && !policy.conditions.hold(facts)? {
-                return Ok(None);
+impl Match<'_> {
+    /// The text of a failure; none if the policy ignores failures.
+    fn refusal(&self, why: &str) -> Option<String> {
+        let (policy, binding) = (&self.policy.name, &self.binding.name);
+        (!self.policy.ignores_failure)
+            .then(|| format!("policy '{policy}' with binding '{binding}' denied request: {why}"))
+    }
+}
+
+impl<'a> Round<'a> {
+    fn new(world: &'a World, own: &'a Form) -> Round<'a> {
+        let (misconfigured, failed, warnings) = Default::default();
+        Round { world, own, misconfigured, failed, warnings, has_applied: false, has_changed: false }
+    }
+
+    /// Selectors see the object as the round finds it, so a label that one policy adds does not bring in another.
+    fn matches<'b>(&mut self, bound: &'b [Bound], request: &Request<'_>, forms: &'b [Form]) -> Vec<Match<'b>> {
+        let mut all = Vec::new();
+        for (i, Bound { policy, bindings }) in bound.iter().enumerate() {
+            let form = match policy.criteria.matches(self.world, request, forms) {
+                Ok(Some(form)) => form,
+                Err(error) if !policy.ignores_failure => {
+                    let why = format!("policy {:?} denied request: failed to configure policy: {error}", policy.name);
+                    self.misconfigured.push(why);
+                    continue;
+                }
+                Ok(None) | Err(_) => continue,
+            };
+            for (j, binding) in bindings.iter().enumerate() {
+                let found = Match { policy, binding, form, place: (i, j) };
+                match binding.criteria.as_ref().map_or(Ok(Some(form)), |own| own.matches(self.world, request, forms)) {
+                    Ok(Some(_)) => all.push(found),
+                    Ok(None) => {}
+                    Err(error) => {
+                        self.misconfigured.extend(found.refusal(&format!("failed to configure binding: {error}")));
+                    }
+                }
             }
-            evaluate(program, facts).map(Some)
-        };
-        let result = match context.run(&compiled.variables, param, work).await {
-            Ok(Some(result)) => result,
-            Ok(None) => return Ok(Ok(false)),
-            Err(error) => return Ok(Err(error)),
-        };
+        }
+        all
+    }
+
+    /// Whether the match conditions hold for the object as it is now.
+    async fn holds(&mut self, found: Match<'_>, request: &Request<'_>, param: &Value) -> Result<bool, Status> {
+        let policy = found.policy;
+        if policy.conditions.is_empty() {
+            return Ok(true);
+        }
+        let context = Context::new(self.world, request, self.own, found.form).await?.with_namespace()?;
+        match context.run(&policy.compiled().variables, param, |facts| policy.conditions.hold(facts)).await {
+            Ok(holds) => Ok(holds),
+            Err(why) => {
+                self.failed.extend(found.refusal(&why));
+                Ok(false)
+            }
+        }
+    }
+
+    /// Runs all mutations of a policy with one parameter. One that fails does not stop the others.
+    async fn invoke(&mut self, found: Match<'_>, request: &mut Request<'_>, param: &Value) -> Result<(), Status> {
+        let policy = found.policy;
+        for ((patch, source), program) in policy.mutations.iter().zip(&policy.compiled().mutations) {
+            let begin = Instant::now();
+            let outcome = match program {
+                Ok(program) => self.apply(found, (*patch, source.as_str(), program), request, param).await,
+                Err(error) => Err(Fault::Compilation(format!("compilation failed: {error}"))),
+            };
+            let error_type = match &outcome {
+                Ok(()) => "no_error",
+                Err(Fault::Compilation(_)) => "compile_error",
+                Err(_) => "invalid_error",
+            };
+            metrics::observe_mutation(&policy.name, &found.binding.name, error_type, begin.elapsed());
+            match outcome {
+                Ok(()) => self.has_applied = true,
+                Err(Fault::Compilation(why) | Fault::Invalid(why)) => self.failed.extend(found.refusal(&why)),
+                Err(Fault::Request(status)) => return Err(status),
+            }
+        }
+        Ok(())
+    }
+
+    async fn apply(
+        &mut self,
+        found: Match<'_>,
+        (patch, source, program): (Patch, &str, &Program),
+        request: &mut Request<'_>,
+        param: &Value,
+    ) -> Result<(), Fault> {
+        let (form, interfaces) = (found.form, request.interfaces);
+        let context = Context::new(self.world, request, self.own, form).await?.with_namespace()?;
+        let evaluate = |facts: &Facts<'_>| result::evaluate(patch, source, program, facts);
+        let made = context.run(&found.policy.compiled().variables, param, evaluate).await.map_err(Fault::Invalid)?;
+        if let Some(why) = made.mismatch {
+            self.tolerate(found, request, why).map_err(Fault::Invalid)?;
+        }
         let object = &context.objects.new;
         let patched = match patch {
-            Patch::ApplyConfiguration => {
-                request.interfaces.merge(object, result, form).map_err(|error| format!("error applying patch: {error}"))
-            }
-            Patch::JsonPatch => match run_operations(object, result) {
+            Patch::ApplyConfiguration => interfaces
+                .merge(object, made.json, form)
+                .map_err(|error| Fault::Invalid(format!("error applying patch: {error}")))?,
+            Patch::JsonPatch => match run_operations(object, made.json) {
                 // An operation `test` that fails says that the patch is not for this object.
-                Err(JsonPatchError::TestFailed(_)) => continue,
-                other => other.map_err(|error| format!("JSON Patch: {error}")),
+                Err(JsonPatchError::TestFailed(_)) => return Ok(()),
+                other => other.map_err(|error| Fault::Invalid(format!("JSON Patch: {error}")))?,
             },
         };
-        let patched = match patched {
-            Ok(patched) if patched == *object => continue,
-            Ok(patched) => patched,
-            Err(error) => return Ok(Err(error)),
-        };
-        let read = request.interfaces.read(patched, form, request.object).await?;
-        changed |= read != *request.object;
-        *request.object = read;
-    }
-    Ok(Ok(changed))
-}
-
-/// The JSON that a mutation gives: an object to be merged, or a list of operations.
-fn evaluate(program: &Program, facts: &Facts<'_>) -> Result<Value, String> {
-    let mut budget = Budget::new(POLICY_BUDGET);
-    let value = facts.evaluate(program, &mut budget).map_err(|error| error.to_string())?;
-    let json = value.to_json(&mut Budget::new(RESULT_BUDGET)).map_err(|error| error.to_string())?;
-    match (value, json) {
-        (Cel::List(_), Value::Array(operations)) => {
-            // An operation without a value says nothing of it, which JSON patch takes for null.
-            Ok(Value::Array(operations.into_iter().filter(Value::is_object).collect()))
+        if patched == *object {
+            return Ok(());
         }
-        (_, json @ Value::Object(_)) => Ok(json),
-        (value, _) => Err(format!("unsupported return type of the expression: {}", value.type_name())),
+        if patch == Patch::JsonPatch {
+            let unknown = interfaces.unknown_fields(&patched, form).map_err(Status::internal)?;
+            if !unknown.is_empty() {
+                let why = format!("strict decoding error: {}", unknown.join(", "));
+                self.tolerate(found, request, why).map_err(Status::internal)?;
+            }
+        }
+        let read = interfaces.read(patched, form, request.object).await?;
+        self.has_changed |= read != *request.object;
+        *request.object = read;
+        Ok(())
+    }
+
+    /// Turns a fault that earlier releases ignored into a warning, unless the cluster validates strictly.
+    fn tolerate(&mut self, found: Match<'_>, request: &Request<'_>, why: String) -> Result<(), String> {
+        if request.interfaces.is_strict() {
+            return Err(why);
+        }
+        let warning = format!("MutatingAdmissionPolicy '{}': {why}", found.policy.name);
+        if self.warnings.last() != Some(&warning) {
+            self.warnings.push(warning);
+        }
+        Ok(())
+    }
+
+    fn finish(self, request: &Request<'_>) -> Result<Warnings, Status> {
+        let reason = if self.misconfigured.is_empty() { "Invalid" } else { "Forbidden" };
+        let refusals = [self.misconfigured, self.failed].concat();
+        let Some(first) = refusals.first() else { return Ok(self.warnings) };
+        let causes = refusals.iter().map(|refusal| json!({ "message": refusal })).collect();
+        let status = Status::forbidden_message(request.group, request.resource, request.display_name(), first.clone());
+        Err(status.with_reason(StatusCode::FORBIDDEN, reason).with_causes(causes))
     }
 }

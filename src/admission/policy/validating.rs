@@ -8,7 +8,7 @@ use coracle_apimachinery::status::Status;
 use coracle_cel::value::Value as Cel;
 use coracle_cel::{Budget, Failure, Program};
 use http::StatusCode;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// Longest text of a message that an expression gives (upstream's `MaxEvaluatedMessageExpressionSizeBytes`).
@@ -18,6 +18,8 @@ const OUT_OF_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
 /// Longest value of an audit annotation.
 const ANNOTATION_MAX: usize = 10 * 1024;
+/// Failures that the audit log lists for one request.
+const AUDITED_MAX: usize = 50;
 
 /// Why a request is refused.
 struct Denial {
@@ -46,7 +48,7 @@ pub async fn validate(bound: &[Bound], world: &World, request: &Request<'_>) -> 
         return Ok(Warnings::new());
     }
     let forms = request.interfaces.forms(request.subresource);
-    let (mut denials, mut warnings) = (Vec::new(), Warnings::new());
+    let (mut denials, mut warnings, mut audited) = (Vec::new(), Warnings::new(), Vec::new());
     for Bound { policy, bindings } in bound {
         let mut denied = |binding: Option<&Binding>, message: String, reason: &str| {
             let binding = binding.map(|binding| binding.name.clone());
@@ -84,7 +86,7 @@ pub async fn validate(bound: &[Bound], world: &World, request: &Request<'_>) -> 
             for param in &params {
                 let outcome = context.run(&policy.compiled().variables, param, |facts| judge(policy, facts)).await;
                 for (index, message, reason) in outcome.unmet {
-                    act(policy, binding, request, (index, &message), &mut warnings);
+                    act(policy, binding, request, (index, &message), &mut warnings, &mut audited);
                     if binding.actions.iter().any(|action| action == "Deny") {
                         denied(Some(binding), message, &reason);
                     }
@@ -104,19 +106,24 @@ pub async fn validate(bound: &[Bound], world: &World, request: &Request<'_>) -> 
             request.interfaces.annotate(&format!("{}/{key}", policy.name), values.join(", "));
         }
     }
+    if !audited.is_empty() {
+        let key = "validation.policy.admission.k8s.io/validation_failure";
+        request.interfaces.annotate(key, Value::Array(audited).to_string());
+    }
     match denials.into_iter().next() {
         None => Ok(warnings),
         Some(denial) => Err(refusal(request, denial)),
     }
 }
 
-/// Warns and writes to the audit log, as the binding wants it.
+/// Warns and notes the failure for the audit log, as the binding wants it.
 fn act(
     policy: &Policy,
     binding: &Binding,
     request: &Request<'_>,
     (index, message): (usize, &str),
     warnings: &mut Warnings,
+    audited: &mut Vec<Value>,
 ) {
     for action in &binding.actions {
         let (policy, name) = (&policy.name, &binding.name);
@@ -124,17 +131,14 @@ fn act(
             "Warn" => warnings.push(format!(
                 "Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{name}': {message}"
             )),
-            "Audit" => {
+            "Audit" if audited.len() < AUDITED_MAX => {
                 // Errors of evaluation and message expressions quote the object.
                 let is_withheld = request.is("", "secrets") && !request.interfaces.records_objects();
                 let message = if is_withheld { "" } else { message };
-                let failure = json!([{
+                audited.push(json!({
                     "message": message, "policy": policy, "binding": name, "expressionIndex": index,
                     "validationActions": binding.actions,
-                }]);
-                request
-                    .interfaces
-                    .annotate("validation.policy.admission.k8s.io/validation_failure", failure.to_string());
+                }));
             }
             _ => {}
         }

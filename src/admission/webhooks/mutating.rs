@@ -23,7 +23,9 @@ pub struct Rounds {
     pub is_again: bool,
     /// Whether there must be a second round: a webhook or policy has changed the object.
     pub wanted: bool,
-    /// Webhooks and policies that were called and take changes of others into account.
+    /// The policies, each with a binding and a parameter, that run again in the second round.
+    pub policies: HashSet<String>,
+    /// Webhooks that were called and take changes of others into account.
     called: HashSet<String>,
     /// Those among them after which the object has changed.
     outdated: HashSet<String>,
@@ -32,23 +34,23 @@ pub struct Rounds {
 }
 
 impl Rounds {
-    /// Notes that the object has changed since everything that was called so far.
-    pub fn changed(&mut self) {
+    /// Notes that the object has changed since every webhook that was called so far.
+    fn changed(&mut self) {
         self.wanted = true;
         self.outdated.extend(self.called.drain());
     }
 
-    /// Notes that something was called that wants to be called again when others change the object.
-    pub fn called(&mut self, id: String) {
+    /// Notes that a webhook was called that wants to be called again when others change the object.
+    fn called(&mut self, id: String) {
         self.called.insert(id);
     }
 
-    /// Whether something is called in this round.
-    pub fn includes(&self, id: &str) -> bool {
+    /// Whether a webhook is called in this round.
+    fn includes(&self, id: &str) -> bool {
         !self.is_again || self.outdated.contains(id)
     }
 
-    /// Begins the second round of webhooks: the built-in plug-ins have run again and may have changed the object themselves.
+    /// Begins the second round of webhooks: the built-in plug-ins and policies have run again and may have changed the object.
     fn resume(&mut self, object: &Value) {
         if self.is_again && self.last.as_ref().is_some_and(|last| last != object) {
             self.outdated.extend(self.called.drain());

@@ -4,22 +4,23 @@ use crate::testing::Harness;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::kubernetes::Emulation;
 use coracle_webhook::testing::HttpsPods;
 use http::Response;
 use serde_json::{Value, json};
 
-const API: &str = "/apis/admissionregistration.k8s.io/v1";
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+pub const API: &str = "/apis/admissionregistration.k8s.io/v1";
+pub const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 fn rules(resource: &str) -> Value {
     json!([{ "apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": [resource] }])
 }
 
-fn named(name: &str) -> Value {
+pub fn named(name: &str) -> Value {
     json!({ "metadata": { "name": name } })
 }
 
-async fn create(h: &Harness, url: &str, object: Value) -> Value {
+pub async fn create(h: &Harness, url: &str, object: Value) -> Value {
     let (code, created) = h.post(url, object).await;
     assert_eq!(code, 201, "{created}");
     created
@@ -107,13 +108,20 @@ async fn managed_fields_that_a_webhook_breaks_are_restored() {
 }
 
 #[tokio::test]
-async fn reviews_pass_webhooks_but_no_policies() {
+async fn reviews_pass_no_policies_and_from_1_37_on_no_webhooks() {
     let h = with_policy("selfsubjectreviews", "false").await;
     let mut configuration = named("hooks");
     configuration["webhooks"] = json!([{ "name": "absent.example.com", "rules": rules("selfsubjectreviews"),
         "sideEffects": "None", "admissionReviewVersions": ["v1"],
         "clientConfig": { "service": { "namespace": "default", "name": "absent" } } }]);
-    create(&h, &format!("{API}/validatingwebhookconfigurations"), configuration).await;
-    let (_, refusal) = h.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", json!({})).await;
-    assert!(refusal["message"].as_str().unwrap().contains("failed calling webhook"), "{refusal}");
+    configuration["webhooks"][0]["rules"][0]["apiGroups"] = json!(["authentication.k8s.io"]);
+    let response =
+        h.raw("POST", &format!("{API}/validatingwebhookconfigurations"), &[], configuration.to_string()).await;
+    let warning = "webhooks[0].rules[0]: selfsubjectreviews.authentication.k8s.io is excluded from admission webhooks";
+    assert!(response.headers()["warning"].to_str().unwrap().contains(warning));
+    let review = async || h.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", json!({})).await.1.to_string();
+    let answer = review().await;
+    assert!(!answer.contains("denied request") && !answer.contains("failed calling webhook"), "{answer}");
+    let _old = Emulation::on_this_thread();
+    assert!(review().await.contains("failed calling webhook"));
 }

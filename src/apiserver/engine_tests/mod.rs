@@ -6,6 +6,7 @@ mod defaults;
 mod emulation;
 mod gates;
 mod golden;
+mod mutating_policies;
 mod node_features;
 mod node_writes;
 mod pod_change;

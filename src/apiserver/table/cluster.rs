@@ -443,12 +443,32 @@ fn param_kind(policy: &Value) -> String {
     kind.map_or("<unset>".to_owned(), |k| format!("{}/{}", text_at(k, "/apiVersion"), text_at(k, "/kind")))
 }
 
+/// A `LabelSelector` as Go prints the struct.
+fn selector_struct(selector: &Value) -> String {
+    let pairs = selector["matchLabels"].as_object().into_iter().flatten();
+    let pairs: Vec<String> =
+        pairs.map(|(key, value)| format!("{key}: {},", value.as_str().unwrap_or_default())).collect();
+    let requirement = |own: &Value| {
+        let values: Vec<&str> = items(own, "/values").filter_map(Value::as_str).collect();
+        let (key, operator) = (text_at(own, "/key"), text_at(own, "/operator"));
+        format!("LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{}],}},", values.join(" "))
+    };
+    let requirements: Vec<String> = items(selector, "/matchExpressions").map(requirement).collect();
+    format!(
+        "&LabelSelector{{MatchLabels:map[string]string{{{}}},MatchExpressions:[]LabelSelectorRequirement{{{}}},}}",
+        pairs.concat(),
+        requirements.concat()
+    )
+}
+
 pub const POLICY_BINDING: Printer = Printer {
     columns: &[Column::NAME, Column::text("PolicyName"), Column::text("ParamRef"), AGE],
     cells: |binding| {
         let (namespace, param) =
             (text_at(binding, "/spec/paramRef/namespace"), text_at(binding, "/spec/paramRef/name"));
+        let selector = &binding["spec"]["paramRef"]["selector"];
         let param = match param {
+            "" if selector.is_object() => selector_struct(selector),
             "" => "<unset>".to_owned(),
             param => format!("{}/{param}", or(namespace, "*")),
         };

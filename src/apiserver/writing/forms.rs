@@ -10,12 +10,15 @@ use crate::routing::options::ListOptions;
 use crate::subresource::scale;
 use coracle_admission::interfaces::{Form, GroupVersion, ObjectInterfaces};
 use coracle_admission::policy::types;
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::status::Status;
 use coracle_cel::types::Type;
 use coracle_schema::managed::{self, merge_configuration};
+use coracle_schema::typed;
 use coracle_storage::object;
 use coracle_store::prefix_end;
+use coracle_strategy::stricter;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -206,6 +209,17 @@ impl ObjectInterfaces for Call<'_> {
         let schema = if *kind == resource.kind { resource.schema() } else { coracle_schema::builtin() };
         let id = codec::type_of(Kind { group, version, kind, schema }).map_err(|status| status.to_string())?;
         merge_configuration(schema, id, object, &configuration)
+    }
+
+    fn unknown_fields(&self, object: &Value, form: &Form) -> Result<Vec<String>, String> {
+        let (schema, kind) = (coracle_schema::builtin(), &form.kind);
+        let Some(id) = schema.by_gvk(&kind.group, &kind.version, &kind.name) else { return Ok(Vec::new()) };
+        let (_, findings) = typed::decode(schema, id, true, object.clone()).map_err(|error| error.to_string())?;
+        findings.error.map_or(Ok(findings.strict), Err)
+    }
+
+    fn is_strict(&self) -> bool {
+        kubernetes::serves(36) && stricter::is_enforced(&self.context("", "", false))
     }
 
     fn kind_of(&self, resource: &GroupVersion) -> Option<GroupVersion> {

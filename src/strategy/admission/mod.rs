@@ -5,8 +5,10 @@
 //! | [`rules`] | rules and selectors, which all of them have |
 //! | [`webhooks`] | webhook configurations |
 //! | [`policies`], [`bindings`] | policies, whose expressions are compiled here; their bindings |
+//! | [`manifests`] | the same kinds in static manifests, and the names that are reserved for them |
 
 pub mod bindings;
+pub mod manifests;
 pub mod policies;
 pub mod rules;
 pub mod webhooks;
@@ -15,26 +17,45 @@ use super::{Context, Strategy};
 use coracle_admission::policy::typecheck;
 use serde_json::{Value, json};
 
-const COMMON: Strategy = Strategy { generation: true, unconditional_update: false, ..Strategy::DEFAULT };
+const COMMON: Strategy = Strategy {
+    stricter: |_, new, old| manifests::reserved_name(new, old),
+    warnings: |new, old, warnings| manifests::warn_of_name(new.value, old, warnings),
+    generation: true,
+    unconditional_update: false,
+    ..Strategy::DEFAULT
+};
+
+const WEBHOOKS: Strategy = Strategy {
+    warnings: |new, old, warnings| {
+        manifests::warn_of_name(new.value, old, warnings);
+        webhooks::warn_of_reviews(new.value, warnings);
+    },
+    ..COMMON
+};
 
 /// MutatingWebhookConfigurations.
 pub static MUTATING_WEBHOOKS: Strategy = Strategy {
     validate_create: |_, new| webhooks::validate(true, new, None),
     validate_update: |_, new, old| webhooks::validate(true, new, Some(old)),
-    ..COMMON
+    ..WEBHOOKS
 };
 
 /// ValidatingWebhookConfigurations.
 pub static VALIDATING_WEBHOOKS: Strategy = Strategy {
     validate_create: |_, new| webhooks::validate(false, new, None),
     validate_update: |_, new, old| webhooks::validate(false, new, Some(old)),
-    ..COMMON
+    ..WEBHOOKS
 };
 
 /// MutatingAdmissionPolicies.
 pub static MUTATING_POLICY: Strategy = Strategy {
     validate_create: |context, new| policies::validate(true, context.name, new, None),
     validate_update: |context, new, old| policies::validate(true, context.name, new, Some(old)),
+    stricter: |_, new, old| {
+        let mut errors = policies::patch_types(new);
+        errors.extend(manifests::reserved_name(new, old));
+        errors
+    },
     ..COMMON
 };
 

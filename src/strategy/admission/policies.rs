@@ -5,7 +5,7 @@ use super::rules::{choice, match_resources};
 use super::webhooks::{compiles, conditions};
 use crate::field::Field;
 use crate::value::list;
-use coracle_admission::policy::definition::Policy;
+use coracle_admission::policy::definition::{Patch, Policy};
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
@@ -44,7 +44,7 @@ pub fn validate(mutates: bool, name: &str, new: &Value, old: Option<&Value>) -> 
         conditions(list(spec, "/matchConditions"), "spec.matchConditions", has_params, &mut errors);
     }
     let Some(policy) = Policy::new(new) else { return errors };
-    let (compiled, faults) = policy.compile(&Type::Dyn, &Type::Dyn);
+    let (compiled, faults) = policy.compile_new();
     for (i, variable) in list(spec, "/variables").iter().enumerate() {
         let (at, name) = (format!("spec.variables[{i}]"), text_at(variable, "/name"));
         if name.trim().is_empty() {
@@ -61,7 +61,7 @@ pub fn validate(mutates: bool, name: &str, new: &Value, old: Option<&Value>) -> 
         }
     }
     if mutates {
-        mutations(spec, &compiled.mutations.iter().map(|(_, program)| program).collect::<Vec<_>>(), &mut errors);
+        mutations(spec, &compiled.mutations, &mut errors);
         choice(&spec["reinvocationPolicy"], "spec.reinvocationPolicy", &REINVOCATION_POLICIES, &mut errors);
         return errors;
     }
@@ -140,7 +140,7 @@ fn validation(own: &Value, message: Option<&Compiled>, at: &str, errors: &mut Er
     }
 }
 
-fn mutations(spec: &Value, programs: &[&Compiled], errors: &mut ErrorList) {
+fn mutations(spec: &Value, programs: &[Compiled], errors: &mut ErrorList) {
     let all = list(spec, "/mutations");
     if all.is_empty() {
         errors.push(FieldError::required("spec.mutations", "mutations must contain at least one item"));
@@ -171,6 +171,23 @@ fn mutations(spec: &Value, programs: &[&Compiled], errors: &mut ErrorList) {
             errors.push(FieldError::invalid(format!("{at}.{other}"), format!("{{{other}}}"), why));
         }
     }
+}
+
+/// The JSON patches of a mutating policy that are known to be something else than a list of operations.
+pub fn patch_types(new: &Value) -> ErrorList {
+    let mut errors = ErrorList::new();
+    let has_patch = |policy: &Policy| policy.mutations.iter().any(|(patch, _)| *patch == Patch::JsonPatch);
+    let Some(policy) = Policy::new(new).filter(has_patch) else { return errors };
+    let wanted = Type::list(Type::object("JSONPatch", []));
+    for (i, ((patch, source), program)) in policy.mutations.iter().zip(&policy.compiled().mutations).enumerate() {
+        if let (Patch::JsonPatch, Ok(program)) = (patch, program)
+            && !program.ty.fits(&wanted)
+        {
+            let why = format!("must evaluate to {wanted} but got {}", program.ty);
+            errors.push(FieldError::invalid(format!("spec.mutations[{i}].jsonPatch.expression"), source.trim(), why));
+        }
+    }
+    errors
 }
 
 fn param_kind(kind: &Value, errors: &mut ErrorList) {

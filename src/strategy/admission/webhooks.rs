@@ -5,10 +5,13 @@ use super::texts;
 use crate::field::Field;
 use crate::selector::label_selector;
 use crate::value::{int, list};
+use crate::warnings::Warnings;
 use coracle_admission::expressions::{Declared, scope};
+use coracle_admission::matching::{REVIEWS, REVIEWS_EXCLUDED_SINCE};
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
-use coracle_apimachinery::names;
+use coracle_apimachinery::ordering::Order;
+use coracle_apimachinery::{kubernetes, names};
 use coracle_cel::Program;
 use coracle_cel::types::Type;
 use http::Uri;
@@ -40,6 +43,32 @@ pub fn validate(mutates: bool, new: &Value, old: Option<&Value>) -> ErrorList {
         }
     }
     errors
+}
+
+/// Warns about rules that name a resource which no webhook sees. What a rule with a wildcard means by it is not clear.
+pub fn warn_of_reviews(new: &Value, warnings: &mut Warnings) {
+    if !kubernetes::serves(REVIEWS_EXCLUDED_SINCE) {
+        return;
+    }
+    for (i, webhook) in list(new, "/webhooks").iter().enumerate() {
+        for (j, rule) in list(webhook, "/rules").iter().enumerate() {
+            let (groups, resources) = (texts(&rule["apiGroups"]), texts(&rule["resources"]));
+            if groups.contains(&"*") || resources.contains(&"*") {
+                continue;
+            }
+            let mut named = Vec::new();
+            for (group, resource) in REVIEWS {
+                let places =
+                    (groups.iter().position(|own| *own == group), resources.iter().position(|own| *own == resource));
+                if let (Some(first), Some(second)) = places {
+                    let why = "is excluded from admission webhooks; this rule will have no effect";
+                    named.push(((first, second), format!("webhooks[{i}].rules[{j}]: {resource}.{group} {why}")));
+                }
+            }
+            named.order_by(|a, b| a.0.cmp(&b.0));
+            warnings.extend(named.into_iter().map(|(_, text)| text).collect());
+        }
+    }
 }
 
 fn optional(webhook: &Value, key: &str, path: &str, supported: &[&str], errors: &mut ErrorList) {
@@ -191,7 +220,8 @@ pub fn conditions(conditions: &[Value], path: &str, params: bool, errors: &mut E
     if conditions.len() > CONDITIONS_MAX {
         errors.push(FieldError::too_many(path, conditions.len(), CONDITIONS_MAX));
     }
-    let scope = scope(Declared { params, authorizer: true, patches: false }, &Type::Dyn, &Type::Dyn);
+    let scope =
+        scope(Declared { params, authorizer: true, patches: false }, &Type::Dyn, &Type::Dyn).for_new_expressions();
     let mut seen = HashSet::new();
     for (i, condition) in conditions.iter().take(CONDITIONS_MAX).enumerate() {
         let (name, expression) = (text_at(condition, "/name"), text_at(condition, "/expression").trim());

@@ -45,3 +45,40 @@ fn a_hardened_server_restricts_unlabelled_namespaces_and_runs_the_chosen_plugins
     assert_refused(&server, &["--disable-admission-plugins=NodeRestriction"], "cannot be disabled");
     assert_refused(&server, &["--disable-admission-plugins=PodSecurity"], "the plug-in is not enabled");
 }
+
+#[test]
+fn static_policies_protect_admission_itself_and_are_reloaded() {
+    let directory = tempfile::tempdir().unwrap();
+    let write = |expression: &str| {
+        let object = |kind: &str, spec: serde_json::Value| {
+            json!({ "apiVersion": "admissionregistration.k8s.io/v1", "kind": kind,
+                "metadata": { "name": "keep.static.k8s.io" }, "spec": spec })
+        };
+        let rule = json!({ "apiGroups": ["admissionregistration.k8s.io"], "apiVersions": ["*"], "operations": ["DELETE"],
+            "resources": ["validatingadmissionpolicybindings"] });
+        let policy =
+            json!({ "matchConstraints": { "resourceRules": [rule] }, "validations": [{ "expression": expression }] });
+        let binding = json!({ "policyName": "keep.static.k8s.io", "validationActions": ["Deny"] });
+        let (policy, binding) =
+            (object("ValidatingAdmissionPolicy", policy), object("ValidatingAdmissionPolicyBinding", binding));
+        std::fs::write(directory.path().join("keep.yaml"), format!("{policy}\n---\n{binding}\n")).unwrap();
+    };
+    write("false");
+    let config = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "AdmissionConfiguration", "plugins": [
+        { "name": "ValidatingAdmissionPolicy", "configuration": { "apiVersion": "apiserver.config.k8s.io/v1",
+            "kind": "ValidatingAdmissionPolicyConfiguration", "staticManifestsDir": directory.path() } },
+    ] });
+    let (_file, flag) = file_flag("admission-control-config-file", &config);
+    let server = Server::start(&["--disable-agent", &flag]);
+    let binding = json!({ "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicyBinding",
+        "metadata": { "name": "b" }, "spec": { "policyName": "p", "validationActions": ["Deny"] } });
+    let (binding, _) = file_flag("", binding);
+    server.kubectl_try(&["create", "-f", binding.path().to_str().unwrap()]).unwrap();
+    let delete = || server.kubectl_try(&["delete", "validatingadmissionpolicybinding", "b"]);
+    assert!(delete().unwrap_err().contains("'keep.static.k8s.io' denied request"));
+
+    write("true");
+    assert_eventually!(60, "the changed policy is in force", delete());
+    write("1 +");
+    assert_refused(&server, &[&flag], "compilation failed");
+}
