@@ -39,16 +39,21 @@ pub fn check(world: &World, request: &Request<'_>) -> Result<(), Status> {
             if spec["paramRef"].is_object() && !(keeps("paramRef") && keeps("policyName")) =>
         {
             let policies = request.resource.replace("policybindings", "policies");
-            let policy = spec["policyName"].as_str().unwrap_or_default();
-            let policy: Option<Value> = world.get(request.group, &policies, "", policy)?;
+            let policy_name = spec["policyName"].as_str().unwrap_or_default();
+            let policy: Option<Value> = world.get(request.group, &policies, "", policy_name)?;
+            let is_missing = policy.is_none();
             let text = |key: &str| spec["paramRef"][key].as_str().unwrap_or_default();
             let verb = if text("name").is_empty() { "list" } else { "get" };
             let kind = policy.map_or(Value::Null, |mut policy| policy["spec"]["paramKind"].take());
             let may = may(world, request, &kind, (verb, text("namespace"), text("name")));
             (!may).then(|| {
-                let name = &user.name;
-                let text =
-                    format!("user {name} does not have {verb:?} permission on the object referenced by paramRef");
+                let lack = format!("user {} does not have {verb:?} permission", user.name);
+                let text = if is_missing {
+                    let cause = format!("unable to get policy {policy_name} to determine minimum required permissions");
+                    format!("{cause} and {lack} for all groups, versions and resources")
+                } else {
+                    format!("{lack} on the object referenced by paramRef")
+                };
                 FieldError::forbidden("spec.paramRef", text)
             })
         }

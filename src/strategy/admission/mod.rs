@@ -13,7 +13,8 @@ pub mod policies;
 pub mod rules;
 pub mod webhooks;
 
-use super::{Context, Strategy};
+use super::field::Field;
+use super::{Context, Strategy, conditions};
 use coracle_admission::policy::typecheck;
 use serde_json::{Value, json};
 
@@ -72,6 +73,10 @@ pub static VALIDATING_POLICY: Strategy = Strategy {
     validate_update: |context, new, old| match context.subresource {
         "status" => policies::validate_status(new),
         _ => policies::validate(false, context.name, new, Some(old)),
+    },
+    stricter: |subresource, new, old| match subresource {
+        "status" => conditions::validate(&Field::new(&new["status"]["conditions"], "status.conditions")),
+        _ => manifests::reserved_name(new, old),
     },
     ..COMMON
 };
