@@ -46,8 +46,9 @@ def update_imports(version: str) -> Iterator[str]:
     file = KIT / "conformance_test.go"
     text = file.read_text()
     for line, package in re.findall(r'^(\t_ "k8s\.io/(.*)"\n)', text, re.M):
-        if not any(locate(package, version).glob("*.go")):
+        if all(path.name.endswith("_test.go") for path in locate(package, version).glob("*.go")):
             text = text.replace(line, "")
+            yield f"removed the import of k8s.io/{package}; see whether test/e2e/e2e_test.go has a successor"
     file.write_text(text)
     for suite in sorted({"/".join(path.split("/")[:3]) for path in tests(version).values()}):
         if f'"k8s.io/kubernetes/{suite}"' not in text:
