@@ -96,7 +96,7 @@ impl CronJobs {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
         let Some(object) = self.crons.get(key) else { return Ok(Next::Done) };
         let cron: CronJob = object.decode()?;
-        let Some(spec) = cron.spec.as_ref() else { return Ok(Next::Done) };
+        let spec = &cron.spec;
         let owned: Vec<Arc<Object>> = self.jobs.read().controlled_by(&object.uid).cloned().collect();
         let jobs: Vec<(Arc<Object>, Job)> = owned
             .into_iter()

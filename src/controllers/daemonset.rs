@@ -259,7 +259,7 @@ impl DaemonSets {
         let Some(object) = self.sets.get(key) else { return Ok(Next::Done) };
         let Some(selector) = object.selector.as_deref() else { return Ok(Next::Done) };
         let set: DaemonSet = object.decode()?;
-        let Some(spec) = set.spec.as_ref() else { return Ok(Next::Done) };
+        let spec = &set.spec;
         if selector.is_empty() {
             let message = "This daemon set is selecting all pods. A non-empty selector is required.".to_owned();
             self.events.record(&DAEMON_SETS, &object, EventType::Warning, "SelectingAll", message);

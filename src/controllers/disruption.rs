@@ -101,10 +101,10 @@ fn status(old: &PodDisruptionBudgetStatus, counted: Counted, now: Timestamp) -> 
         None => conditions.push(condition),
     }
     PodDisruptionBudgetStatus {
-        current_healthy: counted.healthy,
-        desired_healthy: counted.desired,
-        disruptions_allowed: allowed,
-        expected_pods: counted.expected,
+        current_healthy: Some(counted.healthy),
+        desired_healthy: Some(counted.desired),
+        disruptions_allowed: Some(allowed),
+        expected_pods: Some(counted.expected),
         disrupted_pods: Some(counted.disrupted).filter(|pods| !pods.is_empty()),
         observed_generation: Some(counted.generation),
         conditions: Some(conditions),
@@ -236,12 +236,12 @@ mod tests {
         let allowed = status(&PodDisruptionBudgetStatus::default(), counted(3), now);
         assert_eq!(
             (allowed.disruptions_allowed, allowed.conditions.as_ref().unwrap()[0].reason.as_str()),
-            (1, "SufficientPods")
+            (Some(1), "SufficientPods")
         );
         let refused = status(&allowed, counted(1), now);
         assert_eq!(
             (refused.disruptions_allowed, refused.conditions.unwrap()[0].reason.as_str()),
-            (0, "InsufficientPods")
+            (Some(0), "InsufficientPods")
         );
     }
 }

@@ -193,9 +193,7 @@ impl Deployments {
         let set: ReplicaSet = self.api.get(&REPLICA_SETS, &Key::new(owner.key.namespace(), name)).await?;
         let owners = set.metadata.owner_references.unwrap_or_default();
         let controlled = owners.iter().any(|owned| owned.controller == Some(true) && owned.uid == *owner.uid);
-        let (Some(theirs), Some(spec)) = (set.spec.and_then(|spec| spec.template), deployment.spec.as_ref()) else {
-            return Ok(false);
-        };
-        Ok(controlled && canonical(&theirs)? == canonical(&spec.template)?)
+        let Some(theirs) = set.spec.template else { return Ok(false) };
+        Ok(controlled && canonical(&theirs)? == canonical(&deployment.spec.template)?)
     }
 }

@@ -132,15 +132,20 @@ pub fn plan(skeleton: &EndpointSlice, groups: Vec<Group>, existing: Vec<Endpoint
     changes
 }
 
+fn length(slice: &EndpointSlice) -> usize {
+    slice.endpoints.as_ref().map_or(0, Vec::len)
+}
+
 fn plan_group(skeleton: &EndpointSlice, group: Group, existing: Vec<EndpointSlice>, changes: &mut Changes) {
     let keeps_empty = group.endpoints.is_empty();
     let mut wanted: BTreeMap<String, Endpoint> =
         group.endpoints.into_iter().map(|endpoint| (endpoint_key(&endpoint), endpoint)).gather();
     let mut slices: Vec<(EndpointSlice, bool)> = Vec::new();
     for mut slice in existing {
-        let before = std::mem::take(&mut slice.endpoints);
-        slice.endpoints = before.iter().filter_map(|endpoint| wanted.remove(&endpoint_key(endpoint))).collect();
-        let mut changed = slice.endpoints != before;
+        let before = slice.endpoints.take().unwrap_or_default();
+        let kept: Vec<Endpoint> = before.iter().filter_map(|endpoint| wanted.remove(&endpoint_key(endpoint))).collect();
+        let mut changed = kept != before;
+        slice.endpoints = Some(kept);
         if !labels_correct(&slice, skeleton) {
             slice.metadata = renewed(&slice, skeleton);
             changed = true;
@@ -148,23 +153,23 @@ fn plan_group(skeleton: &EndpointSlice, group: Group, existing: Vec<EndpointSlic
         slices.push((slice, changed));
     }
     let mut wanted: Vec<Endpoint> = wanted.into_values().collect();
-    slices.order_by_key(|(slice, changed)| (!changed, std::cmp::Reverse(slice.endpoints.len())));
+    slices.order_by_key(|(slice, changed)| (!changed, std::cmp::Reverse(length(slice))));
     for (slice, changed) in &mut slices {
-        let room = MAX_ENDPOINTS.saturating_sub(slice.endpoints.len()).min(wanted.len());
+        let room = MAX_ENDPOINTS.saturating_sub(length(slice)).min(wanted.len());
         if room > 0 {
-            slice.endpoints.extend(wanted.drain(..room));
+            slice.endpoints.get_or_insert_default().extend(wanted.drain(..room));
             *changed = true;
         }
     }
     while !wanted.is_empty() {
         budget::checkpoint();
-        let endpoints = wanted.drain(..wanted.len().min(MAX_ENDPOINTS)).collect();
+        let endpoints = Some(wanted.drain(..wanted.len().min(MAX_ENDPOINTS)).collect());
         changes.create.push(EndpointSlice { ports: Some(group.ports.clone()), endpoints, ..skeleton.clone() });
     }
     let mut kept = 0;
     for (slice, changed) in slices {
         let last = keeps_empty && kept == 0;
-        if slice.endpoints.is_empty() && !last {
+        if length(&slice) == 0 && !last {
             changes.delete.push(name(&slice).to_owned());
             continue;
         }
@@ -252,7 +257,7 @@ mod tests {
 
     fn slice(name: &str, number: i32, endpoints: Vec<Endpoint>) -> EndpointSlice {
         let metadata = ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() };
-        EndpointSlice { metadata, ports: Some(ports(number)), endpoints, ..EndpointSlice::default() }
+        EndpointSlice { metadata, ports: Some(ports(number)), endpoints: Some(endpoints), ..EndpointSlice::default() }
     }
 
     fn planned(groups: Vec<Group>, existing: Vec<EndpointSlice>) -> Changes {
@@ -262,7 +267,7 @@ mod tests {
     #[test]
     fn a_service_without_endpoints_has_one_empty_slice() {
         let first = planned(vec![], vec![]);
-        assert_eq!((first.create.len(), first.create[0].endpoints.len()), (1, 0));
+        assert_eq!((first.create.len(), length(&first.create[0])), (1, 0));
         let empty = EndpointSlice { ports: None, ..slice("e", 0, vec![]) };
         assert_eq!(planned(vec![], vec![empty.clone()]), Changes::default());
         let filled = planned(vec![Group { ports: ports(80), endpoints: endpoints(0..1) }], vec![empty]);
@@ -274,11 +279,11 @@ mod tests {
     fn many_endpoints_are_split_and_later_ones_fill_what_has_room() {
         let group = |count| vec![Group { ports: ports(80), endpoints: endpoints(0..count) }];
         let created = planned(group(250), vec![]);
-        assert_eq!(created.create.iter().map(|slice| slice.endpoints.len()).collect::<Vec<_>>(), [100, 100, 50]);
+        assert_eq!(created.create.iter().map(length).collect::<Vec<_>>(), [100, 100, 50]);
         let existing = vec![slice("full", 80, endpoints(0..100)), slice("half", 80, endpoints(100..150))];
         let grown = planned(group(160), existing.clone());
         assert_eq!((grown.create.len(), grown.update.len()), (0, 1));
-        assert_eq!((name(&grown.update[0]), grown.update[0].endpoints.len()), ("half", 60));
+        assert_eq!((name(&grown.update[0]), length(&grown.update[0])), ("half", 60));
         let shrunk = planned(group(100), existing);
         assert_eq!((shrunk.delete, shrunk.update.len()), (vec!["half".to_owned()], 0));
     }

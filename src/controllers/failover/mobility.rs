@@ -33,7 +33,7 @@ pub(super) fn of(
     object: &Object,
 ) -> Result<Mobility, serde_json::Error> {
     let set = inventory.controller(&REPLICA_SETS, object);
-    let template = set.map(|set| set.decode::<ReplicaSet>()).transpose()?.and_then(|set| set.spec?.template?.spec);
+    let template = set.map(|set| set.decode::<ReplicaSet>()).transpose()?.and_then(|set| set.spec.template?.spec);
     if template.as_ref().is_some_and(|template| template.node_name.as_ref().is_some_and(|name| !name.is_empty())) {
         return Ok(Mobility::Immobile("its template has a nodeName"));
     }
@@ -80,7 +80,7 @@ pub(crate) fn requests_fence(pod: &Object) -> Result<bool, serde_json::Error> {
 /// The strategy of another controller than a Deployment is unknown.
 fn may_surge(inventory: &Inventory, set: &Object) -> Result<bool, serde_json::Error> {
     let Some(deployment) = inventory.controller(&DEPLOYMENTS, set) else { return Ok(set.controller().is_none()) };
-    let rolling = deployment.decode::<Deployment>()?.spec.and_then(|spec| spec.strategy?.rolling_update);
+    let rolling = deployment.decode::<Deployment>()?.spec.strategy.and_then(|strategy| strategy.rolling_update);
     Ok(rolling.is_some_and(|rolling| scaled(rolling.max_surge.as_ref(), 1, true) > 0))
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource};
+use coracle_apimachinery::conditions::Condition;
 use coracle_apimachinery::selector::{Labels, Selector};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner, enqueue_self,
@@ -104,19 +105,19 @@ fn status(old: &ReplicaSetStatus, counted: &Counted<'_>, now: Timestamp) -> Repl
         i32::try_from(counted.active.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
     };
     let mut conditions = old.conditions.clone().unwrap_or_default();
-    let had_failure = conditions.iter().any(|condition| condition.type_ == "ReplicaFailure");
+    let had_failure = conditions.iter().any(|condition| condition.kind() == "ReplicaFailure");
     match &counted.failure {
         Some(message) if !had_failure => {
             let missing = i32::try_from(counted.active.len()).unwrap_or(i32::MAX) < counted.wanted;
             conditions.push(ReplicaSetCondition {
-                type_: "ReplicaFailure".to_owned(),
-                status: "True".to_owned(),
+                type_: Some("ReplicaFailure".to_owned()),
+                status: Some("True".to_owned()),
                 reason: Some(if missing { "FailedCreate" } else { "FailedDelete" }.to_owned()),
                 message: Some(message.clone()),
                 last_transition_time: Some(Time(now)),
             });
         }
-        None => conditions.retain(|condition| condition.type_ != "ReplicaFailure"),
+        None => conditions.retain(|condition| condition.kind() != "ReplicaFailure"),
         Some(_) => {}
     }
     let some = |count: i32| (count != 0).then_some(count);

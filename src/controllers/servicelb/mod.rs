@@ -214,7 +214,8 @@ fn only_nodes(
     for slice in own {
         let slice: EndpointSlice = slice.decode()?;
         let ready = |ready: Option<bool>| ready.unwrap_or(true);
-        let endpoints = slice.endpoints.into_iter().filter(|one| ready(one.conditions.as_ref().and_then(|c| c.ready)));
+        let endpoints =
+            slice.endpoints.into_iter().flatten().filter(|one| ready(one.conditions.as_ref().and_then(|c| c.ready)));
         nodes.extend(endpoints.filter_map(|endpoint| endpoint.node_name));
     }
     Ok(Some(nodes))

@@ -90,7 +90,7 @@ pub struct Observed<'a> {
 /// Plans one pass over a Deployment.
 pub fn plan(observed: Observed<'_>) -> Result<Plan, serde_json::Error> {
     let Observed { deployment, owner, mut sets, pods, now } = observed;
-    let Some(spec) = deployment.spec.as_ref() else { return Ok(Plan::default()) };
+    let spec = &deployment.spec;
     sets.order_by(|a, b| age(a).cmp(&age(b)));
     let template = canonical(&spec.template)?;
     let mut current = None;
@@ -205,9 +205,7 @@ impl Rollout<'_> {
         let Some(set) = self.current.as_mut() else { return };
         let changed = annotate(desired, set, next);
         if changed || min_ready_seconds(set) != min_ready {
-            if let Some(spec) = set.spec.as_mut() {
-                spec.min_ready_seconds = self.spec.min_ready_seconds;
-            }
+            set.spec.min_ready_seconds = self.spec.min_ready_seconds;
             self.plan.changes.push(Change::Update(Box::new(set.clone())));
         }
         let (number, name) = (revision(set).to_string(), name(&set.metadata).to_owned());
@@ -234,12 +232,12 @@ impl Rollout<'_> {
                 labels,
                 ..ObjectMeta::default()
             },
-            spec: Some(ReplicaSetSpec {
+            spec: ReplicaSetSpec {
                 replicas: Some(0),
                 min_ready_seconds: self.spec.min_ready_seconds,
                 selector,
                 template: Some(template),
-            }),
+            },
             status: None,
         };
         let count = self.grown(&set, self.total());

@@ -29,7 +29,7 @@ pub(super) fn status_of(set: &ReplicaSet) -> SetStatus {
 }
 
 pub(super) fn replicas(set: &ReplicaSet) -> i32 {
-    set.spec.as_ref().map_or(0, |spec| spec.replicas.unwrap_or(1))
+    set.spec.replicas.unwrap_or(1)
 }
 
 pub(super) fn available(set: &ReplicaSet) -> i32 {
@@ -37,11 +37,11 @@ pub(super) fn available(set: &ReplicaSet) -> i32 {
 }
 
 pub(super) fn min_ready_seconds(set: &ReplicaSet) -> i32 {
-    set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0)
+    set.spec.min_ready_seconds.unwrap_or(0)
 }
 
 pub(super) fn set_replicas(set: &mut ReplicaSet, size: i32) {
-    set.spec.get_or_insert_default().replicas = Some(size);
+    set.spec.replicas = Some(size);
 }
 
 pub(super) fn name(metadata: &ObjectMeta) -> &str {
@@ -65,7 +65,7 @@ pub(super) fn revision(set: &ReplicaSet) -> i64 {
 }
 
 pub(super) fn set_template(set: &ReplicaSet) -> Result<Value, serde_json::Error> {
-    set.spec.as_ref().and_then(|spec| spec.template.as_ref()).map_or(Ok(Value::Null), canonical)
+    set.spec.template.as_ref().map_or(Ok(Value::Null), canonical)
 }
 
 /// `<deployment>-<hash>`, the first part cut so that the whole is a valid name.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coracle_apimachinery::conditions::{self, Condition};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -61,7 +62,7 @@ impl Rollout<'_> {
             if complete(self.deployment, &self.status) {
                 self.set_condition(PROGRESSING, "True", NEW_AVAILABLE, format!("{what} has successfully progressed."));
             } else if progressed(stored, &self.status) {
-                let previous = find(&self.status, PROGRESSING).filter(|condition| condition.status == "True");
+                let previous = find(&self.status, PROGRESSING).filter(|condition| condition.status() == "True");
                 let since = previous.and_then(|condition| condition.last_transition_time.clone());
                 self.remove_condition(PROGRESSING);
                 self.set_condition(PROGRESSING, "True", "ReplicaSetUpdated", format!("{what} is progressing."));
@@ -79,10 +80,8 @@ impl Rollout<'_> {
     }
 
     pub(super) fn failure(&self) -> Option<DeploymentCondition> {
-        let condition = self.current.iter().chain(&self.old).find_map(|set| {
-            let conditions = set.status.as_ref()?.conditions.as_ref()?;
-            conditions.iter().find(|condition| condition.type_ == "ReplicaFailure")
-        })?;
+        let mut sets = self.current.iter().chain(&self.old);
+        let condition = sets.find_map(|set| conditions::find(&set.status.as_ref()?.conditions, "ReplicaFailure"))?;
         Some(DeploymentCondition {
             type_: condition.type_.clone(),
             status: condition.status.clone(),
@@ -150,7 +149,7 @@ impl Rollout<'_> {
     }
 
     pub(super) fn condition_mut(&mut self, kind: &str) -> Option<&mut DeploymentCondition> {
-        self.status.conditions.as_mut()?.iter_mut().find(|condition| condition.type_ == kind)
+        self.status.conditions.as_mut()?.iter_mut().find(|condition| condition.kind() == kind)
     }
 
     pub(super) fn set_condition(&mut self, kind: &str, status: &str, reason: &str, message: String) {
@@ -159,7 +158,7 @@ impl Rollout<'_> {
 
     pub(super) fn remove_condition(&mut self, kind: &str) {
         if let Some(conditions) = self.status.conditions.as_mut() {
-            conditions.retain(|condition| condition.type_ != kind);
+            conditions.retain(|condition| condition.kind() != kind);
         }
     }
 }
@@ -167,8 +166,8 @@ impl Rollout<'_> {
 /// A condition that begins now.
 pub fn new_condition(kind: &str, status: &str, reason: &str, message: String, now: Timestamp) -> DeploymentCondition {
     DeploymentCondition {
-        type_: kind.to_owned(),
-        status: status.to_owned(),
+        type_: Some(kind.to_owned()),
+        status: Some(status.to_owned()),
         reason: Some(reason.to_owned()),
         message: Some(message),
         last_update_time: Some(Time(now)),
@@ -193,11 +192,11 @@ pub fn set_condition(status: &mut DeploymentStatus, mut condition: DeploymentCon
 }
 
 pub(super) fn find<'a>(status: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentCondition> {
-    status.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)
+    conditions::find(&status.conditions, kind)
 }
 
 pub(super) fn complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
-    let wanted = deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+    let wanted = deployment.spec.replicas.unwrap_or(1);
     status.updated_replicas.unwrap_or(0) == wanted
         && status.replicas.unwrap_or(0) == wanted
         && status.available_replicas.unwrap_or(0) == wanted

@@ -82,7 +82,7 @@ fn a_new_deployment_gets_its_replica_set_at_full_size_with_the_hash_everywhere()
     let plan = planned(&deployment(3, "a", json!({})), vec![]);
     let Change::Create(set) = &plan.changes[0] else { panic!("{plan:?}") };
     let suffix = name(&set.metadata).strip_prefix("web-").unwrap();
-    let spec = set.spec.as_ref().unwrap();
+    let spec = &set.spec;
     assert_eq!(replicas(set), 3);
     assert_eq!(spec.selector.match_labels.as_ref().unwrap()[POD_TEMPLATE_HASH], suffix);
     let labels = spec.template.as_ref().unwrap().metadata.as_ref().unwrap().labels.as_ref().unwrap();
@@ -179,7 +179,7 @@ fn a_rollout_without_progress_times_out_and_is_checked_again_before() {
     assert_eq!((waiting.changes.len(), waiting.after), (0, Some(Duration::from_secs(301))), "{waiting:?}");
     let late = status(&planned(&stuck("2025-12-31T23:59:59Z"), sets()));
     let condition = find(&late, PROGRESSING).unwrap();
-    assert_eq!((condition.status.as_str(), condition.reason.as_deref()), ("False", Some(TIMED_OUT)));
+    assert_eq!((condition.status.as_deref(), condition.reason.as_deref()), (Some("False"), Some(TIMED_OUT)));
     assert_eq!(condition.message.as_deref(), Some("ReplicaSet \"new\" has timed out progressing."));
 }
 
