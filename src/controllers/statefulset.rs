@@ -156,23 +156,16 @@ pub fn plan(desired: &Desired, members: &[Member]) -> Vec<Change> {
 
 /// Takes pods of older revisions away, from the last to the partition, as many as may be missing.
 fn update(desired: &Desired, members: &BTreeMap<i32, &Member>, range: std::ops::Range<i32>, changes: &mut Vec<Change>) {
-    let missing = |member: &&Member| member.terminating || !member.available;
-    let unavailable = members.range(range.clone()).filter(|(_, member)| missing(member)).count();
-    let mut budget = desired.max_unavailable - i32::try_from(unavailable).unwrap_or(i32::MAX);
+    let members = members.range(range).rev().map(|(_, member)| *member);
+    let missing = members.clone().filter(|member| member.terminating || !member.available).count();
+    let budget = usize::try_from(desired.max_unavailable).unwrap_or(0).saturating_sub(missing);
     let from = desired.start.saturating_add(desired.partition.unwrap_or(0));
-    for (ordinal, member) in members.range(range).rev().filter(|(ordinal, _)| **ordinal >= from) {
-        let outdated = member.revision != desired.update && !member.terminating;
-        // One that does not become ready is replaced whatever the budget, else a bad revision could never be left.
-        if outdated && (budget > 0 || (missing(member) && changes.is_empty())) {
-            changes.push(Change::Delete(*ordinal));
-            budget -= i32::from(!missing(member));
-        } else if missing(member) && desired.max_unavailable <= 1 {
-            return;
-        }
-        if budget <= 0 && !changes.is_empty() {
-            return;
-        }
-    }
+    let outdated =
+        members.filter(|member| member.ordinal >= from && member.revision != desired.update && !member.terminating);
+    // Those that are missing already cost no budget, else a bad revision could never be left. Only a parallel set has any here.
+    let broken = outdated.clone().filter(|member| !member.available);
+    let healthy = outdated.filter(|member| member.available).take(budget);
+    changes.extend(broken.chain(healthy).map(|member| Change::Delete(member.ordinal)));
 }
 
 fn wants_current(desired: &Desired, ordinal: i32) -> bool {
@@ -219,7 +212,7 @@ impl StatefulSets {
         let Some(object) = self.sets.get(key) else { return Ok(Next::Done) };
         let Some(selector) = object.selector.as_deref() else { return Ok(Next::Done) };
         let set: StatefulSet = object.decode()?;
-        let Some(spec) = set.spec.as_ref() else { return Ok(Next::Done) };
+        let spec = &set.spec;
         let status = set.status.clone().unwrap_or_default();
         claim_all(&self.api, &STATEFUL_SETS, &object, selector, &self.pods).await?;
         let collisions = status.collision_count.unwrap_or(0);
@@ -324,7 +317,7 @@ fn desired(spec: &StatefulSetSpec, status: &StatefulSetStatus, history: &History
         ordered: spec.pod_management_policy.as_deref() != Some("Parallel"),
         rolling: strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete"),
         partition: rolling.map(|rolling| rolling.partition.unwrap_or(0)),
-        max_unavailable: max_unavailable.map_or(1, |value| scaled(Some(value), replicas, true).max(1)),
+        max_unavailable: max_unavailable.map_or(1, |value| scaled(Some(value), replicas, false).max(1)),
         current: current.unwrap_or_else(|| history.update.name.clone()),
         update: history.update.name.clone(),
         current_replicas: status.current_replicas.unwrap_or(0),
@@ -359,7 +352,7 @@ fn new_status(
         conditions: old.conditions.clone(),
     };
     let all = spec.replicas.unwrap_or(1);
-    if desired.rolling && updated == all && ready == all && replicas == all {
+    if updated == all && ready == all && replicas == all {
         status.current_replicas = status.updated_replicas;
         status.current_revision = status.update_revision.clone();
     }
@@ -457,6 +450,25 @@ mod tests {
         // Below the partition the old revision is made again.
         let lost = Desired { partition: Some(2), ..desired(3) };
         assert_eq!(plan(&lost, &[]), [Change::Create { ordinal: 0, updated: false }]);
+    }
+
+    #[test]
+    fn an_update_takes_away_as_many_pods_as_may_be_unavailable() {
+        // A letter a pod: `o`ld or `n`ew, in upper case if it is not available.
+        let deleted = |ordered: bool, max_unavailable: i32, pods: &str| -> Vec<i32> {
+            let of = |(pod, ordinal): (char, i32)| {
+                member(ordinal, if matches!(pod, 'o' | 'O') { "old" } else { "new" }, pod.is_lowercase())
+            };
+            let members: Vec<Member> = pods.chars().zip(0..).map(of).collect();
+            let changes = plan(&Desired { ordered, max_unavailable, ..desired(5) }, &members);
+            changes.iter().map(|change| if let Change::Delete(ordinal) = change { *ordinal } else { -1 }).collect()
+        };
+        assert_eq!(deleted(true, 3, "ooooo"), [4, 3, 2]);
+        assert!(deleted(true, 3, "oonnN").is_empty(), "an ordered set waits for the whole batch");
+        assert_eq!(deleted(false, 3, "oonnN"), [1, 0]);
+        assert!(deleted(false, 2, "oooNN").is_empty());
+        assert_eq!(deleted(false, 1, "OoOoo"), [2, 0], "what is unavailable already is replaced");
+        assert_eq!(deleted(false, 2, "Ooooo"), [0, 4]);
     }
 
     #[test]
