@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{HORIZONTAL_POD_AUTOSCALERS, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource};
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::selector::Selector;
 use coracle_controller_runtime::{
     Controller, Discovery, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term,
@@ -41,17 +42,21 @@ use self::proposal::Workload;
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// How often the size is written again after somebody else wrote the workload.
 const ATTEMPTS: u32 = 5;
+/// The condition that tells a workload which the autoscaler has stopped from one that a person has paused (KEP-2021).
+const SCALED_TO_ZERO: &str = "ScaledToZero";
+const BELOW_MINIMUM: &str = "Current number of replicas below Spec.MinReplicas";
 
 /// Starts the controller.
 pub fn start(term: &Term, discovery: &Arc<Discovery>) {
     let queue = Arc::new(Queue::default());
     let (autoscalers, pods) = (term.informers.of(&HORIZONTAL_POD_AUTOSCALERS), term.informers.of(&PODS));
     let new = queue.clone();
-    // A change waits for the next period: the controller's own writes would else begin another one at once.
+    // Only a new spec begins a period early: the controller's own writes would else begin another one at once.
     let subscriptions = vec![autoscalers.subscribe(move |delta| {
-        if let (None, Some(object)) = (&delta.old, &delta.new) {
-            // As upstream, a new autoscaler waits one period too: its creator can update it without a conflict.
-            new.add_after(object.key.clone(), SYNC_PERIOD);
+        let Some(object) = &delta.new else { return };
+        if delta.old.as_ref().is_none_or(|old| old.generation != object.generation) {
+            // Clients of 1.35 count on one period in which they can update a new autoscaler without a conflict.
+            new.add_after(object.key.clone(), if kubernetes::serves(37) { Duration::ZERO } else { SYNC_PERIOD });
         }
     })];
     let api = term.api("horizontal-pod-autoscaler");
@@ -109,7 +114,7 @@ impl Reconcile for Autoscalers {
             let old = autoscaler.status.unwrap_or_default();
             let mut period = Period { this: self, object: &object, status: old.clone() };
             // The next period is the next attempt, whatever went wrong.
-            if let Err(why) = period.run(&autoscaler.spec.unwrap_or_default()).await {
+            if let Err(why) = period.run(&autoscaler.spec).await {
                 tracing::debug!(%key, why, "failed to scale a workload");
             }
             if period.status != old {
@@ -230,17 +235,22 @@ impl Period<'_> {
         self.remember(|history| history.begin(current, Timestamp::now()));
         // The API leaves a zero out.
         self.status.current_replicas = Some(current).filter(|current| *current != 0);
-        let (wanted, why, metrics) = if current == 0 && bounds.min != 0 {
+        if kubernetes::serves(37) {
+            self.status.observed_generation = Some(self.object.generation);
+        }
+        let (wanted, why, metrics) = if current == 0 && !may_leave_zero(spec, &self.status) {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set("ScalingActive", false, "ScalingDisabled", message);
             (current, String::new(), None)
         } else if current > bounds.max {
             (bounds.max, "Current number of replicas above Spec.MaxReplicas".to_owned(), None)
-        } else if current < bounds.min {
-            (bounds.min, "Current number of replicas below Spec.MinReplicas".to_owned(), None)
+        } else if current != 0 && current < bounds.min {
+            (bounds.min, BELOW_MINIMUM.to_owned(), None)
         } else {
-            let (wanted, why, metrics) = self.by_metrics(spec, &target, bounds).await?;
-            (wanted, why, Some(metrics))
+            match self.by_metrics(spec, &target, bounds).await? {
+                (wanted, _, metrics) if wanted < bounds.min => (bounds.min, BELOW_MINIMUM.to_owned(), Some(metrics)),
+                (wanted, why, metrics) => (wanted, why, Some(metrics)),
+            }
         };
         if wanted != current {
             self.rescale(&mut target, current, wanted, &why).await?;
@@ -334,12 +344,26 @@ impl Period<'_> {
         }
         let message = format!("the HPA controller was able to update the target scale to {to}");
         self.set("AbleToScale", true, "SucceededRescale", message);
+        if to == 0 {
+            self.set(SCALED_TO_ZERO, true, "ScaledToZero", "the HPA controller scaled the workload to zero");
+        } else if kubernetes::serves(37) {
+            self.set(SCALED_TO_ZERO, false, "NotScaledToZero", "the HPA controller did not scale the workload to zero");
+        }
         let message = format!("New size: {to}; reason: {why}");
         let events = &self.this.events;
         events.record(&HORIZONTAL_POD_AUTOSCALERS, self.object, EventType::Normal, "SuccessfulRescale", message);
         self.remember(|history| history.changed(from, to, Timestamp::now()));
         Ok(())
     }
+}
+
+/// Whether a workload without replicas is the autoscaler's to start again.
+fn may_leave_zero(spec: &HorizontalPodAutoscalerSpec, status: &HorizontalPodAutoscalerStatus) -> bool {
+    let has_stopped_it =
+        status.conditions.iter().flatten().any(|one| one.type_ == SCALED_TO_ZERO && one.status == "True");
+    let needs_no_pods =
+        spec.metrics.iter().flatten().any(|metric| matches!(metric.type_.as_str(), "Object" | "External"));
+    has_stopped_it && (needs_no_pods || spec.min_replicas != Some(0))
 }
 
 /// All pods of a target are in memory together, and a decoded spec takes many times its footprint.
@@ -360,4 +384,28 @@ fn with_resources_only(mut pod: Pod) -> Pod {
         ..PodSpec::default()
     });
     pod
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_workload_that_the_autoscaler_has_stopped_leaves_zero() {
+        for (min, metric, scaled, expected) in [
+            (0, "External", "True", true),
+            (0, "External", "False", false),
+            (0, "Resource", "True", false),
+            (2, "Resource", "True", true),
+            (2, "Object", "False", false),
+        ] {
+            let spec = json!({"minReplicas": min, "maxReplicas": 3, "metrics": [{"type": metric}]});
+            let status = json!({"conditions": [{"type": SCALED_TO_ZERO, "status": scaled}]});
+            let found =
+                may_leave_zero(&serde_json::from_value(spec).unwrap(), &serde_json::from_value(status).unwrap());
+            assert_eq!(found, expected, "{min} {metric} {scaled}");
+        }
+    }
 }
