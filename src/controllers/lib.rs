@@ -14,7 +14,7 @@
 //! | `definition` | CustomResourceDefinitions: names, and removal of their objects |
 //! | `migration` | StorageVersionMigrations |
 //! | `garbage`, `podgc` | owners and dependents, pods nobody finishes |
-//! | `volume` + `binding`, `protection`, `ephemeral` | PersistentVolumes and claims |
+//! | `volume` + `binding`, `protection`, `claim_usage`, `ephemeral` | PersistentVolumes and claims |
 //! | `attachment` | VolumeAttachments of CSI volumes |
 //! | `resource_claim`, `device_taint` | ResourceClaims of pods; pods that leave tainted devices |
 //! | `local_path` | the provisioner of the storage class `local-path` |
@@ -28,6 +28,7 @@
 mod attachment;
 mod autoscaler;
 mod binding;
+mod claim_usage;
 mod clusterrole;
 mod cronjob;
 mod daemonset;
@@ -57,6 +58,8 @@ mod serviceaccount;
 mod servicecidr;
 pub mod servicelb;
 mod statefulset;
+#[cfg(test)]
+mod testing;
 mod ttl;
 mod volume;
 mod workload;
@@ -130,6 +133,7 @@ pub fn start(term: &Term, settings: &Settings) {
     }
     attachment::start(term);
     protection::start(term);
+    claim_usage::start(term);
     ephemeral::start(term);
     resource_claim::start(term);
     device_taint::start(term);

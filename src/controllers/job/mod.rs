@@ -345,10 +345,7 @@ fn index_variable() -> EnvVar {
 
 #[cfg(test)]
 mod tests {
-    use coracle_apimachinery::client::Informers;
     use coracle_apimachinery::client::object::parse;
-    use coracle_apimachinery::client::testing::scripted;
-    use coracle_controller_runtime::Recorder;
 
     use super::*;
 
@@ -357,11 +354,8 @@ mod tests {
         let answer = |(number, code): (usize, &u16)| {
             (*code, json!({"metadata": {"name": "a"}, "message": format!("answer {number}")}).to_string())
         };
-        let (client, requests) = scripted(codes.iter().enumerate().map(answer).collect());
-        let informers = Informers::new(scripted(Vec::new()).0, Default::default(), Default::default());
-        let api = Api::new(client, informers.clone());
-        let events = Recorder::new().0.events(&api, "job-controller");
-        let (jobs, pods) = (informers.of(&JOBS), informers.of(&PODS));
+        let (api, events, requests) = crate::testing::scripted(codes.iter().enumerate().map(answer).collect());
+        let (jobs, pods) = (api.informers().of(&JOBS), api.informers().of(&PODS));
         let controller = Jobs { api, events, jobs, pods, failures: Mutex::default() };
 
         let objects = ["a", "b", "c"].map(|name| {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{LEASES, NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
-use coracle_apimachinery::conditions;
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
+use coracle_apimachinery::{conditions, kubernetes};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
@@ -48,7 +48,7 @@ pub struct NodeMonitor {
 }
 
 impl Default for NodeMonitor {
-    /// Upstream's, 1.35.
+    /// Upstream's.
     fn default() -> Self {
         Self { period: Duration::from_secs(5), grace: Duration::from_secs(50), startup_grace: Duration::from_secs(60) }
     }
@@ -244,8 +244,13 @@ impl NodeLifecycle {
             return Ok(Next::After(self.monitor.period));
         }
         let mut node: Node = object.decode()?;
-        let silence = self.silence(&object, &node);
+        let mut silence = self.silence(&object, &node);
         let grace = if condition(&node, "Ready").is_none() { self.monitor.startup_grace } else { self.monitor.grace };
+        // The role of earlier versions cannot read leases.
+        if silence > grace && kubernetes::serves(37) && silent_conditions(&node, Timestamp::now()).is_some() {
+            self.refresh_lease(key.name()).await?;
+            silence = self.silence(&object, &node);
+        }
         if silence > grace
             && let Some(marked) = mark_silent(&self.api, &self.events, &object).await?
         {
@@ -281,6 +286,16 @@ impl NodeLifecycle {
 
     fn lease_revision(&self, node: &Object) -> u64 {
         self.leases.get(&Key::new(LEASE_NAMESPACE, node.key.name())).map_or(0, |lease| lease.resource_version)
+    }
+
+    /// Reads a node's lease into the cache, so that a cache that has fallen behind does not make live nodes Unknown.
+    async fn refresh_lease(&self, node: &str) -> Result<(), ApiError> {
+        match self.api.get_path(&LEASES.object(LEASE_NAMESPACE, node)).await {
+            Ok(lease) => self.api.informers().observe(&LEASES, &lease),
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     fn forget(&self, key: &Key) {
@@ -420,5 +435,39 @@ mod tests {
             coracle_apimachinery::client::object::parse(&NODES, &serde_json::to_vec(&excluded).unwrap(), false);
         count_nodes(&mut zones, &Delta { old, new: Some(Arc::new(excluded.unwrap())) });
         assert!(zones.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_is_silent_only_if_the_api_confirms_its_cached_lease() {
+        let lease = |version: &str| {
+            json!({"metadata": {"name": "n", "namespace": LEASE_NAMESPACE, "uid": "l", "resourceVersion": version}})
+                .to_string()
+        };
+        let answers = vec![(200, lease("3")), (503, String::new()), (200, lease("3")), (409, String::new())];
+        let (api, events, requests) = crate::testing::scripted(answers);
+        let informers = api.informers().clone();
+        let controller = NodeLifecycle {
+            api,
+            events,
+            nodes: informers.of(&NODES),
+            leases: informers.of(&LEASES),
+            pods: informers.of(&PODS),
+            seen: Mutex::default(),
+            zones: Arc::default(),
+            turns: Mutex::default(),
+            monitor: NodeMonitor::default(),
+        };
+        let node = json!({"metadata": {"name": "n", "uid": "n", "resourceVersion": "1"},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        informers.observe(&NODES, node.to_string().as_bytes());
+        informers.observe(&LEASES, lease("2").as_bytes());
+        // The first check, a renewal that the cache lacks, no answer, and a true silence.
+        for expected in ["", "GET", "GET", "GET PUT"] {
+            _ = controller.sync(&Key::new("", "n")).await;
+            let sent = std::mem::take(&mut *requests.lock());
+            let methods: Vec<&str> = sent.iter().filter_map(|request| request.split(' ').next()).collect();
+            assert_eq!(methods.join(" "), expected);
+            tokio::time::advance(Duration::from_secs(61)).await;
+        }
     }
 }

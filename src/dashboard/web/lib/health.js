@@ -17,7 +17,7 @@ const NEGATIVE = /Pressure$|Unavailable$|Fail(ed|ure)|Error|Degraded|Stalled|Con
 
 /** @param {Json} condition @returns {Tone} */
 export function conditionTone({ type, status, reason }) {
-  if (reason === "PodCompleted" || type === "Suspended") return "idle";
+  if (reason === "PodCompleted" || type === "Suspended" || type === "Unused" || type === "ScaledToZero") return "idle";
   if (status !== "True" && status !== "False") return "warn";
   return (status === "True") === NEGATIVE.test(toText(type)) ? "bad" : "good";
 }
