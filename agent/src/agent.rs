@@ -536,6 +536,7 @@ fn make_context(
         volumes,
         node,
         moved: watch::Sender::default(),
+        pod_changes: Default::default(),
         memory: machine.memory,
         pressure: watch::Sender::default(),
         shutdown_turn: watch::Sender::default(),

@@ -36,6 +36,7 @@
 //! | [`quarantine`] | sets aside objects whose processing ends the process or exceeds its [`budget`] | |
 //! | [`defaults`] | wider defaults that only new clusters get | |
 //! | [`kubernetes`] | the version of Kubernetes | `component-base/version` |
+//! | [`statusz`] | the page `/statusz` | `apiserver/pkg/server/statusz` |
 //! | [`release`] | which release this binary is, and the cluster versions that it supports | |
 //! | [`ordering`], `instances` | sorts and decoders that are compiled once for all crates | |
 //! | [`error_chain`] | an error with its causes as one line | |
@@ -80,6 +81,7 @@ pub mod scan;
 pub mod schedule;
 pub mod selector;
 pub mod status;
+pub mod statusz;
 pub mod taint;
 pub mod time;
 pub mod timezone;

@@ -1,8 +1,8 @@
-//! Flags about the logs of containers. Names are the kubelet's.
+//! Flags about the logs of containers and of the machine. Names are the kubelet's.
 
 use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{ArgAction, Args};
 use coracle_apimachinery::quantity::Quantity;
 use coracle_kubelet::LogOptions;
 
@@ -29,6 +29,12 @@ pub struct NodeLogArgs {
     /// Number of log files to keep per container
     #[arg(long, env = "CORACLE_CONTAINER_LOG_MAX_FILES", default_value_t = 5, value_name = "N", help_heading = "Node")]
     pub container_log_max_files: u32,
+    /// Serve the files in /var/log at /api/v1/nodes/NAME/proxy/logs/
+    #[arg(long, env = "CORACLE_ENABLE_SYSTEM_LOG_HANDLER", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, help_heading = "Node")]
+    pub enable_system_log_handler: bool,
+    /// Also serve the journal of a service at /api/v1/nodes/NAME/proxy/logs/?query=SERVICE
+    #[arg(long, env = "CORACLE_ENABLE_SYSTEM_LOG_QUERY", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
+    pub enable_system_log_query: bool,
 }
 
 impl NodeLogArgs {
@@ -40,12 +46,21 @@ impl NodeLogArgs {
         if self.container_log_max_files < 2 {
             faults.0.push(format!("--container-log-max-files {}: expected 2 or more", self.container_log_max_files));
         }
+        if self.enable_system_log_query && !self.enable_system_log_handler {
+            faults.0.push("--enable-system-log-query: expected --enable-system-log-handler=true too".to_owned());
+        }
         let size = &self.container_log_max_size;
         let max_bytes = faults.check("container-log-max-size", size, bytes(size)).unwrap_or_default();
         // Of several instances on a machine one has the folders that everybody knows.
         let known = || super::standard_dirs::belong_to(data_dir).then(|| POD_LOGS.into());
         let dir = self.pod_logs_dir.clone().or_else(known);
-        LogOptions { dir, max_bytes, max_files: self.container_log_max_files }
+        LogOptions {
+            dir,
+            max_bytes,
+            max_files: self.container_log_max_files,
+            serves_system_logs: self.enable_system_log_handler,
+            serves_system_log_queries: self.enable_system_log_query,
+        }
     }
 }
 
@@ -68,6 +83,8 @@ mod tests {
             pod_logs_dir: dir.map(PathBuf::from),
             container_log_max_size: size.to_owned(),
             container_log_max_files: files,
+            enable_system_log_handler: true,
+            enable_system_log_query: false,
         };
         let mut faults = Faults::default();
         let dir = |args: NodeLogArgs, data: &str, faults: &mut Faults| args.check(Path::new(data), faults).dir;

@@ -21,7 +21,7 @@ use crate::node::address::NodeAddresses;
 use crate::node::reserves::Reserves;
 use crate::shutdown::GracePeriods;
 
-/// The logs of containers. Defaults are the kubelet's, but for the folder: instances must not share one by accident.
+/// The logs of containers and of the machine. Defaults are the kubelet's, but for the folder: instances must not share one by accident.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogOptions {
     /// Folder with one folder for each pod; none: below the data directory.
@@ -30,11 +30,21 @@ pub struct LogOptions {
     pub max_bytes: u64,
     /// How many files of a container's log are kept.
     pub max_files: u32,
+    /// `/logs/` serves the machine's `/var/log`.
+    pub serves_system_logs: bool,
+    /// It also takes `?query=`.
+    pub serves_system_log_queries: bool,
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
-        Self { dir: None, max_bytes: 10 << 20, max_files: 5 }
+        Self {
+            dir: None,
+            max_bytes: 10 << 20,
+            max_files: 5,
+            serves_system_logs: true,
+            serves_system_log_queries: false,
+        }
     }
 }
 

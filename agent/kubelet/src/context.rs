@@ -51,6 +51,8 @@ pub struct Context {
     pub node: Arc<RwLock<NodeFacts>>,
     /// Changes when the node has other addresses.
     pub moved: watch::Sender<()>,
+    /// Wakes the watches of the pods API.
+    pub pod_changes: crate::pods_api::PodChanges,
     /// Bytes of memory of the machine.
     pub memory: i64,
     /// What the node is short of.

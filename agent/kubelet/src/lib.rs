@@ -15,6 +15,7 @@
 //! | [`node`] | the Node object: capacity, addresses and conditions |
 //! | [`object_watch`] | wakes pod workers when a ConfigMap or Secret of theirs changes |
 //! | `pod_span` | the span that names a pod in the log |
+//! | [`pods_api`] | the node's pods over gRPC, for programs on the node |
 //! | [`probe`] | one task per running container and probe |
 //! | [`server`] | the node's HTTP service for the API server |
 //! | [`setup`] | the configuration, environment and files of sandboxes and containers |
@@ -33,6 +34,7 @@
 //! | eviction | the node's shortages | with the agent | with the agent |
 //! | shutdown | the socket of `coracle stop-pods` | with the agent | with the agent |
 //! | devices | the sockets for plug-ins and exporters; the scan of `--device` | with the agent | with the agent |
+//! | pod watch | what one client of the pods API has received | with its call | with its call |
 //! | device plug-in | its list of devices | when it registers | when the list ends or it is replaced |
 //! | volume copy | one clone of a volume; a thread | when the provisioner requests it | when it is committed, fails or is abandoned |
 //! | events | counts of events | with the agent | with the agent |
@@ -53,6 +55,7 @@ pub mod metrics;
 pub mod node;
 pub mod object_watch;
 mod pod_span;
+pub mod pods_api;
 pub mod probe;
 pub mod server;
 pub mod setup;

@@ -131,6 +131,7 @@ fn context(runtime: &FakeRuntime, api: &FakeApi, folder: &Path, agent: &Cancella
         volumes,
         node,
         moved: watch::Sender::default(),
+        pod_changes: Default::default(),
         memory: 1 << 34,
         pressure: watch::Sender::default(),
         shutdown_turn: watch::Sender::default(),

@@ -116,6 +116,16 @@ pub fn bind(root: &Path, path: &str, target: &Path, may_create: bool) -> Result<
     Ok(target.to_owned())
 }
 
+/// Finds `path` below `root` without opening it. The name leads to it as long as the descriptor lives.
+///
+/// # Errors
+/// It does not exist, or lies outside.
+pub fn find(root: &Path, path: &Path) -> io::Result<(OwnedFd, PathBuf)> {
+    let found = open_entry(&open_volume(root)?, path, OFlag::O_PATH)?;
+    let name = link_to(&found);
+    Ok((found, name))
+}
+
 /// Reads the file `path` of the volume at `root`.
 ///
 /// # Errors

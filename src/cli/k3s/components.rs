@@ -36,7 +36,9 @@ const COMMON: &[Row] = &[
          +ServiceInternalTrafficPolicy +ServiceTrafficDistribution +SidecarContainers +StatefulSetAutoDeletePVC \
          +StructuredAuthenticationConfiguration +StructuredAuthorizationConfiguration +SupplementalGroupsPolicy \
          +TTLAfterFinished +UserNamespacesSupport +ValidatingAdmissionPolicy +WatchList -AllAlpha -EventedPLEG \
-         -KubeletInUserNamespace -MemoryQoS -NodeLogQuery",
+         -KubeletInUserNamespace -MemoryQoS -NodeLogQuery +CustomCPUCFSQuotaPeriod +MemoryQoS +NodeLogQuery +PodsAPI \
+         +InPlacePodLevelResourcesVerticalScaling +InPlacePodVerticalScalingInitContainers +NodeDeclaredFeatures \
+         +RestartAllContainersOnContainerExits",
     ),
 ];
 
@@ -72,6 +74,8 @@ const KUBELET: &[Row] = &[
     unsupported("fail-swap-on fail-cgroupv1", "Coracle starts on such machines").unless("false"),
     unsupported("merge-default-eviction-settings", "list every signal to monitor in eviction-hard").unless("false"),
     unsupported("memory-swap", "containers do not swap").unless("swapBehavior=NoSwap"),
+    unsupported("memory-throttling-factor", "containers are not throttled below their memory limit"),
+    unsupported("memory-reservation-policy", "requested memory is not protected from reclaim").unless("None"),
     unsupported("image-maximum-gc-age", "unused images are removed when the disk fills").unless("0 0s"),
     unsupported("enforce-node-allocatable", "only the total of all pods is limited").unless("pods"),
     unsupported("cgroups-per-qos cpu-cfs-quota register-node enable-controller-attach-detach", "it is always on")

@@ -23,7 +23,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_apimachinery::kubernetes;
+use coracle_apimachinery::{device_claim, kubernetes};
 use coracle_apimachinery::node_features::Features;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::resource::{self, PodResources, ResourceList, is_extended};
@@ -164,9 +164,12 @@ pub(crate) fn amount(list: &ResourceList, name: &str) -> i128 {
     list.get(name).map_or(0, |amount| if name == "cpu" { amount.milli_value() } else { amount.value() }).into()
 }
 
-/// What a pod takes of each resource, overhead included, in the unit of [`amount`].
+/// What a pod takes of each resource, overhead included, in the unit of [`amount`]. What its ResourceClaim provides is not the node's.
 fn requests(pod: &Pod) -> BTreeMap<String, i128> {
-    let list = PodResources::from_spec(containers::spec(pod)).with_defaults().requests();
+    let mut list = PodResources::from_spec(containers::spec(pod)).with_defaults().requests();
+    for claimed in device_claim::extended_requests(pod).iter().filter(|one| is_extended(&one.resource_name)) {
+        list.remove(&claimed.resource_name);
+    }
     list.keys().map(|name| (name.clone(), amount(&list, name))).chain([("pods".to_owned(), 1)]).gather()
 }
 

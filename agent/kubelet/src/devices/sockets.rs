@@ -1,4 +1,4 @@
-//! `device-plugins/kubelet.sock` and `pod-resources/kubelet.sock` in the kubelet's root folder.
+//! `device-plugins/kubelet.sock`, `pod-resources/kubelet.sock` and the socket of the pods API in the kubelet's root folder.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::messages::RegisterRequest;
 use super::{plugin, pod_resources};
 use crate::context::Context;
+use crate::pods_api;
 use crate::worker::PodStatuses;
 
 const PLUGINS: &str = "device-plugins";
@@ -44,8 +45,15 @@ pub fn run(context: Arc<Context>, statuses: PodStatuses, shutdown: CancellationT
                 .findings
                 .set(name, Some(Finding::new(what, "set --kubelet-root-dir to another directory, and restart")));
         };
-        listen(&path).inspect_err(report).ok()
+        listen(&path, SOCKET).inspect_err(report).ok()
     });
+    let pods = listen(&context.config.kubelet_root_dir().join(pods_api::FOLDER), pods_api::SOCKET);
+    let pods = pods.inspect_err(|error| tracing::warn!(%error, "failed to open the socket of the pods API")).ok();
+    let (changes, all) = (context.pod_changes.clone(), statuses.clone());
+    let pods = async move {
+        let Some((_, listener)) = pods else { return };
+        grpc::serve(listener, move |call: Call| std::future::ready(pods_api::handle(&changes, &all, &call))).await;
+    };
     let (devices, stop) = (context.devices.clone(), shutdown.clone());
     let (for_exporters, dra) = (devices.clone(), context.volumes.dra.clone());
     let exporters = async move {
@@ -60,7 +68,7 @@ pub fn run(context: Arc<Context>, statuses: PodStatuses, shutdown: CancellationT
         grpc::serve(listener, move |call| register(context.clone(), folder.clone(), call, stop.clone())).await;
     };
     async move {
-        shutdown.run_until_cancelled(futures::future::join3(plugins, exporters, devices.follow_host())).await;
+        shutdown.run_until_cancelled(futures::future::join4(plugins, exporters, pods, devices.follow_host())).await;
     }
 }
 
@@ -84,18 +92,18 @@ async fn register(
 }
 
 /// Plug-ins register again when they see that their socket is gone or that `kubelet.sock` is new.
-fn listen(path: &Path) -> io::Result<(Folder, UnixListener)> {
+fn listen(path: &Path, socket: &str) -> io::Result<(Folder, UnixListener)> {
     DirBuilder::new().recursive(true).mode(0o750).create(path)?;
     let open = (path.as_os_str().len() > MAX_FOLDER).then(|| File::open(path)).transpose()?;
     let path =
         open.as_ref().map_or_else(|| path.to_owned(), |open| format!("/proc/self/fd/{}", open.as_raw_fd()).into());
-    remove_sockets(&path)?;
-    let listener = grpc::listen(&path.join(SOCKET))?;
+    remove_sockets(&path, socket)?;
+    let listener = grpc::listen(&path.join(socket))?;
     Ok((Folder { path, _open: open }, listener))
 }
 
-fn remove_sockets(folder: &Path) -> io::Result<()> {
-    if UnixStream::connect(folder.join(SOCKET)).is_ok() {
+fn remove_sockets(folder: &Path, own: &str) -> io::Result<()> {
+    if UnixStream::connect(folder.join(own)).is_ok() {
         return Err(io::Error::new(io::ErrorKind::AddrInUse, "another kubelet listens there"));
     }
     for entry in fs::read_dir(folder)?.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_socket())) {
@@ -105,10 +113,11 @@ fn remove_sockets(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// For `coracle uninstall`: removes both folders unless another kubelet uses them or they hold more than sockets.
+/// For `coracle uninstall`: removes the folders unless another kubelet uses them or they hold more than sockets.
 pub fn remove_folders(root: &Path) {
-    for folder in [PLUGINS, POD_RESOURCES].map(|name| root.join(name)) {
-        let _ = remove_sockets(&folder).and_then(|()| fs::remove_dir(&folder));
+    for (name, socket) in [(PLUGINS, SOCKET), (POD_RESOURCES, SOCKET), (pods_api::FOLDER, pods_api::SOCKET)] {
+        let folder = root.join(name);
+        let _ = remove_sockets(&folder, socket).and_then(|()| fs::remove_dir(&folder));
     }
 }
 
@@ -120,12 +129,12 @@ mod tests {
     async fn a_folder_of_any_length_is_served_by_one_kubelet_at_a_time() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("long".repeat(40));
-        let (folder, first) = listen(&path).unwrap();
+        let (folder, first) = listen(&path, SOCKET).unwrap();
         let _plugin = grpc::listen(&folder.path.join("plugin.sock")).unwrap();
         fs::write(path.join("kept"), "").unwrap();
-        assert_eq!(listen(&path).err().unwrap().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(listen(&path, SOCKET).err().unwrap().kind(), io::ErrorKind::AddrInUse);
         drop(first);
-        listen(&path).unwrap();
+        listen(&path, SOCKET).unwrap();
         assert_eq!([SOCKET, "kept", "plugin.sock"].map(|name| path.join(name).exists()), [true, true, false]);
     }
 }

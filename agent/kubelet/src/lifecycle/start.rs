@@ -107,7 +107,7 @@ impl Run {
         kind: ContainerKind,
         sandbox: Option<&str>,
     ) -> Result<Vec<Grant>, StartError> {
-        let allocate = self.context.devices.allocate(containers::uid(&self.pod), sandbox, container, kind);
+        let allocate = self.context.devices.allocate(&self.pod, sandbox, container, kind);
         self.cancel.run_until_cancelled(allocate).await.ok_or(StartError::Cancelled)?.map_err(|error| {
             let (message, reason) = (error.to_string(), "FailedAllocateDevices");
             self.context.recorder.container(&self.pod, &container.name, EventType::Warning, reason, message.clone());
@@ -209,7 +209,7 @@ impl Run {
         {
             *path = self.context.config.kubelet_root_dir().join(name);
         }
-        setup.config.cdi_devices.extend(self.context.volumes.dra.cdi_devices(containers::uid(pod), container));
+        setup.config.cdi_devices.extend(self.context.volumes.dra.cdi_devices(pod, container));
         setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
         for grant in grants {
             grant.extend_config(&mut setup.config, self.context.config.nonroot_devices);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::kubernetes;
+use coracle_apimachinery::{device_claim, kubernetes};
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_common::pod::limits::{self, Budget, Exceeded};
 use coracle_host::events::EventType;
@@ -234,7 +234,7 @@ impl Run {
     }
 
     async fn prepare_claims(&self) -> Result<(), NodeFailure> {
-        if containers::spec(&self.pod).resource_claims.is_none() {
+        if !device_claim::has_claims(&self.pod) {
             return Ok(());
         }
         let prepared = self.cancel.run_until_cancelled(Box::pin(dra::prepare(&self.context.volumes, &self.pod))).await;

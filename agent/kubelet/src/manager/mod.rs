@@ -147,6 +147,7 @@ impl Manager {
                     waiting = false;
                     if !self.synced {
                         self.start_copies();
+                        self.context.pod_changes.set_complete();
                     }
                 }
                 () = self.shutdown.cancelled() => return self.end().await,
@@ -209,6 +210,7 @@ impl Manager {
                 }
                 if !std::mem::replace(&mut self.synced, true) {
                     self.clean_orphans().await;
+                    self.context.pod_changes.set_complete();
                 }
             }
         }

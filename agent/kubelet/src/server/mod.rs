@@ -4,6 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`logs`], [`log_file`] | `/containerLogs` |
+//! | [`node_logs`] | `/logs/` |
 //! | [`exec`], [`channel`] | `/exec`, `/attach` over WebSocket |
 //! | `stream_exec` | the same over SPDY streams |
 //! | [`port_forward`] | `/portForward`: which ports, which protocol |
@@ -17,7 +18,7 @@
 //! | here | `/coracle/peers/<node>`: whether another machine responds to this one |
 //! | [`upgrade`] | `/coracle/upgrade` |
 //! | [`cadvisor`] | `/metrics/cadvisor` |
-//! | here | `/metrics/probes` |
+//! | here | `/metrics/probes`, `/statusz` |
 //! | [`summary`] | `/stats/summary` |
 //! | [`sample`] | what one scrape reads |
 //! | [`stats`], [`volume_stats`] | `/metrics`, `/metrics/resource` |
@@ -29,6 +30,7 @@ pub mod exec;
 pub mod local_path;
 pub mod log_file;
 pub mod logs;
+pub mod node_logs;
 pub mod port_forward;
 pub mod sample;
 pub mod spdy;
@@ -40,6 +42,7 @@ pub mod upgrade;
 pub mod volume_stats;
 
 use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
@@ -47,6 +50,7 @@ use bytes::Bytes;
 use coracle_apimachinery::load_balancer::ANNOUNCEMENTS_PATH;
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
 use coracle_apimachinery::release::UPGRADE_PATH;
+use coracle_apimachinery::statusz::Statusz;
 use coracle_common::pod::containers;
 use coracle_common::query::Query;
 use coracle_network::announce::Announcer;
@@ -115,6 +119,7 @@ pub struct NodeService {
     announcer: Announcer,
     ingress: IngressMetrics,
     network: Network,
+    statusz: Statusz,
 }
 
 impl NodeService {
@@ -127,7 +132,9 @@ impl NodeService {
         ingress: IngressMetrics,
         network: Network,
     ) -> Self {
-        Self { context, statuses, usage, announcer, ingress, network }
+        let paths = &["/healthz", "/logs", "/metrics", "/pods", "/runningpods", "/stats/summary"];
+        let statusz = Statusz { component: "kubelet", started: jiff::Timestamp::now(), paths };
+        Self { context, statuses, usage, announcer, ingress, network, statusz }
     }
 
     async fn respond(self, request: Request<Incoming>) -> Response<Body> {
@@ -141,6 +148,16 @@ impl NodeService {
                 let date = jiff::Timestamp::now().strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
                 response.headers_mut().extend(http::HeaderValue::try_from(date).map(|date| (http::header::DATE, date)));
                 Ok(response)
+            }
+            ["statusz"] => {
+                let accept = request.headers().get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
+                let (kind, page) = self.statusz.render(accept.unwrap_or_default(), jiff::Timestamp::now());
+                Ok(answer(StatusCode::OK, kind, page))
+            }
+            ["logs", ..] => {
+                let (root, method) = (Path::new(node_logs::ROOT), request.method().clone());
+                let below = path.split_once("logs").map_or("", |(_, below)| below);
+                Box::pin(node_logs::respond(root, &self.context.config.logs, &method, below, &query)).await
             }
             ["pods"] => Ok(self.pods(|_| true)),
             ["runningpods"] => Ok(self.pods(super::status::has_running_container)),

@@ -16,6 +16,7 @@ mod resources;
 use std::net::IpAddr;
 
 use coracle_apimachinery::conditions::is_true;
+use coracle_apimachinery::device_claim;
 use coracle_apimachinery::ordering::Order;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_runtime::qos;
@@ -74,6 +75,7 @@ pub fn status(input: &Input<'_>) -> PodStatus {
         start_time: input.old.start_time.clone().or_else(|| Some(input.now.clone())),
         nominated_node_name: input.old.nominated_node_name.clone(),
         resource_claim_statuses: pod.status.as_ref().and_then(|status| status.resource_claim_statuses.clone()),
+        extended_resource_claim_status: device_claim::extended(pod).cloned(),
         ..PodStatus::default()
     };
     container_statuses(input, &mut status);

@@ -39,6 +39,7 @@ impl Worker {
         let (context, pod) = (self.context.clone(), self.wanted.borrow().pod.clone());
         release(&context, &pod).await;
         self.statuses.write().remove(containers::uid(&pod));
+        context.pod_changes.notify();
         self.tools = Tools::default();
         tokio::select! {
             () = self.shutdown.cancelled() => {}

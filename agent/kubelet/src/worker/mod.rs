@@ -54,6 +54,7 @@ use super::metrics;
 use super::probe::{Probes, Verdict};
 use super::shutdown::Turn;
 use crate::admission::resize::PendingResize;
+use crate::devices::health::HealthWatch;
 use crate::lifecycle::observed::Observed;
 use crate::lifecycle::restart_all;
 use crate::lifecycle::steps::{Progress, Tools};
@@ -150,6 +151,7 @@ pub struct Worker {
     keys: watch::Receiver<u64>,
     /// The node has other addresses, which the pod's status names.
     moved: watch::Receiver<()>,
+    device_health: HealthWatch,
     /// Volumes that were filled from cached copies are refreshed when the API returns.
     contact: watch::Receiver<bool>,
     shutdown_turn: watch::Receiver<Option<Turn>>,
@@ -195,6 +197,7 @@ impl Worker {
             object_wake: Arc::new(Notify::new()),
             keys: context.volumes.keys.changes(),
             moved: context.moved.subscribe(),
+            device_health: HealthWatch::new(&context),
             contact: context.config.contact.changes(),
             clock_steps: clock::steps(),
             shutdown_turn: context.shutdown_turn.subscribe(),
@@ -281,6 +284,7 @@ impl Worker {
         let mut event = self.shutdown_event();
         loop {
             let mut is_stale = false;
+            state.set_device_health(self.device_health.read(&self.context, state.pod()));
             let actions = state.step(event, &self.context.facts());
             if state.is_torn_down() {
                 self.context.fence.release(containers::uid(state.pod()));
@@ -311,6 +315,7 @@ impl Worker {
             self.probes.sync(&state);
             let published = self.published(&state);
             self.statuses.write().insert(containers::uid(state.pod()).to_owned(), published);
+            self.context.pod_changes.notify();
             let wake_at = state.wake_at(&self.context.facts());
             event = tokio::select! {
                 event = self.next(wake_at) => event,
@@ -423,6 +428,7 @@ impl Worker {
                 false => Event::VolumesOutdated,
             },
             Ok(()) = self.moved.changed() => Event::Woken,
+            () = self.device_health.changed() => Event::Woken,
             () = self.wake.notified() => Event::Woken,
             () = sleep_until(self.save_at) => {
                 self.save_at = None;

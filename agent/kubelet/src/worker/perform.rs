@@ -226,6 +226,7 @@ impl Worker {
         });
         let _ = removed.await;
         self.statuses.write().remove(containers::uid(pod));
+        self.context.pod_changes.notify();
         set_aside::forget(pod);
     }
 }

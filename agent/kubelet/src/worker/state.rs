@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::{ApiError, Backoff};
 use coracle_apimachinery::conditions::is_true;
+use coracle_apimachinery::device_claim;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
@@ -21,6 +22,7 @@ use super::api_status::ApiStatus;
 use super::event::{Action, Event, Outcome, PodFailure, Suspension};
 use crate::admission::resize::{self, PendingResize};
 use crate::context::Facts;
+use crate::devices::health::{self, PodHealth};
 use crate::lifecycle::backoff::Backoffs;
 use crate::lifecycle::observed::{Observed, ProbeKind, ProbeResults, WaitReasons, api_time};
 use crate::lifecycle::plan::{self, Step};
@@ -90,6 +92,7 @@ pub struct PodState {
     pending_resize: Option<PendingResize>,
     /// Why the admitted resources could not be applied.
     resize_error: Option<String>,
+    device_health: PodHealth,
     status: Arc<PodStatus>,
     api: ApiStatus,
     /// The end of the [`MERGE_WINDOW`], which also closes as soon as no action runs.
@@ -139,6 +142,7 @@ impl PodState {
             awaits_plugin: false,
             retry_at: None,
             resize_error: None,
+            device_health: PodHealth::new(),
             pending_resize: wanted.pending_resize,
             mirror: wanted.mirror,
             pod: wanted.pod,
@@ -210,6 +214,11 @@ impl PodState {
     /// Whether the `postStart` hook of this container has not ended.
     pub fn is_in_hook(&self, id: &str) -> bool {
         self.in_hook.as_deref() == Some(id)
+    }
+
+    /// Takes in the health of its devices, for the next status.
+    pub fn set_device_health(&mut self, health: PodHealth) {
+        self.device_health = health;
     }
 
     /// Takes in what happened and answers what to do.
@@ -295,8 +304,7 @@ impl PodState {
 
     /// The devices of a pod that the API shows as ended go to other pods, so their drivers must have released them before.
     fn holds_claims(&self) -> bool {
-        let has_claims = containers::spec(&self.pod).resource_claims.as_ref().is_some_and(|claims| !claims.is_empty());
-        has_claims && !self.torn_down && status::is_terminal(self.status.phase.as_deref())
+        device_claim::has_claims(&self.pod) && !self.torn_down && status::is_terminal(self.status.phase.as_deref())
     }
 
     fn try_later(&mut self, facts: &Facts) {
@@ -472,7 +480,9 @@ impl PodState {
             resize_error: self.resize_error.as_deref(),
             now: api_time(facts.now),
         };
-        self.status = Arc::new(status::status(&input));
+        let mut computed = status::status(&input);
+        health::show(&self.device_health, &self.status, &mut computed);
+        self.status = Arc::new(computed);
     }
 
     fn act(&mut self, facts: &Facts, actions: &mut Vec<Action>) {

@@ -1,0 +1,100 @@
+//! The logs of services: from the journal if it knows their units, else from files that are named after them.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::process::Command;
+use tokio::sync::Semaphore;
+
+use super::query::{Filter, LogQuery};
+use super::{CHUNK, Entry, open};
+
+/// For the whole response, including the wait for a turn.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes that are kept of the list of units, and of the errors of `journalctl`.
+const MAX_TEXT: u64 = 1 << 20;
+
+/// Each query may run a `journalctl`.
+static TURNS: Semaphore = Semaphore::const_new(4);
+
+/// The text of the response to a valid query for services. Errors are lines in it, since it may have begun.
+pub(super) fn read(root: PathBuf, query: LogQuery) -> DuplexStream {
+    let (mut out, text) = tokio::io::duplex(CHUNK);
+    coracle_tasks::spawn(async move {
+        let work = async {
+            let _turn = TURNS.acquire().await;
+            write(&root, &query, &mut out).await
+        };
+        // It fails only when the client has gone.
+        let _ = tokio::time::timeout(TIMEOUT, work).await;
+    });
+    text
+}
+
+async fn write(root: &Path, query: &LogQuery, out: &mut DuplexStream) -> io::Result<()> {
+    let units = units().await.unwrap_or_default();
+    let (mut journaled, mut others) = (Vec::new(), Vec::new());
+    for service in &query.services {
+        let is_unit = units.lines().any(|unit| unit.strip_suffix(".service") == Some(service.as_str()));
+        let list = if is_unit { &mut journaled } else { &mut others };
+        list.push(service.as_str());
+    }
+    if !journaled.is_empty() && write_journal(&journaled, &query.filter, out).await.is_err() {
+        out.write_all(b"\nerror: journal output not available\n").await?;
+    }
+    if !others.is_empty() && !query.filter.is_empty() {
+        let names = others.join(" ");
+        let text = format!(
+            "\noptions present and query resolved to log files for [{names}]\ntry without specifying options\n"
+        );
+        return out.write_all(text.as_bytes()).await;
+    }
+    for service in others {
+        write_file(root, service, out).await?;
+    }
+    Ok(())
+}
+
+fn journalctl() -> Command {
+    let mut command = Command::from(coracle_common::child::command("journalctl"));
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+/// The units that have entries, one on each line.
+async fn units() -> io::Result<String> {
+    let mut child = journalctl().arg("--field=_SYSTEMD_UNIT").spawn()?;
+    let mut bytes = Vec::new();
+    child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?.take(MAX_TEXT).read_to_end(&mut bytes).await?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+async fn write_journal(services: &[&str], filter: &Filter, out: &mut DuplexStream) -> io::Result<()> {
+    let mut command = journalctl();
+    command.args(["--utc", "--no-pager", "--output=short-precise"]).args(filter.arguments()).stderr(Stdio::piped());
+    for service in services {
+        command.arg(format!("--unit={service}"));
+    }
+    let mut child = command.spawn()?;
+    let (mut entries, errors) = child.stdout.take().zip(child.stderr.take()).ok_or(io::ErrorKind::BrokenPipe)?;
+    let (mut errors, mut text) = (errors.take(MAX_TEXT), Vec::new());
+    futures::future::try_join(tokio::io::copy(&mut entries, &mut *out), errors.read_to_end(&mut text)).await?;
+    out.write_all(&text).await
+}
+
+async fn write_file(root: &Path, service: &str, out: &mut DuplexStream) -> io::Result<()> {
+    for name in [service.to_owned(), format!("{service}.log"), format!("{service}/{service}.log")] {
+        match open(root, &name).await {
+            Ok(Entry::File(mut file)) => return tokio::io::copy(&mut file, out).await.map(drop),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                let text = format!("\nerror getting log for {service}: {error}\n");
+                return out.write_all(text.as_bytes()).await;
+            }
+            _ => {}
+        }
+    }
+    out.write_all(format!("\nlog not found for {service}\n").as_bytes()).await
+}
