@@ -49,6 +49,11 @@ impl Quantity {
         Quantity { nano: i128::from(milli) * (NANO / 1000), notation: Notation::Decimal }
     }
 
+    /// In units of 10⁻⁹.
+    pub fn from_nanos(nano: i128, notation: Notation) -> Quantity {
+        Quantity { nano, notation }
+    }
+
     pub fn parse(text: &str) -> Result<Quantity, QuantityError> {
         crate::budget::checkpoint();
         let parts = split(text)?;

@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PODS};
-use coracle_apimachinery::client::{Api, ApiError, Key, PatchKind};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, PatchKind, Resource, Subscription};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::devices::reserve::{Reservation, reserve};
+use super::devices::extended;
+use super::devices::reserve::{Reservation, reserve_all};
 use super::pod_info::PodInfo;
 
 /// On a claim: the node for which its volume is provisioned.
@@ -27,9 +29,14 @@ pub enum BindError {
     /// A claim got no volume on the node; upstream's words.
     #[error("running PreBind plugin \"VolumeBinding\": binding volumes: {0}")]
     Volumes(String),
-    /// A ResourceClaim could not be reserved.
+    /// A ResourceClaim could not be reserved, or its devices did not become ready.
     #[error("running PreBind plugin \"DynamicResources\": {0}")]
     Devices(String),
+}
+
+/// Whether the binding can take long. Then the node is nominated first, so that others and the next leader know of the choice.
+pub fn is_slow(waiting: &[Key], devices: &[Reservation]) -> bool {
+    !waiting.is_empty() || !devices.is_empty()
 }
 
 /// Binds `pod` to `node`. `waiting` are its claims that get their volumes only now that the node is known.
@@ -43,11 +50,17 @@ pub async fn bind(
     waiting: &[Key],
     devices: &[Reservation],
 ) -> Result<(), BindError> {
+    if is_slow(waiting, devices) {
+        let patch = json!({"metadata": {"uid": &*pod.uid}, "status": {"nominatedNodeName": node}});
+        if let Err(error) = api.patch(&PODS, &pod.key, "status", PatchKind::Merge, &patch).await {
+            tracing::debug!(pod = %pod.key, %error, "failed to nominate the pod's node");
+        }
+    }
     if !waiting.is_empty() {
         bind_volumes(api, node, waiting).await?;
     }
-    for reservation in devices {
-        Box::pin(reserve(api, pod, reservation)).await?;
+    if !devices.is_empty() || !extended::demands(pod).is_empty() {
+        Box::pin(reserve_all(api, pod, devices)).await?;
     }
     let binding = json!({
         "apiVersion": "v1",
@@ -66,16 +79,38 @@ impl From<serde_json::Error> for BindError {
     }
 }
 
+/// Objects whose changes a binding waits for.
+pub(crate) struct Changes {
+    informer: Arc<Informer>,
+    changed: Arc<Notify>,
+    _subscription: Subscription,
+}
+
+impl Changes {
+    pub(crate) fn of(api: &Api, resource: &Resource, keys: &[Key]) -> Changes {
+        let (informer, changed) = (api.informers().of(resource), Arc::new(Notify::new()));
+        let (notify, keys) = (changed.clone(), keys.to_vec());
+        let _subscription = informer.subscribe(move |delta| {
+            if delta.latest().is_some_and(|object| keys.contains(&object.key)) {
+                notify.notify_one();
+            }
+        });
+        Changes { informer, changed, _subscription }
+    }
+
+    pub(crate) fn get<T: DeserializeOwned>(&self, key: &Key) -> Result<Option<T>, serde_json::Error> {
+        self.informer.get(key).map(|object| object.decode()).transpose()
+    }
+
+    /// False if none of them has changed by the deadline.
+    pub(crate) async fn wait(&self, deadline: Instant) -> bool {
+        tokio::time::timeout_at(deadline, self.changed.notified()).await.is_ok()
+    }
+}
+
 /// Names the node to the claims, and waits until each has its volume.
 async fn bind_volumes(api: &Api, node: &str, waiting: &[Key]) -> Result<(), BindError> {
-    let claims = api.informers().of(&PERSISTENT_VOLUME_CLAIMS);
-    let changed = Arc::new(Notify::new());
-    let (notify, keys) = (changed.clone(), waiting.to_vec());
-    let _subscription = claims.subscribe(move |delta| {
-        if delta.latest().is_some_and(|claim| keys.contains(&claim.key)) {
-            notify.notify_one();
-        }
-    });
+    let claims = Changes::of(api, &PERSISTENT_VOLUME_CLAIMS, waiting);
     for claim in waiting {
         let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
         api.patch(&PERSISTENT_VOLUME_CLAIMS, claim, "", PatchKind::Merge, &patch).await?;
@@ -84,14 +119,15 @@ async fn bind_volumes(api: &Api, node: &str, waiting: &[Key]) -> Result<(), Bind
     loop {
         let mut bound = true;
         for key in waiting {
-            let claim = claims.get(key).map(|claim| claim.decode()).transpose()?;
+            let claim = claims.get::<PersistentVolumeClaim>(key)?;
             bound &= is_bound(claim.as_ref(), key, node).map_err(BindError::Volumes)?;
         }
         if bound {
             return Ok(());
         }
-        let late = |_| BindError::Volumes("context deadline exceeded".to_owned());
-        tokio::time::timeout_at(deadline, changed.notified()).await.map_err(late)?;
+        if !claims.wait(deadline).await {
+            return Err(BindError::Volumes("context deadline exceeded".to_owned()));
+        }
     }
 }
 

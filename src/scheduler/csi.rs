@@ -1,4 +1,4 @@
-//! What CSI drivers add to scheduling: how many volumes a node takes, and where there is room for a new one.
+//! What CSI drivers add to scheduling: which nodes have them, how many volumes a node takes, and where there is room for a new one.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,8 +15,10 @@ use super::world::{Claim, ClusterSnapshot, Node};
 /// What drivers have published. Setters take `None` for an object that is gone.
 #[derive(Default)]
 pub struct Drivers {
-    /// By node and driver: the most volumes.
-    limits: HashMap<Key, HashMap<String, usize>>,
+    /// By node: its drivers, and the most volumes of those that have a limit.
+    installed: HashMap<Key, HashMap<String, Option<usize>>>,
+    /// Drivers with `preventPodSchedulingIfMissing`.
+    required: HashSet<Key>,
     /// Drivers with `storageCapacity`.
     tracked: HashSet<Key>,
     capacities: HashMap<Key, Capacity>,
@@ -27,23 +29,27 @@ struct Capacity {
     nodes: Selector,
     /// The largest volume that can be made, in bytes.
     bytes: i64,
+    /// The room for all volumes, in bytes.
+    total: i64,
 }
 
 impl Drivers {
     /// Takes in a CSINode.
     pub fn set_node(&mut self, key: &Key, node: Option<CSINode>) {
-        self.limits.remove(key);
+        self.installed.remove(key);
         for driver in node.into_iter().flat_map(|node| node.spec.drivers) {
-            if let Some(count) = driver.allocatable.and_then(|allocatable| allocatable.count?.try_into().ok()) {
-                self.limits.entry(key.clone()).or_default().insert(driver.name, count);
-            }
+            let limit = driver.allocatable.and_then(|allocatable| usize::try_from(allocatable.count?).ok());
+            self.installed.entry(key.clone()).or_default().insert(driver.name, limit);
         }
     }
 
     /// Takes in a CSIDriver.
     pub fn set_driver(&mut self, key: &Key, driver: Option<CSIDriver>) {
         self.tracked.remove(key);
-        self.tracked.extend(driver.filter(|driver| driver.spec.storage_capacity == Some(true)).map(|_| key.clone()));
+        self.required.remove(key);
+        let Some(CSIDriver { spec, .. }) = driver else { return };
+        self.tracked.extend((spec.storage_capacity == Some(true)).then(|| key.clone()));
+        self.required.extend((spec.prevent_pod_scheduling_if_missing == Some(true)).then(|| key.clone()));
     }
 
     /// Takes in a CSIStorageCapacity. One without a topology or a size offers nothing.
@@ -51,24 +57,46 @@ impl Drivers {
         self.capacities.remove(key);
         self.capacities.extend(capacity.and_then(|capacity| {
             let nodes = Selector::of_label_selector(Some(&capacity.node_topology?))?;
-            let bytes = value(&capacity.maximum_volume_size.or(capacity.capacity)?);
-            Some((key.clone(), Capacity { class: capacity.storage_class_name, nodes, bytes }))
+            let total = capacity.capacity.as_ref().map(value);
+            let bytes = capacity.maximum_volume_size.as_ref().map(value).or(total)?;
+            let total = total.unwrap_or(bytes);
+            Some((key.clone(), Capacity { class: capacity.storage_class_name, nodes, bytes, total }))
         }));
     }
 
     /// Whether a provisioner can make the claim's volume for a node, as far as it publishes that.
     pub fn has_room(&self, provisioner: &str, claim: &Claim, node: &Node) -> bool {
-        let fits = |one: &Capacity| {
-            *one.class == *claim.class && one.bytes >= claim.request && one.nodes.matches(&node.labels)
-        };
-        !self.tracked.contains(&Key::new("", provisioner)) || self.capacities.values().any(fits)
+        !self.tracked.contains(provisioner) || self.capacities.values().any(|one| one.fits(claim, node))
+    }
+
+    /// The most room, in bytes, of the places where it can; none if it publishes nothing.
+    pub fn room(&self, provisioner: &str, claim: &Claim, node: &Node) -> Option<i64> {
+        self.tracked.get(provisioner)?;
+        self.capacities.values().filter(|one| one.fits(claim, node)).map(|one| one.total).max()
+    }
+}
+
+impl Capacity {
+    fn fits(&self, claim: &Claim, node: &Node) -> bool {
+        *self.class == *claim.class && self.bytes >= claim.request && self.nodes.matches(&node.labels)
     }
 }
 
 /// Upstream's NodeVolumeLimits. A claim that several pods use counts once.
 pub fn check_limits(world: &ClusterSnapshot, pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
-    let limits = claims(pod).next().and_then(|_| world.csi.limits.get(&*node.name));
-    for (driver, limit) in limits.into_iter().flatten() {
+    let installed = claims(pod).next().and_then(|_| world.csi.installed.get(&*node.name));
+    let is_missing = |driver: &&str| {
+        world.csi.required.contains(*driver) && !installed.is_some_and(|drivers| drivers.contains_key(*driver))
+    };
+    let mut drivers = claims(pod).filter_map(|claim| driver_of(world, &claim));
+    if !world.csi.required.is_empty()
+        && let Some(driver) = drivers.find(is_missing)
+    {
+        let reason = format!("{driver} CSI driver is not installed on the node");
+        return Err(Rejection::new(Plugin::NodeVolumeLimits, &reason, false));
+    }
+    for (driver, limit) in installed.into_iter().flatten() {
+        let Some(limit) = limit else { continue };
         let counts = |claim: &Key| driver_of(world, claim) == Some(driver);
         let mut used: HashSet<Key> = node.pods.iter().flat_map(|pod| claims(pod)).filter(counts).collect();
         let before = used.len();
@@ -142,6 +170,38 @@ mod tests {
             world.csi.set_capacity(&Key::new("n", zone), from_value(room).unwrap());
         }
         assert_eq!(feasible(&world, "one"), "b");
+    }
+
+    #[test]
+    fn a_driver_can_keep_pods_from_nodes_that_lack_it() {
+        let mut world = cluster(json!([]), "ReadWriteOnce");
+        let installed = json!({"spec": {"drivers": [{"name": "d", "nodeID": "b"}]}});
+        world.csi.set_node(&Key::new("", "b"), from_value(installed).unwrap());
+        for (prevents, expected) in [(true, "b"), (false, "ab")] {
+            let driver = json!({"spec": {"preventPodSchedulingIfMissing": prevents}});
+            world.csi.set_driver(&Key::new("", "d"), from_value(driver).unwrap());
+            assert_eq!(feasible(&world, "one"), expected);
+        }
+    }
+
+    #[test]
+    fn the_node_with_the_most_free_storage_is_preferred() {
+        let mut world = cluster(json!([]), "ReadWriteOnce");
+        let scores = |world: &ClusterSnapshot| {
+            crate::volumes::scores(world, &user("new", "one"), &world.nodes().collect::<Vec<_>>())
+        };
+        assert_eq!(scores(&world), Some(vec![0, 0]));
+        world.csi.set_driver(&Key::new("", "d"), from_value(json!({"spec": {"storageCapacity": true}})).unwrap());
+        for (zone, size) in [("a", "4Gi"), ("b", "20Gi")] {
+            let room =
+                json!({"storageClassName": "c", "capacity": size, "nodeTopology": {"matchLabels": {"zone": zone}}});
+            world.csi.set_capacity(&Key::new("n", zone), from_value(room).unwrap());
+        }
+        assert_eq!(scores(&world), Some(vec![50, 90]));
+        let existing =
+            json!({"storageClassName": "c", "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "8Gi"}});
+        world.set_volume("v", &from_value(json!({"spec": existing})).unwrap());
+        assert_eq!(scores(&world), Some(vec![75, 75]));
     }
 
     #[test]

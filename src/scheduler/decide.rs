@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use coracle_apimachinery::client::Key;
 use rand::RngExt;
 
-use super::devices::{self, Attempt, Unallocatable};
+use super::devices::{self, Attempt, Release, Unallocatable};
 use super::filter::{Plugin, PodState, Rejection, check};
 use super::pod_info::PodInfo;
 use super::preempt::{self, Preemption};
@@ -33,15 +32,15 @@ pub enum Decision {
         preemption: Option<Preemption>,
         /// The node that it is promised from now on. A promise without victims ends, or promised pods would block each other.
         nominated: Option<Box<str>>,
-        /// An idle ResourceClaim whose devices are in the wrong place.
-        deallocate: Option<Key>,
+        /// A ResourceClaim that is in its way.
+        release: Option<Release>,
     },
 }
 
 impl Decision {
     fn refused(message: String, plugins: impl IntoIterator<Item = Plugin>) -> Decision {
         let plugins = plugins.into_iter().collect();
-        Decision::Unschedulable { message, plugins, preemption: None, nominated: None, deallocate: None }
+        Decision::Unschedulable { message, plugins, preemption: None, nominated: None, release: None }
     }
 
     /// Something keeps the pod from all nodes alike.
@@ -153,17 +152,18 @@ fn unschedulable(
     let mut plugins: HashSet<Plugin> = rejections.values().map(|rejection| rejection.plugin).collect();
     let reasons = rejections.values().flat_map(|rejection| &rejection.reasons);
     let mut message = fit_message(all, reasons.map(String::as_str));
-    let mut deallocate = None;
+    let mut release = None;
     if let Some(devices) = &state.devices {
         // Other pods change a claim that they share.
         let shares = devices::pod_claims(pod).iter().any(|claim| claim.template.is_none());
         plugins.extend((shares && plugins.contains(&Plugin::DynamicResources)).then_some(Plugin::ResourceClaim));
-        deallocate = devices.idle_claim(pod).map(|claim| claim.key.clone());
+        release = devices.release(world, pod);
+        plugins.extend(release.is_some().then_some(Plugin::ResourceClaim));
     }
-    let outcome = match (&state.devices, &deallocate) {
-        (None, _) => "",
-        (_, None) => " still not schedulable,",
-        (_, Some(_)) => " deallocation of ResourceClaim completed,",
+    let outcome = match release {
+        None => "",
+        Some(Release::Deallocate(_)) => " deallocation of ResourceClaim completed,",
+        Some(Release::Delete(_)) => " deletion of ResourceClaim completed,",
     };
     let preemption = match preempt::plan(world, nominations, pod, state, rejections) {
         Ok(preemption) => Some(preemption),
@@ -174,7 +174,7 @@ fn unschedulable(
     };
     let kept = || pod.nominated.clone().filter(|_| preempt::awaits_victims(world, pod, rejections));
     let nominated = preemption.as_ref().map(|preemption| preemption.node.clone()).or_else(kept);
-    Decision::Unschedulable { message, plugins, preemption, nominated, deallocate }
+    Decision::Unschedulable { message, plugins, preemption, nominated, release }
 }
 
 /// `0/3 nodes are available: 1 Insufficient cpu, 2 Too many pods.`

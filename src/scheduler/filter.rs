@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use coracle_apimachinery::node_features::Features;
 use coracle_apimachinery::taint::{SCHEDULING, find_untolerated, is_tolerated};
 use k8s_openapi::api::core::v1::Taint;
 
@@ -27,6 +28,7 @@ pub enum Plugin {
     PodTopologySpread,
     InterPodAffinity,
     DynamicResources,
+    NodeDeclaredFeatures,
     /// Parts of DynamicResources that other changes help: the state of a claim, a faulty selector, a search past its budget.
     ResourceClaim,
     DeviceSelector,
@@ -91,7 +93,7 @@ pub fn check(world: &ClusterSnapshot, state: &PodState, pod: &PodInfo, node: &No
     taints(pod, node)?;
     affinity(pod, node)?;
     ports(pod, node)?;
-    resources(pod, node)?;
+    resources(pod, node, state.devices.as_deref())?;
     state.exclusive.check()?;
     csi::check_limits(world, pod, node)?;
     volumes::check(world, pod, node)?;
@@ -102,9 +104,22 @@ pub fn check(world: &ClusterSnapshot, state: &PodState, pod: &PodInfo, node: &No
         affinity.check(pod, node)?;
     }
     if let Some(devices) = &state.devices {
-        devices.check(&world.devices, node)?;
+        devices.check(&world.devices, pod, node)?;
     }
-    Ok(())
+    features(pod.features, node)
+}
+
+/// Whether the node's kubelet has these features.
+pub(crate) fn features(needed: Features, node: &Node) -> Result<(), Rejection> {
+    let missing = node.kubelet.missing(needed);
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let reason = match node.kubelet.is_outdated_agent {
+        true => format!("node(s) need an upgrade of their agent for {missing}"),
+        false => "node(s) didn't match Pod's required features".to_owned(),
+    };
+    Err(Rejection::new(Plugin::NodeDeclaredFeatures, &reason, true))
 }
 
 fn unschedulable(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
@@ -151,7 +166,7 @@ fn ports(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn resources(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
+fn resources(pod: &PodInfo, node: &Node, devices: Option<&Attempt>) -> Result<(), Rejection> {
     let mut reasons = Vec::new();
     let mut unresolvable = false;
     if node.pods.len() + 1 > node.max_pods {
@@ -168,6 +183,9 @@ fn resources(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
     need("memory", wanted.memory, used.memory, all.memory);
     need("ephemeral-storage", wanted.ephemeral_storage, used.ephemeral_storage, all.ephemeral_storage);
     for (name, wanted) in &wanted.scalars {
+        if devices.is_some_and(|devices| devices.provides(name, node)) {
+            continue;
+        }
         let amount = |resources: &super::pod_info::Resources| resources.scalars.get(name).copied().unwrap_or(0);
         need(name, *wanted, amount(used), amount(all));
     }
@@ -192,6 +210,21 @@ mod tests {
 
     fn rejected(node_extra: Value, pod_extra: Value, reason: &str) {
         assert_eq!(verdict(node_extra, pod_extra), Some(vec![reason.to_owned()]));
+    }
+
+    #[test]
+    fn a_pod_goes_only_to_a_node_that_has_its_features() {
+        let rules = json!([{"action": "RestartAllContainers"}]);
+        let restarts = json!({"spec": {"containers": [{"name": "c", "restartPolicyRules": rules}]}});
+        let declares = json!({"status": {"declaredFeatures": coracle_apimachinery::node_features::declared()}});
+        assert_eq!(verdict(declares, restarts.clone()), None);
+        rejected(json!({}), restarts, "node(s) didn't match Pod's required features");
+        let projected = json!({"sources": [{"podCertificate": {"signerName": "example.com/s", "keyType": "ED25519"}}]});
+        let certified = json!({"spec": {"volumes": [{"name": "v", "projected": projected}]}});
+        assert_eq!(verdict(json!({}), certified.clone()), None);
+        let outdated = json!({"status": {"nodeInfo": {"kubeletVersion": "v1.35.4+coracle"}}});
+        assert_eq!(verdict(outdated.clone(), json!({})), None);
+        rejected(outdated, certified, "node(s) need an upgrade of their agent for PodCertificateRequest");
     }
 
     #[test]

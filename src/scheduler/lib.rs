@@ -13,7 +13,7 @@
 //! | [`filter`], [`interpod`], [`spread`], [`volumes`], [`csi`], [`devices`] | which nodes it fits on |
 //! | [`score`] | which of them is best |
 //! | [`preempt`] | who goes when none is |
-//! | [`bind`] | volumes and devices of its claims, then the binding |
+//! | [`bind`] | the nomination, volumes and devices of its claims, then the binding |
 //! | [`rehearsal`] | whether other nodes would take the pods of a dead one |
 //! | [`metrics`] | what is counted of it |
 //! | [`shell`] | the task that owns queue and world, follows informers and writes bindings |

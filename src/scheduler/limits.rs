@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use coracle_apimachinery::ordering::Gather;
-use coracle_apimachinery::resource::is_extended;
 use k8s_openapi::api::core::v1::PodSpec;
+
+use super::devices::extended::is_providable;
 
 /// Terms of pod affinity and anti-affinity, and topology spread constraints.
 const POD_TERMS: usize = 128;
@@ -39,7 +40,7 @@ pub fn exceeded(spec: &PodSpec) -> Option<String> {
     }
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let requests = containers.filter_map(|container| container.resources.as_ref()?.requests.as_ref());
-    let extended: BTreeSet<&String> = requests.flat_map(|list| list.keys()).filter(|name| is_extended(name)).gather();
+    let extended: BTreeSet<&String> = requests.flat_map(|list| list.keys()).filter(|name| is_providable(name)).gather();
     let sizes = [
         ("terms of pod affinity and topology spread", pod_terms, POD_TERMS),
         ("terms of node affinity", node_terms, NODE_TERMS),

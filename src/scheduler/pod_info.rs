@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::device_claim::{self, PodClaim};
+use coracle_apimachinery::node_features::Features;
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::resource::{PodResources, ResourceList};
@@ -13,6 +14,8 @@ pub use coracle_apimachinery::selector::node::NodeTerm;
 use coracle_apimachinery::selector::{Labels, Operator, Requirement, Selector};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, PodSpec, Toleration, TopologySpreadConstraint};
+
+use super::devices::extended::{self, Demand};
 
 /// Amounts of resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -210,6 +213,8 @@ pub struct Rules {
     pub claims: Vec<Key>,
     /// `spec.resourceClaims`.
     pub device_claims: Vec<PodClaim>,
+    /// The extended resources of its containers, until it has a node.
+    pub extended: Vec<Demand>,
     /// The limit that the pod passes; it then has no rules about other pods.
     pub exceeded: Option<String>,
 }
@@ -239,8 +244,10 @@ pub struct PodInfo {
     pub node: Option<Box<str>>,
     /// `status.nominatedNodeName`.
     pub nominated: Option<Box<str>>,
-    /// What it requests.
+    /// What it requests of its node.
     pub requests: Resources,
+    /// What its node must be able to do.
+    pub features: Features,
     /// CPU and memory as used for scores: with defaults where nothing is requested.
     pub estimated: (i64, i64),
     /// `spec.nodeSelector`.
@@ -250,7 +257,7 @@ pub struct PodInfo {
     /// Ports taken on the node.
     /// Sorted by port, protocol and address.
     pub host_ports: Vec<HostPort>,
-    /// Images of its containers.
+    /// Images of its containers and volumes.
     pub images: Vec<Box<str>>,
     /// Names of scheduling gates.
     pub gated: bool,
@@ -282,6 +289,11 @@ impl PodInfo {
         });
         let resources = PodResources::from_pod(pod);
         let estimated = Resources::new(&resources.clone().with_least_requests(&LEAST_REQUESTS).requests());
+        let mut requests = Resources::new(&resources.requests());
+        // A claim provides these. Before the binding, the status may be that of a failed attempt.
+        for mapping in device_claim::extended_requests(pod).iter().filter(|_| is_bound(spec)) {
+            requests.scalars.remove(mapping.resource_name.as_str());
+        }
         let owned = |text: &Option<String>| text.as_deref().filter(|text| !text.is_empty()).map(Box::from);
         Arc::new(PodInfo {
             key: Key::new(
@@ -298,11 +310,12 @@ impl PodInfo {
             scheduler: spec.scheduler_name.as_deref().unwrap_or("default-scheduler").into(),
             node: owned(&spec.node_name),
             nominated: status.and_then(|status| owned(&status.nominated_node_name)),
-            requests: Resources::new(&resources.requests()),
+            requests,
+            features: Features::of_pod(pod),
             estimated: (estimated.milli_cpu, estimated.memory),
             node_selector: spec.node_selector.as_ref().filter(|map| !map.is_empty()).map(Selector::of_map),
             host_ports: host_ports(spec),
-            images: spec.containers.iter().filter_map(|container| container.image.as_deref()).map(Box::from).collect(),
+            images: images(spec),
             gated: spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
             deleting: metadata.deletion_timestamp.is_some(),
             preempted,
@@ -352,7 +365,11 @@ fn rules(spec: &PodSpec, pod: &Pod) -> Option<Rules> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     rules.claims = coracle_apimachinery::volume::claim_names(pod).map(|name| Key::new(namespace, &name)).collect();
     rules.device_claims = device_claim::pod_claims(pod);
+    if !is_bound(spec) {
+        rules.extended = extended::read_demands(spec);
+    }
     let none = rules.device_claims.is_empty()
+        && rules.extended.is_empty()
         && rules.node_required.is_none()
         && rules.node_preferred.is_empty()
         && rules.affinity.is_empty()
@@ -368,6 +385,16 @@ static LEAST_REQUESTS: Lazy<ResourceList> = Lazy::new(|| {
     let memory = Quantity::from_int(200 << 20, Notation::Binary);
     ResourceList::from([("cpu".to_owned(), Quantity::from_milli(100)), ("memory".to_owned(), memory)])
 });
+
+fn is_bound(spec: &PodSpec) -> bool {
+    spec.node_name.as_ref().is_some_and(|name| !name.is_empty())
+}
+
+fn images(spec: &PodSpec) -> Vec<Box<str>> {
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let volumes = spec.volumes.iter().flatten().filter_map(|volume| volume.image.as_ref()?.reference.as_deref());
+    containers.filter_map(|container| container.image.as_deref()).chain(volumes).map(Box::from).collect()
+}
 
 fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     let containers = spec

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::Key;
 use tokio::time::Instant;
 
-use super::devices::pod_claims;
+use super::devices::{extended, pod_claims};
 use super::filter::Plugin;
 use super::pod_info::PodInfo;
 
@@ -20,7 +20,7 @@ const MAX_UNSCHEDULABLE_DELAY: Duration = Duration::from_secs(300);
 /// What happened in the cluster, as far as it can make a pod schedulable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hint {
-    /// A node came, or its labels, taints or capacity changed.
+    /// A node came, or its labels, taints, capacity or features changed.
     Node,
     /// A pod left a node or shrank.
     PodGone,
@@ -32,8 +32,10 @@ pub enum Hint {
     Storage,
     /// A ResourceClaim came or changed.
     DeviceClaim,
-    /// A slice or a device class changed, or devices were deallocated.
+    /// A slice or a device class changed, or devices were deallocated or lost a taint.
     Devices,
+    /// A device class came or changed, and may provide an extended resource.
+    DeviceClass,
 }
 
 impl Hint {
@@ -55,6 +57,7 @@ impl Hint {
             Hint::DeviceClaim => plugin == Plugin::ResourceClaim,
             // Not a search that was cut short: busy devices would keep the scheduler busy with it.
             Hint::Devices => matches!(plugin, Plugin::DynamicResources | Plugin::DeviceSelector),
+            Hint::DeviceClass => plugin == Plugin::NodeResourcesFit,
         }
     }
 }
@@ -255,6 +258,11 @@ impl SchedulingQueue {
         self.hint_some(Hint::Storage, &uses, now);
     }
 
+    /// A DeviceClass has changed, which can also help pods that lack an extended resource.
+    pub fn hint_device_class(&mut self, now: Instant) {
+        self.hint_some(Hint::DeviceClass, &|pod| !extended::demands(pod).is_empty(), now);
+    }
+
     fn hint_some(&mut self, hint: Hint, concerns: &dyn Fn(&PodInfo) -> bool, now: Instant) {
         let helped = self.order.rejected.iter().filter(|(plugin, _)| plugin.is_none_or(|plugin| hint.helps(plugin)));
         let woken: Vec<Box<str>> = helped
@@ -393,6 +401,19 @@ mod tests {
         }
         queue.hint_claim(&Key::new("elsewhere", "a"), now);
         queue.hint_claim(&Key::new(waiting("b", 0).key.namespace(), "b"), now);
+        assert_eq!(std::iter::from_fn(|| popped(&mut queue, now)).collect::<Vec<_>>(), ["b"]);
+    }
+
+    #[test]
+    fn a_device_class_wakes_only_pods_that_lack_an_extended_resource() {
+        let (now, mut queue) = (Instant::now(), SchedulingQueue::default());
+        for (name, resource) in [("a", "cpu"), ("b", "example.com/gpu")] {
+            let containers = json!([{"name": "c", "resources": {"requests": {resource: "9"}}}]);
+            queue.put(pod(name, json!({"spec": {"containers": containers}})), now);
+            queue.pop(now);
+            queue.unschedulable(name, [Plugin::NodeResourcesFit].into(), now);
+        }
+        queue.hint_device_class(now);
         assert_eq!(std::iter::from_fn(|| popped(&mut queue, now)).collect::<Vec<_>>(), ["b"]);
     }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{
-    CSI_NODES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
+    CSI_DRIVERS, CSI_NODES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Object, Resource};
 use k8s_openapi::api::core::v1::{Pod, Taint};
@@ -15,8 +15,16 @@ use super::volumes;
 use super::world::ClusterSnapshot;
 
 /// What a [`Rehearsal`] reads.
-pub static RESOURCES: [&Resource; 7] =
-    [&NODES, &PODS, &NAMESPACES, &PERSISTENT_VOLUME_CLAIMS, &PERSISTENT_VOLUMES, &STORAGE_CLASSES, &CSI_NODES];
+pub static RESOURCES: [&Resource; 8] = [
+    &NODES,
+    &PODS,
+    &NAMESPACES,
+    &PERSISTENT_VOLUME_CLAIMS,
+    &PERSISTENT_VOLUMES,
+    &STORAGE_CLASSES,
+    &CSI_NODES,
+    &CSI_DRIVERS,
+];
 
 /// Why no other node would take a pod.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +73,7 @@ impl Rehearsal {
             "PersistentVolume" => world.set_volume(key.name(), &object.decode()?),
             "StorageClass" => world.set_class(key.name(), &object.decode()?),
             "CSINode" => world.csi.set_node(key, Some(object.decode()?)),
+            "CSIDriver" => world.csi.set_driver(key, Some(object.decode()?)),
             _ => {}
         }
         Ok(())
@@ -138,6 +147,16 @@ mod tests {
 
     use super::*;
     use crate::testing::{node, pod, world};
+
+    #[test]
+    fn an_outdated_agent_does_not_count_as_room_for_a_pod_that_it_cannot_run() {
+        let volumes = json!([{"name": "v", "projected": {"sources": [{"clusterTrustBundle": {"path": "ca"}}]}}]);
+        let outdated = node("b", json!({"status": {"nodeInfo": {"kubeletVersion": "v1.35.4+coracle"}}}));
+        let trusting = pod("x", json!({"spec": {"nodeName": "a", "volumes": volumes}}));
+        let mut rehearsal = Rehearsal(world(&[node("a", json!({})), outdated], &[trusting]));
+        let obstacles = rehearsal.replace("a", &[Departure { uid: "x", is_removed: false }]);
+        assert!(obstacles["x"].to_string().contains("upgrade of their agent for ClusterTrustBundleProjection"));
+    }
 
     #[test]
     fn replacements_share_the_room_and_leave_no_trace() {

@@ -4,7 +4,7 @@ use coracle_apimachinery::taint::is_tolerated;
 
 use super::pod_info::PodInfo;
 use super::world::{ClusterSnapshot, Node};
-use super::{interpod, spread};
+use super::{interpod, spread, volumes};
 
 const MAX: i64 = 100;
 
@@ -19,7 +19,13 @@ pub fn scores(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Vec<i6
     add(3, reversed(&nodes.iter().map(|node| intolerable(pod, node)).collect::<Vec<_>>()));
     add(2, normalized(&nodes.iter().map(|node| preferred(pod, node)).collect::<Vec<_>>()));
     add(1, nodes.iter().map(|node| least_allocated(pod, node)).collect());
-    add(1, nodes.iter().map(|node| balanced(pod, node)).collect());
+    // Pods that request nothing would all prefer the same node.
+    if pod.requests.milli_cpu > 0 || pod.requests.memory > 0 {
+        add(1, nodes.iter().map(|node| balanced(pod, node)).collect());
+    }
+    if let Some(free) = volumes::scores(world, pod, nodes) {
+        add(1, free);
+    }
     // Images that no node or every node has favour none.
     let some_nodes = 1..i64::try_from(world.node_count()).unwrap_or(i64::MAX);
     if pod.images.iter().any(|image| some_nodes.contains(&world.nodes_with_image(image))) {
@@ -75,17 +81,25 @@ fn least_allocated(pod: &PodInfo, node: &Node) -> i64 {
     (cpu + memory) / 2
 }
 
+/// From 50 to 100, by how much the pod improves the balance of the node; 75 if it changes nothing.
 fn balanced(pod: &PodInfo, node: &Node) -> i64 {
+    let (cpu, memory) = (node.requested.milli_cpu, node.requested.memory);
+    let after = balance(cpu.saturating_add(pod.requests.milli_cpu), memory.saturating_add(pod.requests.memory), node);
+    MAX / 2 + (MAX / 2 + after - balance(cpu, memory, node)) / 2
+}
+
+/// From 50 to 100, by how equal the used shares of CPU and memory are.
+fn balance(milli_cpu: i64, memory: i64, node: &Node) -> i64 {
     #[expect(clippy::cast_precision_loss, reason = "a score needs no more than 53 bits")]
     let fraction = |used: i64, all: i64| if all == 0 { 1.0 } else { (used as f64 / all as f64).min(1.0) };
-    let cpu = fraction(node.requested.milli_cpu + pod.requests.milli_cpu, node.allocatable.milli_cpu);
-    let memory = fraction(node.requested.memory + pod.requests.memory, node.allocatable.memory);
+    let cpu = fraction(milli_cpu, node.allocatable.milli_cpu);
+    let memory = fraction(memory, node.allocatable.memory);
     #[expect(clippy::cast_possible_truncation, reason = "between 0 and 100")]
     let score = ((1.0 - (cpu - memory).abs() / 2.0) * 100.0) as i64;
     score
 }
 
-/// How much of the pod's images the node has, between 23 MB and 1 GB a container; widespread images count more.
+/// How much of the pod's images the node has, between 23 MB and 1 GB an image; widespread images count more.
 fn images(world: &ClusterSnapshot, pod: &PodInfo, node: &Node) -> i64 {
     const MIB: i64 = 1 << 20;
     let all = i64::try_from(world.node_count()).unwrap_or(i64::MAX).max(1);
@@ -120,6 +134,18 @@ mod tests {
         let tainted = json!({"spec": {"taints": [{"key": "k", "effect": "PreferNoSchedule"}]}});
         let cluster = world(&[node("a", json!({})), node("b", tainted)], &[]);
         assert_eq!(&*best(&cluster, &pod("p", json!({}))), "a");
+    }
+
+    #[test]
+    fn a_node_scores_by_the_change_of_its_balance() {
+        let requesting = |node: Option<&str>, requests| {
+            let containers = json!([{"name": "c", "resources": {"requests": requests}}]);
+            pod("p", json!({"spec": {"nodeName": node, "containers": containers}}))
+        };
+        let cluster =
+            world(&[node("a", json!({})), node("b", json!({}))], &[requesting(Some("a"), json!({"cpu": "2"}))]);
+        let new = requesting(None, json!({"memory": "4Gi"}));
+        assert_eq!(cluster.nodes().map(|node| balanced(&new, node)).collect::<Vec<_>>(), [87, 62]);
     }
 
     #[test]

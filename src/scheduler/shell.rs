@@ -8,31 +8,30 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::budget;
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{
-    CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, DEVICE_CLASSES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS,
-    PERSISTENT_VOLUMES, POD_DISRUPTION_BUDGETS, PODS, RESOURCE_CLAIMS, RESOURCE_SLICES, STORAGE_CLASSES,
+    CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, DEVICE_CLASSES, DEVICE_TAINT_RULES, NAMESPACES, NODES,
+    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, POD_DISRUPTION_BUDGETS, PODS, RESOURCE_CLAIMS, RESOURCE_SLICES,
+    STORAGE_CLASSES,
 };
-use coracle_apimachinery::client::{
-    Api, ApiError, Informer, Informers, Key, Object, PatchKind, Resource, Subscription,
-};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Informers, Object, PatchKind, Resource, Subscription};
 use coracle_apimachinery::quarantine::{self, SetAside, Verdict, Work};
+use coracle_apimachinery::{budget, kubernetes};
 use coracle_controller_runtime::{EventType, Events, Term};
 use futures::future::{BoxFuture, FutureExt, join, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::resource::v1::{DeviceClass, ResourceSlice};
+use k8s_openapi::api::resource::v1::{DeviceTaintRule, ResourceSlice};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::bind::{BindError, bind};
+use super::bind::{BindError, bind, is_slow};
 use super::decide::{Decision, Nominations, decide};
-use super::devices::{self, reserve};
+use super::devices::{self, Release, binding, reserve};
 use super::filter::Plugin;
 use super::pod_info::PodInfo;
 use super::preempt::Preemption;
@@ -77,6 +76,7 @@ enum Source {
     DeviceClaim,
     DeviceClass,
     DeviceSlice,
+    DeviceRule,
 }
 
 const SOURCES: [(&Resource, Source); 10] = [
@@ -92,11 +92,12 @@ const SOURCES: [(&Resource, Source); 10] = [
     (&PODS, Source::Pod),
 ];
 
-/// Followed from the first pod with `spec.resourceClaims` on.
-const DEVICE_SOURCES: [(&Resource, Source); 3] = [
-    (&RESOURCE_CLAIMS, Source::DeviceClaim),
-    (&DEVICE_CLASSES, Source::DeviceClass),
-    (&RESOURCE_SLICES, Source::DeviceSlice),
+/// Followed from the first pod with claims or extended resources on, each once its minor version is served. Sorted by that.
+const DEVICE_SOURCES: [(&Resource, Source, u32); 4] = [
+    (&RESOURCE_CLAIMS, Source::DeviceClaim, 0),
+    (&DEVICE_CLASSES, Source::DeviceClass, 0),
+    (&RESOURCE_SLICES, Source::DeviceSlice, 0),
+    (&DEVICE_TAINT_RULES, Source::DeviceRule, 37),
 ];
 
 type Changes = mpsc::UnboundedSender<(Source, Delta)>;
@@ -113,9 +114,10 @@ fn unit_budget() -> budget::Budget {
 
 /// How a request to the API ended.
 enum Report {
-    Bound { pod: Arc<PodInfo>, node: Box<str>, result: Result<(), BindError> },
+    Bound { pod: Arc<PodInfo>, node: Box<str>, is_nominated: bool, result: Result<(), BindError> },
     Reported,
     DevicesListed,
+    VersionRisen,
 }
 
 type Requests = FuturesUnordered<BoxFuture<'static, Report>>;
@@ -236,7 +238,9 @@ impl Scheduler {
                 self.observe_storage(source, delta)
             }
             Source::Budget => self.observe_budget(delta),
-            Source::DeviceClaim | Source::DeviceClass | Source::DeviceSlice => self.observe_devices(source, delta),
+            Source::DeviceClaim | Source::DeviceClass | Source::DeviceSlice | Source::DeviceRule => {
+                self.observe_devices(source, delta)
+            }
         };
         if let Err(error) = result {
             let key = delta.latest().map(|object| object.key.to_string()).unwrap_or_default();
@@ -300,7 +304,7 @@ impl Scheduler {
             self.forget_pod(&object.uid);
             return Ok(());
         }
-        if self.device_subscriptions.is_empty() && !devices::pod_claims(&pod).is_empty() {
+        if self.device_subscriptions.is_empty() && devices::may_need_devices(&pod) {
             self.follow_devices();
         }
         self.nominate(&pod, pod.nominated.as_deref());
@@ -337,14 +341,14 @@ impl Scheduler {
             }
             return Ok(());
         };
-        let before = self.world.node(new.key.name()).map(|node| {
-            (node.labels.clone(), node.allocatable.clone(), node.max_pods, node.unschedulable, node.taints.clone())
-        });
+        let filtered = |world: &ClusterSnapshot| {
+            let node = world.node(new.key.name())?;
+            let (labels, allocatable, taints) = (node.labels.clone(), node.allocatable.clone(), node.taints.clone());
+            Some((labels, allocatable, taints, node.max_pods, node.unschedulable, node.kubelet))
+        };
+        let before = filtered(&self.world);
         self.world.set_node(&new.decode::<Node>()?);
-        let after = self.world.node(new.key.name()).map(|node| {
-            (node.labels.clone(), node.allocatable.clone(), node.max_pods, node.unschedulable, node.taints.clone())
-        });
-        if before != after {
+        if before != filtered(&self.world) {
             self.queue.hint(Hint::Node, Instant::now());
         }
         Ok(())
@@ -390,7 +394,7 @@ impl Scheduler {
             None => drop(self.world.budgets.remove(&object.key)),
             Some(selector) => {
                 let status = object.decode::<PodDisruptionBudget>()?.status;
-                let allowed = status.map_or(0, |status| status.disruptions_allowed);
+                let allowed = status.and_then(|status| status.disruptions_allowed).unwrap_or(0);
                 let budget = Budget { namespace: object.key.namespace().into(), selector: selector.clone(), allowed };
                 self.world.budgets.insert(object.key.clone(), budget);
             }
@@ -400,11 +404,19 @@ impl Scheduler {
 
     /// All listed objects are in `changes` before the report, and the loop empties that before it decides.
     fn follow_devices(&mut self) {
-        let sources = DEVICE_SOURCES.map(|(resource, source)| (self.api.informers().of(resource), source));
-        let subscriptions = sources.iter().map(|(informer, source)| subscribe(informer, *source, &self.changes));
-        self.device_subscriptions = subscriptions.collect();
-        let listed = join_all(sources.map(|(informer, _)| async move { informer.synced().await }));
-        self.requests.push(listed.map(|_| Report::DevicesListed).boxed());
+        let mut lists = Vec::new();
+        for (index, (resource, source, minor)) in DEVICE_SOURCES.into_iter().enumerate() {
+            if !kubernetes::serves(minor) {
+                self.requests.push(kubernetes::until_served(minor).map(|()| Report::VersionRisen).boxed());
+                break;
+            }
+            let informer = self.api.informers().of(resource);
+            if index == self.device_subscriptions.len() {
+                self.device_subscriptions.push(subscribe(&informer, source, &self.changes));
+            }
+            lists.push(async move { informer.synced().await });
+        }
+        self.requests.push(join_all(lists).map(|_| Report::DevicesListed).boxed());
     }
 
     fn observe_devices(&mut self, source: Source, delta: &Delta) -> Result<(), serde_json::Error> {
@@ -422,10 +434,16 @@ impl Scheduler {
                 let slice = new.map(Object::decode::<ResourceSlice>).transpose()?;
                 inventory.set_slice(key.name(), slice.map(|slice| slice.spec));
             }
-            (_, Some(new)) => {
-                drop(inventory.classes.insert(key.name().into(), Arc::new(new.decode::<DeviceClass>()?.spec)))
+            (Source::DeviceRule, new) => {
+                let rule = new.map(Object::decode::<DeviceTaintRule>).transpose()?;
+                if !inventory.set_rule(key.name(), rule.map(|rule| rule.spec)) {
+                    return Ok(());
+                }
             }
-            (_, None) => drop(inventory.classes.remove(key.name())),
+            (_, new) => {
+                inventory.set_class(key.name(), new.map(Object::decode).transpose()?);
+                self.queue.hint_device_class(Instant::now());
+            }
         }
         self.queue.hint(Hint::Devices, Instant::now());
         Ok(())
@@ -469,23 +487,28 @@ impl Scheduler {
         metrics::DURATION.observe(&[result, NAME], begin.elapsed());
         match decision {
             Decision::Bind(node) => self.bind(pod, node),
-            Decision::Unschedulable { message, plugins, preemption, nominated, deallocate } => {
+            Decision::Unschedulable { message, plugins, preemption, nominated, release } => {
                 let reason = if plugins.contains(&Plugin::DeviceSelector) { "SchedulerError" } else { "Unschedulable" };
                 self.queue.unschedulable(&pod.uid, plugins, Instant::now());
                 self.refuse(&pod, reason, message, preemption, nominated);
-                deallocate.into_iter().for_each(|claim| self.deallocate(&claim));
+                release.into_iter().for_each(|release| self.release(release));
             }
         }
         true
     }
 
     /// The change of the claim wakes its pod.
-    fn deallocate(&mut self, key: &Key) {
+    fn release(&mut self, release: Release) {
+        let (Release::Deallocate(key) | Release::Delete(key)) = &release;
         let (api, Some(claim)) = (self.api.clone(), self.world.devices.claim(key).cloned()) else { return };
         self.requests.push(
             async move {
-                if let Err(error) = reserve::deallocate(&api, &claim).await {
-                    tracing::debug!(claim = %claim.key, %error, "a ResourceClaim could not be deallocated");
+                let result = match release {
+                    Release::Deallocate(_) => reserve::deallocate(&api, &claim).await,
+                    Release::Delete(_) => reserve::delete(&api, &claim).await,
+                };
+                if let Err(error) = result {
+                    tracing::debug!(claim = %claim.key, %error, "a ResourceClaim could not be released");
                 }
                 Report::Reported
             }
@@ -501,6 +524,12 @@ impl Scheduler {
         // Or it would count twice until the API shows it there.
         self.withdraw_nomination(&pod.uid, Some(&node));
         let waiting = volumes::waiting(&self.world, &pod);
+        if reserved.iter().any(|reservation| binding::has_conditions(&reservation.allocation))
+            && let Some(object) = self.pods.get(&pod.key)
+        {
+            let message = format!("waiting for binding conditions for device on node {node}");
+            self.events.record(&PODS, &object, EventType::Normal, "BindingConditionsPending", message);
+        }
         let attempts = self.queue.attempts(&pod.uid);
         let api = self.api.clone();
         self.requests.push(
@@ -511,7 +540,7 @@ impl Scheduler {
                     let attempts = if attempts < 15 { attempts.to_string() } else { "15+".to_owned() };
                     metrics::POD_DURATION.observe(&[&attempts], first.elapsed());
                 }
-                Report::Bound { pod, node, result }
+                Report::Bound { pod, node, is_nominated: is_slow(&waiting, &reserved), result }
             }
             .boxed(),
         );
@@ -549,11 +578,22 @@ impl Scheduler {
     }
 
     fn report(&mut self, report: Report) {
-        if matches!(report, Report::DevicesListed) {
-            self.world.devices.is_listed = true;
-            self.queue.hint(Hint::DeviceClaim, Instant::now());
+        match report {
+            Report::Bound { pod, node, is_nominated, result } => self.end_binding(&pod, &node, is_nominated, result),
+            Report::Reported => {}
+            Report::DevicesListed => {
+                self.world.devices.is_listed = true;
+                self.queue.hint(Hint::DeviceClaim, Instant::now());
+            }
+            Report::VersionRisen => {
+                self.follow_devices();
+                // From now on, classes provide extended resources.
+                self.queue.hint_device_class(Instant::now());
+            }
         }
-        let Report::Bound { pod, node, result } = report else { return };
+    }
+
+    fn end_binding(&mut self, pod: &Arc<PodInfo>, node: &str, is_nominated: bool, result: Result<(), BindError>) {
         // What was written is in `changes` already, and counts again before the next decision.
         if self.world.devices.forget(&pod.uid) && result.is_err() {
             self.queue.hint(Hint::DeviceClaim, Instant::now());
@@ -574,8 +614,9 @@ impl Scheduler {
                     self.queue.hint(Hint::PodGone, Instant::now());
                 }
                 let object = self.pods.get(&pod.key).filter(|object| object.uid == pod.uid);
-                if let (BindError::Volumes(_) | BindError::Devices(_), Some(object)) = (&error, &object) {
-                    self.events.record(&PODS, object, EventType::Warning, "FailedScheduling", error.to_string());
+                // The report also ends the nomination, or the next attempt would choose the same node.
+                if is_nominated || !matches!(error, BindError::Api(_)) {
+                    self.refuse(pod, "SchedulerError", error.to_string(), None, None);
                 }
                 let gone = matches!(&error, BindError::Api(error) if error.is_not_found());
                 if gone || object.is_none() {

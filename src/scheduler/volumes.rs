@@ -1,5 +1,7 @@
 //! Whether a pod's volumes can be used on a node (upstream's VolumeBinding and VolumeRestrictions).
 
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::client::Key;
 
 use super::filter::{Plugin, Rejection};
@@ -83,13 +85,47 @@ fn allows(class: &Class, node: &Node) -> bool {
 }
 
 fn bindable(world: &ClusterSnapshot, key: &Key, claim: &Claim, node: &Node) -> bool {
-    world.volumes.values().any(|volume| {
-        volume.class == claim.class
-            && volume.claim.as_ref().is_none_or(|owner| owner == key)
-            && volume.capacity >= claim.request
-            && claim.modes.iter().all(|mode| volume.modes.contains(mode))
-            && reachable(volume, node)
-    })
+    world.volumes.values().any(|volume| suits(volume, key, claim) && reachable(volume, node))
+}
+
+fn suits(volume: &Volume, key: &Key, claim: &Claim) -> bool {
+    volume.class == claim.class
+        && volume.claim.as_ref().is_none_or(|owner| owner == key)
+        && volume.capacity >= claim.request
+        && claim.modes.iter().all(|mode| volume.modes.contains(mode))
+}
+
+/// Bytes that claims request and that are offered to them, by class.
+type Demand<'a> = BTreeMap<&'a str, (i128, i128)>;
+
+/// For each node, the percentage of its storage that the pod's unbound claims leave free (upstream's StorageCapacityScoring):
+/// of the existing volumes that they would get, or else of the capacity that provisioners publish.
+pub fn scores(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Option<Vec<i64>> {
+    let keys = Some(waiting(world, pod)).filter(|keys| !keys.is_empty())?;
+    let mut demands = vec![(Demand::new(), Demand::new()); nodes.len()];
+    for (key, claim) in keys.iter().filter_map(|key| world.claims.get_key_value(key)) {
+        let volumes: Vec<&Volume> = world.volumes.values().filter(|volume| suits(volume, key, claim)).collect();
+        let provisioner = world.classes.get(&claim.class).and_then(|class| class.provisioner.as_deref());
+        let request = i128::from(claim.request);
+        for (node, (existing, new)) in nodes.iter().zip(&mut demands) {
+            let sizes = volumes.iter().filter(|volume| reachable(volume, node)).map(|volume| volume.capacity);
+            if let Some(size) = sizes.min() {
+                let sums = existing.entry(&*claim.class).or_default();
+                *sums = (sums.0 + request, sums.1 + i128::from(size));
+            } else if let Some(room) = provisioner.and_then(|name| world.csi.room(name, claim, node)) {
+                let sums = new.entry(&*claim.class).or_default();
+                *sums = (sums.0 + request, i128::from(room));
+            }
+        }
+    }
+    Some(demands.iter().map(|(existing, new)| free_percent(if existing.is_empty() { new } else { existing })).collect())
+}
+
+/// The mean over the classes.
+fn free_percent(demand: &Demand<'_>) -> i64 {
+    let free = |&(wanted, all): &(i128, i128)| if all > 0 { 100 - (wanted * 100 / all).clamp(0, 100) } else { 0 };
+    let (sum, classes) = (demand.values().map(free).sum::<i128>(), demand.len().max(1) as i128);
+    i64::try_from((sum + classes / 2) / classes).unwrap_or(0)
 }
 
 /// Claims that wait for the scheduler's choice of a node.

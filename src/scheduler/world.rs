@@ -7,6 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Key;
+use coracle_apimachinery::node_features::Kubelet;
 use coracle_apimachinery::quantity::value;
 use coracle_apimachinery::resource;
 use coracle_apimachinery::selector::{Labels, Selector};
@@ -38,6 +39,8 @@ pub struct Node {
     pub unschedulable: bool,
     /// Taints.
     pub taints: Vec<Taint>,
+    /// What it can do.
+    pub kubelet: Kubelet,
     /// Image names and their sizes in bytes.
     pub images: HashMap<Box<str>, i64>,
     /// Sum of the pods' requests.
@@ -56,6 +59,7 @@ impl Node {
         let spec = node.spec.as_ref();
         self.unschedulable = spec.and_then(|spec| spec.unschedulable).unwrap_or(false);
         self.taints = spec.and_then(|spec| spec.taints.clone()).unwrap_or_default();
+        self.kubelet = Kubelet::of(node);
         let status = node.status.as_ref();
         let allocatable = status.and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()));
         self.allocatable = Resources::new(&resource::from_api(allocatable));

@@ -3,15 +3,24 @@
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Key;
+use coracle_apimachinery::resource::{self, ResourceList};
 use coracle_cel::device::Selector;
 use coracle_cel::{Budget, Failure};
-use k8s_openapi::api::resource::v1::{DeviceClassSpec, DeviceRequest, DeviceSelector, ExactDeviceRequest};
+use k8s_openapi::api::resource::v1::{
+    DeviceClassSpec, DeviceConstraint, DeviceRequest, DeviceSelector, DeviceToleration, ExactDeviceRequest,
+};
 
 use super::Unallocatable;
-use super::inventory::{Claim, Device, Inventory};
+use super::inventory::{Claim, Inventory};
+use super::slice::Device;
+
+/// What it costs to read an alternative, besides its selectors and capacities.
+const ALTERNATIVE_COST: u64 = 20;
 
 /// A request that is satisfied by the first of its alternatives that can be.
 pub struct Request {
+    /// Its name.
+    pub name: String,
     /// Index of its claim.
     pub claim: usize,
     /// One for `exactly`.
@@ -30,6 +39,10 @@ pub struct Alternative {
     pub count: Option<usize>,
     /// `adminAccess`.
     pub is_admin: bool,
+    /// `capacity.requests`.
+    pub capacity: ResourceList,
+    /// `tolerations`.
+    pub tolerations: Vec<DeviceToleration>,
     /// Indexes into [`Requests::constraints`].
     pub constraints: Vec<usize>,
     /// The class's, then its own, each with its name in messages.
@@ -51,10 +64,28 @@ impl Alternative {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
                 Err(Failure::Exceeded) if budget.left() == 0 => return Err(Unallocatable::TooExpensive),
-                Err(error) => return Err(Unallocatable::Selector(format!("{name}: CEL runtime error: {error}"))),
+                Err(error) => {
+                    let id = &device.id;
+                    return Err(Unallocatable::Selector(format!("{name} on device {id}: CEL runtime error: {error}")));
+                }
             }
         }
         Ok(true)
+    }
+}
+
+/// `matchAttribute` or `distinctAttribute`.
+pub struct Constraint {
+    /// With its domain.
+    pub attribute: String,
+    /// The values of the devices must all differ, instead of being equal.
+    pub is_distinct: bool,
+}
+
+impl Constraint {
+    fn new(constraint: &DeviceConstraint) -> Option<Constraint> {
+        let attribute = constraint.match_attribute.as_ref().or(constraint.distinct_attribute.as_ref())?.clone();
+        Some(Constraint { attribute, is_distinct: constraint.match_attribute.is_none() })
     }
 }
 
@@ -64,8 +95,8 @@ pub struct Requests {
     pub claims: Vec<Claim>,
     /// Their requests, in order.
     pub requests: Vec<Request>,
-    /// The attribute of each `matchAttribute` constraint.
-    pub constraints: Vec<String>,
+    /// Their constraints, in order.
+    pub constraints: Vec<Constraint>,
 }
 
 impl Requests {
@@ -73,10 +104,9 @@ impl Requests {
     pub fn new(inventory: &Inventory, claims: Vec<Claim>, budget: &mut Budget) -> Result<Requests, Unallocatable> {
         let (mut requests, mut constraints) = (Vec::new(), Vec::new());
         for (index, claim) in claims.iter().enumerate() {
-            let Some(spec) = &claim.object.spec.devices else { continue };
+            let Some(spec) = claim.object.spec.as_ref().and_then(|spec| spec.devices.as_ref()) else { continue };
             let own = spec.constraints.iter().flatten();
-            let own: Vec<_> =
-                own.filter_map(|one| Some((one.match_attribute.as_ref()?, one.requests.as_deref()))).collect();
+            let own: Vec<_> = own.filter_map(|one| Some((Constraint::new(one)?, one.requests.as_deref()))).collect();
             for request in spec.requests.iter().flatten() {
                 let mut alternatives = Vec::new();
                 for (name, exact) in choices(request) {
@@ -85,9 +115,9 @@ impl Requests {
                     alternative.constraints = applicable.map(|(at, _)| constraints.len() + at).collect();
                     alternatives.push(alternative);
                 }
-                requests.push(Request { claim: index, alternatives });
+                requests.push(Request { name: request.name.clone(), claim: index, alternatives });
             }
-            constraints.extend(own.into_iter().map(|(attribute, _)| attribute.clone()));
+            constraints.extend(own.into_iter().map(|(constraint, _)| constraint));
         }
         Ok(Requests { claims, requests, constraints })
     }
@@ -101,6 +131,8 @@ fn choices(request: &DeviceRequest) -> impl Iterator<Item = (String, ExactDevice
             selectors: one.selectors.clone(),
             allocation_mode: one.allocation_mode.clone(),
             count: one.count,
+            capacity: one.capacity.clone(),
+            tolerations: one.tolerations.clone(),
             ..ExactDeviceRequest::default()
         };
         (format!("{}/{}", request.name, one.name), exact)
@@ -116,7 +148,7 @@ fn alternative(
     budget: &mut Budget,
 ) -> Result<Alternative, Unallocatable> {
     let class_name = request.device_class_name;
-    let Some(class) = inventory.classes.get(class_name.as_str()).cloned() else {
+    let Some(class) = inventory.class(&class_name).cloned() else {
         return Err(Unallocatable::Refused(format!("request {name}: device class {class_name} does not exist")));
     };
     let mut selectors = compile(&format!("class {class_name}"), class.selectors.as_deref(), budget)?;
@@ -124,7 +156,10 @@ fn alternative(
     let count = usize::try_from(request.count.unwrap_or(1)).unwrap_or(usize::MAX);
     let count = (request.allocation_mode.as_deref() != Some("All")).then_some(count);
     let is_admin = request.admin_access == Some(true);
-    Ok(Alternative { name, class_name, class, count, is_admin, constraints: Vec::new(), selectors })
+    let capacity = resource::from_api(request.capacity.as_ref().and_then(|capacity| capacity.requests.as_ref()));
+    budget.spend(ALTERNATIVE_COST + capacity.len() as u64)?;
+    let (tolerations, constraints) = (request.tolerations.unwrap_or_default(), Vec::new());
+    Ok(Alternative { name, class_name, class, count, is_admin, capacity, tolerations, constraints, selectors })
 }
 
 fn compile(

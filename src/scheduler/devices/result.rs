@@ -1,40 +1,72 @@
 //! `status.allocation` of a claim, from the devices that were chosen for it.
 
+use coracle_apimachinery::device_claim::devices;
+use coracle_apimachinery::names;
+use coracle_apimachinery::ordering::Gather;
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceRequestAllocationResult,
 };
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
+use super::candidates::Choice;
+use super::capacity::portions;
 use super::request::{Alternative, Requests};
-use super::search::Choice;
 
-/// The allocation of the claim with this index.
-pub fn allocation(requests: &Requests, claim: usize, chosen: &[Choice<'_>]) -> AllocationResult {
+/// The allocation of the claim with this index, for a pod on `node`.
+pub fn allocation(requests: &Requests, claim: usize, chosen: &[Choice<'_>], node: &str) -> AllocationResult {
     let chosen: Vec<&Choice> = chosen.iter().filter(|one| requests.requests[one.request].claim == claim).collect();
     let alternative = |choice: &Choice| &requests.requests[choice.request].alternatives[choice.alternative];
-    let results = chosen.iter().map(|choice| DeviceRequestAllocationResult {
-        request: alternative(choice).name.clone(),
-        driver: choice.slice.driver.clone(),
-        pool: choice.slice.pool.name.clone(),
-        device: choice.device.name.clone(),
-        admin_access: alternative(choice).is_admin.then_some(true),
-        ..DeviceRequestAllocationResult::default()
-    });
+    let results = chosen.iter().map(|choice| device_result(alternative(choice), choice));
     let mut used: Vec<&Alternative> = chosen.iter().map(|choice| alternative(choice)).collect();
     used.dedup_by(|a, b| a.name == b.name);
     let mut config = class_config(&used);
-    let own = requests.claims[claim].object.spec.devices.iter().flat_map(|spec| spec.config.iter().flatten());
-    for entry in own {
-        let names = entry.requests.as_deref();
-        if names.unwrap_or_default().is_empty() || used.iter().any(|used| used.is_among(names)) {
+    let spec = requests.claims[claim].object.spec.as_ref().and_then(|spec| spec.devices.as_ref());
+    for entry in spec.into_iter().flat_map(|spec| spec.config.iter().flatten()) {
+        let listed = entry.requests.as_deref();
+        if listed.unwrap_or_default().is_empty() || used.iter().any(|used| used.is_among(listed)) {
             let (opaque, requests) = (entry.opaque.clone(), entry.requests.clone());
             config.push(DeviceAllocationConfiguration { source: "FromClaim".to_owned(), opaque, requests });
         }
     }
+    // No list stands for all requests.
+    for entry in &mut config {
+        entry.requests.take_if(|listed| used.iter().all(|used| used.is_among(Some(listed.as_slice()))));
+    }
     AllocationResult {
         devices: Some(DeviceAllocationResult { results: non_empty(results.collect()), config: non_empty(config) }),
-        node_selector: node_selector(&chosen),
+        node_selector: node_selector(&chosen, node),
         allocation_timestamp: None,
+    }
+}
+
+/// Whether two allocations have the same devices on the same nodes. The API may have added defaults to one of them.
+pub fn is_same(a: &AllocationResult, b: &AllocationResult) -> bool {
+    let (left, right) = (devices(a), devices(b));
+    a.node_selector == b.node_selector
+        && left.len() == right.len()
+        && left.iter().zip(right).all(|(a, b)| {
+            (&a.request, &a.driver, &a.pool, &a.device, &a.share_id)
+                == (&b.request, &b.driver, &b.pool, &b.device, &b.share_id)
+        })
+}
+
+fn device_result(wanted: &Alternative, choice: &Choice<'_>) -> DeviceRequestAllocationResult {
+    let device = choice.device;
+    let consumed = portions(&wanted.capacity, device).and_then(non_empty);
+    DeviceRequestAllocationResult {
+        request: wanted.name.clone(),
+        driver: choice.slice.driver.clone(),
+        pool: choice.slice.pool.name.clone(),
+        device: device.name.clone(),
+        admin_access: wanted.is_admin.then_some(true),
+        tolerations: non_empty(wanted.tolerations.clone()),
+        share_id: device.is_shared.then(names::uuid),
+        consumed_capacity: consumed
+            .map(|all| all.iter().map(|portion| (portion.name.to_owned(), Quantity::from(portion.amount))).gather()),
+        binding_conditions: non_empty(device.binding_conditions.clone()),
+        binding_failure_conditions: non_empty(device.failure_conditions.clone()),
+        ..DeviceRequestAllocationResult::default()
     }
 }
 
@@ -42,11 +74,11 @@ pub fn allocation(requests: &Requests, claim: usize, chosen: &[Choice<'_>]) -> A
 fn class_config(used: &[&Alternative]) -> Vec<DeviceAllocationConfiguration> {
     let mut config = Vec::new();
     for (index, first) in used.iter().enumerate() {
-        let is_same = |other: &&&Alternative| other.class_name == first.class_name;
-        if used[..index].iter().any(|other| is_same(&other)) {
+        let has_class = |other: &&&Alternative| other.class_name == first.class_name;
+        if used[..index].iter().any(|other| has_class(&other)) {
             continue;
         }
-        let names: Vec<String> = used.iter().filter(is_same).map(|other| other.name.clone()).collect();
+        let names: Vec<String> = used.iter().filter(has_class).map(|other| other.name.clone()).collect();
         config.extend(first.class.config.iter().flatten().map(|entry| DeviceAllocationConfiguration {
             source: "FromClass".to_owned(),
             opaque: entry.opaque.clone(),
@@ -56,15 +88,16 @@ fn class_config(used: &[&Alternative]) -> Vec<DeviceAllocationConfiguration> {
     config
 }
 
-/// The nodes that reach all the devices; none for every node. The selector of a slice has exactly one term.
-fn node_selector(chosen: &[&Choice<'_>]) -> Option<NodeSelector> {
+/// The nodes that reach all the devices; none for every node. The selector of a slice or a device has exactly one term.
+fn node_selector(chosen: &[&Choice<'_>], node: &str) -> Option<NodeSelector> {
     let (mut fields, mut expressions) = (Vec::new(), Vec::new());
-    if let Some(node) = chosen.iter().find_map(|choice| choice.slice.node.clone()) {
+    let reaches = || chosen.iter().flat_map(|choice| [&choice.slice.reach, &choice.device.reach]);
+    if reaches().any(|reach| reach.node.is_some()) || chosen.iter().any(|choice| choice.device.binds_to_node) {
         let (key, operator) = ("metadata.name".to_owned(), "In".to_owned());
-        fields.push(NodeSelectorRequirement { key, operator, values: Some(vec![node]) });
+        fields.push(NodeSelectorRequirement { key, operator, values: Some(vec![node.to_owned()]) });
     } else {
         let mut terms: Vec<&NodeSelectorTerm> = Vec::new();
-        for term in chosen.iter().flat_map(|choice| &choice.slice.selector).flat_map(|one| &one.node_selector_terms) {
+        for term in reaches().flat_map(|reach| &reach.selector).flat_map(|one| &one.node_selector_terms) {
             if !terms.contains(&term) {
                 terms.push(term);
                 fields.extend(term.match_fields.iter().flatten().cloned());

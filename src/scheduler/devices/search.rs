@@ -7,31 +7,11 @@ use coracle_cel::Budget;
 use k8s_openapi::api::resource::v1::DeviceAttribute;
 
 use super::Unallocatable;
-use super::inventory::{Device, Inventory, PoolState, Slice};
+use super::candidates::{Candidate, Choice, Draw, Memo, Stock, Survey};
+use super::inventory::Inventory;
+use super::pool::PoolState;
 use super::request::{Alternative, Requests};
 use crate::world::Node;
-
-/// A device that was chosen.
-#[derive(Clone, Copy)]
-pub struct Choice<'a> {
-    /// Index of the request.
-    pub request: usize,
-    /// Index of its alternative.
-    pub alternative: usize,
-    /// Where the device is published.
-    pub slice: &'a Slice,
-    /// The device.
-    pub device: &'a Device,
-}
-
-/// What selectors said of devices that several nodes can use, by request, alternative and the device's address.
-pub type Verdicts = HashMap<(usize, usize, usize), bool>;
-
-struct Candidate<'a> {
-    choice: Choice<'a>,
-    /// A selector failed for the device. That counts only if the search cannot do without it.
-    error: Option<Unallocatable>,
-}
 
 /// By request and alternative.
 type Candidates<'a> = Vec<Vec<Vec<Candidate<'a>>>>;
@@ -40,15 +20,18 @@ type Candidates<'a> = Vec<Vec<Vec<Candidate<'a>>>>;
 pub fn search<'a>(
     inventory: &'a Inventory,
     requests: &Requests,
-    node: &'a Node,
-    verdicts: &mut Verdicts,
+    node: &Node,
+    memo: &mut Memo,
     budget: &mut Budget,
 ) -> Result<Vec<Choice<'a>>, Unallocatable> {
-    let slices: Vec<(&Slice, PoolState)> = inventory.slices_of(node).collect();
+    if requests.requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    let slices = inventory.slices_of(node, budget)?;
+    let mut survey = Survey { inventory, requests, node, slices: &slices, memo, budget: &mut *budget };
     let mut candidates = Candidates::new();
     for (index, request) in requests.requests.iter().enumerate() {
-        let all = (0..request.alternatives.len())
-            .map(|alternative| candidates_of(inventory, requests, (index, alternative), &slices, verdicts, budget));
+        let all = (0..request.alternatives.len()).map(|alternative| survey.candidates(index, alternative));
         candidates.push(all.collect::<Result<_, _>>()?);
     }
     let mut search = Search {
@@ -57,67 +40,16 @@ pub fn search<'a>(
         budget,
         chosen: Vec::new(),
         holders: HashMap::new(),
+        drawn: HashMap::new(),
         matched: vec![Vec::new(); requests.constraints.len()],
     };
     if has_enough(requests, &candidates)? && search.satisfy(0)? {
         return Ok(search.chosen);
     }
     let error = candidates.iter().flatten().flatten().find_map(|candidate| candidate.error.clone());
-    let is_invalid = slices.iter().any(|(_, state)| *state == PoolState::Invalid);
+    let is_invalid = slices.iter().any(|(_, summary)| summary.state == PoolState::Invalid);
     let reason = if is_invalid { "invalid resource pools were encountered" } else { "cannot allocate all claims" };
     Err(error.unwrap_or_else(|| Unallocatable::Refused(reason.to_owned())))
-}
-
-/// The devices that an alternative may get. Those that are taken stay in the list only if it wants all: then none will do.
-fn candidates_of<'a>(
-    inventory: &Inventory,
-    requests: &Requests,
-    (request, alternative): (usize, usize),
-    slices: &[(&'a Slice, PoolState)],
-    verdicts: &mut Verdicts,
-    budget: &mut Budget,
-) -> Result<Vec<Candidate<'a>>, Unallocatable> {
-    let wanted = &requests.requests[request].alternatives[alternative];
-    let mut found = Vec::new();
-    for &(slice, state) in slices {
-        budget.spend(1 + slice.devices.len() as u64)?;
-        if state != PoolState::Complete && wanted.count.is_none() {
-            let claim = &requests.claims[requests.requests[request].claim].key;
-            let state = if state == PoolState::Invalid { "invalid" } else { "being updated" };
-            return Err(Unallocatable::Refused(format!(
-                "claim {claim}, request {}: asks for all devices, but resource pool {} is currently {state}",
-                wanted.name, slice.pool_id
-            )));
-        }
-        for device in slice.devices.iter().filter(|_| state == PoolState::Complete) {
-            let is_taken = !wanted.is_admin && inventory.is_taken(device);
-            if is_taken && wanted.count.is_some() {
-                continue;
-            }
-            let key = (request, alternative, std::ptr::from_ref(device).addr());
-            let verdict =
-                verdicts.get(&key).map_or_else(|| wanted.selects(&slice.driver, device, budget), |known| Ok(*known));
-            if verdict == Err(Unallocatable::TooExpensive) {
-                return Err(Unallocatable::TooExpensive);
-            }
-            if let (None, Ok(verdict)) = (&slice.node, &verdict) {
-                verdicts.insert(key, *verdict);
-            }
-            match verdict {
-                Ok(false) => {}
-                Ok(true) if is_taken => return Ok(Vec::new()),
-                verdict => {
-                    // An error holds a message, so it costs more to keep.
-                    budget.spend(if verdict.is_err() { 100 } else { 0 })?;
-                    found.push(Candidate {
-                        choice: Choice { request, alternative, slice, device },
-                        error: verdict.err(),
-                    });
-                }
-            }
-        }
-    }
-    Ok(found)
 }
 
 /// Whether there are as many devices as the requests need at least. Without this check, the search would try every order of too few.
@@ -125,17 +57,18 @@ fn has_enough(requests: &Requests, candidates: &Candidates<'_>) -> Result<bool, 
     let (mut of_claims, mut exclusive) = (vec![0usize; requests.claims.len()], 0usize);
     for (request, lists) in requests.requests.iter().zip(candidates) {
         let counts = request.alternatives.iter().zip(lists).map(|(wanted, list)| wanted.count.unwrap_or(list.len()));
-        let least = counts.min().unwrap_or(0);
-        of_claims[request.claim] = of_claims[request.claim].saturating_add(least);
-        if !request.alternatives.iter().any(|wanted| wanted.is_admin) {
-            exclusive = exclusive.saturating_add(least);
+        let (least, before) = (counts.min().unwrap_or(0), of_claims[request.claim]);
+        if least > MAX_DEVICES - before {
+            return Err(Unallocatable::Refused(format!(
+                "claim {}, request {}: adding {least} devices exceeds the claim limit of {MAX_DEVICES}, with {before} already accounted for",
+                requests.claims[request.claim].key, request.name
+            )));
         }
-    }
-    if let Some((claim, count)) = requests.claims.iter().zip(of_claims).find(|(_, count)| *count > MAX_DEVICES) {
-        return Err(Unallocatable::Refused(format!(
-            "claim {}: number of requested devices {count} exceeds the claim limit of {MAX_DEVICES}",
-            claim.key
-        )));
+        of_claims[request.claim] += least;
+        let may_share = lists.iter().flatten().any(|candidate| candidate.choice.device.is_shared);
+        if !may_share && !request.alternatives.iter().any(|wanted| wanted.is_admin) {
+            exclusive += least;
+        }
     }
     let mut distinct = HashSet::new();
     let devices = candidates.iter().flatten().flatten().filter(|one| distinct.insert(&one.choice.device.id));
@@ -149,7 +82,9 @@ struct Search<'s, 'a> {
     chosen: Vec<Choice<'a>>,
     /// The claims that have chosen each device.
     holders: HashMap<&'a str, Vec<usize>>,
-    /// For each constraint, the attribute of every chosen device that it covers. All are equal.
+    /// What the chosen devices take together.
+    drawn: HashMap<Stock, i128>,
+    /// For each constraint, the attribute of every chosen device that it covers.
     matched: Vec<Vec<&'a DeviceAttribute>>,
 }
 
@@ -181,34 +116,77 @@ impl<'a> Search<'_, 'a> {
         if count == 0 {
             return self.satisfy(index + 1);
         }
-        let claim = self.requests.requests[index].claim;
         for (at, candidate) in list.iter().enumerate().take((list.len() + 1).saturating_sub(count)) {
-            self.budget.spend(2 + wanted.constraints.len() as u64)?;
-            let Choice { slice, device, .. } = candidate.choice;
-            let holders = self.holders.get(device.id.as_str()).map_or(&[][..], Vec::as_slice);
-            if if wanted.is_admin { holders.contains(&claim) } else { !holders.is_empty() } {
+            if !self.take(wanted, candidate)? {
                 continue;
             }
-            if let Some(error) = &candidate.error {
-                return Err(error.clone());
-            }
-            let attributes = wanted.constraints.iter().map(|constraint| {
-                let attribute = device.attribute(&slice.driver, &self.requests.constraints[*constraint])?;
-                self.matched[*constraint].first().is_none_or(|first| *first == attribute).then_some(attribute)
-            });
-            let Some(attributes) = attributes.collect::<Option<Vec<_>>>() else { continue };
-            wanted.constraints.iter().zip(attributes).for_each(|(at, attribute)| self.matched[*at].push(attribute));
-            self.holders.entry(&device.id).or_default().push(claim);
-            self.chosen.push(candidate.choice);
             if self.choose(index, wanted, &list[at + 1..], count - 1)? {
                 return Ok(true);
             }
-            self.chosen.pop();
-            self.holders.entry(&device.id).or_default().pop();
-            for constraint in &wanted.constraints {
-                self.matched[*constraint].pop();
-            }
+            self.give_back(wanted, candidate);
         }
         Ok(false)
     }
+
+    /// Adds a device to the chosen ones, if it goes with them.
+    fn take(&mut self, wanted: &Alternative, candidate: &Candidate<'a>) -> Result<bool, Unallocatable> {
+        let draw_count = candidate.capacities.len() + candidate.counters.len();
+        self.budget.spend((2 + wanted.constraints.len() + draw_count) as u64)?;
+        let Choice { request, slice, device, .. } = candidate.choice;
+        let claim = self.requests.requests[request].claim;
+        let holders = self.holders.get(device.id.as_str()).map_or(&[][..], Vec::as_slice);
+        let is_first = holders.is_empty();
+        let is_held = if wanted.is_admin { holders.contains(&claim) } else { !is_first };
+        if is_held && !device.is_shared {
+            return Ok(false);
+        }
+        if let Some(error) = &candidate.error {
+            return Err(error.clone());
+        }
+        let left = |draw: &Draw| draw.left.saturating_sub(self.drawn.get(&draw.stock).copied().unwrap_or(0));
+        if draws(candidate, is_first).any(|draw| draw.amount > left(draw)) {
+            return Ok(false);
+        }
+        let attributes = wanted.constraints.iter().map(|at| {
+            let (constraint, others) = (&self.requests.constraints[*at], &self.matched[*at]);
+            let attribute = device.attribute(&slice.driver, &constraint.attribute)?;
+            let holds = match constraint.is_distinct {
+                true => !others.contains(&attribute),
+                false => others.first().is_none_or(|first| *first == attribute),
+            };
+            holds.then_some(attribute)
+        });
+        let Some(attributes) = attributes.collect::<Option<Vec<_>>>() else { return Ok(false) };
+        wanted.constraints.iter().zip(attributes).for_each(|(at, attribute)| self.matched[*at].push(attribute));
+        self.count(candidate, is_first, 1);
+        self.holders.entry(&device.id).or_default().push(claim);
+        self.chosen.push(candidate.choice);
+        Ok(true)
+    }
+
+    /// Undoes the last [`Search::take`].
+    fn give_back(&mut self, wanted: &Alternative, candidate: &Candidate<'a>) {
+        let device = candidate.choice.device;
+        self.chosen.pop();
+        let holders = self.holders.entry(&device.id).or_default();
+        holders.pop();
+        let was_first = holders.is_empty();
+        self.count(candidate, was_first, -1);
+        for constraint in &wanted.constraints {
+            self.matched[*constraint].pop();
+        }
+    }
+
+    fn count(&mut self, candidate: &Candidate<'a>, is_first: bool, sign: i128) {
+        for draw in draws(candidate, is_first) {
+            let sum = self.drawn.entry(draw.stock).or_default();
+            *sum = sum.saturating_add(sign * draw.amount);
+        }
+    }
+}
+
+/// What a candidate takes. `is_first` says that no other request has chosen its device.
+fn draws<'c>(candidate: &'c Candidate<'_>, is_first: bool) -> impl Iterator<Item = &'c Draw> + use<'c> {
+    let counters: &[Draw] = if is_first || !candidate.choice.device.is_shared { &candidate.counters } else { &[] };
+    candidate.capacities.iter().chain(counters)
 }
