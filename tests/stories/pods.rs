@@ -98,8 +98,9 @@ fn a_pod_grows_only_when_its_node_has_room_also_after_a_restart() {
     for name in ["grows", "other"] {
         start_sleeper(&server, name, json!({"resources": {"requests": {"cpu": "100m"}}}));
     }
-    resize(&server, "grows", json!({"requests": {"cpu": "10000"}}));
-    wait_until_shown(&server, "pod/grows", CPU, "100m Infeasible");
+    let huge = r#"{"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "10000"}}}]}}"#;
+    let refusal = server.kubectl_try(&["patch", "pod/grows", "--subresource=resize", "-p", huge]).unwrap_err();
+    assert!(refusal.contains("node didn't have enough allocatable resources: cpu"), "{refusal}");
 
     server.restart_with(&[]);
     let all = server.kubectl(&["get", "node/n1", "-o", "jsonpath={.status.allocatable.cpu}"]);
