@@ -148,3 +148,51 @@ async fn a_claim_uses_the_quota_of_an_extended_resource() {
     let (code, message) = cluster.call("POST", CLAIMS, "application/json", claim("second")).await;
     assert!(code == 403 && message.to_string().contains("exceeded quota"), "{message}");
 }
+
+#[tokio::test]
+async fn a_pod_gets_a_claim_for_its_extended_resource_once_a_class_provides_it() {
+    let cluster = Cluster::start().await;
+    offer_one_device(&cluster).await;
+    let containers = json!([{"name": "c", "image": "i", "resources": {"limits": {"gpu.org/gpu": "1"}}}]);
+    cluster.post(PODS, json!({"metadata": {"name": "a"}, "spec": {"containers": containers}})).await;
+    let path = format!("{PODS}/a");
+    cluster.eventually(&path, |pod| pod["status"].to_string().contains("Insufficient gpu.org/gpu")).await;
+    cluster.merge(&format!("{API}/deviceclasses/gpu"), json!({"spec": {"extendedResourceName": "gpu.org/gpu"}})).await;
+    let bound = cluster.eventually(&path, |pod| pod["spec"]["nodeName"] == "one").await;
+    let status = &bound["status"]["extendedResourceClaimStatus"];
+    let mapping = json!({"containerName": "c", "resourceName": "gpu.org/gpu", "requestName": "container-0-request-0"});
+    assert_eq!(status["requestMappings"], json!([mapping]));
+    let claim = cluster.get(&format!("{CLAIMS}/{}", status["resourceClaimName"].as_str().unwrap())).await;
+    assert_eq!(claim["status"]["reservedFor"][0]["uid"], bound["metadata"]["uid"]);
+    cluster.merge(&format!("{path}/status"), json!({"status": {"phase": "Succeeded"}})).await;
+    cluster.eventually(CLAIMS, |claims| count(claims) == 0).await;
+}
+
+#[tokio::test]
+async fn a_pod_is_nominated_until_its_device_is_attached_and_delays_no_other() {
+    let cluster = Cluster::start().await;
+    offer_one_device(&cluster).await;
+    let devices = json!([{"name": "d", "bindingConditions": ["Attached"], "bindingFailureConditions": ["Failed"]}]);
+    cluster.merge(&format!("{API}/resourceslices/s"), json!({"spec": {"devices": devices}})).await;
+    cluster.post(CLAIMS, json!({"metadata": {"name": "c"}, "spec": one_device()})).await;
+    cluster.post(PODS, pod_with("a", json!({"resourceClaimName": "c"}), Value::Null)).await;
+    let (pod, claim) = (format!("{PODS}/a"), format!("{CLAIMS}/c"));
+    for condition in ["Failed", "Attached"] {
+        // The failure ends the first allocation, and with it the driver's report.
+        let is_fresh =
+            |status: &Value| status["allocation"]["allocationTimestamp"].is_string() && status["devices"].is_null();
+        cluster.eventually(&claim, |claim| is_fresh(&claim["status"])).await;
+        let other = condition.to_lowercase();
+        let spec = json!({"containers": [{"name": "c", "image": "i"}]});
+        cluster.post(PODS, json!({"metadata": {"name": other}, "spec": spec})).await;
+        cluster.eventually(&format!("{PODS}/{other}"), |pod| pod["spec"]["nodeName"] == "one").await;
+        let waiting = cluster.get(&pod).await;
+        assert!(waiting["spec"]["nodeName"].is_null(), "{waiting}");
+        assert!(condition == "Attached" || waiting["status"]["nominatedNodeName"] == "one", "{waiting}");
+        let conditions = json!([{"type": condition, "status": "True", "reason": "Test", "message": "",
+            "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
+        let report = json!([{"driver": "gpu.org", "pool": "p", "device": "d", "conditions": conditions}]);
+        cluster.merge(&format!("{claim}/status"), json!({"status": {"devices": report}})).await;
+    }
+    cluster.eventually(&pod, |pod| pod["spec"]["nodeName"] == "one").await;
+}
