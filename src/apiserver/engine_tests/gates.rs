@@ -1,6 +1,7 @@
 //! Small changes of the API that upstream's feature gates bring. `tests/gates.txt` lists all gates.
 
 use crate::testing::Harness;
+use coracle_apimachinery::defaults::WiderDefault;
 use serde_json::json;
 
 const DEFAULT: &str = "/api/v1/namespaces/default";
@@ -65,4 +66,52 @@ async fn label_keys_of_a_spread_constraint_become_part_of_its_selector() {
         json!([{"key": "version", "operator": "In", "values": ["2"]}]),
         "{created}"
     );
+}
+
+#[tokio::test]
+async fn the_status_of_a_service_cidr_is_written_only_through_its_subresource() {
+    let (h, ranges) = (Harness::new(), "/apis/networking.k8s.io/v1/servicecidrs");
+    let status = json!({"conditions": [{"type": "Ready", "status": "False", "reason": "R", "message": "",
+        "lastTransitionTime": "2026-01-01T00:00:00Z"}]});
+    let range = json!({"metadata": {"name": "more"}, "spec": {"cidrs": ["10.99.0.0/24"]}, "status": status});
+    let (code, created) = h.post(ranges, range).await;
+    assert_eq!((code, &created["status"]), (201, &json!({})));
+    assert!(!created["metadata"]["managedFields"].to_string().contains("f:status"), "{created}");
+    for (path, expected) in [("more", &json!({})), ("more/status", &status)] {
+        let (_, patched) = h.send("PATCH", &format!("{ranges}/{path}"), &MERGE, json!({"status": status})).await;
+        assert_eq!(patched["status"], *expected, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn an_ambiguous_range_is_refused_only_in_a_new_cluster() {
+    for (is_new, expected) in [(true, 422), (false, 201)] {
+        let h = Harness::new();
+        let annotations = json!({WiderDefault::StrictValidation.annotation(): is_new.to_string()});
+        let namespace = json!({"metadata": {"name": "kube-system", "annotations": annotations}});
+        assert_eq!(h.post("/api/v1/namespaces", namespace).await.0, 201);
+        let spec = json!({"podSelector": {}, "ingress": [{"from": [{"ipBlock": {"cidr": "192.0.2.1/24"}}]}]});
+        let policy = json!({"metadata": {"name": "p"}, "spec": spec});
+        let (code, response) = h.post("/apis/networking.k8s.io/v1/namespaces/default/networkpolicies", policy).await;
+        assert_eq!(code, expected, "{response}");
+    }
+}
+
+#[tokio::test]
+async fn a_limit_range_feeds_the_defaults_of_a_pods_own_resources_and_bounds_their_resize() {
+    let (h, pods) = (Harness::new(), format!("{DEFAULT}/pods"));
+    let limits = json!([{"type": "Container", "default": {"cpu": "1"}}, {"type": "Pod", "max": {"cpu": "2"}}]);
+    let range = json!({"metadata": {"name": "r"}, "spec": {"limits": limits}});
+    assert_eq!(h.post(&format!("{DEFAULT}/limitranges"), range).await.0, 201);
+    let spec = json!({"resources": {"requests": {"memory": "1Gi"}}, "containers": [{"name": "c", "image": "i"}]});
+    let (_, pod) = h.post(&pods, json!({"metadata": {"name": "p"}, "spec": spec})).await;
+    let defaulted = json!({"requests": {"cpu": "1", "memory": "1Gi"}, "limits": {"cpu": "1"}});
+    assert_eq!(pod["spec"]["resources"], defaulted, "{pod}");
+    let omitted = json!({"spec": {"resources": null}});
+    assert_eq!(h.send("PATCH", &format!("{pods}/p"), &MERGE, omitted).await.1["spec"]["resources"], defaulted);
+    for (cpu, expected) in [("2", 200), ("3", 403)] {
+        let patch = json!({"spec": {"resources": {"limits": {"cpu": cpu}}}});
+        let (code, response) = h.send("PATCH", &format!("{pods}/p/resize"), &MERGE, patch).await;
+        assert_eq!(code, expected, "{cpu}: {response}");
+    }
 }

@@ -183,7 +183,7 @@ mod tests {
             "ownerReferences": [{ "apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "" }] } }));
         assert_eq!(wrong[0], "metadata.name: Required value: name or generateName is required");
         assert!(wrong[1].starts_with(r#"metadata.labels: Invalid value: "-": a valid label must"#));
-        assert_eq!(wrong[2], r#"metadata.ownerReferences.uid: Invalid value: "": must not be empty"#);
+        assert_eq!(wrong[2], "metadata.ownerReferences[0].uid: Required value: must not be empty");
         assert!(wrong[3].contains("cannot be both set"));
     }
 
