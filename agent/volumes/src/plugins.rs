@@ -14,6 +14,7 @@ use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
 use coracle_host::events::{EventType, Recorder};
 use coracle_tasks::Task;
+use futures::future::join;
 use nix::sys::inotify::AddWatchFlags;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -143,7 +144,7 @@ async fn follow(context: Arc<Context>, socket: Socket, removed: CancellationToke
             let _ = node_uid.changed().await;
         }
     };
-    removed.run_until_cancelled(Box::pin(keep_registered)).await;
+    removed.run_until_cancelled(Box::pin(join(keep_registered, context.volumes.dra.follow_health(&socket)))).await;
     context.volumes.dra.deregister(&socket);
     let Some(name) = csi::registration::deregister(&context, &socket) else { return };
     while csi::registration::announce(&context, &name).await.is_err_and(|error| is_transient(&error)) {

@@ -9,6 +9,7 @@ use coracle_common::grpc::{self, Call, GrpcError, Reply};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::runtime::Runtime;
+use tokio::sync::mpsc;
 
 use super::Node;
 
@@ -53,14 +54,47 @@ struct Prepared {
 struct Device {
     #[prost(string, repeated, tag = "1")]
     requests: Vec<String>,
+    #[prost(string, tag = "3")]
+    name: String,
     #[prost(string, repeated, tag = "4")]
     cdi_ids: Vec<String>,
+    #[prost(string, optional, tag = "5")]
+    share_id: Option<String>,
 }
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct HealthResponse {
+    #[prost(message, repeated, tag = "1")]
+    devices: Vec<DeviceHealth>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct DeviceHealth {
+    #[prost(message, optional, tag = "1")]
+    device: Option<DeviceName>,
+    #[prost(int32, tag = "2")]
+    health: i32,
+    #[prost(int64, tag = "4")]
+    timeout_seconds: i64,
+    #[prost(string, tag = "5")]
+    message: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct DeviceName {
+    #[prost(string, tag = "2")]
+    name: String,
+}
+
+const HEALTH_SERVICE: &str = "v1.DRAResourceHealth";
+/// The request that the scheduler makes for the first extended resource of a pod's first container.
+pub const EXTENDED_REQUEST: &str = "container-0-request-0";
 
 /// How it responds to `NodePrepareResources`.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Behaviour {
-    /// The requests `a` and `b` each get a variable of their name in capitals, with the claim's name.
+    /// The requests `a` and `b` each get a variable of their name in capitals, with the claim's name. Their devices have
+    /// the same names, and that of `a` also serves [`EXTENDED_REQUEST`].
     Proper,
     Hangs,
     UnknownClaim,
@@ -75,6 +109,7 @@ struct State {
     /// Names by uid.
     prepared: Mutex<BTreeMap<String, String>>,
     calls: Mutex<Vec<String>>,
+    health: Mutex<Option<mpsc::Sender<HealthResponse>>>,
 }
 
 /// Dropping it is a crash: the socket stays.
@@ -102,6 +137,7 @@ impl Driver {
             behaviour,
             prepared: Mutex::default(),
             calls: Mutex::default(),
+            health: Mutex::default(),
         });
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let socket = node.path(&format!("kubelet/plugins_registry/{name}.sock"));
@@ -115,6 +151,14 @@ impl Driver {
         self.state.prepared.lock().values().cloned().collect()
     }
 
+    /// Reports a device as unhealthy. Fails until the node has opened the stream.
+    pub fn report_fault(&self, device: &str, message: &str) -> Result<(), String> {
+        let device = Some(DeviceName { name: device.to_owned() });
+        let devices = vec![DeviceHealth { device, health: 2, timeout_seconds: 3600, message: message.to_owned() }];
+        let stream = self.state.health.lock().clone().ok_or("no health stream")?;
+        stream.try_send(HealthResponse { devices }).map_err(|error| error.to_string())
+    }
+
     /// `METHOD CLAIM` of every call so far.
     pub fn calls(&self) -> Vec<String> {
         self.state.calls.lock().clone()
@@ -125,10 +169,16 @@ async fn handle(state: Arc<State>, call: Call) -> Result<Reply, GrpcError> {
     match call.path.strip_prefix("/pluginregistration.Registration/") {
         Some("GetInfo") => {
             let (kind, name) = ("DRAPlugin".to_owned(), state.name.clone());
-            return Ok(Reply::one(&PluginInfo { kind, name, services: vec![state.service.clone()] }));
+            let services = vec![state.service.clone(), HEALTH_SERVICE.to_owned()];
+            return Ok(Reply::one(&PluginInfo { kind, name, services }));
         }
         Some(_) => return Ok(Reply::one(&())),
         None => {}
+    }
+    if call.path == format!("/{HEALTH_SERVICE}/NodeWatchResources") {
+        let (sender, responses) = mpsc::channel(8);
+        *state.health.lock() = Some(sender);
+        return Ok(Reply::stream(responses));
     }
     let prefix = format!("/k8s.io.kubelet.pkg.apis.dra.{}/", state.service);
     let method = call.path.strip_prefix(&prefix).ok_or_else(|| call.unimplemented())?;
@@ -153,7 +203,10 @@ async fn handle(state: Arc<State>, call: Call) -> Result<Reply, GrpcError> {
             } else {
                 format!("{kind}={name}")
             };
-            devices.push(Device { requests: vec![request.to_owned()], cdi_ids: vec![id] });
+            let mut requests = vec![request.to_owned()];
+            requests.extend((request == "a").then(|| EXTENDED_REQUEST.to_owned()));
+            let share_id = Some(format!("share-{request}"));
+            devices.push(Device { requests, name: request.to_owned(), cdi_ids: vec![id], share_id });
         }
         let spec = json!({"cdiVersion": "0.6.0", "kind": kind, "devices": specified});
         coracle_common::files::write(&file, spec.to_string().as_bytes(), 0o600).unwrap();

@@ -9,7 +9,7 @@ use coracle_common::grpc;
 use coracle_kubelet::devices::pod_resources::ListResponse;
 use serde_json::{Value, json};
 
-use self::fake::{Behaviour, Driver};
+use self::fake::{Behaviour, Driver, EXTENDED_REQUEST};
 use crate::assert_eventually;
 use crate::harness::Server;
 use crate::image::ImageFiles;
@@ -88,7 +88,7 @@ impl Node {
         });
     }
 
-    /// `CONTAINER CLAIM DRIVER` for each device that the pod resources API lists for a pod.
+    /// `CONTAINER CLAIM DRIVER SHARE` for each device that the pod resources API lists for a pod.
     fn listed_devices(&self, pod: &str) -> Vec<String> {
         let (socket, timeout) = (self.path("kubelet/pod-resources/kubelet.sock"), std::time::Duration::from_secs(60));
         let call = grpc::call_unix(&socket, "v1.PodResourcesLister", "List", &(), timeout, grpc::LARGE);
@@ -98,7 +98,9 @@ impl Node {
         for container in listed.pods.iter().filter(|one| one.name == pod).flat_map(|one| &one.containers) {
             for claim in &container.dynamic_resources {
                 let prefix = format!("{} {}", container.name, claim.claim_name);
-                lines.extend(claim.devices.iter().map(|device| format!("{prefix} {}", device.driver_name)));
+                lines.extend(
+                    claim.devices.iter().map(|device| format!("{prefix} {} {}", device.driver_name, device.share_id())),
+                );
             }
         }
         lines
@@ -143,7 +145,8 @@ fn a_shared_claim_is_prepared_once_reaches_the_right_containers_and_outlasts_the
     node.shows("pod/second", "{.status.containerStatuses[0].restartCount}", "1");
     assert_eq!(node.output("second"), "a=shared b=shared");
 
-    let listed = ["whole", "whole", "part"].map(|name| format!("{name} shared gpu.example.org"));
+    let listed = [("whole", "a"), ("whole", "b"), ("part", "b")]
+        .map(|(name, share)| format!("{name} shared gpu.example.org share-{share}"));
     assert_eq!(node.listed_devices("first"), listed);
 
     node.kubectl("delete pod first");
@@ -151,6 +154,29 @@ fn a_shared_claim_is_prepared_once_reaches_the_right_containers_and_outlasts_the
     node.kubectl("delete pod second");
     assert_eq!(driver.calls()[1..], ["NodeUnprepareResources shared"]);
     node.shows("resourceclaim/shared", "{.status.allocation}{.metadata.finalizers}", "");
+}
+
+#[test]
+fn an_extended_resource_gets_a_device_whose_health_the_pod_shows() {
+    let node = Node::start();
+    let driver = Driver::start(&node, "gpu", "v1", Behaviour::Proper);
+    node.kubectl(r#"patch deviceclass gpu --type=merge -p {"spec":{"extendedResourceName":"example.org/gpu"}}"#);
+    let mut user = container("user", json!([]));
+    user["resources"] = json!({"limits": {"example.org/gpu": "1"}});
+    node.create("Pod", "plain", json!({"containers": [user, container("other", json!([]))]}));
+    let claim = "{.status.extendedResourceClaimStatus.resourceClaimName}";
+    let (output, claim) = (node.output("plain user"), node.kubectl(&format!("get pod/plain -ojsonpath={claim}")));
+    assert_eq!([output, node.output("plain other")], [format!("a={claim} b="), "a= b=".to_owned()]);
+
+    let resources = "{.status.containerStatuses[*].allocatedResourcesStatus[*]";
+    let shown = format!("{resources}.name}} {resources}.resources[0].health}} {resources}.resources[0].message}};");
+    node.shows("pod/plain", &shown, &format!("claim:{claim}/{EXTENDED_REQUEST} Unknown ;"));
+    assert_eventually!(60, "the health stream", driver.report_fault("a", "hot"));
+    node.shows("pod/plain", &shown, &format!("claim:{claim}/{EXTENDED_REQUEST} Unhealthy hot;"));
+
+    node.kubectl("delete pod plain");
+    assert!(driver.prepared().is_empty());
+    node.shows("resourceclaims", "{.items}", "[]");
 }
 
 #[test]

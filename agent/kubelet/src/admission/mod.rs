@@ -23,12 +23,12 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_apimachinery::{device_claim, kubernetes};
 use coracle_apimachinery::node_features::Features;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::resource::{self, PodResources, ResourceList, is_extended};
 use coracle_apimachinery::selector::{Labels, node::admits_node};
 use coracle_apimachinery::taint::find_untolerated;
+use coracle_apimachinery::{device_claim, kubernetes};
 use coracle_common::pod::{containers, limits};
 use coracle_network::overlay::plan::PORT as OVERLAY_PORT;
 use coracle_runtime::{PortMapping, Protocol, apparmor};

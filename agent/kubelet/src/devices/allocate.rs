@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::device_claim;
 use coracle_apimachinery::quantity::Quantity;
 use coracle_common::grpc::GrpcError;
-use coracle_common::pod::containers::ContainerKind;
+use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_runtime::record;
-use k8s_openapi::api::core::v1::Container;
+use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::time::{Instant, timeout_at};
 
 use super::grant::{Candidates, Grant};
@@ -39,20 +40,25 @@ pub enum AllocateError {
 
 impl Devices {
     /// The grants of a container for one start, or without `sandbox` for the one that is about to be created. Cancel safe.
-    /// A resource that was never offered here is somebody else's to count.
+    /// A resource that was never offered here is somebody else's to count, and one that the pod's claim provides is
+    /// a DRA driver's.
     ///
     /// # Errors
     /// See [`AllocateError`]. What was granted before the failure stays with the pod.
     pub async fn allocate(
         &self,
-        uid: &str,
+        pod: &Pod,
         sandbox: Option<&str>,
         container: &Container,
         kind: ContainerKind,
     ) -> Result<Vec<Grant>, AllocateError> {
         let mut grants = Vec::new();
         let Some(limits) = container.resources.as_ref().and_then(|own| own.limits.as_ref()) else { return Ok(grants) };
+        let (uid, claimed) = (containers::uid(pod), device_claim::extended_requests(pod));
         for (resource, limit) in limits {
+            if claimed.iter().any(|one| one.container_name == container.name && one.resource_name == *resource) {
+                continue;
+            }
             let Some(turn) = self.0.state.lock().resources.get(resource).map(|found| found.turn.clone()) else {
                 continue;
             };

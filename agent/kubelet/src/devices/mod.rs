@@ -14,6 +14,7 @@
 //! | `resource` | a resource and what the Node shows of it (pure) |
 //! | `grant` | which devices a container gets, and what they add to it (pure) |
 //! | `allocate` | from a container's limits to its grants |
+//! | [`health`] | what a pod's status shows of its devices, also of those of DRA drivers |
 //! | [`pod_resources`] | the pod resources API |
 //!
 //! # Files
@@ -24,6 +25,7 @@
 
 mod allocate;
 mod grant;
+pub mod health;
 pub mod host;
 pub mod messages;
 mod plugin;

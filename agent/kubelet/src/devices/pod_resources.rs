@@ -87,6 +87,8 @@ pub struct ClaimResource {
     pub pool_name: String,
     #[prost(string, tag = "4")]
     pub device_name: String,
+    #[prost(string, optional, tag = "5")]
+    pub share_id: Option<String>,
 }
 
 /// As upstream, one entry for each device and each of its NUMA nodes.
@@ -139,7 +141,7 @@ fn of_pod(devices: &Devices, dra: &Dra, pod: &Pod) -> PodResources {
                 let resource = state.resources.get(&grant.resource);
                 devices.extend(grant.ids.iter().flat_map(|id| entries(&grant.resource, resource, id)));
             }
-            let claims = dra.of_container(containers::uid(pod), &one.container);
+            let claims = dra.of_container(pod, &one.container);
             listed.push(ContainerResources { name, devices, dynamic_resources: claims.iter().map(of_claim).collect() });
         }
     }
@@ -154,6 +156,7 @@ fn of_claim(held: &Held) -> DynamicResource {
             driver_name: driver.clone(),
             pool_name: device.pool.clone(),
             device_name: device.name.clone(),
+            share_id: device.share_id.clone(),
         })
     });
     let (claim_name, claim_namespace) = (held.claim.name.clone(), held.claim.namespace.clone());

@@ -65,6 +65,15 @@ impl Resource {
         self.devices.iter().filter(|(_, unit)| unit.is_healthy && self.is_available()).map(|(id, _)| id)
     }
 
+    /// A device as a pod's status shows it. One of `--device` that is not listed is unplugged.
+    pub fn health(&self, id: &str) -> &'static str {
+        match (&self.source, self.devices.get(id)) {
+            (Source::Host | Source::Plugin(_), Some(unit)) if unit.is_healthy => "Healthy",
+            (Source::Host, _) | (Source::Plugin(_), Some(_)) => "Unhealthy",
+            _ => "Unknown",
+        }
+    }
+
     /// Writes its numbers into `wanted`. False when somebody else advertises the name, so that it is no longer this node's.
     pub fn advertise(&mut self, name: &str, now: Instant, held: &NodeStatus, wanted: &mut NodeStatus) -> bool {
         let shown = |list: &Option<ApiResourceList>| list.as_ref()?.get(name).cloned();
@@ -116,6 +125,15 @@ mod tests {
             assert_eq!(written(&mut resource, start, seconds, held).unwrap(), expected);
         }
         assert_eq!(written(&mut resource, start, 330, "5"), None);
+    }
+
+    #[test]
+    fn a_device_is_unhealthy_when_it_is_unplugged_and_unknown_without_its_plug_in() {
+        let mut resource = Resource::new(Source::Host);
+        resource.devices.insert("a".to_owned(), Unit { is_healthy: true, numa_nodes: Vec::new() });
+        assert_eq!([resource.health("a"), resource.health("b")], ["Healthy", "Unhealthy"]);
+        resource.source = Source::Lost(Instant::now());
+        assert_eq!(resource.health("a"), "Unknown");
     }
 
     #[test]

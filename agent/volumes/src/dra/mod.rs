@@ -8,9 +8,11 @@
 //! | [`protocol`] | the gRPC messages and calls |
 //! | `prepare` | [`prepare()`] and [`unprepare`] |
 //! | `checkpoint` | [`Held`], the record of a pod's claim |
+//! | `health` | the health that drivers report of their devices |
 //! | `slices` | removes the ResourceSlices of a driver that is gone |
 
 mod checkpoint;
+mod health;
 mod prepare;
 pub mod protocol;
 pub(crate) mod slices;
@@ -23,7 +25,8 @@ use std::sync::Arc;
 use coracle_apimachinery::client::ApiError;
 use coracle_apimachinery::device_claim::ClaimError;
 use coracle_apimachinery::ordering::Gather;
-use k8s_openapi::api::core::v1::Container;
+use coracle_common::pod::containers;
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceStatus};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -83,6 +86,9 @@ pub struct Dra {
     /// Oldest first. During an update two sockets may stand for one name.
     drivers: watch::Sender<BTreeMap<Socket, Arc<Driver>>>,
     state: Mutex<State>,
+    /// Locked after the other two.
+    health: Mutex<BTreeMap<Socket, health::Reports>>,
+    health_changed: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -103,6 +109,8 @@ impl Dra {
         Self {
             drivers: watch::Sender::default(),
             state: Mutex::new(State { pods: pods.collect(), ..State::default() }),
+            health: Mutex::default(),
+            health_changed: watch::Sender::default(),
         }
     }
 
@@ -112,16 +120,46 @@ impl Dra {
     }
 
     /// The claims and devices that a container of a pod names.
-    pub fn of_container(&self, uid: &str, container: &Container) -> Vec<Held> {
-        self.state.lock().pods.get(uid).map(|held| checkpoint::of_container(held, container)).unwrap_or_default()
+    pub fn of_container(&self, pod: &Pod, container: &Container) -> Vec<Held> {
+        let state = self.state.lock();
+        state
+            .pods
+            .get(containers::uid(pod))
+            .map(|held| checkpoint::of_container(held, pod, container))
+            .unwrap_or_default()
     }
 
     /// The CDI devices that a container gets from its claims, each once.
-    pub fn cdi_devices(&self, uid: &str, container: &Container) -> Vec<String> {
+    pub fn cdi_devices(&self, pod: &Pod, container: &Container) -> Vec<String> {
         let devices =
-            self.of_container(uid, container).into_iter().flat_map(|held| held.devices.into_values().flatten());
+            self.of_container(pod, container).into_iter().flat_map(|held| held.devices.into_values().flatten());
         let mut seen = BTreeSet::new();
         devices.flat_map(|device| device.cdi_ids).filter(|id| seen.insert(id.clone())).collect()
+    }
+
+    /// The health of a container's devices, for each claim or request that it uses.
+    pub fn health(&self, pod: &Pod, container: &Container) -> Vec<ResourceStatus> {
+        let mut statuses = Vec::new();
+        for held in self.of_container(pod, container) {
+            let claim = if held.entry.is_empty() { &held.claim.name } else { &held.entry };
+            for request in held.requests_of(pod, container) {
+                let (mut devices, mut seen) = (Vec::new(), BTreeSet::new());
+                for (driver, prepared) in &held.devices {
+                    let own = prepared.iter().filter(|device| checkpoint::satisfies(device, request));
+                    let reported = own.map(|device| self.health_of(driver, device));
+                    devices.extend(reported.filter(|device| seen.insert(device.resource_id.clone())));
+                }
+                let name =
+                    if request.is_empty() { format!("claim:{claim}") } else { format!("claim:{claim}/{request}") };
+                statuses.push(ResourceStatus { name, resources: Some(devices) });
+            }
+        }
+        statuses
+    }
+
+    /// Changes whenever a driver reports something else of a device.
+    pub fn health_changes(&self) -> watch::Receiver<()> {
+        self.health_changed.subscribe()
     }
 
     pub(crate) fn register(&self, socket: &Socket, info: &PluginInfo) -> Result<(), VolumeError> {
@@ -132,6 +170,7 @@ impl Dra {
     }
 
     pub(crate) fn deregister(&self, socket: &Socket) {
+        self.forget_health(socket);
         self.drivers.send_if_modified(|drivers| {
             drivers
                 .remove(socket)

@@ -26,7 +26,7 @@ use crate::VolumeHost;
 /// # Errors
 /// The pod may not use a claim, or a driver is missing or has failed.
 pub async fn prepare(host: &VolumeHost, pod: &Pod) -> Result<(), DraError> {
-    let (entries, uid, dra) = (device_claim::pod_claims(pod), containers::uid(pod), &host.dra);
+    let (entries, uid, dra) = (device_claim::all_claims(pod), containers::uid(pod), &host.dra);
     if entries.is_empty() {
         return Ok(());
     }

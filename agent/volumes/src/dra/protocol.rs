@@ -8,7 +8,7 @@ use coracle_common::grpc;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 
-use super::DraError;
+use super::{DraError, health};
 use crate::VolumeError;
 use crate::plugins::PluginInfo;
 
@@ -46,6 +46,10 @@ pub struct Device {
     /// What a container gets, each as `vendor/class=name`.
     #[prost(string, repeated, tag = "4")]
     pub cdi_ids: Vec<String>,
+    /// Which of the allocations of a shared device this is.
+    #[prost(string, optional, tag = "5")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub share_id: Option<String>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -83,8 +87,9 @@ struct Unprepared {
 /// A registered instance of a driver.
 pub(super) struct Driver {
     pub name: String,
-    endpoint: PathBuf,
+    pub endpoint: PathBuf,
     service: String,
+    pub health_service: Option<&'static str>,
 }
 
 impl Driver {
@@ -97,7 +102,9 @@ impl Driver {
                 "driver {name} offers {offered:?}: expected one of {SERVICES:?}"
             )));
         };
-        Ok(Self { name, endpoint, service: format!("{PACKAGE}.{service}") })
+        let health_service =
+            health::SERVICES.into_iter().find(|own| info.supported_versions.iter().any(|one| one == own));
+        Ok(Self { name, endpoint, service: format!("{PACKAGE}.{service}"), health_service })
     }
 
     /// A driver that was killed leaves its sockets behind.
