@@ -118,11 +118,15 @@ pub fn decode(
 /// Upstream's text, for 400.
 pub fn configuration(body: &[u8]) -> Result<(Value, Option<String>), String> {
     let wrap = |text: String| format!("error converting YAML to JSON: {text}");
-    let (value, duplicates) = yaml::to_json(body).map_err(|e| format!("error decoding YAML: {}", wrap(e)))?;
+    // Upstream converts the body for the audit log first, unless it begins like JSON.
+    let is_like_json = body.trim_ascii_start().starts_with(b"{");
+    let (value, duplicates) = yaml::to_json(body).map_err(|e| {
+        if is_like_json { format!("error decoding patch: {}", wrap(e)) } else { format!("error encoding patch: {e}") }
+    })?;
     if !(value.is_object() || value.is_null()) {
         let found = json_type(&value);
         return Err(format!(
-            "error decoding YAML: error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {found} into Go value of type map[string]interface {{}}"
+            "error decoding patch: error unmarshaling JSON: while decoding JSON: json: cannot unmarshal {found} into Go value of type map[string]interface {{}}"
         ));
     }
     Ok((value, duplicates.map(wrap)))

@@ -21,10 +21,15 @@ pub fn rows(definition: &Arc<Definition>, value: &Value) -> Vec<Arc<Resource>> {
     let storage = versions(value).find(|version| version["storage"] == true);
     let storage = storage.map_or("", |version| text(version, "name"));
     // The objects of a deleted definition are removed through the API.
-    let is_closing = is_true_json(value, "Terminating");
+    let is_closing = is_terminating(value);
     let served =
         versions(value).filter(|version| version["served"] == true || is_closing && version["storage"] == true);
     served.map(|version| Arc::new(row(definition, value, version, storage))).collect()
+}
+
+/// A write of the status can remove the condition, but not the timestamp.
+fn is_terminating(definition: &Value) -> bool {
+    definition["metadata"]["deletionTimestamp"].is_string() || is_true_json(definition, "Terminating")
 }
 
 fn row(definition: &Arc<Definition>, value: &Value, version: &Value, storage: &str) -> Resource {
@@ -48,7 +53,7 @@ fn row(definition: &Arc<Definition>, value: &Value, version: &Value, storage: &s
     row.printing = Printing::Paths(Arc::new(PathColumns::read(&version["additionalPrinterColumns"])));
     row.strategy = &writing::CUSTOM;
     row.any_finalizer = true;
-    row.is_closing = is_true_json(value, "Terminating");
+    row.is_closing = is_terminating(value);
     let fields = version["selectableFields"].as_array().into_iter().flatten();
     row.fields = fields.map(|field| owned(text(field, "jsonPath").trim_start_matches('.'))).collect();
     if version["deprecated"] == true {

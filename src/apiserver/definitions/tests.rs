@@ -77,6 +77,25 @@ pub(super) async fn define(h: &Harness, definition: Value) {
 }
 
 #[tokio::test]
+async fn observed_generations_are_kept_from_1_36_on() {
+    let conditions = json!([{"type": "Checked", "status": "True", "observedGeneration": 1}]);
+    let patch = json!({"status": {"observedGeneration": 1, "conditions": conditions}});
+    for expected in [json!(1), Value::Null] {
+        let _old = expected.is_null().then(coracle_apimachinery::kubernetes::Emulation::on_this_thread);
+        let h = Harness::new();
+        define(&h, definition()).await;
+        let (_, patched) =
+            h.send("PATCH", &format!("{DEFINITIONS}/widgets.example.com/status"), &MERGE, patch.clone()).await;
+        let status = &patched["status"];
+        assert_eq!(
+            [&status["observedGeneration"], &status["conditions"][0]["observedGeneration"]],
+            [&expected; 2],
+            "{patched}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn an_empty_patch_writes_only_an_object_in_an_older_version() {
     let (h, path) = (Harness::new(), format!("{WIDGETS}/w"));
     define(&h, definition()).await;

@@ -13,6 +13,7 @@ use coracle_schema::structural;
 use coracle_storage::object::{finalizers, metadata_mut};
 use coracle_strategy::Strategy;
 use coracle_strategy::field::Field;
+use coracle_strategy::gated::Gated;
 use coracle_strategy::selector::labels;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -22,6 +23,7 @@ const WARNED_MAX: usize = 100;
 
 /// CustomResourceDefinitions.
 pub static DEFINITION: Strategy = Strategy {
+    gated: &[Gated::new("status", &["observedGeneration", "conditions[].observedGeneration"]).until(36)],
     prepare_create: |_, new| {
         let stored = storage_version(new).map(|version| [version]);
         new["status"] = json!({ "storedVersions": stored });
@@ -46,7 +48,7 @@ pub static DEFINITION: Strategy = Strategy {
     },
     validate_create: |_, new| validation::validate(new, None),
     validate_update: |_, new, old| validation::validate(new, Some(old)),
-    warnings: |new, _, out| out.extend(unknown_formats(new.value)),
+    warnings: |new, old, out| out.extend(schema_warnings(new.value, old)),
     generation: true,
     unconditional_update: false,
     ..Strategy::DEFAULT
@@ -64,12 +66,16 @@ fn storage_version(definition: &Value) -> Option<Value> {
     versions(definition).find(|version| version["storage"] == true).map(|version| version["name"].clone())
 }
 
-fn unknown_formats(definition: &Value) -> Vec<String> {
-    let mut formats = BTreeSet::new();
-    for version in versions(definition) {
-        structural::unknown_formats(&version["schema"]["openAPIV3Schema"], &mut formats);
-    }
-    formats.iter().map(|format| format!("unrecognized format {}", quote(format))).collect()
+/// Those that the stored definition did not get.
+fn schema_warnings(definition: &Value, old: Option<&Value>) -> Vec<String> {
+    let of = |definition: &Value| {
+        let mut found = BTreeSet::new();
+        for version in versions(definition) {
+            structural::warnings(&version["schema"]["openAPIV3Schema"], &mut found);
+        }
+        found
+    };
+    of(definition).difference(&old.map(of).unwrap_or_default()).cloned().collect()
 }
 
 fn finalizer_warnings(object: &Value, old: Option<&Value>) -> Vec<String> {
@@ -117,6 +123,17 @@ pub fn check(resource: &Resource, version: &str, subresource: &str, new: &Value,
         errors.extend(rules.validate(new, old));
     }
     errors
+}
+
+/// The rules for custom resources that only warn in an upgraded cluster; see [`coracle_strategy::stricter`].
+pub fn stricter(resource: &Resource, version: &str, subresource: &str, new: &Value, old: Option<&Value>) -> ErrorList {
+    let Some(schema) = resource.definition().and_then(|definition| definition.structural(version)) else {
+        return ErrorList::new();
+    };
+    match schema.property("status").filter(|_| subresource == "status") {
+        Some(status) => structural::out_of_range(status, &new["status"], old.map(|old| &old["status"]), "status"),
+        None => structural::out_of_range(schema, new, old, ""),
+    }
 }
 
 /// What the scale subresource would show must be a count.
@@ -175,6 +192,17 @@ fn check_embedded(path: &str, object: &serde_json::Map<String, Value>, errors: &
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_schema_gets_each_warning_once() {
+        let set = json!({"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "object"}});
+        let properties =
+            json!({"a": {"type": "integer", "format": "uint8"}, "b": {"type": "integer", "format": "int32"}, "c": set});
+        let definition = json!({"spec": {"versions": [{"schema": {"openAPIV3Schema": {"properties": properties}}}]}});
+        let warnings = schema_warnings(&definition, None);
+        assert_eq!((warnings.len(), warnings[0].as_str()), (2, r#"unrecognized format "uint8""#));
+        assert!(schema_warnings(&definition, Some(&definition)).is_empty());
+    }
 
     #[test]
     fn only_added_finalizers_get_a_warning() {

@@ -134,7 +134,7 @@ pub fn decode_apply(body: &[u8], validation: FieldValidation) -> Result<Decoded,
     let (value, duplicates) = schema::decode::configuration(body).map_err(Status::bad_request)?;
     match (validation, duplicates) {
         (FieldValidation::Strict, Some(text)) => {
-            Err(Status::bad_request(format!("error strict decoding YAML: {text}")))
+            Err(Status::bad_request(format!("error strict decoding patch: {text}")))
         }
         (FieldValidation::Warn, Some(text)) => Ok(Decoded { value, warnings: vec![text] }),
         _ => Ok(Decoded { value, warnings: Vec::new() }),

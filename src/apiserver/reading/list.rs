@@ -35,8 +35,8 @@ const PIECE: usize = 64 * 1024;
 
 /// The verb list.
 pub async fn list(call: &Call<'_>) -> Result<Response<Body>, Status> {
-    let options = ListOptions::new(call.query, call.resource, false)?;
     let mut accepted = pod_network::negotiate(call)?;
+    let options = ListOptions::new(call.query, call.resource, false)?;
     // Other views and custom resources have no protobuf form.
     if accepted.format == Format::Protobuf && (accepted.view != View::Object || !call.resource.has_protobuf()) {
         accepted.format = Format::Json;

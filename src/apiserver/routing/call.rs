@@ -122,6 +122,9 @@ impl Call<'_> {
             (Some(_), None, _) => Set::default(),
             // Also when the schema does not name it, but preserves unknown fields.
             (Some(_), Some(_), None) => Set::path(&["status"]),
+            (Some(_), Some(_), Some(subresource)) if subresource.name == "status" => {
+                Set::paths(&[&["metadata"], &["spec"]])
+            }
             _ => managed::reset_fields(kind.schema, node, kind.group, kind.kind, self.subresource_name()),
         }
     }

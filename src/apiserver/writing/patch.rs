@@ -14,6 +14,7 @@ use coracle_schema::patch::PatchKind;
 use coracle_storage::object::meta;
 use coracle_strategy::built_in::Component;
 use http::{HeaderMap, Response, header};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use std::borrow::Cow;
 
@@ -49,7 +50,7 @@ pub struct Request {
 /// Reads the patch of a call.
 ///
 /// # Errors
-/// 415 for an unknown kind of patch, 422 for wrong options.
+/// 415 for an unknown kind of patch, 422 for wrong options, 400 for malformed JSON.
 pub async fn read(call: &Call<'_>, body: Body) -> Result<Request, Status> {
     let method = method(call.headers)?;
     if method == Method::Patch(PatchKind::Strategic) && call.resource.definition().is_some() {
@@ -58,6 +59,9 @@ pub async fn read(call: &Call<'_>, body: Body) -> Result<Request, Status> {
     let mut options = WriteOptions::new(call.query, "PatchOptions", method == Method::Apply)?;
     options.applied = method == Method::Apply;
     let bytes = body.collect(codec::BODY_MAX).await?;
+    if method != Method::Apply && serde_json::from_slice::<IgnoredAny>(&bytes).is_err() {
+        return Err(Status::bad_request("invalid JSON patch"));
+    }
     Ok(Request { method, options, bytes })
 }
 
@@ -164,7 +168,7 @@ pub fn merge_applied(
 /// An applied configuration names the object of the URL, or leaves that to it.
 fn check_target(call: &Call<'_>, patch: &mut Value) -> Result<(), Status> {
     if !patch.is_object() {
-        return Err(Status::bad_request("error decoding YAML: an object is expected"));
+        return Err(Status::bad_request("error decoding patch: an object is expected"));
     }
     write::check_name(call, patch)?;
     let (found, namespace) = (meta(patch, "namespace"), call.namespace());

@@ -84,7 +84,14 @@ pub async fn prepare(
             errors.extend((strategy.validate_update)(&context, &object, old));
         }
     }
+    // Validation has limits of cost, which a stored object can exceed in an update or under a later schema.
+    let is_finalized =
+        |old: &Value| !meta(old, "deletionTimestamp").is_empty() && changes_only_finalizers(&object, old);
+    if !old.is_some_and(is_finalized) {
+        errors.extend(writing::check(resource, call.info.version, call.subresource_name(), &object, old));
+    }
     let mut strict = stricter::errors(strategy.stricter, call.subresource_name(), &object, old);
+    strict.extend(writing::stricter(resource, call.info.version, call.subresource_name(), &object, old));
     if let Some(old) = old {
         strict.extend((strategy.stricter_rights)(&context, &object, old));
     }
@@ -96,12 +103,6 @@ pub async fn prepare(
         } else {
             call.warn(strict.iter().map(ToString::to_string));
         }
-    }
-    // Validation has limits of cost, which a stored object can exceed in an update or under a later schema.
-    let is_finalized =
-        |old: &Value| !meta(old, "deletionTimestamp").is_empty() && changes_only_finalizers(&object, old);
-    if !old.is_some_and(is_finalized) {
-        errors.extend(writing::check(resource, call.info.version, call.subresource_name(), &object, old));
     }
     if !errors.is_empty() {
         if resource.definition().is_none() {

@@ -167,10 +167,10 @@ pub fn reset_fields(schema: &Schema, id: TypeId, group: &str, kind: &str, subres
                 ("flowcontrol.apiserver.k8s.io", _)
                 | ("networking.k8s.io", "ServiceCIDR")
                 | ("storage.k8s.io", "VolumeAttachment" | "CSINode")
+                | ("certificates.k8s.io", "PodCertificateRequest")
                 | ("resource.k8s.io", _)
                 | ("internal.apiserver.k8s.io", _)
                 | ("storagemigration.k8s.io", _)
-                | ("apiextensions.k8s.io", _)
                 | ("apiregistration.k8s.io", _) => &[&["metadata"]],
                 _ => &[],
             };

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::field::{ErrorList, FieldError, quote};
 use coracle_apimachinery::json::text;
 use serde_json::Value;
 
+use super::format::Format;
 use super::path::field_path;
-use super::{LEVELS_MAX, Structural, entries, flag, is_meta, list, prune, shape, validate};
+use super::{LEVELS_MAX, Structural, entries, flag, is_meta, list, prune, range, shape, validate};
 
 /// Fields that may stand at the root of a schema when there is a status subresource.
 const AT_ROOT: [(&str, &str); 22] = [
@@ -356,18 +357,25 @@ fn rule_fields(schema: &Value, rule: &Value, path: &str, errors: &mut ErrorList)
     }
 }
 
-/// Formats of strings that mean nothing to validation.
-pub fn unknown_formats(schema: &Value, formats: &mut BTreeSet<String>) {
+/// Adds the warnings about a schema: formats that mean nothing to validation, and sets whose items are no scalars.
+pub fn warnings(schema: &Value, found: &mut BTreeSet<String>) {
     let format = text(schema, "format");
-    if !format.is_empty() && text(schema, "type") == "string" && super::format::Format::parse(format).is_none() {
-        formats.insert(format.to_owned());
+    let is_known = match text(schema, "type") {
+        "" | "string" => Format::parse(format).is_some(),
+        _ => range::number_format(schema).is_some(),
+    };
+    if !format.is_empty() && !is_known {
+        found.insert(format!("unrecognized format {}", quote(format)));
     }
-    for (_, property) in entries(schema, "properties") {
-        unknown_formats(property, formats);
+    if let ("set", of @ ("object" | "array")) = (text(schema, "x-kubernetes-list-type"), text(&schema["items"], "type"))
+    {
+        found.insert(format!(
+            "x-kubernetes-list-type: set for items of type \"{of}\" is not supported by server-side apply or CEL validation rules"
+        ));
     }
-    for name in ["items", "additionalProperties"] {
-        if let Some(below) = schema.get(name).filter(|below| below.is_object()) {
-            unknown_formats(below, formats);
-        }
+    let single = ["items", "additionalProperties", "not"].into_iter().filter_map(|name| schema.get(name));
+    let alternatives = ["allOf", "anyOf", "oneOf"].into_iter().flat_map(|name| list(schema, name));
+    for below in entries(schema, "properties").map(|(_, property)| property).chain(single).chain(alternatives) {
+        warnings(below, found);
     }
 }

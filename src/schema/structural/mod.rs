@@ -9,6 +9,7 @@
 //! | `prune` | removes unknown fields and nulls that may not be there |
 //! | `default` | sets defaults |
 //! | `validate`, [`mod@format`] | values against the schema; errors that an update did not cause are passed over |
+//! | `range` | numbers that do not fit their type and format |
 //! | `list` | lists whose items must differ |
 //! | `graph` | the same types for what works on [`super::Schema`]: server-side apply, patches, OpenAPI |
 
@@ -20,6 +21,7 @@ mod graph;
 mod list;
 mod path;
 mod prune;
+mod range;
 mod shape;
 mod validate;
 
@@ -28,13 +30,14 @@ use std::fmt;
 use coracle_apimachinery::json::text;
 use serde_json::{Map, Value};
 
-pub use check::{check, unknown_formats};
+pub use check::{check, warnings};
 pub(super) use decode::decode;
 pub use decode::metadata_type_error;
 pub use graph::{Version, compile};
 pub use list::{embedded, unique_items};
 pub use path::{field_path, path_steps};
 pub use prune::{drop_nulls, prune};
+pub use range::out_of_range;
 pub use validate::{validate, validate_status, validate_update};
 
 /// Levels of a schema that are read; validation refuses deeper ones.
@@ -128,6 +131,8 @@ pub struct Structural {
 pub struct Limits {
     /// A format that is validated; others are left out when the schema is read.
     pub format: Option<format::Format>,
+    /// The same of a number.
+    pub number_format: Option<&'static str>,
     pub maximum: Option<f64>,
     pub exclusive_maximum: bool,
     pub minimum: Option<f64>,
@@ -258,6 +263,7 @@ impl Limits {
         let all = |name: &str| list(schema, name).iter().map(&below).collect();
         Limits {
             format: format::Format::parse(text(schema, "format")),
+            number_format: range::number_format(schema),
             maximum: number("maximum"),
             exclusive_maximum: flag(schema, "exclusiveMaximum"),
             minimum: number("minimum"),

@@ -49,7 +49,7 @@ fn run(schema: &Structural, value: &Value, old: Option<&Value>, at: &str) -> Err
 }
 
 /// Upstream prints a path that is not there so.
-fn null_path(at: &str) -> &str {
+pub(super) fn null_path(at: &str) -> &str {
     if at.is_empty() { "<nil>" } else { at }
 }
 
@@ -199,10 +199,12 @@ impl Walk<'_> {
             return None;
         }
         let mut wanted = wanted;
-        if let Some(format) = schema.limits.as_ref().and_then(|limits| limits.format)
+        if let Some(limits) = &schema.limits
+            && let Some(format) =
+                limits.number_format.filter(|_| !value.is_string()).or(limits.format.map(|format| format.name()))
             && !matches!(value, Value::Null | Value::Array(_))
         {
-            wanted = format.name();
+            wanted = format;
             is = match value {
                 Value::Number(number) if number.is_f64() => "float64",
                 Value::Number(_) => "int64",

@@ -60,4 +60,5 @@
 - {apiVersion: admissionregistration.k8s.io/v1, kind: MutatingWebhookConfiguration, metadata: {name: w}, webhooks: [{name: a}]}
 - {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: p}, spec: {validations: [{expression: "true"}], paramKind: {apiVersion: v1, kind: ConfigMap}}}
 - {apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: b}, spec: {policyName: p}}
-- {apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: tools.example.com}}
+- {apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: tools.example.com}, spec: {group: example.com, scope: Cluster, names: {kind: Tool, shortNames: [tl]}, versions: [{name: v2, served: true, storage: true}, {name: v1, served: true}]}}
+- {apiVersion: storagemigration.k8s.io/v1, kind: StorageVersionMigration, metadata: {name: m}, spec: {resource: {group: example.com, resource: tools}}, status: {conditions: [{type: Running, status: "True"}]}}
