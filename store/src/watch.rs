@@ -106,7 +106,14 @@ impl Watcher {
         let cursor = self.cursor;
         let Some(mut batch) = self.next_stored()? else { return Ok(None) };
         if self.store.decodes(&self.group.scope.start, &self.group.scope.end) {
-            let decoded = batch.events.iter_mut().try_for_each(|event| self.store.decode_event(event));
+            let decoded = batch.events.iter_mut().try_for_each(|event| match self.store.decode_event(event) {
+                Ok(()) => Ok(()),
+                // A value that was deleted because it cannot be decoded would block the watch for ever.
+                Err(_) if event.kind == EventKind::Delete => {
+                    Err(WatchError::Compacted { compacted: event.kv.mod_revision })
+                }
+                Err(error) => Err(WatchError::Store(error)),
+            });
             // A caller that retries misses no event.
             decoded.inspect_err(|_| self.cursor = cursor)?;
         }

@@ -47,7 +47,9 @@ pub async fn work_on(call: &Call<'_>, body: Body) -> Result<Response<Body>, Stat
     let mut cost = heavy::cost_of_json(heavy::cost_of_body(call.headers, &bytes), shape);
     // A small update counts the stored object when it reads it.
     if deletes || cost >= heavy::LONG {
-        let stored = if call.info.name.is_empty() { None } else { call.server.backend().get(&call.key())? };
+        // The verb reports an object that cannot be read, or deletes it.
+        let stored =
+            if call.info.name.is_empty() { None } else { call.server.backend().get(&call.key()).unwrap_or_default() };
         let stored = stored.as_ref().map(|kv| &*kv.value);
         // What the body changes is not known yet; the result is checked again.
         bounds::check_body(shape, stored, bounds::Headroom::of(call, true))?;

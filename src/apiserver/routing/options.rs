@@ -5,6 +5,7 @@ use crate::kinds::fields;
 use crate::kinds::resources::Resource;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::field_selector::FieldSelector;
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::status::Status;
 use coracle_schema::decode::FieldValidation;
@@ -15,6 +16,8 @@ use serde_json::{Value, json};
 const META: &str = "meta.k8s.io";
 /// Longest `fieldManager`.
 const FIELD_MANAGER_MAX: usize = 128;
+/// The field behind [`DeleteOptions::is_unsafe`].
+pub const UNSAFE_DELETE: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
 
 fn refuse(kind: &str, errors: &ErrorList) -> Result<(), Status> {
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid(META, kind, "", errors)) }
@@ -260,6 +263,8 @@ pub struct DeleteOptions {
     pub propagation: Option<Propagation>,
     pub uid: Option<String>,
     pub resource_version: Option<String>,
+    /// Deletes an object that cannot be read; see [`crate::writing::unsafe_delete`].
+    pub is_unsafe: bool,
     /// As sent, for admission.
     pub raw: Value,
 }
@@ -297,6 +302,12 @@ impl DeleteOptions {
         let dry_run = raw.get("dryRun").and_then(Value::as_array);
         let dry_run = dry_run.into_iter().flatten().filter_map(Value::as_str).collect();
         let dry_run = check_dry_run(dry_run, &mut errors);
+        let is_unsafe = raw[UNSAFE_DELETE] == true && kubernetes::serves(37);
+        for other in ["propagationPolicy", "orphanDependents", "gracePeriodSeconds", "preconditions"] {
+            if is_unsafe && !raw[other].is_null() {
+                errors.push(FieldError::invalid(UNSAFE_DELETE, true, format!("cannot be set together with .{other}")));
+            }
+        }
         refuse("DeleteOptions", &errors)?;
         let precondition =
             |key: &str| raw.pointer(&format!("/preconditions/{key}")).and_then(Value::as_str).map(str::to_owned);
@@ -307,8 +318,19 @@ impl DeleteOptions {
             propagation,
             uid: precondition("uid"),
             resource_version: precondition("resourceVersion"),
+            is_unsafe,
             raw,
         })
+    }
+
+    /// Checks what a deletecollection does not allow.
+    ///
+    /// # Errors
+    /// 422 of `DeleteOptions`.
+    pub fn check_for_collection(&self) -> Result<(), Status> {
+        let why = "is not allowed with DELETECOLLECTION, try again after removing the option";
+        let error = self.is_unsafe.then(|| FieldError::invalid(UNSAFE_DELETE, true, why));
+        refuse("DeleteOptions", &error.into_iter().collect())
     }
 }
 
@@ -319,6 +341,9 @@ fn from_query(query: &Query<'_>) -> Result<Value, Status> {
     }
     if let Some(orphan) = query.optional_bool("orphanDependents") {
         raw["orphanDependents"] = json!(orphan);
+    }
+    if let Some(is_unsafe) = query.optional_bool(UNSAFE_DELETE) {
+        raw[UNSAFE_DELETE] = json!(is_unsafe);
     }
     if let Some(policy) = query.get("propagationPolicy") {
         raw["propagationPolicy"] = json!(policy);

@@ -4,7 +4,7 @@ use super::binding::set_condition;
 use super::{read_body, success};
 use crate::encoding::codec::Kind;
 use crate::routing::call::Call;
-use crate::routing::options::{DeleteOptions, WriteOptions};
+use crate::routing::options::{DeleteOptions, UNSAFE_DELETE, WriteOptions};
 use crate::writing::bounds::Headroom;
 use crate::writing::delete;
 use crate::writing::metadata;
@@ -12,6 +12,7 @@ use crate::writing::write;
 use coracle_admission::{Operation, Request};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::conditions::is_true_json;
+use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::status::Status;
 use coracle_storage::object::{self, meta, metadata_mut};
@@ -37,6 +38,11 @@ pub async fn create(call: &Call<'_>, body: Body) -> Result<Response<Body>, Statu
         }
         found if found == call.info.name => {}
         _ => return Err(Status::bad_request("name in URL does not match name in Eviction object")),
+    }
+    if eviction["deleteOptions"][UNSAFE_DELETE] == true {
+        let why = "can not be set for pod eviction, try after removing the option";
+        let error = FieldError::invalid(format!("deleteOptions.{UNSAFE_DELETE}"), true, why);
+        return Err(Status::invalid("policy", "Eviction", &call.info.name, &[error]));
     }
     let raw = options.to_value("CreateOptions");
     call.admit(Request {

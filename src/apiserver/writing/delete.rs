@@ -1,6 +1,7 @@
 //! delete and deletecollection: preconditions, grace, finalizers, propagation.
 
 use super::metadata::{FINALIZER_FOREGROUND, FINALIZER_ORPHAN};
+use super::unsafe_delete;
 use super::write::{encode, reservations};
 use crate::definitions::conversion;
 use crate::encoding::codec::{self, BodyFormat};
@@ -243,6 +244,9 @@ pub async fn read_options(call: &Call<'_>, body: Body) -> Result<DeleteOptions, 
 /// The verb delete.
 pub async fn delete(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
     let options = read_options(call, body).await?;
+    if options.is_unsafe {
+        return Box::pin(unsafe_delete::delete(call, &options)).await;
+    }
     let mut deleted = remove(call, &call.info.name, call.namespace(), &options).await?;
     let cascades = options.orphan_dependents == Some(false);
     let code = if !deleted.gone && cascades { StatusCode::ACCEPTED } else { StatusCode::OK };
@@ -372,6 +376,7 @@ async fn admit(
 pub async fn delete_collection(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
     let list = ListOptions::new(call.query, call.resource, false)?;
     let options = read_options(call, body).await?;
+    options.check_for_collection()?;
     let mut page = collection::page(call, &list).await?;
     let (mut items, mut listed, mut omitted) = (Vec::new(), 0, 0_usize);
     while let Some(kvs) = page.objects.next().await? {

@@ -12,6 +12,7 @@
 //! | [`patch`] | the verb patch |
 //! | [`prepare`] | the steps common to all writes |
 //! | [`tracking`] | updates `metadata.managedFields` |
+//! | [`unsafe_delete`] | deletes an object that cannot be read |
 //! | [`mod@write`] | the verbs create and update |
 
 pub mod admit;
@@ -25,4 +26,5 @@ pub mod metadata;
 pub mod patch;
 pub mod prepare;
 pub mod tracking;
+pub mod unsafe_delete;
 pub mod write;
