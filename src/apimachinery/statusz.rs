@@ -1,7 +1,7 @@
 //! `/statusz`: the version of a component and how long it has run (KEP-4827).
 
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{kubernetes, time};
 
@@ -22,28 +22,53 @@ impl Statusz {
     /// The media type and the page: text, unless `accept` asks for the kind `Statusz` in JSON.
     #[must_use]
     pub fn render(&self, accept: &str, now: Timestamp) -> (&'static str, String) {
-        let Statusz { component, started, paths } = *self;
-        let up = now.as_second().saturating_sub(started.as_second()).max(0);
-        let (binary, emulated) =
-            (kubernetes::GIT_VERSION.trim_start_matches('v'), format!("1.{}", kubernetes::served()));
         let is_structured =
             |range: &str| STRUCTURED.split(';').all(|wanted| range.split(';').any(|part| part.trim() == wanted));
         if accept.split(',').any(is_structured) {
-            let page = json!({"kind": "Statusz", "apiVersion": "config.k8s.io/v1beta1", "metadata": {"name": component},
-                "startTime": time::from_epoch(started.as_second(), None), "uptimeSeconds": up, "goVersion": "",
-                "binaryVersion": binary, "emulationVersion": emulated, "paths": paths});
-            return (STRUCTURED, page.to_string());
+            return (STRUCTURED, self.object(now).to_string());
         }
-        let (hours, minutes, seconds) = (up / 3600, up / 60 % 60, up % 60);
-        let (started, paths) = (started.strftime("%a %b %e %H:%M:%S UTC %Y"), paths.join(" "));
-        let page = format!(
-            "\n{component} statusz\nWarning: This endpoint is not meant to be machine parseable, has no formatting \
-             compatibility guarantees and is for debugging purposes only.\n\nStarted: {started}\n\
-             Up: {hours} hr {minutes:02} min {seconds:02} sec\nBinary version: {binary}\n\
-             Emulation version: {emulated}\nPaths: {paths}\n"
-        );
-        ("text/plain; charset=utf-8", page)
+        ("text/plain; charset=utf-8", self.text(now))
     }
+
+    /// The page as an object.
+    #[must_use]
+    pub fn object(&self, now: Timestamp) -> Value {
+        let (binary, emulated) = versions();
+        json!({"kind": "Statusz", "apiVersion": "config.k8s.io/v1beta1", "metadata": {"name": self.component},
+            "startTime": time::from_epoch(self.started.as_second(), None), "uptimeSeconds": self.uptime(now),
+            "goVersion": "", "binaryVersion": binary, "emulationVersion": emulated, "paths": self.paths})
+    }
+
+    /// The page for people.
+    #[must_use]
+    pub fn text(&self, now: Timestamp) -> String {
+        let (up, (binary, emulated)) = (self.uptime(now), versions());
+        let (hours, minutes, seconds) = (up / 3600, up / 60 % 60, up % 60);
+        let (started, paths) = (self.started.strftime("%a %b %e %H:%M:%S UTC %Y"), self.paths.join(" "));
+        format!(
+            "{}\nStarted: {started}\nUp: {hours} hr {minutes:02} min {seconds:02} sec\nBinary version: {binary}\n\
+             Emulation version: {emulated}\nPaths: {paths}\n",
+            heading(self.component, "statusz")
+        )
+    }
+
+    fn uptime(&self, now: Timestamp) -> i64 {
+        now.as_second().saturating_sub(self.started.as_second()).max(0)
+    }
+}
+
+/// The first lines of the text of `statusz` or `flagz`.
+#[must_use]
+pub fn heading(component: &str, page: &str) -> String {
+    format!(
+        "\n{component} {page}\nWarning: This endpoint is not meant to be machine parseable, has no formatting \
+         compatibility guarantees and is for debugging purposes only.\n"
+    )
+}
+
+/// That of the binary, and the served one.
+fn versions() -> (&'static str, String) {
+    (kubernetes::GIT_VERSION.trim_start_matches('v'), format!("1.{}", kubernetes::served()))
 }
 
 #[cfg(test)]

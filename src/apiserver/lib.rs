@@ -27,6 +27,7 @@
 //! | [`table`] | `meta.k8s.io` Tables: what `kubectl get` prints |
 //! | [`transport`] | connections to the API's port |
 //! | [`writing`] | the verbs create, update, patch and delete |
+//! | [`zpages`] | `/statusz` and `/flagz` |
 #![forbid(unsafe_code)]
 
 pub mod aggregation;
@@ -55,6 +56,7 @@ pub mod subresource;
 pub mod table;
 pub mod transport;
 pub mod writing;
+pub mod zpages;
 
 pub use reviews::Answers;
 pub use service::{ApiServer, Parts, client};

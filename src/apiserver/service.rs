@@ -14,7 +14,9 @@ use super::health::{self, Health};
 use super::metrics::Observed;
 use super::reviews::Answers;
 use super::subresource::{self, connect};
+use super::zpages::{self, Pages};
 use super::{discovery, openapi, request_span};
+use crate::encoding::compression;
 use crate::kinds::registry::{Registry, Snapshot};
 use crate::kinds::resources::{Resource, is_builtin_group};
 use crate::nodes::links::NodeLinks;
@@ -77,6 +79,7 @@ struct Inner {
     address: RwLock<String>,
     registry: Registry,
     health: Health,
+    pages: Pages,
     failures: FailureLog,
     flow: Arc<FlowControl>,
     /// The lease that expiring objects are bound to at present, its time to live, and when it was made.
@@ -110,6 +113,7 @@ impl ApiServer {
                 parts,
                 registry: Registry::new(store),
                 health: Health::default(),
+                pages: Pages::default(),
                 failures: FailureLog::default(),
                 flow,
                 lease: Mutex::new(None),
@@ -160,6 +164,11 @@ impl ApiServer {
     /// The health checks; whoever starts the server adds to them.
     pub fn health(&self) -> &Health {
         &self.inner.health
+    }
+
+    /// `/statusz` and `/flagz`.
+    pub fn pages(&self) -> &Pages {
+        &self.inner.pages
     }
 
     /// Which requests are worked on at once.
@@ -445,7 +454,11 @@ impl ApiServer {
             let client = parts.extensions.get::<RemoteAddress>().map(|peer| peer.0.ip());
             Box::pin(dispatch::connect(&call, connect::Incoming { method, headers, upgrade, client, body })).await
         } else {
-            metering::verb(&call, pin!(dispatch::work_on(&call, body))).await
+            let mut answer = metering::verb(&call, pin!(dispatch::work_on(&call, body))).await;
+            if let Ok(response) = &mut answer {
+                compression::mark(&call, response);
+            }
+            answer
         };
         let warnings: Vec<String> = resource.deprecation.iter().cloned().chain(call.warnings.into_inner()).collect();
         let mut response = match answer {
@@ -481,9 +494,13 @@ impl ApiServer {
         if info.path.trim_end_matches('/') == "/version" {
             return Ok(health::version());
         }
+        if zpages::paths().contains(&info.path) {
+            return self.inner.pages.answer(info.path, headers);
+        }
         let (snapshot, aggregator) = (self.inner.registry.snapshot(), &self.inner.aggregator);
         if info.path == "/" {
             let mut others = self.inner.health.paths();
+            others.extend(zpages::paths().iter().map(|path| (*path).to_owned()));
             others.extend(self.inner.paths.read().iter().map(|(path, _)| path.clone()));
             return Ok(discovery::root(&snapshot, others));
         }

@@ -140,6 +140,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         alerts,
         cluster_reset: args.cluster_reset,
         restore_path: args.cluster_reset_restore_path,
+        shown_flags: Default::default(),
         // The rest is cluster-wide and set below.
         api_address: Vec::new(),
         failover_after: None,

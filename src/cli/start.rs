@@ -53,6 +53,9 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
         stopped::forget(&node.data_dir);
         return Ok(ExitCode::SUCCESS);
     }
+    if let Checked::Server(settings) = &mut checked {
+        settings.shown_flags = configuration.shown_flags();
+    }
     match &mut checked {
         Checked::Server(all) if !all.agent => {}
         Checked::Server(all) => super::standard_dirs::claim(&all.data_dir, &mut all.node),

@@ -141,6 +141,7 @@ impl Server {
             false => BoxCloneSyncService::new(served),
         };
         api.flow().set_seats(settings.seats);
+        api.pages().set_flags(settings.shown_flags.clone());
         flow_objects::attach(&api);
         metrics::attach(&admin);
         crate::ingress_feed::attach(&api, &settings.node.findings);

@@ -114,6 +114,8 @@ pub struct Settings {
     pub cluster_reset: bool,
     /// A snapshot to begin from when resetting.
     pub restore_path: Option<PathBuf>,
+    /// What `/flagz` shows; without secrets.
+    pub shown_flags: std::collections::BTreeMap<String, String>,
 }
 
 impl Settings {

@@ -8,6 +8,7 @@ use super::read::{self, fresh};
 use crate::definitions::changes::Changes;
 use crate::definitions::conversion;
 use crate::encoding::codec;
+use crate::encoding::compression::Compressible;
 use crate::encoding::convert::partial_metadata;
 use crate::flowcontrol::Seat;
 use crate::kinds::resources::Resource;
@@ -20,6 +21,7 @@ use crate::table;
 use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::watch::BookmarkRequests;
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::Status;
 use coracle_http::server::respond;
 use coracle_storage::heavy;
@@ -324,12 +326,12 @@ async fn is_of_another_history(call: &Call<'_>, revision: u64) -> Result<bool, S
 
 /// The verb watch.
 pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
+    let accepted = pod_network::negotiate(call)?;
     let mut options = ListOptions::new(call.query, call.resource, true)?;
     if !call.info.name.is_empty() {
         // The caller was authorized for this name alone, whatever the selector says.
         options.fields = options.fields.named(&call.info.name);
     }
-    let accepted = pod_network::negotiate(call)?;
     if accepted.format == Format::Yaml {
         return Err(Status::not_acceptable(&["application/json;stream=watch"]));
     }
@@ -359,7 +361,10 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         let page =
             collection::newest(call, (call.resource, call.info.version), &options, start.clone(), end.clone()).await?;
         let announces_end = options.send_initial_events == Some(true) && options.bookmarks;
-        (page.revision, Some(Initial { objects: page.objects, announces_end, _seat: call.take_seat() }))
+        (
+            page.revision,
+            Some(Initial { objects: page.objects, announces_end, compressible: None, _seat: call.take_seat() }),
+        )
     } else {
         let revision = match wanted {
             Some(revision) if revision > 0 => revision,
@@ -395,7 +400,7 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
     }
     let pending = VecDeque::new();
     let bookmark_requests = BookmarkRequests::default();
-    let stream = Stream {
+    let mut stream = Stream {
         view,
         meter: Meter::of(call),
         watcher,
@@ -410,6 +415,11 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         ended: false,
     };
     let shutdown = call.server.shutdown();
+    let is_watch_list = options.send_initial_events == Some(true) && options.bookmarks && kubernetes::serves(37);
+    let compressible = is_watch_list.then(|| Compressible::of(call)).flatten();
+    if let Some(initial) = &mut stream.initial {
+        initial.compressible.clone_from(&compressible);
+    }
     let lines = futures::stream::unfold((stream, shutdown), async |(mut stream, shutdown)| {
         let frame = tokio::select! {
             frame = stream.next_frame() => frame?,
@@ -419,6 +429,9 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
     });
     let mut response = respond(StatusCode::OK, media_type, Body::stream(lines));
     response.extensions_mut().insert(bookmark_requests);
+    if let Some(compressible) = compressible {
+        response.extensions_mut().insert(compressible);
+    }
     Ok(response)
 }
 
@@ -442,6 +455,7 @@ struct Initial {
     objects: Cursor,
     /// Whether a bookmark follows the last of them.
     announces_end: bool,
+    compressible: Option<Compressible>,
     _seat: Option<Seat>,
 }
 
@@ -563,7 +577,10 @@ impl Stream {
                 heavy::run(cost, pin!(lines)).await;
                 self.initial = Some(initial);
             }
-            Ok(None) if initial.announces_end => self.pending.push_back(self.view.bookmark(self.from, true)),
+            Ok(None) if initial.announces_end => {
+                initial.compressible.iter().for_each(Compressible::stop);
+                self.pending.push_back(self.view.bookmark(self.from, true));
+            }
             Ok(None) => {}
             Err(ReadError::Store(StoreError::Compacted { compacted })) => {
                 self.fail(&WatchError::Compacted { compacted });

@@ -14,6 +14,7 @@
 use super::protocols::{self, Protocols};
 use super::traffic::{Cutoff, Placed, Traffic};
 use crate::audit::Refused;
+use crate::encoding::compression;
 use crate::routing::deadline;
 use crate::routing::query::{self, Query};
 use crate::routing::request::RequestInfo;
@@ -408,7 +409,7 @@ impl Gate {
         }
         // A panic in a handler ends that request alone.
         match AssertUnwindSafe(async { service.call(request).await }).catch_unwind().await {
-            Ok(Ok(response)) => response,
+            Ok(Ok(response)) => compression::encode(response),
             Ok(Err(never)) => match never {},
             Err(_) => {
                 tracing::error!("a request handler panicked");

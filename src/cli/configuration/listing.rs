@@ -1,9 +1,13 @@
-//! The settings as `show-config` and `coracle report` print them.
+//! The settings as `show-config`, `coracle report` and `/flagz` show them.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+
+use clap::CommandFactory;
 
 use super::value::{Origin, Value};
 use super::{Class, Configuration};
+use crate::cli::args::Cli;
 use crate::cli::secrecy;
 
 /// Variables that are settings without a flag. Those of proxies also count in lower case.
@@ -35,6 +39,23 @@ impl Configuration {
             format!("{name}: {shown} ({})", source(name, value, main_file))
         };
         self.flags.iter().flat_map(|(name, values)| values.iter().map(move |value| describe(name, value))).collect()
+    }
+
+    /// The flags that are set or have a default, without secrets. The values of a list are joined by commas.
+    pub fn shown_flags(&self) -> BTreeMap<String, String> {
+        let mut shown = BTreeMap::new();
+        let cli = Cli::command();
+        for flag in cli.find_subcommand(self.role.name()).into_iter().flat_map(clap::Command::get_arguments) {
+            let Some(name) = flag.get_long() else { continue };
+            let values: Vec<String> = match self.flags.get(name) {
+                Some(given) => given.iter().map(|value| secrecy::shown(name, &value.text)).collect(),
+                None => flag.get_default_values().iter().map(|value| value.to_string_lossy().into_owned()).collect(),
+            };
+            if !values.is_empty() {
+                shown.insert(name.to_owned(), values.join(","));
+            }
+        }
+        shown
     }
 
     /// `set=` lines for [`Configuration::values`], then `moot=` and `unsupported=` lines for the settings without effect.

@@ -227,6 +227,16 @@ fn the_s3_keys_of_k3s_are_settings_in_every_source() {
 }
 
 #[test]
+fn flagz_gets_values_and_defaults_but_no_secret() {
+    let machine = Machine::with("etcd-s3-secret-key: hunter2\nnode-name: n1\n");
+    let flags = machine.load(Role::Server, &[], &[]).unwrap().0.shown_flags();
+    assert_eq!(
+        [&flags["node-name"], &flags["snapshot-s3-secret-key"], &flags["https-listen-port"]],
+        ["n1", "<hidden>", "6443"]
+    );
+}
+
+#[test]
 fn invalid_s3_settings_stop_only_a_first_start_that_uses_them() {
     let invalid = "etcd-s3-skip-ssl-verify: true\netcd-s3-timeout: soon\netcd-s3-proxy: ftp://u:hunter2@p\n";
     let machine = Machine::with(invalid);
