@@ -101,6 +101,16 @@ async fn overhead_huge_pages_and_advertised_resources_count() {
     assert_eq!(verdict(&node, "g", json!({}), cpu("2")).await, "Running", "refused pods hold nothing");
 }
 
+#[test]
+fn an_extended_resource_that_a_claim_provides_is_not_counted() {
+    let spec = spec("c", json!({}), json!({"resources": {"requests": {"example.com/gpu": "1"}}}));
+    let pod = |status: Value| -> Pod { serde_json::from_value(json!({"spec": spec, "status": status})).unwrap() };
+    let mapping = json!({"containerName": "c", "resourceName": "example.com/gpu", "requestName": "r"});
+    let claimed =
+        pod(json!({"extendedResourceClaimStatus": {"resourceClaimName": "made", "requestMappings": [mapping]}}));
+    assert_eq!([request(&pod(json!({})), "example.com/gpu"), request(&claimed, "example.com/gpu")], [1, 0]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn what_the_node_cannot_do_is_refused_with_an_event() {
     let node = node(&json!({}));
