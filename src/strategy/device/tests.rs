@@ -71,6 +71,16 @@ fn declared_errors_come_last_and_show_whole_items() {
 }
 
 #[test]
+fn a_request_has_at_most_16_tolerations() {
+    let of_count = |count: usize| {
+        let list = Value::from(vec![json!({"operator": "Exists"}); count]);
+        Errors::of(|errors| taint::tolerations(&Field::new(&list, "tolerations"), errors))
+    };
+    assert_errors(of_count(16), &[]);
+    assert_errors(of_count(17), &["must have at most 16 items"]);
+}
+
+#[test]
 fn a_class_provides_only_an_extended_resource() {
     let of_name = |name: &str| {
         let spec = json!({"extendedResourceName": name});
