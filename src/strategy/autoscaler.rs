@@ -74,7 +74,7 @@ fn autoscaler(spec: &Field, old: Option<&Value>) -> ErrorList {
     }
     let metrics = spec.get("metrics");
     metrics.items().for_each(|one| metric(&one, &mut errors));
-    let floor = i64::from(!kubernetes::serves(37) && !old.is_some_and(|old| old["minReplicas"] == 0));
+    let floor = i64::from(!kubernetes::serves(37) && old.is_none_or(|old| old["minReplicas"] != 0));
     // Only these can be measured without pods.
     if min.int() == Some(0) && !metrics.items().any(|one| matches!(one.get("type").text(), "Object" | "External")) {
         let why = "must specify at least one Object or External metric to support scaling to zero replicas";

@@ -162,17 +162,19 @@ mod tests {
 
     #[test]
     fn fields_of_alpha_features_are_dropped_from_pods() {
-        let container = json!({"livenessProbe": {"httpGet": {"port": 80, "protocol": "HTTP2"}},
-            "startupProbe": {"grpc": {"port": 81, "mode": "TLS"}}, "volumeMounts": [{"bindMountOptions": ["noexec"]}]});
-        let volumes = json!([{"emptyDir": {"mode": 448}}, {"secret": {"defaultUser": 1, "items": [{"user": 1}]}},
-            {"projected": {"sources": [{"podCertificate": {"user": 1}}]}}]);
-        let mut pod = json!({"spec": {"initContainers": [container], "volumes": volumes, "schedulingGroup": {}}});
+        let container = json!({"livenessProbe": {"httpGet": {"port": 80, "protocol": "alpha"}},
+            "startupProbe": {"grpc": {"port": 81, "mode": "alpha"}}, "volumeMounts": [{"bindMountOptions": ["alpha"]}]});
+        let file = json!({"path": "kept", "user": "alpha"});
+        let (files, source) = (json!({"defaultUser": "alpha", "items": [file]}), json!({"items": [file]}));
+        let sources = json!([{"configMap": source}, {"downwardAPI": source}, {"secret": source},
+            {"clusterTrustBundle": file}, {"podCertificate": file}, {"serviceAccountToken": file}]);
+        let volumes = json!([{"emptyDir": {"mode": "alpha"}}, {"configMap": files}, {"downwardAPI": files},
+            {"secret": files}, {"projected": {"defaultUser": "alpha", "sources": sources}}]);
+        let mut pod = json!({"spec": {"containers": [container], "initContainers": [container], "volumes": volumes,
+            "ephemeralContainers": [container], "evictionResponders": ["alpha"], "schedulingGroup": "alpha"}});
         pod_spec("spec").drop_unused(&mut pod, None);
-        let container = json!({"livenessProbe": {"httpGet": {"port": 80}}, "startupProbe": {"grpc": {"port": 81}},
-            "volumeMounts": [{}]});
-        let volumes = json!([{"emptyDir": {}}, {"secret": {"items": [{}]}},
-            {"projected": {"sources": [{"podCertificate": {}}]}}]);
-        assert_eq!(pod, json!({"spec": {"initContainers": [container], "volumes": volumes}}));
+        let text = pod.to_string();
+        assert_eq!(["alpha", "kept", "port"].map(|word| text.matches(word).count()), [0, 9, 6], "{text}");
     }
 
     #[test]
