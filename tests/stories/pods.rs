@@ -134,6 +134,48 @@ fn a_resize_restarts_a_container_only_when_its_policy_says_so() {
 }
 
 #[test]
+fn a_container_without_limits_follows_the_resize_of_its_pod() {
+    const STATE: &str = "{.status.resources.limits.memory} {.status.allocatedResources.memory} \
+                         {.status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready}";
+    const LIMIT: &str = "cat /sys/fs/cgroup/memory.max 2>/dev/null || cat /sys/fs/cgroup/memory/memory.limit_in_bytes";
+    let server = Server::start(&[]);
+    import_shell(&server);
+    let sized = |memory: &str| json!({"requests": {"memory": memory}, "limits": {"memory": memory}});
+    let spec = json!({"terminationGracePeriodSeconds": 1, "resources": sized("64Mi"),
+        "containers": [{"name": "c", "image": "shell:1", "command": ["sleep", "1000000"]}]});
+    create_pod(&server, "p", spec);
+    wait_until_shown(&server, "pod/p", STATE, "64Mi 64Mi 0 true");
+    // The pod's cgroup must change before the container's when they grow, and after it when they shrink.
+    for mebibytes in [128_u64, 32] {
+        let memory = format!("{mebibytes}Mi");
+        let patch = json!({"spec": {"resources": sized(&memory)}});
+        server.kubectl(&["patch", "pod/p", "--subresource=resize", "-p", &patch.to_string()]);
+        wait_until_shown(&server, "pod/p", STATE, &format!("{memory} {memory} 0 true"));
+        assert_eventually!(60, "the container has the limit", {
+            let limit = server.kubectl_try(&["exec", "p", "--", "sh", "-c", LIMIT])?;
+            if limit.trim() == (mebibytes << 20).to_string() { Ok(()) } else { Err(limit) }
+        });
+    }
+}
+
+#[test]
+fn a_rule_runs_the_init_containers_again_on_the_same_volumes() {
+    let server = Server::start(&[]);
+    import_shell(&server);
+    let mounts = json!([{"name": "v", "mountPath": "/v"}]);
+    let rule = json!({"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}});
+    let script = "read runs < /v/runs; case $runs in x) exit 42;; esac; echo $runs";
+    let spec = json!({"restartPolicy": "Never", "volumes": [{"name": "v", "emptyDir": {}}],
+        "initContainers": [{"name": "count", "image": "shell:1", "volumeMounts": mounts,
+            "command": ["sh", "-c", "runs=$(cat /v/runs); echo x$runs > /v/runs"]}],
+        "containers": [{"name": "c", "image": "shell:1", "volumeMounts": mounts, "command": ["sh", "-c", script],
+            "restartPolicy": "Never", "restartPolicyRules": [rule]}]});
+    create_pod(&server, "p", spec);
+    wait_until_shown(&server, "pod/p", "{.status.phase} {.status.containerStatuses[0].restartCount}", "Succeeded 1");
+    assert_eq!(server.kubectl(&["logs", "p", "-c", "c"]), "xx");
+}
+
+#[test]
 fn a_node_under_pressure_says_so_removes_unused_images_and_evicts() {
     let mut server = Server::start(&[]);
     for (signal, taint) in [
