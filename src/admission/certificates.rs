@@ -1,9 +1,10 @@
-//! CertificateApproval, CertificateSigning, CertificateSubjectRestriction; and who asked, which only the server says.
+//! CertificateApproval, CertificateSigning, ClusterTrustBundleAttest, CertificateSubjectRestriction; and who asked, which only
+//! the server says.
 
 use super::{Request, World};
 use coracle_apimachinery::status::Status;
-use coracle_auth::Attributes;
 use coracle_auth::certificates::{CertificateRequest, KUBE_APISERVER_CLIENT, check_client_subject};
+use coracle_auth::{Attributes, Authorizer, Identity};
 
 const GROUP: &str = "certificates.k8s.io";
 const RESOURCE: &str = "certificatesigningrequests";
@@ -28,6 +29,9 @@ pub fn mutate(request: &mut Request<'_>) {
 }
 
 pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
+    if request.is(GROUP, "clustertrustbundles") {
+        return attest(world, request);
+    }
     if request.group != GROUP || request.resource != RESOURCE {
         return Ok(());
     }
@@ -53,11 +57,27 @@ pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
     }
 }
 
-/// The right to `verb` requests for this signer, or for all signers of its domain.
+fn attest(world: &World, request: &Request<'_>) -> Result<(), Status> {
+    // A deletion has no object, and so no signer.
+    let signer = request.object["spec"]["signerName"].as_str().unwrap_or("");
+    if signer.is_empty() || request.only_collects() || may_use_signer(&world.authorizer, request.identity, "attest", signer) {
+        return Ok(());
+    }
+    Err(request.forbidden(format_args!("user not permitted to attest for signerName \"{signer}\"")))
+}
+
 fn permitted(world: &World, request: &Request<'_>, verb: &str, signer: &str) -> Result<(), Status> {
+    if may_use_signer(&world.authorizer, request.identity, verb, signer) {
+        return Ok(());
+    }
+    Err(request.forbidden(format_args!("user not permitted to {verb} requests with signerName \"{signer}\"")))
+}
+
+/// Whether the caller has the right to `verb` for this signer, or for all signers of its domain.
+pub fn may_use_signer(authorizer: &Authorizer, caller: &Identity, verb: &str, signer: &str) -> bool {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
     let wildcard = format!("{domain}/*");
-    let allowed = [signer, &wildcard].into_iter().any(|name| {
+    [signer, &wildcard].into_iter().any(|name| {
         let attributes = Attributes {
             verb,
             group: GROUP,
@@ -67,10 +87,6 @@ fn permitted(world: &World, request: &Request<'_>, verb: &str, signer: &str) -> 
             is_resource: true,
             ..Attributes::default()
         };
-        world.authorizer.authorize(request.identity, &attributes).allowed
-    });
-    if allowed {
-        return Ok(());
-    }
-    Err(request.forbidden(format_args!("user not permitted to {verb} requests with signerName \"{signer}\"")))
+        authorizer.authorize(caller, &attributes).allowed
+    })
 }

@@ -21,7 +21,7 @@
 //! | [`defaults`] | DefaultTolerationSeconds, TaintNodesByCondition, DefaultStorageClass, DefaultIngressClass, StorageObjectInUseProtection, RuntimeClass, PodTopologyLabels |
 //! | [`optional`], [`event_rate`] | off by default: AlwaysPullImages, DenyServiceExternalIPs; EventRateLimit |
 //! | [`claim_resize`] | PersistentVolumeClaimResize |
-//! | [`certificates`] | CertificateApproval, CertificateSigning, CertificateSubjectRestriction |
+//! | [`certificates`] | CertificateApproval, CertificateSigning, ClusterTrustBundleAttest, CertificateSubjectRestriction |
 //! | [`node_features`], [`pod_resize`] | NodeDeclaredFeatureValidator; PodResizeValidator |
 //! | [`rbac_escalation`] | nobody grants what they do not hold |
 //! | [`helm`] | only administrators write HelmCharts |

@@ -1,5 +1,7 @@
 //! NodeRestriction: what a kubelet may write about itself, its pods and nothing else.
 
+mod pod_certificate;
+
 use super::pod::{self, MIRROR};
 use super::service_account::pod_secrets;
 use super::{Operation, Request, World};
@@ -45,6 +47,7 @@ pub fn check(world: &World, request: &Request<'_>) -> Result<(), Status> {
         ("storage.k8s.io", "csinodes", _) => check.csi_node(),
         ("resource.k8s.io", "resourceslices", _) => check.resource_slice(),
         ("certificates.k8s.io", "certificatesigningrequests", _) if request.creates() => check.csr(),
+        ("certificates.k8s.io", "podcertificaterequests", _) => check.pod_certificate_request(),
         _ => Ok(()),
     }
 }
@@ -162,6 +165,10 @@ impl Check<'_> {
         self.require(
             same("extendedResourceClaimStatus"),
             format_args!("node \"{node}\" cannot update extended resource claim status"),
+        )?;
+        self.require(
+            same("nodeAllocatableResourceClaimStatuses"),
+            format_args!("node \"{node}\" cannot update node allocatable resource claim statuses"),
         )
     }
 
@@ -292,7 +299,7 @@ impl Check<'_> {
         self.require(
             self.world.authorizer.authorize(self.request.identity, &attributes).allowed,
             format_args!(
-                "audience \"{audience}\" not found in pod spec volume, {user} is not authorized to request tokens for this audience"
+                "{user} is not authorized to request tokens for audience \"{audience}\""
             ),
         )
     }
@@ -415,6 +422,8 @@ fn referenced_kind(spec: &Value) -> Option<&'static str> {
             Some("serviceaccounts")
         } else if projects("clusterTrustBundle") {
             Some("clustertrustbundles")
+        } else if projects("podCertificate") {
+            Some("podcertificates")
         } else {
             None
         }

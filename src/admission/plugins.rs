@@ -38,6 +38,7 @@ plugins! {
     RuntimeClass: On,
     CertificateApproval: Required,
     CertificateSigning: Required,
+    ClusterTrustBundleAttest: Required,
     CertificateSubjectRestriction: Required,
     DefaultIngressClass: On,
     DenyServiceExternalIPs: Off,

@@ -4,6 +4,7 @@ use super::rbac::PolicyRule;
 use super::routes::{self, Callers, Entrance};
 use super::{Attributes, Decision};
 use coracle_apimachinery::json::items;
+use coracle_apimachinery::kubernetes;
 use coracle_storage::live::Fold;
 use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::KeyValue;
@@ -213,7 +214,7 @@ pub fn authorize(
             ("resource.k8s.io", "resourceslices") => return question.resource_slice(),
             ("", "nodes") => return Ok(question.nodes()),
             ("", "pods") => return question.pods(),
-            ("certificates.k8s.io", "podcertificaterequests") => return Ok(no_opinion("")),
+            ("certificates.k8s.io", "podcertificaterequests") => return question.pod_certificate_request(),
             _ => {}
         }
     }
@@ -356,11 +357,11 @@ impl NodeRequest<'_> {
 
     fn csi_node(&self) -> Decision {
         let request = self.request;
-        if !matches!(request.verb, "get" | "create" | "update" | "patch" | "delete") {
-            return no_opinion("can only get, create, update, patch, or delete a CSINode");
-        }
-        if !request.subresource.is_empty() {
-            return no_opinion("cannot authorize CSINode subresources");
+        match (request.subresource, request.verb) {
+            ("", "get" | "create" | "update" | "patch" | "delete") => {}
+            ("", _) => return no_opinion("can only get, create, update, patch, or delete a CSINode"),
+            ("status", _) => return no_opinion("CSINode status access requires CSIVolumeHealth feature"),
+            _ => return no_opinion("cannot authorize CSINode subresources"),
         }
         if request.verb != "create" && request.name != self.node {
             return no_opinion("can only access CSINode with the same name as the requesting node");
@@ -386,6 +387,28 @@ impl NodeRequest<'_> {
             _ => no_opinion(
                 "only the following verbs are allowed for a ResourceSlice: get, watch, list, create, update, patch, delete, deletecollection",
             ),
+        })
+    }
+
+    fn pod_certificate_request(&self) -> Answer {
+        let request = self.request;
+        if !kubernetes::serves(37) {
+            return Ok(no_opinion(""));
+        }
+        if !request.subresource.is_empty() {
+            return Ok(no_opinion("nodes may not access the status subresource of PodCertificateRequests"));
+        }
+        Ok(match request.verb {
+            // NodeRestriction limits it to the node's pods.
+            "create" => allowed(),
+            "get" => {
+                let found: Option<Value> =
+                    self.objects.get(request.group, request.resource, request.namespace, request.name)?;
+                self.related(found.is_some_and(|found| found["spec"]["nodeName"] == self.node))
+            }
+            "list" | "watch" if request.selects_field("spec.nodeName", self.node) => allowed(),
+            "list" | "watch" => no_opinion("can only list/watch podcertificaterequests with nodeName field selector"),
+            verb => no_opinion(format!("nodes may not {verb} podcertificaterequests")),
         })
     }
 

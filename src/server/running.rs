@@ -240,7 +240,7 @@ impl Running {
         let no_proxy = ranges.chain([".svc".to_owned(), format!(".{}", settings.cluster_domain)]).collect();
         let helm = settings.helm.clone().map(|helm| coracle_helm::Settings { no_proxy, ..helm });
         let volumes = (settings.volumes.clone(), Arc::new(crate::volumes::Volumes::new(&cluster, &settings)));
-        let store = cluster.node.store().clone();
+        let (store, root_ca_pem) = (cluster.node.store().clone(), wanted.root_ca_pem.clone());
         let standby = coracle_controller_runtime::Standby {
             needed: Box::new(move || standby::needed(store.clone()).boxed()),
             prepare: Box::new(move |term| {
@@ -255,6 +255,7 @@ impl Running {
             aggregation::availability::start(term, api.aggregator());
             aggregation::registration::start(term);
             aggregation::trust::start(term, &security.keys);
+            coracle_system_controllers::serving_bundle::start(term, root_ca_pem.clone());
             flow_objects::start_statuses(term, &own);
             // A raised threshold means that finished pods are wanted, and a refused write loses nothing.
             if settings.terminated_pods_kept <= usize::from(coracle_controllers::TERMINATED_PODS_KEPT) {

@@ -83,11 +83,16 @@ fn published(api: &ApiServer, node: &str) -> Result<Vec<String>, ObjectError> {
     for (group, plural, field, value) in [
         ("resource.k8s.io", "resourceslices", "nodeName", node),
         ("certificates.k8s.io", "certificatesigningrequests", "username", user.as_str()),
+        ("certificates.k8s.io", "podcertificaterequests", "nodeName", node),
     ] {
         let rows = api.authorizer().objects().rows(&prefix(group, plural, ""))?;
         let own = rows.iter().filter(|row| scan::text(&row.value, &["spec", field]).is_some_and(|it| it == value));
-        let names = own.filter_map(|row| scan::text(&row.value, &["metadata", "name"]));
-        paths.extend(names.map(|name| format!("/apis/{group}/v1/{plural}/{}", query_escape(&name))));
+        paths.extend(own.filter_map(|row| {
+            let name = query_escape(&scan::text(&row.value, &["metadata", "name"])?);
+            let namespace = scan::text(&row.value, &["metadata", "namespace"]);
+            let scope = namespace.map(|namespace| format!("/namespaces/{namespace}")).unwrap_or_default();
+            Some(format!("/apis/{group}/v1{scope}/{plural}/{name}"))
+        }));
     }
     Ok(paths)
 }

@@ -1,4 +1,9 @@
 //! CertificateSigningRequests: what may be requested, and which subresource may say what about it.
+//! The other kinds of `certificates.k8s.io` are in the modules below.
+
+pub mod pod_request;
+mod pod_status;
+pub mod trust_bundle;
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,8 +14,10 @@ use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 use coracle_auth::certificates::{CertificateRequest, LEGACY_UNKNOWN};
 use serde_json::{Value, json};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::pem::Pem;
 
+use super::field::Field;
 use super::value::{int, list};
 use super::{Context, NameRule, Strategy};
 
@@ -129,7 +136,7 @@ fn spec(spec: &Value) -> ErrorList {
         let why = "the legacy signerName is not allowed via this API version";
         errors.push(FieldError::invalid("spec.signerName", signer, why));
     } else {
-        errors.extend(signer_name(signer));
+        errors.extend(signer_name(&Field::new(&spec["signerName"], "spec.signerName")));
     }
     if let Some(seconds) = int(spec, "/expirationSeconds").filter(|seconds| *seconds < EXPIRATION_MIN) {
         let why = "may not specify a duration less than 600 seconds (10 minutes)";
@@ -138,32 +145,32 @@ fn spec(spec: &Value) -> ErrorList {
     errors
 }
 
-fn signer_name(name: &str) -> ErrorList {
-    const FIELD: &str = "spec.signerName";
+fn signer_name(field: &Field) -> ErrorList {
+    let (name, at) = (field.text(), field.to_string());
     if name.is_empty() {
-        return ErrorList::from([FieldError::required(FIELD, "")]);
+        return ErrorList::from([FieldError::required(&at, "")]);
     }
     let (domain, path) = match name.split('/').collect::<Vec<_>>()[..] {
         [domain, path] => (domain, path),
         _ => {
             let why = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
-            return ErrorList::from([FieldError::invalid(FIELD, name, why)]);
+            return ErrorList::from([FieldError::invalid(&at, name, why)]);
         }
     };
     let mut errors = ErrorList::new();
     if domain.len() > names::SUBDOMAIN_MAX {
-        errors.push(FieldError::too_long(FIELD, names::SUBDOMAIN_MAX));
+        errors.push(FieldError::too_long(&at, names::SUBDOMAIN_MAX));
     }
     let first_fault = |part: &str, check: fn(&str) -> Vec<String>| -> ErrorList {
         let found = part.split('.').map(|label| (label, check(label))).find(|(_, faults)| !faults.is_empty());
         let (label, faults) = found.unwrap_or_default();
-        let describe = |why| FieldError::invalid(FIELD, part, format!("validating label {}: {why}", quote(label)));
+        let describe = |why| FieldError::invalid(&at, part, format!("validating label {}: {why}", quote(label)));
         faults.into_iter().map(describe).collect()
     };
     errors.extend(first_fault(domain, names::dns1123_label));
     if !domain.contains('.') {
         errors.push(FieldError::invalid(
-            FIELD,
+            &at,
             domain,
             "should be a domain with at least two segments separated by dots",
         ));
@@ -171,9 +178,16 @@ fn signer_name(name: &str) -> ErrorList {
     errors.extend(first_fault(path, names::dns1123_subdomain));
     let longest = 2 * names::SUBDOMAIN_MAX + names::LABEL_MAX + 2;
     if name.len() > longest {
-        errors.push(FieldError::too_long(FIELD, longest));
+        errors.push(FieldError::too_long(&at, longest));
     }
     errors
+}
+
+/// A certificate without trailing bytes or repeated extensions.
+fn parse_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
+    let (rest, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    let is_sound = rest.is_empty() && certificate.extensions_map().is_ok() && certificate.subject_alternative_name().is_ok();
+    is_sound.then_some(certificate)
 }
 
 fn status_conditions(new: &Value, old: Option<&Value>) -> ErrorList {

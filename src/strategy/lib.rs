@@ -9,7 +9,7 @@
 //! | [`api_service`] | APIServices |
 //! | [`autoscaler`] | HorizontalPodAutoscalers |
 //! | [`built_in`] | the Deployments that stand for built-in components |
-//! | [`certificate`] | CertificateSigningRequests |
+//! | [`certificate`] | CertificateSigningRequests, ClusterTrustBundles, PodCertificateRequests |
 //! | [`conditions`] | lists of `metav1.Condition` |
 //! | [`config`] | ConfigMaps, Secrets, Namespaces |
 //! | [`declarative`] | errors of the rules that upstream declares in its types |

@@ -11,7 +11,7 @@ use coracle_controller_runtime::Term;
 use coracle_strategy::service::allocation;
 use jiff::SignedDuration;
 
-use super::{flow_objects, holder_records};
+use super::{flow_objects, holder_records, pod_requests};
 use crate::objects::delete;
 
 /// How often reservations of addresses and ports are compared with Services, and tokens with the clock, FlowSchemas with what they should be.
@@ -32,6 +32,7 @@ async fn run(api: ApiServer, node: coracle_raft::Node) {
     let mut suspects = Vec::new();
     let mut orphans = holder_records::Orphans::new();
     let cleaner = client(&api, Identity::controller("token-cleaner"));
+    let request_cleaner = client(&api, Identity::controller("podcertificaterequestcleaner"));
     let own = client(&api, Identity::apiserver());
     let tokens = BootstrapTokens::new(api.authorizer().objects().clone());
     loop {
@@ -48,6 +49,10 @@ async fn run(api: ApiServer, node: coracle_raft::Node) {
         }
         if let Err(error) = clean(&cleaner, &tokens).await {
             tracing::warn!(error = format!("{error:#}"), "deleting expired bootstrap tokens failed");
+        }
+        let now = clock::timestamp().as_second();
+        if let Err(error) = pod_requests::sweep(&request_cleaner, api.authorizer().objects(), now).await {
+            tracing::warn!(error = format!("{error:#}"), "failed to delete old PodCertificateRequests");
         }
     }
 }

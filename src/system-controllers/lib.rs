@@ -12,6 +12,8 @@
 //! | [`manifests`] | applies the files in `DATA/server/manifests` |
 //! | [`metrics_services`] | the Services by which kube-prometheus finds schedulers and controller managers |
 //! | [`objects`] | reads and writes of the objects that the server itself maintains |
+//! | [`pod_requests`] | deletes old PodCertificateRequests |
+//! | [`serving_bundle`] | publishes the CAs of the API as a ClusterTrustBundle |
 //! | [`signer`] | the built-in certificate signers |
 //! | [`token_secrets`] | fills and deletes service account token Secrets |
 #![forbid(unsafe_code)]
@@ -25,5 +27,7 @@ pub mod housekeeping;
 pub mod manifests;
 pub mod metrics_services;
 pub mod objects;
+pub mod pod_requests;
+pub mod serving_bundle;
 pub mod signer;
 pub mod token_secrets;

@@ -11,7 +11,7 @@ use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::status::Status;
 use coracle_storage::objects::prefix;
 use coracle_storage::scan;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{Request, World};
 
@@ -61,10 +61,16 @@ impl Write<'_> {
         let is_pod_status = self.request.is_sub("", "pods", "status");
         let is_own_node =
             |owner: &Value| owner["apiVersion"] == "v1" && owner["kind"] == "Node" && owner["name"] == self.node;
+        // NodeRestriction has checked that this pod is the node's.
+        let is_requesting_pod = |owner: &Value| {
+            let spec = &self.new["spec"];
+            self.request.is("certificates.k8s.io", "podcertificaterequests")
+                && *owner == json!({"apiVersion": "v1", "kind": "Pod", "name": spec["podName"], "uid": spec["podUID"]})
+        };
         let may_own = !is_pod_status && self.request.resource != "nodes";
         for (field, is_allowed) in [
             ("finalizers", false),
-            ("ownerReferences", may_own && items(&new["ownerReferences"]).all(is_own_node)),
+            ("ownerReferences", may_own && items(&new["ownerReferences"]).all(|owner| is_own_node(owner) || is_requesting_pod(owner))),
             ("annotations", !is_pod_status),
         ] {
             if !is_allowed && differs(&new[field], &old[field]) {

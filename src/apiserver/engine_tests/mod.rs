@@ -2,6 +2,7 @@
 
 mod access;
 pub(crate) mod admission;
+mod certificates;
 mod defaults;
 mod emulation;
 mod gates;

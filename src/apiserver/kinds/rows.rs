@@ -285,6 +285,18 @@ fn cluster() -> Vec<Resource> {
             .fields(&["spec.signerName"])
             .sub("approval", SubresourceKind::Approval, Verbs::GET_PATCH_UPDATE)
             .status(),
+        row("certificates.k8s.io", "ClusterTrustBundle", "clustertrustbundles", Cluster)
+            .since(37)
+            .prints(&print::TRUST_BUNDLE)
+            .strategy(&coracle_strategy::certificate::trust_bundle::TRUST_BUNDLE)
+            .fields(&["spec.signerName"]),
+        row("certificates.k8s.io", "PodCertificateRequest", "podcertificaterequests", Namespaced)
+            .since(37)
+            .prints(&print::POD_CERTIFICATE_REQUEST)
+            .strategy(&coracle_strategy::certificate::pod_request::POD_REQUEST)
+            .fixed(fixed::SPEC)
+            .fields(&["spec.signerName", "spec.podName", "spec.nodeName"])
+            .status(),
         row(net, "IngressClass", "ingressclasses", Cluster)
             .prints(&print::INGRESS_CLASS)
             .fixed(fixed::INGRESS_CLASS)

@@ -377,6 +377,35 @@ pub const SIGNING_REQUEST: Printer = Printer {
     },
 };
 
+pub const TRUST_BUNDLE: Printer = Printer {
+    columns: &[Column::NAME, Column::text("SignerName")],
+    cells: |bundle| vec![name(bundle), json!(or(text_at(bundle, "/spec/signerName"), "<none>"))],
+};
+
+/// Upstream gives the last column no priority, although it fills it only in wide output, which its server always requests.
+pub const POD_CERTIFICATE_REQUEST: Printer = Printer {
+    columns: &[
+        Column::NAME,
+        Column::text("PodName"),
+        Column::text("ServiceAccountName"),
+        Column::text("NodeName"),
+        Column::text("SignerName"),
+        Column::text("State"),
+        Column::text("UnverifiedUserAnnotations"),
+    ],
+    cells: |request| {
+        vec![
+            name(request),
+            json!(text_at(request, "/spec/podName")),
+            json!(text_at(request, "/spec/serviceAccountName")),
+            json!(text_at(request, "/spec/nodeName")),
+            json!(text_at(request, "/spec/signerName")),
+            json!(or(text_at(request, "/status/conditions/0/type"), "Pending")),
+            json!(labels(request, "/spec/unverifiedUserAnnotations")),
+        ]
+    },
+};
+
 pub const LEASE: Printer = Printer {
     columns: &[Column::NAME, Column::text("Holder"), AGE],
     cells: |lease| vec![name(lease), json!(text_at(lease, "/spec/holderIdentity")), age(lease)],

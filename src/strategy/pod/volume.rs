@@ -7,8 +7,9 @@ use coracle_apimachinery::names;
 use serde_json::Value;
 
 use super::env::{field_reference, resource_reference};
+use crate::certificate::{pod_request, trust_bundle};
 use crate::field::Field;
-use crate::selector::{label_selector, template_metadata};
+use crate::selector::template_metadata;
 use crate::volume::claim;
 use crate::volume::source::{self, Kinds, Source, also, needs, no_backsteps};
 
@@ -201,25 +202,7 @@ fn token(volume: &Field, source: &Field, errors: &mut ErrorList) {
 }
 
 fn trust_bundle(source: &Field, errors: &mut ErrorList) {
-    let (name, signer, selector) = (source.get("name"), source.get("signerName"), source.get("labelSelector"));
-    match (name.is_set(), signer.is_set()) {
-        (true, true) => errors.push(source.invalid("only one of name and signerName may be used")),
-        (true, false) => {
-            if name.is_empty() {
-                errors.push(name.required("must be a valid object name"));
-            }
-            if selector.is_set() {
-                errors.push(selector.invalid("labelSelector must be unset if name is specified"));
-            }
-        }
-        (false, true) => {
-            if signer.is_empty() {
-                errors.push(signer.required("must be a valid signer name"));
-            }
-            errors.extend(label_selector(&selector));
-        }
-        (false, false) => errors.push(source.required("either name or signerName must be specified")),
-    }
+    trust_bundle::projection(source, errors);
     let path = source.get("path");
     if path.is_empty() {
         errors.push(path.required(""));
@@ -228,15 +211,7 @@ fn trust_bundle(source: &Field, errors: &mut ErrorList) {
 }
 
 fn certificate(source: &Field, errors: &mut ErrorList) {
-    const KEYS: [&str; 6] = ["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
-    let kind = source.get("keyType");
-    if !KEYS.contains(&kind.text()) {
-        errors.push(kind.not_supported(&KEYS));
-    }
-    let seconds = source.get("maxExpirationSeconds");
-    if seconds.int().is_some_and(|seconds| seconds < 3600) {
-        errors.push(seconds.invalid("if provided, maxExpirationSeconds must be >= 3600"));
-    }
+    pod_request::projection(source, errors);
     let paths = ["credentialBundlePath", "keyPath", "certificateChainPath"];
     if paths.iter().all(|key| source.get(key).is_empty()) {
         let why = "specify at least one of credentialBundlePath, keyPath, and certificateChainPath";

@@ -103,6 +103,8 @@ fn signing_request(bytes: &[u8]) {
         pair(EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new()).unwrap().as_ref())
     });
     let _ = CertificateRequest::from_pem(bytes);
+    coracle_common::pem::blocks(&String::from_utf8_lossy(bytes)).for_each(drop);
+    let _ = coracle_common::pod_key::check_request(bytes);
     let Some((subject, attributes)) = parts(bytes) else { return };
     let public = [P256, KEY.public_key().as_ref()].concat();
     let content = element(SEQUENCE, &[&[2, 1, 0], subject, &public, &element(0xa0, &[attributes])]);

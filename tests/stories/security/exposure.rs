@@ -146,8 +146,9 @@ fn only_a_registry_on_the_node_leads_to_the_nodes_own_address() {
 }
 
 /// SECURITY.md lists the same kinds.
-const READ_BY_EVERY_NODE: [&str; 9] = [
+const READ_BY_EVERY_NODE: [&str; 10] = [
     "certificatesigningrequests.certificates.k8s.io",
+    "clustertrustbundles.certificates.k8s.io",
     "csidrivers.storage.k8s.io",
     "endpoints",
     "endpointslices.discovery.k8s.io",
