@@ -136,8 +136,6 @@ def columns():
     sections["APIService"] = "", dict(re.findall(r'\{Name: "(\w+)", .*Description: "(.*)"\}', services))
     definitions = source("apiextensions-apiserver/pkg/registry/customresourcedefinition/tableconvertor", "tableconvertor.go")
     sections["CustomResourceDefinition"] = "", dict(re.findall(r'\{Name: "(\w+)", .*Description: "(.*)"\}', definitions))
-    definitions = source("apiextensions-apiserver/pkg/registry/customresourcedefinition/tableconvertor", "tableconvertor.go")
-    sections["CustomResourceDefinition"] = "", dict(re.findall(r'\{Name: "(\w+)", .*Description: "(.*)"\}', definitions))
     return sections
 
 
