@@ -26,7 +26,7 @@ class Gate:
 
 
 def gates(version: str) -> dict[str, Gate]:
-    """All gates of a version such as "v1.37.3", on or off, by name."""
+    """All gates of a version given as upstream's tag, on or off, by name."""
     major, minor = major_minor(version)
     found = {}
     for entry in locate(UPSTREAM_LIST, version).read_text().split("\n- name: ")[1:]:

@@ -11,7 +11,9 @@ from upstream import ROOT, locate, major_minor
 from . import run
 
 RECORDINGS = (
-    "src/apimachinery/kubernetes-emulated-version: the version of the last release; kubernetes.rs: the cluster version that ends it",
+    "the emulated version must be that of the last release before the tables are written: see the recipe in CONTRIBUTING.md",
+    "tests/controller-runtime/known-failures.txt: `tests/run controller-runtime`",
+    "tests/support/parts/suites.sh: the versions of the Python and JavaScript clients",
     "src/apiserver/upstream/*.txt: record them again, as tests/differential/README.md describes",
     "src/schema/yaml/upstream.txt and the hashes in the tests of src/controllers/workload/hash.rs: compare with the new version",
     "golden files: `CORACLE_GOLDEN=write cargo test --workspace --lib`",
