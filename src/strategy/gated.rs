@@ -16,6 +16,8 @@ pub struct Gated {
     until: u32,
     /// Further paths, each with a version of its own.
     others: &'static [(&'static str, u32)],
+    /// Paths that the schema lacks from a minor version on.
+    removed: &'static [(&'static str, u32)],
 }
 
 /// These paths, and those after `containers` in every container of a pod's spec.
@@ -60,7 +62,7 @@ pub const fn pod_spec(below: &'static str) -> Gated {
         "startupProbe.httpGet.protocol",
         "volumeMounts[].bindMountOptions",
     ];
-    Gated::new(below, FIELDS).and_until(&[
+    Gated { removed: &[("workloadRef", 37)], ..Gated::new(below, FIELDS) }.and_until(&[
         ("volumes[].projected.sources[].clusterTrustBundle", 37),
         ("volumes[].projected.sources[].podCertificate", 37),
     ])
@@ -97,7 +99,7 @@ impl Gated {
     /// Fields that are dropped in every version that is served.
     #[must_use]
     pub const fn new(below: &'static str, fields: &'static [&'static str]) -> Gated {
-        Gated { below, fields, until: u32::MAX, others: &[] }
+        Gated { below, fields, until: u32::MAX, others: &[], removed: &[] }
     }
 
     /// Keeps them from this minor version on.
@@ -110,6 +112,14 @@ impl Gated {
     #[must_use]
     pub const fn and_until(self, others: &'static [(&'static str, u32)]) -> Gated {
         Gated { others, ..self }
+    }
+
+    /// Removes from a stored object what no write can contain any more. Its loss would otherwise count as a change, which pods
+    /// and Jobs refuse.
+    pub fn drop_removed(&self, stored: &mut Value) {
+        for (path, _) in self.removed.iter().filter(|(_, since)| kubernetes::serves(*since)) {
+            each_mut(stored, self.below, &mut |part| remove(part, path, |_| true));
+        }
     }
 
     /// Removes the fields from `new`; `old` is none for a create.

@@ -3,6 +3,7 @@
 use crate::testing::Harness;
 use coracle_apimachinery::kubernetes::{self, Emulation};
 use coracle_auth::Identity;
+use coracle_store::{Op, Txn};
 use serde_json::{Value, json};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -60,6 +61,20 @@ async fn a_field_is_unknown_in_the_versions_that_lack_it() {
     assert!(h.send("PATCH", &apply, &APPLY, added.clone()).await.1.to_string().contains("not declared in schema"));
     drop(old);
     assert_eq!((h.post(&create, removed).await.0, h.post(&create, added).await.0), (400, 201));
+}
+
+#[tokio::test]
+async fn a_stored_pod_with_a_removed_field_can_be_updated() {
+    let (h, key) = (Harness::new(), "/registry/core/pods/default/p");
+    assert_eq!(h.post(PODS, pod_with("hostname", json!("p"))).await.0, 201);
+    let mut pod: Value =
+        serde_json::from_slice(&h.server.backend().get(key.as_bytes()).unwrap().unwrap().value).unwrap();
+    pod["spec"]["workloadRef"] = json!({"name": "a", "podGroup": "b"});
+    let put = Op::Put { key: key.into(), value: pod.to_string().into(), lease: 0 };
+    h.server.backend().txn(Txn { then: vec![put], ..Txn::default() }).await.unwrap();
+    let (code, patched) =
+        h.send("PATCH", &format!("{PODS}/p"), &MERGE, json!({"metadata": {"labels": {"a": "b"}}})).await;
+    assert_eq!((code, &patched["metadata"]["generation"]), (200, &json!(1)), "{patched}");
 }
 
 #[tokio::test]

@@ -346,6 +346,7 @@ async fn attempt(
         // Else the writer would own the default, and the generation would count it as a change.
         codec::default(call.storage_kind(), &mut old);
     }
+    resource.strategy.gated.iter().for_each(|gated| gated.drop_removed(&mut old));
     let object = change(Some(&old))?;
     match meta(&object, "resourceVersion") {
         "" | "0" if resource.strategy.unconditional_update || call.subresource.is_some() => {}
