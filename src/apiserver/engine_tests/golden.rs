@@ -34,8 +34,7 @@ fn tables_of_every_kind() {
     golden("tables.txt", &text);
 }
 
-#[tokio::test]
-async fn discovery_of_every_group() {
+async fn discovery() -> String {
     let harness = Harness::new();
     let mut text = String::new();
     let accept = [("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList")];
@@ -52,7 +51,20 @@ async fn discovery_of_every_group() {
             }
         }
     }
-    golden("discovery.txt", &text);
+    text
+}
+
+#[tokio::test]
+async fn discovery_of_every_group() {
+    golden("discovery.txt", &discovery().await);
+}
+
+/// The file is `discovery.txt` of the previous release, so it is not regenerated.
+#[tokio::test]
+async fn emulated_discovery_is_that_of_the_previous_release() {
+    let _old = coracle_apimachinery::kubernetes::Emulation::on_this_thread();
+    let changes = coracle_strategy::diff::unified(include_str!("golden/emulated-discovery.txt"), &discovery().await);
+    assert!(changes.is_empty(), "{changes}");
 }
 
 #[tokio::test]

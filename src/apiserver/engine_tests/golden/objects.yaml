@@ -45,6 +45,8 @@
 - {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, metadata: {name: b}, roleRef: {kind: ClusterRole, name: admin}, subjects: [{kind: User, name: jane}, {kind: Group, name: ops}, {kind: ServiceAccount, namespace: shop, name: web}]}
 - {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: b}, roleRef: {kind: Role, name: r}, subjects: [{kind: User, name: jane}]}
 - {apiVersion: certificates.k8s.io/v1, kind: CertificateSigningRequest, metadata: {name: csr}, spec: {signerName: kubernetes.io/kube-apiserver-client, username: jane, expirationSeconds: 3600}, status: {conditions: [{type: Approved}], certificate: YQ==}}
+- {apiVersion: certificates.k8s.io/v1, kind: ClusterTrustBundle, metadata: {name: "a.b:c:d"}, spec: {signerName: a.b/c}}
+- {apiVersion: certificates.k8s.io/v1, kind: PodCertificateRequest, metadata: {name: r}, spec: {podName: p, serviceAccountName: s, nodeName: n1, signerName: a.b/c, unverifiedUserAnnotations: {a.b/k: v}}, status: {conditions: [{type: Issued}]}}
 - {apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: l}, spec: {holderIdentity: n1}}
 - {apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: high}, value: 1000, globalDefault: true, preemptionPolicy: Never}
 - {apiVersion: node.k8s.io/v1, kind: RuntimeClass, metadata: {name: gvisor}, handler: runsc}
