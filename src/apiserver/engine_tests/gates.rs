@@ -1,7 +1,6 @@
 //! Small changes of the API that upstream's feature gates bring. `tests/gates.txt` lists all gates.
 
 use crate::testing::Harness;
-use coracle_apimachinery::defaults::WiderDefault;
 use serde_json::json;
 
 const DEFAULT: &str = "/api/v1/namespaces/default";
@@ -86,10 +85,7 @@ async fn the_status_of_a_service_cidr_is_written_only_through_its_subresource() 
 #[tokio::test]
 async fn an_ambiguous_range_is_refused_only_in_a_new_cluster() {
     for (is_new, expected) in [(true, 422), (false, 201)] {
-        let h = Harness::new();
-        let annotations = json!({WiderDefault::StrictValidation.annotation(): is_new.to_string()});
-        let namespace = json!({"metadata": {"name": "kube-system", "annotations": annotations}});
-        assert_eq!(h.post("/api/v1/namespaces", namespace).await.0, 201);
+        let h = Harness::with_strict_validation(is_new).await;
         let spec = json!({"podSelector": {}, "ingress": [{"from": [{"ipBlock": {"cidr": "192.0.2.1/24"}}]}]});
         let policy = json!({"metadata": {"name": "p"}, "spec": spec});
         let (code, response) = h.post("/apis/networking.k8s.io/v1/namespaces/default/networkpolicies", policy).await;

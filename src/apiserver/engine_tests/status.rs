@@ -1,7 +1,7 @@
 //! What a write of the status changes in the metadata, and whom its stricter rules refuse.
 
 use crate::testing::Harness;
-use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::kubernetes::{BUILD_SUFFIX, EMULATED_RELEASE, RELEASE};
 use coracle_auth::Identity;
 use serde_json::{Value, json};
 
@@ -21,15 +21,19 @@ async fn a_finalizer_is_added_and_removed_through_the_status() {
 }
 
 #[tokio::test]
-async fn stricter_rules_refuse_only_in_a_new_cluster_and_never_a_node() {
+async fn stricter_rules_refuse_only_in_a_new_cluster_and_never_an_outdated_agent() {
     let url = "/api/v1/namespaces/default/pods/p/status";
     let (user, node) = (Identity::apiserver(), Identity::node("n"));
-    for (is_new, caller, code) in [(true, &user, 422), (true, &node, 200), (false, &user, 200)] {
-        let h = Harness::new();
-        let annotations = json!({WiderDefault::StrictValidation.annotation(): is_new.to_string()});
-        let namespace = json!({"metadata": {"name": "kube-system", "annotations": annotations}});
-        assert_eq!(h.post("/api/v1/namespaces", namespace).await.0, 201);
-        assert_eq!(h.post("/api/v1/nodes", json!({"metadata": {"name": "n"}})).await.0, 201);
+    for (is_new, caller, release, code) in [
+        (true, &user, EMULATED_RELEASE, 422),
+        (true, &node, RELEASE, 422),
+        (true, &node, EMULATED_RELEASE, 200),
+        (false, &node, RELEASE, 200),
+        (false, &user, RELEASE, 200),
+    ] {
+        let h = Harness::with_strict_validation(is_new).await;
+        let status = json!({"nodeInfo": {"kubeletVersion": format!("{release}{BUILD_SUFFIX}")}});
+        assert_eq!(h.post("/api/v1/nodes", json!({"metadata": {"name": "n"}, "status": status})).await.0, 201);
         let spec = json!({"nodeName": "n", "restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
         assert_eq!(h.post(super::PODS, json!({"metadata": {"name": "p"}, "spec": spec})).await.0, 201);
         let state = |state: Value| json!({"status": {"containerStatuses": [{"name": "c", "state": state}]}});

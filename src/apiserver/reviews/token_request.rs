@@ -8,7 +8,6 @@ use coracle_admission::{Operation, Request};
 use coracle_apimachinery::clock;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::json::text;
-use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::status::Status;
 use coracle_apimachinery::time::from_epoch;
 use coracle_auth::service_account::{EXTENDED_EXPIRATION, ObjectRef, TokenSpec, WARN_ONLY_EXPIRATION};
@@ -121,7 +120,7 @@ fn prepare(request: &mut Value, account: &Meta, namespace: &str) -> Result<(), S
     metadata["namespace"] = namespace.into();
     metadata["uid"] = account.uid.as_str().into();
     metadata["creationTimestamp"] = metadata::now().into();
-    check_attestations(&mut request["spec"])?;
+    check_attestations(&request["spec"])?;
     let seconds = request["spec"]["expirationSeconds"].as_i64().unwrap_or(0);
     let why = if seconds < 600 {
         "may not specify a duration less than 10 minutes"
@@ -134,13 +133,8 @@ fn prepare(request: &mut Value, account: &Meta, namespace: &str) -> Result<(), S
     Err(Status::invalid(GROUP, KIND, "", &errors))
 }
 
-/// Attestations belong to tokens for webhook configurations, which [`bind`] refuses. Before 1.37 the field is unknown.
-fn check_attestations(spec: &mut Value) -> Result<(), Status> {
-    if !kubernetes::serves(37)
-        && let Some(fields) = spec.as_object_mut()
-    {
-        fields.remove("attestations");
-    }
+/// Attestations belong to tokens for webhook configurations, which [`bind`] refuses.
+fn check_attestations(spec: &Value) -> Result<(), Status> {
     let attestations = &spec["attestations"];
     if attestations.as_object().is_none_or(serde_json::Map::is_empty)
         || is_webhook_configuration(&spec["boundObjectRef"])

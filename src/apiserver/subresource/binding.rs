@@ -108,7 +108,7 @@ fn assign(mut pod: Value, binding: &Value, name: &str, now: &str) -> Result<Valu
     Ok(pod)
 }
 
-/// Copies the labels and annotations of a binding. Upstream does not check them; here they must pass as an update of the pod would.
+/// Copies the labels and annotations of a binding. They must pass as an update of the pod would.
 fn add_metadata(pod: &mut Value, binding: &Value, name: &str) -> Result<(), Status> {
     let mut old = None;
     for key in ["annotations", "labels"] {
