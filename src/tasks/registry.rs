@@ -95,6 +95,7 @@ registry! {
         PodOperation = "pod-operation",
         Probe = "probe",
         ObjectWatch = "object-watch",
+        PodCertificate = "pod-certificate",
         // The network.
         NetworkWatch = "network-watch",
         NetworkRecall = "network-recall",

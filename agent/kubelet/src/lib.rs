@@ -42,6 +42,8 @@
 #![forbid(unsafe_code)]
 
 pub mod admission;
+#[cfg(test)]
+mod certificate_tests;
 pub mod config;
 pub mod context;
 pub mod devices;

@@ -9,6 +9,7 @@ use coracle_common::pod::containers;
 use coracle_network::scrapers::Scrapers;
 use coracle_runtime::RuntimeResult;
 use coracle_volumes::metrics::STORAGE;
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, PodStatus};
 use tokio::sync::{SetOnce, watch};
 
 use super::worker::PodStatuses;
@@ -33,6 +34,11 @@ pub static POD_START: Histogram = Histogram::new(
 /// One pass over the steps of a pod: `create` if it had no sandbox, else `sync`.
 pub static POD_WORKER: Histogram =
     Histogram::new("kubelet_pod_worker_duration_seconds", "Time to sync one pod.", OPERATION, SECONDS);
+static TERMINATIONS: Counter = Counter::new(
+    "kubelet_terminated_containers_total",
+    "Containers that have ended.",
+    &["container_type", "exit_code", "reason"],
+);
 static RUNTIME_CALLS: Counter = Counter::new("kubelet_runtime_operations_total", "Container runtime calls.", OPERATION);
 static RUNTIME_ERRORS: Counter =
     Counter::new("kubelet_runtime_operations_errors_total", "Failed container runtime calls.", OPERATION);
@@ -69,12 +75,39 @@ pub async fn measured<T>(operation: &str, call: impl Future<Output = RuntimeResu
     result
 }
 
+/// Counts the containers that have ended between two statuses of a pod.
+pub fn count_terminations(old: &PodStatus, new: &PodStatus) {
+    fn end(status: &ContainerStatus) -> Option<&ContainerStateTerminated> {
+        status.state.as_ref()?.terminated.as_ref()
+    }
+    for (kind, old, new) in [
+        ("init_container", &old.init_container_statuses, &new.init_container_statuses),
+        ("container", &old.container_statuses, &new.container_statuses),
+        ("ephemeral_container", &old.ephemeral_container_statuses, &new.ephemeral_container_statuses),
+    ] {
+        for status in new.iter().flatten() {
+            let is_counted = |known: &ContainerStatus| {
+                let is_backing_off = known.last_state.as_ref().and_then(|last| last.terminated.as_ref()) == end(status);
+                known.container_id == status.container_id && (end(known).is_some() || is_backing_off)
+            };
+            // Without an id the container never existed, or its end is presumed.
+            if let Some(ended) = end(status)
+                && status.container_id.is_some()
+                && !old.iter().flatten().any(is_counted)
+            {
+                TERMINATIONS.add(&[kind, &ended.exit_code.to_string(), ended.reason.as_deref().unwrap_or_default()]);
+            }
+        }
+    }
+}
+
 /// Writes all of it.
 pub fn write(text: &mut Text, node: &str, statuses: &PodStatuses) {
     text.gauge("kubelet_node_name", "Always 1; rules join on it to identify an instance.", &[("node", node)], 1);
     write_pods(text, statuses);
     API_REQUESTS.write(text);
-    for counter in [&EVICTIONS, &RUNTIME_CALLS, &RUNTIME_ERRORS] {
+    coracle_volumes::metrics::write_certificates(text);
+    for counter in [&EVICTIONS, &TERMINATIONS, &RUNTIME_CALLS, &RUNTIME_ERRORS] {
         counter.write(text);
     }
     for histogram in [&POD_START, &POD_WORKER, &STORAGE, &RUNTIME_DURATION, &coracle_runtime::cgroup::metrics::DURATION]

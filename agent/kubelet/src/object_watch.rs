@@ -1,13 +1,15 @@
-//! Wakes pod workers when a ConfigMap or Secret of theirs changes: one watch per object that somebody mounts.
+//! Wakes pod workers when a ConfigMap or Secret of theirs changes: one watch per object that somebody mounts. The pods of a
+//! namespace share one for ClusterTrustBundles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::resource::CLUSTER_TRUST_BUNDLES;
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_tasks::Task;
-use coracle_volumes::pod_volumes::Watched;
+use coracle_volumes::pod_volumes::{TRUST_BUNDLES, Watched};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -83,8 +85,12 @@ impl ObjectWatches {
                 self.wake(&object);
             }
         }
-        let path = format!("/api/v1/namespaces/{}/{}", object.namespace, object.resource);
-        let target = Target::all(path).with_fields(format!("metadata.name={}", object.name));
+        let target = if object.resource == TRUST_BUNDLES {
+            Target { metadata_only: true, ..Target::all(CLUSTER_TRUST_BUNDLES.collection("")) }
+        } else {
+            let path = format!("/api/v1/namespaces/{}/{}", object.namespace, object.resource);
+            Target::all(path).with_fields(format!("metadata.name={}", object.name))
+        };
         let mut watcher = Watcher::new(self.client.clone(), target);
         let mut synced = false;
         loop {

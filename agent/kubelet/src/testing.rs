@@ -66,7 +66,17 @@ impl TestNode {
     }
 
     fn on(runtime: FakeRuntime, api: FakeApi, folder: tempfile::TempDir) -> Self {
-        let node = Self::idle(runtime, api, folder);
+        Self::manage(Self::idle(runtime, api, folder))
+    }
+
+    /// With other settings than the defaults, until it restarts.
+    pub fn configured(change: impl FnOnce(&mut AgentConfig)) -> Self {
+        let mut node = Self::without_manager();
+        change(&mut Arc::get_mut(&mut node.context).unwrap().config);
+        Self::manage(node)
+    }
+
+    fn manage(node: Self) -> Self {
         let static_pods = StaticPods::new(
             node.context.config.agent_dir().join("pod-manifests"),
             "node".to_owned(),
@@ -193,6 +203,11 @@ impl FakeApi {
         self.state.lock().objects.get(path).cloned()
     }
 
+    /// The paths of the objects in a collection.
+    pub fn paths(&self, collection: &str) -> Vec<String> {
+        self.state.lock().objects.keys().filter(|path| path.starts_with(collection)).cloned().collect()
+    }
+
     pub fn pod(&self, name: &str) -> Option<Pod> {
         self.get(&pod_path(name)).map(|pod| serde_json::from_value(pod).unwrap())
     }
@@ -250,7 +265,7 @@ impl FakeApi {
         self.put(&pod_path(name), pod);
     }
 
-    fn answer(&self, method: &Method, path: &str, body: Value) -> (u16, Value) {
+    fn answer(&self, method: &Method, path: &str, mut body: Value) -> (u16, Value) {
         let status = |code: u16, reason: &str| (code, json!({"reason": reason, "message": format!("{reason} {path}")}));
         if path.ends_with("/events") {
             let text = |field: &str| body[field].as_str().unwrap_or_default().to_owned();
@@ -275,6 +290,9 @@ impl FakeApi {
                 None => status(404, "NotFound"),
             },
             Method::POST => {
+                if let Some(prefix) = body["metadata"]["generateName"].as_str() {
+                    body["metadata"]["name"] = json!(format!("{prefix}{}", self.state.lock().version));
+                }
                 let path = format!("{path}/{}", body["metadata"]["name"].as_str().unwrap_or_default());
                 if self.get(&path).is_some() {
                     return status(409, "AlreadyExists");

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use coracle_common::pod::containers;
-use coracle_volumes::pod_volumes::{Fetched, watched};
+use coracle_volumes::pod_volumes::{Fetched, needs_first_refresh, watched};
 use coracle_volumes::record::Record;
 use coracle_volumes::{Mounted, PodVolumes};
 use k8s_openapi::api::core::v1::Pod;
@@ -69,10 +69,6 @@ async fn a_source_without_a_plugin_is_refused_by_name() {
         let error = made(&node, &claiming(&node, &json!({name: {}}), false, &json!({}))).await.unwrap_err();
         assert!(error.starts_with(&format!("the volume source {name} is not supported")), "{error}");
     }
-    for name in ["clusterTrustBundle", "podCertificate"] {
-        let error = made(&node, &pod(json!({"projected": {"sources": [{name: {}}]}}), &json!({}))).await.unwrap_err();
-        assert_eq!(error, format!("projection of {name} is not supported by this node"));
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,6 +108,15 @@ async fn a_token_is_requested_for_the_account_audience_and_lifetime() {
         (&request["spec"]["audiences"], &request["spec"]["expirationSeconds"]),
         (&json!(["vault"]), &json!(700))
     );
+}
+
+#[test]
+fn a_token_that_no_watch_accompanies_is_renewed_after_a_restart_of_the_agent() {
+    let (token, map) = (json!({"serviceAccountToken": {"path": "t"}}), json!({"configMap": {"name": "m"}}));
+    for (sources, expected) in [(json!([token]), true), (json!([token, map]), false), (json!([]), false)] {
+        let pod = pod(json!({"projected": {"sources": sources}}), &json!({}));
+        assert_eq!(needs_first_refresh(&pod, &watched(&pod)), expected, "{sources}");
+    }
 }
 
 #[tokio::test]

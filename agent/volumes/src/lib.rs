@@ -28,6 +28,8 @@
 //! | [`payload`] | the files of a projection, computed purely |
 //! | [`atomic_writer`] | files that change all at once, behind the `..data` link |
 //! | [`token`] | service account tokens and their renewal |
+//! | [`certificates`] | keys and certificates of pods, and their renewal |
+//! | [`trust_bundles`] | the trust anchors of ClusterTrustBundles |
 //! | `mount_options` | what `mountOptions` mean for the mounts in containers |
 //! | `nfs_options` | what they mean for the kernel's NFS client |
 //! | `views` | volumes in the kubelet's root folder, for backup tools |
@@ -44,6 +46,7 @@
 #![forbid(unsafe_code)]
 
 pub mod atomic_writer;
+pub mod certificates;
 pub mod clones;
 pub mod consistent_copy;
 pub mod csi;
@@ -74,6 +77,7 @@ pub mod reads;
 pub mod record;
 pub mod subpath;
 pub mod token;
+pub mod trust_bundles;
 pub mod usage;
 mod views;
 pub mod workspace;
@@ -170,6 +174,24 @@ pub enum VolumeError {
         /// The key.
         key: String,
     },
+    /// A `clusterTrustBundle` source selects nothing.
+    #[error("no ClusterTrustBundle of signer {signer:?} matches the labelSelector; an empty one matches all")]
+    NoTrustBundle {
+        /// Its `signerName`.
+        signer: String,
+    },
+    /// A `podCertificate` source waits for its key or its signer.
+    #[error("credential bundle is not issued yet by signer {signer:?}")]
+    NotIssued {
+        /// Its `signerName`.
+        signer: String,
+    },
+    /// Its signer will issue no certificate.
+    #[error(transparent)]
+    Refused(Box<certificates::Refusal>),
+    /// Its key could not be generated.
+    #[error(transparent)]
+    Key(#[from] coracle_common::pod_key::KeyError),
     /// A downward API field cannot be read.
     #[error(transparent)]
     Field(#[from] coracle_host::field_ref::FieldError),

@@ -2,16 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use coracle_common::pod::containers;
 use coracle_common::pod::limits::Budget;
 use coracle_host::field_ref::{self, NodeFacts};
 use k8s_openapi::api::core::v1::{
-    ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, PodSpec, ProjectedVolumeSource, Secret, Volume,
+    ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, PodSpec, Secret, Volume, VolumeProjection,
 };
 
 use super::VolumeError;
 use super::atomic_writer::{File, Payload};
+use super::certificates::{Credential, SourceId};
+use super::trust_bundles::TrustBundles;
 
 /// Default permission bits of files.
 const DEFAULT_MODE: u32 = 0o644;
@@ -57,6 +60,10 @@ pub struct Objects {
     pub secrets: BTreeMap<String, Option<Secret>>,
     /// Issued tokens.
     pub tokens: BTreeMap<TokenSpec, String>,
+    /// Issued certificates.
+    pub certificates: BTreeMap<SourceId, Arc<Credential>>,
+    /// ClusterTrustBundles.
+    pub trust_bundles: TrustBundles,
 }
 
 /// What a volume's files refer to.
@@ -75,12 +82,17 @@ pub fn references(volume: &Volume) -> References {
     let mut references = References::default();
     references.config_maps.extend(volume.config_map.as_ref().map(|source| source.name.clone()));
     references.secrets.extend(volume.secret.as_ref().and_then(|source| source.secret_name.clone()));
-    for source in volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten()) {
+    for source in sources(volume) {
         references.config_maps.extend(source.config_map.as_ref().map(|source| source.name.clone()));
         references.secrets.extend(source.secret.as_ref().map(|source| source.name.clone()));
         references.tokens.extend(source.service_account_token.as_ref().map(token_spec));
     }
     references
+}
+
+/// Those of a projected volume; empty for other volumes.
+pub(crate) fn sources(volume: &Volume) -> &[VolumeProjection] {
+    volume.projected.as_ref().and_then(|projected| projected.sources.as_deref()).unwrap_or_default()
 }
 
 fn token_spec(source: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection) -> TokenSpec {
@@ -125,7 +137,7 @@ pub fn payload(volume: &Volume, input: &Input<'_>, budget: &mut Budget) -> Resul
     } else if let Some(source) = &volume.downward_api {
         add_downward(&mut files, input, source.items.as_deref().unwrap_or_default(), mode(source.default_mode))?;
     } else if let Some(source) = &volume.projected {
-        add_projected(&mut files, input, source)?;
+        add_projected(&mut files, input, volume, mode(source.default_mode))?;
     }
     Ok(files.payload)
 }
@@ -219,9 +231,12 @@ fn add_downward(
     Ok(())
 }
 
-fn add_projected(files: &mut Files<'_>, input: &Input<'_>, source: &ProjectedVolumeSource) -> Result<(), VolumeError> {
-    let default = mode(source.default_mode);
-    for source in source.sources.iter().flatten() {
+fn add_projected(files: &mut Files<'_>, input: &Input<'_>, volume: &Volume, default: u32) -> Result<(), VolumeError> {
+    let owner = common_user(containers::spec(input.pod));
+    let fs_group = containers::spec(input.pod).security_context.as_ref().and_then(|context| context.fs_group);
+    // The group gets its bit from the volume's ownership.
+    let private = if owner.is_some() || fs_group.is_some() { 0o600 } else { default };
+    for (index, source) in sources(volume).iter().enumerate() {
         if let Some(source) = &source.config_map {
             let list = List { items: source.items.as_deref(), mode: default, optional: source.optional };
             add_config_map(files, input, &source.name, &list)?;
@@ -232,15 +247,23 @@ fn add_projected(files: &mut Files<'_>, input: &Input<'_>, source: &ProjectedVol
             add_downward(files, input, source.items.as_deref().unwrap_or_default(), default)?;
         } else if let Some(source) = &source.service_account_token {
             let token = input.objects.tokens.get(&token_spec(source)).cloned().unwrap_or_default();
-            let owner = common_user(containers::spec(input.pod));
-            let fs_group = containers::spec(input.pod).security_context.as_ref().and_then(|context| context.fs_group);
-            // The group gets its bit from the volume's ownership.
-            let mode = if owner.is_some() || fs_group.is_some() { 0o600 } else { default };
-            files.add(clean(&source.path), token.as_bytes(), mode, owner)?;
-        } else if source.cluster_trust_bundle.is_some() {
-            return Err(VolumeError::Unsupported("projection of clusterTrustBundle".to_owned()));
-        } else if source.pod_certificate.is_some() {
-            return Err(VolumeError::Unsupported("projection of podCertificate".to_owned()));
+            files.add(clean(&source.path), token.as_bytes(), private, owner)?;
+        } else if let Some(source) = &source.cluster_trust_bundle {
+            files.add(clean(&source.path), input.objects.trust_bundles.anchors(source)?.as_bytes(), private, owner)?;
+        } else if let Some(source) = &source.pod_certificate {
+            let issued = input.objects.certificates.get(&(volume.name.clone(), index));
+            let issued = issued.ok_or_else(|| VolumeError::NotIssued { signer: source.signer_name.clone() })?;
+            let (key, chain) = (&issued.private_key, &issued.chain);
+            let bundle = format!("{key}{chain}");
+            for (path, text) in [
+                (&source.credential_bundle_path, &bundle),
+                (&source.key_path, key),
+                (&source.certificate_chain_path, chain),
+            ] {
+                if let Some(path) = path.as_deref().filter(|path| !path.is_empty()) {
+                    files.add(clean(path), text.as_bytes(), private, owner)?;
+                }
+            }
         }
     }
     Ok(())

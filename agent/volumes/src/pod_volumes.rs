@@ -16,6 +16,7 @@ use coracle_runtime::qos;
 use futures::{FutureExt, StreamExt, stream};
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, ImageVolumeSource, Pod, Volume};
 
+use super::certificates::{Certificates, Observer};
 use super::csi::{self, CsiVolume};
 use super::empty_dir::EmptyDir;
 use super::host::VolumeHost;
@@ -30,12 +31,15 @@ use crate::env_file;
 use crate::memory_share::Holding;
 use crate::metrics;
 
+/// The resource of the [`Watched`] without a name, which stands for all ClusterTrustBundles. They rarely change.
+pub const TRUST_BUNDLES: &str = "clustertrustbundles";
+
 /// An object whose changes show in a pod's volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Watched {
-    /// `configmaps` or `secrets`.
+    /// `configmaps`, `secrets` or [`TRUST_BUNDLES`].
     pub resource: &'static str,
-    /// Its namespace.
+    /// The pod's namespace.
     pub namespace: String,
     /// Its name.
     pub name: String,
@@ -46,6 +50,9 @@ pub struct Watched {
 pub struct PodVolumes {
     mounted: BTreeMap<String, Mounted>,
     tokens: Tokens,
+    certificates: Certificates,
+    /// When a refresh failed that may have had a new certificate to write.
+    failed_at: Option<SystemTime>,
     /// Ids of the images of image volumes, by volume name.
     images: BTreeMap<String, String>,
     /// The supplemental groups of claims that are being mounted, by volume name.
@@ -93,9 +100,14 @@ impl PodVolumes {
         self.mounted.values_mut().filter_map(|mounted| mounted.group_conflict.take()).collect()
     }
 
-    /// When a token is to be renewed: call [`PodVolumes::refresh`] then.
+    /// When a token is to be renewed or a certificate to be written: call [`PodVolumes::refresh`] then.
     pub fn renew_at(&self) -> Option<SystemTime> {
-        self.tokens.renew_at()
+        self.failed_at.or_else(|| self.tokens.renew_at())
+    }
+
+    /// Sets who is notified about the pod's certificates. Call it before volumes are set up.
+    pub fn report_to(&mut self, observer: Observer) {
+        self.certificates.observer = Some(observer);
     }
 
     /// Sets up what is not ready. Answers the failures by volume; calling again tries those again.
@@ -106,14 +118,19 @@ impl PodVolumes {
 
     /// Brings computed files up to date: an object, a label or the clock has changed. Failures keep the old files.
     pub async fn refresh(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
-        // A volume that is too large ends the pass, which must not let the pod's tokens expire.
-        let has_token = |volume: &&Volume| {
-            let mut sources = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
-            sources.any(|source| source.service_account_token.is_some())
+        // A volume that is too large ends the pass, which must not let the pod's credentials expire.
+        let expires = |volume: &&Volume| {
+            let mut sources = payload::sources(volume).iter();
+            sources.any(|source| source.service_account_token.is_some() || source.pod_certificate.is_some())
         };
-        let (tokens, others): (Vec<_>, Vec<_>) =
-            used(pod).filter(|volume| payload::is_computed(volume)).partition(has_token);
-        self.set_up_each(host, pod, [tokens, others].concat(), ips).await
+        let (expiring, others): (Vec<_>, Vec<_>) =
+            used(pod).filter(|volume| payload::is_computed(volume)).partition(expires);
+        let failures = self.set_up_each(host, pod, [expiring, others].concat(), ips).await;
+        // No watch reports the end of these failures.
+        let is_transient =
+            failures.iter().any(|(_, error)| matches!(error, VolumeError::Io { .. } | VolumeError::Api(_)));
+        self.failed_at = (is_transient && !self.certificates.is_empty()).then(SystemTime::now);
+        failures
     }
 
     async fn set_up_each(
@@ -263,6 +280,14 @@ impl PodVolumes {
             let token = self.tokens.get(&reads, &host.keys, pod, &spec).await?;
             objects.tokens.insert(spec, token);
         }
+        for source in payload::sources(volume) {
+            if let Some(source) = &source.cluster_trust_bundle {
+                Box::pin(objects.trust_bundles.fetch(&reads, source)).await?;
+            }
+        }
+        if payload::sources(volume).iter().any(|source| source.pod_certificate.is_some()) {
+            objects.certificates.extend(Box::pin(self.certificates.get(host, pod, volume)).await?);
+        }
         Ok(())
     }
 }
@@ -334,8 +359,21 @@ pub fn watched(pod: &Pod) -> BTreeSet<Watched> {
         let watched = |resource| move |name| Watched { resource, namespace: namespace.to_owned(), name };
         all.extend(references.config_maps.into_iter().map(watched("configmaps")));
         all.extend(references.secrets.into_iter().map(watched("secrets")));
+        if payload::sources(volume).iter().any(|source| source.cluster_trust_bundle.is_some()) {
+            all.insert(watched(TRUST_BUNDLES)(String::new()));
+        }
     }
     all
+}
+
+/// Whether a new worker must refresh the pod's volumes without waiting for one of its `watched` objects. Renewals begin with a
+/// refresh, and an earlier agent may have started the pod.
+pub fn needs_first_refresh(pod: &Pod, watched: &BTreeSet<Watched>) -> bool {
+    used(pod).flat_map(payload::sources).any(|source| {
+        source.pod_certificate.is_some()
+            || source.cluster_trust_bundle.is_some()
+            || (source.service_account_token.is_some() && watched.is_empty())
+    })
 }
 
 fn volume_dir(pods_dir: &Path, pod: &Pod, kind: &str, name: &str) -> PathBuf {

@@ -23,6 +23,8 @@ use sha2::{Digest, Sha256};
 
 /// Name of the folder of a pod's copies.
 pub const FOLDER: &str = "objects";
+/// The first segment of the names of private keys, which are kept like Secrets.
+pub(crate) const PRIVATE_KEYS: &str = "private-keys";
 /// The copy of an object that does not exist, without which a pod with an optional reference would wait for a server.
 const ABSENT: &[u8] = b"null";
 /// Longest name of a copy before its digest replaces the rest; NAME_MAX, less the suffixes of a temporary file.
@@ -117,9 +119,23 @@ impl Reads {
     /// # Errors
     /// What the API says, or what kept it from answering when there is no copy.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
+        self.get_keeping(path, |_, response| Ok(response)).await
+    }
+
+    /// [`Reads::get`] whose copy holds only the fields of `T`, so that the version of a list does not rewrite it every time.
+    pub(crate) async fn get_part<T: DeserializeOwned + Serialize>(&self, path: &str) -> ApiResult<T> {
+        self.get_keeping(path, |part: &T, _| serde_json::to_vec(part).map(Bytes::from)).await
+    }
+
+    async fn get_keeping<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        copy: fn(&T, Bytes) -> serde_json::Result<Bytes>,
+    ) -> ApiResult<T> {
         match Box::pin(self.fetch(path)).await {
             Ok(bytes) => {
                 let object = coracle_apimachinery::json::from_slice(&bytes).map_err(ApiError::Json)?;
+                let bytes = copy(&object, bytes).map_err(ApiError::Json)?;
                 self.keep_bytes(path, bytes).await;
                 Ok(object)
             }
@@ -165,7 +181,7 @@ impl Reads {
     /// What was kept under a name.
     pub async fn recall<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         let bytes = self.recall_bytes(name).await?;
-        tracing::debug!(name, "no server is reachable; using the cached copy");
+        tracing::debug!(name, "using the cached copy");
         coracle_apimachinery::json::from_slice(&bytes)
             .inspect_err(|error| tracing::warn!(%error, name, "corrupt cached copy"))
             .ok()
@@ -184,7 +200,8 @@ fn file_name(name: &str) -> String {
 }
 
 fn is_secret(file: &str) -> bool {
-    file.strip_prefix("api%2Fv1%2Fnamespaces%2F").is_some_and(|rest| rest.split("%2F").nth(1) == Some("secrets"))
+    file.starts_with(PRIVATE_KEYS)
+        || file.strip_prefix("api%2Fv1%2Fnamespaces%2F").is_some_and(|rest| rest.split("%2F").nth(1) == Some("secrets"))
 }
 
 /// Moves the copies of Secrets that the pods in `pods_dir` have on disk to their folders in `memory_dir`.
@@ -281,8 +298,10 @@ mod tests {
         on_disk.get::<Value>(&map).await.unwrap();
         move_secrets(&pods, &memory);
         reads.get::<Value>(&new).await.unwrap();
+        let key = format!("/{PRIVATE_KEYS}/v/0");
+        reads.keep(&key, &"key").await;
         code.store(0, Ordering::SeqCst);
-        for (path, is_on_disk) in [(old, false), (new, false), (map, true)] {
+        for (path, is_on_disk) in [(old, false), (new, false), (key, false), (map, true)] {
             assert!(reads.get::<Value>(&path).await.is_ok(), "{path}");
             assert_eq!(on_disk.get::<Value>(&path).await.is_ok(), is_on_disk, "{path}");
         }

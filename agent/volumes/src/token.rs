@@ -123,11 +123,14 @@ impl Tokens {
     }
 }
 
+/// The name of the pod's service account.
+pub(crate) fn account(pod: &Pod) -> &str {
+    containers::spec(pod).service_account_name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default")
+}
+
 /// A new token that is bound to the pod.
 pub(crate) async fn request(api: &Client, pod: &Pod, spec: &TokenSpec) -> Result<TokenRequestStatus, VolumeError> {
-    let namespace = containers::namespace(pod);
-    let account =
-        containers::spec(pod).service_account_name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
+    let (namespace, account) = (containers::namespace(pod), account(pod));
     let audiences: Vec<&str> = if spec.audience.is_empty() { Vec::new() } else { vec![&spec.audience] };
     let body = serde_json::json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
@@ -139,18 +142,19 @@ pub(crate) async fn request(api: &Client, pod: &Pod, spec: &TokenSpec) -> Result
     });
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
     let answer: TokenRequest = api.create(&path, &body).await?;
-    answer.status.ok_or_else(|| VolumeError::Invalid("the API server's response contains no token".to_owned()))
+    let status = answer.status.filter(|status| status.token.is_some());
+    status.ok_or_else(|| VolumeError::Invalid("the API server's response contains no token".to_owned()))
 }
 
 fn issued(status: TokenRequestStatus, spec: &TokenSpec, generation: u64) -> Issued {
     let now = SystemTime::now();
-    let left = status.expiration_timestamp.0.duration_since(clock::timestamp()).as_secs();
+    let left = status.expiration_timestamp.map_or(0, |end| end.0.duration_since(clock::timestamp()).as_secs());
     // More than was requested means that the clocks differ, and so does less than a server grants.
     let left = if clock::is_future(left, spec.expiration_seconds) { 0 } else { left };
     let life = Duration::from_secs(left.max(MIN_LIFETIME).min(spec.expiration_seconds).unsigned_abs());
     // Spread, so that a thousand pods don't renew together.
     let renew_in = life.mul_f64(rand::random_range(0.78..0.8)).min(MAX_AGE);
-    Issued { token: status.token, renew_at: now + renew_in, generation }
+    Issued { token: status.token.unwrap_or_default(), renew_at: now + renew_in, generation }
 }
 
 #[cfg(test)]

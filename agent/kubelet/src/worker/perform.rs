@@ -8,6 +8,7 @@ use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use coracle_host::tree;
 use coracle_tasks::Task;
+use coracle_volumes::certificates::Observer;
 use coracle_volumes::{dra, pod_volumes};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio_util::sync::CancellationToken;
@@ -59,6 +60,9 @@ impl Worker {
                     self.object_wake.notify_one();
                 }
                 let watched = pod_volumes::watched(pod);
+                if pod_volumes::needs_first_refresh(pod, &watched) {
+                    self.object_wake.notify_one();
+                }
                 self.context.watches.follow(containers::uid(pod), &watched, &self.object_wake);
             }
             Action::Record { container, kind, reason, message } => match container {
@@ -105,6 +109,12 @@ impl Worker {
         self.action = Some((Box::pin(action), cancel));
     }
 
+    fn lend_tools(&mut self) -> Tools {
+        let observer = Observer { wake: self.object_wake.clone(), recorder: self.context.recorder.clone() };
+        self.tools.volumes.report_to(observer);
+        std::mem::take(&mut self.tools)
+    }
+
     fn run_steps(&mut self, steps: Vec<Step>, state: &PodState) {
         let cancel = CancellationToken::new();
         let run = Run {
@@ -114,7 +124,7 @@ impl Worker {
             progress: self.progress.0.clone(),
             cancel: cancel.clone(),
         };
-        let mut tools = std::mem::take(&mut self.tools);
+        let mut tools = self.lend_tools();
         let unpaused = self.context.volumes.pauses.operate(state.pod());
         let work = async move {
             let _unpaused = unpaused;
@@ -129,7 +139,7 @@ impl Worker {
 
     /// Files of ConfigMaps, Secrets, labels and tokens follow their sources.
     fn refresh_volumes(&mut self, state: &PodState) {
-        let mut tools = std::mem::take(&mut self.tools);
+        let mut tools = self.lend_tools();
         let (context, pod, ips) = (self.context.clone(), state.pod().clone(), state.observed().ips().to_vec());
         let work = async move {
             let failures = tools.volumes.refresh(&context.volumes, &pod, &ips).await;
@@ -167,7 +177,7 @@ impl Worker {
         context.watches.forget(&uid);
         context.devices.release(&uid);
         context.volumes.keys.forget_tokens(&uid);
-        // Returns the volumes' part of the namespace's memory share.
+        // Returns the volumes' part of the namespace's memory share, and ends the renewal of certificates.
         self.tools.volumes = Default::default();
         let work = async move {
             let unprepared = Box::pin(dra::unprepare(&context.volumes, &uid)).await.inspect_err(|error| {
