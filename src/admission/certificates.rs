@@ -60,7 +60,10 @@ pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
 fn attest(world: &World, request: &Request<'_>) -> Result<(), Status> {
     // A deletion has no object, and so no signer.
     let signer = request.object["spec"]["signerName"].as_str().unwrap_or("");
-    if signer.is_empty() || request.only_collects() || may_use_signer(&world.authorizer, request.identity, "attest", signer) {
+    if signer.is_empty()
+        || request.only_collects()
+        || may_use_signer(&world.authorizer, request.identity, "attest", signer)
+    {
         return Ok(());
     }
     Err(request.forbidden(format_args!("user not permitted to attest for signerName \"{signer}\"")))

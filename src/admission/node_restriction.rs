@@ -298,9 +298,7 @@ impl Check<'_> {
         let user = &self.request.identity.user().name;
         self.require(
             self.world.authorizer.authorize(self.request.identity, &attributes).allowed,
-            format_args!(
-                "{user} is not authorized to request tokens for audience \"{audience}\""
-            ),
+            format_args!("{user} is not authorized to request tokens for audience \"{audience}\""),
         )
     }
 

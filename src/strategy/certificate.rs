@@ -186,7 +186,8 @@ fn signer_name(field: &Field) -> ErrorList {
 /// A certificate without trailing bytes or repeated extensions.
 fn parse_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
     let (rest, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-    let is_sound = rest.is_empty() && certificate.extensions_map().is_ok() && certificate.subject_alternative_name().is_ok();
+    let is_sound =
+        rest.is_empty() && certificate.extensions_map().is_ok() && certificate.subject_alternative_name().is_ok();
     is_sound.then_some(certificate)
 }
 

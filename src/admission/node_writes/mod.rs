@@ -70,7 +70,10 @@ impl Write<'_> {
         let may_own = !is_pod_status && self.request.resource != "nodes";
         for (field, is_allowed) in [
             ("finalizers", false),
-            ("ownerReferences", may_own && items(&new["ownerReferences"]).all(|owner| is_own_node(owner) || is_requesting_pod(owner))),
+            (
+                "ownerReferences",
+                may_own && items(&new["ownerReferences"]).all(|owner| is_own_node(owner) || is_requesting_pod(owner)),
+            ),
             ("annotations", !is_pod_status),
         ] {
             if !is_allowed && differs(&new[field], &old[field]) {

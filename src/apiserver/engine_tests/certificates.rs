@@ -29,7 +29,10 @@ async fn user(h: &Harness, name: &str, verb: &str, signer: &str) -> Identity {
     ]);
     let binding = json!({"metadata": {"name": name}, "subjects": [{"kind": "User", "name": name}],
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": name}});
-    assert_eq!(h.post(&format!("{RBAC}/clusterroles"), json!({"metadata": {"name": name}, "rules": rules})).await.0, 201);
+    assert_eq!(
+        h.post(&format!("{RBAC}/clusterroles"), json!({"metadata": {"name": name}, "rules": rules})).await.0,
+        201
+    );
     assert_eq!(h.post(&format!("{RBAC}/clusterrolebindings"), binding).await.0, 201);
     Identity::in_process(name, &[])
 }
@@ -73,7 +76,9 @@ async fn a_bundle_of_a_signer_needs_the_right_to_attest() {
         json!({"metadata": {"name": name}, "spec": spec})
     };
     let jane = user(&h, "jane", "attest", "example.com/*").await;
-    for (name, signer, expected) in [("plain", "", 201), ("example.com:a:1", "example.com/a", 201), ("b.io:a:1", "b.io/a", 403)] {
+    for (name, signer, expected) in
+        [("plain", "", 201), ("example.com:a:1", "example.com/a", 201), ("b.io:a:1", "b.io/a", 403)]
+    {
         let (code, response) = h.send_as(&jane, "POST", BUNDLES, &[], bundle(name, signer)).await;
         assert_eq!(code, expected, "{response}");
     }

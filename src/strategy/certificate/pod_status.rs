@@ -38,7 +38,9 @@ pub(super) fn changes(new: &Value, old: &Value, now: &str) -> ErrorList {
             status.entries().all(|(name, field)| name == "conditions" || field.is_empty()),
             "non-condition status fields must be empty when denying or failing the PodCertificateRequest",
         ),
-        (None, None) => (is_unchanged, r#"status is immutable unless transitioning to "Issued", "Denied", or "Failed""#),
+        (None, None) => {
+            (is_unchanged, r#"status is immutable unless transitioning to "Issued", "Denied", or "Failed""#)
+        }
     };
     if holds { errors } else { ErrorList::from([FieldError::invalid_without_value("status", why)]) }
 }
