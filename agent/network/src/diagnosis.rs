@@ -463,7 +463,7 @@ fn api_endpoints(agent_dir: &Path) -> Vec<SocketAddr> {
     let stored = recall::stored(&agent_dir.join("net"), &recall::SLICES);
     let slice = stored.iter().filter_map(|json| serde_json::from_slice(json).ok()).find(of_api).unwrap_or_default();
     let port = slice.ports.iter().flatten().find_map(|port| u16::try_from(port.port?).ok());
-    let addresses = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
+    let addresses = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
     addresses.filter_map(|ip| Some(SocketAddr::new(ip.parse().ok()?, port?))).collect()
 }
 

@@ -48,6 +48,7 @@ fn addresses(slice: &EndpointSlice) -> Vec<String> {
     let ready = slice
         .endpoints
         .iter()
+        .flatten()
         .filter(|endpoint| endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false));
     let ips = ready.flat_map(|endpoint| &endpoint.addresses).filter_map(|text| text.parse::<IpAddr>().ok());
     ips.map(|ip| SocketAddr::new(ip, port).to_string()).collect()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::{device_claim, kubernetes};
-use coracle_common::pod::containers::{self, ContainerKind};
+use coracle_common::pod::containers::ContainerKind;
 use coracle_common::pod::limits::{self, Budget, Exceeded};
 use coracle_host::events::EventType;
 use coracle_runtime::{ContainerConfig, RuntimeError, qos};

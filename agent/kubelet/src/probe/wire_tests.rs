@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::kubernetes::SERIES;
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
@@ -116,8 +117,8 @@ async fn a_probe_sends_the_path_and_the_headers_of_its_pod() {
     let server = Server::start(None).await;
     assert_eq!(get(&server, "a b?c=d").await, Outcome::Success);
     let host = format!("Host: 127.0.0.1:{}", server.port);
-    let defaults =
-        ["Accept: */*", "Connection: close", "GET /a%20b?c=d HTTP/1.1", &host, "User-Agent: kube-probe/1.35"];
+    let agent = format!("User-Agent: kube-probe/{SERIES}");
+    let defaults = ["Accept: */*", "Connection: close", "GET /a%20b?c=d HTTP/1.1", &host, &agent];
     assert_eq!(server.last(), defaults);
     let headers = [("x-key", "1"), ("X-Key", "2"), ("host", "shop.test"), ("Accept", ""), ("User-Agent", "")];
     let headers = headers.map(|(name, value)| json!({"name": name, "value": value}));
@@ -204,7 +205,7 @@ async fn a_hook_fails_only_without_a_response() {
         on_container(&node, Some([127, 0, 0, 1]), server.port, async |target| hooks::run(&hook, target).await).await
     };
     run(json!({"httpGet": {"port": "web", "path": "/404"}})).await.unwrap();
-    assert!(server.last().contains(&"User-Agent: kube-lifecycle/1.35".to_owned()));
+    assert!(server.last().contains(&format!("User-Agent: kube-lifecycle/{SERIES}")));
     run(json!({"httpGet": {"port": closed}})).await.unwrap_err();
     let headers = json!([{"name": "authorization", "value": "secret"}]);
     run(json!({"httpGet": {"port": "web", "scheme": "HTTPS", "httpHeaders": headers}})).await.unwrap();

@@ -140,7 +140,7 @@ impl Observed<'_> {
             endpoint.conditions = own.conditions(spec);
             ip.is_some()
         };
-        slices.iter_mut().for_each(|slice| slice.endpoints.retain_mut(&mut update));
+        slices.iter_mut().flat_map(|slice| &mut slice.endpoints).for_each(|all| all.retain_mut(&mut update));
         let cost = spec.ports.as_ref().map_or(1, |ports| ports.len().max(1));
         for own in pods().filter(|own| selector.matches(&own.labels)) {
             for &ip in own.ips.iter().filter(|ip| !listed.contains(&(containers::uid(&own.pod), **ip))) {
@@ -178,7 +178,7 @@ impl Observed<'_> {
         };
         let mut slice = EndpointSlice {
             address_type: address_type(ip).to_owned(),
-            endpoints: vec![endpoint],
+            endpoints: Some(vec![endpoint]),
             ports: Some(spec.ports.iter().flatten().filter_map(port).collect()),
             ..EndpointSlice::default()
         };
@@ -196,8 +196,8 @@ impl Observed<'_> {
         let is_ready = |one: &Endpoint| one.conditions.as_ref().and_then(|all| all.ready) != Some(false);
         for family in ["IPv4", "IPv6"] {
             let own: Vec<_> = slices.iter_mut().filter(|slice| slice.address_type == family).collect();
-            if own.iter().flat_map(|slice| &slice.endpoints).any(|one| is_reachable(one) && is_ready(one)) {
-                let all = own.into_iter().flat_map(|slice| &mut slice.endpoints);
+            if own.iter().flat_map(|slice| &slice.endpoints).flatten().any(|one| is_reachable(one) && is_ready(one)) {
+                let all = own.into_iter().flat_map(|slice| &mut slice.endpoints).flatten();
                 // They still count as serving, so that their established connections are not ended.
                 all.filter(|one| !is_reachable(one) && is_ready(one)).for_each(|one| {
                     one.conditions =
