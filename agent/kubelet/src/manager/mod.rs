@@ -568,7 +568,8 @@ mod tests {
         drop(old);
         let node = node.restart();
         node.until("adopted", |node| node.status("web-node").resources.is_some()).await;
-        assert_eq!(node.status("web-node").qos_class.as_deref(), Some("BestEffort"));
+        let computed = node.statuses.read().values().next().unwrap().status.clone();
+        assert_eq!(computed.qos_class.as_deref(), Some("BestEffort"));
     }
 
     #[tokio::test(start_paused = true)]

@@ -176,6 +176,9 @@ fn convert(found: &ContainerStatus, container: &Container, old: Option<&ApiStatu
         }
         ContainerState::Created | ContainerState::Unknown => state.waiting = Some(ContainerStateWaiting::default()),
     }
+    // An image can name a group for which the API would refuse the whole status.
+    let is_valid = |group: &u32| i32::try_from(*group).is_ok();
+    let user = found.user.as_ref().filter(|user| is_valid(&user.gid) && user.supplemental_groups.iter().all(is_valid));
     ApiStatus {
         name: container.name.clone(),
         restart_count,
@@ -186,7 +189,7 @@ fn convert(found: &ContainerStatus, container: &Container, old: Option<&ApiStatu
         volume_mounts: mounts(container),
         resources: container.resources.as_ref().map(|wanted| resources::of_container(wanted, found)),
         allocated_resources: container.resources.as_ref().and_then(|resources| resources.requests.clone()),
-        user: found.user.as_ref().map(|user| api::ContainerUser {
+        user: user.map(|user| api::ContainerUser {
             linux: Some(api::LinuxContainerUser {
                 uid: i64::from(user.uid),
                 gid: i64::from(user.gid),

@@ -5,11 +5,13 @@
 //! | --- | --- |
 //! | [`conditions`] | the pod conditions that the kubelet owns |
 //! | [`container_status`] | `status.containerStatuses` |
+//! | [`final_states`] | terminated containers that the API does not let run again |
 //! | [`report`] | the patch that writes a status to the API |
 //! | `resources` | what the pod and its containers were allocated, and what their cgroups have |
 
 pub mod conditions;
 pub mod container_status;
+pub mod final_states;
 pub mod report;
 mod resources;
 
@@ -318,12 +320,19 @@ fn terminate(input: &Input<'_>, status: &mut PodStatus) {
     }
 }
 
+/// The API accepts no more, but a CNI plug-in may assign several.
+fn first_of_each_family(ips: &[IpAddr]) -> Vec<String> {
+    let mut ips = ips.iter().map(IpAddr::to_canonical);
+    let Some(first) = ips.next() else { return Vec::new() };
+    let other = ips.find(|ip| ip.is_ipv4() != first.is_ipv4());
+    std::iter::once(first).chain(other).map(|ip| ip.to_string()).collect()
+}
+
 fn addresses(input: &Input<'_>, status: &mut PodStatus) {
-    let texts = |ips: &[IpAddr]| ips.iter().map(ToString::to_string).collect::<Vec<_>>();
-    let host = texts(input.host_ips);
+    let host = first_of_each_family(input.host_ips);
     status.host_ip = host.first().cloned();
     status.host_ips = (!host.is_empty()).then(|| host.iter().map(|ip| HostIP { ip: ip.clone() }).collect());
-    let pod = if containers::is_host_network(input.pod) { host } else { texts(input.observed.ips()) };
+    let pod = if containers::is_host_network(input.pod) { host } else { first_of_each_family(input.observed.ips()) };
     if pod.is_empty() {
         // The sandbox is gone; the addresses of a finished pod stay known.
         if is_terminal(status.phase.as_deref()) || input.pod.metadata.deletion_timestamp.is_some() {

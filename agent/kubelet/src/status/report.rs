@@ -18,6 +18,8 @@ pub fn patch(uid: &str, old: &PodStatus, new: &PodStatus) -> Option<Value> {
             continue;
         }
         let value = match (key.as_str(), value) {
+            // It is immutable, and defaults or admission may have given a mirror another class than its static pod has.
+            ("qosClass", _) if old.contains_key(key) => continue,
             ("conditions", Value::Array(list)) => match conditions(old.get(key), list) {
                 Some(changed) => changed,
                 None => continue,
@@ -138,5 +140,11 @@ mod tests {
                 "conditions": [{"type": "Ready", "status": "True", "reason": null}]
             }})
         );
+    }
+
+    #[test]
+    fn the_class_that_the_api_shows_is_never_changed() {
+        let [old, new] = ["Guaranteed", "Burstable"].map(|class| status(json!({"qosClass": class})));
+        assert_eq!(patch("u", &old, &new), None);
     }
 }

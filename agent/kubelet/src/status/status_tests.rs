@@ -225,3 +225,14 @@ fn readiness_gates_wait_for_their_conditions() {
     assert_eq!(ready(&status, "Ready").0, "True");
     assert!(find(&status.conditions, "a/b").is_some());
 }
+
+#[test]
+fn addresses_and_groups_that_the_api_would_refuse_are_left_out() {
+    let mut world = World::new(json!({"containers": [{"name": "c"}]}), vec![container("c", 0, Running, 0)]);
+    world.observed.sandboxes[0].ips = ["::ffff:10.0.0.1", "10.0.0.2", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
+    assert_eq!(json!(world.status().pod_ips), json!([{"ip": "10.0.0.1"}, {"ip": "fd00::1"}]));
+    for (gid, is_shown) in [(1 << 30, true), (1 << 31, false)] {
+        world.observed.containers[0].user.get_or_insert_default().gid = gid;
+        assert_eq!(world.status().container_statuses.unwrap()[0].user.is_some(), is_shown);
+    }
+}

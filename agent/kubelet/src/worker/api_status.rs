@@ -59,6 +59,11 @@ impl ApiStatus {
         self.shown = status;
     }
 
+    /// The status that the API is known to have.
+    pub fn shown(&self) -> &PodStatus {
+        &self.shown
+    }
+
     /// Nothing is written before.
     pub fn hold_back(&mut self, until: Instant) {
         self.not_before.get_or_insert(until);

@@ -285,7 +285,10 @@ impl Worker {
         loop {
             let mut is_stale = false;
             state.set_device_health(self.device_health.read(&self.context, state.pod()));
+            let before = state.status().clone();
             let actions = state.step(event, &self.context.facts());
+            metrics::count_terminations(&before, state.status());
+            drop(before);
             if state.is_torn_down() {
                 self.context.fence.release(containers::uid(state.pod()));
             }

@@ -28,8 +28,8 @@ use crate::lifecycle::observed::{Observed, ProbeKind, ProbeResults, WaitReasons,
 use crate::lifecycle::plan::{self, Step};
 use crate::lifecycle::steps::{Ended, Progress};
 use crate::lifecycle::{restart_all, stop};
-use crate::status;
 use crate::status::container_status::runtime_id;
+use crate::status::{self, final_states};
 
 /// How long a status is held back while a container is replaced because its definition changed. Upstream polls
 /// containers once a second, so such a pod seldom shows that it was not ready in between, and its Services keep it.
@@ -98,6 +98,8 @@ pub struct PodState {
     /// The end of the [`MERGE_WINDOW`], which also closes as soon as no action runs.
     merge_until: Option<Instant>,
     running: Option<Running>,
+    /// The containers that the running steps start.
+    starting: Vec<String>,
     deletion: Deletion,
     torn_down: bool,
     volumes_outdated: bool,
@@ -133,6 +135,7 @@ impl PodState {
             api: ApiStatus::new(shown),
             merge_until: None,
             running: None,
+            starting: Vec::new(),
             deletion: Deletion::NotYet,
             torn_down: false,
             volumes_outdated: false,
@@ -193,7 +196,7 @@ impl PodState {
 
     /// Whether the API has the status computed last, or takes none.
     pub fn is_status_written(&self) -> bool {
-        !self.is_reported() || self.api.is_settled(&self.status)
+        !self.is_reported() || self.is_settled()
     }
 
     /// Whether the pod has not begun to end.
@@ -298,8 +301,14 @@ impl PodState {
         !self.removed && self.deletion != Deletion::Done
     }
 
+    fn is_settled(&self) -> bool {
+        self.api.is_settled(&final_states::keep(&self.pod, self.api.shown(), &self.status))
+    }
+
     fn may_report(&self) -> bool {
-        self.is_reported() && !self.holds_claims() && self.merge_until.is_none()
+        // The end of a container that is being replaced must not become final in the API.
+        let is_premature = final_states::has_any(&self.pod, &self.status, &self.starting);
+        self.is_reported() && !self.holds_claims() && self.merge_until.is_none() && !is_premature
     }
 
     /// The devices of a pod that the API shows as ended go to other pods, so their drivers must have released them before.
@@ -357,7 +366,7 @@ impl PodState {
     }
 
     fn end(&mut self, outcome: Outcome, facts: &Facts) {
-        (self.running, self.in_hook) = (None, None);
+        (self.running, self.in_hook, self.starting) = (None, None, Vec::new());
         let complete = match outcome {
             Outcome::Steps { ended, renew_at } => {
                 self.renew_at = renew_at;
@@ -411,7 +420,8 @@ impl PodState {
             actions.push(Action::Save);
         }
         if self.may_report() {
-            let report = self.api.next(&self.status, facts.instant);
+            let status = final_states::keep(&self.pod, self.api.shown(), &self.status);
+            let report = self.api.next(&status, facts.instant);
             actions.extend(report.map(|change| Action::Report(Box::new(change))));
         }
         if self.removed && self.torn_down && self.running.is_none() {
@@ -541,9 +551,9 @@ impl PodState {
             return;
         }
         for step in &plan.steps {
-            if let Step::Start { name, .. } = step
-                && let Some(dead) = self.observed.of(name).find(|found| found.state == ContainerState::Exited)
-            {
+            let Step::Start { name, .. } = step else { continue };
+            self.starting.push(name.clone());
+            if let Some(dead) = self.observed.of(name).find(|found| found.state == ContainerState::Exited) {
                 self.backoffs.escalate(name, dead.finished_at.unwrap_or(dead.created_at), facts.now);
             }
         }
@@ -587,7 +597,7 @@ impl PodState {
             return;
         }
         let wanted = self.pod.metadata.deletion_timestamp.is_some() && !self.removed;
-        if wanted && self.deletion == Deletion::NotYet && self.api.is_settled(&self.status) {
+        if wanted && self.deletion == Deletion::NotYet && self.is_settled() {
             self.deletion = Deletion::Requested;
             actions.push(Action::Delete);
         }

@@ -189,6 +189,55 @@ async fn a_pod_whose_sandbox_is_lost_gets_another() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_init_container_that_runs_again_is_shown_so_only_where_the_api_allows_it() {
+    for (policy, state) in [("OnFailure", "terminated"), ("Always", "running")] {
+        let node = TestNode::new();
+        node.runtime.exits_at_once("init", Some(0));
+        let spec =
+            json!({"restartPolicy": policy, "initContainers": [container("init")], "containers": [container("a")]});
+        node.start("p", spec);
+        node.until("running", |node| node.is_ready("p")).await;
+        node.runtime.exits_at_once("init", None);
+        node.runtime.lose_sandboxes();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let init = || json!(node.status("p").init_container_statuses.unwrap()[0]);
+        assert!(init()["state"][state].is_object() && !node.is_ready("p"), "{policy}: {}", init());
+        node.runtime.exit("init", 0);
+        node.until("running again", |node| node.is_ready("p")).await;
+        assert_eq!(init()["restartCount"], 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_container_with_a_new_image_is_shown_running_although_its_policy_is_never() {
+    let node = TestNode::new();
+    let slow = json!({"name": "a", "image": "app", "lifecycle": {"postStart": exec("sleep 5")}});
+    node.start("p", json!({"restartPolicy": "Never", "containers": [slow, container("b")]}));
+    node.until("running", |node| node.is_ready("p")).await;
+    let path = "/api/v1/namespaces/default/pods/p";
+    let mut pod = node.api.get(path).unwrap();
+    (pod["spec"]["containers"][0]["image"], pod["metadata"]["generation"]) = (json!("other"), json!(2));
+    node.api.put(path, pod);
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert!(node.count("start a") == 2 && node.is_ready("p"), "{:?}", node.status("p"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_container_is_counted_once() {
+    let node = TestNode::new();
+    // The counter is shared with the other tests, of which none uses this code.
+    node.runtime.exits_at_once("a", Some(201));
+    node.start("p", json!({"restartPolicy": "Never", "containers": [container("a")]}));
+    node.until("failed", |node| node.phase("p") == "Failed").await;
+    node.delete("p", 30).await;
+    let mut text = coracle_apimachinery::metrics::Text::default();
+    crate::metrics::write(&mut text, "node", &node.statuses);
+    let text = text.finish();
+    let series = r#"kubelet_terminated_containers_total{container_type="container",exit_code="201""#;
+    assert!(text.lines().any(|line| line.starts_with(series) && line.ends_with(" 1")), "{text}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pod_past_its_deadline_fails() {
     let node = TestNode::new();
     node.start("p", json!({"activeDeadlineSeconds": 60, "containers": [container("a")]}));
