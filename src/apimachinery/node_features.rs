@@ -158,16 +158,14 @@ impl Kubelet {
     pub fn of(node: &Node) -> Kubelet {
         let status = node.status.as_ref();
         let version = status.and_then(|status| status.node_info.as_ref()).map_or("", |info| &info.kubelet_version);
-        let minor = version.strip_prefix("v1.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
-        let predates = |since: u32| minor.is_some_and(|minor| minor < since);
-        let is_outdated_agent = version.ends_with("+coracle") && predates(kubernetes::MINOR);
+        let is_outdated_agent = is_outdated_agent(version);
         let names = status.and_then(|status| status.declared_features.as_deref()).unwrap_or_default();
         let lacks = Features::matching(&|row| {
             if !row.is_declared {
-                return predates(row.since);
+                return predates(version, row.since);
             }
             // An agent that does not know the field leaves in it what a newer one wrote.
-            !names.iter().any(|name| name == row.name) || (is_outdated_agent && predates(row.since))
+            !names.iter().any(|name| name == row.name) || (is_outdated_agent && predates(version, row.since))
         });
         Kubelet { lacks, is_outdated_agent }
     }
@@ -183,6 +181,17 @@ impl Kubelet {
     pub fn has(self, feature: Feature) -> bool {
         !self.lacks.contains(feature)
     }
+}
+
+/// Whether a `kubeletVersion` is that of an agent of an earlier release.
+#[must_use]
+pub fn is_outdated_agent(version: &str) -> bool {
+    version.ends_with(kubernetes::BUILD_SUFFIX) && predates(version, kubernetes::MINOR)
+}
+
+fn predates(version: &str, minor: u32) -> bool {
+    let own = version.strip_prefix("v1.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+    own.is_some_and(|own| own < minor)
 }
 
 #[cfg(test)]
@@ -216,7 +225,7 @@ mod tests {
         assert_eq!(missing(kubernetes::GIT_VERSION, declared()), "");
         assert_eq!(missing("fake", Vec::new()), "RestartAllContainersOnContainerExits");
         let both = "ClusterTrustBundleProjection, RestartAllContainersOnContainerExits";
-        assert_eq!(missing("v1.35.4+coracle", declared()), both);
+        assert_eq!(missing(&[kubernetes::EMULATED_RELEASE, kubernetes::BUILD_SUFFIX].concat(), declared()), both);
         assert!(Features::of_pod(&pod(json!({"containers": [{"name": "c"}]}))).is_empty());
     }
 

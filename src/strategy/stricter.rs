@@ -1,12 +1,12 @@
 //! Rules that earlier releases did not check. They refuse a write only in a cluster with [`WiderDefault::StrictValidation`],
 //! and warn in others.
 //!
-//! They never refuse a node, which reports what it observes and may run an earlier release. So they are no place for a
-//! rule that protects the cluster.
+//! They never refuse an agent of an earlier release, whose pods' statuses would freeze. A node reports its version itself, so
+//! they are no place for a rule that protects the cluster.
 
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::field::ErrorList;
-use coracle_apimachinery::json;
+use coracle_apimachinery::{json, node_features};
 use coracle_storage::objects::prefix;
 use serde_json::Value;
 
@@ -27,10 +27,21 @@ pub fn errors(rules: Rules, subresource: &str, new: &Value, old: Option<&Value>)
 
 /// Whether [`errors`] refuse this write. Reads the store, so call it only when there are some.
 pub fn is_enforced(context: &Context<'_>) -> bool {
-    if context.identity.user().as_node().is_some() {
-        return false;
-    }
-    let key = prefix("", "namespaces", "") + NAMESPACE;
-    let Ok(Some(stored)) = context.backend.get(key.as_bytes()) else { return false };
-    json::from_slice::<Value>(&stored.value).is_ok_and(|namespace| WiderDefault::StrictValidation.is_on_in(&namespace))
+    let is_outdated = |name: &str| {
+        let node = stored(context, "nodes", name);
+        node["status"]["nodeInfo"]["kubeletVersion"].as_str().is_some_and(node_features::is_outdated_agent)
+    };
+    has_default(context, WiderDefault::StrictValidation) && !context.identity.user().as_node().is_some_and(is_outdated)
+}
+
+/// Whether the cluster has a default. Reads the store.
+pub fn has_default(context: &Context<'_>, default: WiderDefault) -> bool {
+    default.is_on_in(&stored(context, "namespaces", NAMESPACE))
+}
+
+/// A cluster-scoped object of the core group; null if it cannot be read.
+fn stored(context: &Context<'_>, resource: &str, name: &str) -> Value {
+    let key = prefix("", resource, "") + name;
+    let Ok(Some(stored)) = context.backend.get(key.as_bytes()) else { return Value::Null };
+    json::from_slice(&stored.value).unwrap_or_default()
 }
