@@ -23,7 +23,6 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_apimachinery::node_features::Features;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::resource::{self, PodResources, ResourceList, is_extended};
 use coracle_apimachinery::selector::{Labels, node::admits_node};
@@ -113,12 +112,6 @@ pub fn admit<'a>(pod: &Pod, situation: &Situation<'a>) -> Result<Vec<&'a Pod>, R
     if pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os")).is_some_and(|os| os != "linux") {
         let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
         return Err(Refusal::new("PodOSSelectorNodeLabelDoesNotMatch", message));
-    }
-    // A static pod may start before the node knows the served version.
-    let undeclared = Features::of_pod(pod).undeclared();
-    if !undeclared.is_empty() && !containers::is_static(pod) {
-        let message = format!("Pod requires node features that are not available: {undeclared}");
-        return Err(Refusal::new("PodFeatureUnsupported", message));
     }
     let shortages = shortages(pod, situation.others, &allocatable(situation));
     if let Some(shortage) = shortages.first().filter(|_| !rank::is_critical(pod)) {

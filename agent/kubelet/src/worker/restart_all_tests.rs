@@ -106,8 +106,9 @@ async fn a_container_that_always_fails_restarts_its_pod_at_a_bounded_rate_and_le
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_rule_is_refused_while_the_node_does_not_declare_it() {
-    let (_old, node) = (Emulation::on_this_thread(), TestNode::new());
-    node.start("p", spec("a"));
-    node.until("refused", |node| node.status("p").reason.as_deref() == Some("PodFeatureUnsupported")).await;
+async fn the_rule_works_on_a_node_that_does_not_know_the_served_version_yet() {
+    let _old = Emulation::on_this_thread();
+    let node = running("a").await;
+    node.runtime.exit("a", 42);
+    node.until("running again", |node| is_up(node, 1)).await;
 }
