@@ -47,6 +47,8 @@ pub enum WiderDefault {
     Failover,
     /// Validation that earlier releases lacked refuses a write, instead of warning.
     StrictValidation,
+    /// Permission to read from a kubelet also covers the logs of its machine.
+    NodeLogs,
 }
 
 impl WiderDefault {
@@ -68,6 +70,7 @@ impl WiderDefault {
         Self::ManifestFields,
         Self::Failover,
         Self::StrictValidation,
+        Self::NodeLogs,
     ];
 
     /// The key, whose value `true` turns it on.
@@ -90,6 +93,7 @@ impl WiderDefault {
             Self::ManifestFields => "defaults.coracle.io/manifest-fields",
             Self::Failover => "defaults.coracle.io/failover",
             Self::StrictValidation => "defaults.coracle.io/strict-validation",
+            Self::NodeLogs => "defaults.coracle.io/node-logs",
         }
     }
 

@@ -34,6 +34,11 @@ pub fn acts(path: &str) -> bool {
     Path::of(path) == Path::Act
 }
 
+/// Whether a path of a kubelet reads the logs of its machine.
+pub fn reads_node_logs(path: &str) -> bool {
+    Path::of(path) == Path::Read(Some("log"))
+}
+
 /// Decides a request. `nodes/proxy` opens all that reads; `nodes/metrics` and the like open their part of it.
 pub async fn authorize(authorizer: &Authorizer, caller: &Identity, info: &RequestInfo<'_>) -> Decision {
     let whole = authorizer.decide(caller.user(), &info.attributes()).await;

@@ -48,6 +48,24 @@ fn patches_and_labels_give_no_new_rights() {
 }
 
 #[test]
+fn an_upgrade_does_not_open_the_logs_of_machines_to_readers() {
+    // The kubelet's refusal shows that a request was authorized, and the logs of the test machine stay unread.
+    let server = Server::start(&["--enable-system-log-handler=false"]);
+    allow(&server, "scraper", "get", "nodes/proxy");
+    allow(&server, "operator", "get,create", "nodes/proxy");
+    let expect = |user: &str, reason: &str| {
+        assert_eventually!(60, format!("{user} gets {reason}"), {
+            let why = server.kubectl_try(&["get", "--raw", "/api/v1/nodes/n1/proxy/logs/", "--as", user]).unwrap_err();
+            if why.contains(reason) { Ok(()) } else { Err(why) }
+        });
+    };
+    expect("scraper", "MethodNotAllowed");
+    server.kubectl(&["annotate", "namespace/kube-system", "defaults.coracle.io/node-logs-"]);
+    expect("scraper", r#"cannot create resource "nodes/proxy""#);
+    expect("operator", "MethodNotAllowed");
+}
+
+#[test]
 fn reading_runs_no_commands_and_reaches_no_addresses_of_the_server() {
     let server = Server::start(&[]);
     server.kubectl(&["run", "web", "--image=coracle.local/hello", "--port=8080", "--expose"]);
@@ -87,6 +105,49 @@ fn reading_runs_no_commands_and_reaches_no_addresses_of_the_server() {
     });
     let why = through("trap").unwrap_err();
     assert!(why.contains("no endpoints available for service"), "{why}");
+}
+
+#[test]
+fn a_constrained_impersonator_does_only_what_its_own_rules_name() {
+    let server = Server::start(&[]);
+    server.kubectl(&["run", "web", "--image=coracle.local/hello"]);
+    server.kubectl(&["wait", "pod/web", "--for=condition=Ready", "--timeout=60s"]);
+    server.kubectl(&["create", "clusterrolebinding", "jane", "--clusterrole=cluster-admin", "--user=jane"]);
+    let constrain = |verb: &str| {
+        server.apply(&format!(
+            "apiVersion: rbac.authorization.k8s.io/v1\nkind: ClusterRole\nmetadata: {{name: deputy}}\nrules:\n\
+             - {{apiGroups: [authentication.k8s.io], resources: [users], resourceNames: [jane], verbs: ['impersonate:user-info']}}\n\
+             - {{apiGroups: [authentication.k8s.io], resources: [nodes], verbs: ['impersonate:associated-node']}}\n\
+             - {{nonResourceURLs: ['*'], verbs: ['impersonate-on:user-info:get']}}\n\
+             - {{apiGroups: [''], resources: ['*'], verbs: ['impersonate-on:user-info:get', 'impersonate-on:{verb}']}}\n"
+        ))
+    };
+    constrain("associated-node:get");
+    server.kubectl(&["create", "clusterrolebinding", "a", "--clusterrole=deputy", "--serviceaccount=default:default"]);
+    let token = server.kubectl(&["create", "token", "default", "--bound-object-kind=Pod", "--bound-object-name=web"]);
+    server.kubectl(&["config", "set-credentials", "deputy", "--token", &token]);
+    let acting = |user: &str, args: &[&str]| server.kubectl_try(&[&["--user=deputy", "--as", user][..], args].concat());
+
+    for (user, is_allowed) in [("jane", true), ("joe", false), ("system:node:n1", true), ("system:node:n2", false)] {
+        let result = acting(user, &["get", "--raw", "/api/v1/namespaces/default/pods/web"]);
+        assert_eq!(result.is_ok(), is_allowed, "{user}: {result:?}");
+    }
+    let exec = ["exec", "web", "--", "/bin/echo", "hi"];
+    for (args, text) in [
+        (&["delete", "pod", "web"][..], "cannot impersonate-on:user-info:delete"),
+        (&exec[..], "cannot impersonate-on:user-info:create"),
+        (
+            &["get", "--raw", "/api/v1/nodes/n1/proxy/exec/default/web/web"][..],
+            "cannot impersonate-on:user-info:create",
+        ),
+        (&["get", "--raw", "/api/v1/nodes/n1/proxy/coracle/usage"][..], "requires cluster-admin"),
+        (&["get", "--raw", "/coracle/v1/kubeconfigs"][..], "requires cluster-admin"),
+    ] {
+        let why = acting("jane", args).unwrap_err();
+        assert!(why.contains(text), "{args:?}: {why}");
+    }
+    constrain("user-info:create");
+    assert_eq!(acting("jane", &exec).unwrap(), "hi");
 }
 
 fn proxy(service: &str) -> String {
