@@ -1,9 +1,10 @@
-//! Exec and attach over both transports: kubectl prefers WebSocket, many operators speak only SPDY.
+//! Exec, attach and port-forward over both transports: kubectl prefers WebSocket, many operators speak only SPDY.
 
 use std::io::{Seek, Write};
+use std::process::Stdio;
 
 use crate::assert_eventually;
-use crate::harness::Server;
+use crate::harness::{Background, Server};
 use crate::storage::import_shell;
 
 const POD: &str = "
@@ -50,5 +51,23 @@ fn commands_get_their_input_and_return_output_and_exit_code_over_websocket_and_s
         let run = ["run", &name, "-i", "-q", "--restart=Never", "--image=shell:1", "--command", "--", "cat"];
         let (code, out, errors) = kubectl(&run, b"typed\n");
         assert_eq!((code, &out[..]), (Some(0), &b"typed\n"[..]), "WebSocket {websocket}: {errors}");
+    }
+}
+
+#[test]
+fn a_port_is_forwarded_over_websocket_without_a_fallback_and_over_spdy() {
+    let server = Server::start(&[]);
+    assert_eventually!(60, "the service account", server.kubectl_try(&["get", "sa/default"]));
+    server.kubectl(&["run", "web", "--image=coracle.local/hello"]);
+    server.kubectl(&["wait", "--for=condition=Ready", "--timeout=120s", "pod/web"]);
+    for (websocket, port) in [(true, 18080), (false, 18081)] {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let mut command = server.kubectl_command(&["port-forward", "-v=6", "web", &format!("{port}:8080")]);
+        command.env("KUBECTL_PORT_FORWARD_WEBSOCKETS", websocket.to_string());
+        let _forward = Background(command.stdout(Stdio::null()).stderr(log.reopen().unwrap()).spawn().unwrap());
+        assert_eventually!(60, "the page", server.fetch(&format!("http://127.0.0.1:{port}/"), false));
+        // Only SPDY begins with a POST.
+        let log = std::fs::read_to_string(log.path()).unwrap();
+        assert_eq!(log.contains("POST"), !websocket, "{log}");
     }
 }

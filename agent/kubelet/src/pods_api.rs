@@ -160,9 +160,14 @@ async fn send_changes(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use coracle_common::grpc;
     use serde_json::{Value, json};
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::devices::pod_resources::ListResponse;
     use crate::testing::TestNode;
 
     /// The next event, with its pod.
@@ -193,5 +198,30 @@ mod tests {
         assert_eq!(last["metadata"]["uid"], "uid-p");
         drop(events);
         node.until("the watch has ended", |_| changes.is_complete.receiver_count() == 0).await;
+    }
+
+    #[tokio::test]
+    async fn the_socket_serves_ended_pods_which_the_pod_resources_api_omits() {
+        let node = TestNode::new();
+        node.runtime.exits_at_once("done", Some(0));
+        for (name, phase) in [("runs", "Running"), ("done", "Succeeded")] {
+            node.start(name, json!({"restartPolicy": "Never", "containers": [{"name": name, "image": "app"}]}));
+            node.until(phase, |node| node.status(name).phase.as_deref() == Some(phase)).await;
+        }
+        tokio::spawn(crate::devices::run(node.context.clone(), node.statuses.clone(), CancellationToken::new()));
+        let (root, timeout) = (node.context.config.kubelet_root_dir(), Duration::from_secs(60));
+        let count = async |method: &str, uid: &str| {
+            let (socket, request) = (root.join("pods-api/pods-api.sock"), Uid { uid: uid.to_owned() });
+            let found: Result<Pods, _> =
+                grpc::call_unix(&socket, "v1alpha1.Pods", method, &request, timeout, grpc::LARGE).await;
+            found.map(|found| found.pods.len()).map_err(|error| error.code())
+        };
+        assert_eq!(count("ListPods", "").await, Ok(2));
+        assert_eq!(count("GetPod", "uid-done").await, Ok(1));
+        assert_eq!(count("GetPod", "other").await, Err(Some(Code::NotFound)));
+        let socket = root.join("pod-resources/kubelet.sock");
+        let active: ListResponse =
+            grpc::call_unix(&socket, "v1.PodResourcesLister", "List", &(), timeout, grpc::LARGE).await.unwrap();
+        assert_eq!(active.pods.iter().map(|pod| pod.name.as_str()).collect::<Vec<_>>(), ["runs"]);
     }
 }

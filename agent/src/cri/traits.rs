@@ -88,7 +88,10 @@ fn status(response: &StatusResponse) -> RuntimeStatus {
 
 #[cfg(test)]
 mod tests {
+    use coracle_common::grpc::{self, Call, Reply};
+
     use super::*;
+    use crate::cri::messages::EnumValue;
 
     #[test]
     fn containerds_configuration_names_the_folders_and_the_cgroup_driver() {
@@ -105,5 +108,22 @@ mod tests {
         let traits = Traits::of(&StatusResponse::default());
         assert!(!traits.status.runtime_ready && traits.status.message.ends_with("RuntimeReady"));
         assert_eq!((traits.cgroup_path("a-1/b"), traits.cni_conf_dir), ("a-1/b".to_owned(), CNI_CONF_DIR.into()));
+    }
+
+    #[tokio::test]
+    async fn the_cgroup_driver_is_the_one_that_the_runtime_reports() {
+        for driver in [Some(SYSTEMD), Some(SYSTEMD + 1), None] {
+            let folder = tempfile::tempdir().unwrap();
+            let socket = folder.path().join("cri.sock");
+            tokio::spawn(grpc::serve(grpc::listen(&socket).unwrap(), move |call: Call| async move {
+                match driver {
+                    _ if call.path.ends_with("/Status") => Ok(Reply::one(&StatusResponse::default())),
+                    Some(value) => Ok(Reply::one(&RuntimeConfigResponse { linux: Some(EnumValue { value }) })),
+                    None => Err(call.unimplemented()),
+                }
+            }));
+            let traits = Traits::read(&Endpoint::runtime(socket)).await.unwrap();
+            assert_eq!(traits.uses_systemd, driver == Some(SYSTEMD));
+        }
     }
 }

@@ -34,10 +34,14 @@ pub(super) struct Held {
 impl Held {
     /// Requests one of the cluster's CA, when that is due. After a failure the previous one stays.
     pub(super) async fn renew(&mut self, api: &Client) {
+        self.renew_with(|| Box::pin(request(api))).await;
+    }
+
+    async fn renew_with<F: Future<Output = anyhow::Result<Arc<ServerConfig>>>>(&mut self, issue: impl FnOnce() -> F) {
         if !self.begin_attempt(Instant::now()) {
             return;
         }
-        match Box::pin(request(api)).await {
+        match issue().await {
             Ok(config) => {
                 *self = Self { config: Some(config), due: Some(Instant::now() + RENEWAL_INTERVAL), ..Self::default() };
             }
@@ -110,5 +114,19 @@ mod tests {
         assert_eq!([0, 1].map(|seconds| held.begin_attempt(at(seconds))), [false, true]);
         (0..10).for_each(|_| held.delay(start));
         assert_eq!([14, 30].map(|seconds| held.begin_attempt(at(seconds))), [false, true]);
+    }
+
+    #[tokio::test]
+    async fn a_certificate_is_replaced_when_it_is_due_and_kept_after_a_failure() {
+        let (mut held, issue) = (Held::default(), || async { Held::default().config() });
+        held.renew_with(issue).await;
+        let first = held.config().unwrap();
+        held.renew_with(issue).await;
+        held.due = held.due.and_then(|due| due.checked_sub(RENEWAL_INTERVAL));
+        held.renew_with(|| async { Err(anyhow::anyhow!("no server")) }).await;
+        assert!(Arc::ptr_eq(&first, &held.config().unwrap()) && held.failure == "no server");
+        held.due = Some(Instant::now());
+        held.renew_with(issue).await;
+        assert!(!Arc::ptr_eq(&first, &held.config().unwrap()));
     }
 }

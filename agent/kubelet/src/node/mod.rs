@@ -479,4 +479,11 @@ mod tests {
         assert!(!says(&held, &wanted), "the node life cycle controller overruled it");
         assert!(!says(&NodeStatus::default(), &wanted));
     }
+
+    #[test]
+    fn a_node_reports_the_version_of_its_kubelet_and_none_of_kube_proxy() {
+        let runtime = RuntimeVersion { runtime_name: "r".to_owned(), runtime_version: "1".to_owned() };
+        let info = Machine::read(&std::env::temp_dir(), &runtime).info;
+        assert_eq!([info.kubelet_version, info.kube_proxy_version], [kubernetes::GIT_VERSION, ""]);
+    }
 }

@@ -88,3 +88,17 @@ async fn the_resources_of_a_pod_are_not_written_while_the_api_would_drop_them() 
     let status = started(json!({"containers": [container]})).await.status("p");
     assert_eq!((status.phase.as_deref(), status.resources, status.allocated_resources), (Some("Running"), None, None));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_pod_gets_the_cpu_period_of_its_node_and_keeps_it() {
+    let node = TestNode::configured(|config| config.cpu_period = 10_000);
+    node.start("p", json!({"containers": [{"name": "c", "image": "app", "resources": sized("500m", "32Mi")}]}));
+    node.until("started", |node| count(node, "start c") == 1).await;
+    let node = node.restart();
+    node.runtime.exit("c", 1);
+    node.until("restarted", |node| !node.runtime.running_containers().is_empty()).await;
+    let pod = node.runtime.sandbox_config("p").unwrap().linux.resources;
+    for cgroup in [pod, node.runtime.container_config("c").unwrap().linux.resources] {
+        assert_eq!((cgroup.cpu_period, cgroup.cpu_quota), (Some(10_000), Some(5000)));
+    }
+}

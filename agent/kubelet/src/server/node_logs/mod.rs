@@ -199,4 +199,13 @@ mod tests {
             assert!(response.0 == status && response.1.contains(text), "{target}: {response:?}");
         }
     }
+
+    #[tokio::test]
+    async fn the_listing_of_a_large_folder_is_cut() {
+        let machine = machine();
+        for number in 0..=MAX_ENTRIES {
+            fs::hard_link(machine.path().join("private"), machine.path().join(format!("log/{number}"))).unwrap();
+        }
+        assert_eq!(get(&machine, &LogOptions::default(), "/").await.1.matches("<a ").count(), MAX_ENTRIES);
+    }
 }
