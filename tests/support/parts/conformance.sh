@@ -52,10 +52,37 @@ part_conformance-ha() { # a run of all tests replaces the files for the CNCF
 	upstream_tests five --names "$log/names"
 	[ -n "${CONFORMANCE_NAMES:-}" ] || tests/conformance/submission "$log/$part-results" "$(coracle_binary)" "$submission"
 }
+part_conformance-emulated() { # the API tests of the previous release's own kit, after an upgrade that is not finalized
+	local dir=$log/hosts kit=$log/previous-kit
+	use_binary
+	use_previous_binary
+	install_kubectl
+	mkdir -p "$kit"
+	git archive "$previous_release" tests | tar -x -C "$kit"
+	"$kit/tests/conformance/build" test
+	CORACLE_BIN=$PREVIOUS_BIN tests/hosts up "$dir" 1 1
+	# The agent keeps the previous release.
+	tests/hosts stop "$dir" s1
+	tests/hosts start "$dir" s1
+	tests/hosts ready "$dir" s1
+	tests/hosts enter "$dir" s1 "$CORACLE_BIN" upgrade --status --config /dev/null --data-dir "$dir/s1/data" | grep 'when the cluster version rises'
+	timeout 3600 "$kit/tests/conformance/run" "$dir/kubeconfig" --rung 1 --procs "${PROCS:-6}" \
+		--in "$(tests/hosts netns "$dir" s1)" --out "$log/$part-results"
+}
 part_conformance-ha-kills() { chosen_tests; upstream_tests five-with-kills --names "$log/names"; }
+part_features-e2e() {
+	local focus
+	tests/conformance/run /dev/null --focus . --dry-run | grep -vE '\[(Conformance|Alpha|Feature:OffByDefault)\]' >"$log/candidates"
+	while read -r focus; do
+		grep -P -e "$focus" "$log/candidates" || { echo "no test matches $focus" >&2; return 1; }
+	done < <(sed '/^#/d; /^$/d' tests/conformance/features.txt) >"$log/names"
+	# The node serves a /var/log and a journal of its own, not those of this machine.
+	PRIVATE='/run /var/log' CORACLE_ENABLE_SYSTEM_LOG_QUERY=true upstream_tests one --names "$log/names"
+}
 part_network-policy-e2e() { upstream_tests five --focus 'Netpol (NetworkPolicy between|\[LinuxOnly\]|API)'; }
 part_gateway-conformance() { # GATEWAY_RESULTS names the folder that keeps the log and the report
 	use_binary
 	install_kubectl
 	tests/gateway-conformance/run "${GATEWAY_RESULTS:-target/gateway-conformance}"
 }
+part_controller-runtime() { use_binary; tests/controller-runtime/run "$log/$part-results"; }
