@@ -68,14 +68,28 @@ impl Connections {
         request: Request<Bytes>,
         repeats: bool,
     ) -> Result<Response<Incoming>, String> {
-        let endpoint = self.rotation.as_ref().and_then(|rotation| rotation.next(dialer, &self.target));
+        let mut turn = self.rotation.as_ref().and_then(|rotation| rotation.next(dialer, &self.target));
+        let endpoint = turn.as_ref().map(|turn| turn.endpoint);
+        let (response, connection) = self.exchange(dialer, endpoint, request, repeats).await?;
+        if let Some(turn) = &mut turn {
+            turn.has_responded = connection.address == endpoint;
+        }
+        self.keep(connection);
+        Ok(response)
+    }
+
+    /// Uses another endpoint if `endpoint` accepts no connection.
+    async fn exchange(
+        &self,
+        dialer: &Dialer,
+        endpoint: Option<SocketAddr>,
+        request: Request<Bytes>,
+        repeats: bool,
+    ) -> Result<(Response<Incoming>, Connection), String> {
         // The other side may close a kept connection at any moment; a new one gets the truth.
         while let Some(mut connection) = self.take_idle(endpoint) {
             match connection.sender.try_send_request(request.clone().map(Body::full)).await {
-                Ok(response) => {
-                    self.keep(connection);
-                    return Ok(response);
-                }
+                Ok(response) => return Ok((response, connection)),
                 Err(mut error) => {
                     let was_sent = error.take_message().is_none();
                     if was_sent && !repeats {
@@ -87,8 +101,7 @@ impl Connections {
         let mut connection = self.connect(dialer, endpoint).await?;
         let response =
             connection.sender.send_request(request.map(Body::full)).await.map_err(|error| explain(&error))?;
-        self.keep(connection);
-        Ok(response)
+        Ok((response, connection))
     }
 
     /// Sends a request over a connection of its own: one that lasts, or that becomes another protocol.

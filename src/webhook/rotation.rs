@@ -3,11 +3,14 @@
 use super::dial::{Dialer, Target};
 use super::endpoints::{self, Endpoints};
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// How long a list of endpoints is used. Making it reads all EndpointSlices of the namespace.
 const MAX_AGE: Duration = Duration::from_secs(1);
+/// How long an endpoint is skipped after a call without a response. The pods of a dead node stay ready for about a minute.
+const EJECTION_TIME: Duration = Duration::from_secs(30);
 
 /// Chooses the endpoint of each call.
 #[derive(Default)]
@@ -18,11 +21,19 @@ struct State {
     ready: Vec<SocketAddr>,
     read_at: Option<Instant>,
     turn: usize,
+    ejected: HashMap<SocketAddr, Instant>,
+}
+
+/// The endpoint of one call. Dropping it ejects the endpoint unless that has responded, which also covers a call that times out.
+pub(crate) struct Turn<'a> {
+    rotation: &'a Rotation,
+    pub(crate) endpoint: SocketAddr,
+    pub(crate) has_responded: bool,
 }
 
 impl Rotation {
-    /// The ready endpoint whose turn it is; none if the target has no such endpoints.
-    pub(crate) fn next(&self, dialer: &Dialer, target: &Target) -> Option<SocketAddr> {
+    /// The ready endpoint whose turn it is; none if the target has none that is not ejected.
+    pub(crate) fn next(&self, dialer: &Dialer, target: &Target) -> Option<Turn<'_>> {
         let Target::Service { namespace, name, port } = target else { return None };
         let mut state = self.0.lock();
         if state.read_at.is_none_or(|at| at.elapsed() > MAX_AGE) {
@@ -32,8 +43,20 @@ impl Rotation {
                 Ok(Endpoints::Name(_)) | Err(_) => Vec::new(),
             };
             state.read_at = Some(Instant::now());
+            state.ejected.retain(|_, since| since.elapsed() < EJECTION_TIME);
         }
-        state.turn = (state.turn + 1).checked_rem(state.ready.len())?;
-        state.ready.get(state.turn).copied()
+        let count = state.ready.len();
+        let mut turns = (1..=count).map(|step| (state.turn + step) % count);
+        let turn = turns.find(|turn| !state.ejected.contains_key(&state.ready[*turn]))?;
+        state.turn = turn;
+        Some(Turn { rotation: self, endpoint: state.ready[turn], has_responded: false })
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        if !self.has_responded {
+            self.rotation.0.lock().ejected.insert(self.endpoint, Instant::now());
+        }
     }
 }

@@ -99,7 +99,7 @@ async fn connections_are_kept_and_redirects_are_not_followed() {
     assert_eq!(broken, "an error on the server (\"oh\") has prevented the request from succeeding");
 }
 
-/// Notes the pod of each connection.
+/// Records the pod of each connection. The pod `dead` accepts none.
 struct Recording(Arc<HttpsPods>, Mutex<Vec<String>>);
 
 impl PodNetwork for Recording {
@@ -109,16 +109,27 @@ impl PodNetwork for Recording {
 
     fn connect<'a>(&'a self, pod: &'a Pod, port: u16) -> BoxFuture<'a, Result<Io, String>> {
         self.1.lock().push(pod.name.clone());
+        if pod.name == "dead" {
+            return Box::pin(async { Err("no route to host".to_owned()) });
+        }
         self.0.connect(pod, port)
     }
 }
 
 #[tokio::test]
 async fn calls_go_to_the_endpoints_of_a_service_in_turn_over_kept_connections() {
+    assert_eq!(dialed_in_six_calls(["a", "b"]).await, ["b", "a"]);
+}
+
+#[tokio::test]
+async fn an_endpoint_that_does_not_respond_loses_its_turns() {
+    assert_eq!(dialed_in_six_calls(["a", "dead"]).await, ["dead", "a"]);
+}
+
+async fn dialed_in_six_calls(names: [&str; 2]) -> Vec<String> {
     let [(_, mut service), (_, mut slice)] = HttpsPods::service("hook", 443);
-    let endpoint =
-        |n: u8| json!({ "addresses": [format!("10.42.0.{n}")], "targetRef": { "kind": "Pod", "name": n.to_string() } });
-    slice["endpoints"] = json!([endpoint(5), endpoint(6)]);
+    let endpoint = |n: u8, name: &str| json!({ "addresses": [format!("10.42.0.{n}")], "targetRef": { "kind": "Pod", "name": name } });
+    slice["endpoints"] = json!([endpoint(5, names[0]), endpoint(6, names[1])]);
     service["metadata"]["namespace"] = json!("a");
     slice["metadata"]["namespace"] = json!("a");
     let mut world = World::new();
@@ -132,7 +143,7 @@ async fn calls_go_to_the_endpoints_of_a_service_in_turn_over_kept_connections() 
     for _ in 0..6 {
         client.post(&dialer, Bytes::from_static(b"{}"), Duration::from_secs(20)).await.unwrap();
     }
-    assert_eq!(*network.1.lock(), ["6", "5"]);
+    network.1.lock().clone()
 }
 
 #[tokio::test]
