@@ -14,7 +14,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::printable;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
-use coracle_auth::{Attributes, Identity};
+use coracle_auth::{Attributes, Identity, impersonation};
 use coracle_http::server::respond;
 use coracle_schema::TypeId;
 use coracle_schema::managed::{self, Set};
@@ -74,7 +74,8 @@ impl Call<'_> {
         let attributes = Attributes { verb, ..self.info.attributes() };
         let decision = self.server.authorizer().decide(self.identity.user(), &attributes).await;
         if decision.allowed {
-            return Ok(());
+            let authorizer = self.server.authorizer();
+            return Box::pin(impersonation::check_constraint(self.identity, &attributes, authorizer)).await;
         }
         let message = attributes.forbidden_message(self.identity.user(), &decision.reason);
         Err(Status::forbidden_message(self.info.group, self.info.resource, &self.info.name, message))

@@ -7,7 +7,7 @@ use crate::routing::options::DeleteOptions;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::{self, Status};
-use coracle_auth::Attributes;
+use coracle_auth::{Attributes, impersonation};
 use coracle_storage::{heavy, object};
 use coracle_store::{Compare, KeyValue, Op, RangeRequest, Store, StoreError, Txn, key_after};
 use http::{Response, StatusCode};
@@ -29,6 +29,7 @@ pub async fn delete(call: &Call<'_>, options: &DeleteOptions) -> Result<Response
         let why = format!("not permitted to do \"{VERB}\", reason: {}", decision.reason);
         return Err(Status::forbidden(&resource.group, &resource.plural, name, why));
     }
+    impersonation::check_constraint(call.identity, &attributes, call.server.authorizer()).await?;
     let backend = call.server.backend();
     backend.barrier().await?;
     // Read first, so that the transaction fails if anything later than this was judged.

@@ -13,6 +13,7 @@ mod mode;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use coracle_apimachinery::field::{aggregate, quote};
@@ -45,13 +46,7 @@ pub async fn impersonate(
         if !kubernetes::serves(36) || !mode.applies(caller.user(), &wanted) {
             continue;
         }
-        let mut user = caller.user().clone();
-        if mode == Mode::AssociatedNode {
-            // The decision must be the same on every node, so webhooks get only the keys.
-            let keys = std::mem::take(&mut user.extra).into_keys().collect();
-            user.extra.insert(ASSOCIATED_NODE_KEYS.to_owned(), keys);
-        }
-        let checks = Checks { authorizer, caller: &user, mode: Some(mode) };
+        let checks = Checks::new(authorizer, caller.user(), Some(mode));
         let outcome = match checks.request(request).await {
             Ok(()) => checks.user(&wanted).await,
             refused => refused,
@@ -61,12 +56,13 @@ pub async fn impersonate(
             Err(status) => refusal = refusal.or(Some(status)),
         }
     }
-    let legacy = Checks { authorizer, caller: caller.user(), mode: None };
+    let legacy = Checks::new(authorizer, caller.user(), None);
     legacy.user(&wanted).await.map_err(|status| refusal.unwrap_or(status))?;
     Ok(caller.acting_as(with_implied_groups(wanted, false), None))
 }
 
-/// For a request that does more than its own verb says: whether the constraint of `identity`, if it has one, covers `request` too.
+/// For a request that needs a second verb: whether the constraint of `identity`, if it has one, covers that too. Upstream does not
+/// check this, so there a constraint to `get` allows commands over a WebSocket.
 ///
 /// # Errors
 /// 403 if it does not.
@@ -75,9 +71,13 @@ pub async fn check_constraint(
     request: &Attributes<'_>,
     authorizer: &Authorizer,
 ) -> Result<(), Status> {
-    let Some(caller) = identity.impersonator() else { return Ok(()) };
-    let checks = Checks { authorizer, caller, mode: identity.constraint() };
-    checks.request(request).await
+    let (Some(caller), Some(mode)) = (identity.impersonator(), identity.constraint()) else { return Ok(()) };
+    let Err(refusal) = Checks::new(authorizer, caller, Some(mode)).request(request).await else { return Ok(()) };
+    // Permissions only add up: a constrained one takes nothing from a caller who also has the legacy verb.
+    let mut wanted = identity.user().clone();
+    let implied = with_implied_groups(UserInfo { name: wanted.name.clone(), ..UserInfo::default() }, false);
+    wanted.groups.retain(|group| !implied.in_group(group));
+    Checks::new(authorizer, caller, None).user(&wanted).await.map_err(|_| refusal)
 }
 
 fn with_implied_groups(mut user: UserInfo, is_constrained: bool) -> UserInfo {
@@ -98,12 +98,23 @@ fn with_implied_groups(mut user: UserInfo, is_constrained: bool) -> UserInfo {
 /// The checks of one mode.
 struct Checks<'a> {
     authorizer: &'a Authorizer,
-    caller: &'a UserInfo,
+    caller: Cow<'a, UserInfo>,
     /// None for legacy impersonation.
     mode: Option<Mode>,
 }
 
-impl Checks<'_> {
+impl<'a> Checks<'a> {
+    fn new(authorizer: &'a Authorizer, caller: &'a UserInfo, mode: Option<Mode>) -> Checks<'a> {
+        let mut caller = Cow::Borrowed(caller);
+        if mode == Some(Mode::AssociatedNode) {
+            // The decision must be the same on every node, so webhooks get only the keys.
+            let extra = &mut caller.to_mut().extra;
+            let keys = std::mem::take(extra).into_keys().collect();
+            extra.insert(ASSOCIATED_NODE_KEYS.to_owned(), keys);
+        }
+        Checks { authorizer, caller, mode }
+    }
+
     async fn request(&self, request: &Attributes<'_>) -> Result<(), Status> {
         let Some(mode) = self.mode else { return Ok(()) };
         let verb = mode.request_verb(request.verb);
@@ -168,12 +179,12 @@ impl Checks<'_> {
     }
 
     async fn require(&self, attributes: Attributes<'_>) -> Result<(), Status> {
-        let decision = self.authorizer.decide(self.caller, &attributes).await;
+        let decision = self.authorizer.decide(&self.caller, &attributes).await;
         if decision.allowed { Ok(()) } else { Err(self.refuse(attributes, &decision.reason)) }
     }
 
     fn refuse(&self, attributes: Attributes<'_>, reason: &str) -> Status {
-        let message = attributes.forbidden_message(self.caller, reason);
+        let message = attributes.forbidden_message(&self.caller, reason);
         Status::forbidden_message(attributes.group, attributes.resource, attributes.name, message)
     }
 }

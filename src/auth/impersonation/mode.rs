@@ -41,7 +41,8 @@ impl Mode {
     pub(super) fn applies(self, caller: &UserInfo, wanted: &UserInfo) -> bool {
         let (node, is_account) = (node_name(wanted), wanted.as_service_account().is_some());
         match self {
-            Mode::UserInfo => node.is_none() && !is_account,
+            // The node authorizer also accepts names that no Node can have.
+            Mode::UserInfo => node.is_none() && wanted.as_node().is_none() && !is_account,
             _ if !has_only_name(wanted) => false,
             Mode::ServiceAccount => is_account,
             Mode::ArbitraryNode => node.is_some(),

@@ -97,11 +97,27 @@ fn a_constraint_limits_both_the_user_and_the_request() {
         assert!(scene.send(&pods("list"), &[(USER, user)]).is_err(), "{user}");
         assert!(scene.send(&pods("list"), &[(USER, user), (GROUP, SYSTEM_NODES)]).is_err(), "{user}");
     }
+    assert!(scene.send(&pods("list"), &[(USER, "system:node:_"), (GROUP, SYSTEM_NODES)]).is_err());
     let _old = kubernetes::Emulation::on_this_thread();
     assert_eq!(
         scene.send(&pods("list"), &[(USER, "jane")]).unwrap_err().message(),
         r#"users "jane" is forbidden: User "bob" cannot impersonate resource "users" in API group "" at the cluster scope"#
     );
+}
+
+#[test]
+fn the_legacy_verb_covers_a_second_verb_only_for_its_own_users() {
+    let scene = Scene::of_bob(json!([
+        rule("impersonate:user-info", AUTHENTICATION, "*", &[]),
+        rule("impersonate-on:user-info:get", "", "pods", &[]),
+        rule("impersonate", "", "users", &["jane"]),
+    ]));
+    let creates = |headers: &[(&'static str, &str)]| {
+        let identity = scene.send(&pods("get"), headers).unwrap();
+        check_constraint(&identity, &pods("create"), &scene.authorizer).now_or_never().unwrap().is_ok()
+    };
+    assert!(creates(&[(USER, "jane")]));
+    assert!(!creates(&[(USER, "root")]) && !creates(&[(USER, "jane"), (GROUP, "admins")]));
 }
 
 #[test]
