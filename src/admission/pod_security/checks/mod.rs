@@ -31,7 +31,7 @@ const CAPABILITIES: [&str; 13] = [
 ];
 
 /// Safe sysctls with the minor version that allowed them.
-const SYSCTLS: [(&str, u32); 16] = [
+const SYSCTLS: [(&str, u32); 14] = [
     ("kernel.shm_rmid_forced", 0),
     ("net.ipv4.ip_local_port_range", 0),
     ("net.ipv4.tcp_syncookies", 0),
@@ -46,8 +46,6 @@ const SYSCTLS: [(&str, u32); 16] = [
     ("net.ipv4.tcp_wmem", 32),
     ("net.ipv4.tcp_notsent_lowat", 37),
     ("net.ipv4.tcp_slow_start_after_idle", 37),
-    ("net.ipv4.tcp_slow_start_after_idle", 37),
-    ("net.ipv4.tcp_notsent_lowat", 37),
 ];
 
 /// What a check found.
