@@ -14,10 +14,12 @@ export const toneOf = (word) => WORDS.find(([, pattern]) => pattern.test(word))?
 
 /** Conditions of these types are a fault when they are true. */
 const NEGATIVE = /Pressure$|Unavailable$|Fail(ed|ure)|Error|Degraded|Stalled|Conflicted|Terminating|DisruptionTarget|NonStructural/;
+/** These are no fault, whatever their status. */
+const NEUTRAL = /^(Suspended|Unused|ScaledToZero|StorageMigrating)$/;
 
 /** @param {Json} condition @returns {Tone} */
 export function conditionTone({ type, status, reason }) {
-  if (reason === "PodCompleted" || type === "Suspended" || type === "Unused" || type === "ScaledToZero") return "idle";
+  if (reason === "PodCompleted" || reason === "MigrationCompleted" || NEUTRAL.test(toText(type))) return "idle";
   if (status !== "True" && status !== "False") return "warn";
   return (status === "True") === NEGATIVE.test(toText(type)) ? "bad" : "good";
 }
