@@ -208,6 +208,18 @@ fn a_disk_follows_its_pods_through_restarts_of_agent_and_driver() {
 }
 
 #[test]
+fn a_driver_may_receive_its_tokens_among_the_secrets() {
+    const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
+    let node = Node::start();
+    node.kubectl(r#"patch csidriver/disks -p {"spec":{"serviceAccountTokenInSecrets":true}}"#);
+    node.pod("a", "n1", INLINE);
+    let call =
+        assert_eventually!(120, "the volume is published", node.calls("NodePublishVolume").pop().ok_or(String::new()));
+    assert!(call["secrets"][TOKENS].as_str().unwrap().starts_with("{\"vault\":"));
+    assert_eq!((&call["secrets"]["password"], &call["volume_context"][TOKENS]), (&json!("hush"), &Value::Null));
+}
+
+#[test]
 fn an_installer_finds_the_root_folder_in_the_process_list() {
     let mut server = Server::start(&[]);
     let wanted = format!("kubelet\0--root-dir={}\0", server.data_dir().join("agent/kubelet").display());

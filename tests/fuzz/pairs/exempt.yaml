@@ -2,12 +2,11 @@
 APIService: Its writer controls a whole API group; the fuzz target `aggregated` covers the backend's responses.
 Binding: It is not stored, and the scheduler writes one for each pod that it places in a scene.
 CertificateSigningRequest: It refers to no object; the fuzz target `signing_request` covers its content.
-ClusterTrustBundle: Only administrators and signers write it, and what a pod reads of it counts against the limits of the pod.
 HelmChart: &helm Its writer is cluster-admin, and its Job needs an image from a registry.
 HelmChartConfig: *helm
 IngressRouteUDP: No route is compiled from it.
 LocalSubjectAccessReview: &review It is not stored, and costs one authorization, as each request in the scene `roles` does.
-PodCertificateRequest: Only nodes write it, one at a time for each source of a pod; the fuzz target `signing_request` covers its content.
+PodCertificateRequest: Nodes write it, as in the scene `pod-certificates`; the fuzz target `signing_request` covers its content.
 SelfSubjectAccessReview: *review
 SubjectAccessReview: *review
 SelfSubjectReview: It is not stored and has no input.

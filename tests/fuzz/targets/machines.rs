@@ -108,6 +108,12 @@ fn signing_request(bytes: &[u8]) {
     let Some((subject, attributes)) = parts(bytes) else { return };
     let public = [P256, KEY.public_key().as_ref()].concat();
     let content = element(SEQUENCE, &[&[2, 1, 0], subject, &public, &element(0xa0, &[attributes])]);
+    // The stub of a pod certificate, also with a key that is anybody's guess.
+    let with_any_key =
+        element(SEQUENCE, &[&[2, 1, 0, 0x30, 0], &element(SEQUENCE, &[subject, attributes]), &[0xa0, 0]]);
+    for stub in [&content, &with_any_key] {
+        let _ = coracle_common::pod_key::check_request(&signed(stub, &KEY));
+    }
     let text = STANDARD.encode(signed(&content, &KEY));
     let pem = format!("-----BEGIN CERTIFICATE REQUEST-----\n{text}\n-----END CERTIFICATE REQUEST-----\n");
     let Ok(request) = CertificateRequest::from_pem(pem.as_bytes()) else { return };

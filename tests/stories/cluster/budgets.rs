@@ -28,7 +28,7 @@ const WITHOUT_UNITS: [&str; 4] = [
      network-recall policy-watch autonomy ingress-watch ingress-feed ingress-relay alerts",
     // They act on what a unit of another task has accepted.
     "blocking-work pod-manager pod-worker probe node-status node-shutdown usage eviction runtime-upkeep full-volumes
-     health-check-ports dns-listener announcer",
+     health-check-ports dns-listener announcer pod-certificate",
     // It compiles routes under a budget in its own process.
     "ingress-proxy",
 ];

@@ -41,6 +41,7 @@ mod node_identity;
 mod operations;
 mod overlay;
 mod partition;
+mod pod_certificates;
 mod recovery;
 mod releases;
 mod server_copies;

@@ -36,6 +36,17 @@ spec:
   - {name: c, image: coracle.local/hello, readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}}
 ";
 
+/// It waits for a signer that does not exist.
+const CERTIFIED_POD: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: certified}
+spec:
+  nodeName: s1
+  containers: [{name: c, image: coracle.local/hello, volumeMounts: [{name: v, mountPath: /v}]}]
+  volumes: [{name: v, projected: {sources: [{podCertificate: {signerName: a.b/c, keyType: ED25519, keyPath: key}}]}}]
+";
+
 pub(super) fn new_cluster() -> Option<Cluster> {
     if !cfg!(debug_assertions) {
         coracle_golden::skip("panics can be injected only with debug assertions; use tests/run");
@@ -175,6 +186,7 @@ fn each_task_that_panics_is_reported_and_the_cluster_works_on() {
     shows("UnexpectedAdmissionError", || field(&cluster, "pod/poisonous", ".status.reason"));
     delete_pod(&cluster, "poisonous");
     publish(&cluster, "first");
+    cluster.apply(SERVER, CERTIFIED_POD);
     wait_for_failures(&cluster, &tasks, 1);
     shows("the task certificates failed", || status(&cluster));
 
@@ -190,6 +202,7 @@ fn each_task_that_panics_is_reported_and_the_cluster_works_on() {
     assert_eq!(running(&cluster, "first"), first);
     cluster.kubectl(SERVER, &["logs", "first"]).unwrap();
     delete_pod(&cluster, "first");
+    delete_pod(&cluster, "certified");
     pod_whose_worker_keeps_failing_ends_without_hooks(&cluster);
 
     let agent = add(&mut cluster, Role::Agent, &[]);

@@ -196,6 +196,14 @@ fn a_revocation_withdraws_what_the_node_published_and_names_its_secrets() {
         let (code, text) = node.call(0, "POST", path, &json!({"metadata": {"name": "a1"}, "spec": spec}));
         assert_eq!(code, 201, "{text}");
     }
+    let stub = coracle_common::pod_key::PodKey::generate(coracle_common::pod_key::KeyType::Ed25519).unwrap().request;
+    let spec = json!({"signerName": "example.com/a", "nodeName": "a1", "nodeUID": "u", "podName": "web", "podUID": "u",
+        "serviceAccountName": "a", "serviceAccountUID": "u", "stubPKCS10Request": base64::engine::general_purpose::STANDARD.encode(stub)});
+    let kind = "PodCertificateRequest";
+    server.apply(
+        &json!({"apiVersion": "certificates.k8s.io/v1", "kind": kind, "metadata": {"name": "r"}, "spec": spec})
+            .to_string(),
+    );
     let is_routed = |expected: bool| {
         let routes = String::from_utf8(run(server.host.command("ip").arg("route")).stdout).unwrap();
         if routes.contains("10.99.0.") == expected { Ok(()) } else { Err(routes) }
@@ -213,7 +221,7 @@ fn a_revocation_withdraws_what_the_node_published_and_names_its_secrets() {
     for (path, _) in published {
         assert!(server.kubectl_try(&["get", "--raw", &format!("{path}/a1")]).unwrap_err().contains("NotFound"));
     }
-    assert_eq!(server.kubectl(&["get", "pods", "-o", "name"]).trim(), "");
+    assert_eq!(server.kubectl(&["get", "pods,podcertificaterequests", "-o", "name"]).trim(), "");
     assert_eventually!(60, "the route is gone", is_routed(false));
     server.kubectl(&["patch", "node", "a1", "--type=merge", r#"--patch={"metadata":{"finalizers":null}}"#]);
     run(&mut revoke);

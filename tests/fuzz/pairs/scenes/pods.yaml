@@ -30,6 +30,28 @@ volumes:
               - secret: {name: a0, items: [{key: k0, path: s#}]}
               - downwardAPI: {items*: [{path: d#, fieldRef: {fieldPath: metadata.annotations}}]}
 
+trust-bundles:
+  effect: *running
+  ClusterTrustBundle: {metadata: {name: "a.test:OWN:b#"}, spec: {signerName: a.test/OWN, trustBundle: CERTIFICATE}}
+  Pod:
+    spec:
+      <<: &mounting {<<: *pod, nodeName: s1, containers: [{<<: *container, volumeMounts: [{name: v, mountPath: /v}]}]}
+      volumes:
+        - name: v
+          projected:
+            sources*:
+              - clusterTrustBundle: {path: b#, signerName: a.test/OWN, labelSelector: {matchExpressions*: [{key: e#, operator: DoesNotExist}]}}
+
+pod-certificates:
+  effect: {PodCertificateRequest: a.test/absent}
+  Pod:
+    spec:
+      <<: *mounting
+      volumes:
+        - name: v
+          projected:
+            sources*: [{podCertificate: {keyPath: k#, signerName: a.test/absent, keyType: ED25519, userAnnotations*: {a.test/k#: v}}}]
+
 pull-secrets:
   effect: *running
   Secret: {type: kubernetes.io/dockerconfigjson, stringData: {.dockerconfigjson: '{"auths": {}}', padding*: x}}
@@ -244,3 +266,55 @@ devices:
       devices:
         requests*: [{name: r#, exactly: {deviceClassName: OWN, selectors*: [{cel: {expression: 'device.driver.matches(r"PATTERN|#")'}}]}}]
   Pod: {metadata: *many, spec: {<<: *remote, resourceClaims*: [{name: c#, resourceClaimName: a0}]}}
+
+device-partitions:
+  effect: *placed
+  Node: *node
+  DeviceClass: {spec: {}}
+  ResourceSlice-counters:
+    spec:
+      <<: &pool {driver: OWN.test, pool: {name: p, generation: 1, resourceSliceCount: 2}}
+      allNodes: true
+      sharedCounters*: [{name: s#, counters*: {c#: {value: "16"}}}]
+  ResourceSlice:
+    metadata: {name: OWN-devices}
+    spec:
+      <<: *pool
+      perDeviceNodeSelection: true
+      devices*:
+        - name: d#
+          consumesCounters: [{counterSet: s0, counters*: {c#: {value: "1"}}}]
+          nodeSelector: {nodeSelectorTerms: [{matchExpressions*: [{key: k#, operator: DoesNotExist}]}]}
+  ResourceClaim: {metadata: {name: a#}, spec: {devices: {requests*: [{name: r#, exactly: {deviceClassName: OWN}}]}}}
+  Pod: {metadata: *many, spec: {<<: *remote, resourceClaims: [{name: c, resourceClaimName: a#}]}}
+
+device-shares:
+  effect: {ResourceClaim: shareID}
+  Node: *node
+  DeviceClass: {spec: {}}
+  ResourceSlice:
+    metadata: {name: OWN-#}
+    spec:
+      <<: &local {driver: OWN.test, nodeName: OWN-0, pool: {name: p#, generation: 1, resourceSliceCount: 1}}
+      devices*:
+        - name: d#
+          allowMultipleAllocations: true
+          capacity*: {c#: {value: "100", requestPolicy: {default: "1", validRange: {min: "1", step: "1"}}}}
+          bindingConditions: [Attached]
+          bindingFailureConditions: [Failed]
+  ResourceClaim:
+    spec: {devices: {requests*: [{name: r#, exactly: {deviceClassName: OWN, capacity: {requests*: {c#: "1"}}}}]}}
+  Pod: {metadata: *many, spec: {<<: *remote, resourceClaims: [{name: c, resourceClaimName: a0}]}}
+
+extended-resources:
+  effect: {Pod: extendedResourceClaimStatus}
+  Node: *node
+  DeviceClass: {metadata: {name: OWN-#}, spec: {extendedResourceName: OWN.test/r#, config*: *opaque}}
+  ResourceSlice: {metadata: {name: OWN-#}, spec: {<<: *local, devices*: [{name: d#}]}}
+  Pod:
+    metadata: *many
+    spec:
+      <<: *remote
+      initContainers*: [{<<: *container, name: i#, resources: {limits: {OWN.test/r0: "1"}}}]
+      containers*: [{<<: *container, resources: {limits*: {OWN.test/r#: "1"}}}]
+  ResourceQuota: {spec: {hard*: {requests.OWN.test/r#: "100000"}}}
