@@ -6,6 +6,7 @@ use super::{Operation, Request, World};
 use coracle_apimachinery::quota::{Evaluator, devices};
 use coracle_apimachinery::resource::{ResourceList, add, from_json, to_json};
 use coracle_apimachinery::status::Status;
+use coracle_auth::Attributes;
 use coracle_storage::object;
 use coracle_storage::objects::{decode, prefix};
 use coracle_store::{Compare, KeyValue, Op, Txn};
@@ -51,7 +52,7 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
     }
     let mut asked = evaluator.usage(request.object);
     if request.is(DEVICES_GROUP, "resourceclaims") {
-        add(&mut asked, &devices::extended_usage(request.object, &Stored { world, namespace: request.namespace })?);
+        add(&mut asked, &devices::extended_usage(request.object, &Stored { world, request })?);
     }
     let mut guard = None;
     for _ in 0..ATTEMPTS {
@@ -86,32 +87,31 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
 }
 
 /// The objects around a new ResourceClaim.
-struct Stored<'a> {
+struct Stored<'a, 'r> {
     world: &'a World,
-    namespace: &'a str,
+    request: &'a Request<'r>,
 }
 
-impl devices::Lookup for Stored<'_> {
+impl devices::Lookup for Stored<'_, '_> {
     type Error = Status;
 
-    fn class(&self, name: &str) -> Result<Option<Value>, Status> {
-        self.world.get(DEVICES_GROUP, "deviceclasses", "", name)
+    fn resource_of(&self, class: &str) -> Result<Option<String>, Status> {
+        let class: Option<Value> = self.world.get(DEVICES_GROUP, "deviceclasses", "", class)?;
+        Ok(class.and_then(|class| class["spec"]["extendedResourceName"].as_str().map(str::to_owned)))
     }
 
     fn pod(&self, name: &str) -> Result<Option<Value>, Status> {
-        self.world.get("", "pods", self.namespace, name)
+        self.world.get("", "pods", self.request.namespace, name)
     }
 
-    fn is_first(&self, _: &str, pod: &str) -> Result<bool, Status> {
-        let prefix = prefix(DEVICES_GROUP, "resourceclaims", self.namespace);
-        let rows = self.world.authorizer.objects().rows(&prefix).map_err(Status::internal)?;
-        for row in rows.iter().filter(|row| std::str::from_utf8(&row.value).is_ok_and(|json| json.contains(pod))) {
-            let claim: Value = decode(row).map_err(Status::internal)?;
-            if devices::owner(&claim).is_some_and(|(_, uid)| uid == pod) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+    /// Only a scheduler's claim is. A search for earlier claims would read the whole namespace, and miss concurrent ones.
+    fn is_credited(&self, _: &str, _: &str) -> bool {
+        let (group, version, resource, subresource) = (DEVICES_GROUP, "v1", "resourceclaims", "binding");
+        ["update", "patch"].into_iter().any(|verb| {
+            let attributes =
+                Attributes { verb, group, version, resource, subresource, is_resource: true, ..Attributes::default() };
+            self.world.authorizer.authorize(self.request.identity, &attributes).allowed
+        })
     }
 }
 

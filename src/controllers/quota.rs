@@ -19,6 +19,7 @@ use coracle_controller_runtime::{Controller, Discovery, Next, Queue, Reconcile, 
 use futures::future::{BoxFuture, FutureExt};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ResourceQuota;
+use k8s_openapi::api::resource::v1::DeviceClass;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -136,7 +137,7 @@ impl Quotas {
             measured.push((claims.clone(), &self.devices));
             if hard.keys().any(|name| is_extended_quota(name)) {
                 let (classes, pods) = (self.device_classes().await, self.informers.of(&PODS));
-                around = Some(Cached { classes, pods, claims, namespace: key.namespace() });
+                around = Some(Cached::new(classes, pods, &claims, key.namespace()));
             }
         }
         let (mut usage, next) = usage(&measured, around.as_ref(), key.namespace(), &quota["spec"])?;
@@ -215,15 +216,40 @@ impl Quotas {
 struct Cached<'a> {
     classes: Arc<Informer>,
     pods: Arc<Informer>,
-    claims: Arc<Informer>,
     namespace: &'a str,
+    /// By the uid of a pod, the oldest claim for its extended resources.
+    oldest: HashMap<String, Arc<Object>>,
+    /// By class, so that each is decoded once.
+    resources: Mutex<HashMap<String, Option<String>>>,
+}
+
+impl<'a> Cached<'a> {
+    fn new(classes: Arc<Informer>, pods: Arc<Informer>, claims: &Informer, namespace: &'a str) -> Cached<'a> {
+        let mut oldest: HashMap<String, Arc<Object>> = HashMap::new();
+        let claims: Vec<Arc<Object>> = claims.read().namespace(namespace).cloned().collect();
+        for claim in claims.iter().filter(|claim| claim.mentions(EXTENDED_ANNOTATION)) {
+            if let Some(owner) = claim.controller()
+                && oldest.get(&owner.uid).is_none_or(|known| claim.created < known.created)
+            {
+                oldest.insert(owner.uid.clone(), claim.clone());
+            }
+        }
+        Cached { classes, pods, namespace, oldest, resources: Mutex::default() }
+    }
 }
 
 impl devices::Lookup for Cached<'_> {
     type Error = serde_json::Error;
 
-    fn class(&self, name: &str) -> serde_json::Result<Option<Value>> {
-        self.classes.get(&Key::new("", name)).map(|class| class.decode()).transpose()
+    fn resource_of(&self, class: &str) -> serde_json::Result<Option<String>> {
+        let mut resources = self.resources.lock();
+        if let Some(known) = resources.get(class) {
+            return Ok(known.clone());
+        }
+        let Some(object) = self.classes.get(&Key::new("", class)) else { return Ok(None) };
+        let resource = object.decode::<DeviceClass>()?.spec.and_then(|spec| spec.extended_resource_name);
+        resources.insert(class.to_owned(), resource.clone());
+        Ok(resource)
     }
 
     fn pod(&self, name: &str) -> serde_json::Result<Option<Value>> {
@@ -233,11 +259,8 @@ impl devices::Lookup for Cached<'_> {
         Ok(is_charged.then_some(pod))
     }
 
-    fn is_first(&self, claim: &str, pod: &str) -> serde_json::Result<bool> {
-        let claims = self.claims.read();
-        let own = claims.controlled_by(pod).filter(|one| one.key.namespace() == self.namespace);
-        let first = own.filter(|one| one.mentions(EXTENDED_ANNOTATION)).map(|one| (one.created, one.key.name())).min();
-        Ok(first.is_none_or(|(_, name)| name == claim))
+    fn is_credited(&self, claim: &str, pod: &str) -> bool {
+        self.oldest.get(pod).is_some_and(|oldest| oldest.key.name() == claim)
     }
 }
 

@@ -13,11 +13,11 @@ pub trait Lookup {
     /// A failed read.
     type Error;
 
-    /// The DeviceClass of this name.
+    /// The `extendedResourceName` of a DeviceClass.
     ///
     /// # Errors
     /// It cannot be read.
-    fn class(&self, name: &str) -> Result<Option<Value>, Self::Error>;
+    fn resource_of(&self, class: &str) -> Result<Option<String>, Self::Error>;
 
     /// The pod of this name in the claim's namespace.
     ///
@@ -25,15 +25,12 @@ pub trait Lookup {
     /// It cannot be read.
     fn pod(&self, name: &str) -> Result<Option<Value>, Self::Error>;
 
-    /// Whether the pod with this uid has no earlier claim for its extended resources than the one named `claim`.
-    ///
-    /// # Errors
-    /// The claims cannot be read.
-    fn is_first(&self, claim: &str, pod: &str) -> Result<bool, Self::Error>;
+    /// Whether this claim is the one to which the requests of the pod with this uid may be credited.
+    fn is_credited(&self, claim: &str, pod: &str) -> bool;
 }
 
 /// Name and uid of the pod for whose extended resources a claim is.
-pub fn owner(claim: &Value) -> Option<(&str, &str)> {
+fn owner(claim: &Value) -> Option<(&str, &str)> {
     let metadata = &claim["metadata"];
     let controller = items(&metadata["ownerReferences"]).find(|owner| owner["controller"] == true)?;
     let is_pod = controller["apiVersion"] == "v1" && controller["kind"] == "Pod";
@@ -54,9 +51,7 @@ pub fn extended_usage<L: Lookup>(claim: &Value, lookup: &L) -> Result<ResourceLi
     for (name, amount) in &devices {
         let Some(class) = name.strip_suffix(DEVICES_OF_CLASS) else { continue };
         used.insert(format!("requests.{CLASS_RESOURCE_PREFIX}{class}"), *amount);
-        if let Some(resource) =
-            lookup.class(class)?.as_ref().and_then(|class| class["spec"]["extendedResourceName"].as_str())
-        {
+        if let Some(resource) = lookup.resource_of(class)? {
             add(&mut used, &ResourceList::from([(format!("requests.{resource}"), *amount)]));
         }
     }
@@ -70,15 +65,15 @@ pub fn extended_usage<L: Lookup>(claim: &Value, lookup: &L) -> Result<ResourceLi
 
 /// Anybody can write the annotation and the owner, so a pod's requests count for one claim only.
 fn pod_usage<L: Lookup>(claim: &Value, lookup: &L) -> Result<ResourceList, L::Error> {
-    let Some((name, uid)) = owner(claim) else { return Ok(ResourceList::new()) };
+    let own = text_at(claim, "/metadata/name");
+    let Some((name, uid)) = owner(claim).filter(|(_, uid)| lookup.is_credited(own, uid)) else {
+        return Ok(ResourceList::new());
+    };
     let Some(pod) = lookup.pod(name)?.filter(|pod| pod["metadata"]["uid"] == uid) else {
         return Ok(ResourceList::new());
     };
-    let own = text_at(claim, "/metadata/name");
-    let is_its_claim = match pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"].as_str() {
-        Some(named) => named == own,
-        None => lookup.is_first(own, uid)?,
-    };
+    let named = pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"].as_str();
+    let is_its_claim = named.is_none_or(|named| named == own);
     Ok(if is_its_claim { Evaluator::new("", "pods").usage(&pod) } else { ResourceList::new() })
 }
 
@@ -88,14 +83,14 @@ mod tests {
 
     use super::*;
 
-    /// The status of the one pod, and whether a claim is its first.
+    /// The status of the one pod, and whether a claim is credited.
     struct World(Value, bool);
 
     impl Lookup for World {
         type Error = ();
 
-        fn class(&self, _: &str) -> Result<Option<Value>, ()> {
-            Ok(Some(json!({"spec": {"extendedResourceName": "a.org/gpu"}})))
+        fn resource_of(&self, _: &str) -> Result<Option<String>, ()> {
+            Ok(Some("a.org/gpu".to_owned()))
         }
 
         fn pod(&self, _: &str) -> Result<Option<Value>, ()> {
@@ -104,8 +99,8 @@ mod tests {
             Ok(Some(json!({"metadata": {"uid": "u"}, "spec": spec, "status": self.0})))
         }
 
-        fn is_first(&self, _: &str, _: &str) -> Result<bool, ()> {
-            Ok(self.1)
+        fn is_credited(&self, _: &str, _: &str) -> bool {
+            self.1
         }
     }
 
@@ -121,7 +116,7 @@ mod tests {
         };
         let naming = |claim: &str| json!({"extendedResourceClaimStatus": {"resourceClaimName": claim}});
         assert_eq!(used("u", &World(json!({}), true)), [2]);
-        assert_eq!(used("u", &World(naming("c"), false)), [2]);
+        assert_eq!(used("u", &World(naming("c"), true)), [2]);
         assert_eq!(used("u", &World(naming("other"), true)), [3, 3]);
         assert_eq!(used("u", &World(json!({}), false)), [3, 3]);
         assert_eq!(used("other", &World(json!({}), true)), [3, 3]);
