@@ -154,9 +154,16 @@ impl Shared {
             let entries = pod.decode().map(|pod| device_claim::all_claims(&pod)).unwrap_or_default();
             entries.iter().any(|entry| entry.claim.as_ref() == Some(key))
         };
+        let mut pods = self.holders(key, claim);
+        pods.retain(|pod| names_claim(pod));
+        pods
+    }
+
+    /// The bound pods for which a claim is reserved. It decodes none, so the count for each rule does not depend on their size.
+    fn holders(&self, key: &Key, claim: &ResourceClaim) -> Vec<Arc<Object>> {
         let pods = device_claim::consumers(claim).iter().filter_map(|consumer| {
             self.pods.get(&Key::new(key.namespace(), &consumer.name)).filter(|pod| *pod.uid == consumer.uid)
         });
-        pods.filter(|pod| pod.is_active() && pod.node.is_some() && names_claim(pod)).collect()
+        pods.filter(|pod| pod.is_active() && pod.node.is_some()).collect()
     }
 }

@@ -70,12 +70,15 @@ impl Reports {
     fn count(&self, key: &Key, mut rule: DeviceTaintRuleSpec) -> Result<Counts, serde_json::Error> {
         rule.taint.effect = NO_EXECUTE.to_owned();
         let (mut allocated, mut pods) = (0, BTreeSet::<Key>::new());
-        for object in self.0.allocated_claims() {
+        let names = rule.device_selector.iter().flat_map(|one| [&one.driver, &one.pool, &one.device]).flatten();
+        let mut claims = self.0.allocated_claims();
+        names.for_each(|name| claims.retain(|claim| claim.mentions(name)));
+        for object in claims {
             let claim: ResourceClaim = object.decode()?;
             let devices = device_claim::allocation(&claim).map(device_claim::devices).unwrap_or_default();
             allocated += devices.iter().filter(|one| selects(&rule, &one.driver, &one.pool, &one.device)).count();
             if devices.iter().any(|device| due_by_rule(&rule, device).is_some()) {
-                pods.extend(self.0.users(&object.key, &claim).iter().map(|pod| pod.key.clone()));
+                pods.extend(self.0.holders(&object.key, &claim).iter().map(|pod| pod.key.clone()));
             }
         }
         let namespaces: BTreeSet<&str> = pods.iter().map(Key::namespace).gather();
