@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Object;
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, REPLICA_SETS};
+use coracle_apimachinery::device_claim::has_claims;
 use coracle_apimachinery::failover::{FENCE, FencedPods};
 use coracle_apimachinery::taint::UNREACHABLE;
 use coracle_apimachinery::taint::is_tolerated;
@@ -64,7 +65,7 @@ pub(super) fn of(
         Some((_, template)) if is_tolerated(template.tolerations.as_deref().unwrap_or_default(), &taint) => {
             "it has its own toleration"
         }
-        _ if spec.resource_claims.iter().flatten().next().is_some() => "it has a resource claim",
+        _ if has_claims(&pod) => "it has a resource claim",
         _ if !spec.volumes.iter().flatten().all(is_stateless) => "it has a claim, a host path or other storage",
         _ => return Ok(Mobility::Stateless(tolerated)),
     };

@@ -34,7 +34,7 @@ fn owned_by(kind: &str) -> Value {
     json!({"ownerReferences": [{"apiVersion": "apps/v1", "kind": kind, "name": "web", "uid": "web", "controller": true}]})
 }
 
-/// When and why the only pod of a Deployment with this strategy and template leaves `n0`.
+/// When and why the only pod of a Deployment with this strategy and template leaves `n0`. `extra` may also hold its `status`.
 fn recovery(strategy: Value, extra: Value, loses_majority: bool) -> (Option<u64>, String) {
     let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
     let mut spec = json!({"containers": [{"name": "c"}]});
@@ -51,7 +51,8 @@ fn recovery(strategy: Value, extra: Value, loses_majority: bool) -> (Option<u64>
         spec["tolerations"] =
             json!([{"key": UNREACHABLE, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300}]);
     }
-    let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    let mut status = extra["status"].clone();
+    status["conditions"] = json!([{"type": "Ready", "status": "True"}]);
     add(&mut inventory, &PODS, "web-1", json!({"metadata": owned_by("ReplicaSet"), "spec": spec, "status": status}));
     let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n0"]}]});
     for (name, spec) in [
@@ -84,6 +85,7 @@ fn only_pods_without_state_of_a_workload_that_may_surge_leave_early() {
         (json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}]}), Some(315), "host path"),
         (json!({"volumes": [{"name": "v", "nfs": {"server": "s", "path": "/"}}]}), Some(315), "other storage"),
         (json!({"resourceClaims": [{"name": "gpu", "resourceClaimName": "gpu"}]}), Some(315), "resource claim"),
+        (json!({"status": {"extendedResourceClaimStatus": {"resourceClaimName": "c"}}}), Some(315), "resource claim"),
         (json!({"tolerations": [{"operator": "Exists", "tolerationSeconds": 300}]}), Some(315), "own toleration"),
         (json!({"tolerations": [{"operator": "Exists"}]}), None, "without limit"),
         (json!({"nodeName": "n0"}), None, "nodeName"),
