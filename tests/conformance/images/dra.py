@@ -19,8 +19,9 @@ def main(cache):
     plugin = Layer().copy(programs / "sample-device-plugin", "plugin")
     images = [
         Image(names["BusyBox"], [busybox], Cmd=["sh"]),
+        # These two tags are those of the YAML files in upstream's test/e2e/testing-manifests.
         Image("sig-storage/hostpathplugin:v1.17.1", [busybox, proxy], Entrypoint=["/hostpathplugin"]),
-        Image(names["SampleDevicePlugin"], [busybox, plugin], Entrypoint=["/plugin", "-alsologtostderr"]),
+        Image("e2e-test-images/sample-device-plugin:1.8.0", [busybox, plugin], Entrypoint=["/plugin", "-alsologtostderr"]),
     ]
     write_archive(images, cache / "images/out/dra.tar")
 
