@@ -1,7 +1,7 @@
 //! Values as upstream's errors show them: as JSON of its internal Go structs, with their field names, order and zero values.
 //!
 //! `internal.txt.gz` has a section for each struct (`core.PodSpec`) and a line for each field: `NAME PATH ZERO [STRUCT]`. `PATH` leads
-//! to the value in the served version (`..` is the enclosing object). `ZERO` stands for an absent value: JSON, `{}` for a struct
+//! to the value in the served version. `ZERO` stands for an absent value: JSON, `{}` for a struct
 //! of zero values, `-` for nothing. The table is unpacked when it is first needed.
 //!
 //! The annotations of `autoscaling/v1` hold such JSON too; the paths of the structs `autoscalingv1.*` lead into `autoscaling/v2`.
@@ -45,7 +45,7 @@ struct Encoder {
 }
 
 impl Encoder {
-    fn value(&mut self, member: Member, value: &Value, parent: &Value, depth: usize) {
+    fn value(&mut self, member: Member, value: &Value, depth: usize) {
         let item = Member { name: "", zero: "null", ..member };
         let children: Vec<(Member, &Value)> = match value {
             Value::Array(items) => items.iter().map(|value| (item, value)).collect(),
@@ -54,8 +54,7 @@ impl Encoder {
             }
             Value::Null if member.zero != "{}" => return self.text.push_str(member.zero),
             Value::Object(_) | Value::Null => {
-                let find =
-                    |path: &str| path.split('/').fold(value, |at, key| if key == ".." { parent } else { &at[key] });
+                let find = |path: &str| path.split('/').fold(value, |at, key| &at[key]);
                 let all = members(member.of).map(|member| (member, find(member.path)));
                 let is_versioned = self.is_versioned;
                 all.filter(|(member, value)| (member.zero != "-" && !is_versioned) || !value.is_null())
@@ -77,7 +76,7 @@ impl Encoder {
                 self.scalar(&member.name.into());
                 self.text.push_str(if self.indented { ": " } else { ":" });
             }
-            self.value(*member, child, value, depth + 1);
+            self.value(*member, child, depth + 1);
         }
         if !children.is_empty() {
             self.new_line(depth);
@@ -98,7 +97,7 @@ impl Encoder {
 
 fn encode(of: &str, zero: &str, value: &Value, indented: bool) -> String {
     let mut encoder = Encoder { text: String::new(), indented, is_versioned: false };
-    encoder.value(Member { of, zero, ..Member::default() }, value, &Value::Null, 0);
+    encoder.value(Member { of, zero, ..Member::default() }, value, 0);
     encoder.text
 }
 
@@ -110,7 +109,7 @@ pub fn to_json(of: &str, value: &Value) -> String {
 /// A value as declared rules show it: in the order of the struct `of`, which must have the same shape as its version.
 pub fn versioned(of: &str, value: &Value) -> String {
     let mut encoder = Encoder { text: String::new(), indented: false, is_versioned: true };
-    encoder.value(Member { of, zero: "null", ..Member::default() }, value, &Value::Null, 0);
+    encoder.value(Member { of, zero: "null", ..Member::default() }, value, 0);
     encoder.text
 }
 

@@ -38,8 +38,8 @@
   object: {metadata: {name: cpu}, spec: {hard: {cpu: 2, limits.cpu: 1}}}
 
 - collection: /api/v1/nodes
-  object: {metadata: {name: one}, spec: {podCIDR: 10.1.0.1/24, externalID: x}}
-  create: [spec: {taints: [&taint {key: a, effect: NoSchedule}, *taint]}]
+  object: {metadata: {name: one}, spec: {podCIDR: 10.1.0.0/24, externalID: x}}
+  create: [spec: {taints: [&taint {key: a, effect: NoSchedule}, *taint]}, spec: {podCIDR: 10.1.0.1/24}]
 
 - collection: /apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings
   object: {metadata: {name: readers}, roleRef: {kind: Role, name: read}, subjects: [{kind: User, name: ann}]}
@@ -98,3 +98,12 @@
     - spec: {versions: [{name: v1, schema: {openAPIV3Schema: {type: object}}}], names: {shortNames: [""]}}
     - spec: {conversion: {strategy: Webhook}}
     - spec: {conversion: {strategy: None, webhook: {clientConfig: {url: "https://example.org"}, conversionReviewVersions: [v1]}}}
+
+- collection: /apis/storagemigration.k8s.io/v1/storageversionmigrations
+  object: {metadata: {name: secrets}, spec: {resource: {resource: secrets}}}
+  create: [spec: {resource: {group: A, resource: null}}]
+  update: [spec: {resource: {resource: pods}}]
+  steps:
+    - [merge /status, {status: {resourceVersion: odd, conditions: [{type: Running}]}}]
+    - ["merge /status?fieldManager=migrator", {status: {conditions: [{type: Failed, status: "True", reason: R, lastTransitionTime: "2026-01-01T00:00:00Z"}]}}]
+    - [merge /status, {status: {conditions: null}}]

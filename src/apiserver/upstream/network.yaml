@@ -16,7 +16,7 @@
   update:
     - spec: {healthCheckNodePort: null, ports: [{name: http, port: 8080}]}
     - spec: {healthCheckNodePort: 30003, loadBalancerClass: example.org/other}
-    - spec: {allocateLoadBalancerNodePorts: false, loadBalancerSourceRanges: [10.0.0.1/8, "2001:DB8::/64"]}
+    - spec: {allocateLoadBalancerNodePorts: false, loadBalancerSourceRanges: [10.0.0.0/8, "2001:DB8::/64"]}
   steps:
     - [merge /status, {status: {loadBalancer: {ingress: [{ip: odd, ipMode: Odd}]}}}]
     - [merge /status, *address]
@@ -51,3 +51,27 @@
 - collection: /apis/networking.k8s.io/v1/namespaces/default/ingresses
   object: {metadata: {name: served}, spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}}
   steps: [[merge /status, {status: {loadBalancer: {ingress: [{hostname: example.org}, {ip: "2001:DB8::1"}]}}}]]
+
+- collection: /api/v1/namespaces/default/services
+  object: {metadata: {name: 1st}, spec: {type: LoadBalancer, allocateLoadBalancerNodePorts: false, ports: [{port: 80}]}}
+  create:
+    - metadata: {name: a.b}
+    - spec: {externalIPs: [192.0.2.1]}
+    - spec: {externalIPs: [192.0.2.01, "::ffff:192.0.2.1"]}
+    - spec: {loadBalancerIP: 192.0.2.01}
+    - spec: {loadBalancerSourceRanges: [010.0.0.0/8, 10.0.0.1/8]}
+  steps: [[merge /status, {status: {loadBalancer: {ingress: [{ip: 192.0.2.01}]}}}]]
+
+- collection: /apis/networking.k8s.io/v1/namespaces/default/networkpolicies
+  object: {metadata: {name: ranges}, spec: {podSelector: {}}}
+  create:
+    - spec: {ingress: [{from: [{ipBlock: {cidr: 10.0.0.1/8, except: [10.01.0.0/16]}}]}]}
+    - spec: {ingress: [{from: [{ipBlock: {}}]}, {ports: [{port: 80, endPort: 79}]}]}
+
+- collection: /apis/discovery.k8s.io/v1/namespaces/default/endpointslices
+  object: {metadata: {name: strict}, addressType: IPv4}
+  create:
+    - endpoints: [{addresses: []}, {addresses: [010.0.0.1]}]
+    - endpoints: [{addresses: ["::ffff:10.0.0.1"]}]
+    - addressType: Odd
+  update: [addressType: IPv6]

@@ -6,7 +6,7 @@
     # Warnings
     - metadata: {name: web.example}
     - metadata: {annotations: {scheduler.alpha.kubernetes.io/critical-pod: "", seccomp.security.alpha.kubernetes.io/pod: docker/default}}
-    - spec: {nodeSelector: {beta.kubernetes.io/os: linux}, imagePullSecrets: [{name: a}, {name: a}, {}], hostAliases: [{ip: 010.0.0.1}, {ip: "2001:DB8::1"}]}
+    - spec: {nodeSelector: {beta.kubernetes.io/os: linux}, imagePullSecrets: [{name: a}, {name: a}, {}], hostAliases: [{ip: "2001:DB8::1"}]}
     - spec: {containers: [{name: c, image: "web:1", env: [{name: A}, {name: A, value: "$(A):x"}, {name: A, value: b}], resources: {limits: {memory: 100m}}}]}
     - spec:
         initContainers: [{name: i, image: "web:1", ports: [{name: http, containerPort: 80}]}]
@@ -63,3 +63,38 @@
     metadata: {name: addressed}
     spec: {automountServiceAccountToken: false, containers: [{name: c, image: "web:1"}], volumes: [{name: v, projected: {sources: []}}]}
   steps: [[merge /status, {status: {podIPs: [{ip: "2001:DB8::1"}]}}]]
+
+- collection: /api/v1/namespaces/default/pods
+  object:
+    metadata: {name: sized}
+    spec:
+      automountServiceAccountToken: false
+      resources: {requests: {cpu: "2"}}
+      initContainers: [{name: i, image: "web:1", resources: &small {requests: {cpu: "1"}, limits: {memory: 1Gi}}}]
+      containers: [{name: c, image: "web:1", resources: *small}]
+  create:
+    - spec: {resources: {requests: null}}
+    - spec: {resources: {requests: null, limits: {cpu: "3"}}}
+    - spec: {resources: {requests: {memory: 2Gi}}}
+    - spec: {containers: [{name: c, image: "web:1", resources: {limits: {cpu: "1", hugepages-2Mi: 2Mi}}}]}
+    - spec: {initContainers: [{name: i, image: "web:1", resizePolicy: &restart [{resourceName: cpu, restartPolicy: RestartContainer}]}]}
+    - spec: {restartPolicy: Never, containers: [{name: c, image: "web:1", resizePolicy: *restart}]}
+    - spec: {initContainers: [{name: i, image: "web:1", restartPolicy: Always, restartPolicyRules: [{action: RestartAllContainers, exitCodes: &codes {operator: In, values: [1]}}]}]}
+    - spec: {containers: [{name: c, image: "web:1", restartPolicy: Never, restartPolicyRules: [{action: Odd, exitCodes: *codes}]}]}
+    - spec: {hostAliases: [{ip: 010.0.0.1}], dnsConfig: {nameservers: ["::ffff:192.0.2.1"]}}
+    - spec: {hostPID: true, shareProcessNamespace: true}
+    - spec: {schedulingGroup: {podGroupName: a}, evictionResponders: [{name: example.org/a, priority: 1}], volumes: [{name: v, emptyDir: {mode: 448}}]}
+    - metadata: {ownerReferences: [{apiVersion: a/b/c}]}
+  update: [spec: {resources: null}]
+  steps:
+    - [strategic /resize, {spec: {resources: {requests: {cpu: "3"}}}}]
+    - [strategic /resize, {spec: {resources: {requests: {cpu: 500m}}}}]
+    - [strategic /resize, {spec: {resources: {limits: {cpu: "4"}}}}]
+    - [strategic /resize, {spec: {resources: {limits: {cpu: null}}}}]
+    - [strategic /resize, {spec: {initContainers: [{name: i, resources: {requests: {cpu: "2"}}}]}}]
+    - [strategic /resize, {spec: {initContainers: [{name: i, resources: {requests: {cpu: null}}}]}}]
+    - [strategic /resize, {spec: {initContainers: [{name: i, resources: {requests: {ephemeral-storage: 1Gi}}}]}}]
+    - [strategic /resize, {spec: {containers: [{name: c, resizePolicy: *restart}]}}]
+    - [merge /status, {status: {resources: *small, allocatedResources: {cpu: "1"}, volumeHealth: [{name: v}]}}]
+    - [merge /status, {status: {podIPs: [{ip: 010.0.0.1}]}}]
+    - [POST /binding, {metadata: {name: sized}, target: {name: Odd}}]

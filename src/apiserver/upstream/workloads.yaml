@@ -93,3 +93,30 @@
   steps:
     - [merge /status, {status: {currentCPUUtilizationPercentage: 20}}]
     - ["merge ?fieldManager=exported", {metadata: {annotations: {autoscaling.alpha.kubernetes.io/conditions: '[{"type": "AbleToScale", "status": "True"}]'}}}]
+
+- collection: /apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers
+  object:
+    metadata: {name: zero}
+    spec: {minReplicas: 0, maxReplicas: 3, scaleTargetRef: *target, metrics: [{type: External, external: {metric: {name: queue}, target: {type: Value, value: "1"}}}]}
+  create: [spec: {metrics: null}, spec: {minReplicas: -1, maxReplicas: 0}]
+  update: [spec: {maxReplicas: 4}, metadata: {labels: {a: b}}]
+  steps:
+    - [merge /status, {status: {conditions: [{type: ScaledToZero, status: "True", observedGeneration: -1}]}}]
+    - [merge /status, {status: {conditions: [{type: ScaledToZero, status: "True", observedGeneration: 1}]}}]
+
+- collection: /apis/batch/v1/namespaces/default/jobs
+  object:
+    metadata: {name: suspended}
+    spec:
+      suspend: true
+      manualSelector: true
+      selector: *selector
+      template: {metadata: {labels: {app: web}}, spec: {restartPolicy: Never, containers: [{name: c, image: "job:1"}]}}
+  create:
+    - spec: {scheduling: {schedulingPolicy: {basic: {}}}}
+    - spec: {template: {spec: {volumes: [{name: v, image: {}}]}}}
+  update:
+    - spec: {template: {spec: {containers: [{name: c, image: "job:2"}]}}}
+  steps:
+    - [merge /status, {status: {startTime: "2026-01-01T00:00:00Z", conditions: [{type: Suspended, status: "True"}]}}]
+    - [strategic, {spec: {template: {spec: {nodeSelector: {a: b}, containers: [{name: c, resources: {limits: {cpu: "1"}}}]}}}}]

@@ -144,7 +144,7 @@ fn summary(answer: &str) -> String {
 async fn manifests_of_public_projects_get_the_recorded_answers() {
     let recorded = std::fs::read_to_string(RECORDED).unwrap_or_default();
     let mask = regexp::compile(&NOT_COMPARED.join("|")).unwrap();
-    let (mut transcript, mut lines, mut different) = (Transcript::new(), String::new(), Vec::new());
+    let (mut transcript, mut lines, mut different) = (Transcript::new().await, String::new(), Vec::new());
     for (id, (row, object)) in objects() {
         play(&mut transcript, &id, row, object).await;
         let text =

@@ -44,8 +44,9 @@ struct Transcript {
 }
 
 impl Transcript {
-    fn new() -> Transcript {
-        Transcript { harness: Harness::new(), upstream: std::env::var("CORACLE_UPSTREAM").ok(), text: String::new() }
+    async fn new() -> Transcript {
+        let harness = Harness::with_strict_validation(true).await;
+        Transcript { harness, upstream: std::env::var("CORACLE_UPSTREAM").ok(), text: String::new() }
     }
 
     /// Status code, `Warning` headers and body.
@@ -146,7 +147,7 @@ fn flatten(path: &str, value: &Value, leaves: &mut Leaves) {
 
 async fn answers_as_upstream(name: &str) {
     let path = |extension: &str| format!("upstream/{name}.{extension}");
-    let mut transcript = Transcript::new();
+    let mut transcript = Transcript::new().await;
     transcript
         .send("POST", "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}}))
         .await;

@@ -25,7 +25,7 @@ KUBERNETES = "kubernetes/"
 STRING = r'"(?:[^"\\]|\\.)*"'
 # Groups whose errors show structs, and their storage versions.
 GROUPS = dict.fromkeys("core apps authorization batch networking node policy rbac resource storage flowcontrol".split(), "v1")
-GROUPS["autoscaling"] = "v2"
+GROUPS |= {"autoscaling": "v2", "certificates": "v1", "storagemigration": "v1"}
 ZEROS = {"string": '""', "bool": "false", "int": "0", "int32": "0", "int64": "0", "types.UID": '""', "types.NodeName": '""',
          "resource.Quantity": '"0"', "intstr.IntOrString": "0"}
 
@@ -66,6 +66,7 @@ def enums():
 
 def descriptions(schemas):
     sections, known = {}, enums()
+    swagger = json.load(open(locate(KUBERNETES + "api/openapi-spec/swagger.json")))["definitions"]
     for name, schema in schemas.items():
         entries = {}
         for field, p in sorted(schema.get("properties", {}).items()):
@@ -75,9 +76,10 @@ def descriptions(schemas):
                 inner = next((k for k in ("items", "additionalProperties") if k in p), None)
                 more |= {inner: {"enum": values}} if inner else {"enum": values}
             entries[field + "+"] = more and json.dumps(more)
-        # The table has no kinds for the types that belong to every group.
-        wanted = ["x-kubernetes-unions"] + ["x-kubernetes-group-version-kind"] * (name in (META + ".DeleteOptions", META + ".WatchEvent"))
-        more = {k: schema[k] for k in wanted if k in schema}
+        more = {k: v for k, v in schema.items() if k == "x-kubernetes-unions"}
+        # The table has no kinds for the types that belong to every group, and only OpenAPI v2 lists all of them.
+        if name in (META + ".DeleteOptions", META + ".WatchEvent"):
+            more["x-kubernetes-group-version-kind"] = swagger[name]["x-kubernetes-group-version-kind"]
         sections[name] = schema.get("description"), entries | {"+": more and json.dumps(more)}
     return sections | parameters()
 
@@ -179,8 +181,6 @@ def internal():
                 continue
             zero, inner = describe(go)
             key = tag.split(",")[0] or keys.get(field.lower()) or field[0].lower() + field[1:]
-            if name == "core.PodSecurityContext" and field.lower() not in keys:
-                key = "../" + key
             yield tag.split(",")[0] or field, f"{key} {'-' if 'omit' in tag else zero} {inner}".rstrip()
 
     def annotation_fields(name):
