@@ -129,6 +129,17 @@ impl<'s> Components<'s> {
         out
     }
 
+    /// The same in the document of one group and version. There, a type of all groups has only that kind and the core one.
+    pub fn schema_in(&self, name: &str, group: &str, version: &str) -> Value {
+        let mut out = self.schema_of(name);
+        if let Some(Value::Array(kinds)) = out.get_mut("x-kubernetes-group-version-kind")
+            && kinds.len() > 1
+        {
+            kinds.retain(|kind| kind["group"] == "" || (kind["group"] == group && kind["version"] == version));
+        }
+        out
+    }
+
     fn structure(&self, id: TypeId, texts: &HashMap<&str, String>) -> Value {
         let mut out = Map::new();
         let fields = self.schema.fields(id);
@@ -228,7 +239,7 @@ impl<'s> Components<'s> {
                     if kind == Kind::List { ("array", "items") } else { ("object", "additionalProperties") };
                 let mut map = plain(wrapper, "");
                 if let Some(item) = self.schema.item(id) {
-                    map.insert(key.to_owned(), self.item(item));
+                    map.insert(key.to_owned(), Value::Object(self.type_of(item)));
                 }
                 map
             }
@@ -239,16 +250,6 @@ impl<'s> Components<'s> {
                 map
             }
         }
-    }
-
-    fn item(&self, id: TypeId) -> Value {
-        let mut out = self.type_of(id);
-        let Some(default) = zero_default(self.schema.kind(id), false) else { return Value::Object(out) };
-        if let Some(reference) = out.remove("$ref") {
-            out.insert("allOf".to_owned(), json!([{ "$ref": reference }]));
-        }
-        out.insert("default".to_owned(), default);
-        Value::Object(out)
     }
 }
 

@@ -113,7 +113,8 @@ impl Serialize for Components<'_> {
         let names = writer.reachable(&roots);
         let custom = |row: &&Resource| custom::schemas(row, document.version, writer.texts, custom::Form::V3);
         let schemas = || {
-            let builtin = names.iter().map(|name| (name.clone(), writer.schema_of(name)));
+            let builtin =
+                names.iter().map(|name| (name.clone(), writer.schema_in(name, document.group, document.version)));
             builtin.chain(document.rows.iter().flat_map(custom))
         };
         let mut map = out.serialize_map(None)?;
@@ -180,6 +181,9 @@ mod tests {
         let ports = &container["properties"]["ports"];
         assert_eq!(ports["x-kubernetes-list-map-keys"], json!(["containerPort", "protocol"]));
         assert_eq!(ports["x-kubernetes-patch-merge-key"], "containerPort");
+        assert_eq!(ports["items"], json!({"$ref": "#/components/schemas/io.k8s.api.core.v1.ContainerPort"}));
+        let options = &schemas[format!("{META}DeleteOptions")]["x-kubernetes-group-version-kind"];
+        assert_eq!(*options, json!([{"group": "", "kind": "DeleteOptions", "version": "v1"}]));
         assert_eq!(container["required"], json!(["name"]));
         assert_eq!(container["properties"]["imagePullPolicy"]["enum"], json!(["Always", "IfNotPresent", "Never"]));
         let pod = &schemas["io.k8s.api.core.v1.Pod"];

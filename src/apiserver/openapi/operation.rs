@@ -21,6 +21,7 @@ const SELECTION: &[&str] = &[
     "resourceVersion",
     "resourceVersionMatch",
     "sendInitialEvents",
+    "shardSelector",
     "timeoutSeconds",
 ];
 const DELETION: &[&str] = &[
