@@ -101,9 +101,7 @@ impl Client {
     /// # Errors
     /// The webhook is not reached, does not answer in time, or answers something else; in Go's words.
     pub async fn post(&self, dialer: &Dialer, body: Bytes, timeout: Duration) -> Result<Bytes, String> {
-        let seconds = timeout.as_secs() + u64::from(timeout.subsec_nanos() > 0);
-        let separator = if self.path.contains('?') { '&' } else { '?' };
-        self.call(dialer, &format!("{}{separator}timeout={seconds}s", self.path), Some(body), timeout).await
+        self.call(dialer, &post_target(&self.path, timeout), Some(body), timeout).await
     }
 
     async fn call(&self, dialer: &Dialer, path: &str, body: Option<Bytes>, timeout: Duration) -> Result<Bytes, String> {
@@ -147,5 +145,25 @@ impl Client {
             request.headers_mut().extend(credential.map(|value| (header::AUTHORIZATION, value)));
         }
         self.connections.send(dialer, request, true).await
+    }
+}
+
+/// Drops empty segments, as client-go does: envtest, for one, registers `//path`, which its own server only redirects.
+fn post_target(configured: &str, timeout: Duration) -> String {
+    let (path, query) = configured.split_once('?').unwrap_or((configured, ""));
+    let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+    let separator = if query.is_empty() { "" } else { "&" };
+    let seconds = timeout.as_secs() + u64::from(timeout.subsec_nanos() > 0);
+    format!("/{}?{query}{separator}timeout={seconds}s", segments.join("/"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_has_no_empty_segments_and_keeps_its_query() {
+        let targets = ["/", "//a//b/", "/a?b=//"].map(|path| post_target(path, Duration::from_millis(1500)));
+        assert_eq!(targets, ["/?timeout=2s", "/a/b?timeout=2s", "/a?b=//&timeout=2s"]);
     }
 }
