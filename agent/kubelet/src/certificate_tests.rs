@@ -47,12 +47,17 @@ async fn respond(node: &TestNode, status: Value) -> Value {
 }
 
 /// Issues a certificate for an hour, to be refreshed after half of it, by a clock that is `skew` seconds ahead of the node's.
-async fn issue(node: &TestNode, serial: u8, skew: i64) -> Value {
+async fn sign(node: &TestNode, serial: u8, skew: i64) -> (Value, String) {
     let time = |seconds: i64| from_epoch(clock::timestamp().as_second() + skew + seconds, None);
     let chain = pem::encode(pem::CERTIFICATE, &[serial]);
     let status = json!({"conditions": [{"type": "Issued", "lastTransitionTime": time(0)}], "notBefore": time(0),
         "beginRefreshAt": time(1800), "notAfter": time(3600), "certificateChain": format!("comment\n{chain}")});
-    let request = respond(node, status).await;
+    (respond(node, status).await, chain)
+}
+
+/// As [`sign`], and waits until the pod runs with the certificate.
+async fn issue(node: &TestNode, serial: u8, skew: i64) -> Value {
+    let (request, chain) = sign(node, serial, skew).await;
     node.until("the certificate", |node| read(node, "chain") == chain && is_running(node)).await;
     request
 }
@@ -115,6 +120,17 @@ async fn key_and_certificate_are_replaced_in_time_whatever_the_clock_of_the_node
         issue(&node, 2, skew).await;
         assert_ne!(read(&node, "key"), key);
         assert!(!has_event(&node, "FailedMount"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_waits_for_its_sandbox_gets_the_newest_certificate() {
+    let node = start("a.b/waiting");
+    node.runtime.fail("run p", Some("no network"));
+    for serial in [1, 2] {
+        let (_, chain) = sign(&node, serial, 0).await;
+        pass(36).await;
+        assert_eq!((read(&node, "chain"), is_running(&node)), (chain, false));
     }
 }
 

@@ -111,11 +111,13 @@ async fn a_token_is_requested_for_the_account_audience_and_lifetime() {
 }
 
 #[test]
-fn a_token_that_no_watch_accompanies_is_renewed_after_a_restart_of_the_agent() {
+fn the_files_of_an_adopted_pod_are_refreshed_whatever_its_watches_report() {
     let (token, map) = (json!({"serviceAccountToken": {"path": "t"}}), json!({"configMap": {"name": "m"}}));
-    for (sources, expected) in [(json!([token]), true), (json!([token, map]), false), (json!([]), false)] {
-        let pod = pod(json!({"projected": {"sources": sources}}), &json!({}));
-        assert_eq!(needs_first_refresh(&pod, &watched(&pod)), expected, "{sources}");
+    for sources in [json!([token]), json!([token, map]), json!([map])] {
+        let mut pod = pod(json!({"projected": {"sources": sources}}), &json!({}));
+        assert!(!needs_first_refresh(&pod), "{sources}");
+        pod.status = serde_json::from_value(json!({"startTime": "2026-01-01T00:00:00Z"})).unwrap();
+        assert!(needs_first_refresh(&pod), "{sources}");
     }
 }
 

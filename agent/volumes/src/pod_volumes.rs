@@ -14,7 +14,7 @@ use coracle_common::pod::limits::Budget;
 use coracle_host::mounts;
 use coracle_runtime::qos;
 use futures::{FutureExt, StreamExt, stream};
-use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, ImageVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, ImageVolumeSource, Pod, Volume, VolumeProjection};
 
 use super::certificates::{Certificates, Observer};
 use super::csi::{self, CsiVolume};
@@ -51,7 +51,7 @@ pub struct PodVolumes {
     mounted: BTreeMap<String, Mounted>,
     tokens: Tokens,
     certificates: Certificates,
-    /// When a refresh failed that may have had a new certificate to write.
+    /// When a pass failed that may have had a new credential or trust bundle to write.
     failed_at: Option<SystemTime>,
     /// Ids of the images of image volumes, by volume name.
     images: BTreeMap<String, String>,
@@ -112,6 +112,14 @@ impl PodVolumes {
 
     /// Sets up what is not ready. Answers the failures by volume; calling again tries those again.
     pub async fn set_up(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
+        // A pod that has waited for something else must not start with expired credentials. `refresh` reports the failures.
+        if !self.certificates.is_empty() || self.tokens.renew_at().is_some_and(|at| at <= SystemTime::now()) {
+            let expiring = used(pod).filter(|volume| expires(volume) && self.mounted.contains_key(&volume.name));
+            let expiring = expiring.collect();
+            if !self.set_up_each(host, pod, expiring, ips).await.is_empty() {
+                self.failed_at = Some(SystemTime::now());
+            }
+        }
         let missing = used(pod).filter(|volume| !self.mounted.contains_key(&volume.name)).collect();
         self.set_up_each(host, pod, missing, ips).await
     }
@@ -119,17 +127,14 @@ impl PodVolumes {
     /// Brings computed files up to date: an object, a label or the clock has changed. Failures keep the old files.
     pub async fn refresh(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
         // A volume that is too large ends the pass, which must not let the pod's credentials expire.
-        let expires = |volume: &&Volume| {
-            let mut sources = payload::sources(volume).iter();
-            sources.any(|source| source.service_account_token.is_some() || source.pod_certificate.is_some())
-        };
         let (expiring, others): (Vec<_>, Vec<_>) =
-            used(pod).filter(|volume| payload::is_computed(volume)).partition(expires);
+            used(pod).filter(|volume| payload::is_computed(volume)).partition(|volume| expires(volume));
         let failures = self.set_up_each(host, pod, [expiring, others].concat(), ips).await;
         // No watch reports the end of these failures.
         let is_transient =
             failures.iter().any(|(_, error)| matches!(error, VolumeError::Io { .. } | VolumeError::Api(_)));
-        self.failed_at = (is_transient && !self.certificates.is_empty()).then(SystemTime::now);
+        self.failed_at =
+            (is_transient && used(pod).flat_map(payload::sources).any(holds_certificates)).then(SystemTime::now);
         failures
     }
 
@@ -366,14 +371,20 @@ pub fn watched(pod: &Pod) -> BTreeSet<Watched> {
     all
 }
 
-/// Whether a new worker must refresh the pod's volumes without waiting for one of its `watched` objects. Renewals begin with a
-/// refresh, and an earlier agent may have started the pod.
-pub fn needs_first_refresh(pod: &Pod, watched: &BTreeSet<Watched>) -> bool {
-    used(pod).flat_map(payload::sources).any(|source| {
-        source.pod_certificate.is_some()
-            || source.cluster_trust_bundle.is_some()
-            || (source.service_account_token.is_some() && watched.is_empty())
-    })
+/// Whether a new worker must refresh the pod's volumes without waiting for a watch, which may have synced for another pod.
+/// If an earlier agent has started the pod, renewals begin with that refresh.
+pub fn needs_first_refresh(pod: &Pod) -> bool {
+    let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+    (has_started && used(pod).any(payload::is_computed)) || used(pod).flat_map(payload::sources).any(holds_certificates)
+}
+
+fn holds_certificates(source: &VolumeProjection) -> bool {
+    source.pod_certificate.is_some() || source.cluster_trust_bundle.is_some()
+}
+
+fn expires(volume: &Volume) -> bool {
+    let mut sources = payload::sources(volume).iter();
+    sources.any(|source| source.service_account_token.is_some() || source.pod_certificate.is_some())
 }
 
 fn volume_dir(pods_dir: &Path, pod: &Pod, kind: &str, name: &str) -> PathBuf {

@@ -60,7 +60,7 @@ impl Worker {
                     self.object_wake.notify_one();
                 }
                 let watched = pod_volumes::watched(pod);
-                if pod_volumes::needs_first_refresh(pod, &watched) {
+                if pod_volumes::needs_first_refresh(pod) {
                     self.object_wake.notify_one();
                 }
                 self.context.watches.follow(containers::uid(pod), &watched, &self.object_wake);
