@@ -168,6 +168,9 @@ async fn names_are_generated_and_checked() {
     assert_eq!(code, 400);
     let (code, dry) = h.post(&format!("{MAPS}?dryRun=All"), map("dry")).await;
     assert_eq!((code, &dry["metadata"]["resourceVersion"]), (201, &Value::Null));
+    let copy = json!({ "metadata": { "name": "dry", "resourceVersion": "5" } });
+    assert_eq!(h.post(&format!("{MAPS}?dryRun=All"), copy.clone()).await.0, 201);
+    assert_eq!(h.post(MAPS, copy).await.0, 500);
     assert_eq!(h.get(&format!("{MAPS}/dry")).await.0, 404);
 }
 

@@ -176,8 +176,8 @@ async fn insert_once(
     let resource = call.resource;
     let has_version = !matches!(meta(&object, "resourceVersion"), "" | "0");
     let object = prepare(call, object, None, options).await?;
-    // Only the store minds, to which nothing comes that admission refuses.
-    if has_version {
+    // Upstream checks this in its store, so after admission and not in a dry run.
+    if has_version && !options.dry_run {
         let why = "resourceVersion should not be set on objects to be created";
         return Err(Status::new(StatusCode::INTERNAL_SERVER_ERROR, "", why));
     }
