@@ -76,6 +76,10 @@ part_features-e2e() {
 	while read -r focus; do
 		grep -P -e "$focus" "$log/candidates" || { echo "no test matches $focus" >&2; return 1; }
 	done < <(sed '/^#/d; /^$/d' tests/conformance/features.txt) >"$log/names"
+	if ! choom -n -997 true 2>/dev/null; then
+		echo "without CAP_SYS_RESOURCE, leaving out the tests that expect a negative oom_score_adj"
+		sed -i -E '/guaranteed qos - 1 container.* (cpu|mem) restart/d' "$log/names"
+	fi
 	# The node serves a /var/log and a journal of its own, not those of this machine.
 	PRIVATE='/run /var/log' CORACLE_ENABLE_SYSTEM_LOG_QUERY=true upstream_tests one --names "$log/names"
 }
