@@ -42,9 +42,8 @@ use self::proposal::Workload;
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// How often the size is written again after somebody else wrote the workload.
 const ATTEMPTS: u32 = 5;
-/// The condition that tells a workload which the autoscaler has stopped from one that a person has paused (KEP-2021).
+/// The condition that distinguishes a workload which the autoscaler has stopped from one that a person has paused (KEP-2021).
 const SCALED_TO_ZERO: &str = "ScaledToZero";
-const BELOW_MINIMUM: &str = "Current number of replicas below Spec.MinReplicas";
 
 /// Starts the controller.
 pub fn start(term: &Term, discovery: &Arc<Discovery>) {
@@ -112,13 +111,13 @@ impl Reconcile for Autoscalers {
             };
             let autoscaler: HorizontalPodAutoscaler = object.decode()?;
             let old = autoscaler.status.unwrap_or_default();
-            let mut period = Period { this: self, object: &object, status: old.clone() };
+            let mut period = Period { this: self, object: &object, written: None, status: old.clone() };
             // The next period is the next attempt, whatever went wrong.
             if let Err(why) = period.run(&autoscaler.spec).await {
                 tracing::debug!(%key, why, "failed to scale a workload");
             }
-            if period.status != old {
-                self.write_status(&object, &period.status).await;
+            if period.written.is_some() || period.status != old {
+                self.write_status(period.written.as_ref().unwrap_or(&object), &period.status).await;
             }
             Ok(Next::After(SYNC_PERIOD))
         }
@@ -178,7 +177,7 @@ impl Autoscalers {
         let mut owners = self.owners(namespace, &pods);
         if owners.len() > 1 {
             owners.sort();
-            return Err(format!("[{}]", owners.join(" ")));
+            return Err(format!("[{}]", owners[..2].join(" ")));
         }
         pods.iter().map(|pod| pod.decode().map(with_resources_only).map_err(|error| error.to_string())).collect()
     }
@@ -198,6 +197,8 @@ impl Autoscalers {
 struct Period<'a> {
     this: &'a Autoscalers,
     object: &'a Object,
+    /// The object after a write of its status within the period.
+    written: Option<Arc<Object>>,
     status: HorizontalPodAutoscalerStatus,
 }
 
@@ -238,19 +239,21 @@ impl Period<'_> {
         if kubernetes::serves(37) {
             self.status.observed_generation = Some(self.object.generation);
         }
+        // Somebody else has started the workload, so their next zero is a pause.
+        if current != 0 && is_scaled_to_zero(&self.status) {
+            self.set_not_scaled_to_zero();
+        }
         let (wanted, why, metrics) = if current == 0 && !may_leave_zero(spec, &self.status) {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set("ScalingActive", false, "ScalingDisabled", message);
             (current, String::new(), None)
         } else if current > bounds.max {
             (bounds.max, "Current number of replicas above Spec.MaxReplicas".to_owned(), None)
-        } else if current != 0 && current < bounds.min {
-            (bounds.min, BELOW_MINIMUM.to_owned(), None)
+        } else if current < bounds.min {
+            (bounds.min, "Current number of replicas below Spec.MinReplicas".to_owned(), None)
         } else {
-            match self.by_metrics(spec, &target, bounds).await? {
-                (wanted, _, metrics) if wanted < bounds.min => (bounds.min, BELOW_MINIMUM.to_owned(), Some(metrics)),
-                (wanted, why, metrics) => (wanted, why, Some(metrics)),
-            }
+            let (wanted, why, metrics) = self.by_metrics(spec, &target, bounds).await?;
+            (wanted, why, Some(metrics))
         };
         if wanted != current {
             self.rescale(&mut target, current, wanted, &why).await?;
@@ -324,7 +327,8 @@ impl Period<'_> {
             Ok(parsed) => match self.this.select(self.object, parsed) {
                 Ok(pods) => return Ok(pods),
                 Err(owners) => {
-                    let why = format!("pods by selector {selector} are controlled by multiple HPAs: {owners}");
+                    let why =
+                        format!("pods by selector {selector} are controlled by more than one HPA (e.g. {owners})");
                     ("AmbiguousSelector", ("AmbiguousSelector", why.clone()), why)
                 }
             },
@@ -334,8 +338,22 @@ impl Period<'_> {
         Err(why)
     }
 
+    fn set_not_scaled_to_zero(&mut self) {
+        self.set(SCALED_TO_ZERO, false, "NotScaledToZero", "the HPA controller did not scale the workload to zero");
+    }
+
+    /// A zero without its condition would never be left, so the condition is stored first.
+    async fn resize(&mut self, target: &mut Target, replicas: i32) -> Result<(), ApiError> {
+        if replicas == 0 {
+            self.set(SCALED_TO_ZERO, true, "ScaledToZero", "the HPA controller scaled the workload to zero");
+            let written = self.this.api.update_status(&HORIZONTAL_POD_AUTOSCALERS, self.object, &self.status).await?;
+            self.written = Some(written);
+        }
+        self.this.resize(target, replicas).await
+    }
+
     async fn rescale(&mut self, target: &mut Target, from: i32, to: i32, why: &str) -> Result<(), String> {
-        if let Err(error) = self.this.resize(target, to).await {
+        if let Err(error) = self.resize(target, to).await {
             let message = format!("New size: {to}; reason: {why}; error: {error}");
             self.this.warn(self.object, "FailedRescale", message);
             let message = format!("the HPA controller was unable to update the target scale: {error}");
@@ -344,10 +362,8 @@ impl Period<'_> {
         }
         let message = format!("the HPA controller was able to update the target scale to {to}");
         self.set("AbleToScale", true, "SucceededRescale", message);
-        if to == 0 {
-            self.set(SCALED_TO_ZERO, true, "ScaledToZero", "the HPA controller scaled the workload to zero");
-        } else if kubernetes::serves(37) {
-            self.set(SCALED_TO_ZERO, false, "NotScaledToZero", "the HPA controller did not scale the workload to zero");
+        if to != 0 && kubernetes::serves(37) {
+            self.set_not_scaled_to_zero();
         }
         let message = format!("New size: {to}; reason: {why}");
         let events = &self.this.events;
@@ -357,13 +373,15 @@ impl Period<'_> {
     }
 }
 
+fn is_scaled_to_zero(status: &HorizontalPodAutoscalerStatus) -> bool {
+    status.conditions.iter().flatten().any(|one| one.type_ == SCALED_TO_ZERO && one.status == "True")
+}
+
 /// Whether a workload without replicas is the autoscaler's to start again.
 fn may_leave_zero(spec: &HorizontalPodAutoscalerSpec, status: &HorizontalPodAutoscalerStatus) -> bool {
-    let has_stopped_it =
-        status.conditions.iter().flatten().any(|one| one.type_ == SCALED_TO_ZERO && one.status == "True");
     let needs_no_pods =
         spec.metrics.iter().flatten().any(|metric| matches!(metric.type_.as_str(), "Object" | "External"));
-    has_stopped_it && (needs_no_pods || spec.min_replicas != Some(0))
+    is_scaled_to_zero(status) && (needs_no_pods || spec.min_replicas != Some(0))
 }
 
 /// All pods of a target are in memory together, and a decoded spec takes many times its footprint.
