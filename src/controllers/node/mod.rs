@@ -292,7 +292,8 @@ impl NodeLifecycle {
     async fn refresh_lease(&self, node: &str) -> Result<(), ApiError> {
         match self.api.get_path(&LEASES.object(LEASE_NAMESPACE, node)).await {
             Ok(lease) => self.api.informers().observe(&LEASES, &lease),
-            Err(error) if error.is_not_found() => {}
+            // A role without `autoupdate` never gains the permission, and dead nodes must still be detected.
+            Err(error) if matches!(error.code(), Some(403 | 404)) => {}
             Err(error) => return Err(error),
         }
         Ok(())
@@ -443,7 +444,7 @@ mod tests {
             json!({"metadata": {"name": "n", "namespace": LEASE_NAMESPACE, "uid": "l", "resourceVersion": version}})
                 .to_string()
         };
-        let answers = vec![(200, lease("3")), (503, String::new()), (200, lease("3")), (409, String::new())];
+        let answers = [200, 503, 200, 409, 403, 409].map(|code| (code, lease("3"))).to_vec();
         let (api, events, requests) = crate::testing::scripted(answers);
         let informers = api.informers().clone();
         let controller = NodeLifecycle {
@@ -461,8 +462,8 @@ mod tests {
             "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
         informers.observe(&NODES, node.to_string().as_bytes());
         informers.observe(&LEASES, lease("2").as_bytes());
-        // The first check, a renewal that the cache lacks, no answer, and a true silence.
-        for expected in ["", "GET", "GET", "GET PUT"] {
+        // The first check, a renewal that the cache lacks, a failure, a true silence, and a missing permission.
+        for expected in ["", "GET", "GET", "GET PUT", "GET PUT"] {
             _ = controller.sync(&Key::new("", "n")).await;
             let sent = std::mem::take(&mut *requests.lock());
             let methods: Vec<&str> = sent.iter().filter_map(|request| request.split(' ').next()).collect();
