@@ -92,7 +92,7 @@ fn a_new_deployment_gets_its_replica_set_at_full_size_with_the_hash_everywhere()
     assert_eq!(events(&plan), [format!("Scaled up replica set web-{suffix} from 0 to 3")]);
     let status = status(&plan);
     assert_eq!(find(&status, PROGRESSING).unwrap().reason.as_deref(), Some("NewReplicaSetCreated"));
-    assert_eq!(find(&status, "Available").unwrap().status, "False");
+    assert_eq!(find(&status, "Available").unwrap().status.as_deref(), Some("False"));
 }
 
 #[test]

@@ -228,8 +228,8 @@ impl Work<'_> {
             let gathered =
                 uncounted.succeeded.as_ref().map_or(0, Vec::len) + uncounted.failed.as_ref().map_or(0, Vec::len);
             let has_succeeded = pod.phase() == "Succeeded";
-            let has_failed =
-                pod.has_failed(self.only_failed) || (pod.is_deleting() && self.job.metadata.deletion_timestamp.is_some());
+            let has_failed = pod.has_failed(self.only_failed)
+                || (pod.is_deleting() && self.job.metadata.deletion_timestamp.is_some());
             // Pods that are listed must still be released, or a full list would stay full. A completed index is never listed.
             let needs_no_room = listed.contains(pod.uid()) || (self.indexed && has_succeeded);
             if gathered >= MAX_UNCOUNTED && !needs_no_room {
