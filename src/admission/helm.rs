@@ -15,7 +15,12 @@ pub async fn check(world: &World, request: &Request<'_>) -> Result<(), Status> {
     }
     // The namespace controller and the garbage collector may delete everything, but have no other rights.
     let collects = request.operation == Operation::Delete || request.only_collects();
-    let verb = if collects { "delete" } else { "*" };
+    // The storage version migrator may patch everything, and changes nothing.
+    let verb = match request.old {
+        Some(old) if request.updates() && *old == *request.object => "patch",
+        _ if collects => "delete",
+        _ => "*",
+    };
     let everything =
         Attributes { verb, group: "*", version: "*", resource: "*", is_resource: true, ..Attributes::default() };
     if Box::pin(world.authorizer.decide(request.identity.user(), &everything)).await.allowed {
