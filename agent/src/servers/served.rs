@@ -1,7 +1,7 @@
 //! The version of the cluster's API, from a header of the responses that the node receives anyway.
 //!
 //! It is known before the caller sees the first response, and a rise arrives with the next renewal of the lease at the latest.
-//! Servers of earlier releases send no header, and the agent keeps the emulated version that it starts with.
+//! Servers of earlier releases send no header, which stands for the emulated version.
 
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_apimachinery::kubernetes::{self, EMULATED_MINOR, MINOR, SERVED_HEADER};
@@ -17,8 +17,8 @@ pub(super) fn follow<B>(before: u32, request: &Parts, response: &Response<B>) {
 
 /// A lower version counts only from a server that has just applied a write. Others may lag, but that one has been restored.
 fn changed<B>(before: u32, request: &Parts, response: &Response<B>) -> Option<u32> {
-    let reported: u32 = response.headers().get(SERVED_HEADER)?.to_str().ok()?.parse().ok()?;
-    let minor = if reported >= MINOR { MINOR } else { EMULATED_MINOR };
+    let reported = response.headers().get(SERVED_HEADER).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
+    let minor = if reported >= Some(MINOR) { MINOR } else { EMULATED_MINOR };
     let has_renewed = || {
         request.method == Method::PATCH
             && response.status().is_success()
@@ -50,5 +50,7 @@ mod tests {
         assert_eq!(after(MINOR, Method::GET, 200, Some(EMULATED_MINOR)), None);
         assert_eq!(after(MINOR, Method::PATCH, 503, Some(EMULATED_MINOR)), None);
         assert_eq!(after(MINOR, Method::PATCH, 200, Some(EMULATED_MINOR)), Some(EMULATED_MINOR));
+        assert_eq!(after(MINOR, Method::GET, 200, None), None);
+        assert_eq!(after(MINOR, Method::PATCH, 200, None), Some(EMULATED_MINOR), "restored with the previous release");
     }
 }
