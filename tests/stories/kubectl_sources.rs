@@ -133,6 +133,17 @@ fn kubectl_is_fetched_once_from_a_mirror_and_then_works_offline() {
 }
 
 #[test]
+fn the_kubectl_of_the_previous_release_is_used_while_the_registry_is_unreachable() {
+    let machine = Machine::new("http://127.0.0.1:5000");
+    let previous = machine.path(&format!("data/bin/kubectl-{}", coracle_apimachinery::kubernetes::EMULATED_RELEASE));
+    run(Command::new("install").args(["-D", "/usr/bin/printenv"]).arg(previous));
+    let tries_to_fetch = || assert_ran(machine.kubectl(&[], &binary())).contains("failed to fetch");
+    assert_eq!([tries_to_fetch(), tries_to_fetch()], [true, false]);
+    run(Command::new("touch").args(["-d", "2 hours ago"]).arg(machine.path("data/bin/.kubectl-download/failure")));
+    assert_eq!([tries_to_fetch(), tries_to_fetch()], [true, false]);
+}
+
+#[test]
 fn a_truncated_kubectl_is_reported_instead_of_started() {
     let machine = Machine::new("http://127.0.0.1:5000");
     fs::create_dir(machine.path("data/bin")).unwrap();

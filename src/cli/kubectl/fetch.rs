@@ -10,6 +10,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use coracle_apimachinery::error_chain::explain;
@@ -30,6 +31,9 @@ const REPOSITORY: &str = "registry.k8s.io/kubectl";
 const PATHS: [&str; 3] = ["bin/kubectl", "usr/bin/kubectl", "usr/local/bin/kubectl"];
 const FETCHED_PREFIX: &str = "kubectl-v";
 const WORK_DIRECTORY: &str = ".kubectl-download";
+/// In the work directory. For [`RETRY_DELAY`] after it was written, the kubectl of the previous release is used.
+const FAILURE_MARKER: &str = "failure";
+const RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// Whether a file of this name in `DATA/bin` was put there by this command or by the installer.
 pub fn is_own_file(name: &OsStr) -> bool {
@@ -48,24 +52,35 @@ pub(super) fn provide(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let is_root = nix::unistd::geteuid().is_root();
     // Without an instance, root must not create its data directory as a side effect.
     let owns_data_dir = is_root && data_dir.is_dir();
-    let provided = (|| {
+    let provided = (|| -> anyhow::Result<PathBuf> {
         let directory = if owns_data_dir { data_dir.join(DIRECTORY) } else { user_cache()? };
         let program = directory.join(format!("{NAME}-{RELEASE}"));
-        if !program.is_file()
-            && let Err(error) = install(&directory, &program, owns_data_dir.then_some(data_dir))
-        {
-            // An upgrade must not leave a machine that cannot reach the registry without kubectl.
-            let previous = directory.join(format!("{NAME}-{EMULATED_RELEASE}"));
-            if !previous.is_file() {
-                return Err(error);
-            }
-            let cause = explain(error.as_ref());
-            eprintln!("coracle: warning: using kubectl {EMULATED_RELEASE}; failed to fetch {RELEASE}: {cause}");
+        if program.is_file() {
+            return Ok(program);
+        }
+        // An upgrade must not leave a machine that cannot reach the registry without kubectl, or delay each of its commands.
+        let previous = directory.join(format!("{NAME}-{EMULATED_RELEASE}"));
+        let failure = directory.join(WORK_DIRECTORY).join(FAILURE_MARKER);
+        if previous.is_file() && is_recent(&failure) {
             return Ok(previous);
         }
-        anyhow::Ok(program)
+        match install(&directory, &program, owns_data_dir.then_some(data_dir)) {
+            Err(error) if previous.is_file() => {
+                let cause = explain(error.as_ref());
+                eprintln!("coracle: warning: using kubectl {EMULATED_RELEASE}; failed to fetch {RELEASE}: {cause}");
+                // Without the marker, the next command retries.
+                let _ = fs::write(failure, cause);
+                Ok(previous)
+            }
+            installed => installed.map(|()| program),
+        }
     })();
     provided.map_err(|error| anyhow!(remedies(&explain(error.as_ref()), is_root)))
+}
+
+fn is_recent(file: &Path) -> bool {
+    let modified = fs::metadata(file).and_then(|metadata| metadata.modified());
+    modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < RETRY_DELAY))
 }
 
 fn user_cache() -> anyhow::Result<PathBuf> {
