@@ -118,13 +118,14 @@ fn crates_that_run_in_units_have_no_static_that_can_be_poisoned() {
 #[test]
 fn each_loop_of_the_leader_is_a_controller_or_is_listed() {
     let listed = [
-        // They run a `Controller` or units of their own.
-        "controller.name device-taint-eviction helm ingress resource-claim scheduler",
+        // They run a `Controller` or units of their own. `NAME` is the storage version migrator.
+        "NAME controller.name device-taint-eviction helm ingress resource-claim scheduler",
         // They only enqueue keys or start caches.
-        "cronjob-clock garbage-collector-discovery root-ca-bundle serviceaccount-token-keys",
+        "apiservice-registration-rise cronjob-clock garbage-collector-discovery pvc-usage-start root-ca-bundle
+         serviceaccount-token-keys",
         // They have only the budget of a poll.
         "extension-apiserver-authentication failover kubernetes-endpoints load-balancer-announcer manifests
-         metrics-services secrets-encryption upkeep volume-operations",
+         metrics-services secrets-encryption serving-trust-bundle upkeep volume-operations",
     ];
     let (mut paths, mut found) = (vec![PathBuf::from("src")], Vec::new());
     while let Some(path) = paths.pop() {

@@ -23,22 +23,27 @@ const COMMON: &[Row] = &[
     unsupported("cloud-provider", "only external providers exist; see docs/clouds.md").unless("external"),
     unsupported("cloud-config", "give it to the provider's cloud controller manager"),
     unsupported("feature-gates", "feature gates are fixed; see docs/compatibility.md").unless(
-        "+AnonymousAuthConfigurableEndpoints +AnyVolumeDataSource +CRDValidationRatcheting +ContainerRestartRules \
-         +CronJobTimeZone +CustomResourceFieldSelectors +DevicePluginCDIDevices +DevicePlugins \
-         +DynamicResourceAllocation +EnvFiles +EphemeralContainers +ExecProbeTimeout +GRPCContainerProbe \
-         +GracefulNodeShutdown +HPAConfigurableTolerance +HPAContainerMetrics +HostnameOverride +IPv6DualStack \
-         +ImageVolume +InPlacePodVerticalScaling +JobBackoffLimitPerIndex +JobPodFailurePolicy \
-         +JobPodReplacementPolicy +JobSuccessPolicy +KubeletCredentialProviders +KubeletPodResources \
-         +MatchLabelKeysInPodAffinity +MatchLabelKeysInPodTopologySpread +MixedProtocolLBService \
-         +MutatingAdmissionPolicy +NFTablesProxyMode +NodeSwap +PodDeletionCost +PodLevelResources \
-         +PodLifecycleSleepAction +PodSchedulingReadiness +PodSecurity +ProcMountType +ReadWriteOncePod \
-         +RecursiveReadOnlyMounts +RotateKubeletServerCertificate +SeccompDefault +ServerSideApply \
-         +ServiceInternalTrafficPolicy +ServiceTrafficDistribution +SidecarContainers +StatefulSetAutoDeletePVC \
+        "+AnonymousAuthConfigurableEndpoints +AnyVolumeDataSource +CRDValidationRatcheting +ClusterTrustBundle \
+         +ClusterTrustBundleProjection +ComponentStatusz +ConstrainedImpersonation +ContainerRestartRules \
+         +CronJobTimeZone +CustomCPUCFSQuotaPeriod +CustomResourceFieldSelectors +DRAConsumableCapacity \
+         +DRADeviceBindingConditions +DRADeviceTaintRules +DRADeviceTaints +DRAExtendedResource \
+         +DRAPartitionableDevices +DevicePluginCDIDevices +DevicePlugins +DynamicResourceAllocation +EnvFiles \
+         +EphemeralContainers +ExecProbeTimeout +GRPCContainerProbe +GracefulNodeShutdown +HPAConfigurableTolerance \
+         +HPAContainerMetrics +HPAScaleToZero +HostnameOverride +IPv6DualStack +ImageVolume \
+         +InPlacePodLevelResourcesVerticalScaling +InPlacePodVerticalScaling +InPlacePodVerticalScalingInitContainers \
+         +JobBackoffLimitPerIndex +JobPodFailurePolicy +JobPodReplacementPolicy +JobSuccessPolicy \
+         +KubeletCredentialProviders +KubeletPodResources +ManifestBasedAdmissionControlConfig \
+         +MatchLabelKeysInPodAffinity +MatchLabelKeysInPodTopologySpread +MaxUnavailableStatefulSet +MemoryQoS \
+         +MixedProtocolLBService +MutablePodResourcesForSuspendedJobs +MutableSchedulingDirectivesForSuspendedJobs \
+         +MutatingAdmissionPolicy +NFTablesProxyMode +NodeDeclaredFeatures +NodeLogQuery +NodeSwap \
+         +PodCertificateRequest +PodDeletionCost +PodLevelResources +PodLifecycleSleepAction +PodSchedulingReadiness \
+         +PodSecurity +PodsAPI +ProcMountType +ReadWriteOncePod +RecursiveReadOnlyMounts \
+         +RelaxedServiceNameValidation +ResourceHealthStatus +RestartAllContainersOnContainerExits \
+         +RotateKubeletServerCertificate +SeccompDefault +ServerSideApply +ServiceInternalTrafficPolicy \
+         +ServiceTrafficDistribution +SidecarContainers +StatefulSetAutoDeletePVC +StorageVersionMigrator \
          +StructuredAuthenticationConfiguration +StructuredAuthorizationConfiguration +SupplementalGroupsPolicy \
          +TTLAfterFinished +UserNamespacesSupport +ValidatingAdmissionPolicy +WatchList -AllAlpha -EventedPLEG \
-         -KubeletInUserNamespace -MemoryQoS -NodeLogQuery +CustomCPUCFSQuotaPeriod +MemoryQoS +NodeLogQuery +PodsAPI \
-         +InPlacePodLevelResourcesVerticalScaling +InPlacePodVerticalScalingInitContainers +NodeDeclaredFeatures \
-         +RestartAllContainersOnContainerExits",
+         -KubeletInUserNamespace -MemoryQoS -NodeLogQuery",
     ),
 ];
 
