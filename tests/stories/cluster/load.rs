@@ -56,6 +56,11 @@ impl Load {
         Load { clients: clients.collect(), shared }
     }
 
+    /// Whether clients write this object. Another writer would falsify their history.
+    pub fn owns(object: &Value) -> bool {
+        object["metadata"]["namespace"] == "default" && object["data"]["value"].is_string()
+    }
+
     /// The servers are elsewhere now.
     pub fn servers_are_at(&self, servers: Vec<SocketAddr>) {
         *self.shared.servers.lock().unwrap() = servers;

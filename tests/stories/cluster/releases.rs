@@ -1,9 +1,20 @@
 //! What released commits wrote still opens, and their clusters can be upgraded. `tests/generators/release-data` writes the archives.
+//!
+//! # Layout
+//! - here: the archives, and an upgrade by hand
+//! - `command`: `coracle upgrade` from the previous release
+//! - `served`, `stored`, `workloads`: checks of the API's version, of what it has stored, and that nothing rolls out
+
+mod command;
+mod served;
+mod stored;
+mod workloads;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use base64::Engine;
 use coracle_apimachinery::kubernetes;
 use http::Method;
 use serde_json::{Value, json};
@@ -22,31 +33,46 @@ const WIDGETS: &str = "/apis/example.test/v1/namespaces/shop/widgets";
 const WITH_STATUS: [&str; 5] = ["pods", "deployments", "replicasets", "statefulsets", "customresourcedefinitions"];
 /// These releases could not seal snapshots.
 const WITHOUT_SEALED_COPY: [&str; 2] = ["34bb4f3.tar.xz", "a0c8229.tar.xz"];
+/// The release whose version of Kubernetes this one emulates.
+const PREVIOUS_ARCHIVE: &str = "bfa8b85.tar.xz";
 
-/// Opens one state of each release on a machine with another name and address. `prepare` gets the state's unpacked directory.
+fn archive_directory() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases")
+}
+
+fn previous_binary() -> PathBuf {
+    std::env::var_os("PREVIOUS_BIN").expect("PREVIOUS_BIN is not set").into()
+}
+
+/// Opens one state of a release on a machine with another name and address, and returns what that release recorded of it.
+/// `prepare` gets the state's unpacked directory.
+fn open(archive: &Path, state: &str, prepare: &dyn Fn(&Cluster, &Path)) -> (Cluster, Value) {
+    println!("{state} of {}", archive.display());
+    let unpacked = tempfile::tempdir().unwrap();
+    run(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(unpacked.path()));
+    let expected = std::fs::read(unpacked.path().join(format!("{state}.json"))).unwrap();
+    let mut cluster = Cluster::empty();
+    let server = cluster.add(Role::Server, &["--disable-agent"]);
+    prepare(&cluster, &unpacked.path().join(state));
+    cluster.start(server);
+    cluster.wait_ready(server);
+    (cluster, serde_json::from_slice(&expected).unwrap())
+}
+
 fn for_each_release(state: &str, prepare: impl Fn(&Cluster, &Path)) {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
+    let directory = archive_directory();
     let mut archives: Vec<PathBuf> =
         std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     archives.retain(|archive| state != "sealed" || !WITHOUT_SEALED_COPY.iter().any(|name| archive.ends_with(name)));
     assert!(!archives.is_empty(), "no archive in {directory:?} has the state {state}");
     for archive in archives {
-        println!("{state} of {}", archive.display());
-        let unpacked = tempfile::tempdir().unwrap();
-        run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(unpacked.path()));
-        let expected = std::fs::read(unpacked.path().join(format!("{state}.json"))).unwrap();
-        let expected: Value = serde_json::from_slice(&expected).unwrap();
-        let mut cluster = Cluster::empty();
-        let server = cluster.add(Role::Server, &["--disable-agent"]);
-        prepare(&cluster, &unpacked.path().join(state));
-        cluster.start(server);
-        cluster.wait_ready(server);
+        let (mut cluster, expected) = open(&archive, state, &prepare);
         compare(&cluster, &expected);
         use_state(&cluster, &expected);
         // After the controllers have had their turn, and in whatever format this binary has written.
-        cluster.hosts[server].stop();
-        cluster.start(server);
-        cluster.wait_ready(server);
+        cluster.hosts[0].stop();
+        cluster.start(0);
+        cluster.wait_ready(0);
         compare(&cluster, &expected);
     }
 }
@@ -150,6 +176,81 @@ fn the_sealed_copy_of_each_release_is_restored_with_only_its_passphrase() {
     });
 }
 
+fn finalize(cluster: &Cluster) {
+    assert_eventually!(60, "the upgrade is finalized", cluster.hosts[0].coracle(&["upgrade", "--finalize"]));
+    served::assert_serves(cluster, kubernetes::MINOR);
+}
+
+#[test]
+fn the_data_directory_of_the_previous_release_gets_the_newer_api_when_it_is_finalized() {
+    let (mut cluster, _) = open(&archive_directory().join(PREVIOUS_ARCHIVE), "stopped", &copy_data_directory);
+    served::assert_serves(&cluster, kubernetes::EMULATED_MINOR);
+    stored::create(&cluster);
+    finalize(&cluster);
+    stored::update_everything(&cluster, "finalized");
+    new_kinds_are_collected(&cluster);
+    cluster.hosts[0].assert_alive();
+    assert_eq!(super::upgrade::restarts(&cluster), 0);
+}
+
+#[test]
+fn a_snapshot_from_before_finalizing_brings_back_the_older_api() {
+    let (mut cluster, _) = open(&archive_directory().join(PREVIOUS_ARCHIVE), "stopped", &copy_data_directory);
+    let saved = cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
+    finalize(&cluster);
+    cluster.hosts[0].coracle(&["snapshot", "restore", saved.split_whitespace().next().unwrap()]).unwrap();
+    cluster.wait_ready(0);
+    served::assert_serves(&cluster, kubernetes::EMULATED_MINOR);
+    finalize(&cluster);
+}
+
+/// The controllers of garbage and of namespaces were started before these kinds were served.
+fn new_kinds_are_collected(cluster: &Cluster) {
+    let (bundles, maps) = ("/apis/certificates.k8s.io/v1/clustertrustbundles", format!("{SHOP}/configmaps"));
+    let create = |path: &str, object: &Value| {
+        let (status, created) = served::send(cluster, 0, Method::POST, path, object).unwrap();
+        assert_eq!(status, 201, "{created}");
+        created
+    };
+    let is_gone = |path: &str| {
+        assert_eventually!(120, format!("{path} is deleted"), {
+            let object = served::read(cluster, 0, path)?;
+            if object.is_null() { Ok(()) } else { Err(object.to_string()) }
+        });
+    };
+    let owner = create(bundles, &served::trust_bundle(cluster, "owner"));
+    let reference = json!({"apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": "owner", "uid": owner["metadata"]["uid"]});
+    let metadata = json!({"name": "dependent", "ownerReferences": [reference]});
+    let mut bundle = served::trust_bundle(cluster, "dependent");
+    bundle["metadata"] = metadata.clone();
+    create(bundles, &bundle);
+    create(&maps, &json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}));
+    cluster.kubectl(0, &["delete", "--raw", &format!("{bundles}/owner")]).unwrap();
+    is_gone(&format!("{bundles}/dependent"));
+    is_gone(&format!("{maps}/dependent"));
+
+    let stub = rcgen::CertificateParams::default().serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap();
+    let stub: &[u8] = stub.der();
+    let spec = json!({"signerName": "example.test/signer", "podName": "p", "podUID": "1", "serviceAccountName": "default",
+        "serviceAccountUID": "2", "nodeName": "n", "nodeUID": "3", "maxExpirationSeconds": 3600,
+        "stubPKCS10Request": base64::engine::general_purpose::STANDARD.encode(stub)});
+    let requests = "/apis/certificates.k8s.io/v1/namespaces/brief/podcertificaterequests";
+    cluster.kubectl(0, &["create", "namespace", "brief"]).unwrap();
+    let kind = "PodCertificateRequest";
+    create(
+        requests,
+        &json!({"apiVersion": "certificates.k8s.io/v1", "kind": kind, "metadata": {"name": "p"}, "spec": spec}),
+    );
+    cluster.kubectl(0, &["delete", "namespace", "brief", "--timeout=120s"]).unwrap();
+    assert_eq!(served::read(cluster, 0, &format!("{requests}/p")), Ok(Value::Null));
+}
+
+fn runs_a_new_pod(cluster: &Cluster, node: &str) {
+    cluster.apply(0, &served::pod("new", json!({"nodeName": node})).to_string());
+    cluster.kubectl(0, &["wait", "--for=condition=Ready", "pod/new", "--timeout=300s"]).unwrap();
+    cluster.kubectl(0, &["delete", "pod/new", "--timeout=300s"]).unwrap();
+}
+
 /// Each pod's UID with its node, container, restart count and first process.
 fn containers(cluster: &Cluster) -> BTreeMap<String, (String, u32)> {
     let status = ".status.containerStatuses[0]";
@@ -163,7 +264,7 @@ fn containers(cluster: &Cluster) -> BTreeMap<String, (String, u32)> {
 #[test]
 #[ignore = "needs the binary of the last release in PREVIOUS_BIN: tests/run previous-release"]
 fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
-    let previous = PathBuf::from(std::env::var_os("PREVIOUS_BIN").expect("PREVIOUS_BIN is not set"));
+    let previous = previous_binary();
     let mut cluster = Cluster::empty();
     let machines =
         [Role::Server, Role::Server, Role::Server, Role::Agent, Role::Agent].map(|role| cluster.add(role, &[]));
@@ -198,19 +299,24 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
     let token = kubeconfig.lines().find_map(|line| line.trim().strip_prefix("token: ")).unwrap();
     let load = Load::start(&cluster, 2, &[client]);
 
-    for machine in machines {
+    // One agent goes first, as with unattended upgrades of packages, and so meets only servers of the previous release.
+    for machine in [3, 0, 1, 2, 4] {
         let name = cluster.hosts[machine].name.clone();
         load.wait_for_writes(30, 120);
         cluster.hosts[machine].stop();
         cluster.hosts[machine].program = None;
         cluster.start(machine);
         assert_eventually!(300, format!("{name} is ready"), cluster.hosts[machine].coracle(&["ready"]));
-        // A server that cannot hash its state must not count as different.
-        assert_eventually!(60, "the states are compared", {
-            let text = super::state_files::output(&cluster.hosts[0], &["member", "hash"]);
-            assert!(!text.contains("differs"), "{text}");
-            text.contains("sha256").then_some(()).ok_or(text)
-        });
+        if cluster.hosts[machine].role == Role::Server {
+            // A server that cannot hash its state must not count as different.
+            assert_eventually!(60, "the states are compared", {
+                let text = super::state_files::output(&cluster.hosts[0], &["member", "hash"]);
+                assert!(!text.contains("differs"), "{text}");
+                text.contains("sha256").then_some(()).ok_or(text)
+            });
+        } else {
+            runs_a_new_pod(&cluster, &name);
+        }
         // The old shims obey the new agent, by way of servers of both releases.
         let pods = [
             "get",
@@ -234,22 +340,8 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
     assert_eq!(cluster_version(&cluster), version, "the version must not rise within the rollback window");
     assert_eq!(user_of(&cluster, token), "colleague");
 
-    let serves = |minor: u32| {
-        for server in cluster.servers() {
-            assert_eventually!(60, format!("the API is that of 1.{minor}"), {
-                let text = cluster.kubectl(server, &["get", "--raw=/version"])?;
-                text.contains(&format!("\"gitVersion\":\"v1.{minor}.")).then_some(()).ok_or(text)
-            });
-        }
-    };
-    let new_role = ["get", "clusterrole", "system:cluster-trust-bundle-discovery"];
-    let new_service = ["get", "apiservice", "v1.storagemigration.k8s.io"];
-    serves(kubernetes::EMULATED_MINOR);
-    assert!(cluster.kubectl(0, &new_role).is_err() && cluster.kubectl(0, &new_service).is_err());
-    assert_eventually!(60, "the upgrade is finalized", cluster.hosts[0].coracle(&["upgrade", "--finalize"]));
-    serves(kubernetes::MINOR);
-    assert_eventually!(60, "the new roles exist", cluster.kubectl(0, &new_role));
-    assert_eventually!(60, "the new group is registered", cluster.kubectl(0, &new_service));
+    served::assert_serves(&cluster, kubernetes::EMULATED_MINOR);
+    finalize(&cluster);
     assert_eq!(containers(&cluster), before);
     scale(&cluster, 12);
     assert_eq!(cluster.kubectl(0, &["get", "replicasets", "-o", "name"]).unwrap().lines().count(), 1);

@@ -136,10 +136,14 @@ part_faults() {
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
 part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; go_vet tests/cloud; }
-part_previous-release() { # PREVIOUS_BIN saves the build
-	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit bfa8b85b)}
+previous_release=bfa8b85b
+use_previous_binary() { # PREVIOUS_BIN saves the build
+	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit $previous_release)}
 	export PREVIOUS_BIN
-	stories --ignored --nocapture cluster::releases::
+}
+part_previous-release() {
+	use_previous_binary
+	stories --test-threads=1 --ignored --nocapture cluster::releases::
 }
 part_accidents() { stories --ignored --nocapture cluster::accidents::; }
 part_upgrade() { stories --test-threads=1 --ignored --nocapture cluster::upgrade::; }

@@ -67,7 +67,12 @@ pub struct Fleet {
 impl Fleet {
     /// Every machine is a node.
     pub fn start() -> Fleet {
-        let (publisher, mut cluster) = (Publisher::new(), Cluster::empty());
+        Fleet::published_by(Publisher::new())
+    }
+
+    /// As [`Fleet::start`], with this publisher's first version.
+    pub fn published_by(publisher: Publisher) -> Fleet {
+        let mut cluster = Cluster::empty();
         for _ in SERVERS {
             add(&mut cluster, &publisher, Role::Server, &[]);
         }
@@ -96,7 +101,9 @@ impl Fleet {
             add(&mut cluster, &publisher, Role::Agent, &[]);
         }
         let nodes = [nodes, &AGENTS[..]].concat();
-        cluster.apply(0, &WEB.replace("kind: Deployment", "kind: DaemonSet").replace("  replicas: 3\n", ""));
+        // A probe that times out on a busy machine would take its pod out of the Service.
+        let web = WEB.replace("periodSeconds: 5", "periodSeconds: 5\n            timeoutSeconds: 20");
+        cluster.apply(0, &web.replace("kind: Deployment", "kind: DaemonSet").replace("  replicas: 3\n", ""));
         assert_eventually!(180, "every node has a ready pod", {
             let ready = cluster.kubectl(0, &["get", "daemonset", "web", "-o", "jsonpath={.status.numberReady}"])?;
             if ready == nodes.len().to_string() { Ok(()) } else { Err(ready) }

@@ -9,7 +9,7 @@
 
 mod container;
 mod faults;
-mod fleet;
+pub mod fleet;
 pub mod publisher;
 mod slips;
 
@@ -39,7 +39,7 @@ fn outcome(command: &mut Command) -> Result<String, String> {
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
-fn upgrade(host: &Host, args: &[&str]) -> Result<String, String> {
+pub fn upgrade(host: &Host, args: &[&str]) -> Result<String, String> {
     outcome(&mut command(host, args))
 }
 
@@ -58,7 +58,13 @@ fn assert_has(text: &str, part: &str) {
     assert!(text.contains(part), "no {part:?} in:\n{text}");
 }
 
-fn add(cluster: &mut Cluster, publisher: &Publisher, role: Role, flags: &[&str]) -> usize {
+/// How often the machines have executed a binary again by themselves.
+pub fn restarts(cluster: &Cluster) -> usize {
+    cluster.hosts.iter().map(|host| host.log().lines().filter(|line| line.ends_with(" restarting")).count()).sum()
+}
+
+/// Starts one more machine with the publisher's first version.
+pub fn add(cluster: &mut Cluster, publisher: &Publisher, role: Role, flags: &[&str]) -> usize {
     let host = cluster.add(role, flags);
     cluster.hosts[host].program = Some(publisher.install(&cluster.hosts[host].name));
     cluster.start(host);

@@ -15,6 +15,8 @@ const MARKER: &str = "coracle-stamp-1";
 /// Owns a signing key, and a directory for releases and installed binaries.
 pub struct Publisher {
     key: KeyPair,
+    /// The binary of version 0.1.0.
+    first: PathBuf,
     pub dir: tempfile::TempDir,
 }
 
@@ -28,8 +30,13 @@ pub fn sha256(file: &Path) -> String {
 
 impl Publisher {
     pub fn new() -> Publisher {
+        Publisher::after(binary())
+    }
+
+    /// Machines begin with this binary, and releases have the one under test.
+    pub fn after(first: PathBuf) -> Publisher {
         let dir = tempfile::Builder::new().prefix("coracle-releases-").tempdir().unwrap();
-        Publisher { key: KeyPair::generate().unwrap(), dir }
+        Publisher { key: KeyPair::generate().unwrap(), first, dir }
     }
 
     /// A file with the public key.
@@ -48,13 +55,13 @@ impl Publisher {
     pub fn install_in(&self, directory: &Path) -> PathBuf {
         let path = directory.join("coracle");
         fs::create_dir(directory).unwrap();
-        self.stamp(&path, "0.1.0");
+        self.stamp(&self.first, &path, "0.1.0");
         path
     }
 
     /// The directory of a release that works.
     pub fn release(&self, version: &str) -> String {
-        self.publish(version, |path| self.stamp(path, version))
+        self.publish(version, |path| self.stamp(&binary(), path, version))
     }
 
     /// The directory of a release whose binary knows its version, accepts all settings, and otherwise runs this shell command.
@@ -73,7 +80,7 @@ impl Publisher {
     pub fn flawed(&self, version: &str, command: &str) -> String {
         let real = self.dir.path().join(format!("real-{version}"));
         fs::create_dir(&real).unwrap();
-        self.stamp(&real.join("coracle"), version);
+        self.stamp(&binary(), &real.join("coracle"), version);
         self.broken(version, &format!("real='{}/coracle'\n{command}", real.display()))
     }
 
@@ -99,14 +106,14 @@ impl Publisher {
     }
 
     /// Other processes do the writing: a descriptor of this one could leak into a child of another story and keep the file busy.
-    fn stamp(&self, path: &Path, version: &str) {
-        let found = run(Command::new("grep").env("LC_ALL", "C").args(["-obUaF", MARKER]).arg(binary())).stdout;
+    fn stamp(&self, source: &Path, path: &Path, version: &str) {
+        let found = run(Command::new("grep").env("LC_ALL", "C").args(["-obUaF", MARKER]).arg(source)).stdout;
         let found = String::from_utf8(found).unwrap();
         assert_eq!(found.lines().count(), 1, "the binary has one stamp: {found}");
         let offset: u64 = found.split(':').next().unwrap().parse().unwrap();
         let stamp = json!({"version": version, "publicKey": self.key.public_key_pem()});
         let draft = tempfile::NamedTempFile::new_in(self.dir.path()).unwrap();
-        fs::copy(binary(), draft.path()).unwrap();
+        fs::copy(source, draft.path()).unwrap();
         draft.as_file().write_all_at(stamp.to_string().as_bytes(), offset + MARKER.len() as u64 + 1).unwrap();
         run(Command::new("install").arg(draft.path()).arg(path));
     }

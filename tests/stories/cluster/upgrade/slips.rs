@@ -4,12 +4,8 @@ use std::fs;
 
 use super::super::hosts::{Cluster, Role};
 use super::publisher::Publisher;
-use super::{add, assert_has, command, installed, status, upgrade};
+use super::{add, assert_has, command, installed, restarts, status, upgrade};
 use crate::assert_eventually;
-
-fn restarts(cluster: &Cluster) -> usize {
-    cluster.hosts.iter().map(|host| host.log().lines().filter(|line| line.ends_with(" restarting")).count()).sum()
-}
 
 #[test]
 fn nothing_stops_while_a_machine_could_not_start_again() {

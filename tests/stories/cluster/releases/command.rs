@@ -1,0 +1,122 @@
+//! `coracle upgrade` from the previous release to this one, back, and again, under the load of a [`Fleet`].
+
+use std::collections::BTreeSet;
+
+use coracle_apimachinery::kubernetes::{EMULATED_MINOR, MINOR};
+use serde_json::{Value, json};
+
+use super::super::hosts::{Cluster, Role};
+use super::super::upgrade::fleet::{AGENTS, Fleet, SERVERS};
+use super::super::upgrade::publisher::Publisher;
+use super::super::upgrade::{add, restarts, upgrade};
+use super::served::{self, items, pod, read};
+use super::stored::{self, Resources};
+use super::workloads::{self, Inventory};
+use crate::assert_eventually;
+
+/// The agent that keeps the previous release.
+const OLD_AGENT: &str = "a3";
+
+#[test]
+#[ignore = "needs the binary of the last release in PREVIOUS_BIN: tests/run previous-release"]
+fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finalized() {
+    let mut fleet = Fleet::published_by(Publisher::after(super::previous_binary()));
+    let release = fleet.publisher.release("0.2.0");
+    stored::create(&fleet.cluster);
+    let resources = stored::resources(&fleet.cluster);
+    let mut inventory = Inventory::of(&fleet.cluster);
+    check(&fleet.cluster, &resources, &mut inventory, "previous", EMULATED_MINOR);
+
+    for (stage, argument, phase, version) in [
+        ("upgraded", release.as_str(), "upgraded", "0.2.0"),
+        ("rolled-back", "--rollback", "rolledBack", "0.1.0"),
+        ("repeated", release.as_str(), "upgraded", "0.2.0"),
+    ] {
+        fleet.run(&[argument]).unwrap();
+        fleet.settles(phase, version);
+        check(&fleet.cluster, &resources, &mut inventory, stage, EMULATED_MINOR);
+    }
+
+    // The command visits every machine that it knows, but one that joins later keeps its binary.
+    let old_agent = add(&mut fleet.cluster, &fleet.publisher, Role::Agent, &[]);
+    assert_eq!(fleet.cluster.hosts[old_agent].name, OLD_AGENT);
+    assert_eventually!(300, "the DaemonSet has a pod on the new agent", {
+        let ready = fleet.cluster.kubectl(0, &["get", "daemonset", "web", "-o", "jsonpath={.status.numberReady}"])?;
+        if ready == "6" { Ok(()) } else { Err(ready) }
+    });
+    inventory.advance(&fleet.cluster, "after an agent has joined", Some("Pod/web-"));
+
+    let restarts_before = restarts(&fleet.cluster);
+    assert_eventually!(60, "the upgrade is finalized", upgrade(&fleet.cluster.hosts[0], &["--finalize"]));
+    check(&fleet.cluster, &resources, &mut inventory, "finalized", MINOR);
+    scaling_adds_no_revision(&fleet.cluster, &inventory);
+    the_old_agent_gets_only_pods_that_it_can_run(&fleet.cluster);
+    for host in SERVERS.into_iter().chain(AGENTS).chain([old_agent]) {
+        fleet.cluster.hosts[host].assert_alive();
+    }
+    assert_eq!(restarts(&fleet.cluster), restarts_before, "a machine has restarted for the new version");
+    fleet.finish();
+}
+
+/// The updates make the controllers visit each workload. They have done so when the workloads created afterwards are ready.
+fn check(cluster: &Cluster, resources: &Resources, inventory: &mut Inventory, stage: &str, minor: u32) {
+    println!("== {stage}");
+    served::assert_serves(cluster, minor);
+    let upgraded = SERVERS.into_iter().chain(AGENTS).map(|host| cluster.hosts[host].name.as_str());
+    let expected: BTreeSet<&str> = upgraded.filter(|_| minor == MINOR).collect();
+    assert_eventually!(120, format!("the nodes that declare features are {expected:?}"), {
+        let nodes = read(cluster, 0, "/api/v1/nodes")?;
+        let declaring = items(&nodes, "items").iter().filter(|node| node["status"]["declaredFeatures"][0].is_string());
+        let found: BTreeSet<&str> = declaring.map(|node| node["metadata"]["name"].as_str().unwrap()).collect();
+        if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
+    });
+    assert_eq!(resources - &stored::resources(cluster), Resources::new(), "{stage}: these are not served any more");
+    stored::update_everything(cluster, stage);
+    workloads::create(cluster, stage);
+    inventory.advance(cluster, stage, Some(stage));
+}
+
+/// For templates that were hashed by the previous release, and by this one while it emulated that.
+fn scaling_adds_no_revision(cluster: &Cluster, before: &Inventory) {
+    for stage in ["previous", "upgraded"] {
+        for kind in ["deployment", "statefulset"] {
+            let workload = format!("{kind}/{kind}-{stage}");
+            cluster.kubectl(0, &["scale", &workload, "--replicas=3"]).unwrap();
+            workloads::wait_for_rollout(cluster, &workload);
+        }
+    }
+    assert_eq!(Inventory::of(cluster).revisions(), before.revisions());
+}
+
+fn the_old_agent_gets_only_pods_that_it_can_run(cluster: &Cluster) {
+    let trusting = |name: &str, mut spec: Value| {
+        spec["volumes"] = json!([served::trust_volume()]);
+        let mut trusting = pod(name, spec);
+        trusting["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "trust", "mountPath": "/trust"}]);
+        trusting
+    };
+    let bound = json!({"nodeSelector": {"kubernetes.io/hostname": OLD_AGENT}});
+    let term =
+        json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [OLD_AGENT]}]});
+    let preferred = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": term}]});
+    for object in [
+        served::trust_bundle(cluster, "roots"),
+        pod("ordinary", bound.clone()),
+        trusting("requires", bound),
+        trusting("prefers", json!({"affinity": {"nodeAffinity": preferred}})),
+    ] {
+        cluster.apply(0, &object.to_string());
+    }
+    cluster.kubectl(0, &["wait", "--for=condition=Ready", "pod/ordinary", "pod/prefers", "--timeout=300s"]).unwrap();
+    for server in SERVERS {
+        assert_eventually!(60, "a command runs", cluster.kubectl(server, &["exec", "ordinary", "--", "/bin/true"]));
+    }
+    assert_ne!(cluster.kubectl(0, &["get", "pod", "prefers", "-o", "jsonpath={.spec.nodeName}"]).unwrap(), OLD_AGENT);
+    let roots = cluster.kubectl(0, &["exec", "prefers", "--", "/bin/cat", "/trust/roots.pem"]).unwrap();
+    assert!(roots.contains("BEGIN CERTIFICATE"), "{roots}");
+    assert_eventually!(60, "the pod that requires the old agent stays unscheduled", {
+        let reason = r#"jsonpath={.status.conditions[?(@.type=="PodScheduled")].reason}"#;
+        let reason = cluster.kubectl(0, &["get", "pod", "requires", "-o", reason])?;
+        if reason == "Unschedulable" { Ok(()) } else { Err(reason) }
+    });
+}
