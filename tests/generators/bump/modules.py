@@ -12,6 +12,8 @@ DEPENDENCY = re.compile(r"^(?P<head>(?:\t|require |replace )(?P<path>\S+)(?P<pin
 CONTROLLER_RUNTIME = "sigs.k8s.io/controller-runtime"
 # Its v0.N is made for Kubernetes 1.(N+12).
 CONTROLLER_RUNTIME_OFFSET = 12
+# Modules that take all versions from another one, so that both use the same compiled packages. The other one sorts first.
+SAME_VERSIONS = {"tests/controller-runtime/go.mod": "tests/conformance/go.mod"}
 
 
 def upstream_manifest(version: str) -> str:
@@ -57,6 +59,8 @@ def rewrite(text: str, version: str, others: dict[str, str]) -> str:
 def update(path: str, version: str) -> Iterator[str]:
     file, others = ROOT / path, {}
     text = file.read_text()
+    if model := SAME_VERSIONS.get(path):
+        others = {line["path"]: line["version"] for line in DEPENDENCY.finditer((ROOT / model).read_text())}
     if present := [line["version"] for line in DEPENDENCY.finditer(text) if line["path"] == CONTROLLER_RUNTIME]:
         query = f"{CONTROLLER_RUNTIME}@v0.{major_minor(version)[1] - CONTROLLER_RUNTIME_OFFSET}"
         try:
