@@ -1,13 +1,14 @@
 """The official Python client. Its generated models reject a response that lacks a required field."""
 
 import faulthandler
+import sys
 
 from kubernetes import client, config, dynamic, stream, watch
 
 faulthandler.dump_traceback_later(180, exit=True)
 config.load_kube_config()
 core = client.CoreV1Api()
-assert client.VersionApi().get_code().minor == "35"
+assert client.VersionApi().get_code().git_version == sys.argv[1]
 
 container = client.V1Container(name="c", image="shell:1", command=["sh", "-c", "echo started; echo >/ready; sleep 9999"])
 container.readiness_probe = {"exec": {"command": ["cat", "/ready"]}, "periodSeconds": 1, "timeoutSeconds": 10}

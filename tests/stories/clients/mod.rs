@@ -77,7 +77,11 @@ fn the_python_client_creates_watches_executes_and_applies() {
     let server = Server::start(&[]);
     import_shell(&server);
     assert_eventually!(60, "pods can be created", server.kubectl_try(&["get", "serviceaccount", "default"]));
-    run(client(&server, "python3").args(["-c", include_str!("client.py")]));
+    run(client(&server, "python3").args([
+        "-c",
+        include_str!("client.py"),
+        coracle_apimachinery::kubernetes::GIT_VERSION,
+    ]));
 }
 
 #[test]

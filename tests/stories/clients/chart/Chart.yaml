@@ -1,4 +1,5 @@
 apiVersion: v2
 name: shop
 version: 1.0.0
-kubeVersion: ">=1.35.0"
+# Only a version without a pre-release suffix satisfies this.
+kubeVersion: ">=1.0.0"
