@@ -87,7 +87,7 @@ impl Page {
                 return self.structured(format, version);
             }
         }
-        Err(Status::not_acceptable(&[JSON, YAML, TEXT]))
+        Err(Status::view_not_acceptable(&[JSON, YAML, TEXT]))
     }
 
     fn structured(self, format: Format, version: &str) -> Result<Response<Body>, Status> {

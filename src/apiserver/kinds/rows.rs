@@ -386,7 +386,6 @@ fn cluster() -> Vec<Resource> {
             .since(37)
             .prints(&print::DEVICE_TAINT_RULE)
             .strategy(&coracle_strategy::device::TAINT_RULE)
-            .returned()
             .status(),
         row(resource, "ResourceClaim", "resourceclaims", Namespaced)
             .strategy(&coracle_strategy::device::CLAIM)
@@ -426,7 +425,6 @@ fn extension() -> Vec<Resource> {
     let admission = "admissionregistration.k8s.io";
     let definition = row("apiextensions.k8s.io", "CustomResourceDefinition", "customresourcedefinitions")
         .short(&["crd", "crds"])
-        .prints(&print::DEFINITION)
         .strategy(&definitions::writing::DEFINITION)
         .prints(&extensions::DEFINITION)
         .status();

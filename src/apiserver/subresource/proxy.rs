@@ -168,7 +168,11 @@ fn verified(call: &Call<'_>, named: &Pod, address: IpAddr) -> Result<Option<Pod>
 /// A ready endpoint of a Service, chosen at random.
 fn service_address(call: &Call<'_>, name: &str, port: &str) -> Result<(SocketAddr, Pod), Status> {
     let key = call.resource.key(call.namespace(), name);
-    let kv = call.server.backend().get(&key)?.ok_or_else(|| Status::not_found("", "services", name))?;
+    // Upstream reads the Service only to find the name of a port.
+    let kv = call.server.backend().get(&key)?.ok_or_else(|| match port.parse::<u64>() {
+        Ok(_) => Status::not_found("", "services", name),
+        Err(_) => Status::unavailable(format!("no endpoints available for service \"{name}\"")),
+    })?;
     let service = object::decode_kv(&kv)?;
     let ports: Vec<&Value> = service.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten().collect();
     let wanted = match port {

@@ -609,40 +609,6 @@ pub const RESOURCE_SLICE: Printer = Printer {
     },
 };
 
-pub const DEFINITION: Printer = Printer {
-    columns: &[
-        Column::NAME,
-        Column::text("Scope"),
-        Column::text("Versions"),
-        Column { kind: "date", ..Column::text("Created At") },
-        Column::wide("Group"),
-        Column::wide("Kind"),
-        Column::wide("ShortNames"),
-        Column { kind: "boolean", ..Column::wide("Established") },
-    ],
-    cells: |definition| {
-        let label = |version: &Value| {
-            format!("{}{}", text_at(version, "/name"), if flag(version, "/storage") { "(storage)" } else { "" })
-        };
-        let served = items(definition, "/spec/versions").filter(|version| flag(version, "/served"));
-        let mut versions: Vec<String> = served.map(label).collect();
-        versions.sort();
-        let short_names: Vec<&str> = items(definition, "/spec/names/shortNames").filter_map(Value::as_str).collect();
-        let is_established =
-            items(definition, "/status/conditions").any(|c| c["type"] == "Established" && c["status"] == "True");
-        vec![
-            name(definition),
-            json!(text_at(definition, "/spec/scope")),
-            json!(versions.join(",")),
-            json!(meta(definition, "creationTimestamp")),
-            json!(text_at(definition, "/spec/group")),
-            json!(text_at(definition, "/spec/names/kind")),
-            json!(short_names.join(",")),
-            json!(is_established),
-        ]
-    },
-};
-
 pub const API_SERVICE: Printer = Printer {
     columns: &[Column::NAME, Column::text("Service"), Column::text("Available"), AGE],
     cells: |service| {
