@@ -222,7 +222,7 @@ mod tests {
         let projected = json!({"sources": [{"podCertificate": {"signerName": "example.com/s", "keyType": "ED25519"}}]});
         let certified = json!({"spec": {"volumes": [{"name": "v", "projected": projected}]}});
         assert_eq!(verdict(json!({}), certified.clone()), None);
-        let outdated = json!({"status": {"nodeInfo": {"kubeletVersion": "v1.35.4+coracle"}}});
+        let outdated = crate::testing::outdated();
         assert_eq!(verdict(outdated.clone(), json!({})), None);
         rejected(outdated, certified, "node(s) need an upgrade of their agent for PodCertificateRequest");
     }

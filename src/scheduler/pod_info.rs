@@ -386,7 +386,7 @@ static LEAST_REQUESTS: Lazy<ResourceList> = Lazy::new(|| {
     ResourceList::from([("cpu".to_owned(), Quantity::from_milli(100)), ("memory".to_owned(), memory)])
 });
 
-fn is_bound(spec: &PodSpec) -> bool {
+pub(crate) fn is_bound(spec: &PodSpec) -> bool {
     spec.node_name.as_ref().is_some_and(|name| !name.is_empty())
 }
 

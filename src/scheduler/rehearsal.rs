@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn an_outdated_agent_does_not_count_as_room_for_a_pod_that_it_cannot_run() {
         let volumes = json!([{"name": "v", "projected": {"sources": [{"clusterTrustBundle": {"path": "ca"}}]}}]);
-        let outdated = node("b", json!({"status": {"nodeInfo": {"kubeletVersion": "v1.35.4+coracle"}}}));
+        let outdated = node("b", crate::testing::outdated());
         let trusting = pod("x", json!({"spec": {"nodeName": "a", "volumes": volumes}}));
         let mut rehearsal = Rehearsal(world(&[node("a", json!({})), outdated], &[trusting]));
         let obstacles = rehearsal.replace("a", &[Departure { uid: "x", is_removed: false }]);

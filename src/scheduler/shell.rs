@@ -116,7 +116,7 @@ fn unit_budget() -> budget::Budget {
 enum Report {
     Bound { pod: Arc<PodInfo>, node: Box<str>, is_nominated: bool, result: Result<(), BindError> },
     Reported,
-    DevicesListed,
+    DevicesListed { sources: usize },
     VersionRisen,
 }
 
@@ -404,6 +404,8 @@ impl Scheduler {
 
     /// All listed objects are in `changes` before the report, and the loop empties that before it decides.
     fn follow_devices(&mut self) {
+        // A standby learns of a risen version only when it takes over, and by then there may be taint rules.
+        self.world.devices.is_listed = false;
         let mut lists = Vec::new();
         for (index, (resource, source, minor)) in DEVICE_SOURCES.into_iter().enumerate() {
             if !kubernetes::serves(minor) {
@@ -416,7 +418,7 @@ impl Scheduler {
             }
             lists.push(async move { informer.synced().await });
         }
-        self.requests.push(join_all(lists).map(|_| Report::DevicesListed).boxed());
+        self.requests.push(join_all(lists).map(|lists| Report::DevicesListed { sources: lists.len() }).boxed());
     }
 
     fn observe_devices(&mut self, source: Source, delta: &Delta) -> Result<(), serde_json::Error> {
@@ -491,23 +493,19 @@ impl Scheduler {
                 let reason = if plugins.contains(&Plugin::DeviceSelector) { "SchedulerError" } else { "Unschedulable" };
                 self.queue.unschedulable(&pod.uid, plugins, Instant::now());
                 self.refuse(&pod, reason, message, preemption, nominated);
-                release.into_iter().for_each(|release| self.release(release));
+                release.into_iter().for_each(|release| self.release(pod.clone(), release));
             }
         }
         true
     }
 
     /// The change of the claim wakes its pod.
-    fn release(&mut self, release: Release) {
+    fn release(&mut self, pod: Arc<PodInfo>, release: Release) {
         let (Release::Deallocate(key) | Release::Delete(key)) = &release;
         let (api, Some(claim)) = (self.api.clone(), self.world.devices.claim(key).cloned()) else { return };
         self.requests.push(
             async move {
-                let result = match release {
-                    Release::Deallocate(_) => reserve::deallocate(&api, &claim).await,
-                    Release::Delete(_) => reserve::delete(&api, &claim).await,
-                };
-                if let Err(error) = result {
+                if let Err(error) = reserve::release(&api, &pod.key, &claim, &release).await {
                     tracing::debug!(claim = %claim.key, %error, "a ResourceClaim could not be released");
                 }
                 Report::Reported
@@ -581,8 +579,8 @@ impl Scheduler {
         match report {
             Report::Bound { pod, node, is_nominated, result } => self.end_binding(&pod, &node, is_nominated, result),
             Report::Reported => {}
-            Report::DevicesListed => {
-                self.world.devices.is_listed = true;
+            Report::DevicesListed { sources } => {
+                self.world.devices.is_listed |= sources == self.device_subscriptions.len();
                 self.queue.hint(Hint::DeviceClaim, Instant::now());
             }
             Report::VersionRisen => {

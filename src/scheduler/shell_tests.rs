@@ -77,3 +77,31 @@ async fn a_report_is_repeated_for_a_changed_pod_unless_it_is_bound() {
         assert_eq!(requests.lock().iter().filter(|request| request.starts_with("PATCH")).count(), patches);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_device_is_allocated_between_the_rise_of_the_version_and_the_list_of_taint_rules() {
+    let informers = Informers::new(scripted(Vec::new()).0, Default::default(), Default::default());
+    let api = Api::new(scripted(Vec::new()).0, informers);
+    let (events, pods) = (Recorder::new().0.events(&api, NAME), api.informers().of(&PODS));
+    let mut scheduler = Scheduler::new(api, events, pods, mpsc::unbounded_channel().0);
+    let emulation = kubernetes::Emulation::on_this_thread();
+    scheduler.follow_devices();
+    scheduler.world.devices.is_listed = true;
+    assert_eq!(scheduler.device_subscriptions.len(), 3);
+    drop(emulation);
+    scheduler.collect_reports();
+    assert_eq!((scheduler.device_subscriptions.len(), scheduler.world.devices.is_listed), (4, false));
+}
+
+#[tokio::test]
+async fn the_claim_of_a_pod_that_is_bound_after_all_is_not_released() {
+    let key = coracle_apimachinery::client::Key::new("n", "p");
+    let claim = devices::inventory::Claim { key: key.clone(), object: Arc::default(), writer: Arc::default() };
+    for (node, expected) in [(None, 2), (Some("one"), 1)] {
+        let pod = json!({"spec": {"nodeName": node, "containers": []}}).to_string();
+        let (client, requests) = scripted(vec![(200, pod), (409, "{}".to_owned())]);
+        let api = Api::new(client, Informers::new(scripted(Vec::new()).0, Default::default(), Default::default()));
+        let result = reserve::release(&api, &key, &claim, &Release::Delete(key.clone())).await;
+        assert_eq!((result.is_ok(), requests.lock().len()), (node.is_some(), expected));
+    }
+}

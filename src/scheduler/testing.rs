@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle_apimachinery::kubernetes::{BUILD_SUFFIX, EMULATED_RELEASE};
 use k8s_openapi::api::core::v1::Node as ApiNode;
 use serde_json::{Value, json};
 
@@ -15,6 +16,11 @@ pub fn node(name: &str, extra: Value) -> ApiNode {
         "status": {"allocatable": {"cpu": "4", "memory": "8Gi", "pods": "110", "ephemeral-storage": "100Gi"}}});
     json_patch::merge(&mut node, &extra);
     serde_json::from_value(node).unwrap()
+}
+
+/// What a node shows whose agent is of the previous release.
+pub fn outdated() -> Value {
+    json!({"status": {"nodeInfo": {"kubeletVersion": format!("{EMULATED_RELEASE}{BUILD_SUFFIX}")}}})
 }
 
 /// A pod whose uid is its name, changed by `extra`.

@@ -4,6 +4,7 @@ use super::*;
 
 const API: &str = "/apis/resource.k8s.io/v1";
 const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
 
 fn one_device() -> Value {
     json!({"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu"}}]}})
@@ -137,7 +138,6 @@ async fn a_drivers_taint_evicts_a_pod_that_has_its_device() {
 
 #[tokio::test]
 async fn a_claim_uses_the_quota_of_an_extended_resource() {
-    const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
     let cluster = Cluster::start().await;
     let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "gpu.org/gpu"}});
     cluster.post(&format!("{API}/deviceclasses"), class).await;
@@ -168,12 +168,44 @@ async fn a_pod_gets_a_claim_for_its_extended_resource_once_a_class_provides_it()
     cluster.eventually(CLAIMS, |claims| count(claims) == 0).await;
 }
 
+async fn offer_attachable_device(cluster: &Cluster) {
+    offer_one_device(cluster).await;
+    let devices = json!([{"name": "d", "bindingConditions": ["Attached"], "bindingFailureConditions": ["Failed"]}]);
+    cluster.merge(&format!("{API}/resourceslices/s"), json!({"spec": {"devices": devices}})).await;
+}
+
+async fn report_condition(cluster: &Cluster, claim: &str, condition: &str) {
+    let conditions = json!([{"type": condition, "status": "True", "reason": "Test", "message": "",
+        "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
+    let report = json!([{"driver": "gpu.org", "pool": "p", "device": "d", "conditions": conditions}]);
+    cluster.merge(&format!("{claim}/status"), json!({"status": {"devices": report}})).await;
+}
+
+#[tokio::test]
+async fn a_pod_that_fills_its_quota_gets_another_claim_after_a_failed_binding() {
+    let cluster = Cluster::start().await;
+    offer_attachable_device(&cluster).await;
+    cluster.merge(&format!("{API}/deviceclasses/gpu"), json!({"spec": {"extendedResourceName": "gpu.org/gpu"}})).await;
+    cluster.post(QUOTAS, json!({"metadata": {"name": "q"}, "spec": {"hard": {"requests.gpu.org/gpu": "1"}}})).await;
+    cluster.eventually(&format!("{QUOTAS}/q"), |quota| quota["status"]["used"].is_object()).await;
+    let containers = json!([{"name": "c", "image": "i", "resources": {"limits": {"gpu.org/gpu": "1"}}}]);
+    cluster.post(PODS, json!({"metadata": {"name": "a"}, "spec": {"containers": containers}})).await;
+    let claim_of =
+        |pod: &Value| pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"].as_str().map(str::to_owned);
+    let (path, mut claim) = (format!("{PODS}/a"), String::new());
+    for condition in ["Failed", "Attached"] {
+        let pod = cluster.eventually(&path, |pod| claim_of(pod).is_some_and(|new| new != claim)).await;
+        claim = claim_of(&pod).unwrap();
+        report_condition(&cluster, &format!("{CLAIMS}/{claim}"), condition).await;
+    }
+    cluster.eventually(&path, |pod| pod["spec"]["nodeName"] == "one").await;
+    assert_eq!(count(&cluster.get(CLAIMS).await), 1);
+}
+
 #[tokio::test]
 async fn a_pod_is_nominated_until_its_device_is_attached_and_delays_no_other() {
     let cluster = Cluster::start().await;
-    offer_one_device(&cluster).await;
-    let devices = json!([{"name": "d", "bindingConditions": ["Attached"], "bindingFailureConditions": ["Failed"]}]);
-    cluster.merge(&format!("{API}/resourceslices/s"), json!({"spec": {"devices": devices}})).await;
+    offer_attachable_device(&cluster).await;
     cluster.post(CLAIMS, json!({"metadata": {"name": "c"}, "spec": one_device()})).await;
     cluster.post(PODS, pod_with("a", json!({"resourceClaimName": "c"}), Value::Null)).await;
     let (pod, claim) = (format!("{PODS}/a"), format!("{CLAIMS}/c"));
@@ -189,10 +221,7 @@ async fn a_pod_is_nominated_until_its_device_is_attached_and_delays_no_other() {
         let waiting = cluster.get(&pod).await;
         assert!(waiting["spec"]["nodeName"].is_null(), "{waiting}");
         assert!(condition == "Attached" || waiting["status"]["nominatedNodeName"] == "one", "{waiting}");
-        let conditions = json!([{"type": condition, "status": "True", "reason": "Test", "message": "",
-            "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
-        let report = json!([{"driver": "gpu.org", "pool": "p", "device": "d", "conditions": conditions}]);
-        cluster.merge(&format!("{claim}/status"), json!({"status": {"devices": report}})).await;
+        report_condition(&cluster, &claim, condition).await;
     }
     cluster.eventually(&pod, |pod| pod["spec"]["nodeName"] == "one").await;
 }

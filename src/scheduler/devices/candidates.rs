@@ -13,9 +13,11 @@ use super::request::{Alternative, Requests};
 use super::slice::{Device, Slice};
 use crate::world::Node;
 
-/// What it costs to keep an error, which holds a message, and a [`Draw`].
+/// What it costs to keep an error, which holds a message, a [`Draw`], a [`Candidate`], and the verdict of selectors.
 const ERROR_COST: u64 = 100;
 const DRAW_COST: u64 = 8;
+const CANDIDATE_COST: u64 = 8;
+const VERDICT_COST: u64 = 8;
 /// What it costs to read one capacity with its policy.
 const CAPACITY_COST: u64 = 4;
 
@@ -89,7 +91,7 @@ impl<'a> Survey<'_, 'a> {
         let wanted = &requests.requests[request].alternatives[alternative];
         let mut found = Vec::new();
         for &(slice, summary) in slices {
-            self.budget.spend(1 + slice.devices.len() as u64)?;
+            self.budget.spend(1 + slice.devices_cost)?;
             if summary.state != PoolState::Complete && wanted.count.is_none() {
                 let claim = &requests.claims[requests.requests[request].claim].key;
                 let state = if summary.state == PoolState::Invalid { "invalid" } else { "being updated" };
@@ -136,8 +138,8 @@ impl<'a> Survey<'_, 'a> {
             Some(known) => *known,
             None => wanted.selects(&slice.driver, device, self.budget)?,
         };
-        if slice.reach.node.is_none() {
-            self.memo.verdicts.insert(key, is_selected);
+        if slice.reach.node.is_none() && self.memo.verdicts.insert(key, is_selected).is_none() {
+            self.budget.spend(VERDICT_COST)?;
         }
         if !is_selected {
             return Ok(None);
@@ -169,7 +171,7 @@ impl<'a> Survey<'_, 'a> {
         if capacities.iter().chain(&counters).any(|draw| draw.amount > draw.left) {
             return Ok(None);
         }
-        self.budget.spend(DRAW_COST * (capacities.len() + counters.len()) as u64)?;
+        self.budget.spend(CANDIDATE_COST + DRAW_COST * (capacities.len() + counters.len()) as u64)?;
         Ok(Some(Candidate { choice, capacities, counters, error: None }))
     }
 

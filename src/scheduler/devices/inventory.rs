@@ -172,7 +172,7 @@ impl Inventory {
     pub(super) fn slices_of(&self, node: &Node, budget: &mut Budget) -> Result<Vec<(&Slice, &Summary)>, Failure> {
         let mut found: Vec<(&Slice, &Summary)> = Vec::new();
         for slice in [&*node.name, ""].into_iter().filter_map(|name| self.by_node.get(name)).flat_map(Slices::values) {
-            budget.spend(1 + if slice.selects_per_device { slice.devices.len() as u64 } else { 0 })?;
+            budget.spend(slice.serves_cost)?;
             let Some(summary) = self.pools.get(&slice.pool_id).map(Pool::summary) else { continue };
             if slice.pool.generation == summary.generation && slice.serves(node) {
                 found.push((&**slice, summary));

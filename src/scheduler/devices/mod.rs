@@ -306,7 +306,7 @@ pub fn reservations(inventory: &Inventory, pod: &PodInfo, node: &Node) -> Result
     for (index, claim) in requests.claims.iter().enumerate() {
         reservations.push(Reservation {
             claim: claim.clone(),
-            allocation: result::allocation(requests, index, &chosen, &node.name),
+            allocation: result::allocation(requests, index, &chosen, node),
             is_new: true,
             mappings: if index < attempt.wanted.len() { Vec::new() } else { std::mem::take(mappings) },
         });

@@ -16,6 +16,8 @@ use super::slice::Device;
 
 /// What it costs to read an alternative, besides its selectors and capacities.
 const ALTERNATIVE_COST: u64 = 20;
+/// What it costs to keep one requested capacity, whose number the API does not limit.
+const CAPACITY_COST: u64 = 50;
 
 /// A request that is satisfied by the first of its alternatives that can be.
 pub struct Request {
@@ -157,7 +159,7 @@ fn alternative(
     let count = (request.allocation_mode.as_deref() != Some("All")).then_some(count);
     let is_admin = request.admin_access == Some(true);
     let capacity = resource::from_api(request.capacity.as_ref().and_then(|capacity| capacity.requests.as_ref()));
-    budget.spend(ALTERNATIVE_COST + capacity.len() as u64)?;
+    budget.spend(ALTERNATIVE_COST + CAPACITY_COST * capacity.len() as u64)?;
     let (tolerations, constraints) = (request.tolerations.unwrap_or_default(), Vec::new());
     Ok(Alternative { name, class_name, class, count, is_admin, capacity, tolerations, constraints, selectors })
 }

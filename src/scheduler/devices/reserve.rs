@@ -16,12 +16,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::Release;
 use super::binding::{self, BindingFailure};
 use super::extended::{self, Mappings};
 use super::inventory::Claim;
 use super::result::is_same;
 use crate::bind::{BindError, Changes};
-use crate::pod_info::PodInfo;
+use crate::pod_info::{PodInfo, is_bound};
 
 /// Drivers and the controller write claims too.
 const CONFLICT_RETRIES: usize = 5;
@@ -45,6 +46,10 @@ pub struct Reservation {
 /// # Errors
 /// The API refused, a claim has changed since the decision, or a driver has failed to attach a device.
 pub async fn reserve_all(api: &Api, pod: &PodInfo, reservations: &[Reservation]) -> Result<(), BindError> {
+    if !extended::demands(pod).is_empty() {
+        // A failed attempt may have named its claim. The kubelet would wait for that, and a quota would charge a new one in full.
+        set_extended_status(api, pod, None).await.map_err(failed("clear the pod's extendedResourceClaimStatus"))?;
+    }
     let (mut awaited, mut extended_status) = (Vec::new(), None);
     for reservation in reservations {
         let mut claim = reservation.claim.clone();
@@ -56,7 +61,7 @@ pub async fn reserve_all(api: &Api, pod: &PodInfo, reservations: &[Reservation])
         Box::pin(reserve(api, pod, &claim, reservation)).await?;
         awaited.extend(binding::has_conditions(&reservation.allocation).then_some(claim.key));
     }
-    if !extended::demands(pod).is_empty() {
+    if extended_status.is_some() {
         let written = set_extended_status(api, pod, extended_status).await;
         written.map_err(failed("update the pod's extendedResourceClaimStatus"))?;
     }
@@ -72,7 +77,6 @@ async fn create(api: &Api, claim: &Claim) -> Result<Claim, ApiError> {
     Ok(Claim { key: created.key.clone(), object: Arc::new(created.decode()?), writer: Arc::default() })
 }
 
-/// With none, removes what a failed attempt has written: the kubelet would wait for that claim.
 async fn set_extended_status(
     api: &Api,
     pod: &PodInfo,
@@ -164,20 +168,27 @@ async fn write(
     Ok(())
 }
 
-/// Gives up the allocation of a claim that no running pod uses.
+/// Gives up a claim that is in the way of a pod.
 ///
 /// # Errors
 /// A conflict if the claim has changed since the decision.
-pub async fn deallocate(api: &Api, claim: &Claim) -> Result<(), ApiError> {
+pub async fn release(api: &Api, pod: &Key, claim: &Claim, release: &Release) -> Result<(), ApiError> {
+    // The cache may lack a binding of the previous leader, or one whose response was lost.
+    if api.get::<Pod>(&PODS, pod).await?.spec.as_ref().is_some_and(is_bound) {
+        return Ok(());
+    }
+    match release {
+        Release::Deallocate(_) => deallocate(api, claim).await,
+        Release::Delete(_) => delete(api, claim).await,
+    }
+}
+
+async fn deallocate(api: &Api, claim: &Claim) -> Result<(), ApiError> {
     let cleared = ResourceClaim { status: None, ..(*claim.object).clone() };
     api.update(&RESOURCE_CLAIMS, &claim.key, "status", &cleared).await.map(drop)
 }
 
-/// Deletes the claim for the extended resources of a pod that was not bound.
-///
-/// # Errors
-/// A conflict if the claim has changed since the decision.
-pub async fn delete(api: &Api, claim: &Claim) -> Result<(), ApiError> {
+async fn delete(api: &Api, claim: &Claim) -> Result<(), ApiError> {
     let metadata = &claim.object.metadata;
     let finalizers: Vec<&String> = metadata.finalizers.iter().flatten().filter(|name| *name != FINALIZER).collect();
     let patch = json!({"metadata": {"resourceVersion": metadata.resource_version, "finalizers": finalizers}});

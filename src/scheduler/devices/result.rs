@@ -1,5 +1,7 @@
 //! `status.allocation` of a claim, from the devices that were chosen for it.
 
+use std::collections::HashSet;
+
 use coracle_apimachinery::device_claim::devices;
 use coracle_apimachinery::names;
 use coracle_apimachinery::ordering::Gather;
@@ -12,9 +14,10 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use super::candidates::Choice;
 use super::capacity::portions;
 use super::request::{Alternative, Requests};
+use crate::world::Node;
 
 /// The allocation of the claim with this index, for a pod on `node`.
-pub fn allocation(requests: &Requests, claim: usize, chosen: &[Choice<'_>], node: &str) -> AllocationResult {
+pub fn allocation(requests: &Requests, claim: usize, chosen: &[Choice<'_>], node: &Node) -> AllocationResult {
     let chosen: Vec<&Choice> = chosen.iter().filter(|one| requests.requests[one.request].claim == claim).collect();
     let alternative = |choice: &Choice| &requests.requests[choice.request].alternatives[choice.alternative];
     let results = chosen.iter().map(|choice| device_result(alternative(choice), choice));
@@ -88,25 +91,25 @@ fn class_config(used: &[&Alternative]) -> Vec<DeviceAllocationConfiguration> {
     config
 }
 
-/// The nodes that reach all the devices; none for every node. The selector of a slice or a device has exactly one term.
-fn node_selector(chosen: &[&Choice<'_>], node: &str) -> Option<NodeSelector> {
+/// The nodes that reach all the devices; none for every node. Of several terms, only one that `node` matches counts.
+fn node_selector(chosen: &[&Choice<'_>], node: &Node) -> Option<NodeSelector> {
     let (mut fields, mut expressions) = (Vec::new(), Vec::new());
     let reaches = || chosen.iter().flat_map(|choice| [&choice.slice.reach, &choice.device.reach]);
     if reaches().any(|reach| reach.node.is_some()) || chosen.iter().any(|choice| choice.device.binds_to_node) {
         let (key, operator) = ("metadata.name".to_owned(), "In".to_owned());
-        fields.push(NodeSelectorRequirement { key, operator, values: Some(vec![node.to_owned()]) });
+        fields.push(NodeSelectorRequirement { key, operator, values: Some(vec![node.name.to_string()]) });
     } else {
-        let mut terms: Vec<&NodeSelectorTerm> = Vec::new();
-        for term in reaches().flat_map(|reach| &reach.selector).flat_map(|one| &one.node_selector_terms) {
-            if !terms.contains(&term) {
-                terms.push(term);
-                fields.extend(term.match_fields.iter().flatten().cloned());
-                expressions.extend(term.match_expressions.iter().flatten().cloned());
-            }
-        }
+        let terms: Vec<&NodeSelectorTerm> = reaches().filter_map(|reach| reach.term_for(node)).collect();
+        fields = distinct(terms.iter().flat_map(|term| term.match_fields.iter().flatten()));
+        expressions = distinct(terms.iter().flat_map(|term| term.match_expressions.iter().flatten()));
     }
     let term = NodeSelectorTerm { match_fields: non_empty(fields), match_expressions: non_empty(expressions) };
     (term != NodeSelectorTerm::default()).then(|| NodeSelector { node_selector_terms: vec![term] })
+}
+
+fn distinct<'a>(requirements: impl Iterator<Item = &'a NodeSelectorRequirement>) -> Vec<NodeSelectorRequirement> {
+    let mut seen = HashSet::new();
+    requirements.filter(|&one| seen.insert((&one.key, &one.operator, &one.values))).cloned().collect()
 }
 
 fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {

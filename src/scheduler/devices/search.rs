@@ -10,7 +10,7 @@ use super::Unallocatable;
 use super::candidates::{Candidate, Choice, Draw, Memo, Stock, Survey};
 use super::inventory::Inventory;
 use super::pool::PoolState;
-use super::request::{Alternative, Requests};
+use super::request::{Alternative, Request, Requests};
 use crate::world::Node;
 
 /// By request and alternative.
@@ -37,6 +37,7 @@ pub fn search<'a>(
     let mut search = Search {
         requests,
         candidates: &candidates,
+        limits: limits(requests, &candidates),
         budget,
         chosen: Vec::new(),
         holders: HashMap::new(),
@@ -72,13 +73,37 @@ fn has_enough(requests: &Requests, candidates: &Candidates<'_>) -> Result<bool, 
     }
     let mut distinct = HashSet::new();
     let devices = candidates.iter().flatten().flatten().filter(|one| distinct.insert(&one.choice.device.id));
-    Ok(devices.take(exclusive).count() == exclusive)
+    let are_possible =
+        requests.requests.iter().zip(candidates).all(|(request, lists)| fewest(request, lists).is_some());
+    Ok(are_possible && devices.take(exclusive).count() == exclusive)
+}
+
+/// The number of devices of the smallest alternative that has enough candidates.
+fn fewest(request: &Request, lists: &[Vec<Candidate<'_>>]) -> Option<usize> {
+    let counts = request.alternatives.iter().zip(lists).filter_map(|(wanted, list)| {
+        let count = wanted.count.unwrap_or(list.len());
+        (1..=list.len()).contains(&count).then_some(count)
+    });
+    counts.min()
+}
+
+/// For each request, how many devices its claim may have with it, so that the claim's later requests still fit.
+fn limits(requests: &Requests, candidates: &Candidates<'_>) -> Vec<usize> {
+    let (mut left, mut limits) = (vec![MAX_DEVICES; requests.claims.len()], Vec::new());
+    for (request, lists) in requests.requests.iter().zip(candidates).rev() {
+        limits.push(left[request.claim]);
+        left[request.claim] = left[request.claim].saturating_sub(fewest(request, lists).unwrap_or(0));
+    }
+    limits.reverse();
+    limits
 }
 
 struct Search<'s, 'a> {
     requests: &'s Requests,
     candidates: &'s Candidates<'a>,
     budget: &'s mut Budget,
+    /// See [`limits`].
+    limits: Vec<usize>,
     chosen: Vec<Choice<'a>>,
     /// The claims that have chosen each device.
     holders: HashMap<&'a str, Vec<usize>>,
@@ -94,7 +119,7 @@ impl<'a> Search<'_, 'a> {
         let (requests, candidates) = (self.requests, self.candidates);
         let Some(request) = requests.requests.get(index) else { return Ok(true) };
         let of_claim = self.chosen.iter().rev().take_while(|one| requests.requests[one.request].claim == request.claim);
-        let room = MAX_DEVICES.saturating_sub(of_claim.count());
+        let room = self.limits[index].saturating_sub(of_claim.count());
         for (wanted, list) in request.alternatives.iter().zip(&candidates[index]) {
             self.budget.spend(1)?;
             let count = wanted.count.unwrap_or(list.len());

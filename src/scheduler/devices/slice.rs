@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use coracle_cel::Failure;
 use coracle_cel::device::{self as cel, Property};
-use k8s_openapi::api::core::v1::NodeSelector;
+use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1::{
     CounterSet, DeviceAttribute, DeviceCapacity, DeviceCounterConsumption, DeviceTaint, ResourcePool, ResourceSliceSpec,
 };
@@ -18,7 +18,7 @@ pub struct Reach {
     /// `nodeName`.
     pub node: Option<String>,
     /// `nodeSelector`.
-    pub selector: Option<NodeSelector>,
+    selector: Option<NodeSelector>,
     terms: Option<Vec<NodeTerm>>,
 }
 
@@ -33,6 +33,21 @@ impl Reach {
     pub fn includes(&self, node: &Node) -> bool {
         self.node.as_deref().is_none_or(|name| *name == *node.name)
             && self.terms.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(&node.name, &node.labels)))
+    }
+
+    /// The first term of the selector that matches a node.
+    pub fn term_for(&self, node: &Node) -> Option<&NodeSelectorTerm> {
+        let index = self.terms.as_ref()?.iter().position(|term| term.matches(&node.name, &node.labels))?;
+        self.selector.as_ref()?.node_selector_terms.get(index)
+    }
+
+    /// What [`Reach::includes`] may cost. Only the size of the object limits a selector.
+    fn cost(&self) -> u64 {
+        let terms = self.selector.iter().flat_map(|selector| &selector.node_selector_terms);
+        let requirements =
+            terms.clone().flat_map(|term| term.match_expressions.iter().chain(&term.match_fields).flatten());
+        let compared: usize = requirements.map(|one| 1 + one.values.as_ref().map_or(0, Vec::len) / 16).sum();
+        (1 + terms.count() + compared) as u64
     }
 }
 
@@ -97,11 +112,15 @@ pub struct Slice {
     /// Its nodes.
     pub reach: Reach,
     /// `spec.perDeviceNodeSelection`.
-    pub selects_per_device: bool,
+    selects_per_device: bool,
     /// `spec.sharedCounters`.
     pub counter_sets: Vec<CounterSet>,
     /// `spec.devices`.
     pub devices: Vec<Device>,
+    /// What it costs to check which of them a node reaches.
+    pub devices_cost: u64,
+    /// What [`Slice::serves`] may cost.
+    pub serves_cost: u64,
 }
 
 impl Slice {
@@ -121,14 +140,20 @@ impl Slice {
             attributes: device.attributes.unwrap_or_default(),
             variable: OnceLock::new(),
         });
+        let devices: Vec<Device> = devices.collect();
+        let devices_cost: u64 = devices.iter().map(|device| device.reach.cost()).sum();
+        let reach = Reach::new(spec.node_name, spec.node_selector);
+        let selects_per_device = spec.per_device_node_selection == Some(true);
         Slice {
-            devices: devices.collect(),
+            devices,
+            devices_cost,
+            serves_cost: reach.cost() + if selects_per_device { devices_cost } else { 0 },
             name: name.into(),
             pool_id: format!("{}/{}", spec.driver, spec.pool.name),
             driver: spec.driver,
             pool: spec.pool,
-            reach: Reach::new(spec.node_name, spec.node_selector),
-            selects_per_device: spec.per_device_node_selection == Some(true),
+            reach,
+            selects_per_device,
             counter_sets: spec.shared_counters.unwrap_or_default(),
         }
     }

@@ -227,8 +227,21 @@ fn a_search_for_devices_without_end_is_cut_short() {
     assert!(too_many.contains("2 cannot allocate all claims"), "{too_many}");
     let mut requests = singles(15);
     requests.push(request("last", selecting("false")));
-    let endless = devices(&mut world, "p", json!({"requests": requests})).unwrap_err();
+    let hopeless = devices(&mut world, "p", json!({"requests": requests})).unwrap_err();
+    assert!(hopeless.contains("2 cannot allocate all claims"), "{hopeless}");
+    let constraints = json!([{"requests": ["r15"], "matchAttribute": "gpu.org/absent"}]);
+    let endless = devices(&mut world, "p", json!({"requests": singles(16), "constraints": constraints})).unwrap_err();
     assert!(endless.contains("1 timed out trying to allocate devices"), "{endless}");
+}
+
+#[test]
+fn an_alternative_that_leaves_no_room_in_its_claim_is_skipped() {
+    let mut world = cluster();
+    publish(&mut world, "a", &[0; 64], json!({}));
+    let choices = [32, 16].map(|count| json!({"name": format!("n{count}"), "deviceClassName": "gpu", "count": count}));
+    let requests = ["x", "y"].map(|name| json!({"name": name, "firstAvailable": choices}));
+    let found = devices(&mut world, "p", json!({"requests": requests})).unwrap();
+    assert_eq!([found.matches("x/n16").count(), found.matches("y/n16").count()], [16, 16]);
 }
 
 #[test]
@@ -283,6 +296,33 @@ fn partitions_share_their_counters_across_nodes() {
     assert!(devices(&mut world, "s", one(json!({}))).is_err());
     publish_partitions(&mut world, json!([partition("odd", "a", "missing", "1")]));
     assert!(devices(&mut world, "s", one(json!({}))).unwrap_err().contains("invalid resource pools"));
+}
+
+#[test]
+fn an_allocation_has_the_term_of_a_devices_selector_that_matches_the_node() {
+    let mut world = cluster();
+    let rack = |name: &str| json!({"matchExpressions": [{"key": "rack", "operator": "In", "values": [name]}]});
+    publish_partitions(
+        &mut world,
+        json!([{"name": "d", "nodeSelector": {"nodeSelectorTerms": [rack("c"), rack("b")]}}]),
+    );
+    let allocation = allocate(&mut world, "p", one(json!({}))).unwrap();
+    assert_eq!(allocation["nodeSelector"]["nodeSelectorTerms"], json!([rack("b")]));
+}
+
+#[test]
+fn node_selectors_and_candidates_count_against_the_budget() {
+    let choices: Vec<Value> = (0..8).map(|at| json!({"name": format!("s{at}"), "deviceClassName": "any"})).collect();
+    let requests: Vec<Value> = (0..32).map(|at| json!({"name": format!("r{at}"), "firstAvailable": choices})).collect();
+    let is_cut_short = |mut world: ClusterSnapshot| {
+        provide(&mut world, "any", 2020);
+        allocate(&mut world, "p", json!({"requests": requests})).is_err_and(|message| message.contains("timed out"))
+    };
+    let (mut selective, mut large) = (cluster(), cluster());
+    let terms = vec![json!({"matchExpressions": [{"key": "rack", "operator": "Exists"}]}); 10_000];
+    publish_partitions(&mut selective, json!([{"name": "d", "nodeSelector": {"nodeSelectorTerms": terms}}]));
+    (0..16).for_each(|at| publish(&mut large, &format!("p{at}"), &[0; 128], json!({"nodeName": "a"})));
+    assert_eq!([selective, large].map(is_cut_short), [true, true]);
 }
 
 #[test]
@@ -421,7 +461,7 @@ fn no_class_provides_for_an_outdated_agent_or_before_the_version_has_risen() {
     let mut world = cluster();
     publish(&mut world, "a", &[0], json!({}));
     let pod = gpu_pod("p", "deviceclass.resource.kubernetes.io/gpu", 1);
-    world.set_node(&node("a", json!({"status": {"nodeInfo": {"kubeletVersion": "v1.35.4+coracle"}}})));
+    world.set_node(&node("a", crate::testing::outdated()));
     let refusal = place(&mut world, &pod).err().unwrap();
     assert!(refusal.contains("1 node(s) need an upgrade of their agent for DRAExtendedResource"), "{refusal}");
     let _old = coracle_apimachinery::kubernetes::Emulation::on_this_thread();
