@@ -8,6 +8,8 @@ mod field_tests;
 mod migration_tests;
 #[path = "standby_tests.rs"]
 mod standby_tests;
+#[path = "workload_tests.rs"]
+mod workload_tests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -48,6 +50,11 @@ impl Drop for Cluster {
 impl Cluster {
     /// A cluster with one node and the namespace `default`.
     async fn start() -> Cluster {
+        Cluster::start_with(client).await
+    }
+
+    /// `connect` makes the clients of the loops.
+    async fn start_with(connect: impl Fn(&ApiServer, Identity) -> Client + Send + Sync + 'static) -> Cluster {
         // RUST_LOG=coracle=debug shows what loops complain about.
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         let _another_test_did = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
@@ -76,7 +83,7 @@ impl Cluster {
         }
         coracle_auth::rbac::bootstrap::reconcile(&own).await.unwrap();
         let (sender, leadership) = watch::channel(true);
-        let client_for = move |user: &str| client(&server, Identity::task(user));
+        let client_for = move |user: &str| connect(&server, Identity::task(user));
         let settings = Settings {
             cluster_cidrs: vec!["10.42.0.0/16".parse().unwrap()],
             service_cidrs: Vec::new(),
