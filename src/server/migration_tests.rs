@@ -42,6 +42,7 @@ async fn a_migration_rewrites_every_object_and_updates_the_stored_versions() {
     let widgets = cluster.items(WIDGETS).await;
     let rewritten = widgets.iter().filter(|widget| revision(&widget["metadata"]) > revision(&migration["status"]));
     assert_eq!(rewritten.count(), 100);
+    assert!(widgets.iter().all(|widget| widget["metadata"]["generation"] == 1));
     assert_eq!(cluster.get(&definition).await["status"]["storedVersions"], json!(["v2"]));
 }
 
@@ -49,4 +50,33 @@ async fn a_migration_rewrites_every_object_and_updates_the_stored_versions() {
 async fn a_resource_without_storage_cannot_be_migrated() {
     let migration = migrate(&Cluster::start().await, "authentication.k8s.io", "tokenreviews").await;
     assert!(is_true_json(&migration, "Failed"), "{migration}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kinds_that_only_administrators_may_change_can_be_migrated() {
+    let cluster = Cluster::start().await;
+    let spec = json!({"group": "helm.cattle.io", "scope": "Namespaced", "versions": versions("v1"),
+        "names": {"kind": "HelmChart", "plural": "helmcharts"}});
+    cluster.post(DEFINITIONS, json!({"metadata": {"name": "helmcharts.helm.cattle.io"}, "spec": spec})).await;
+    let definition = format!("{DEFINITIONS}/helmcharts.helm.cattle.io");
+    cluster.eventually(&definition, |definition| is_true_json(definition, "Established")).await;
+    let chart = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "metadata": {"name": "a"}});
+    cluster.post("/apis/helm.cattle.io/v1/namespaces/default/helmcharts", chart).await;
+    for (group, resource) in [("helm.cattle.io", "helmcharts"), ("rbac.authorization.k8s.io", "roles")] {
+        let migration = migrate(&cluster, group, resource).await;
+        assert!(is_true_json(&migration, "Succeeded"), "{migration}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_address_of_a_service_can_be_migrated_and_is_still_released() {
+    const SERVICES: &str = "/api/v1/namespaces/default/services";
+    const ADDRESSES: &str = "/apis/networking.k8s.io/v1/ipaddresses";
+    let cluster = Cluster::start().await;
+    cluster.post(SERVICES, json!({"metadata": {"name": "a"}, "spec": {"ports": [{"port": 80}]}})).await;
+    assert_eq!(cluster.items(ADDRESSES).await.len(), 1);
+    let migration = migrate(&cluster, "networking.k8s.io", "ipaddresses").await;
+    assert!(is_true_json(&migration, "Succeeded"), "{migration}");
+    cluster.delete(&format!("{SERVICES}/a"), Value::Null).await;
+    assert!(cluster.items(ADDRESSES).await.is_empty());
 }

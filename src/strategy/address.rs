@@ -20,10 +20,19 @@ const IMMUTABLE: &str = "field is immutable";
 /// IPAddresses: named by the address.
 pub static ADDRESS: Strategy = Strategy {
     validate_create: |_, new| parent(&new["spec"]["parentRef"]),
-    validate_update: fixed::changes,
+    validate_update: |context, new, old| fixed::changes(context, new, &without_empty_group(old)),
     names: NameRule::Address,
     ..Strategy::DEFAULT
 };
+
+/// The allocator of Services stores an empty group, which decoding removes from every update.
+fn without_empty_group(address: &Value) -> Value {
+    let mut address = address.clone();
+    if let Some(parent) = address.pointer_mut("/spec/parentRef").and_then(Value::as_object_mut) {
+        parent.retain(|key, value| key != "group" || value.as_str() != Some(""));
+    }
+    address
+}
 
 fn parent(parent: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
