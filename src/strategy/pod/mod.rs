@@ -137,7 +137,11 @@ fn prepare_update(context: &Context<'_>, new: &mut Value, old: &Value) {
         if sent != class && (sent.as_str().is_none_or(str::is_empty) || !stricter::is_enforced(context)) {
             object_mut(new, "status").insert("qosClass".to_owned(), class.clone());
         }
-        return keep_omitted(new, old, "status", &["resourceClaimStatuses", "extendedResourceClaimStatus"]);
+        // After a failed binding, the scheduler must be able to withdraw the claim that it has deleted.
+        if context.identity.user().name != "system:kube-scheduler" || !text_at(old, "/spec/nodeName").is_empty() {
+            keep_omitted(new, old, "status", &["extendedResourceClaimStatus"]);
+        }
+        return keep_omitted(new, old, "status", &["resourceClaimStatuses"]);
     }
     if context.subresource == "resize" {
         default_resources(new);
