@@ -152,7 +152,7 @@ fn presumed_end(exit_code: i32, reason: &str, message: &str) -> ApiState {
     }
 }
 
-fn waiting(reason: &str, message: &str) -> ApiState {
+pub(super) fn waiting(reason: &str, message: &str) -> ApiState {
     let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     ApiState {
         waiting: Some(ContainerStateWaiting { reason: some(reason), message: some(message) }),
@@ -310,7 +310,7 @@ fn ready(
     }
 }
 
-fn container_id(status: &ApiStatus) -> &str {
+pub(super) fn container_id(status: &ApiStatus) -> &str {
     status.container_id.as_deref().and_then(runtime_id).unwrap_or_default()
 }
 

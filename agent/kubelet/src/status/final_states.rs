@@ -8,11 +8,18 @@ use std::borrow::Cow;
 use coracle_common::pod::containers::{self, ContainerKind};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
-use super::is_terminated;
+use super::container_status::{container_id, waiting};
+use super::{is_terminal, is_terminated};
 use crate::lifecycle::restart_all;
 
 fn entries(status: &PodStatus) -> impl Iterator<Item = &ContainerStatus> {
     let lists = [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses];
+    lists.into_iter().flatten().flatten()
+}
+
+fn entries_mut(status: &mut PodStatus) -> impl Iterator<Item = &mut ContainerStatus> {
+    let lists =
+        [&mut status.init_container_statuses, &mut status.container_statuses, &mut status.ephemeral_container_statuses];
     lists.into_iter().flatten().flatten()
 }
 
@@ -24,25 +31,21 @@ fn is_final(pod: &Pod, entry: &ContainerStatus) -> bool {
     found.kind == ContainerKind::Ephemeral || !(restarts || restart_all::is_possible(pod))
 }
 
-/// Whether one of these containers could not be shown as running after this status.
-pub fn has_any(pod: &Pod, status: &PodStatus, names: &[String]) -> bool {
-    entries(status).any(|entry| names.contains(&entry.name) && is_final(pod, entry))
-}
-
-/// `computed` as the API accepts it after `shown`.
-pub fn keep<'a>(pod: &Pod, shown: &PodStatus, computed: &'a PodStatus) -> Cow<'a, PodStatus> {
+/// `computed` as the API accepts it after `shown`. The containers with the ids `replaced` were killed to be started again, so
+/// they are waiting: their end must not become final.
+pub fn keep<'a>(pod: &Pod, shown: &PodStatus, computed: &'a PodStatus, replaced: &[String]) -> Cow<'a, PodStatus> {
     let mut status = Cow::Borrowed(computed);
+    if !replaced.is_empty() && !is_terminal(computed.phase.as_deref()) {
+        for entry in entries_mut(status.to_mut()) {
+            if replaced.iter().any(|id| id == container_id(entry)) && is_final(pod, entry) {
+                entry.last_state = entry.state.replace(waiting("ContainerCreating", ""));
+            }
+        }
+    }
     for ended in entries(shown).filter(|entry| is_terminated(entry)) {
         let is_revived = |entry: &ContainerStatus| entry.name == ended.name && !is_terminated(entry);
-        if entries(computed).any(is_revived) && is_final(pod, ended) {
-            let PodStatus { init_container_statuses, container_statuses, ephemeral_container_statuses, .. } =
-                status.to_mut();
-            let all = [init_container_statuses, container_statuses, ephemeral_container_statuses];
-            all.into_iter()
-                .flatten()
-                .flatten()
-                .filter(|entry| is_revived(entry))
-                .for_each(|entry| entry.clone_from(ended));
+        if entries(&status).any(is_revived) && is_final(pod, ended) {
+            entries_mut(status.to_mut()).filter(|entry| is_revived(entry)).for_each(|entry| entry.clone_from(ended));
         }
     }
     status

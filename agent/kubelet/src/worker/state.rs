@@ -98,8 +98,8 @@ pub struct PodState {
     /// The end of the [`MERGE_WINDOW`], which also closes as soon as no action runs.
     merge_until: Option<Instant>,
     running: Option<Running>,
-    /// The containers that the running steps start.
-    starting: Vec<String>,
+    /// Ids of the containers that the running steps kill and start again.
+    replaced: Vec<String>,
     deletion: Deletion,
     torn_down: bool,
     volumes_outdated: bool,
@@ -135,7 +135,7 @@ impl PodState {
             api: ApiStatus::new(shown),
             merge_until: None,
             running: None,
-            starting: Vec::new(),
+            replaced: Vec::new(),
             deletion: Deletion::NotYet,
             torn_down: false,
             volumes_outdated: false,
@@ -302,13 +302,11 @@ impl PodState {
     }
 
     fn is_settled(&self) -> bool {
-        self.api.is_settled(&final_states::keep(&self.pod, self.api.shown(), &self.status))
+        self.api.is_settled(&final_states::keep(&self.pod, self.api.shown(), &self.status, &self.replaced))
     }
 
     fn may_report(&self) -> bool {
-        // The end of a container that is being replaced must not become final in the API.
-        let is_premature = final_states::has_any(&self.pod, &self.status, &self.starting);
-        self.is_reported() && !self.holds_claims() && self.merge_until.is_none() && !is_premature
+        self.is_reported() && !self.holds_claims() && self.merge_until.is_none()
     }
 
     /// The devices of a pod that the API shows as ended go to other pods, so their drivers must have released them before.
@@ -366,7 +364,7 @@ impl PodState {
     }
 
     fn end(&mut self, outcome: Outcome, facts: &Facts) {
-        (self.running, self.in_hook, self.starting) = (None, None, Vec::new());
+        (self.running, self.in_hook, self.replaced) = (None, None, Vec::new());
         let complete = match outcome {
             Outcome::Steps { ended, renew_at } => {
                 self.renew_at = renew_at;
@@ -420,7 +418,7 @@ impl PodState {
             actions.push(Action::Save);
         }
         if self.may_report() {
-            let status = final_states::keep(&self.pod, self.api.shown(), &self.status);
+            let status = final_states::keep(&self.pod, self.api.shown(), &self.status, &self.replaced);
             let report = self.api.next(&status, facts.instant);
             actions.extend(report.map(|change| Action::Report(Box::new(change))));
         }
@@ -552,7 +550,8 @@ impl PodState {
         }
         for step in &plan.steps {
             let Step::Start { name, .. } = step else { continue };
-            self.starting.push(name.clone());
+            let alive = self.observed.latest(name).filter(|found| found.state == ContainerState::Running);
+            self.replaced.extend(alive.map(|found| found.id.clone()));
             if let Some(dead) = self.observed.of(name).find(|found| found.state == ContainerState::Exited) {
                 self.backoffs.escalate(name, dead.finished_at.unwrap_or(dead.created_at), facts.now);
             }

@@ -218,6 +218,8 @@ async fn a_container_with_a_new_image_is_shown_running_although_its_policy_is_ne
     let mut pod = node.api.get(path).unwrap();
     (pod["spec"]["containers"][0]["image"], pod["metadata"]["generation"]) = (json!("other"), json!(2));
     node.api.put(path, pod);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert!(!node.is_ready("p") && node.waits_for("p").is_some(), "{:?}", node.status("p"));
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert!(node.count("start a") == 2 && node.is_ready("p"), "{:?}", node.status("p"));
 }
