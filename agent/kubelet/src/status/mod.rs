@@ -44,6 +44,8 @@ pub struct Input<'a> {
     pub waiting: &'a WaitReasons,
     /// The node's addresses, one per family.
     pub host_ips: &'a [IpAddr],
+    /// The ids of containers that are killed to be started again, whatever their restart policy.
+    pub replaced: &'a [String],
     /// All containers have stopped and none will start.
     pub stopped: bool,
     /// The node ended the pod: (reason, message).
@@ -190,6 +192,9 @@ fn computed_phase(input: &Input<'_>, status: &PodStatus) -> &'static str {
     let find = |list: &Option<Vec<ApiStatus>>, name: &str| {
         list.as_deref().unwrap_or_default().iter().find(|status| status.name == name).cloned()
     };
+    let runs_again = |status: &ApiStatus| {
+        awaits_restart_of_all(status) || input.replaced.iter().any(|id| id == container_status::container_id(status))
+    };
     let mut count = Count::default();
     for container in containers::init_containers(pod) {
         let found = find(&status.init_container_statuses, &container.name);
@@ -197,7 +202,7 @@ fn computed_phase(input: &Input<'_>, status: &PodStatus) -> &'static str {
             count.sidecar(found.as_ref());
         } else {
             count.init(found.as_ref(), |code| {
-                found.as_ref().is_some_and(awaits_restart_of_all)
+                found.as_ref().is_some_and(runs_again)
                     || containers::restarts_after_exit(pod, ContainerKind::Init, container, code)
             });
         }
@@ -205,7 +210,7 @@ fn computed_phase(input: &Input<'_>, status: &PodStatus) -> &'static str {
     for container in &containers::spec(pod).containers {
         let found = find(&status.container_statuses, &container.name);
         count.regular(found.as_ref(), |code| {
-            found.as_ref().is_some_and(awaits_restart_of_all)
+            found.as_ref().is_some_and(runs_again)
                 || containers::restarts_after_exit(pod, ContainerKind::Regular, container, code)
         });
     }

@@ -37,6 +37,7 @@ impl World {
             probes: &self.probes,
             waiting: &self.waiting,
             host_ips: &[[192, 168, 0, 1].into()],
+            replaced: &[],
             stopped: self.stopped,
             failed: self.failed,
             disruption: None,

@@ -456,7 +456,7 @@ impl PodState {
         self.removed
             || self.pod.metadata.deletion_timestamp.is_some()
             || self.failure.is_some()
-            || plan::is_over(&self.pod, &self.observed)
+            || (self.replaced.is_empty() && plan::is_over(&self.pod, &self.observed))
             || phases.into_iter().any(status::is_terminal)
     }
 
@@ -477,6 +477,7 @@ impl PodState {
             probes: &self.probes,
             waiting: &waiting,
             host_ips: &facts.host_ips,
+            replaced: &self.replaced,
             stopped: self.stage == Stage::Stopped,
             failed: self.failure.as_ref().map(|failure| (failure.reason.as_str(), failure.message.as_str())),
             disruption: self

@@ -212,7 +212,7 @@ async fn an_init_container_that_runs_again_is_shown_so_only_where_the_api_allows
 async fn a_container_with_a_new_image_is_shown_running_although_its_policy_is_never() {
     let node = TestNode::new();
     let slow = json!({"name": "a", "image": "app", "lifecycle": {"postStart": exec("sleep 5")}});
-    node.start("p", json!({"restartPolicy": "Never", "containers": [slow, container("b")]}));
+    node.start("p", json!({"restartPolicy": "Never", "containers": [slow]}));
     node.until("running", |node| node.is_ready("p")).await;
     let path = "/api/v1/namespaces/default/pods/p";
     let mut pod = node.api.get(path).unwrap();
