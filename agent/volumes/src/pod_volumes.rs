@@ -133,8 +133,9 @@ impl PodVolumes {
         // No watch reports the end of these failures.
         let is_transient =
             failures.iter().any(|(_, error)| matches!(error, VolumeError::Io { .. } | VolumeError::Api(_)));
-        self.failed_at =
-            (is_transient && used(pod).flat_map(payload::sources).any(holds_certificates)).then(SystemTime::now);
+        let is_urgent =
+            used(pod).any(|volume| expires(volume) || payload::sources(volume).iter().any(holds_certificates));
+        self.failed_at = (is_transient && is_urgent).then(SystemTime::now);
         failures
     }
 
