@@ -66,7 +66,7 @@ tools_for_clients() {
 	[ -x "$tools/conda/bin/prometheus" ] || micromamba create -q -y -p "$tools/conda" -c conda-forge kubernetes-helm=4.2.0 prometheus=2.34.0
 	install_minio
 	[ -x "$tools/seaweedfs/bin/weed" ] || micromamba create -q -y -p "$tools/seaweedfs" -c conda-forge seaweedfs=4.18
-	[ -d "$tools/python/kubernetes" ] || pip install -q --root-user-action=ignore --target "$tools/python" kubernetes==37.0.3
+	[ -d "$tools/python/kubernetes-37.0.3.dist-info" ] || pip install -q --upgrade --root-user-action=ignore --target "$tools/python" kubernetes==37.0.3
 	install_packages prometheus-alertmanager
 	install_go "$go/go.mod"
 	CGO_ENABLED=0 GOBIN=$tools/go go install -C "$go" -trimpath -ldflags '-s -w' ./...
