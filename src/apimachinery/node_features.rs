@@ -118,12 +118,6 @@ impl Features {
         })
     }
 
-    /// Those of them that [`declared`] leaves out although they have a name there.
-    #[must_use]
-    pub fn undeclared(self) -> Features {
-        Features::matching(&|row| self.contains(row.feature) && row.is_declared && !kubernetes::serves(row.since))
-    }
-
     /// Whether there are none.
     #[must_use]
     pub fn is_empty(self) -> bool {
