@@ -130,12 +130,16 @@ impl PodVolumes {
         let (expiring, others): (Vec<_>, Vec<_>) =
             used(pod).filter(|volume| payload::is_computed(volume)).partition(|volume| expires(volume));
         let failures = self.set_up_each(host, pod, [expiring, others].concat(), ips).await;
-        // No watch reports the end of these failures.
-        let is_transient =
-            failures.iter().any(|(_, error)| matches!(error, VolumeError::Io { .. } | VolumeError::Api(_)));
-        let is_urgent =
-            used(pod).any(|volume| expires(volume) || payload::sources(volume).iter().any(holds_certificates));
-        self.failed_at = (is_transient && is_urgent).then(SystemTime::now);
+        // No watch reports the end of these failures. Retries delay the pod's other steps, so only credentials get them.
+        let transient: BTreeSet<&String> = failures
+            .iter()
+            .filter(|(_, error)| matches!(error, VolumeError::Io { .. } | VolumeError::Api(_)))
+            .map(|(name, _)| name)
+            .collect();
+        let is_urgent = used(pod)
+            .filter(|volume| transient.contains(&volume.name))
+            .any(|volume| expires(volume) || payload::sources(volume).iter().any(holds_certificates));
+        self.failed_at = is_urgent.then(SystemTime::now);
         failures
     }
 
