@@ -1,0 +1,13 @@
+# shellcheck shell=bash disable=SC2154
+# The parts of tests/run that migrate a cluster in k3s's layout. $log is set there.
+
+migration() { # scenario
+	use_binary
+	tests/migrate/build >/dev/null
+	tests/migrate/run "$1" "$log/migrate-$1"
+}
+
+part_migrate() { migration one-machine; }
+part_migrate-machines() { step migration agents; migration servers; }
+part_migrate-interruptions() { migration interruptions; }
+part_migrate-figures() { migration downtime; }
