@@ -11,6 +11,7 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use rustls_pki_types::ServerName;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Largest answer: a patch that replaces the largest object, in base64, with room to spare.
 const ANSWER_MAX: usize = 8 * 1024 * 1024;
@@ -61,7 +62,7 @@ impl Client {
             None => Target::Host { host: bare, port },
         };
         let tls = tls::config(Trust::Authorities(config.ca_bundle.as_deref()), None)?;
-        Ok(Client::at(&uri, Connections::new(target, name, tls).rotating(), None))
+        Ok(Client::at(&uri, Connections::new(target, name, tls), None))
     }
 
     /// A client of the webhook that a kubeconfig names.
@@ -107,8 +108,9 @@ impl Client {
     async fn call(&self, dialer: &Dialer, path: &str, body: Option<Bytes>, timeout: Duration) -> Result<Bytes, String> {
         let verb = if body.is_some() { "Post" } else { "Get" };
         let failed = |why: &str| format!("{verb} \"https://{}{path}\": {why}", self.authority);
+        let deadline = Instant::now() + timeout;
         let exchange = async {
-            let response = self.exchange(dialer, path, body).await.map_err(|why| failed(&why))?;
+            let response = self.exchange(dialer, path, body, deadline).await.map_err(|why| failed(&why))?;
             let code = response.status();
             let body = match Limited::new(response.into_body(), ANSWER_MAX).collect().await {
                 Ok(body) => body.to_bytes(),
@@ -127,10 +129,16 @@ impl Client {
                 code => format!("the server responded with the status code {code} but did not return more information"),
             })
         };
-        tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| Err(failed("context deadline exceeded")))
+        tokio::time::timeout_at(deadline, exchange).await.unwrap_or_else(|_| Err(failed("context deadline exceeded")))
     }
 
-    async fn exchange(&self, dialer: &Dialer, path: &str, body: Option<Bytes>) -> Result<Response<Incoming>, String> {
+    async fn exchange(
+        &self,
+        dialer: &Dialer,
+        path: &str,
+        body: Option<Bytes>,
+        deadline: Instant,
+    ) -> Result<Response<Incoming>, String> {
         let mut request = Request::builder()
             .method(if body.is_some() { Method::POST } else { Method::GET })
             .uri(path)
@@ -144,7 +152,7 @@ impl Client {
             let credential = config.authorization().map_err(|error| format!("read tokenFile: {error}"))?;
             request.headers_mut().extend(credential.map(|value| (header::AUTHORIZATION, value)));
         }
-        self.connections.send(dialer, request, true).await
+        self.connections.send_in_turn(dialer, request, deadline).await
     }
 }
 

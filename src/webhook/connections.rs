@@ -31,7 +31,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Connections {
     target: Target,
     tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
-    rotation: Option<Rotation>,
+    rotation: Rotation,
     /// With the time of their last use, the oldest first.
     idle: Mutex<Vec<(Connection, Instant)>>,
 }
@@ -44,17 +44,12 @@ struct Connection {
 impl Connections {
     /// Connects when it is called; the server must prove to have this name.
     pub fn new(target: Target, name: ServerName<'static>, tls: Arc<ClientConfig>) -> Connections {
-        Connections { target, tls: Some((tls, name)), rotation: None, idle: Mutex::default() }
+        Connections { target, tls: Some((tls, name)), rotation: Rotation::default(), idle: Mutex::default() }
     }
 
     /// Plain HTTP, for a server on this machine.
     pub(crate) fn without_tls(target: Target) -> Connections {
-        Connections { target, tls: None, rotation: None, idle: Mutex::default() }
-    }
-
-    /// Sends requests to the ready endpoints of a Service in turn, instead of over any connection that is kept.
-    pub(crate) fn rotating(self) -> Connections {
-        Connections { rotation: Some(Rotation::default()), ..self }
+        Connections { target, tls: None, rotation: Rotation::default(), idle: Mutex::default() }
     }
 
     /// Sends a request over a kept connection if there is one. What `repeats` may arrive twice, when the other side closes the
@@ -68,12 +63,25 @@ impl Connections {
         request: Request<Bytes>,
         repeats: bool,
     ) -> Result<Response<Incoming>, String> {
-        let mut turn = self.rotation.as_ref().and_then(|rotation| rotation.next(dialer, &self.target));
+        let (response, connection) = self.exchange(dialer, None, request, repeats).await?;
+        self.keep(connection);
+        Ok(response)
+    }
+
+    /// Sends a request that may be repeated to the ready endpoints of a Service in turn. The caller gives up at `deadline`.
+    pub(crate) async fn send_in_turn(
+        &self,
+        dialer: &Dialer,
+        request: Request<Bytes>,
+        deadline: tokio::time::Instant,
+    ) -> Result<Response<Incoming>, String> {
+        let mut turn = self.rotation.next(dialer, &self.target, deadline);
         let endpoint = turn.as_ref().map(|turn| turn.endpoint);
-        let (response, connection) = self.exchange(dialer, endpoint, request, repeats).await?;
+        let result = self.exchange(dialer, endpoint, request, true).await;
         if let Some(turn) = &mut turn {
-            turn.has_responded = connection.address == endpoint;
+            turn.has_responded = Some(result.as_ref().is_ok_and(|(_, connection)| connection.address == endpoint));
         }
+        let (response, connection) = result?;
         self.keep(connection);
         Ok(response)
     }

@@ -5,7 +5,8 @@ use super::endpoints::{self, Endpoints};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long a list of endpoints is used. Making it reads all EndpointSlices of the namespace.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -24,16 +25,18 @@ struct State {
     ejected: HashMap<SocketAddr, Instant>,
 }
 
-/// The endpoint of one call. Dropping it ejects the endpoint unless that has responded, which also covers a call that times out.
+/// The endpoint of one call. Dropping it ejects the endpoint if the call has failed or timed out, but not if it was cancelled.
 pub(crate) struct Turn<'a> {
     rotation: &'a Rotation,
     pub(crate) endpoint: SocketAddr,
-    pub(crate) has_responded: bool,
+    deadline: Instant,
+    /// None while the call runs.
+    pub(crate) has_responded: Option<bool>,
 }
 
 impl Rotation {
     /// The ready endpoint whose turn it is; none if the target has none that is not ejected.
-    pub(crate) fn next(&self, dialer: &Dialer, target: &Target) -> Option<Turn<'_>> {
+    pub(crate) fn next(&self, dialer: &Dialer, target: &Target, deadline: Instant) -> Option<Turn<'_>> {
         let Target::Service { namespace, name, port } = target else { return None };
         let mut state = self.0.lock();
         if state.read_at.is_none_or(|at| at.elapsed() > MAX_AGE) {
@@ -49,13 +52,14 @@ impl Rotation {
         let mut turns = (1..=count).map(|step| (state.turn + step) % count);
         let turn = turns.find(|turn| !state.ejected.contains_key(&state.ready[*turn]))?;
         state.turn = turn;
-        Some(Turn { rotation: self, endpoint: state.ready[turn], has_responded: false })
+        Some(Turn { rotation: self, endpoint: state.ready[turn], deadline, has_responded: None })
     }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        if !self.has_responded {
+        let has_failed = self.has_responded.map_or_else(|| Instant::now() >= self.deadline, |responded| !responded);
+        if has_failed {
             self.rotation.0.lock().ejected.insert(self.endpoint, Instant::now());
         }
     }

@@ -99,7 +99,7 @@ async fn connections_are_kept_and_redirects_are_not_followed() {
     assert_eq!(broken, "an error on the server (\"oh\") has prevented the request from succeeding");
 }
 
-/// Records the pod of each connection. The pod `dead` accepts none.
+/// Records the pod of each connection. The pod `dead` refuses them, and `silent` never responds.
 struct Recording(Arc<HttpsPods>, Mutex<Vec<String>>);
 
 impl PodNetwork for Recording {
@@ -111,6 +111,9 @@ impl PodNetwork for Recording {
         self.1.lock().push(pod.name.clone());
         if pod.name == "dead" {
             return Box::pin(async { Err("no route to host".to_owned()) });
+        }
+        if pod.name == "silent" {
+            return Box::pin(std::future::pending());
         }
         self.0.connect(pod, port)
     }
@@ -126,7 +129,24 @@ async fn an_endpoint_that_does_not_respond_loses_its_turns() {
     assert_eq!(dialed_in_six_calls(["a", "dead"]).await, ["dead", "a"]);
 }
 
-async fn dialed_in_six_calls(names: [&str; 2]) -> Vec<String> {
+#[tokio::test]
+async fn a_timeout_ejects_an_endpoint_and_a_cancellation_does_not() {
+    let (short, long) = (Duration::from_millis(50), Duration::from_secs(60));
+    for (timeout, cancel_after, turns) in [(short, long, 1), (long, short, 2)] {
+        let (_world, client, dialer, network) = service_of(["a", "silent"]);
+        let call = |timeout| client.post(&dialer, Bytes::from_static(b"{}"), timeout);
+        for _ in 0..2 {
+            drop(tokio::time::timeout(cancel_after, call(timeout)).await);
+            let was_silent = network.1.lock().last().unwrap() == "silent";
+            if was_silent {
+                call(long).await.unwrap();
+            }
+        }
+        assert_eq!(network.1.lock().iter().filter(|pod| *pod == "silent").count(), turns);
+    }
+}
+
+fn service_of(names: [&str; 2]) -> (World, Client, Dialer, Arc<Recording>) {
     let [(_, mut service), (_, mut slice)] = HttpsPods::service("hook", 443);
     let endpoint = |n: u8, name: &str| json!({ "addresses": [format!("10.42.0.{n}")], "targetRef": { "kind": "Pod", "name": name } });
     slice["endpoints"] = json!([endpoint(5, names[0]), endpoint(6, names[1])]);
@@ -140,6 +160,11 @@ async fn dialed_in_six_calls(names: [&str; 2]) -> Vec<String> {
     let (client, network) = (Client::new(&config).unwrap(), Arc::new(Recording(pods, Mutex::default())));
     let dialer = Dialer::new(world.objects.clone(), Resolver::new("/dev/null".into()));
     dialer.set_pod_network(network.clone());
+    (world, client, dialer, network)
+}
+
+async fn dialed_in_six_calls(names: [&str; 2]) -> Vec<String> {
+    let (_world, client, dialer, network) = service_of(names);
     for _ in 0..6 {
         client.post(&dialer, Bytes::from_static(b"{}"), Duration::from_secs(20)).await.unwrap();
     }
