@@ -102,7 +102,7 @@ pub struct PatchStrategy {
 #[derive(Clone, Debug)]
 pub struct Node {
     pub kind: Kind,
-    /// Last part of the Go package and name in it; empty for unnamed types.
+    /// Last part of the Go package. An unnamed type has none; a map keeps the Go type of its keys here unless that is `string`.
     pub(super) package: Text,
     /// The name inside its package; [`Schema::structs`] has names for documents.
     pub name: Text,
@@ -292,10 +292,11 @@ impl Schema {
     pub fn go_type(&self, id: TypeId) -> String {
         let node = self.node(id);
         match node.kind {
-            // The table lists it in `meta/v1`.
-            Kind::String if self.go_name(id) == "UID" => "types.UID".to_owned(),
+            // The table lists them in `meta/v1`.
+            Kind::String if matches!(self.go_name(id), "UID" | "NodeName") => format!("types.{}", self.go_name(id)),
             _ if node.name.len > 0 => format!("{}.{}", self.str(node.package), self.str(node.name)),
             Kind::List => format!("[]{}", self.go_type(node.item)),
+            Kind::Map if node.package.len > 0 => format!("map[{}]{}", self.str(node.package), self.go_type(node.item)),
             Kind::Map => format!("map[string]{}", self.go_type(node.item)),
             kind => kind.go_type().to_owned(),
         }

@@ -304,9 +304,12 @@ impl Reader {
                 self.list(item, attributes.list.unwrap_or_default())
             }
             Some(b'{') => {
-                let (item, _) = self.resolve(line, package, bracketed, Attributes::default())?;
-                let atomic = attributes.atomic_map.unwrap_or(false);
-                self.shape((Kind::Map, item, ListType::Atomic, Text::default(), atomic))
+                let named_key = bracketed.split_once(':').map(|(key, item)| (self.text_of(key), item));
+                let (key, item) = named_key.unwrap_or((Text::default(), bracketed));
+                let (item, _) = self.resolve(line, package, item, Attributes::default())?;
+                let id = self.shape((Kind::Map, item, ListType::Atomic, key, attributes.atomic_map.unwrap_or(false)));
+                self.node_mut(id).package = key;
+                id
             }
             _ => self.name(line, package, text)?,
         };

@@ -63,6 +63,16 @@ fn wrong_types_get_gos_texts() {
             spec(json!({"containers": [{"resources": {"limits": {"cpu": "1x"}}}]})),
             "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'",
         ),
+        (
+            ("resource.k8s.io", "v1", "ResourceSlice"),
+            spec(json!({"devices": [{"capacity": 1}]})),
+            "json: cannot unmarshal number into Go struct field Device.spec.devices.capacity of type map[v1.QualifiedName]v1.DeviceCapacity",
+        ),
+        (
+            ("certificates.k8s.io", "v1", "PodCertificateRequest"),
+            spec(json!({"nodeName": 1})),
+            "json: cannot unmarshal number into Go struct field PodCertificateRequestSpec.spec.nodeName of type types.NodeName",
+        ),
         (("", "v1", "Secret"), json!({"data": {"a": "!"}}), "illegal base64 data at input byte 0"),
     ] {
         assert_eq!(read(kind, body).1.error.as_deref(), Some(text));

@@ -25,7 +25,7 @@ Table format, one line each (see table.rs for the reader):
 
   TYPE     string bool int32 int64 float64 bytes time microtime quantity intstr raw any fields, an alias, a struct,
            orbool orarray orstrings (a JSONSchemaProps or a boolean, a list of them, a list of strings),
-           [TYPE] list, {TYPE} map by string, *TYPE pointer
+           [TYPE] list, {TYPE} map by string, {GOTYPE:TYPE} map by a named string type, *TYPE pointer
   FLAGS    ? omitempty   0 omitzero   ! required   - neither
   since=   the line counts while at least this minor version is served       until=  while an earlier one is
   list=    map:KEY,KEY | set | atomic      map= atomic | granular      patch= STRATEGY[,STRATEGY][:MERGEKEY]
@@ -131,15 +131,16 @@ class GoPackage:
             if t[0] == "*":
                 return "*" + resolve(t[1:])
             if t.startswith("map["):
-                return "{" + resolve(t[t.index("]") + 1:]) + "}"
+                key, item = map(resolve, t[len("map["):].split("]", 1))
+                return "{" + ("" if key == "string" else ".".join(key.split(".")[-2:]) + ":") + item + "}"
             if t in SCALARS:
                 return SCALARS[t]
             if "." in t:
                 left, right = t.split(".", 1)
                 if imports.get(left) == "io.k8s.apimachinery.pkg.types":
                     left = "types"
-                if left == "types" and right == "UID":
-                    return "meta/v1.UID"
+                if left == "types" and right in ("UID", "NodeName"):
+                    return "meta/v1." + right
                 if left == "types":
                     return "string"
                 return imports.get(left, left) + "." + right
@@ -203,12 +204,13 @@ class Writer:
         if go[0] == "[":
             return "[" + self.type_text(go[1:-1], package) + "]"
         if go[0] == "{":
-            return "{" + self.type_text(go[1:-1], package) + "}"
+            key, item = re.fullmatch(r"([\w.]+:|)(.*)", go[1:-1]).groups()
+            return "{" + key + self.type_text(item, package) + "}"
         if go in SCALARS.values() or go in ("bytes", "any"):
             return go
-        if go == "meta/v1.UID":
-            self.aliases_used[META, "UID"] = "string"
-            return "UID" if package == META else go
+        if (name := go.removeprefix("meta/v1.")) != go:
+            self.aliases_used[META, name] = "string"
+            return name if package == META else go
         if go in SPECIAL or go in self.schemas:
             return self.name(go, package)
         p, t = go.rsplit(".", 1)
@@ -384,7 +386,7 @@ def merge(old_lines, new_lines, minor):
         new[key] = [head] + [with_column(line, f"{side}={minor}") if side else line for line, side in changes]
         needed += [(key[0], line.split()[1]) for line, side in changes if side == "until"]
     for package, kind in needed:
-        alias, _, name = kind.strip("*[]{}").rpartition(".")
+        alias, _, name = kind.rpartition(":")[2].strip("*[]{}").rpartition(".")
         key = packages.get(alias, package), name
         if key in old and key not in new:
             head, *fields = new[key] = old[key]
