@@ -210,14 +210,14 @@ fn status_conditions(new: &Value, old: Option<&Value>) -> ErrorList {
         } else if !known.contains(&status) {
             errors.push(FieldError::not_supported(format!("{FIELD}[{i}].status"), status, known));
         }
-        let before = |kind: &str| seen.contains(kind);
-        if (kind == "Approved" && before("Denied")) || (kind == "Denied" && before("Approved")) {
-            let why = "Approved and Denied conditions are mutually exclusive";
-            errors.push(FieldError::invalid(FIELD, kind, why));
-        }
         if !seen.insert(kind) {
             errors.push(FieldError::duplicate(format!("{FIELD}[{i}].type"), kind));
         }
+    }
+    if seen.contains("Approved") && seen.contains("Denied") {
+        let [approved, denied] = ["Approved", "Denied"].map(|kind| format!(r#"conditions[{{"type": "{kind}"}}]"#));
+        let why = format!("must specify at most one of: `{approved}`, `{denied}`");
+        errors.push(FieldError::invalid(FIELD, format!("{{{approved}, {denied}}}"), why));
     }
     errors
 }
@@ -309,7 +309,7 @@ mod tests {
         assert!(texts(&changes("approval", &signed, &approved))[0].contains("may not set certificate content"));
         assert!(texts(&changes("status", &csr(&["Approved"], "y"), &signed))[0].contains("may not modify existing"));
         let both = csr(&["Approved", "Denied"], "");
-        assert!(texts(&status_conditions(&both, Some(&open)))[0].contains("mutually exclusive"));
+        assert!(texts(&status_conditions(&both, Some(&open)))[0].contains("must specify at most one of"));
         assert!(certificates(&STANDARD.encode("x")).is_err());
     }
 }

@@ -24,6 +24,7 @@ mod taint;
 mod tests;
 
 use coracle_apimachinery::field::ErrorList;
+use serde_json::Value;
 
 use self::errors::Errors;
 use super::field::Field;
@@ -97,11 +98,11 @@ pub static TEMPLATE: Strategy = Strategy {
 pub static SLICE: Strategy = Strategy {
     gated: slice::GATED,
     validate_create: |_, new| {
-        Errors::of(|errors| slice::validate(&Field::new(&new["spec"], "spec"), ErrorList::new(), errors))
+        Errors::of(|errors| slice::validate(&Field::new(&new["spec"], "spec"), &Value::Null, ErrorList::new(), errors))
     },
     validate_update: |context, new, old| {
         let changes = fixed::changes(context, new, old);
-        Errors::of(|errors| slice::validate(&Field::new(&new["spec"], "spec"), changes, errors))
+        Errors::of(|errors| slice::validate(&Field::new(&new["spec"], "spec"), &old["spec"], changes, errors))
     },
     stricter: |_, new, _| slice::stricter(&Field::new(&new["spec"], "spec")),
     warnings: warnings::cluster::resource_slice,

@@ -2,6 +2,7 @@
 
 use super::rules::match_resources;
 use super::texts;
+use crate::declarative;
 use crate::field::Field;
 use crate::selector::label_selector;
 use coracle_apimachinery::field::{ErrorList, FieldError};
@@ -29,10 +30,11 @@ pub fn validate(mutates: bool, new: &Value) -> ErrorList {
     if spec["matchResources"].is_object() {
         match_resources(&spec["matchResources"], "spec.matchResources", mutates, &mut errors);
     }
-    if !mutates {
-        actions(&spec["validationActions"], &mut errors);
+    if mutates {
+        return errors;
     }
-    errors
+    actions(&spec["validationActions"], &mut errors);
+    declarative::missing_last(errors, &["spec.policyName", "spec.validationActions"])
 }
 
 fn param_ref(own: &Value, errors: &mut ErrorList) {
@@ -81,6 +83,17 @@ fn actions(value: &Value, errors: &mut ErrorList) {
         errors.push(FieldError::invalid(PATH, value.clone(), why));
     }
     if all.is_empty() {
-        errors.push(FieldError::required(PATH, "at least one validation action is required"));
+        errors.push(FieldError::required(PATH, ""));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn missing_fields_of_a_validating_binding_come_last_and_without_a_detail() {
+        let errors = super::validate(false, &serde_json::json!({"spec": {"paramRef": {"name": "p"}}}));
+        let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        let fields = ["paramRef.parameterNotFoundAction", "policyName", "validationActions"];
+        assert_eq!(texts, fields.map(|field| format!("spec.{field}: Required value")));
     }
 }

@@ -60,8 +60,8 @@ pub(super) const GATED: &[Gated] = &[
     ),
 ];
 
-/// `changes` are the refusals for fixed fields.
-pub(super) fn validate(spec: &Field, changes: ErrorList, errors: &mut Errors) {
+/// `changes` are the refusals for fixed fields. `old` is the stored spec, or null.
+pub(super) fn validate(spec: &Field, old: &Value, changes: ErrorList, errors: &mut Errors) {
     driver_name(&spec.get("driver"), &mut errors.written);
     pool(&spec.get("pool"), &mut errors.written);
     errors.written.extend(changes);
@@ -73,7 +73,10 @@ pub(super) fn validate(spec: &Field, changes: ErrorList, errors: &mut Errors) {
     let is_large = devices.items().any(|one| !one.get("taints").is_empty() || !one.get("consumesCounters").is_empty());
     if fits(&devices, if is_large { LARGE_DEVICES_MAX } else { DEVICES_MAX }, &mut errors.written) {
         let selects_nodes = spec.get("perDeviceNodeSelection").truth();
-        devices.items().for_each(|one| device(&one, selects_nodes, errors));
+        for one in devices.items() {
+            let stored = old["devices"].as_array().into_iter().flatten().find(|old| old["name"] == one.value["name"]);
+            device(&one, stored, selects_nodes, errors);
+        }
         let mut seen = HashSet::new();
         for one in devices.items().filter(|one| !seen.insert(one.value["name"].as_str())) {
             errors.written.push(one.with(&one.value["name"]).duplicate());
@@ -165,7 +168,7 @@ fn braced(names: &[&str]) -> String {
     format!("{{`{}`}}", names.join("`, `"))
 }
 
-fn device(device: &Field, selects_nodes: bool, errors: &mut Errors) {
+fn device(device: &Field, old: Option<&Value>, selects_nodes: bool, errors: &mut Errors) {
     device.get("name").check(&mut errors.written, names::dns1123_label);
     let (attributes, capacities) = (device.get("attributes"), device.get("capacity"));
     let count = attributes.entries().chain(capacities.entries()).count();
@@ -177,7 +180,9 @@ fn device(device: &Field, selects_nodes: bool, errors: &mut Errors) {
         formats::attribute(&attributes, name, &mut errors.written);
         attribute(&one, errors);
     }
-    for (name, one) in capacities.entries() {
+    // A driver may stop sharing a device and keep its policies, which then have no effect.
+    let is_changed = old.is_none_or(|old| old["capacity"] != device.value["capacity"]);
+    for (name, one) in capacities.entries().filter(|_| is_changed) {
         formats::attribute(&capacities, name, &mut errors.written);
         capacity::validate(&one, device.get("allowMultipleAllocations").truth(), &mut errors.written);
     }

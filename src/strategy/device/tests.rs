@@ -19,10 +19,14 @@ fn assert_errors(errors: ErrorList, expected: &[&str]) {
     assert!(is_match, "{found:#?}");
 }
 
-fn of_slice(mut spec: Value) -> ErrorList {
+fn of_slice(spec: Value) -> ErrorList {
+    of_slice_update(spec, &Value::Null)
+}
+
+fn of_slice_update(mut spec: Value, old: &Value) -> ErrorList {
     spec["driver"] = json!("gpu.org");
     spec["pool"] = json!({"name": "p", "generation": 0, "resourceSliceCount": 1});
-    Errors::of(|errors| slice::validate(&Field::new(&spec, "spec"), ErrorList::new(), errors))
+    Errors::of(|errors| slice::validate(&Field::new(&spec, "spec"), old, ErrorList::new(), errors))
 }
 
 fn of_device(mut device: Value) -> ErrorList {
@@ -110,6 +114,18 @@ fn partitions_name_their_nodes_and_counters() {
         &["spec.devices[0]: Invalid value: \"{`nodeName`, `allNodes`}\""],
     );
     assert_errors(of_slice(json!({"perDeviceNodeSelection": true, "devices": vec![part; 65]})), &["at most 64 items"]);
+}
+
+#[test]
+fn a_device_that_is_no_longer_shared_may_keep_an_unchanged_policy() {
+    let spec = |name: &str, is_shared: bool, total: &str| {
+        let capacity = json!({"c": {"value": total, "requestPolicy": {"default": "1"}}});
+        json!({"allNodes": true, "devices": [{"name": name, "allowMultipleAllocations": is_shared, "capacity": capacity}]})
+    };
+    let (old, refusal) = (spec("d", true, "8"), ["allowMultipleAllocations must be true"]);
+    assert_errors(of_slice_update(spec("d", false, "8"), &old), &[]);
+    assert_errors(of_slice_update(spec("d", false, "9"), &old), &refusal);
+    assert_errors(of_slice_update(spec("e", false, "8"), &old), &refusal);
 }
 
 #[test]
