@@ -79,6 +79,8 @@ pub struct ServicePod {
     pub hostname: Option<String>,
     /// The pod is ready.
     pub serving: bool,
+    /// When that last changed, in seconds since the epoch; 0 if unknown.
+    pub ready_since: i64,
     /// The pod is being deleted.
     pub terminating: bool,
     pub ports: Ports,
@@ -229,6 +231,9 @@ pub fn backends(
     let all = found.iter().filter_map(|pod| backend(service, &mut lists, pod).transpose());
     let mut backends: Vec<ServicePod> = all.collect::<Result<_, _>>()?;
     let is_cut = backends.len() < found.len();
+    if found.is_empty() {
+        backends.extend(super::dns::for_pending_nodes(service, spec, nodes));
+    }
     backends.extend(super::dns::responders(service, spec, nodes));
     Ok((backends, is_cut))
 }
@@ -256,6 +261,7 @@ fn backend(
         node: object.node.as_deref().map(str::to_owned),
         hostname: pod.spec.hostname.filter(|hostname| ours && !hostname.is_empty()),
         serving: object.pod.ready,
+        ready_since: object.pod.ready_since,
         terminating: object.deleting.is_some(),
         ports,
     }))

@@ -20,6 +20,7 @@ use super::backend::{BackendPort, MAX_PORTS, Ports, ServicePod, ServiceSpec, bac
 use super::slices::{
     Changes, Group, HEADLESS, MANAGED_BY, SERVICE_NAME, Slices, enqueue_service_of_slice, fit, name, plan,
 };
+use super::trigger;
 use crate::workload::template::controller_reference;
 
 const MANAGER: &str = "endpointslice-controller.k8s.io";
@@ -222,6 +223,7 @@ impl EndpointSlices {
             warn(format!("some pods are omitted: their distinct port lists exceed the limit of {MAX_PORTS} ports"));
         }
         let mut existing = self.slices.of(key)?;
+        let triggered = trigger::time(service.created, &backends, &existing);
         let mut changes = Changes::default();
         for family in families(&spec, &backends) {
             let (own, others): (Vec<_>, Vec<_>) = existing.into_iter().partition(|slice| slice.address_type == family);
@@ -237,6 +239,7 @@ impl EndpointSlices {
             changes.delete.extend(planned.delete);
         }
         changes.delete.extend(existing.iter().map(|slice| name(slice).to_owned()));
+        changes.create.iter_mut().chain(&mut changes.update).for_each(|slice| trigger::annotate(slice, triggered));
         if let Err(error) = self.slices.apply(key.namespace(), changes).await {
             if error.is_namespace_terminating() {
                 return Ok(Next::Done);

@@ -8,6 +8,7 @@
 //! | [`backend`] | the pods behind a Service, with their addresses and ports |
 //! | [`dns`] | the nodes behind the metrics port of the cluster DNS |
 //! | [`slices`] | which slices to write so that the wanted endpoints are there |
+//! | [`trigger`] | when the change happened that a slice publishes |
 
 pub mod endpoint;
 pub mod endpointslice;
@@ -16,3 +17,4 @@ pub mod mirroring;
 mod backend;
 mod dns;
 mod slices;
+mod trigger;
