@@ -34,7 +34,7 @@ module.exports = (story) => {
     apply("top", ...["a", "b", "c"].map((name) => pod(name, hello, { schedulerName: "none" })));
     const measured = (name, ...usages) => ({ metadata: { name, namespace: "top" }, containers: usages.map(([cpu, memory]) => ({ usage: { cpu, memory } })) });
     let response = { json: { items: [measured("b", ["900m", "1Gi"]), measured("c", ["600000000n", "2048Ki"], ["600m", "1Mi"])] } };
-    await page.route("**/metrics.k8s.io/v1beta1/namespaces/top/pods", (route) => route.fulfill(response));
+    await page.route("**/metrics.k8s.io/*/namespaces/top/pods", (route) => route.fulfill(response));
     await page.clock.install();
     await page.visit("/r/pods?ns=top");
     await page.push("CPU");

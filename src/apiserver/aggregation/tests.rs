@@ -173,3 +173,23 @@ async fn the_api_server_gives_its_own_groups_to_nobody() {
         .await;
     assert_eq!(local["status"]["conditions"][0]["reason"], "Local", "{local}");
 }
+
+#[tokio::test]
+async fn an_installed_metrics_server_replaces_both_built_in_versions() {
+    let (h, group) = (Harness::new(), "/apis/metrics.k8s.io");
+    for version in ["v1", "v1beta1"] {
+        assert_eq!(
+            h.get(&format!("{group}/{version}/pods")).await.1["apiVersion"],
+            format!("metrics.k8s.io/{version}")
+        );
+    }
+    assert_eq!(h.get(group).await.1["preferredVersion"]["version"], "v1");
+    let spec = json!({ "group": "metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 100, "versionPriority": 100,
+        "service": { "namespace": "default", "name": "metrics" } });
+    assert_eq!(
+        h.post(SERVICES, json!({ "metadata": { "name": "v1beta1.metrics.k8s.io" }, "spec": spec })).await.0,
+        201
+    );
+    assert_eq!(h.get(group).await.1["preferredVersion"]["version"], "v1beta1");
+    assert_eq!(h.get(&format!("{group}/v1/pods")).await.0, 404);
+}

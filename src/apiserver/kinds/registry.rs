@@ -1,7 +1,7 @@
 //! What is served right now: the built-in rows, rows that appear at run time, and beside them the groups and versions that aggregated
 //! servers answer for.
 
-use super::resources::{Resource, priorities, rows_in};
+use super::resources::{Resource, Virtual, priorities, rows_in};
 use crate::aggregation::api_service::{ApiService, Remote};
 use crate::aggregation::{self, GROUP as REGISTRATION};
 use crate::definitions;
@@ -50,7 +50,13 @@ impl Group {
 impl Snapshot {
     fn new(rows: impl IntoIterator<Item = Arc<Resource>>, services: Vec<Arc<ApiService>>, generation: u64) -> Snapshot {
         let mut snapshot = Snapshot { generation, ..Snapshot::default() };
-        for row in rows {
+        for mut row in rows {
+            // Clients prefer `v1`, so the built-in one would bypass an installed metrics server that has only `v1beta1`.
+            if row.answers == Some(Virtual::Usage)
+                && services.iter().any(|service| service.remote.is_some() && service.group == *row.group)
+            {
+                Arc::make_mut(&mut row).versions.retain(|version| version != "v1");
+            }
             let group = snapshot.group(&row.group);
             for version in &row.versions {
                 if !group.versions.iter().any(|v| v == version) {

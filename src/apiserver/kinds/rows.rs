@@ -498,8 +498,9 @@ fn reviews() -> Vec<Resource> {
 
 fn usage() -> Vec<Resource> {
     let row = |kind: &'static str, plural: &'static str, scope| {
-        let row = Resource::new("metrics.k8s.io", &["v1beta1"], kind, plural, scope);
-        row.verbs(Verbs::GET.or(Verbs::LIST)).answers(Virtual::Usage)
+        let mut row = Resource::new("metrics.k8s.io", &["v1beta1"], kind, plural, scope);
+        row.versions.insert(0, "v1".into());
+        row.part_since("v1", 37).verbs(Verbs::GET.or(Verbs::LIST)).answers(Virtual::Usage)
     };
     vec![row("NodeMetrics", "nodes", Scope::Cluster), row("PodMetrics", "pods", Scope::Namespaced)]
 }

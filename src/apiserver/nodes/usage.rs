@@ -23,7 +23,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const API_VERSION: &str = "metrics.k8s.io/v1beta1";
 /// How long a node may take to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an answer is used again; nodes measure every 15 seconds.
@@ -158,14 +157,15 @@ pub async fn answer(call: &Call<'_>) -> Result<Response<Body>, Status> {
     let nodes = found.iter().map(|object| if is_node { &*object.metadata.name } else { &*object.spec.node_name });
     let usage = call.server.usage().of_all(call.server, nodes.filter(|node| !node.is_empty()).collect()).await;
     let mut items: Vec<Value> = found.iter().filter_map(|object| metrics(object, is_node, &usage)).collect();
+    let api_version = call.resource.api_version(call.info.version);
     if is_list {
         let kind = format!("{}List", call.resource.kind);
-        let list = json!({ "kind": kind, "apiVersion": API_VERSION, "metadata": {}, "items": items });
+        let list = json!({ "kind": kind, "apiVersion": api_version, "metadata": {}, "items": items });
         return call.format(StatusCode::OK, accepted, &list);
     }
     let mut item = items.pop().ok_or_else(|| call.not_found())?;
     item["kind"] = json!(call.resource.kind);
-    item["apiVersion"] = json!(API_VERSION);
+    item["apiVersion"] = json!(api_version);
     call.format(StatusCode::OK, accepted, &item)
 }
 
