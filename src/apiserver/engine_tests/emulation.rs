@@ -128,3 +128,9 @@ async fn a_table_marks_only_the_storage_class_that_claims_get() {
     let rows = h.send("GET", classes, &TABLE, Value::Null).await.1["rows"].take();
     assert_eq!(json!([rows[0]["cells"][0], rows[1]["cells"][0]]), json!(["a (default)", "b"]));
 }
+
+#[tokio::test]
+async fn an_empty_table_of_definitions_has_null_rows() {
+    let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    assert_eq!(Harness::new().send("GET", path, &TABLE, Value::Null).await.1.get("rows"), Some(&Value::Null));
+}

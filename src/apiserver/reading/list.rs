@@ -225,10 +225,9 @@ impl Shape {
     }
 
     fn tail(&self, empty: bool) -> &'static [u8] {
-        let is_plain_table = self.accepted.view == View::Table && self.resource.printing.is_default();
+        let has_null_rows = self.accepted.view == View::Table && self.resource.printing.has_null_rows();
         match self.accepted.format {
-            // Upstream's table of a kind without columns of its own starts with a nil slice.
-            Format::Json if empty && is_plain_table => b"null}\n",
+            Format::Json if empty && has_null_rows => b"null}\n",
             Format::Json if empty => b"[]}\n",
             Format::Json => b"]}\n",
             Format::Yaml if empty => b" []\n",

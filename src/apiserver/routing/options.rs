@@ -3,6 +3,7 @@
 use super::query::Query;
 use crate::kinds::fields;
 use crate::kinds::resources::Resource;
+use bytes::Bytes;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::field_selector::FieldSelector;
 use coracle_apimachinery::kubernetes;
@@ -170,6 +171,8 @@ pub struct WriteOptions {
     pub force: bool,
     /// Whether this is a server-side apply, which keeps its own record of managed fields.
     pub applied: bool,
+    /// The body of a small create or update, for errors.
+    pub sent: Bytes,
 }
 
 impl WriteOptions {
@@ -204,7 +207,14 @@ impl WriteOptions {
         });
         refuse(kind, &errors)?;
         let force = query.bool("force");
-        Ok(WriteOptions { dry_run, field_manager: field_manager.to_owned(), field_validation, force, applied: false })
+        Ok(WriteOptions {
+            dry_run,
+            field_manager: field_manager.to_owned(),
+            field_validation,
+            force,
+            applied: false,
+            sent: Bytes::new(),
+        })
     }
 
     /// The manager of the written fields: as sent, else the first part of the user agent.

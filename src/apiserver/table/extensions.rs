@@ -9,7 +9,7 @@ use coracle_storage::object::meta;
 use serde_json::{Value, json};
 
 /// CustomResourceDefinitions.
-pub const DEFINITION: Printer = Printer {
+pub static DEFINITION: Printer = Printer {
     columns: &[
         Column::NAME,
         Column::text("Scope"),

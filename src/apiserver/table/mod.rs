@@ -103,9 +103,10 @@ pub enum Printing {
 }
 
 impl Printing {
-    /// Whether the kind has no columns of its own.
-    pub fn is_default(&self) -> bool {
-        matches!(self, Printing::Builtin(printer) if std::ptr::eq(*printer, &DEFAULT))
+    /// Whether an empty table has `null` for its rows: these two of upstream's printers start with a nil slice.
+    pub fn has_null_rows(&self) -> bool {
+        let Printing::Builtin(printer) = self else { return false };
+        std::ptr::eq(*printer, &DEFAULT) || std::ptr::eq(*printer, &extensions::DEFINITION)
     }
 
     /// Column definitions, with upstream's descriptions for this kind.

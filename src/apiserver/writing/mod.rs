@@ -7,6 +7,7 @@
 //! | [`bounds`] | limits on the size and shape of bodies and stored objects |
 //! | [`confine`] | what an update may not change |
 //! | [`delete`] | delete and deletecollection: preconditions, grace, finalizers, propagation |
+//! | [`empty`] | empty lists and maps, in errors and in the store |
 //! | [`forms`] | a request's objects in the versions that webhooks and policies require |
 //! | [`metadata`] | defaults and validation of `metadata` |
 //! | [`patch`] | the verb patch |
@@ -21,6 +22,7 @@ pub mod bounds;
 mod bounds_tests;
 pub mod confine;
 pub mod delete;
+pub mod empty;
 pub mod forms;
 pub mod metadata;
 pub mod patch;

@@ -1,6 +1,7 @@
 //! What every write passes between its decoding and the store, whatever its verb: bookkeeping, admission, the kind's strategy.
 
 use super::confine::{carry_over, changes_only_finalizers, confine, count_generation, keep_status};
+use super::empty;
 use super::metadata;
 use super::tracking;
 use crate::definitions::writing;
@@ -75,41 +76,9 @@ pub async fn prepare(
         Some(old) => (strategy.prepare_update)(&context, &mut object, old),
     }
     let mut object = codec::normalize(call.storage_kind(), object).map_err(Status::bad_request)?;
+    empty::unify(call, &mut object, old);
     count_generation(call, &mut object, old);
-    let mut errors = metadata::validate(resource, &object);
-    match old {
-        None => errors.extend((strategy.validate_create)(&context, &object)),
-        Some(old) => {
-            errors.extend(metadata::validate_update(&object, old));
-            errors.extend((strategy.validate_update)(&context, &object, old));
-        }
-    }
-    // Validation has limits of cost, which a stored object can exceed in an update or under a later schema.
-    let is_finalized =
-        |old: &Value| !meta(old, "deletionTimestamp").is_empty() && changes_only_finalizers(&object, old);
-    if !old.is_some_and(is_finalized) {
-        errors.extend(writing::check(resource, call.info.version, call.subresource_name(), &object, old));
-    }
-    let mut strict = stricter::errors(strategy.stricter, call.subresource_name(), &object, old);
-    strict.extend(writing::stricter(resource, call.info.version, call.subresource_name(), &object, old));
-    if let Some(old) = old {
-        strict.extend((strategy.stricter_rights)(&context, &object, old));
-    }
-    // Some cases of such a rule have always been refused.
-    strict.retain(|error| !errors.contains(error));
-    if !strict.is_empty() {
-        if stricter::is_enforced(&context) {
-            errors.extend(strict);
-        } else {
-            call.warn(strict.iter().map(ToString::to_string));
-        }
-    }
-    if !errors.is_empty() {
-        if resource.definition().is_none() {
-            internal::restate(call.storage_kind().group, &resource.kind, &object, &mut errors);
-        }
-        return Err(Status::invalid(call.storage_kind().group, &resource.kind, &name, &errors));
-    }
+    validate(call, &context, &object, old, &options.sent)?;
     if let Some(allocate) = strategy.allocate {
         allocate(&context, &mut object, old).await?;
     }
@@ -118,6 +87,55 @@ pub async fn prepare(
     let request = Request { old, dry_run, options: raw, ..named(request, &name) };
     call.warn(call.server.admission().validate(&request).await?);
     Ok(object)
+}
+
+/// Validates an object in the storage version; `old` is none for a create.
+///
+/// # Errors
+/// 422 with every invalid field.
+pub fn validate(
+    call: &Call<'_>,
+    context: &Context<'_>,
+    object: &Value,
+    old: Option<&Value>,
+    sent: &[u8],
+) -> Result<(), Status> {
+    let (resource, strategy) = (call.resource, call.resource.strategy);
+    let mut errors = metadata::validate(resource, object);
+    match old {
+        None => errors.extend((strategy.validate_create)(context, object)),
+        Some(old) => {
+            errors.extend(metadata::validate_update(object, old));
+            errors.extend((strategy.validate_update)(context, object, old));
+        }
+    }
+    // Validation has limits of cost, which a stored object can exceed in an update or under a later schema.
+    let is_finalized = |old: &Value| !meta(old, "deletionTimestamp").is_empty() && changes_only_finalizers(object, old);
+    if !old.is_some_and(is_finalized) {
+        errors.extend(writing::check(resource, call.info.version, call.subresource_name(), object, old));
+    }
+    let mut strict = stricter::errors(strategy.stricter, call.subresource_name(), object, old);
+    strict.extend(writing::stricter(resource, call.info.version, call.subresource_name(), object, old));
+    if let Some(old) = old {
+        strict.extend((strategy.stricter_rights)(context, object, old));
+    }
+    // Some cases of such a rule have always been refused.
+    strict.retain(|error| !errors.contains(error));
+    if !strict.is_empty() {
+        if stricter::is_enforced(context) {
+            errors.extend(strict);
+        } else {
+            call.warn(strict.iter().map(ToString::to_string));
+        }
+    }
+    if !errors.is_empty() {
+        if resource.definition().is_none() {
+            internal::restate(call.storage_kind().group, &resource.kind, object, &mut errors);
+            empty::restate(&resource.kind, sent, &mut errors);
+        }
+        return Err(Status::invalid(call.storage_kind().group, &resource.kind, context.name, &errors));
+    }
+    Ok(())
 }
 
 /// Removes owner references that repeat an earlier one, and returns the warning about them.

@@ -2,6 +2,7 @@
 
 use super::bounds::{self, Headroom};
 use super::confine::{changes_only_finalizers, completes_deletion};
+use super::empty;
 use super::metadata;
 use super::prepare::prepare;
 use super::tracking;
@@ -80,9 +81,11 @@ impl Written {
 
 /// The verb create.
 pub async fn create(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
-    let options = WriteOptions::new(call.query, "CreateOptions", false)?;
-    let mut object =
-        receive(call, body).await.and_then(|(format, bytes)| decode_object(call, &bytes, format, &options))?;
+    let mut options = WriteOptions::new(call.query, "CreateOptions", false)?;
+    let mut object = receive(call, body).await.and_then(|(format, bytes)| {
+        options.sent = empty::keep(&bytes);
+        decode_object(call, &bytes, format, &options)
+    })?;
     if !call.info.name.is_empty() {
         return Err(Status::method_not_allowed());
     }
@@ -223,8 +226,9 @@ pub fn encode(resource: &Resource, object: &Value) -> Result<Bytes, Status> {
 
 /// The verb update, also of status-like subresources.
 pub async fn update(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
-    let options = WriteOptions::new(call.query, "UpdateOptions", false)?;
+    let mut options = WriteOptions::new(call.query, "UpdateOptions", false)?;
     let (format, bytes) = receive(call, body).await?;
+    options.sent = empty::keep(&bytes);
     let decode = || {
         let mut object = decode_object(call, &bytes, format, &options)?;
         place(call, &mut object)?;
