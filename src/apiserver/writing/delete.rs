@@ -145,6 +145,10 @@ fn plan(resource: &Resource, object: &Value, options: &DeleteOptions, now: Times
         None => {
             if deleting.is_none() {
                 metadata.insert("deletionTimestamp".to_owned(), stamp(now));
+                // A new generation would make the conditions of a definition look outdated.
+                if resource.group == "apiextensions.k8s.io" {
+                    return Ok(Plan::Mark(marked));
+                }
                 bump_generation(&mut marked);
             }
             let metadata = metadata_mut(&mut marked);
@@ -439,6 +443,16 @@ mod tests {
 
     fn now() -> Timestamp {
         "2026-01-01T00:00:00Z".parse().unwrap()
+    }
+
+    #[test]
+    fn a_definition_keeps_its_generation_and_gets_no_grace_period() {
+        let definition = json!({ "metadata": { "name": "d", "generation": 1 }, "status": {} });
+        let planned = plan(find("CustomResourceDefinition"), &definition, &DeleteOptions::default(), now());
+        let Plan::Mark(marked) = planned.unwrap() else { panic!() };
+        let expected = json!({ "name": "d", "generation": 1, "deletionTimestamp": "2026-01-01T00:00:00Z",
+            "finalizers": ["customresourcecleanup.apiextensions.k8s.io"] });
+        assert_eq!(marked["metadata"], expected);
     }
 
     #[test]
