@@ -173,6 +173,14 @@ mod tests {
     }
 
     #[test]
+    fn a_parameter_is_listed_only_in_the_versions_that_have_it() {
+        let is_listed = || read("node.k8s.io", "v1")["paths"].to_string().contains("\"shardSelector\"");
+        assert!(is_listed());
+        let _old = kubernetes::Emulation::on_this_thread();
+        assert!(!is_listed());
+    }
+
+    #[test]
     fn schemas_carry_types_extensions_and_texts() {
         let document = read("", "v1");
         let schemas = &document["components"]["schemas"];

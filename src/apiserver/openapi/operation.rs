@@ -1,5 +1,6 @@
 //! One path of a document: its operations, their bodies, answers and parameters.
 
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Order;
 use coracle_strategy::catalog::Catalog;
 use serde_json::{Map, Value, json};
@@ -85,7 +86,7 @@ impl Operation {
             "deletecollection" => [SELECTION, DELETION].concat(),
             _ => Vec::new(),
         };
-        [own, vec!["pretty"]].concat()
+        own.into_iter().filter(|key| *key != "shardSelector" || kubernetes::serves(36)).chain(["pretty"]).collect()
     }
 
     /// Parameters of path and query, sorted by name.
