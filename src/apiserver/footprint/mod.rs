@@ -20,7 +20,8 @@ mod tests;
 mod weight;
 
 use self::account::{Account, Growth, SMALL_GROWTH};
-use self::census::{Census, OVERRIDES, SYSTEM};
+pub use self::census::OVERRIDES;
+use self::census::{Census, SYSTEM};
 use self::weight::Form;
 use crate::kinds::resources::Resource;
 use crate::routing::call::Call;
@@ -117,6 +118,11 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
         }
     }
     Ok(())
+}
+
+/// The footprint of a stored object.
+pub fn of_object(resource: &Resource, json: &[u8]) -> u64 {
+    Form::of(resource).weigh(json)
 }
 
 /// The footprint of a pod's JSON.

@@ -16,15 +16,17 @@ const VARIABLES: &str = "ALL_PROXY AWS_ACCESS_KEY_ID AWS_PROFILE AWS_SECRET_ACCE
     CORACLE_SNAPSHOT_PASSPHRASE HTTPS_PROXY HTTP_PROXY NO_PROXY";
 
 impl Configuration {
+    /// Whether a variable is a setting without a flag.
+    pub fn reads_variable(name: &str) -> bool {
+        let is_meant = |known: &str| known == name || (known.ends_with("_PROXY") && known.eq_ignore_ascii_case(name));
+        VARIABLES.split(' ').any(is_meant)
+    }
+
     /// `variable=` lines for those of this process that have an effect but no flag, without secrets.
     pub fn variables() -> Vec<String> {
         let describe = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             let name = name.into_string().ok()?;
-            let is_meant =
-                |known: &str| known == name || (known.ends_with("_PROXY") && known.eq_ignore_ascii_case(&name));
-            VARIABLES
-                .split(' ')
-                .any(is_meant)
+            Self::reads_variable(&name)
                 .then(|| format!("variable={name}: {}", secrecy::shown(&name, &value.to_string_lossy())))
         };
         std::env::vars_os().filter_map(describe).collect()

@@ -7,10 +7,12 @@
 //! | [`sources`] | the command line and the environment |
 //! | [`mod@file`] | the configuration file and its drop-ins |
 //! | `translate` | settings of k3s and of upstream's components become our flags |
+//! | [`of_k3s`] | the settings of a k3s that is migrated |
 //! | `listing` | the settings with their sources, without secrets |
 
 pub mod file;
 mod listing;
+pub mod of_k3s;
 pub mod sources;
 mod translate;
 pub mod value;
@@ -107,10 +109,10 @@ pub enum Checked {
 }
 
 /// All sources, merged and translated.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Configuration {
     role: Role,
-    flags: Layer,
+    pub(super) flags: Layer,
     /// Whether the data folder belongs to a cluster already.
     is_member: bool,
     /// The settings without effect.

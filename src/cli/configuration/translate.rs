@@ -43,11 +43,21 @@ pub struct Translation<'a> {
     pub flags: Layer,
     pub notes: BTreeMap<String, Note>,
     pub faults: Vec<Fault>,
+    /// Whether the data folder is that of k3s, with the files that it generates.
+    pub is_migration: bool,
 }
 
 impl<'a> Translation<'a> {
     pub fn new(role: Role, command: &'a clap::Command, server: &'a clap::Command) -> Self {
-        Translation { role, command, server, flags: Layer::new(), notes: BTreeMap::new(), faults: Vec::new() }
+        Translation {
+            role,
+            command,
+            server,
+            flags: Layer::new(),
+            notes: BTreeMap::new(),
+            faults: Vec::new(),
+            is_migration: false,
+        }
     }
 
     /// Translates all settings: our own first, since those of k3s and of components yield to them.
@@ -72,14 +82,11 @@ impl<'a> Translation<'a> {
         }
         self.disabled(data_dir);
         self.containerd(data_dir);
-        // A first start would overwrite the certificate beside it.
-        let keys = ["server", "client", "request-header"].map(|ca| data_dir.join(format!("server/tls/{ca}-ca.key")));
-        if self.role == Role::Server
-            && defaults::apply(data_dir)
-            && let Some(path) = keys.into_iter().find(|path| path.exists())
-        {
-            let value = Value::new("a custom CA", "", Origin::File { path, line: 1 });
-            let reason = "the cluster creates its own CAs, so set another data-dir if k3s uses this key";
+        // Only a k3s server writes this file. A first start would overwrite its tokens and certificates.
+        let path = data_dir.join("server/tls/client-admin.key");
+        if self.role == Role::Server && defaults::apply(data_dir) && path.exists() {
+            let value = Value::new("the data directory of k3s", "", Origin::File { path, line: 1 });
+            let reason = "set another data-dir, or move the cluster with `coracle migrate`";
             self.note(&value, Class::Misleading, reason);
         }
     }
@@ -299,6 +306,7 @@ impl<'a> Translation<'a> {
             paths.extend(files_in(&folder, &["conf"]));
         }
         paths.extend(files_in(&data_dir.join(KUBELET_DROP_INS), &["conf"]));
+        paths.retain(|path| !(self.is_migration && path.ends_with("00-k3s-defaults.conf")));
         let mut fields = BTreeMap::new();
         for path in paths {
             match kubelet_config::read(&path) {

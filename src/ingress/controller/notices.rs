@@ -7,8 +7,9 @@ use coracle_apimachinery::client::{ApiError, Client};
 use coracle_apimachinery::json::text_at;
 use coracle_common::findings::{self, Finding, Reference};
 use coracle_controller_runtime::{EventType, Events};
+use coracle_routes::cluster::services::Balancer;
 use coracle_routes::table::Origin;
-use coracle_routes::{Kind, Objects, Problem};
+use coracle_routes::{Compiled, Kind, Objects, Problem};
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde_json::json;
 
@@ -129,6 +130,19 @@ impl Notice {
             None => finding,
         }
     }
+}
+
+/// What the loop would report about the compilation of `objects` and the values of Traefik's chart, each with the reason of its event.
+pub fn preview(objects: &Objects, compiled: Compiled, balancer: Balancer) -> Vec<(Origin, &'static str, Finding)> {
+    let mut notices = crate::chart::notices(objects, balancer, "");
+    for (origin, report) in compiled.reports {
+        notices.extend(report.problems.into_iter().map(|problem| Notice::of_problem(objects, &origin, problem)));
+    }
+    let describe = |notice: Notice| {
+        let finding = notice.finding();
+        (notice.origin, notice.reason, Finding { what: notice.message, ..finding })
+    };
+    notices.into_iter().map(describe).collect()
 }
 
 impl Remedy {

@@ -8,11 +8,13 @@
 //! | `source` | [`Source`]: the objects that routes are compiled from, kept current |
 //! | [`service`] | from the leader to the nodes: which ports to serve |
 //! | [`gateways`], [`traefik`] | further Services that lead to the proxies |
+//! | [`migration`] | the ports of routes on machines that still run k3s |
 //! | [`monitors`] | the objects of the Prometheus operator that lead to them |
 //! | [`report`] | from the nodes to the leader: which ports are served |
 #![forbid(unsafe_code)]
 
 pub mod gateways;
+pub mod migration;
 pub mod monitors;
 pub mod report;
 pub mod service;
@@ -23,4 +25,5 @@ mod source_tests;
 pub mod traefik;
 mod watch;
 
+pub use settings::settings_of;
 pub use source::{Batch, Source, blocking};

@@ -77,6 +77,18 @@ fn record(uid: &Value, digest: &Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data})
 }
 
+/// The object of a cluster that is not watched, from `kube-system`, Traefik's HelmChartConfig (or null) and its Secrets.
+pub fn settings_of(system: Value, config: Value, secrets: Vec<Value>, has_traefik: bool) -> Option<Value> {
+    let mut settings = Settings { watched: vec![Input::Namespace], ..Settings::default() };
+    let secrets = secrets.into_iter().take(SECRETS_MAX);
+    let secrets = secrets.map(|secret| (Input::Secret(text(&secret["metadata"], "name").to_owned()), secret));
+    let others = [(Input::Namespace, system), (Input::Config, config), (Input::Chart, has_traefik.into())];
+    for (input, object) in secrets.chain(others) {
+        settings.objects.insert((input, Name::new("", "")), object);
+    }
+    settings.digest()
+}
+
 impl Settings {
     pub(crate) fn names(&self, input: &Input) -> BTreeSet<Name> {
         self.objects.keys().filter(|(other, _)| other == input).map(|(_, name)| name.clone()).collect()

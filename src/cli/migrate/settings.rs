@@ -1,0 +1,244 @@
+//! Finds k3s on this machine, and derives Coracle's configuration from its settings.
+
+mod files;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use coracle_common::files::write_durably;
+use coracle_migrate::installation::{self, Installation, Launch};
+use coracle_migrate::network::K3sNetwork;
+use coracle_migrate::report::Report;
+use coracle_schema::text;
+use coracle_volumes::k3s_paths;
+
+use self::files::Files;
+use crate::cli::args::{CONFIG, DATA_DIR};
+use crate::cli::configuration::of_k3s::K3sSettings;
+use crate::cli::configuration::value::{Layer, Origin, Value};
+use crate::cli::configuration::{Checked, Configuration, Role};
+use crate::cli::k3s::Class;
+
+/// The first line of the configuration file, by which a repeated migration recognizes it.
+const HEADER: &str = "# Written by `coracle migrate` from the settings of k3s.\n";
+/// Flags about k3s's own files and membership.
+const OMITTED: &str = "agent-token agent-token-file cluster-reset cluster-reset-restore-path config data-dir server token \
+    token-file with-node-id";
+/// Unsupported settings without which nodes lose each other, clients their access, or static pods their source.
+const ESSENTIAL: &str = "client-ca-file flannel-external-ip pod-manifest-path service-account-key-file \
+    service-account-signing-key-file staticPodPath tls-cert-file";
+
+/// What Coracle gets from the settings of k3s.
+pub struct Plan {
+    root: PathBuf,
+    /// With the paths of the originals, so that it can be checked before anything is written.
+    pub(super) configuration: Configuration,
+    /// With the paths of the copies.
+    flags: Layer,
+    token: Option<String>,
+    environment: BTreeMap<String, String>,
+    files: Files,
+}
+
+/// k3s on this machine.
+///
+/// # Errors
+/// Several services run it, or its files cannot be read.
+pub fn find() -> anyhow::Result<Option<Installation>> {
+    find_below(Path::new("/"), &crate::cli::node::host_name()?)
+}
+
+fn find_below(root: &Path, host_name: &str) -> anyhow::Result<Option<Installation>> {
+    let Some(launch) = installation::find(root, host_name)? else { return Ok(None) };
+    let Launch { role, service, binary, arguments, environment, scripts } = launch;
+    let settings =
+        K3sSettings::read(role_of(role), &arguments, &environment, root.join("etc/rancher/k3s/config.yaml"))?;
+    let data_dir = settings.value("data-dir").map_or_else(|| below(root, k3s_paths::DATA_DIR), |path| root.join(path));
+    let configuration = settings.translate(&data_dir)?;
+    let value = |flag: &str| configuration.value(flag).map(|value| value.text.clone());
+    let path = |flag: &str, default: PathBuf| value(flag).map_or(default, |path| root.join(path));
+    let mut node_name = value("node-name").as_deref().unwrap_or(host_name).to_lowercase();
+    let has_node = value("disable-agent").is_none_or(|on| on != "true");
+    if has_node && value("with-node-id").is_some_and(|on| on == "true") {
+        node_name = format!("{node_name}-{}", text::read_trimmed(&root.join("etc/rancher/node/id"))?);
+    }
+    Ok(Some(Installation {
+        kubelet_root: path("kubelet-root-dir", root.join("var/lib/kubelet")),
+        storage_dir: path("default-local-storage-path", data_dir.join("storage")),
+        kubeconfig: path("write-kubeconfig", root.join("etc/rancher/k3s/k3s.yaml")),
+        port: value("https-listen-port").map_or(Ok(6443), |port| port.parse()).context("k3s's https-listen-port")?,
+        server: value("server"),
+        runtime_endpoint: value("container-runtime-endpoint"),
+        config: settings.config,
+        role,
+        service,
+        binary,
+        arguments,
+        environment,
+        data_dir,
+        node_name,
+        has_node,
+        scripts,
+    }))
+}
+
+/// Translates and checks the settings. Nothing is written.
+///
+/// # Errors
+/// A file of k3s cannot be read.
+pub fn plan(k3s: &Installation, report: &mut Report) -> anyhow::Result<Plan> {
+    plan_below(Path::new("/"), k3s, report)
+}
+
+fn plan_below(root: &Path, k3s: &Installation, report: &mut Report) -> anyhow::Result<Plan> {
+    installation::check(k3s, report)?;
+    let settings = K3sSettings::read(role_of(k3s.role), &k3s.arguments, &k3s.environment, k3s.config.clone())?;
+    let mut configuration = settings.translate(&k3s.data_dir)?;
+    configuration.flags.retain(|name, values| !values.is_empty() && !is_among(OMITTED, name));
+    let storage = k3s.storage_dir.display().to_string();
+    for (name, text) in [("node-name", &k3s.node_name), ("default-local-storage-path", &storage)] {
+        configuration.flags.insert(name.to_owned(), vec![Value::new(name, text, Origin::CommandLine)]);
+    }
+    let unconfined = vec![Value::new("seccomp-default", "false", Origin::CommandLine)];
+    configuration.flags.entry("seccomp-default".to_owned()).or_insert(unconfined);
+    let mut flags = configuration.flags.clone();
+    let files = Files::collect(root, k3s, &settings.disabled(), &mut flags, report)?;
+    let mut environment = k3s.environment.clone();
+    environment.retain(|name, _| Configuration::reads_variable(name) || name == "TZ" || name.starts_with("SSL_CERT_"));
+    let in_file = || text::read_trimmed(settings.value("token-file")?.as_ref()).ok();
+    let token = in_file().or(settings.value("token").map(str::to_owned));
+    let plan = Plan { root: root.to_owned(), configuration, flags, token, environment, files };
+    plan.report(k3s, report);
+    Ok(plan)
+}
+
+impl Plan {
+    /// Writes the configuration file and the copies of k3s's files. It can be repeated.
+    ///
+    /// # Errors
+    /// A file cannot be read or written.
+    pub fn write(&self) -> anyhow::Result<()> {
+        let mut content = HEADER.to_owned();
+        for (name, values) in &self.flags {
+            // JSON is YAML, and needs no rules for quoting.
+            let value = match &values[..] {
+                [only] => serde_json::Value::from(only.text.as_str()),
+                all => all.iter().map(|value| value.text.as_str()).collect(),
+            };
+            content += &format!("{name}: {value}\n");
+        }
+        // Without the marker, the pods that are handed over would pass for those of an earlier release.
+        let marker = below(&self.root, DATA_DIR).join(k3s_paths::MARKER);
+        for (path, content) in [(below(&self.root, CONFIG), content.as_str()), (marker, "")] {
+            write_durably(&path, content.as_bytes(), 0o600).with_context(|| format!("write {}", path.display()))?;
+        }
+        self.files.write()
+    }
+
+    /// The variables for Coracle's service.
+    pub fn environment(&self) -> &BTreeMap<String, String> {
+        &self.environment
+    }
+
+    /// The last value of one of Coracle's flags.
+    pub fn value(&self, flag: &str) -> Option<&str> {
+        Some(&self.flags.get(flag)?.last()?.text)
+    }
+
+    /// The token that k3s is configured with. It is not written.
+    pub fn k3s_token(&self) -> Option<&str> {
+        self.token.as_deref()
+    }
+
+    /// The network of the cluster, if this is a server.
+    pub fn network(&self) -> K3sNetwork {
+        let default = K3sNetwork::default();
+        let ranges =
+            |flag: &str| self.value(flag)?.split(',').map(|it| it.trim().parse().ok()).collect::<Option<Vec<_>>>();
+        let has = |name: &str| self.flags.get("disable").into_iter().flatten().all(|value| value.text != name);
+        K3sNetwork {
+            cluster_cidrs: ranges("cluster-cidr").unwrap_or(default.cluster_cidrs),
+            service_cidrs: ranges("service-cidr").unwrap_or(default.service_cidrs),
+            has_flannel: self.value("flannel-backend") != Some("none"),
+            has_kube_proxy: has("kube-proxy"),
+            has_network_policy: has("network-policy"),
+            ..default
+        }
+    }
+
+    /// The settings that Coracle would start with.
+    ///
+    /// # Errors
+    /// Every fault in one message.
+    pub fn check(&self) -> anyhow::Result<Checked> {
+        let (mut configuration, data_dir) = (self.configuration.clone(), below(&self.root, DATA_DIR));
+        let data_dir = Value::new("data-dir", &data_dir.to_string_lossy(), Origin::CommandLine);
+        configuration.flags.insert(data_dir.key.clone(), vec![data_dir]);
+        configuration.check()
+    }
+
+    fn report(&self, k3s: &Installation, report: &mut Report) {
+        let names: Vec<&str> = self.flags.keys().chain(self.environment.keys()).map(String::as_str).collect();
+        report.unchanged("setting", "Settings", names.join(", "));
+        report_notes(&self.configuration, "", report);
+        let refusal = self.check().err().map(|error| format!("{error:#}")).unwrap_or_default();
+        let refusals = refusal.lines().map(str::trim).filter(|line| !line.is_empty() && !line.ends_with(':'));
+        for fault in self.configuration.dropped.iter().map(String::as_str).chain(refusals) {
+            let remedy = format!(
+                "correct it in k3s's settings; {} may also have keys that only Coracle knows",
+                k3s.config.display()
+            );
+            report.blocks("setting", "Settings", fault, remedy);
+        }
+        let config = below(&self.root, CONFIG);
+        if !text::read(&config).is_ok_and(|content| content.starts_with(HEADER)) {
+            for path in [config.with_file_name("registries.yaml"), config].iter().filter(|path| path.exists()) {
+                report.blocks("file", path.display(), "the migration would overwrite it", "move it elsewhere");
+            }
+        }
+        if k3s.data_dir != below(&self.root, k3s_paths::DATA_DIR) {
+            let text = format!("volumes stay there, but Coracle keeps its state and images in {DATA_DIR}");
+            let remedy = format!("if that disk is too small or too slow, first mount another at {DATA_DIR}");
+            report.differs("setting", format!("data-dir {}", k3s.data_dir.display()), text, remedy);
+        }
+    }
+}
+
+/// Reports the settings without effect. `prefix` names the machine, if it is another.
+pub(super) fn report_notes(configuration: &Configuration, prefix: &str, report: &mut Report) {
+    for (key, note) in &configuration.notes {
+        let subject = format!("{prefix}{}", note.place);
+        match note.class {
+            Class::Moot => report.unchanged("setting-not-needed", subject, format!("not needed: {}", note.reason)),
+            _ if key == "datastore-endpoint" => report.differs(
+                "setting",
+                subject,
+                "the state moves into Coracle's own store, which needs a majority of the servers",
+                "keep the database until --finish, and back up with `coracle snapshot`; only three servers survive the loss of one",
+            ),
+            Class::Unsupported if !key.split(' ').any(|word| is_among(ESSENTIAL, word)) => {
+                let remedy = "make sure that nothing depends on it; see docs/coming-from-k3s.md";
+                report.differs("setting", subject, format!("it is left out: {}", note.reason), remedy);
+            }
+            _ => report.blocks("setting", subject, &note.reason, "make the cluster work without it, remove it and restart k3s"),
+        }
+    }
+}
+
+fn is_among(names: &str, name: &str) -> bool {
+    names.split(' ').any(|known| known == name)
+}
+
+fn below(root: &Path, path: &str) -> PathBuf {
+    root.join(path.trim_start_matches('/'))
+}
+
+fn role_of(role: installation::Role) -> Role {
+    match role {
+        installation::Role::Server => Role::Server,
+        installation::Role::Agent => Role::Agent,
+    }
+}

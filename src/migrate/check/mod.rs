@@ -1,0 +1,100 @@
+//! Passes the objects that a migration would store through the code that will meet them afterwards. The cluster is only read.
+//!
+//! | file | what it checks |
+//! | --- | --- |
+//! | `validation` | the API's validation and limits |
+//! | `routes` | Ingresses, Gateways and Traefik's kinds |
+//! | `workloads` | pods, volumes, charts and upgrade Plans |
+//! | `nodes` | memory, and the time in which only some machines have moved |
+
+mod nodes;
+mod routes;
+#[cfg(test)]
+mod tests;
+mod validation;
+mod workloads;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use coracle_apimachinery::json::{items, text, text_at};
+use coracle_store::StoreError;
+use serde_json::Value;
+
+use crate::convert::{Converted, Reader, controller, describe};
+use crate::report::Report;
+use crate::source::{MINORS, Source, SourceError};
+
+/// Why the check could not be completed.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    #[error("keep definitions in memory")]
+    Store(#[from] StoreError),
+}
+
+/// What the result depends on besides the objects.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    pub routes: coracle_routes::Options,
+    /// Components, by k3s's names.
+    pub disabled: BTreeSet<String>,
+    /// The data directories of k3s on all machines.
+    pub data_dirs: BTreeSet<PathBuf>,
+    /// The nodes whose settings reserve memory.
+    pub nodes_with_reserves: BTreeSet<String>,
+    pub allowed_drivers: Vec<String>,
+}
+
+/// Checks every object of a cluster.
+///
+/// # Errors
+/// The cluster cannot be read.
+pub async fn objects(source: &Source, options: &Options, report: &mut Report) -> Result<(), CheckError> {
+    if !MINORS.contains(&source.minor()) {
+        let text = format!("only Kubernetes 1.{} to 1.{} can be migrated", MINORS.start(), MINORS.end());
+        let is_older = source.minor() < *MINORS.start();
+        let remedy =
+            if is_older { "upgrade k3s, one minor version at a time" } else { "use a later release of Coracle" };
+        report.blocks("version", source.version(), text, remedy);
+    }
+    let ranges = source.get("/apis/networking.k8s.io/v1/servicecidrs/kubernetes").await?.unwrap_or_default();
+    let ranges = items(&ranges["spec"]["cidrs"]).filter_map(|range| range.as_str()?.parse().ok());
+    let mut validator = validation::Validator::new(ranges.collect())?;
+    let (mut routes, mut nodes) = (routes::Routes::default(), nodes::Nodes::default());
+    let (mut reader, mut counts) = (Box::pin(Reader::new(source)).await?, BTreeMap::<String, usize>::new());
+    while let Some(Converted { resource, object, .. }) = Box::pin(reader.next()).await? {
+        if validator.check(&object, report)? {
+            *counts.entry(resource.plural.to_string()).or_default() += 1;
+        }
+        workloads::check(&object, options, report);
+        nodes.add(&object);
+        routes.add(&object);
+    }
+    let total: usize = counts.values().sum();
+    let kinds: Vec<String> = counts.iter().map(|(plural, count)| format!("{plural} {count}")).collect();
+    report.unchanged("objects", format!("{total} valid objects"), kinds.join(", "));
+    reader.report(report);
+    validator.finish(report)?;
+    nodes.finish(options, report);
+    if !options.disabled.contains("traefik") {
+        Box::pin(routes.fetch(source)).await?;
+        routes.finish(options, report);
+    }
+    Ok(())
+}
+
+/// The API group and the kind.
+fn kind_of(object: &Value) -> (&str, &str) {
+    (text(object, "apiVersion").rsplit_once('/').map_or("", |(group, _)| group), text(object, "kind"))
+}
+
+/// The namespace and the name.
+fn name_of(object: &Value) -> (&str, &str) {
+    (text_at(object, "/metadata/namespace"), text_at(object, "/metadata/name"))
+}
+
+fn has_ended(pod: &Value) -> bool {
+    matches!(text_at(pod, "/status/phase"), "Succeeded" | "Failed")
+}

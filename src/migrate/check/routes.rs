@@ -1,0 +1,118 @@
+//! Compiles the routes as the built-in proxy will.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_apimachinery::defaults::NAMESPACE;
+use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::names;
+use coracle_routes::cluster::NAME;
+use coracle_routes::cluster::services::Balancer;
+use coracle_routes::table::Name;
+use coracle_routes::{Kind, Objects};
+use serde_json::Value;
+
+use super::{Options, describe, kind_of, name_of};
+use crate::report::{Report, Verdict};
+use crate::source::{Source, SourceError};
+
+/// The reasons for which requests that Traefik serves would fail.
+const OUTAGES: [&str; 5] = ["HostConflict", "InvalidValues", "LimitExceeded", "NotServed", "RouteClosed"];
+
+#[derive(Default)]
+pub(super) struct Routes {
+    objects: Objects,
+    /// Traefik's HelmChartConfig.
+    config: Value,
+    /// Whether a Traefik other than k3s's stays in `kube-system`.
+    has_traefik: bool,
+    udp: Vec<String>,
+}
+
+impl Routes {
+    pub(super) fn add(&mut self, object: &Value) {
+        match (kind_of(object), name_of(object)) {
+            (("helm.cattle.io", "HelmChartConfig"), (NAMESPACE, NAME)) => self.config = object.clone(),
+            (("helm.cattle.io", "HelmChart"), (NAMESPACE, NAME)) => self.has_traefik = true,
+            (("", "Pod"), (NAMESPACE, _)) => {
+                self.has_traefik |= object["metadata"]["labels"]["app.kubernetes.io/name"] == NAME;
+            }
+            (("traefik.io", "IngressRouteUDP"), _) => self.udp.push(describe(object)),
+            (names, _) => {
+                if let Some(kind) = Kind::ROUTING.into_iter().find(|kind| (kind.names().0, kind.names().1) == names) {
+                    self.objects.insert(kind, Arc::new(object.clone()));
+                }
+            }
+        }
+    }
+
+    /// Reads the Secrets and ConfigMaps that routes name. Keeping all of them would keep every Helm release in memory.
+    pub(super) async fn fetch(&mut self, source: &Source) -> Result<(), SourceError> {
+        let mut secrets = Vec::new();
+        let entries: Vec<&Value> = items(&self.config["spec"]["valuesSecrets"]).collect();
+        for entry in entries {
+            secrets.extend(get(source, Kind::Secret, &Name::new(NAMESPACE, text(entry, "name"))).await?);
+        }
+        self.digest(secrets);
+        for (kind, name) in coracle_routes::references(&self.objects) {
+            if matches!(kind, Kind::Secret | Kind::ConfigMap)
+                && let Some(object) = get(source, kind, &name).await?
+            {
+                self.objects.insert(kind, Arc::new(object));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn digest(&mut self, secrets: Vec<Value>) {
+        let system = self.objects.get(Kind::Namespace, &Name::new("", NAMESPACE)).cloned().unwrap_or_default();
+        if let Some(settings) =
+            coracle_ingress_state::settings_of(system, self.config.take(), secrets, self.has_traefik)
+        {
+            self.objects.insert(Kind::Settings, Arc::new(settings));
+        }
+    }
+
+    pub(super) fn finish(self, options: &Options, report: &mut Report) {
+        let compiled = coracle_routes::compile(&self.objects, &options.routes);
+        let is_route = |kind: Kind| kind.is_ingress() || kind.names().1.ends_with("Route");
+        let mut intact: BTreeSet<_> = compiled.reports.keys().filter(|it| is_route(it.kind)).cloned().collect();
+        let balancer = if options.disabled.contains("servicelb") { Balancer::External } else { Balancer::Nodes };
+        for (origin, reason, finding) in coracle_ingress_controller::notices::preview(&self.objects, compiled, balancer)
+        {
+            // A route that names a missing object fails in Traefik too, and Traefik's dashboard is no application.
+            let is_broken = finding.related.is_some_and(|cause| {
+                let mut kinds = Kind::ROUTING.into_iter().chain([Kind::Secret, Kind::ConfigMap]);
+                let name = Name::new(&cause.namespace, &cause.name);
+                !kinds.any(|kind| kind.names().1 == cause.kind && self.objects.get(kind, &name).is_some())
+            });
+            let is_lost = OUTAGES.contains(&reason)
+                && !is_broken
+                && !self.objects.get(origin.kind, &origin.name).is_some_and(is_dashboard);
+            let subject = format!("{} {}", origin.kind.names().1, origin.name);
+            let verdict = if is_lost { Verdict::Blocks } else { Verdict::Differs };
+            report.add(verdict, "route", &subject, &finding.what, &finding.remedy);
+            intact.remove(&origin);
+        }
+        for route in self.udp.iter().filter(|_| !self.has_traefik) {
+            let remedy = "expose its pods with a Service of type LoadBalancer, and delete it";
+            report.blocks("route", route, "the built-in proxy does not forward UDP", remedy);
+        }
+        for origin in intact {
+            report.unchanged("route", format!("{} {}", origin.kind.names().1, origin.name), "served as written");
+        }
+    }
+}
+
+fn is_dashboard(route: &Value) -> bool {
+    let mut services = items(&route["spec"]["routes"]).flat_map(|rule| items(&rule["services"])).peekable();
+    services.peek().is_some() && services.all(|service| text(service, "name").ends_with("@internal"))
+}
+
+/// Names come from tenants, so only valid ones become part of a URL.
+async fn get(source: &Source, kind: Kind, name: &Name) -> Result<Option<Value>, SourceError> {
+    if !names::dns1123_subdomain(&name.namespace).is_empty() || !names::dns1123_subdomain(&name.name).is_empty() {
+        return Ok(None);
+    }
+    source.get(&format!("/api/v1/namespaces/{}/{}/{}", name.namespace, kind.names().2, name.name)).await
+}

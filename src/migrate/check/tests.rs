@@ -1,0 +1,144 @@
+use coracle_apimachinery::defaults::WiderDefault;
+use serde_json::json;
+
+use super::*;
+use crate::report::Verdict;
+
+fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> Value {
+    let (namespace, name) = name.split_once('/').unwrap_or(("", name));
+    let metadata = json!({"namespace": namespace, "name": name, "uid": "u", "resourceVersion": "1"});
+    json!({"apiVersion": api_version, "kind": kind, "metadata": metadata, "spec": spec})
+}
+
+fn system() -> Value {
+    let mut system = object("v1", "Namespace", "kube-system", json!({}));
+    for default in WiderDefault::ALL {
+        system["metadata"]["annotations"][default.annotation()] = "true".into();
+    }
+    system
+}
+
+#[track_caller]
+fn assert_findings(report: &Report, expected: &[&str]) {
+    let found = report.items().iter().map(|item| format!("{:?} {} {}", item.verdict, item.code, item.subject));
+    assert_eq!(found.collect::<Vec<_>>(), expected, "{report}");
+}
+
+#[tokio::test]
+async fn objects_meet_the_validation_of_updates_and_of_creates() {
+    let mut validator = validation::Validator::new(vec!["10.43.0.0/16".parse().unwrap()]).unwrap();
+    let service = |name, port, external| {
+        let ports = [json!({"port": port, "targetPort": 80, "protocol": "TCP"})];
+        let spec = json!({"type": "ClusterIP", "sessionAffinity": "None", "internalTrafficPolicy": "Cluster",
+            "externalTrafficPolicy": "Cluster", "ports": ports, "externalIPs": [external]});
+        object("v1", "Service", name, spec)
+    };
+    let mut limits = object("v1", "ConfigMap", "kube-system/coracle-namespace-limits", Value::Null);
+    limits["data"] = json!({"b": "4Mi"});
+    let mut report = Report::default();
+    for object in [
+        system(),
+        limits,
+        service("a/good", 80, "192.0.2.1"),
+        service("a/inside", 80, "10.43.0.9"),
+        service("a/port", 70000, "192.0.2.1"),
+        object("traefik.io/v1alpha1", "Middleware", "b/large", json!({"plugin": {"a": "x".repeat(5 << 20)}})),
+    ] {
+        validator.check(&object, &mut report).unwrap();
+    }
+    validator.finish(&mut report).unwrap();
+    let expected = [
+        "Differs invalid-object Service a/inside",
+        "Blocks invalid-object Service a/port",
+        "Differs limit Middleware b/large",
+        "Blocks limit Namespace b",
+    ];
+    assert_findings(&report, &expected);
+}
+
+#[test]
+fn a_route_blocks_only_if_an_application_would_be_lost() {
+    let route = |name: &str, middlewares: Value, service: Value| {
+        let rule =
+            json!({"match": format!("Host(`{name}.example`)"), "middlewares": middlewares, "services": [service]});
+        object("traefik.io/v1alpha1", "IngressRoute", &format!("a/{name}"), json!({"routes": [rule]}))
+    };
+    let web = || json!({"name": "web", "port": 80});
+    let (mut routes, mut report) = (routes::Routes::default(), Report::default());
+    for object in [
+        system(),
+        object("v1", "Service", "a/web", json!({"clusterIP": "10.43.0.9", "ports": [{"port": 80}]})),
+        object("traefik.io/v1alpha1", "Middleware", "a/guard", json!({"plugin": {"bouncer": {}}})),
+        route("broken", json!([{"name": "missing"}]), web()),
+        route("dashboard", json!([]), json!({"name": "api@internal", "kind": "TraefikService"})),
+        route("good", json!([]), web()),
+        route("plugin", json!([{"name": "guard"}]), web()),
+    ] {
+        routes.add(&object);
+    }
+    routes.digest(Vec::new());
+    routes.finish(&Options::default(), &mut report);
+    let expected = [
+        "Differs route IngressRoute a/broken",
+        "Differs route IngressRoute a/dashboard",
+        "Blocks route IngressRoute a/plugin",
+        "Unchanged route IngressRoute a/good",
+    ];
+    assert_findings(&report, &expected);
+}
+
+#[test]
+fn what_depends_on_k3s_is_reported_once_for_each_workload() {
+    let paths = ["/run/k3s/containerd", "/k3s/server/db", "/k3s/storage/a"];
+    let spec = json!({"volumes": paths.map(|path| json!({"hostPath": {"path": path}}))});
+    let mut pod = object("v1", "Pod", "a/web-5f-x", spec.clone());
+    pod["metadata"]["labels"] = json!({"pod-template-hash": "5f"});
+    pod["metadata"]["ownerReferences"] = json!([{"controller": true, "kind": "ReplicaSet", "name": "web-5f"}]);
+    let options =
+        Options { data_dirs: ["/k3s".into()].into(), allowed_drivers: vec!["nfs".into()], ..Options::default() };
+    let mut report = Report::default();
+    for object in [
+        pod,
+        object("apps/v1", "Deployment", "a/web", json!({"template": {"spec": spec}})),
+        object("v1", "PersistentVolume", "allowed", json!({"csi": {"driver": "nfs"}})),
+        object("v1", "PersistentVolume", "untested", json!({"csi": {"driver": "driver.longhorn.io"}})),
+        object("v1", "PersistentVolume", "san", json!({"iscsi": {}})),
+        object("upgrade.cattle.io/v1", "Plan", "a/k3s", json!({"upgrade": {"image": "rancher/k3s-upgrade"}})),
+        object("upgrade.cattle.io/v1", "Plan", "a/os", json!({"upgrade": {"image": "debian"}})),
+        object("helm.cattle.io/v1", "HelmChart", "a/db", json!({"failurePolicy": "reinstall"})),
+    ] {
+        workloads::check(&object, &options, &mut report);
+    }
+    let expected = [
+        "Differs runtime-socket Deployment a/web",
+        "Differs k3s-path Deployment a/web",
+        "Differs storage-driver PersistentVolume allowed",
+        "Blocks storage-driver PersistentVolume untested",
+        "Blocks volume-source PersistentVolume san",
+        "Blocks upgrade-plan Plan a/k3s",
+        "Differs helm-reinstall HelmChart a/db",
+    ];
+    assert_findings(&report, &expected);
+}
+
+#[test]
+fn the_unsupported_volume_sources_are_those_of_the_field_table() {
+    let rows = include_str!("../../../tests/fields.txt").lines().filter(|row| row.contains(" unsupported "));
+    let listed: BTreeSet<_> = rows.filter_map(|row| row.strip_prefix("Volume.")?.split(' ').next()).collect();
+    assert_eq!(listed, workloads::UNSUPPORTED_SOURCES.split(' ').collect());
+}
+
+#[test]
+fn pods_must_fit_beside_the_default_reserves() {
+    let blocks = |request: &str| {
+        let mut node = object("v1", "Node", "one", json!({}));
+        node["status"] = json!({"capacity": {"memory": "2Gi"}, "allocatable": {"memory": "2Gi"}});
+        let spec = json!({"nodeName": "one", "containers": [{"resources": {"requests": {"memory": request}}}]});
+        let (mut nodes, mut report) = (nodes::Nodes::default(), Report::default());
+        nodes.add(&node);
+        nodes.add(&object("v1", "Pod", "a/web", spec));
+        nodes.finish(&Options::default(), &mut report);
+        report.items().iter().any(|item| item.verdict == Verdict::Blocks)
+    };
+    assert_eq!(["1690Mi", "1710Mi"].map(blocks), [false, true]);
+}

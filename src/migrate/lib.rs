@@ -1,0 +1,34 @@
+//! The steps of `coracle migrate`, which moves a k3s cluster to Coracle in place. The command line puts them in order.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`check`] | passes the objects through validation, limits and the route compiler |
+//! | [`source`] | the kinds and objects of a cluster, through its API |
+//! | [`convert`] | what Coracle stores of them |
+//! | [`freeze`] | makes k3s refuse writes |
+//! | [`seed`] | builds Coracle's store |
+//! | [`changes`] | what k3s will not have after a revert |
+//! | [`keys`] | k3s's CAs, service account keys and join tokens |
+//! | [`images`] | images from containerd's store |
+//! | [`containers`] | stops k3s's containers, and hands over their history and emptyDirs |
+//! | [`network`] | k3s's links and rules, and the addresses of its pods |
+//! | [`switch`] | the journal, the services, and the coordination of machines |
+//! | [`installation`] | k3s on this machine |
+//! | [`report`] | what moves unchanged, what will differ and what blocks |
+
+pub mod check;
+pub mod changes;
+pub mod convert;
+pub mod freeze;
+pub mod containers;
+pub mod images;
+pub mod installation;
+pub mod keys;
+pub mod network;
+pub mod report;
+pub mod seed;
+pub mod source;
+pub mod switch;
+
+#[cfg(test)]
+mod objects_tests;
