@@ -221,7 +221,21 @@ as_k3s() { is "${INSTALL_CORACLE_AS_K3S:-}" || { is_linked /etc && is_linked /va
 
 refuse_k3s() { # its files
 	for trace; do
-		[ ! -e "$trace" ] || die "k3s is installed here ($trace): INSTALL_CORACLE_AS_K3S needs a machine without it; nothing was installed"
+		[ ! -e "$trace" ] || die "k3s is installed here ($trace): INSTALL_CORACLE_AS_K3S needs a machine without it, and 'coracle migrate' moves its cluster; nothing was installed"
+	done
+}
+
+# A second node cannot run beside that of k3s.
+point_to_migration() {
+	on_systemd && will_start && ! as_k3s && ! is "$(shown disable-agent)" && [ ! -f "$UNIT" ] || return 0
+	for name in k3s k3s-agent; do
+		[ -f "$SYSTEMD_DIR/$name.service" ] || [ -f "/usr/lib/systemd/system/$name.service" ] || continue
+		systemctl is-active -q $name || continue
+		place
+		place_kubectl
+		die "k3s runs on this machine, so Coracle was not started. To move its cluster to Coracle, run on one of its servers:
+  sudo $BIN migrate --check
+  sudo $BIN migrate"
 	done
 }
 
@@ -675,6 +689,7 @@ logrotate_text() {
 	ROTATION
 }
 
+# `coracle migrate` calls it too, after `choose` (src/migrate/switch/service.rs).
 write_unit() {
 	if grep -Eq "^ExecStart=.* '(--(agent-)?token['=]|--cluster-secret|-t)" "$UNIT" 2>/dev/null; then
 		say "every user of this machine could read the join token in $UNIT: it is being removed from that file; replace it by running 'coracle token rotate' on a server"
@@ -1059,6 +1074,7 @@ main() {
 	! as_k3s || link_k3s_directories
 	read_config
 	! as_k3s || refuse_k3s "$DATA_DIR/server/cred" "$DATA_DIR/agent/client-ca.crt"
+	point_to_migration
 	try_machine
 	place
 	NEW_LINKS=

@@ -60,6 +60,8 @@ pub enum Command {
     Volume(super::volume::VolumeArgs),
     /// Upgrade every machine of the cluster to another release, or roll back
     Upgrade(super::upgrade::UpgradeArgs),
+    /// Move a running k3s cluster to Coracle in place, or back
+    Migrate(super::migrate::MigrateArgs),
     /// Check and renew certificates
     Certificate(super::certificate::CertificateArgs),
     /// Show, enable and rotate the encryption of Secrets at rest

@@ -46,6 +46,10 @@ volume restore shop/data --at 2026-01-31
 volume restore shop/data --as trial
 volume move shop/data --to node-2
 volume move --from old-node
+migrate --check
+migrate
+migrate --revert
+migrate --finish
 upgrade 0.2.0 --dry-run
 upgrade 0.2.0
 upgrade --rollback

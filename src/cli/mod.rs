@@ -55,6 +55,7 @@
 //! | [`report`] | `coracle report` |
 //! | [`stop_pods`] | `coracle stop-pods` |
 //! | [`reset_identity`] | `coracle reset-identity` |
+//! | [`migrate`] | `coracle migrate` |
 //! | [`uninstall`] | `coracle uninstall` |
 //! | [`upgrade`] | `coracle upgrade` |
 //! | [`version`] | `coracle version` |
@@ -92,6 +93,7 @@ pub mod log_format;
 pub mod logging;
 pub mod member;
 mod member_recovery;
+pub mod migrate;
 pub mod node;
 pub mod node_identity;
 pub mod node_images;
@@ -191,6 +193,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Kubectl(args) => return kubectl::run(args),
         Command::Kubeconfig(args) => return credentials::run(args),
         Command::Upgrade(args) => return upgrade::run(&args),
+        Command::Migrate(args) => return migrate::run(&args),
         Command::Status(args) => return status::run(args),
         Command::Alert(args) => return alert::run(&args),
         Command::Report(args) => return report::run(&args),

@@ -60,6 +60,17 @@ pub(super) fn installed_data_dir(config: Option<PathBuf>) -> anyhow::Result<Path
     Layout { syntax: Syntax::Lenient, ..layout() }.data_dir_with(config.as_deref())
 }
 
+/// Where the binary is or would be installed, and whether it belongs to a package.
+pub(super) fn installed_binary() -> (&'static Path, bool) {
+    let layout = layout();
+    (layout.binary, layout.package.is_some())
+}
+
+/// Stops and removes the services of the installed binary.
+pub(super) fn remove_services(errors: &mut Vec<String>) {
+    service::remove_all(&layout(), errors);
+}
+
 /// The value that the only installed service gives a flag.
 pub(super) fn installed_setting(long: &str, short: Option<char>, variable: &str) -> Option<String> {
     let (layout, long) = (layout(), format!("--{long}"));
@@ -99,6 +110,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if !whole && !data_dir.exists() {
         bail!("--data-dir {:?}: no such directory", data_dir.display());
     }
+    super::migrate::require_none(&data_dir)?;
     let exclusive = data_dir == layout.data_dir;
     if !exclusive && !whole && !data::holds_instance(&data_dir) {
         bail!("the data directory {:?} contains no Coracle instance; nothing was removed", data_dir.display());
@@ -157,6 +169,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         }
         if whole {
             remove(Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), &mut errors);
+            remove(coracle_migrate::switch::journal::DIRECTORY.as_ref(), &mut errors);
         }
     }
     match layout.package.as_ref().map(Package::remove_command) {

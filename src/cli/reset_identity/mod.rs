@@ -53,6 +53,7 @@ pub fn run(args: &ResetIdentityArgs) -> anyhow::Result<ExitCode> {
     let data_dir =
         data_dir.with_context(|| format!("--data-dir {given:?}: no Coracle instance has run in this directory"))?;
     ensure!(uninstall::owns_pid_file(&data_dir), "--data-dir {given:?}: the directory must belong to root");
+    super::migrate::require_none(&data_dir)?;
     let is_resumed = data_dir.join(UNFINISHED).exists();
     if !is_resumed && state::list(&data_dir)?.is_empty() && DataDirLock::holder(&data_dir).is_none() {
         print_line(format_args!("{} has no identity; nothing was changed.", data_dir.display()));

@@ -1,0 +1,144 @@
+//! The steps back to k3s: a rollback before the commit, a revert after it.
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Context, ensure};
+use coracle_common::instance::Instance;
+use coracle_kubelet::shutdown::request;
+use coracle_migrate::switch::journal::DIRECTORY;
+use coracle_migrate::switch::service::{UNITS, Unit};
+use coracle_migrate::switch::step::Step;
+use coracle_migrate::switch::{files, scripts};
+use coracle_migrate::{containers, freeze, network};
+
+use super::data_dir;
+use super::preflight::{CONFIG_DIR, OWN_CONFIG, OWN_DATA};
+use super::waiting::pause;
+use super::worker::{self, Worker};
+use crate::cli::uninstall;
+
+impl Worker {
+    pub async fn roll_back(&self) -> anyhow::Result<()> {
+        // It frees the disk, but its failure must not leave k3s frozen.
+        let cleaned = self.clean_up();
+        Unit::k3s(&self.journal.k3s).start()?;
+        self.thaw().await?;
+        cleaned?;
+        Unit::k3s(&self.journal.k3s).remove_gate()?;
+        self.log("\nThis machine runs k3s as before.");
+        Ok(())
+    }
+
+    pub fn stop_coracle(&self) -> anyhow::Result<()> {
+        let unit = Unit::coracle(self.journal.k3s.role);
+        unit.disable()?;
+        if self.journal.has_started() {
+            request::stop_pods(data_dir()).context("stop the pods")?;
+            unit.stop()?;
+        } else if self.journal.is_first() {
+            // The rendezvous needs its port.
+            self.stop_k3s()?;
+        }
+        Ok(())
+    }
+
+    /// The whole store is kept as well, so one that is damaged does not block the way back.
+    pub fn snapshot(&self) -> anyhow::Result<()> {
+        if self.journal.has_started() {
+            let directory = self.archive(data_dir())?;
+            match worker::coracle(&["snapshot", "save", "--name=before-revert", "--dir", &directory.to_string_lossy()])
+            {
+                Ok(output) => self.detail(output.lines().next().unwrap_or_default()),
+                Err(error) => self.warn(&[error.to_string()]),
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves the machine ready for k3s, and for another migration.
+    pub fn clean_up(&self) -> anyhow::Result<()> {
+        let (journal, mut errors) = (&self.journal, Vec::new());
+        uninstall::remove_services(&mut errors);
+        ensure!(errors.is_empty(), errors.join("\n"));
+        files::sync(UNITS.as_ref())?;
+        if journal.reached >= Step::StopContainers {
+            self.warn(&containers::give_back(&journal.k3s, data_dir())?);
+        }
+        if journal.has_started() {
+            network::remove_coracle(Instance::of(data_dir()).id(), data_dir())?;
+            uninstall::remove_pods(data_dir(), &mut errors);
+            self.warn(&errors);
+            for name in OWN_CONFIG {
+                let kept = self.archive(CONFIG_DIR.as_ref())?.join(name.replace('/', "-"));
+                files::rename(&Path::new(CONFIG_DIR).join(name), &kept)?;
+            }
+            if journal.is_server() {
+                files::rename(&data_dir().join("server"), &self.archive(data_dir())?.join("server"))?;
+            }
+        }
+        let own = OWN_DATA.iter().map(|name| data_dir().join(name));
+        for path in own.chain(OWN_CONFIG.iter().map(|name| Path::new(CONFIG_DIR).join(name))) {
+            // k3s can start beside what is left.
+            if let Err(error) = files::remove(&path) {
+                self.warn(&[coracle_apimachinery::error_chain::explain(&error)]);
+            }
+        }
+        Ok(Unit::coracle(journal.k3s.role).remove_gate()?)
+    }
+
+    /// Where a revert keeps Coracle's files of a directory.
+    fn archive(&self, directory: &Path) -> anyhow::Result<PathBuf> {
+        let archive = directory.join(format!("reverted-{}", self.journal.offer.id));
+        coracle_common::files::private_folder(&archive).map_err(files::failed("create", &archive))?;
+        Ok(archive)
+    }
+
+    pub fn start_k3s(&self) -> anyhow::Result<()> {
+        let (k3s, unit) = (&self.journal.k3s, Unit::k3s(&self.journal.k3s));
+        scripts::restore(&k3s.scripts, DIRECTORY.as_ref())?;
+        if k3s.service.is_enabled {
+            unit.enable()?;
+        }
+        unit.remove_gate()?;
+        Ok(unit.start()?)
+    }
+
+    pub async fn await_k3s(&mut self) -> anyhow::Result<()> {
+        // A service that was never enabled does not start at boot.
+        Unit::k3s(&self.journal.k3s).start()?;
+        self.thaw().await?;
+        if self.journal.reached > Step::StopContainers
+            && let Some(problem) = self.await_pods(&self.k3s_client()).await.problem
+        {
+            self.journal.progress.problem.get_or_insert(problem);
+        }
+        self.log("\nThis machine runs k3s again.");
+        if self.journal.has_started() && self.journal.is_server() {
+            self.log(format_args!("Coracle's state and keys are kept in {}.", self.archive(data_dir())?.display()));
+        }
+        Ok(())
+    }
+
+    /// Retries without delay, because k3s needs to write in order to complete its start.
+    async fn thaw(&self) -> anyhow::Result<()> {
+        // Only the first server knows that Coracle runs nowhere.
+        if !(self.journal.is_first() || self.journal.is_server() && self.lacks_first()) {
+            return Ok(());
+        }
+        let begin = Instant::now();
+        loop {
+            let thawed = async {
+                // Before that step, a freeze would be that of a migration from another server.
+                if self.journal.reached >= Step::Freeze || self.lacks_first() {
+                    freeze::thaw(&self.source().await?).await?;
+                }
+                anyhow::Ok(self.journal.offer.withdraw(&self.k3s_client()).await?)
+            };
+            match thawed.await {
+                Err(_) if begin.elapsed() < self.journal.timeout => pause().await,
+                result => return result.context("allow writes to k3s"),
+            }
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! The steps from k3s to Coracle, and those of `--finish`.
+
+use std::fs::File;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use coracle_migrate::report::Report;
+use coracle_migrate::source::Source;
+use coracle_migrate::switch::applications::{self, ReadyPod};
+use coracle_migrate::switch::journal::DIRECTORY;
+use coracle_migrate::switch::machines::Machine;
+use coracle_migrate::switch::rendezvous::Distribution;
+use coracle_migrate::switch::service::Unit;
+use coracle_migrate::switch::step::Step;
+use coracle_migrate::switch::{files, leftovers, memory, scripts};
+use coracle_migrate::{changes, containers, convert, freeze, images, keys, seed};
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::preflight::{CONFIG_DIR, JOIN_CONFIG};
+use super::progress::names;
+use super::waiting::pause;
+use super::worker::{self, REVERT, Worker, coracle_client};
+use super::{data_dir, settings};
+use crate::cli::configuration::Checked;
+use crate::cli::uninstall;
+
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Worker {
+    pub async fn prepare(&mut self) -> anyhow::Result<()> {
+        // Reading all objects will inflate it.
+        self.journal.progress.memory = memory::of_k3s(&self.journal.k3s);
+        let (journal, k3s) = (&self.journal, &self.journal.k3s);
+        Unit::k3s(k3s).open_gate()?;
+        Unit::k3s(k3s).add_gate()?;
+        let plan = settings::plan(k3s, &mut Report::default())?;
+        coracle_common::files::private_folder(data_dir()).context("create the data directory")?;
+        plan.write()?;
+        Unit::coracle(k3s.role).install(uninstall::installed_binary(), data_dir(), plan.environment())?;
+        if let Some(token) = &journal.token {
+            let config = format!("server: \"https://{}\"\ntoken: {}\n", journal.address, json!(token));
+            return Ok(files::write(&Path::new(CONFIG_DIR).join(JOIN_CONFIG), config.as_bytes(), 0o600)?);
+        }
+        keys::take_over(k3s, data_dir())?;
+        for machine in Machine::list(&self.first()).await? {
+            journal.offer.publish(&self.first(), &machine.name).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn import_images(&mut self) -> anyhow::Result<()> {
+        let k3s = &self.journal.k3s;
+        self.warn(&containers::prepare(k3s, data_dir()).await?);
+        self.warn(&images::import(k3s, data_dir(), &|image| self.detail(image)).await?.warnings);
+        self.record_pods().await?;
+        flush()
+    }
+
+    /// Catches up with the pods that have started since the images were copied.
+    pub async fn refresh(&mut self) -> anyhow::Result<()> {
+        // k3s may have lost its quorum; the earlier record then stays.
+        timeout(REFRESH_TIMEOUT, containers::prepare(&self.journal.k3s, data_dir())).await.ok().transpose()?;
+        images::import(&self.journal.k3s, data_dir(), &|_| ()).await?;
+        flush()
+    }
+
+    pub async fn record_pods(&mut self) -> anyhow::Result<()> {
+        let pods = applications::pods_on(&self.first(), &self.journal.k3s.node_name).await?;
+        let mut pods: Vec<_> = pods.iter().filter_map(ReadyPod::of).collect();
+        pods.iter_mut().filter(|pod| pod.is_system()).for_each(|pod| pod.memory = memory::of_pod(&pod.uid));
+        self.journal.progress.pods = pods;
+        Ok(())
+    }
+
+    pub async fn freeze(&mut self) -> anyhow::Result<()> {
+        freeze::freeze(&self.source().await?).await?;
+        let offer = self.journal.offer.clone();
+        for machine in self.others(&self.first()).await? {
+            let is_prepared = !machine.is_server || machine.is_waiting(&offer, Distribution::K3s);
+            ensure!(machine.has(&offer) && is_prepared, "{} has withdrawn or has just joined", machine.name);
+            self.journal.progress.servers.extend(machine.is_server.then(|| machine.name.clone()));
+            self.journal.progress.machines.insert(machine.name);
+        }
+        self.record_pods().await?;
+        self.refresh().await
+    }
+
+    pub async fn seed(&self) -> anyhow::Result<()> {
+        let Checked::Server(settings) = settings::plan(&self.journal.k3s, &mut Report::default())?.check()? else {
+            bail!("only a server can begin a migration");
+        };
+        let seeded = seed::seed(&self.source().await?, &seed::Target::of(&settings)).await?;
+        self.detail(format_args!("{} objects at revision {}", seeded.objects, seeded.revision));
+        Ok(())
+    }
+
+    pub fn stop_k3s(&self) -> anyhow::Result<()> {
+        let unit = Unit::k3s(&self.journal.k3s);
+        unit.disable()?;
+        // The unit may run one of them when it stops.
+        scripts::disarm(&self.journal.k3s.scripts, DIRECTORY.as_ref())?;
+        Ok(unit.stop()?)
+    }
+
+    pub async fn stop_containers(&mut self) -> anyhow::Result<()> {
+        self.journal.progress.stopped_at.get_or_insert(jiff::Timestamp::now().as_second());
+        self.journal.save()?;
+        self.journal.offer.network.keep_addresses(data_dir())?;
+        self.warn(&containers::stop(&self.journal.k3s, data_dir()).await?.warnings);
+        Ok(())
+    }
+
+    pub fn clean_network(&self) -> anyhow::Result<()> {
+        Ok(self.journal.offer.network.remove()?)
+    }
+
+    pub async fn start_coracle(&mut self) -> anyhow::Result<()> {
+        let unit = Unit::coracle(self.journal.k3s.role);
+        unit.open_gate()?;
+        unit.enable()?;
+        unit.start()?;
+        let begin = Instant::now();
+        while let Err(error) = worker::coracle(&["ready"]) {
+            if begin.elapsed() > self.journal.timeout {
+                let remedy = format!("See `journalctl -u {}`. To go back to k3s: {REVERT}", unit.name);
+                self.journal.abandon(Step::Migrated, format!("Coracle has not become ready: {error}\n{remedy}"));
+                return Ok(());
+            }
+            pause().await;
+        }
+        let progress = &self.journal.progress;
+        let agents = names(progress.machines.difference(&progress.servers));
+        if !agents.is_empty() {
+            self.log(format_args!(
+                "\nMove the agents ({agents}) one after another:\n  {}\n",
+                self.journal.join_command()
+            ));
+        }
+        Ok(())
+    }
+
+    pub async fn await_applications(&mut self) -> anyhow::Result<()> {
+        let outcome = self.await_pods(&coracle_client(&self.journal)).await;
+        let progress = &self.journal.progress;
+        if outcome.problem.is_none() {
+            let seconds = progress.stopped_at.map_or(0, |at| jiff::Timestamp::now().as_second() - at);
+            self.log(format_args!(
+                "\nThis machine runs Coracle. Ready again after {seconds} s: {} pods.\n  \
+                 {REVERT}   goes back to k3s\n  sudo coracle migrate --finish   removes k3s",
+                outcome.ready
+            ));
+        }
+        let [before, after] =
+            [progress.memory + outcome.replaced_memory, memory::of_coracle(&std::env::current_exe()?)];
+        self.log(format_args!("Memory: {} MiB with k3s, {} MiB with Coracle", before >> 20, after >> 20));
+        self.journal.progress.problem =
+            outcome.problem.map(|problem| format!("{problem}\nSee `coracle status`. To go back to k3s: {REVERT}"));
+        Ok(())
+    }
+
+    pub async fn release(&self) -> anyhow::Result<()> {
+        if self.journal.is_server() {
+            let client = coracle_client(&self.journal);
+            // No volume may be deleted while the first server would still revert.
+            self.journal.offer.withdraw(&client).await?;
+            convert::finish(&Source::of(client).await?).await?;
+        }
+        Ok(())
+    }
+
+    pub fn remove_k3s(&self) -> anyhow::Result<()> {
+        let (journal, k3s) = (&self.journal, &self.journal.k3s);
+        keys::finish(data_dir())?;
+        files::remove(&data_dir().join(changes::INVENTORY))?;
+        containers::finish(k3s, data_dir())?;
+        for note in leftovers::remove(k3s, journal.offer.network.has_flannel, &journal.progress.volumes)? {
+            self.detail(note);
+        }
+        // Nothing would renew the certificate in k3s's kubeconfig.
+        if let Some(own) = uninstall::own_kubeconfig(data_dir())
+            && k3s.kubeconfig.canonicalize().is_ok_and(|theirs| own.canonicalize().is_ok_and(|own| own != theirs))
+        {
+            files::link(&k3s.kubeconfig, &own)?;
+        }
+        // The unit of a package stays, and must never start.
+        if !k3s.service.file.exists() {
+            Unit::k3s(k3s).remove_gate()?;
+        }
+        Unit::coracle(k3s.role).remove_gate()?;
+        scripts::discard(DIRECTORY.as_ref())?;
+        self.log(format_args!("\nk3s is removed. Do not delete {}: volumes stay there.", k3s.storage_dir.display()));
+        if !journal.progress.machines.is_empty() {
+            self.log(format_args!("Run the same command on {}.", names(&journal.progress.machines)));
+        }
+        Ok(())
+    }
+}
+
+/// After the commit, a power cut must not take what was prepared.
+fn flush() -> anyhow::Result<()> {
+    for directory in [data_dir(), CONFIG_DIR.as_ref()] {
+        let flushed = File::open(directory).and_then(|directory| Ok(nix::unistd::syncfs(directory)?));
+        flushed.map_err(files::failed("flush", directory))?;
+    }
+    Ok(())
+}

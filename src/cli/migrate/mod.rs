@@ -1,0 +1,150 @@
+//! `coracle migrate`: moves a k3s cluster to Coracle in place, and back.
+//!
+//! The command only checks, requests confirmation and shows progress. A service does the work, so it needs no terminal.
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | `check` | `--check` |
+//! | `settings` | Coracle's configuration from k3s's |
+//! | `preflight` | what the switch needs of the machine |
+//! | `request` | from the arguments to a confirmed request |
+//! | `progress` | the worker's log as it grows, and `--status` |
+//! | `worker` | the service's loop over the journal |
+//! | `forward` | its steps towards Coracle, and those of `--finish` |
+//! | `back` | its steps towards k3s |
+//! | `waiting` | its waits for other machines and for pods |
+
+mod back;
+mod check;
+mod forward;
+mod preflight;
+mod progress;
+mod request;
+mod settings;
+mod waiting;
+mod worker;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::{ArgGroup, Args};
+use coracle_migrate::switch::journal::Journal;
+use coracle_migrate::switch::rendezvous::Secret;
+
+use super::args::DATA_DIR;
+use super::client::Output;
+
+/// Flags of `coracle migrate`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("action").args(["check", "status", "join", "revert", "finish", "resume"]))]
+pub struct MigrateArgs {
+    /// Print what moves unchanged, what will differ and what blocks; change nothing
+    #[arg(long)]
+    check: bool,
+    /// Show the progress, and the machines that are missing
+    #[arg(long)]
+    status: bool,
+    /// Move this machine after the first server, which prints this address and the secret
+    #[arg(long, value_name = "IP:PORT", requires = "secret")]
+    join: Option<SocketAddr>,
+    /// Go back to k3s with the volumes' current data; run it on every machine
+    #[arg(long)]
+    revert: bool,
+    /// Remove k3s, and with it the way back; run it on every machine
+    #[arg(long)]
+    finish: bool,
+    /// Execute the journal; coracle-migrate.service runs this
+    #[arg(long)]
+    resume: bool,
+    /// Secret of the migration, for --join
+    #[arg(long, value_name = "SECRET")]
+    secret: Option<Secret>,
+    /// Join token for --join, if that of k3s has expired
+    #[arg(long, value_name = "TOKEN")]
+    token: Option<String>,
+    /// Cluster for --check (default: the k3s server on this machine)
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Output format of --check and --status
+    #[arg(long, short, value_enum)]
+    output: Option<Output>,
+    /// Migrate although this storage driver is untested; may be repeated
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["status", "join", "revert", "finish"])]
+    allow_storage_driver: Vec<String>,
+    /// Machine that --revert or --finish does not wait for, because it is turned off; may be repeated
+    #[arg(long, value_name = "NODE")]
+    without: Vec<String>,
+    /// How long to wait for the node, and then for the pods that were Ready
+    #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = super::duration::parse, conflicts_with_all = ["check", "status", "finish"])]
+    timeout: Duration,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    yes: bool,
+}
+
+impl MigrateArgs {
+    /// clap waives `requires` when the required flag conflicts with a given one.
+    fn validate(&self) -> anyhow::Result<()> {
+        for (flag, is_given, action, has_action) in [
+            ("--secret", self.secret.is_some(), "--join", self.join.is_some()),
+            ("--token", self.token.is_some(), "--join", self.join.is_some()),
+            ("--kubeconfig", self.kubeconfig.is_some(), "--check", self.check),
+            ("--output", self.output.is_some(), "--check or --status", self.check || self.status),
+            ("--without", !self.without.is_empty(), "--revert or --finish", self.revert || self.finish),
+        ] {
+            ensure!(!is_given || has_action, "{flag} applies only to {action}");
+        }
+        Ok(())
+    }
+}
+
+/// Runs the command.
+pub fn run(args: &MigrateArgs) -> anyhow::Result<ExitCode> {
+    args.validate()?;
+    super::runtime()?.block_on(Box::pin(dispatch(args)))
+}
+
+async fn dispatch(args: &MigrateArgs) -> anyhow::Result<ExitCode> {
+    let json = args.output == Some(Output::Json);
+    if args.check {
+        let (kubeconfig, allowed_drivers) = (args.kubeconfig.clone(), args.allow_storage_driver.clone());
+        return Box::pin(check::run(&check::Options { kubeconfig, json, allowed_drivers })).await;
+    }
+    ensure!(nix::unistd::geteuid().is_root(), "migrate needs root: run it with sudo");
+    if args.resume {
+        return worker::run().await.map(|()| ExitCode::SUCCESS);
+    }
+    let journal = Journal::load()?;
+    let begun = || journal.as_ref().context("no migration has begun on this machine; see `coracle migrate --check`");
+    let request = match &journal {
+        _ if args.status => return progress::status(begun()?, json).await,
+        _ if args.revert => request::revert(begun()?, args).await?,
+        _ if args.finish => request::finish(begun()?, args).await?,
+        Some(journal) if !journal.step.is_final() => {
+            let doing = journal.step.description();
+            ensure!(!journal.step.leads_back(), "this machine is going back to k3s ({doing}); see --status");
+            None
+        }
+        _ => Some(Box::pin(request::begin(args)).await?),
+    };
+    progress::follow(request)
+}
+
+/// A migration always creates the default instance.
+fn data_dir() -> &'static Path {
+    Path::new(DATA_DIR)
+}
+
+/// For commands that would leave the machine without either distribution.
+pub(super) fn require_none(of: &Path) -> anyhow::Result<()> {
+    let is_default = of.canonicalize().ok() == data_dir().canonicalize().ok();
+    ensure!(
+        !is_default || Journal::load()?.is_none_or(|journal| journal.step.is_final()),
+        "the migration from k3s has not ended; nothing was removed: first run `coracle migrate --revert` to go back \
+         to k3s, or `coracle migrate --finish` to remove it"
+    );
+    Ok(())
+}

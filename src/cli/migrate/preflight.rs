@@ -1,0 +1,43 @@
+//! What the switch needs of the machine.
+
+use std::path::{Path, PathBuf};
+
+use coracle_migrate::installation::{Init, Installation};
+use coracle_migrate::report::Report;
+use coracle_migrate::switch::journal::Journal;
+use coracle_migrate::switch::{files, service};
+use nix::errno::Errno;
+use nix::unistd::{AccessFlags, access};
+
+use crate::cli::uninstall;
+
+pub const CONFIG_DIR: &str = "/etc/coracle";
+/// Holds the server and the token of a machine that joins.
+pub const JOIN_CONFIG: &str = "config.yaml.d/migration.yaml";
+/// What a migration creates in the two directories. None may exist before, because going back takes them away.
+pub const OWN_CONFIG: [&str; 5] = ["config.yaml", JOIN_CONFIG, "registries.yaml", "k3s", "coracle.yaml"];
+pub const OWN_DATA: [&str; 4] = ["server", "agent", "credentialprovider", "reserve"];
+
+/// Reports what blocks, and changes nothing.
+pub fn check(k3s: &Installation, report: &mut Report) {
+    if k3s.service.init != Init::Systemd || !service::has_systemd() {
+        let remedy = "create a new cluster and move the volumes, as docs/coming-from-k3s.md describes";
+        return report.blocks("service-manager", k3s.service.file.display(), "a migration requires systemd", remedy);
+    }
+    for directory in k3s.scripts.iter().filter_map(|script| script.parent()).chain([service::UNITS.as_ref()]) {
+        if access(directory, AccessFlags::W_OK) == Err(Errno::EROFS) {
+            let text = "it is read-only, so k3s's service and scripts cannot be disabled";
+            report.blocks("read-only", directory.display(), text, "mount it writable");
+        }
+    }
+    if Journal::load().is_ok_and(|journal| journal.is_some_and(|journal| !journal.step.is_final())) {
+        return;
+    }
+    let unit = uninstall::installed_service(super::data_dir()).map(|service| PathBuf::from(service.name));
+    let own = OWN_CONFIG.iter().map(|name| Path::new(CONFIG_DIR).join(name));
+    let own = own.chain(OWN_DATA.iter().map(|name| super::data_dir().join(name)));
+    for path in unit.into_iter().chain(own.filter(|path| files::exists(path))) {
+        let remedy = "move it away, or remove that instance with `coracle uninstall`";
+        report.blocks("coracle-exists", path.display(), "it belongs to an installation of Coracle", remedy);
+    }
+}

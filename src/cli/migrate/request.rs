@@ -1,0 +1,174 @@
+//! From the arguments to a confirmed request. Nothing here changes the machine or the cluster.
+
+use std::net::SocketAddr;
+
+use anyhow::{Context, bail, ensure};
+use coracle_apimachinery::error_chain::explain;
+use coracle_common::child;
+use coracle_common::join::Token;
+use coracle_migrate::installation::{Installation, Role};
+use coracle_migrate::report::Report;
+use coracle_migrate::source::Source;
+use coracle_migrate::switch::journal::{Journal, Progress, Request};
+use coracle_migrate::switch::machines::{self, Machine, OFFER, Offer};
+use coracle_migrate::switch::rendezvous::Secret;
+use coracle_migrate::switch::step::Step;
+use coracle_migrate::switch::{applications, service};
+use coracle_migrate::{changes, keys};
+
+use super::progress::{names, print_lines};
+use super::worker::{coracle_client, k3s_kubeconfig};
+use super::{MigrateArgs, check, data_dir, settings};
+use crate::cli::terminal;
+
+/// `coracle migrate`, with or without `--join`.
+pub async fn begin(args: &MigrateArgs) -> anyhow::Result<Request> {
+    let k3s = settings::find()?.context("this machine has no k3s service: run the command on a k3s server")?;
+    let mut report = Report::default();
+    let secret = args.secret.clone().unwrap_or_else(Secret::generate);
+    let (address, offer, token) = match args.join {
+        Some(address) => {
+            let offer = find_offer(&k3s, address, &secret).await?;
+            let plan = check::this_machine(&k3s, &mut report).await?;
+            let token = match &args.token {
+                Some(token) => Token::parse(token).context("--token")?.to_text(),
+                None => keys::join_token(&k3s, plan.k3s_token()).context("find a join token (or set --token)")?,
+            };
+            (address, offer, Some(token))
+        }
+        None => {
+            ensure!(k3s.role == Role::Server, "this is an agent: begin on a server, which prints the command for it");
+            let source = Source::open(std::slice::from_ref(&k3s.kubeconfig)).await.context("connect to k3s")?;
+            let address = own_address(&source, &k3s).await?;
+            let network = settings::plan(&k3s, &mut report)?.network();
+            report = check::report(&source, Some(&k3s), &args.allow_storage_driver).await?;
+            (address, Offer { id: secret.id(), first: k3s.node_name.clone(), network }, None)
+        }
+    };
+    print_lines(&report);
+    ensure!(!report.is_blocked(), "the migration is blocked; nothing was changed");
+    if k3s.has_node {
+        service::run("coracle check-config", child::command(std::env::current_exe()?).arg("check-config"))?;
+    }
+    confirm(args, "The pods of this machine will restart under Coracle.")?;
+    Ok(Request::Begin(Box::new(Journal {
+        step: Step::Prepare,
+        reached: Step::Prepare,
+        k3s,
+        offer,
+        address,
+        secret,
+        token,
+        allowed_drivers: args.allow_storage_driver.clone(),
+        timeout: args.timeout,
+        progress: Progress::default(),
+    })))
+}
+
+/// Also verifies that this server can be the first.
+async fn own_address(source: &Source, k3s: &Installation) -> anyhow::Result<SocketAddr> {
+    let (all, endpoints) = (Machine::list(source.client()).await?, machines::endpoints(source.client()).await?);
+    let mut offers = all.iter().filter_map(|machine| machine.offer.as_ref());
+    if let Some(Offer { first, .. }) = offers.find(|offer| offer.first != k3s.node_name) {
+        bail!(
+            "the migration has begun on {first}, where `coracle migrate --status` prints the command for this machine\n\
+             If that server is lost, run: kubectl annotate nodes --all {OFFER}-"
+        );
+    }
+    let servers = 1 + all.iter().filter(|machine| machine.is_server && machine.name != k3s.node_name).count();
+    ensure!(
+        endpoints.len() <= servers,
+        "one of the API servers {endpoints:?} has no Node, so it cannot take part: stop and disable it, or restart it \
+         without --disable-agent"
+    );
+    let own = all.iter().find(|machine| machine.name == k3s.node_name);
+    let ip = own.map_or(endpoints.first().copied().filter(|_| servers == 1), |own| own.api_address(&endpoints));
+    let ip =
+        ip.with_context(|| format!("there is no Node {} with an address: begin on another server", k3s.node_name))?;
+    Ok(SocketAddr::new(ip, k3s.port))
+}
+
+async fn find_offer(k3s: &Installation, address: SocketAddr, secret: &Secret) -> anyhow::Result<Offer> {
+    let own = Machine::get(&machines::client(k3s_kubeconfig(k3s), Some(address)), &k3s.node_name).await;
+    let own =
+        own.with_context(|| format!("read the Node {} from {address} (retry if it is switching)", k3s.node_name))?;
+    own.offer.filter(|offer| offer.id == secret.id() && offer.first != k3s.node_name).context(
+        "--secret belongs to no current migration: copy the command from `coracle migrate --status` on the first server",
+    )
+}
+
+/// `--revert`; `None` if it is done already.
+pub async fn revert(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Option<Request>> {
+    const FINISHED: &str = "the migration was finished, so there is no way back";
+    ensure!(journal.step < Step::Release, FINISHED);
+    if journal.step.is_final() {
+        return Ok(None);
+    }
+    if journal.has_started() && !journal.step.leads_back() {
+        if journal.is_first() {
+            let all = Machine::list(&coracle_client(journal)).await.unwrap_or_default();
+            let has_lost_offer = |it: &Machine| it.name == journal.offer.first && !it.has(&journal.offer);
+            ensure!(!all.iter().any(has_lost_offer), FINISHED);
+            confirm_changes(journal, args).await?;
+        } else if args.without.contains(&journal.offer.first) {
+            confirm(args, "k3s will have none of the API changes since the migration.")?;
+        }
+    }
+    Ok(Some(Request::Revert { without: args.without.clone(), timeout: args.timeout }))
+}
+
+async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<()> {
+    let changes =
+        async { anyhow::Ok(changes::since_migration(&Source::of(coracle_client(journal)).await?, data_dir()).await?) };
+    match changes.await {
+        Ok(changes) => {
+            print_lines(&changes);
+            if changes.needs_confirmation() {
+                return confirm(args, "The volumes keep their current data, which may depend on these changes.");
+            }
+            if args.yes { Ok(()) } else { terminal::confirm("All pods will restart under k3s. Continue?") }
+        }
+        Err(error) => {
+            terminal::print_error(format_args!("failed to list the changes: {}", explain(error.as_ref())));
+            confirm(args, "k3s will have none of the API changes since the migration.")
+        }
+    }
+}
+
+/// `--finish`; `None` if it has begun already.
+pub async fn finish(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Option<Request>> {
+    if journal.step >= Step::Release {
+        return Ok(None);
+    }
+    ensure!(journal.step == Step::Migrated, "there is nothing to finish now: {}", journal.step.description());
+    let ready = service::run("coracle ready", child::command(std::env::current_exe()?).arg("ready"));
+    ready.context("k3s is kept while Coracle does not work here")?;
+    let (client, name, first) = (coracle_client(journal), &journal.k3s.node_name, &journal.offer.first);
+    let mut objects = Vec::new();
+    if journal.is_server() {
+        let all = Machine::list(&client).await?;
+        let pending = names(all.iter().filter(|machine| machine.is_pending).map(|machine| &machine.name));
+        ensure!(pending.is_empty(), "k3s still runs on {pending}: move these machines, or delete their Nodes");
+        objects = applications::pods_on(&client, name).await?;
+        objects.extend(Source::of(client).await?.list("/api/v1/persistentvolumes").await?);
+    } else if !args.without.contains(first) {
+        let own = Machine::get(&client, name).await;
+        let own = own.with_context(|| format!("check that the cluster has finished (--without {first} skips this)"))?;
+        ensure!(
+            !own.has(&journal.offer),
+            "the cluster can still go back: run `coracle migrate --finish` on a server first"
+        );
+        objects = applications::pods_on(&client, name).await?;
+    }
+    confirm(args, "k3s's datastore, images and service will be deleted, and the cluster cannot go back.")?;
+    Ok(Some(Request::Finish { volumes: objects.iter().flat_map(applications::host_paths).collect() }))
+}
+
+/// Unlike with [`terminal::confirm`], a script must consent too.
+fn confirm(args: &MigrateArgs, consequence: &str) -> anyhow::Result<()> {
+    if args.yes {
+        return Ok(());
+    }
+    ensure!(terminal::is_interactive(), "nothing was changed\n{consequence} To confirm that, add --yes.");
+    terminal::confirm(&format!("{consequence} Continue?"))
+}

@@ -1,0 +1,325 @@
+//! The worker's waits for other machines and for pods.
+//!
+//! Both directions have two phases. While the API runs, the first server gathers the machines that must follow it; nothing has
+//! stopped yet, and it can give up. It then commits, stops its control plane and holds the rendezvous, until all have stopped theirs.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::client::{ApiResult, Client};
+use coracle_apimachinery::error_chain::explain;
+use coracle_common::join::Token;
+use coracle_common::join::protocol::SETTINGS_PATH;
+use coracle_migrate::switch::applications::{self, State};
+use coracle_migrate::switch::machines::{self, Machine, Serving};
+use coracle_migrate::switch::rendezvous::Distribution::{self, Coracle, K3s};
+use coracle_migrate::switch::rendezvous::{self, Decision, Rendezvous, Report};
+use coracle_migrate::switch::step::Step;
+use http::{Request, header};
+
+use super::check;
+use super::progress::names;
+use super::worker::{REVERT, Worker, coracle_client};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the user has to run the command on the other machines.
+const GATHER_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long the rendezvous lasts after the last report, for all machines to learn that it is complete.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The first server, as another machine sees it.
+enum First {
+    Decided(Decision),
+    Port(Serving),
+}
+
+/// The result of [`Worker::await_pods`].
+#[derive(Default)]
+pub struct Pods {
+    pub ready: usize,
+    /// Bytes of the pods that built-in components have replaced.
+    pub replaced_memory: u64,
+    pub problem: Option<String>,
+}
+
+pub async fn pause() {
+    tokio::time::sleep(POLL_INTERVAL).await;
+}
+
+/// On the first server.
+impl Worker {
+    pub async fn others(&self, client: &Client) -> ApiResult<Vec<Machine>> {
+        let mut all = Machine::list(client).await?;
+        all.retain(|it| it.name != self.journal.k3s.node_name && !self.journal.progress.without.contains(&it.name));
+        Ok(all)
+    }
+
+    /// Shows who is missing, and returns whether anybody is.
+    fn is_missing(&mut self, missing: BTreeSet<String>, instruction: &str) -> anyhow::Result<bool> {
+        if !missing.is_empty() && missing != self.journal.progress.missing {
+            if self.journal.progress.missing.is_empty() {
+                self.log(format_args!("\n{instruction}\n"));
+            }
+            self.detail(format_args!("waiting for {}", names(&missing)));
+            self.journal.progress.missing.clone_from(&missing);
+            self.journal.save()?;
+        }
+        Ok(!missing.is_empty())
+    }
+
+    pub async fn gather_servers(&mut self) -> anyhow::Result<()> {
+        let (begin, command) = (Instant::now(), self.journal.join_command());
+        let instruction = format!("Run this on each other server now; agents follow later:\n  {command}");
+        loop {
+            let others = self.others(&self.first()).await?.into_iter();
+            let missing = others.filter(|it| it.is_server && !it.is_waiting(&self.journal.offer, K3s));
+            if !self.is_missing(missing.map(|it| it.name).collect(), &instruction)? {
+                break;
+            }
+            ensure!(begin.elapsed() < GATHER_TIMEOUT, "{} did not join", names(&self.journal.progress.missing));
+            pause().await;
+        }
+        // The cluster may have changed during the wait.
+        if !self.journal.progress.missing.is_empty() {
+            let source = self.source().await?;
+            let report = check::report(&source, Some(&self.journal.k3s), &self.journal.allowed_drivers).await?;
+            ensure!(!report.is_blocked(), "something blocks by now: see `coracle migrate --check`");
+        }
+        Ok(())
+    }
+
+    /// Without an API this phase is skipped, and every machine that may have moved must come to the rendezvous.
+    pub async fn gather_machines(&mut self) -> anyhow::Result<()> {
+        let (begin, mut unmoved) = (Instant::now(), Vec::new());
+        while let Ok(others) = self.others(&coracle_client(&self.journal)).await {
+            let moved: Vec<_>;
+            (moved, unmoved) = others.into_iter().partition(Machine::has_begun);
+            self.journal.progress.machines = moved.iter().map(|it| it.name.clone()).collect();
+            let missing = moved.into_iter().filter(|it| !it.is_waiting(&self.journal.offer, Coracle));
+            if !self.is_missing(missing.map(|it| it.name).collect(), &revert_instruction())? {
+                break;
+            }
+            if begin.elapsed() > GATHER_TIMEOUT {
+                let problem =
+                    format!("Coracle keeps running: {} did not revert", names(&self.journal.progress.missing));
+                self.journal.abandon(self.journal.reached, problem);
+                return Ok(());
+            }
+            pause().await;
+        }
+        // Their kubelets have seen resource versions that k3s has not reached.
+        let restart = |it: &Machine| format!("restart k3s on {} afterwards, which has not moved", it.name);
+        self.warn(&unmoved.iter().map(restart).collect::<Vec<_>>());
+        Ok(())
+    }
+
+    /// Returns when all of `machines` have stopped the distribution.
+    async fn hold_rendezvous(&mut self, stop: Distribution, machines: &BTreeSet<String>) -> anyhow::Result<()> {
+        let mut expected = machines - &self.journal.progress.without;
+        if expected.is_empty() {
+            return Ok(());
+        }
+        let instruction = match stop {
+            K3s => format!("The other servers follow by themselves. If one has failed, start it, or run: {REVERT}"),
+            Coracle => revert_instruction(),
+        };
+        let listening = Rendezvous::listen(self.journal.address, self.journal.secret.clone()).await;
+        let mut rendezvous = listening.context("listen on the API port")?;
+        while self.is_missing(&expected - &self.journal.progress.stopped, &instruction)? {
+            let (report, _) = rendezvous.next(Decision { stop, is_complete: false }).await?;
+            if report.stopped == Some(stop) && expected.contains(&report.node) {
+                self.journal.progress.stopped.insert(report.node);
+            }
+        }
+        // A machine that has learnt of the completion does not report again.
+        self.journal.save()?;
+        let announce = async {
+            while !expected.is_empty()
+                && let Ok((report, received)) = rendezvous.next(Decision { stop, is_complete: true }).await
+            {
+                expected.retain(|name| !received.is_complete || *name != report.node);
+            }
+        };
+        let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, announce).await;
+        Ok(())
+    }
+}
+
+fn revert_instruction() -> String {
+    format!(
+        "Unless you have done so, run this on each machine that has moved:\n  {REVERT}\n\
+         For a machine that is turned off or does not run Coracle, repeat it here with --without NODE."
+    )
+}
+
+/// On the other machines.
+impl Worker {
+    async fn observe(&self, stopped: Option<Distribution>) -> First {
+        let serving = machines::probe(&self.first()).await;
+        if serving != Serving::Nothing {
+            return First::Port(serving);
+        }
+        let report = Report { node: self.journal.k3s.node_name.clone(), stopped };
+        let decision = rendezvous::report(self.journal.address, &self.journal.secret, &report).await;
+        decision.map_or(First::Port(serving), First::Decided)
+    }
+
+    /// Whether the user has declared the first server to be off.
+    pub fn lacks_first(&self) -> bool {
+        self.journal.progress.without.contains(&self.journal.offer.first)
+    }
+
+    async fn set_waiting(&self, stop: Option<Distribution>) -> bool {
+        self.journal.offer.set_waiting(&self.first(), &self.journal.k3s.node_name, stop).await.is_ok()
+    }
+
+    /// A server switches together with the first one, an agent once Coracle runs there.
+    pub async fn await_switch(&mut self) -> anyhow::Result<()> {
+        let first = self.journal.offer.first.clone();
+        self.detail(format_args!("waiting for {first}"));
+        loop {
+            match self.observe(None).await {
+                First::Decided(Decision { stop: K3s, .. }) if self.journal.is_server() => break,
+                First::Decided(Decision { stop: Coracle, .. }) => {
+                    self.journal.abandon(Step::StopCoracle, format!("{first} has gone back to k3s"));
+                }
+                First::Port(Serving::Api(running)) if self.announce(running).await => break,
+                First::Port(Serving::Nothing) if self.lacks_first() => self.journal.enter(Step::RollBack),
+                _ => {}
+            }
+            if self.journal.step != Step::Gather {
+                return Ok(());
+            }
+            pause().await;
+        }
+        // The first server has committed, so the earlier copy has to do.
+        if let Err(error) = self.refresh().await {
+            self.warn(&[explain(error.as_ref())]);
+        }
+        Ok(())
+    }
+
+    /// Keeps this machine's annotation current, and returns whether it can switch now. Writes fail while k3s is frozen.
+    async fn announce(&mut self, running: Distribution) -> bool {
+        let Ok(own) = Machine::get(&self.first(), &self.journal.k3s.node_name).await else { return false };
+        if !own.has(&self.journal.offer) {
+            self.journal.abandon(Step::RollBack, format!("{} has ended the migration", self.journal.offer.first));
+        } else if self.journal.progress.is_cancelled {
+            if self.set_waiting(None).await {
+                self.journal.enter(Step::RollBack);
+            }
+        } else if !own.is_waiting(&self.journal.offer, K3s) {
+            self.set_waiting(Some(K3s)).await;
+        } else if running == Coracle {
+            match self.is_token_accepted().await {
+                Some(true) => return true,
+                Some(false) => {
+                    let problem = "the join token is refused: add --token with the output of `coracle token create`";
+                    self.journal.progress.problem = Some(problem.to_owned());
+                    self.journal.progress.is_cancelled = true;
+                }
+                None => {}
+            }
+        }
+        false
+    }
+
+    /// `None` while the server cannot decide.
+    async fn is_token_accepted(&self) -> Option<bool> {
+        let request = self.journal.token.as_deref().and_then(|token| {
+            let authorization = Token::parse(token).ok()?.login.authorization();
+            Request::get(SETTINGS_PATH).header(header::AUTHORIZATION, authorization).body(Body::empty()).ok()
+        });
+        let Some(request) = request else { return Some(false) };
+        match self.first().open(request).await {
+            Ok(_) => Some(true),
+            Err(error) => matches!(error.code(), Some(401 | 403)).then_some(false),
+        }
+    }
+
+    pub async fn await_revert(&mut self) -> anyhow::Result<()> {
+        let (begin, first, mut is_announced) = (Instant::now(), self.journal.offer.first.clone(), false);
+        self.detail(format_args!("waiting for the same command on {first}; if it is lost, add --without {first}"));
+        loop {
+            match self.observe(None).await {
+                First::Decided(Decision { stop: Coracle, .. }) | First::Port(Serving::Api(K3s)) => return Ok(()),
+                First::Port(Serving::Nothing | Serving::Unavailable) if self.lacks_first() => return Ok(()),
+                First::Port(Serving::Api(Coracle)) if !is_announced => {
+                    is_announced = self.set_waiting(Some(Coracle)).await;
+                }
+                First::Port(_) if begin.elapsed() > GATHER_TIMEOUT && self.set_waiting(Some(K3s)).await => {
+                    self.journal
+                        .abandon(self.journal.reached, format!("Coracle keeps running: {first} did not revert"));
+                    return Ok(());
+                }
+                _ => {}
+            }
+            pause().await;
+        }
+    }
+}
+
+/// On every machine.
+impl Worker {
+    /// The other servers keep their containers until Coracle runs on the first.
+    pub async fn await_servers(&mut self) -> anyhow::Result<()> {
+        if self.journal.is_first() {
+            return self.hold_rendezvous(K3s, &self.journal.progress.servers.clone()).await;
+        }
+        loop {
+            match self.observe(Some(K3s)).await {
+                First::Port(Serving::Api(Coracle)) => return Ok(()),
+                First::Decided(Decision { stop: Coracle, .. }) | First::Port(Serving::Api(K3s)) => {
+                    self.journal
+                        .abandon(Step::StopCoracle, format!("{} has gone back to k3s", self.journal.offer.first));
+                    return Ok(());
+                }
+                _ => pause().await,
+            }
+        }
+    }
+
+    /// k3s may place a pod elsewhere than Coracle did, so it starts nowhere until Coracle's pods have stopped everywhere.
+    pub async fn await_machines(&mut self) -> anyhow::Result<()> {
+        let progress = &self.journal.progress;
+        if self.journal.is_first() {
+            let machines = if self.journal.has_started() { &progress.machines } else { &progress.servers }.clone();
+            return self.hold_rendezvous(Coracle, &machines).await;
+        }
+        loop {
+            match self.observe(Some(Coracle)).await {
+                First::Decided(Decision { stop: Coracle, is_complete: true }) => return Ok(()),
+                // Coracle has stopped there for good, so this is k3s, which may need this server for its quorum.
+                First::Port(Serving::Api(K3s) | Serving::Unavailable) => return Ok(()),
+                First::Port(Serving::Nothing) if self.lacks_first() => return Ok(()),
+                _ => pause().await,
+            }
+        }
+    }
+
+    /// Waits until the pods that were Ready are so again, or until the timeout.
+    pub async fn await_pods(&self, client: &Client) -> Pods {
+        let begin = Instant::now();
+        loop {
+            let (mut outcome, mut waiting, mut gone) = (Pods::default(), Vec::new(), Vec::new());
+            match applications::pods_on(client, &self.journal.k3s.node_name).await {
+                Ok(pods) => self.journal.progress.pods.iter().for_each(|pod| match pod.state(&pods) {
+                    State::Ready => outcome.ready += 1,
+                    State::Waiting(cause) => waiting.push(format!("{}/{}: {cause}", pod.namespace, pod.name)),
+                    State::Gone if pod.is_system() => outcome.replaced_memory += pod.memory,
+                    State::Gone => gone.push(format!("{}/{} is no longer on this node", pod.namespace, pod.name)),
+                }),
+                Err(error) => waiting.push(format!("failed to list them: {}", explain(&error))),
+            }
+            if waiting.is_empty() || begin.elapsed() > self.journal.timeout {
+                self.warn(&gone);
+                let heading = format!("pods that were Ready are not after {} s:", begin.elapsed().as_secs());
+                outcome.problem = (!waiting.is_empty()).then(|| format!("{heading}\n{}", waiting.join("\n")));
+                return outcome;
+            }
+            tokio::time::sleep(2 * POLL_INTERVAL).await;
+        }
+    }
+}

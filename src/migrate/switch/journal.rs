@@ -1,0 +1,220 @@
+//! The durable state of this machine's migration. Only the worker writes it; commands leave a [`Request`] and restart the worker.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::applications::ReadyPod;
+use super::files::{self, FileError};
+use super::machines::Offer;
+use super::rendezvous::Secret;
+use super::step::Step;
+use crate::installation::{Installation, Role};
+
+/// Holds the journal, the log, the gate and k3s's scripts. Only root can enter it.
+pub const DIRECTORY: &str = "/var/lib/coracle-migration";
+const JOURNAL: &str = "/var/lib/coracle-migration/journal.json";
+/// Not on disk: the request of a command that was killed must not take effect at the next boot.
+const REQUEST: &str = "/run/coracle-migration-request.json";
+/// Failures of a step after which it is no longer assumed to pass by itself.
+pub const ATTEMPTS: u32 = 3;
+
+/// The state of a migration.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Journal {
+    pub step: Step,
+    /// The furthest step towards Coracle that has begun.
+    pub reached: Step,
+    pub k3s: Installation,
+    pub offer: Offer,
+    /// The API port of the first server.
+    pub address: SocketAddr,
+    pub secret: Secret,
+    /// The join token; the first server has none.
+    pub token: Option<String>,
+    pub allowed_drivers: Vec<String>,
+    /// For the start of a distribution, and for its pods.
+    pub timeout: Duration,
+    pub progress: Progress,
+}
+
+/// What the steps record.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Progress {
+    /// On the first server: the other servers.
+    pub servers: BTreeSet<String>,
+    /// On the first server: the other machines that may run Coracle.
+    pub machines: BTreeSet<String>,
+    /// The machines that the current step waits for.
+    pub missing: BTreeSet<String>,
+    /// The machines that have reported their stop in the current step.
+    pub stopped: BTreeSet<String>,
+    /// The machines that the user has declared to be off.
+    pub without: BTreeSet<String>,
+    pub pods: Vec<ReadyPod>,
+    /// Bytes of k3s's processes.
+    pub memory: u64,
+    /// When the containers began to stop, in seconds since the epoch.
+    pub stopped_at: Option<i64>,
+    /// Paths of volumes, which `--finish` keeps.
+    pub volumes: Vec<PathBuf>,
+    /// The user wants this machine to stop waiting for the first server.
+    pub is_cancelled: bool,
+    /// Failures of the current step, and the last of them.
+    pub failures: u32,
+    pub error: Option<String>,
+    /// Why the outcome is not the requested one.
+    pub problem: Option<String>,
+}
+
+/// What a command wants of the worker.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    Begin(Box<Journal>),
+    Revert { without: Vec<String>, timeout: Duration },
+    Finish { volumes: Vec<PathBuf> },
+}
+
+impl Journal {
+    /// The journal of this machine, if it has one.
+    pub fn load() -> Result<Option<Journal>, FileError> {
+        load(JOURNAL)
+    }
+
+    pub fn save(&self) -> Result<(), FileError> {
+        save(JOURNAL, self)
+    }
+
+    /// Whether the migration of the cluster began on this machine.
+    pub fn is_first(&self) -> bool {
+        self.offer.first == self.k3s.node_name
+    }
+
+    pub fn is_server(&self) -> bool {
+        self.k3s.role == Role::Server
+    }
+
+    /// Whether Coracle may have run here.
+    pub fn has_started(&self) -> bool {
+        self.reached >= Step::StartCoracle
+    }
+
+    /// The command for the other machines.
+    pub fn join_command(&self) -> String {
+        // Shells expand the brackets of an IPv6 address.
+        let quote = if self.address.is_ipv6() { "'" } else { "" };
+        format!("sudo coracle migrate --join {quote}{}{quote} --secret {}", self.address, self.secret.text())
+    }
+
+    pub fn enter(&mut self, step: Step) {
+        self.step = step;
+        if step <= Step::Migrated {
+            self.reached = step;
+        }
+        let progress = &mut self.progress;
+        (progress.failures, progress.error) = (0, None);
+        progress.missing.clear();
+        progress.stopped.clear();
+        if step.is_final() {
+            // They hold credentials.
+            self.token = None;
+            self.k3s.arguments.clear();
+            self.k3s.environment.clear();
+        }
+    }
+
+    /// Continues with `step` instead of what was requested.
+    pub fn abandon(&mut self, step: Step, problem: String) {
+        self.progress.problem = Some(problem);
+        self.enter(step);
+    }
+
+    /// The first server may rely on a machine that waits for it, so such a machine cannot decide alone.
+    fn can_roll_back(&self) -> bool {
+        self.step < if self.is_first() { Step::StopK3s } else { Step::Gather }
+    }
+
+    /// Records a failure of the current step, which is repeated unless going back loses nothing.
+    pub fn fail(&mut self, error: String) {
+        self.progress.failures = self.progress.failures.saturating_add(1);
+        if self.can_roll_back() {
+            self.abandon(Step::RollBack, error);
+        } else if self.is_first() && self.step < Step::StartCoracle && self.progress.failures >= ATTEMPTS {
+            self.abandon(Step::StopCoracle, error);
+        } else {
+            self.progress.error = Some(error);
+        }
+    }
+
+    /// The state with which a worker starts. A request that does not fit the journal has lost a race with another command.
+    pub fn resume(stored: Option<Journal>, request: Option<Request>) -> Option<Journal> {
+        let (mut journal, request) = match (stored, request) {
+            (stored, Some(Request::Begin(new))) if stored.as_ref().is_none_or(|old| old.step.is_final()) => {
+                return Some(*new);
+            }
+            (stored, request) => (stored?, request),
+        };
+        match request {
+            Some(Request::Revert { without, timeout }) => {
+                journal.timeout = timeout;
+                journal.revert(without);
+            }
+            Some(Request::Finish { volumes }) if journal.step == Step::Migrated => {
+                (journal.progress.volumes, journal.progress.problem) = (volumes, None);
+                journal.enter(Step::Release);
+            }
+            _ if journal.can_roll_back() => {
+                journal.abandon(Step::RollBack, format!("interrupted while {}", journal.step.description()));
+            }
+            _ => {}
+        }
+        Some(journal)
+    }
+
+    fn revert(&mut self, without: Vec<String>) {
+        self.progress.without.extend(without);
+        self.progress.problem = None;
+        match self.step {
+            _ if self.can_roll_back() => self.enter(Step::RollBack),
+            Step::Gather => self.progress.is_cancelled = true,
+            step if step > Step::Migrated => {}
+            _ if self.is_first() && !self.has_started() => self.enter(Step::StopCoracle),
+            _ => self.enter(Step::GatherRevert),
+        }
+    }
+}
+
+impl Request {
+    pub fn load() -> Result<Option<Request>, FileError> {
+        load(REQUEST)
+    }
+
+    pub fn save(&self) -> Result<(), FileError> {
+        save(REQUEST, self)
+    }
+
+    /// Whether the worker has yet to enter one in the journal.
+    pub fn is_pending() -> bool {
+        Path::new(REQUEST).exists()
+    }
+
+    pub fn remove() -> Result<(), FileError> {
+        files::remove(REQUEST.as_ref())
+    }
+}
+
+fn load<T: DeserializeOwned>(path: &str) -> Result<Option<T>, FileError> {
+    let parsed = files::read(path.as_ref())?.map(|json| serde_json::from_slice(&json)).transpose();
+    parsed.map_err(|error| files::failed("parse", path.as_ref())(error.into()))
+}
+
+fn save(path: &str, value: &impl Serialize) -> Result<(), FileError> {
+    let json = serde_json::to_vec(value).map_err(|error| files::failed("encode", path.as_ref())(error.into()))?;
+    files::write(path.as_ref(), &json, 0o600)
+}

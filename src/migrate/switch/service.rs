@@ -1,0 +1,176 @@
+//! systemd's units during a migration.
+//!
+//! The unit of each distribution starts only while its gate file exists, and at most one of these files does. While neither exists,
+//! the worker's unit, which starts at boot and after a kill, continues the journal until one does.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use coracle_common::child;
+
+use super::files::{self, FileError};
+use super::journal::DIRECTORY;
+use crate::installation::{Installation, Role};
+
+/// Where the administrator's units are.
+pub const UNITS: &str = "/etc/systemd/system";
+/// The unit that executes the journal.
+pub const WORKER: &str = "coracle-migrate.service";
+const DROP_IN: &str = "coracle-migration.conf";
+const K3S_GATE: &str = "start-k3s";
+const CORACLE_GATE: &str = "start-coracle";
+const INSTALLER: &str = include_str!("../../../install.sh");
+
+#[derive(Debug, thiserror::Error)]
+pub enum ServiceError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("{command}: {output}")]
+    Failed { command: String, output: String },
+}
+
+/// The unit of one of the two distributions.
+pub struct Unit {
+    pub name: String,
+    gate: &'static str,
+}
+
+impl Unit {
+    pub fn k3s(k3s: &Installation) -> Unit {
+        Unit { name: format!("{}.service", k3s.service.name), gate: K3S_GATE }
+    }
+
+    pub fn coracle(role: Role) -> Unit {
+        let name = if role == Role::Server { "coracle.service" } else { "coracle-agent.service" };
+        Unit { name: name.to_owned(), gate: CORACLE_GATE }
+    }
+
+    fn drop_ins(&self) -> PathBuf {
+        Path::new(UNITS).join(format!("{}.d", self.name))
+    }
+
+    /// Makes the unit depend on its gate file.
+    pub fn add_gate(&self) -> Result<(), ServiceError> {
+        let text = format!(
+            "# k3s and Coracle must not run together. `coracle migrate --revert` and `--finish` remove this file.\n\
+             [Unit]\nRequiresMountsFor={DIRECTORY}\nConditionPathExists={DIRECTORY}/{}\n",
+            self.gate
+        );
+        files::write(&self.drop_ins().join(DROP_IN), text.as_bytes(), 0o644)?;
+        reload()
+    }
+
+    /// Makes the unit unconditional again.
+    pub fn remove_gate(&self) -> Result<(), ServiceError> {
+        files::remove(&self.drop_ins().join(DROP_IN))?;
+        let _ = std::fs::remove_dir(self.drop_ins());
+        reload()?;
+        self.close_gate()
+    }
+
+    /// Lets this unit start, and not the other.
+    pub fn open_gate(&self) -> Result<(), ServiceError> {
+        files::remove(&Path::new(DIRECTORY).join(if self.gate == K3S_GATE { CORACLE_GATE } else { K3S_GATE }))?;
+        Ok(files::write(&Path::new(DIRECTORY).join(self.gate), &[], 0o600)?)
+    }
+
+    fn close_gate(&self) -> Result<(), ServiceError> {
+        Ok(files::remove(&Path::new(DIRECTORY).join(self.gate))?)
+    }
+
+    /// Prevents any further start.
+    pub fn disable(&self) -> Result<(), ServiceError> {
+        self.close_gate()?;
+        set_enabled("disable", &self.name)
+    }
+
+    pub fn enable(&self) -> Result<(), ServiceError> {
+        set_enabled("enable", &self.name)
+    }
+
+    /// Does not wait, since k3s may report that it is ready only after the thaw.
+    pub fn start(&self) -> Result<(), ServiceError> {
+        systemctl(&["start", "--no-block", &self.name])
+    }
+
+    pub fn stop(&self) -> Result<(), ServiceError> {
+        systemctl(&["stop", &self.name])
+    }
+
+    /// Writes Coracle's units with the functions of install.sh. A package has them already, and lacks only the environment.
+    pub fn install(
+        &self,
+        (binary, is_packaged): (&Path, bool),
+        data_dir: &Path,
+        environment: &BTreeMap<String, String>,
+    ) -> Result<(), ServiceError> {
+        self.add_gate()?;
+        let units = Path::new(UNITS);
+        if !is_packaged {
+            write_units(if self.name.contains("agent") { "agent" } else { "server" }, binary, data_dir, units)?;
+            files::sync(&units.join(&self.name))?;
+            files::sync(&units.join(self.name.replace('.', "-pods.")))?;
+        }
+        let escape = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"");
+        let lines: String = environment.iter().map(|(name, value)| format!("{name}=\"{}\"\n", escape(value))).collect();
+        files::write(&units.join(format!("{}.env", self.name)), lines.as_bytes(), 0o600)?;
+        reload()
+    }
+}
+
+/// Runs only the definitions of install.sh, and the function that writes the units.
+pub(super) fn write_units(role: &str, binary: &Path, data_dir: &Path, units: &Path) -> Result<(), ServiceError> {
+    let definitions = INSTALLER.split_once("\nmain() {\n").map_or("exit 1", |(definitions, _)| definitions);
+    let script = format!("{definitions}\nBIN=$2 DATA_DIR=$3 SYSTEMD_DIR=$4\nchoose \"$1\"\nwrite_unit");
+    let mut command = child::command("/bin/sh");
+    run("install.sh", command.args(["-c", &script, "install.sh", role]).args([binary, data_dir, units])).map(drop)
+}
+
+/// Whether systemd manages this machine.
+pub fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+/// Installs and enables the worker's unit.
+pub fn install_worker(binary: &Path) -> Result<(), ServiceError> {
+    let text = format!(
+        "[Unit]\nDescription=Coracle: continue the migration from k3s\nWants=network-online.target\n\
+         After=network-online.target remote-fs.target\nRequiresMountsFor={DIRECTORY} /var/lib/coracle /var/lib/rancher/k3s\n\
+         StartLimitIntervalSec=0\n\n\
+         [Service]\nType=exec\nExecStart=\"{}\" migrate --resume\nRestart=on-failure\n\
+         RestartForceExitStatus=SIGHUP SIGINT SIGTERM SIGPIPE\nRestartSec=2\nLimitNOFILE=1048576\n\n\
+         [Install]\nWantedBy=multi-user.target\n",
+        binary.display()
+    );
+    files::write(&Path::new(UNITS).join(WORKER), text.as_bytes(), 0o644)?;
+    set_enabled("enable", WORKER)?;
+    reload()
+}
+
+/// Removes the worker's unit; its process continues.
+pub fn remove_worker() -> Result<(), ServiceError> {
+    files::remove(&Path::new(UNITS).join(WORKER))?;
+    files::remove(&Path::new(UNITS).join("multi-user.target.wants").join(WORKER))?;
+    reload()
+}
+
+fn set_enabled(verb: &str, unit: &str) -> Result<(), ServiceError> {
+    systemctl(&[verb, unit])?;
+    Ok(files::sync(&Path::new(UNITS).join("multi-user.target.wants"))?)
+}
+
+fn reload() -> Result<(), ServiceError> {
+    systemctl(&["daemon-reload"])
+}
+
+pub fn systemctl(arguments: &[&str]) -> Result<(), ServiceError> {
+    run(&format!("systemctl {}", arguments.join(" ")), child::command("systemctl").args(arguments)).map(drop)
+}
+
+/// Runs a program and returns what it has printed.
+pub fn run(name: &str, command: &mut Command) -> Result<String, ServiceError> {
+    let ended = command.stdin(Stdio::null()).output().map_err(files::failed("run", name.as_ref()))?;
+    let output = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).trim().to_owned();
+    if ended.status.success() { Ok(output) } else { Err(ServiceError::Failed { command: name.to_owned(), output }) }
+}
