@@ -27,6 +27,8 @@ codes! {
     NodeNotReady "node-not-ready",
     NodePressure "node-pressure",
     NodeCordoned "node-cordoned",
+    NodeNotMigrated "node-not-migrated",
+    MigrationUnfinished "migration-unfinished",
     WebhookUnavailable "webhook-unavailable",
     ApiServiceUnavailable "api-service-unavailable",
     DnsDenied "dns-denied",

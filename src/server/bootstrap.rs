@@ -77,7 +77,10 @@ pub async fn ensure(client: &Client, settings: &Settings) -> anyhow::Result<()> 
         dns_service(client, &settings.cluster_dns).await?;
     }
     if settings.backend == OverlayBackend::None || !settings.node.dns {
-        label_dns_service(client, settings.node.dns).await?;
+        // The kube-proxy of a machine that still runs k3s must not skip the Service.
+        let system = get(client, "/api/v1/namespaces/kube-system").await?.unwrap_or_default();
+        let is_migrating = system["metadata"]["annotations"][coracle_apimachinery::migration::FROM].is_string();
+        label_dns_service(client, settings.node.dns && !(is_migrating && settings.node.service_proxy)).await?;
     }
     Ok(())
 }

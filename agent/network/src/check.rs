@@ -144,6 +144,7 @@ fn settings(family: Family, address: &str) -> Settings {
         overlay_ip: None,
         ingress_source: None,
         translates_ingress: false,
+        redirects: None,
     }
 }
 

@@ -302,7 +302,7 @@ impl Setup {
         if self.backend.port().is_none() {
             return Vec::new();
         }
-        let nodes = nodes.iter().filter(|node| node.name != self.node_name);
+        let nodes = nodes.iter().filter(|node| node.name != self.node_name && !node.is_pending);
         let peer = |node: &Node| {
             let usable =
                 |range: &&IpNet| routed.contains(range) && own.iter().any(|ip| ip.is_ipv6() == range.addr().is_ipv6());

@@ -28,7 +28,7 @@ const RANGES: &str = "ranges";
 const HALF: &str = "tmp";
 
 /// One attached pod.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// `metadata.uid`.
     pub uid: String,
@@ -211,6 +211,13 @@ impl Ipam {
 /// The node's ranges as the running network has them in `directory`.
 pub(crate) fn stored_ranges(directory: &Path) -> Vec<IpNet> {
     parse_ranges(&std::fs::read(directory.join(RANGES)).unwrap_or_default())
+}
+
+/// Records the last attachment of a pod that another program has attached.
+pub(crate) fn record_former(agent_dir: &Path, attachment: &Attachment) -> io::Result<()> {
+    let folder = agent_dir.join(PODS).join(&attachment.uid);
+    std::fs::create_dir_all(&folder)?;
+    write_by_rename(&folder.join(FORMER), attachment)
 }
 
 fn former_addresses(path: &Path) -> Vec<IpAddr> {

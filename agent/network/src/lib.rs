@@ -25,6 +25,7 @@
 //! | [`policy`] | NetworkPolicies to nftables |
 //! | [`ingress`] | the ports of routes, and the Services that hold ports of this node |
 //! | [`scrapers`] | who may connect to the metrics ports |
+//! | [`migration`] | traffic with machines that still run k3s |
 //! | `firewall` | accept rules in the host's iptables and firewalld |
 //! | [`nft`] | nftables transactions |
 //! | [`netlink`] | sockets, messages, links, routes, conntrack |
@@ -53,6 +54,7 @@ pub mod host;
 pub mod ingress;
 pub mod ipam;
 mod mailbox;
+pub mod migration;
 pub mod names;
 pub mod netlink;
 pub mod network;
@@ -76,6 +78,7 @@ use std::path::PathBuf;
 use futures::future::BoxFuture;
 
 pub use config::NetworkConfig;
+pub use firewall::purge;
 pub use network::{Network, Parts};
 pub use teardown::teardown;
 

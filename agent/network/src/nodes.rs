@@ -7,6 +7,7 @@ use coracle_apimachinery::client::watch::Event;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use crate::migration::FlannelLink;
 use crate::netlink::wireguard::PublicKey;
 
 /// `topology.kubernetes.io/zone`.
@@ -31,6 +32,10 @@ pub struct Node {
     pub ingress_label: Option<String>,
     /// Its condition `Ready`.
     pub is_ready: bool,
+    /// Its pods still run under k3s.
+    pub is_pending: bool,
+    /// The links that flannel has or had there.
+    pub flannel: Vec<FlannelLink>,
 }
 
 #[derive(Deserialize, Default)]
@@ -49,12 +54,22 @@ struct RawMeta {
     annotations: Option<RawAnnotations>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Default)]
 struct RawAnnotations {
     #[serde(rename = "coracle.io/wireguard-public-key")]
     public_key: Option<String>,
     #[serde(rename = "coracle.io/dns-metrics")]
     dns_metrics: Option<String>,
+    #[serde(rename = "migration.coracle.io/pending")]
+    pending: Option<String>,
+    #[serde(rename = "flannel.alpha.coreos.com/backend-data")]
+    flannel_v4: Option<String>,
+    #[serde(rename = "flannel.alpha.coreos.com/public-ip")]
+    flannel_ipv4: Option<String>,
+    #[serde(rename = "flannel.alpha.coreos.com/backend-v6-data")]
+    flannel_v6: Option<String>,
+    #[serde(rename = "flannel.alpha.coreos.com/public-ipv6")]
+    flannel_ipv6: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -103,10 +118,15 @@ impl Node {
         let texts = raw.spec.pod_cidrs.filter(|all| !all.is_empty());
         let texts = texts.unwrap_or_else(|| raw.spec.pod_cidr.into_iter().collect());
         let mut labels = raw.metadata.labels.unwrap_or_default();
+        let annotations = raw.metadata.annotations.unwrap_or_default();
+        let flannel =
+            [(annotations.flannel_v4, annotations.flannel_ipv4), (annotations.flannel_v6, annotations.flannel_ipv6)];
         Ok(Self {
             internal_ips: of_kind("InternalIP"),
             external_ips: of_kind("ExternalIP"),
-            public_key: raw.metadata.annotations.and_then(|all| PublicKey::parse(&all.public_key?)),
+            public_key: annotations.public_key.and_then(|key| PublicKey::parse(&key)),
+            is_pending: annotations.pending.is_some(),
+            flannel: flannel.into_iter().filter_map(|(data, machine)| FlannelLink::parse(data, machine)).collect(),
             pod_cidrs: texts.iter().filter_map(|text| Some(text.parse::<IpNet>().ok()?.trunc())).collect(),
             ingress_label: labels.remove(coracle_common::ingress::NODE_LABEL),
             zone: labels.remove(LABEL_ZONE).filter(|zone| !zone.is_empty()),
@@ -121,6 +141,11 @@ impl Node {
             return self.external_ips.iter().copied().find(|ip| ip.is_ipv6() == ipv6);
         }
         self.internal_ip(ipv6)
+    }
+
+    /// Flannel's link over a family.
+    pub fn flannel_link(&self, ipv6: bool) -> Option<FlannelLink> {
+        self.flannel.iter().copied().find(|link| link.machine.is_ipv6() == ipv6)
     }
 
     /// The first internal address of a family.
@@ -138,13 +163,23 @@ pub struct Addresses {
     pub all: BTreeSet<IpAddr>,
     /// A node serves the metrics port of the DNS.
     pub has_dns_metrics: bool,
+    /// Of nodes that still run k3s.
+    pub pending: BTreeSet<IpAddr>,
+}
+
+/// An address, and what is known of its node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Tracked {
+    ip: IpAddr,
+    is_internal: bool,
+    has_dns_metrics: bool,
+    is_pending: bool,
 }
 
 /// Follows the addresses of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct AddressTracker {
-    /// Each address, whether it is internal, and whether it has the metrics port of the DNS.
-    by_node: BTreeMap<String, Vec<(IpAddr, bool, bool)>>,
+    by_node: BTreeMap<String, Vec<Tracked>>,
     is_listing: bool,
 }
 
@@ -162,8 +197,12 @@ impl AddressTracker {
             }
             Event::Applied(object) => {
                 let raw: RawNode = serde_json::from_slice(&object.json).ok()?;
-                let has_port = raw.metadata.annotations.is_some_and(|all| all.dns_metrics.is_some());
-                let parse = |one: RawAddress| Some((one.address.parse().ok()?, one.kind == "InternalIP", has_port));
+                let annotations = raw.metadata.annotations.unwrap_or_default();
+                let (has_dns_metrics, is_pending) = (annotations.dns_metrics.is_some(), annotations.pending.is_some());
+                let parse = |one: RawAddress| {
+                    let (ip, is_internal) = (one.address.parse().ok()?, one.kind == "InternalIP");
+                    Some(Tracked { ip, is_internal, has_dns_metrics, is_pending })
+                };
                 let own: Vec<_> = raw.status.addresses.into_iter().flatten().filter_map(parse).collect();
                 self.by_node.insert(object.name.clone(), own.clone()) != Some(own)
             }
@@ -171,9 +210,10 @@ impl AddressTracker {
         };
         let all = self.by_node.values().flatten();
         (changed && !self.is_listing).then(|| Addresses {
-            internal: all.clone().filter(|(_, is_internal, _)| *is_internal).map(|(ip, ..)| *ip).collect(),
-            has_dns_metrics: all.clone().any(|(.., has_port)| *has_port),
-            all: all.map(|(ip, ..)| *ip).collect(),
+            internal: all.clone().filter(|one| one.is_internal).map(|one| one.ip).collect(),
+            pending: all.clone().filter(|one| one.is_pending).map(|one| one.ip).collect(),
+            has_dns_metrics: all.clone().any(|one| one.has_dns_metrics),
+            all: all.map(|one| one.ip).collect(),
         })
     }
 }

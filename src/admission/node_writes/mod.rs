@@ -8,6 +8,7 @@ mod mirror;
 pub use addresses::NodeNetwork;
 
 use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::migration::PENDING;
 use coracle_apimachinery::status::Status;
 use coracle_storage::objects::prefix;
 use coracle_storage::scan;
@@ -86,6 +87,10 @@ impl Write<'_> {
     fn node_object(&self, network: Option<&NodeNetwork>) -> Checked {
         if self.request.subresource.is_empty() {
             self.node_spec()?;
+        }
+        // The mark exempts a node from failover, and lets it choose the VXLAN identifier of all others.
+        if [self.old, self.new].map(|node| node["metadata"]["annotations"][PENDING].is_string()) == [false, true] {
+            return self.refuse(format_args!("set {PENDING}: only `coracle migrate` does"));
         }
         let checked = self.node_identity().and_then(|()| network.map_or(Ok(()), |it| self.node_addresses(it)));
         // A node that restarts creates its Node again, and renews its lease only after it has learned that it exists.

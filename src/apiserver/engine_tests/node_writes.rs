@@ -68,6 +68,7 @@ async fn a_node_takes_nothing_that_belongs_to_others() {
         ("PATCH", OWN, meta("labels", json!({"kubernetes.io/hostname": "former"})), ""),
         ("PATCH", OWN, meta("annotations", json!({KEY: "a2V5"})), "belongs to node"),
         ("PATCH", OWN, meta("annotations", json!({KEY: "b3du"})), ""),
+        ("PATCH", STATUS, meta("annotations", json!({"migration.coracle.io/pending": "true"})), "coracle migrate"),
         ("POST", NODES, addresses("10.42.0.7"), "already exists"),
         ("PATCH", STATUS, addresses("::ffff:10.43.0.1"), "reserved"),
         ("PATCH", STATUS, addresses("127.0.0.1"), "reserved"),

@@ -42,7 +42,7 @@ pub use self::inventory::Inventory;
 use self::machines::Machines;
 use self::mobility::Mobility;
 pub(crate) use self::mobility::requests_fence;
-use crate::node::{NodeMonitor, condition, mark_silent};
+use crate::node::{NodeMonitor, condition, is_pending, mark_silent};
 
 /// The least `--failover-after`, and its default, in seconds.
 pub const DEFAULT_SECONDS: u32 = 15;
@@ -173,6 +173,9 @@ impl Failover {
         let (inventory, name, silence) = (round.inventory.clone(), renewal.lease.key.name(), renewal.seen.elapsed());
         let Some(object) = inventory.get(&NODES, &Key::new("", name)) else { return Ok(MAX_POLL_INTERVAL) };
         let node: Node = object.decode()?;
+        if is_pending(&node) {
+            return Ok(MAX_POLL_INTERVAL);
+        }
         let fenced = FencedPods::of(&renewal.lease.decode()?);
         let left = fenced.as_ref().and_then(|fenced| fenced.expiry().checked_sub(silence));
         let poll = left.map_or(poll, |left| left.min(poll));

@@ -11,6 +11,7 @@ use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{LEASES, NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
+use coracle_apimachinery::migration::PENDING;
 use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
 use coracle_apimachinery::{conditions, kubernetes};
 use coracle_controller_runtime::{
@@ -143,6 +144,11 @@ pub(crate) fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondit
     conditions::find(&node.status.as_ref()?.conditions, kind)
 }
 
+/// Whether its pods still run under k3s. They outlive its kubelet, which a migration stops, so silence proves nothing.
+pub(crate) fn is_pending(node: &Node) -> bool {
+    node.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(PENDING))
+}
+
 /// The conditions of a node that fell silent; `None` when they say so already.
 pub fn silent_conditions(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
     let mut conditions = node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
@@ -258,10 +264,10 @@ impl NodeLifecycle {
             object = marked;
         }
         let ready = condition(&node, "Ready").map(|ready| ready.status.clone());
-        if ready.as_deref().is_some_and(|ready| ready != "True") {
+        if ready.as_deref().is_some_and(|ready| ready != "True") && !is_pending(&node) {
             self.mark_pods_not_ready(key.name()).await?;
         }
-        let evict = self.may_evict(&object, &node);
+        let evict = !is_pending(&node) && self.may_evict(&object, &node);
         if let Some(taints) = taints(&node, evict, Timestamp::now()) {
             let patch = json!({
                 "metadata": {"uid": &*object.uid, "resourceVersion": object.resource_version.to_string()},
@@ -269,6 +275,7 @@ impl NodeLifecycle {
             });
             self.api.patch(&NODES, key, "", PatchKind::Merge, &patch).await?;
         } else if ready.as_deref() == Some("True")
+            && !is_pending(&node)
             && let Some(seen) = self.seen.lock().get_mut(key)
         {
             seen.healthy_version = object.resource_version;
@@ -320,6 +327,9 @@ impl NodeLifecycle {
         if let Some(known) = seen.get_mut(&object.key)
             && known.uid == object.uid
         {
+            if is_pending(node) {
+                known.at = Instant::now();
+            }
             return known.silence(lease_revision, heartbeat);
         }
         let message = format!("Node {0} event: Registered Node {0} in Controller", object.key.name());
@@ -446,18 +456,7 @@ mod tests {
         };
         let answers = [200, 503, 200, 409, 403, 409].map(|code| (code, lease("3"))).to_vec();
         let (api, events, requests) = crate::testing::scripted(answers);
-        let informers = api.informers().clone();
-        let controller = NodeLifecycle {
-            api,
-            events,
-            nodes: informers.of(&NODES),
-            leases: informers.of(&LEASES),
-            pods: informers.of(&PODS),
-            seen: Mutex::default(),
-            zones: Arc::default(),
-            turns: Mutex::default(),
-            monitor: NodeMonitor::default(),
-        };
+        let (informers, controller) = (api.informers().clone(), controller(api, events));
         let node = json!({"metadata": {"name": "n", "uid": "n", "resourceVersion": "1"},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
         informers.observe(&NODES, node.to_string().as_bytes());
@@ -469,6 +468,38 @@ mod tests {
             let methods: Vec<&str> = sent.iter().filter_map(|request| request.split(' ').next()).collect();
             assert_eq!(methods.join(" "), expected);
             tokio::time::advance(Duration::from_secs(61)).await;
+        }
+    }
+
+    fn controller(api: Api, events: Events) -> NodeLifecycle {
+        let informers = api.informers().clone();
+        NodeLifecycle {
+            api,
+            events,
+            nodes: informers.of(&NODES),
+            leases: informers.of(&LEASES),
+            pods: informers.of(&PODS),
+            seen: Mutex::default(),
+            zones: Arc::default(),
+            turns: Mutex::default(),
+            monitor: NodeMonitor::default(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_under_k3s_is_never_silent_and_gets_the_grace_period_afterwards() {
+        let (api, events, requests) = crate::testing::scripted(vec![(503, "{}".to_owned())]);
+        let (informers, controller) = (api.informers().clone(), controller(api, events));
+        let pending = json!({PENDING: "true"});
+        for (version, annotations, seconds, sent) in
+            [("1", &pending, 0, 0), ("1", &pending, 900, 0), ("2", &json!({}), 40, 0), ("2", &json!({}), 40, 1)]
+        {
+            let node = json!({"metadata": {"name": "n", "uid": "n", "resourceVersion": version, "annotations": annotations},
+                "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+            informers.observe(&NODES, node.to_string().as_bytes());
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            _ = controller.sync(&Key::new("", "n")).await;
+            assert_eq!(requests.lock().len(), sent, "after {seconds} s");
         }
     }
 }

@@ -81,6 +81,10 @@ fields! {
         provisioned_by: Option<Text>,
         #[serde(rename = "deployment.kubernetes.io/revision")]
         revision: Option<Text>,
+        #[serde(rename = "migration.coracle.io/from")]
+        migrated_from: Option<Text>,
+        #[serde(rename = "migration.coracle.io/pending")]
+        pending: Option<Text>,
     }
 
     struct OwnerReference {

@@ -6,6 +6,7 @@ use super::{SETTLED, detail, list};
 use crate::cluster::Cluster;
 use crate::code::Code;
 use crate::faults::{Fault, Faults};
+use crate::kind::Kind;
 use crate::model::condition;
 use crate::model::other::Node;
 use crate::reference::kubectl;
@@ -17,6 +18,7 @@ const PRESSURES: [(&str, &str, &str); 3] = [
 ];
 
 pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
+    migration(cluster, faults);
     for node in &cluster.all.nodes {
         let (id, conditions) = (node.id(), &*node.status.conditions);
         let is_silent = conditions.iter().any(|one| &*one.kind == "Ready" && &*one.status == "Unknown");
@@ -43,6 +45,22 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
         if low().next().is_some() {
             let what = format!("is low on {}: it evicts pods and restricts new ones", list(low().map(|it| it.1)));
             faults.add(Fault::new(Code::NodePressure, id, what, Vec::from_iter(low().map(|it| it.2)).join("; ")));
+        }
+    }
+}
+
+/// These explain no other fault: the pods of a pending node keep running.
+fn migration<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
+    for node in cluster.all.nodes.iter().filter(|node| node.metadata.annotation(|all| &all.pending).is_some()) {
+        let what = "has not moved from k3s yet, so its pods are not replaced if it fails";
+        let remedy = "run the line for it that `coracle migrate --status` prints on the first server, or delete the Node if the machine is gone";
+        faults.push(Fault::new(Code::NodeNotMigrated, node.id(), what, remedy));
+    }
+    for system in cluster.all.conventional.iter().filter(|it| it.id() == Kind::Namespace.named("", "kube-system")) {
+        if let Some(version) = system.metadata.annotation(|all| &all.migrated_from) {
+            let what = format!("records an unfinished migration from k3s {version}, so no volume is deleted");
+            let remedy = "run `coracle migrate --finish` once you no longer need `coracle migrate --revert`";
+            faults.push(Fault::new(Code::MigrationUnfinished, system.id(), what, remedy).advice());
         }
     }
 }

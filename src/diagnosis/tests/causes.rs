@@ -183,3 +183,15 @@ fn a_readiness_probe_is_shown_with_its_port_and_path() {
         it.container("web-0", "Running", json!({"state": {"running": {"startedAt": ago(900)}}}))
     });
 }
+
+#[test]
+fn a_migration_is_shown_until_it_is_finished_with_the_nodes_that_are_missing() {
+    use coracle_apimachinery::migration;
+    let marked = |key: &str, value: &str| json!({"metadata": {"annotations": {key: value}}});
+    check(&["node-not-migrated Node/n2"], "migrate --status", |it| {
+        it.set(Node, "n2", marked(migration::PENDING, "true"))
+    });
+    check(&["advice migration-unfinished Namespace/kube-system"], "k3s v1.35.1+k3s1", |it| {
+        it.set(Namespace, "kube-system", marked(migration::FROM, "v1.35.1+k3s1"))
+    });
+}

@@ -11,7 +11,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::Events;
 use coracle_ingress_state::report::{self, Node};
-use coracle_ingress_state::{Batch, Source, blocking, gateways, monitors, service, traefik};
+use coracle_ingress_state::{Batch, Source, blocking, gateways, migration, monitors, service, traefik};
 use coracle_routes::cluster::services::{self, Balancer};
 use coracle_routes::gateway::{SERVICE_NAMESPACE, Serving};
 use coracle_routes::table::{Name, Origin};
@@ -40,6 +40,8 @@ struct Pass<'a> {
     events: &'a Events,
     source: Source,
     nodes: Vec<Node>,
+    /// The addresses of machines that still run k3s.
+    pending: Vec<String>,
     has_routes: bool,
     /// Whether the objects that routes need were removed since the last route.
     is_clear: bool,
@@ -113,6 +115,7 @@ pub(crate) async fn run(settings: Settings, client: Client, events: Events, node
         events: &events,
         source: Source::new(client.clone()).with_monitors(),
         nodes: Vec::new(),
+        pending: Vec::new(),
         has_routes: false,
         is_clear: false,
         gateways: gateways::Publisher::new(
@@ -156,7 +159,7 @@ impl Pass<'_> {
             tokio::select! {
                 () = self.source.changed() => {}
                 () = nodes_changed.notified(), if self.has_routes => {
-                    if reports(nodes) == self.nodes {
+                    if reports(nodes) == self.nodes && migration::addresses(nodes) == self.pending {
                         continue;
                     }
                 }
@@ -176,7 +179,7 @@ impl Pass<'_> {
             self.has_routes = self.settings.is_enabled && self.source.references().has_routes();
             let reported = if self.has_routes { reports(nodes) } else { Vec::new() };
             self.backlog.gateway_services |= reported != self.nodes;
-            self.nodes = reported;
+            (self.nodes, self.pending) = (reported, migration::addresses(nodes));
             let mut outcome = Box::pin(self.run()).await;
             match outcome.error.take() {
                 None if !self.settings.is_enabled => return,
@@ -293,6 +296,9 @@ impl Pass<'_> {
         ports.extend(entries.filter(|entry| entry.redirection.is_some()).map(|entry| entry.port));
         ports.extend(services::scraped(objects).map(|entry| entry.port));
         let mut wanted = services::wanted(objects, self.balancer(), ports);
+        if self.balancer() == Balancer::Nodes {
+            wanted.extend(migration::service(objects, &wanted, &self.pending));
+        }
         let monitors = self.source.monitors();
         let has_monitors = monitors.as_ref().is_some_and(|all| !all.is_empty());
         for service in coracle_routes::cluster::monitors::services(objects, has_monitors) {

@@ -9,6 +9,7 @@ use coracle_apimachinery::client::{ApiError, Backoff, PatchKind};
 use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::metrics::DNS_METRICS_ANNOTATION;
+use coracle_apimachinery::migration::PENDING;
 use coracle_common::findings::{self, Finding};
 use coracle_host::events::EventType;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -222,8 +223,11 @@ impl NodeSync {
         found.set_node_ready(is_true(&self.status.conditions, "Ready"));
         findings::publish(&self.context.api, &self.path(), found, Some(&held)).await?;
         let is_open = *self.context.config.metrics_ports.dns.borrow();
-        if is_open != held.metadata.annotations.is_some_and(|all| all.contains_key(DNS_METRICS_ANNOTATION)) {
-            let body = json!({"metadata": {"annotations": {DNS_METRICS_ANNOTATION: is_open.then_some("true")}}});
+        let annotations = held.metadata.annotations.unwrap_or_default();
+        // After the lease and the status: a node that has left k3s is monitored like any other.
+        if is_open != annotations.contains_key(DNS_METRICS_ANNOTATION) || annotations.contains_key(PENDING) {
+            let annotations = json!({DNS_METRICS_ANNOTATION: is_open.then_some("true"), PENDING: null});
+            let body = json!({"metadata": {"annotations": annotations}});
             let _: IgnoredAny = self.context.api.patch(&self.path(), PatchKind::Merge, &body).await?;
         }
         refusal.map_or(Ok(()), Err)

@@ -1,4 +1,4 @@
-//! The table `filter` of `iptables-legacy`, which is read and replaced whole through socket options
+//! The tables of `iptables-legacy`, which are read and replaced whole through socket options
 //! (`linux/netfilter_ipv4/ip_tables.h`, `linux/netfilter_ipv6/ip6_tables.h`).
 
 use std::fs::File;
@@ -11,6 +11,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
+use super::purge::Select;
 use super::rules::Rules;
 use super::table::{HOOKS, Table};
 use crate::netlink::message::u32_at;
@@ -39,7 +40,7 @@ pub fn apply(rules: &Rules, family: Family) -> io::Result<()> {
     if !is_in_use(family) {
         return Ok(());
     }
-    let kernel = Kernel::open(family)?;
+    let kernel = Kernel::open(family, NAME)?;
     // Without the lock first, which other programs may not wait for. A failure may be due to one of them.
     if kernel.read().and_then(|table| table.with(rules)).is_ok_and(|changed| changed.is_none()) {
         return Ok(());
@@ -51,16 +52,31 @@ pub fn apply(rules: &Rules, family: Family) -> io::Result<()> {
     kernel.replace(&old, &new, &origins)
 }
 
-/// Requesting a table that nobody uses would load its module and put it in the way of every packet.
+/// Removes what `select` chooses from any table, if the host uses it.
+pub fn purge(family: Family, name: &str, select: Select<'_>) -> io::Result<()> {
+    if !exists(family, name) {
+        return Ok(());
+    }
+    let (kernel, _lock) = (Kernel::open(family, name)?, lock()?);
+    let old = kernel.read()?;
+    old.without(select)?.map_or(Ok(()), |(new, origins)| kernel.replace(&old, &new, &origins))
+}
+
+/// Whether the host uses the table `filter`.
 pub fn is_in_use(family: Family) -> bool {
+    exists(family, NAME)
+}
+
+/// Requesting a table that nobody uses would load its module and put it in the way of every packet.
+fn exists(family: Family, table: &str) -> bool {
     let list = if family == Family::Ip { "ip_tables_names" } else { "ip6_tables_names" };
     let names = std::fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
-    names.lines().any(|name| name == NAME)
+    names.lines().any(|name| name == table)
 }
 
 /// The table, if the host uses it and it can be read.
 pub fn read(family: Family) -> Option<Table> {
-    is_in_use(family).then(|| Kernel::open(family).and_then(|kernel| kernel.read()).ok())?
+    is_in_use(family).then(|| Kernel::open(family, NAME).and_then(|kernel| kernel.read()).ok())?
 }
 
 fn lock() -> io::Result<Flock<File>> {
@@ -75,34 +91,37 @@ fn lock() -> io::Result<Flock<File>> {
     Err(io::Error::other(format!("another program holds {LOCK}")))
 }
 
-struct Kernel {
+struct Kernel<'a> {
+    name: &'a str,
     socket: OwnedFd,
     family: Family,
     level: i32,
 }
 
 /// The table's name and these numbers.
-fn request(numbers: &[u32]) -> Vec<u8> {
-    let mut bytes = NAME.as_bytes().to_vec();
+fn request(name: &str, numbers: &[u32]) -> Vec<u8> {
+    let mut bytes = name.as_bytes().to_vec();
     bytes.resize(NAME_SIZE, 0);
     bytes.extend(numbers.iter().flat_map(|number| number.to_ne_bytes()));
     bytes
 }
 
-impl Kernel {
-    fn open(family: Family) -> io::Result<Kernel> {
+impl<'a> Kernel<'a> {
+    fn open(family: Family, name: &'a str) -> io::Result<Self> {
         let (domain, level) = match family {
             Family::Ip => (AddressFamily::Inet, libc::IPPROTO_IP),
             Family::Ip6 => (AddressFamily::Inet6, libc::IPPROTO_IPV6),
         };
-        Ok(Kernel { socket: socket(domain, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw)?, family, level })
+        let socket = socket(domain, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw)?;
+        Ok(Kernel { name, socket, family, level })
     }
 
     fn read(&self) -> io::Result<Table> {
-        let info = self.get(GET_INFO, request(&[]), INFO_SIZE)?;
+        let info = self.get(GET_INFO, request(self.name, &[]), INFO_SIZE)?;
         let field = |index: usize| u32_at(&info, NAME_SIZE + 4 * index);
         let (count, size) = (field(1 + 2 * HOOKS), field(2 + 2 * HOOKS));
-        let entries = self.get(GET_ENTRIES, request(&[size]), ARRAY_HEADER + size as usize)?.split_off(ARRAY_HEADER);
+        let entries =
+            self.get(GET_ENTRIES, request(self.name, &[size]), ARRAY_HEADER + size as usize)?.split_off(ARRAY_HEADER);
         Ok(Table {
             family: self.family,
             valid_hooks: field(0),
@@ -117,13 +136,13 @@ impl Kernel {
     fn replace(&self, old: &Table, new: &Table, origins: &[Option<usize>]) -> io::Result<()> {
         let mut counters = vec![[0_u8; COUNTER_SIZE]; old.count as usize];
         let sizes = [new.valid_hooks, new.count, new.entries.len() as u32];
-        let mut replace = request(&[&sizes[..], &new.heads, &new.policies, &[old.count]].concat());
+        let mut replace = request(self.name, &[&sizes[..], &new.heads, &new.policies, &[old.count]].concat());
         // On armv7 the pointer is followed by four bytes of padding, because entries are aligned to eight.
         replace.extend((counters.as_mut_ptr().expose_provenance() as u64).to_le_bytes());
         replace.extend(&new.entries);
         // SAFETY: the request's pointer is to `counters`, which lives on and has room for the number of counters that it names.
         unsafe { self.set(SET_REPLACE, &replace) }?;
-        let mut add = request(&[new.count, 0]);
+        let mut add = request(self.name, &[new.count, 0]);
         add.extend(
             origins.iter().flat_map(|origin| origin.and_then(|at| counters.get(at).copied()).unwrap_or_default()),
         );

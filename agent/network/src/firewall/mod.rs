@@ -11,6 +11,7 @@
 //! | `legacy`, `table` | the tables of `iptables-legacy`: the socket options, and their binary format (pure) |
 //! | `firewalld` | the zone `trusted` of firewalld, whose table is its own |
 //! | `verdict`, `expressions` | whether a chain drops a packet for certain (pure); the rules of nftables as input for that |
+//! | [`purge`] | removes the chains and rules of other programs |
 //! | `advice` | which firewalls drop a connection, and their commands |
 
 pub mod advice;
@@ -18,6 +19,7 @@ mod expressions;
 mod firewalld;
 mod legacy;
 mod nft;
+pub mod purge;
 mod rules;
 mod table;
 pub(crate) mod verdict;

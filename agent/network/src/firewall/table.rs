@@ -2,9 +2,10 @@
 //! each a fixed header, its matches and its target.
 //! Chains and jumps are offsets into that array, so all of them move when an entry is added or removed.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 
+use super::purge::{self, Listing, Select};
 use super::rules::{Chain, Found, Rule, Rules};
 use super::verdict::{self, Action, Packet, Source, Truth};
 use crate::netlink::message::{text, u32_at};
@@ -14,6 +15,7 @@ use crate::nft::foreign::Extension;
 
 /// `NF_INET_NUMHOOKS`.
 pub const HOOKS: usize = 5;
+const HOOK_CHAINS: [&str; HOOKS] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];
 /// `struct xt_entry_match` and `struct xt_entry_target`: size, name and revision.
 const EXTENSION_HEADER: usize = 32;
 /// The verdict `-NF_ACCEPT - 1` of the standard target. One that is not negative is the offset to jump to.
@@ -62,7 +64,7 @@ impl Table {
     /// The table with the instance's rules as `rules` has them; none when it has them already.
     pub fn with(&self, rules: &Rules) -> io::Result<Option<(Table, Origins)>> {
         let entries = self.split()?;
-        let (mut inserted, mut removed) = (HashMap::new(), Vec::new());
+        let (mut inserted, mut removed) = (HashMap::new(), HashSet::new());
         for chain in Chain::ALL.into_iter().filter(|chain| self.valid_hooks & (1 << chain.hook()) != 0) {
             let (head, policy) = (self.heads[chain.hook()], self.policies[chain.hook()]);
             let (mut found, mut offsets) = (Found::default(), Vec::new());
@@ -80,6 +82,34 @@ impl Table {
             }
         }
         if inserted.is_empty() { Ok(None) } else { self.rebuild(&entries, &inserted, &removed).map(Some) }
+    }
+
+    /// The table without what `select` chooses; none when that is nothing.
+    pub fn without(&self, select: Select<'_>) -> io::Result<Option<(Table, Origins)>> {
+        let (entries, mut listing) = (self.split()?, Listing::default());
+        // A jump leads to the entry behind the one with the chain's name.
+        let start = |(offset, entry): &(u32, &[u8])| Some((offset + entry.len() as u32, self.chain_name(entry)?));
+        let starts: HashMap<u32, String> = entries.iter().filter_map(start).collect();
+        for (offset, entry) in &entries {
+            let hook = (0..HOOKS).find(|hook| self.valid_hooks & (1 << hook) != 0 && self.heads[*hook] == *offset);
+            listing.chains.extend(hook.map(|hook| HOOK_CHAINS[hook].to_owned()).or_else(|| self.chain_name(entry)));
+            listing.rules.push(purge::Rule {
+                id: (*offset).into(),
+                chain: listing.chains.last().ok_or_else(malformed)?.clone(),
+                target: self.verdict(entry).and_then(|(_, to)| starts.get(&u32::try_from(to).ok()?).cloned()),
+                bytes: entry.to_vec(),
+            });
+        }
+        let selection = select(&listing);
+        let removed: HashSet<u32> =
+            listing.rules.iter().filter(|rule| selection.includes(rule)).map(|rule| rule.id as u32).collect();
+        if removed.is_empty() { Ok(None) } else { self.rebuild(&entries, &HashMap::new(), &removed).map(Some) }
+    }
+
+    /// An entry with the target `ERROR` begins the chain that its data names. The table ends with one named `ERROR`.
+    fn chain_name(&self, entry: &[u8]) -> Option<String> {
+        let (head, data) = entry.get(u16_at(entry, layout(self.family).1)..)?.split_at_checked(EXTENSION_HEADER)?;
+        (text(&head[2..]) == "ERROR").then(|| text(data))
     }
 
     /// Whether the chain of the packet's hook drops it for certain.
@@ -179,7 +209,7 @@ impl Table {
         &self,
         entries: &[(u32, &[u8])],
         inserted: &HashMap<u32, Vec<Rule>>,
-        removed: &[u32],
+        removed: &HashSet<u32>,
     ) -> io::Result<(Table, Origins)> {
         let (mut bytes, mut origins, mut jumps) = (Vec::new(), Vec::new(), Vec::new());
         // For each old offset, the new one before and behind the rules that are inserted there.

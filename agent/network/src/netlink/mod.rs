@@ -35,6 +35,10 @@ use nix::sys::time::{TimeVal, TimeValLike};
 
 use message::{Batch, u32_at};
 
+const GENL_ID_CTRL: u16 = 0x10;
+const CTRL_CMD_GETFAMILY: u8 = 3;
+const CTRL_ATTR_FAMILY_ID: u16 = 1;
+const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 /// The kernel answers at once; longer means that an answer was lost.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// `SO_SNDBUF`: a batch is one message to the socket and may be several megabytes.
@@ -143,6 +147,21 @@ impl Socket {
         let _ = setsockopt(&socket.fd, sockopt::SndBufForce, &SEND_BUFFER);
         let _ = setsockopt(&socket.fd, sockopt::RcvBufForce, &RECEIVE_BUFFER);
         Ok(socket)
+    }
+
+    /// A generic netlink socket, and the message type of the family of this name. `step` is as in [`Batch::push`].
+    pub fn generic(name: &str, step: &'static str) -> Result<(Self, u16), NetlinkError> {
+        let (mut socket, mut batch) = (Self::open(SockProtocol::NetlinkGeneric)?, Batch::new());
+        batch.push(step, &[], GENL_ID_CTRL, message::ACK, |message| {
+            message.raw(&[CTRL_CMD_GETFAMILY, 1, 0, 0]);
+            message.attr_str(CTRL_ATTR_FAMILY_NAME, name);
+        });
+        let mut family = None;
+        socket.dump(&mut batch, |_, payload| {
+            let id = message::attribute(payload.get(4..).unwrap_or_default(), CTRL_ATTR_FAMILY_ID);
+            family = id.and_then(|id| id.try_into().ok()).map(u16::from_ne_bytes);
+        })?;
+        Ok((socket, family.ok_or(NetlinkError::Answer(step))?))
     }
 
     fn open(protocol: SockProtocol) -> io::Result<Self> {

@@ -29,6 +29,7 @@ const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
 const RTA_GATEWAY: u16 = 5;
 const RTNH_F_ONLINK: u32 = 4;
+const IFLA_MASTER: u16 = 10;
 const RTN_UNICAST: u8 = 1;
 const RT_TABLE_MAIN: u8 = 254;
 const RT_TABLE_LOCAL: u8 = 255;
@@ -107,6 +108,15 @@ impl Batch {
         });
     }
 
+    /// Removes another program's route through a next hop; one that is gone already is fine.
+    pub fn delete_foreign_route(&mut self, to: IpNet, via: IpAddr) {
+        self.push("remove the route", &[libc::ESRCH], RTM_DELROUTE, ACK, |message| {
+            message.raw(&[super::route::family(via), to.prefix_len(), 0, 0, RT_TABLE_MAIN, 0, 0, 0, 0, 0, 0, 0]);
+            message.attr(RTA_DST, &octets(to.network()));
+            message.attr(RTA_GATEWAY, &octets(via));
+        });
+    }
+
     /// Adds a rule; one that exists is fine.
     pub fn add_rule(&mut self, rule: &Rule) {
         self.push("add a routing rule", &[libc::EEXIST], RTM_NEWRULE, CREATE | EXCL | ACK, |out| write(out, rule));
@@ -158,6 +168,19 @@ impl Socket {
         batch.push("list the routes", &[], RTM_GETROUTE, DUMP, |message| message.raw(&[0; 12]));
         let mut found = Vec::new();
         self.dump(&mut batch, |_, payload| found.extend(foreign_route(payload).filter(&wanted)))?;
+        Ok(found)
+    }
+
+    /// The names of the links in a bridge.
+    pub fn bridge_ports(&mut self, bridge: u32) -> Result<Vec<String>, NetlinkError> {
+        let mut batch = Batch::new();
+        batch.push("list the links", &[], RTM_GETLINK, DUMP, |message| link_header(message, 0, 0, 0));
+        let mut found = Vec::new();
+        self.dump(&mut batch, |_, payload| {
+            let attributes = payload.get(16..).unwrap_or_default();
+            let master = attribute(attributes, IFLA_MASTER).filter(|index| u32_at(index, 0) == bridge);
+            found.extend(master.and(attribute(attributes, IFLA_IFNAME)).map(text));
+        })?;
         Ok(found)
     }
 

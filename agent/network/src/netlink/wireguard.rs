@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use ipnet::IpNet;
-use nix::sys::socket::SockProtocol;
 
 use super::message::{ACK, Batch, DUMP, Writer, attribute, attributes};
 use super::route::{family, ip, octets};
@@ -15,10 +14,6 @@ use super::{NetlinkError, Socket};
 /// The kind of the links, and the name of the generic netlink family.
 pub const KIND: &str = "wireguard";
 
-const GENL_ID_CTRL: u16 = 0x10;
-const CTRL_CMD_GETFAMILY: u8 = 3;
-const CTRL_ATTR_FAMILY_ID: u16 = 1;
-const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 const VERSION: u8 = 1;
 const WG_CMD_GET_DEVICE: u8 = 0;
 const WG_CMD_SET_DEVICE: u8 = 1;
@@ -143,17 +138,7 @@ pub struct Control {
 impl Control {
     /// Fails on a kernel without WireGuard.
     pub fn open() -> Result<Self, NetlinkError> {
-        const STEP: &str = "find WireGuard in the kernel";
-        let (mut socket, mut batch) = (Socket::open(SockProtocol::NetlinkGeneric)?, Batch::new());
-        batch.push(STEP, &[], GENL_ID_CTRL, ACK, |message| {
-            message.raw(&[CTRL_CMD_GETFAMILY, VERSION, 0, 0]);
-            message.attr_str(CTRL_ATTR_FAMILY_NAME, KIND);
-        });
-        let mut family = None;
-        socket.dump(&mut batch, |_, payload| {
-            family = attribute(payload.get(4..).unwrap_or_default(), CTRL_ATTR_FAMILY_ID).and_then(number);
-        })?;
-        Ok(Self { socket, family: family.ok_or(NetlinkError::Answer(STEP))? })
+        Socket::generic(KIND, "find WireGuard in the kernel").map(|(socket, family)| Self { socket, family })
     }
 
     /// Reads the link of that index.

@@ -15,6 +15,7 @@ use crate::autonomy::Gate;
 use crate::feed::{Feed, Follower, Relist};
 use crate::ingress::{self, Sources};
 use crate::mailbox::Mailbox;
+use crate::migration::Redirects;
 use crate::nodes::{AddressTracker, Node};
 use crate::reachability::{Losses, PodNetwork, Reachability, Silent};
 use crate::scrapers::Consent;
@@ -50,6 +51,7 @@ impl Network {
             let Some(addresses) = tracker.lock().take(&event) else { return };
             inner.scrapers.send_modify(|scrapers| scrapers.nodes.clone_from(&addresses.all));
             if let Some(proxy) = &inner.threads.proxy {
+                proxy.send(proxy::Input::Redirects(Redirects::load(&inner.config.agent_dir, &addresses.pending)));
                 proxy.send(proxy::Input::Nodes(addresses));
             }
         }));

@@ -1,7 +1,7 @@
 //! Single rules in chains that iptables-nft owns.
 
 use super::*;
-use crate::netlink::message::{ACK, DUMP, attribute, text};
+use crate::netlink::message::{ACK, DUMP, attribute, attributes, text};
 
 const GETCHAIN: u16 = SUBSYSTEM | 4;
 const GETRULE: u16 = SUBSYSTEM | 7;
@@ -11,6 +11,9 @@ const NFTA_RULE_COMPAT: u16 = 5;
 const NFTA_RULE_USERDATA: u16 = 7;
 const NFTA_RULE_COMPAT_PROTO: u16 = 1;
 const NFTA_RULE_COMPAT_FLAGS: u16 = 2;
+const NFTA_EXPR_NAME: u16 = 1;
+const NFTA_EXPR_DATA: u16 = 2;
+const NFTA_IMMEDIATE_DATA: u16 = 2;
 const NFTA_MATCH_NAME: u16 = 1;
 const NFTA_MATCH_REV: u16 = 2;
 const NFTA_MATCH_INFO: u16 = 3;
@@ -132,4 +135,13 @@ pub fn changed_chain(kind: u16, payload: &[u8], table: &str) -> Option<String> {
     // The table's name is the first attribute of all of them.
     attribute(attributes, NFTA_TABLE_NAME).filter(|found| text(found) == table)?;
     attribute(attributes, name).map(text)
+}
+
+/// The chain that an encoded rule jumps or goes to.
+pub fn target(rule: &[u8]) -> Option<String> {
+    attributes(attribute(rule, NFTA_RULE_EXPRESSIONS)?).find_map(|(_, expression)| {
+        attribute(expression, NFTA_EXPR_NAME).filter(|name| text(name) == "immediate")?;
+        let path = [NFTA_EXPR_DATA, NFTA_IMMEDIATE_DATA, NFTA_DATA_VERDICT, NFTA_VERDICT_CHAIN];
+        path.into_iter().try_fold(expression, attribute).map(text)
+    })
 }

@@ -155,7 +155,7 @@ pub fn desired(own: &Own, nodes: &BTreeMap<String, Node>) -> Desired {
         out.ways.insert(*range, PeerRoute::Nowhere);
     }
     if own.backend == OverlayBackend::Vxlan {
-        out.links = own_links(own, ranges);
+        out.links = own_links(own, ranges, nodes);
     }
     for peer in own.peers(nodes) {
         for range in &peer.pod_cidrs {
@@ -192,15 +192,18 @@ pub fn desired(own: &Own, nodes: &BTreeMap<String, Node>) -> Desired {
     out
 }
 
-fn own_links(own: &Own, ranges: &[IpNet]) -> BTreeMap<Underlay, Link> {
+fn own_links(own: &Own, ranges: &[IpNet], nodes: &BTreeMap<String, Node>) -> BTreeMap<Underlay, Link> {
     let link = |underlay: Underlay| {
         let ipv6 = underlay.is_ipv6();
         let (local, mtu) = own.address(underlay)?;
+        // All nodes are on flannel's network until the last has left k3s.
+        let flannel = nodes.values().filter(|node| node.is_pending).find_map(|node| node.flannel_link(ipv6));
+        let former = flannel.and_then(|_| nodes.get(&own.node_name)?.flannel_link(ipv6));
         let vxlan = Vxlan {
             name: names::overlay_link(&own.instance_id, ipv6),
             alias: names::link_alias(&own.instance_id, "overlay"),
-            mac: names::overlay_mac(&own.node_name, ipv6),
-            vni: VNI,
+            mac: former.map_or_else(|| names::overlay_mac(&own.node_name, ipv6), |link| link.mac),
+            vni: flannel.map_or(VNI, |link| link.vni),
             port: PORT,
             local,
             mtu: mtu.saturating_sub(own.backend.overhead(ipv6)),
@@ -228,7 +231,9 @@ fn through_link(out: &mut Desired, own: &Own, peer: &Node, range: IpNet) {
     let (Some(link), Some(machine)) = (out.links.get_mut(&underlay), machine(underlay)) else {
         return;
     };
-    let mac = names::overlay_mac(&peer.name, underlay.is_ipv6());
+    let flannel = peer.flannel_link(underlay.is_ipv6()).filter(|_| link.vxlan.vni != VNI);
+    let mac = flannel.map_or_else(|| names::overlay_mac(&peer.name, underlay.is_ipv6()), |link| link.mac);
+    let machine = flannel.filter(|_| peer.is_pending).map_or(machine, |link| link.machine);
     let gateway = overlay_address(range);
     link.neighbours.insert(gateway, mac);
     link.forwarding.insert(mac, machine);
@@ -244,7 +249,7 @@ fn beside_link(out: &mut Desired, own: &Own, own_ranges: &[IpNet], peer: &Node, 
         probe_source(own_range).and(probe_source(range))?;
         Some(Neighbour { range, machine, link: *link, own_range })
     };
-    let fits = out.ways.contains_key(&range) && out.neighbours.len() < NEIGHBOURS_MAX;
+    let fits = !peer.is_pending && out.ways.contains_key(&range) && out.neighbours.len() < NEIGHBOURS_MAX;
     let Some(neighbour) = neighbour().filter(|_| fits) else { return };
     let is_direct = own.direct.contains(&(range, neighbour.machine));
     out.neighbours.insert(neighbour, is_direct);
@@ -287,7 +292,7 @@ impl Desired {
     pub fn peers(&self, nodes: &BTreeMap<String, Node>) -> BTreeSet<Peer> {
         let peer = |node: &Node, range: &IpNet| {
             let Some(PeerRoute::Link(underlay, overlay)) = self.ways.get(range) else { return None };
-            let machine = node.internal_ip(underlay.is_ipv6())?;
+            let machine = node.internal_ip(underlay.is_ipv6()).filter(|_| !node.is_pending)?;
             let mtu = self.links.get(underlay)?.vxlan.mtu;
             Some(Peer { node: node.name.clone(), machine, overlay: *overlay, mtu })
         };
@@ -449,5 +454,31 @@ pub(super) mod tests {
         {
             assert_eq!(is_overlay_route(&Route::by(1, net(to)), &clusters), ours, "{to}");
         }
+    }
+
+    #[test]
+    fn links_have_the_identity_of_flannels_until_no_node_is_pending() {
+        let node = |name: &str, number: u8, is_pending: bool| {
+            let annotations = serde_json::json!({
+                "flannel.alpha.coreos.com/backend-data": format!(r#"{{"VNI":1,"VtepMAC":"02:00:00:00:00:0{number}"}}"#),
+                "flannel.alpha.coreos.com/public-ip": format!("198.51.100.{number}"),
+                (coracle_apimachinery::migration::PENDING): is_pending.then_some("true"),
+            });
+            let json = serde_json::json!({
+                "metadata": {"name": name, "annotations": annotations}, "spec": {"podCIDR": format!("10.42.{number}.0/24")},
+                "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{number}")}]},
+            });
+            (name.to_owned(), Node::parse(json.to_string().as_bytes()).unwrap())
+        };
+        let own = Own { segments: vec![(2, net("192.0.2.1/24"))], ..own(OverlayBackend::Vxlan, &["192.0.2.1"]) };
+        let plan =
+            |is_pending| desired(&own, &[node("a", 1, false), node("b", 2, false), node("c", 3, is_pending)].into());
+        let (mixed, moved, mac) = (plan(true), plan(false), |number: u8| [2, 0, 0, 0, 0, number]);
+        let link = &mixed.links[&Underlay::V4];
+        assert_eq!((link.vxlan.vni, link.vxlan.mac, mixed.neighbours.len()), (1, mac(1), 1));
+        assert_eq!(link.forwarding, BTreeMap::from([(mac(2), ip("192.0.2.2")), (mac(3), ip("198.51.100.3"))]));
+        let link = &moved.links[&Underlay::V4];
+        assert_eq!((link.vxlan.vni, link.vxlan.mac, moved.neighbours.len()), (VNI, names::overlay_mac("a", false), 2));
+        assert_eq!(link.forwarding[&names::overlay_mac("c", false)], ip("192.0.2.3"));
     }
 }

@@ -193,6 +193,13 @@ impl Kernel {
         changed
     }
 
+    /// Sets [`Settings::redirects`] for the next rebuild; returns whether that is a change.
+    pub fn set_redirects(&mut self, redirects: Option<&crate::migration::Redirects>) -> bool {
+        let changed = self.families.iter().any(|settings| settings.redirects.as_ref() != redirects);
+        self.families.iter_mut().for_each(|settings| settings.redirects = redirects.cloned());
+        changed
+    }
+
     /// Has the next rebuild write the rules for pods of CNI plug-ins; returns whether that is a change.
     pub fn set_cni(&mut self) -> bool {
         let changed = self.families.iter().any(|settings| !settings.has_cni);

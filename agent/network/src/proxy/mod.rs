@@ -97,6 +97,8 @@ pub(crate) enum Input {
     Cni,
     /// The addresses of all nodes.
     Nodes(Addresses),
+    /// What is served for machines that still run k3s.
+    Redirects(Option<crate::migration::Redirects>),
     /// A listener of the host has opened or closed.
     Listeners,
     /// Whether this node leaves the ports of routes to Services.
@@ -186,6 +188,7 @@ fn settings(config: &NetworkConfig) -> Vec<Settings> {
             overlay_ip: None,
             ingress_source: None,
             translates_ingress: false,
+            redirects: None,
         }
     };
     families(config).into_iter().map(of).collect()
@@ -371,6 +374,7 @@ impl Worker {
             }
             Input::PodRanges(ranges, can_move) => self.built &= !self.kernel.set_pod_ranges(&ranges, can_move),
             Input::IngressTranslation(is_on) => self.built &= !self.kernel.set_ingress_translation(is_on),
+            Input::Redirects(redirects) => self.built &= !self.kernel.set_redirects(redirects.as_ref()),
             Input::Cni => self.built &= !self.kernel.set_cni(),
             Input::Nodes(addresses) => self.machine.nodes = addresses,
             Input::IngressDisabled(is_disabled) => self.machine.is_ingress_disabled = is_disabled,

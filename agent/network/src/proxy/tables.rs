@@ -198,6 +198,22 @@ pub(crate) fn translate_ingress(backends: IpNet, source: IpAddr) -> Vec<Expr> {
     [from_ingress(), within(Address::Destination, backends, true), rewrite].concat()
 }
 
+/// Rewrites one destination address and port to another.
+pub(crate) fn redirect(protocol: i32, from: (IpAddr, u16), to: (IpAddr, u16)) -> Vec<Expr> {
+    let (octets, port) = (crate::netlink::route::octets, address_registers(Family::of(to.0)));
+    vec![
+        Expr::Address(Address::Destination, 0),
+        Expr::Equal(0, octets(from.0)),
+        Expr::L4Proto(0),
+        Expr::Equal(0, vec![protocol as u8]),
+        Expr::DestinationPort(0),
+        Expr::Equal(0, from.1.to_be_bytes().to_vec()),
+        Expr::Immediate(0, octets(to.0)),
+        Expr::Immediate(port, to.1.to_be_bytes().to_vec()),
+        Expr::Dnat(0, port),
+    ]
+}
+
 /// Registers that an address takes.
 pub fn address_registers(family: Family) -> Register {
     (family.address_len() / 4) as Register
@@ -236,6 +252,8 @@ pub struct Settings {
     pub ingress_source: Option<IpAddr>,
     /// Whether it applies. The backends of an older cluster may trust only the node's address.
     pub translates_ingress: bool,
+    /// While some machines still run k3s.
+    pub redirects: Option<crate::migration::Redirects>,
 }
 
 impl Settings {
@@ -327,7 +345,9 @@ impl Settings {
             outside.extend(within(Address::Source, cidr, false));
         }
         outside.push(Expr::Jump("local-policy".into()));
-        vec![outside, vec![Expr::Jump("services".into())]]
+        let mut rules = vec![outside, vec![Expr::Jump("services".into())]];
+        rules.extend(self.redirects.iter().flat_map(|redirects| redirects.rules(self)));
+        rules
     }
 
     fn local_policy(&self) -> Vec<Vec<Expr>> {
@@ -358,21 +378,8 @@ impl Settings {
 
     /// Port 53 of the cluster DNS address leads to the port that the responder listens on.
     fn to_responder(&self) -> Vec<Vec<Expr>> {
-        let Some(address) = self.cluster_dns.map(super::super::netlink::route::octets) else { return Vec::new() };
-        let port = address_registers(self.family);
-        let rule = |protocol: i32| {
-            vec![
-                Expr::Address(Address::Destination, 0),
-                Expr::Equal(0, address.clone()),
-                Expr::L4Proto(0),
-                Expr::Equal(0, vec![protocol as u8]),
-                Expr::DestinationPort(0),
-                Expr::Equal(0, dns::PORT.to_be_bytes().to_vec()),
-                Expr::Immediate(0, address.clone()),
-                Expr::Immediate(port, dns::LISTEN_PORT.to_be_bytes().to_vec()),
-                Expr::Dnat(0, port),
-            ]
-        };
+        let Some(address) = self.cluster_dns else { return Vec::new() };
+        let rule = |protocol| redirect(protocol, (address, dns::PORT), (address, dns::LISTEN_PORT));
         vec![rule(libc::IPPROTO_UDP), rule(libc::IPPROTO_TCP)]
     }
 

@@ -113,6 +113,8 @@ impl Reachability {
                 self.unseen.iter_mut().for_each(|unseen| _ = unseen.remove(&object.name));
                 let now = Node::parse(&object.json)
                     .ok()
+                    // Its links come and go while it leaves k3s.
+                    .filter(|node| !node.is_pending)
                     .and_then(|node| Some((Addresses::of(&node, network)?, node.is_ready)));
                 let before = match now {
                     Some(peer) => self.others.insert(object.name.clone(), peer),

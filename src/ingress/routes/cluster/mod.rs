@@ -66,7 +66,7 @@ pub struct Cluster {
     /// The same for TLSOptions.
     pub tls_options: Value,
     /// The chart's Services without their ports, by the key under `expose`.
-    services: Value,
+    pub services: Value,
     has_host_network: bool,
 }
 
