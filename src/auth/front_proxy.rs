@@ -11,8 +11,6 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// The name in the certificate; aggregated servers take the headers from nobody else.
-const NAME: &str = "front-proxy-client";
 static USER: HeaderName = HeaderName::from_static("x-remote-user");
 static UID: HeaderName = HeaderName::from_static("x-remote-uid");
 static GROUP: HeaderName = HeaderName::from_static("x-remote-group");
@@ -48,7 +46,7 @@ impl FrontProxy {
         if let Some(issued) = current.as_ref().filter(|one| one.authorities == authorities && now < one.until) {
             return Ok(issued.certificate.clone());
         }
-        let request = LeafRequest { common_name: NAME, organization: None, names: &[], usage: Usage::Client };
+        let request = LeafRequest { common_name: name(&keys), organization: None, names: &[], usage: Usage::Client };
         let leaf = keys.request_header_ca.issue_own(&request, None, now)?;
         let chain = [vec![leaf.certificate.clone()], keys.request_header_intermediates()].concat();
         let certificate = Arc::new(OwnCertificate { chain, key: leaf.key_der() });
@@ -57,6 +55,11 @@ impl FrontProxy {
         *current = Some(Issued { authorities, until, certificate: certificate.clone() });
         Ok(certificate)
     }
+}
+
+/// The name in the certificate; aggregated servers take the headers from nobody else. Those that ran under k3s expect its name.
+fn name(keys: &ClusterKeys) -> &'static str {
+    if keys.is_supplied { "system:auth-proxy" } else { "front-proxy-client" }
 }
 
 /// Takes out what a client says of itself in our place.
@@ -114,7 +117,7 @@ pub fn trust(keys: &ClusterKeys) -> Value {
     let pem = |roots: Vec<&Authority>| bundle(&roots);
     json!({
         "client-ca-file": pem(keys.client_roots()),
-        "requestheader-allowed-names": list(NAME),
+        "requestheader-allowed-names": list(name(keys)),
         "requestheader-client-ca-file": pem(keys.request_header_roots()),
         "requestheader-extra-headers-prefix": list("X-Remote-Extra-"),
         "requestheader-group-headers": list("X-Remote-Group"),

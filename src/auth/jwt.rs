@@ -1,22 +1,19 @@
-//! JSON Web Tokens signed with ES256 (RFC 7515, RFC 7518 section 3.4): compact form only, one algorithm only.
+//! JSON Web Tokens in compact form (RFC 7515), signed with ES256, or with RS256 by a supplied key. The key decides the algorithm.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use rcgen::PublicKeyData;
 use ring::digest::{SHA256, digest};
 use ring::rand::SystemRandom;
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, UnparsedPublicKey,
+    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, RSA_PKCS1_2048_8192_SHA256,
+    RSA_PKCS1_SHA256, RsaKeyPair, RsaPublicKeyComponents, UnparsedPublicKey,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 pub use coracle_common::pem::encode as pem;
 
-/// DER of a P-256 SubjectPublicKeyInfo up to the point (RFC 5480).
-const SPKI_PREFIX: [u8; 26] = [
-    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce,
-    0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
-];
 /// Room for an ID token with hundreds of groups; longer input is not checked.
 const MAX_TOKEN: usize = 64 * 1024;
 
@@ -33,11 +30,16 @@ pub enum JwtError {
     BadKey,
 }
 
-/// A P-256 key that signs tokens.
+/// A key that signs tokens.
 pub struct SigningKey {
     pkcs8: Vec<u8>,
-    pair: EcdsaKeyPair,
+    pair: Pair,
     key_id: String,
+}
+
+enum Pair {
+    P256(Box<EcdsaKeyPair>),
+    Rsa(Box<RsaKeyPair>),
 }
 
 impl std::fmt::Debug for SigningKey {
@@ -56,8 +58,10 @@ impl SigningKey {
 
     fn from_pkcs8(pkcs8: Vec<u8>) -> Result<SigningKey, JwtError> {
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &pkcs8, &SystemRandom::new())
+            .map(|pair| Pair::P256(pair.into()))
+            .or_else(|_| RsaKeyPair::from_pkcs8(&pkcs8).map(|pair| Pair::Rsa(pair.into())))
             .map_err(|_| JwtError::BadKey)?;
-        let spki = [SPKI_PREFIX.as_slice(), pair.public_key().as_ref()].concat();
+        let spki = rcgen::KeyPair::try_from(pkcs8.as_slice()).map_err(|_| JwtError::BadKey)?.subject_public_key_info();
         let key_id = URL_SAFE_NO_PAD.encode(digest(&SHA256, &spki));
         Ok(SigningKey { pkcs8, pair, key_id })
     }
@@ -79,22 +83,59 @@ impl SigningKey {
         &self.key_id
     }
 
+    /// The `alg` of its tokens.
+    pub fn algorithm(&self) -> &'static str {
+        match self.pair {
+            Pair::P256(_) => "ES256",
+            Pair::Rsa(_) => "RS256",
+        }
+    }
+
     /// The public half as a JSON Web Key (RFC 7517).
     pub fn jwk(&self) -> Value {
-        let point = self.pair.public_key().as_ref();
-        json!({
-            "use": "sig", "kty": "EC", "kid": self.key_id, "crv": "P-256", "alg": "ES256",
-            "x": URL_SAFE_NO_PAD.encode(&point[1..33]), "y": URL_SAFE_NO_PAD.encode(&point[33..65]),
-        })
+        match &self.pair {
+            Pair::P256(pair) => {
+                let point = pair.public_key().as_ref();
+                json!({
+                    "use": "sig", "kty": "EC", "kid": self.key_id, "crv": "P-256", "alg": self.algorithm(),
+                    "x": URL_SAFE_NO_PAD.encode(&point[1..33]), "y": URL_SAFE_NO_PAD.encode(&point[33..65]),
+                })
+            }
+            Pair::Rsa(pair) => {
+                let RsaPublicKeyComponents::<Vec<u8>> { n, e } = pair.public().into();
+                json!({
+                    "use": "sig", "kty": "RSA", "kid": self.key_id, "alg": self.algorithm(),
+                    "n": URL_SAFE_NO_PAD.encode(n), "e": URL_SAFE_NO_PAD.encode(e),
+                })
+            }
+        }
+    }
+
+    fn signature(&self, message: &[u8]) -> Result<Vec<u8>, ring::error::Unspecified> {
+        match &self.pair {
+            Pair::P256(pair) => Ok(pair.sign(&SystemRandom::new(), message)?.as_ref().to_vec()),
+            Pair::Rsa(pair) => {
+                let mut signature = vec![0; pair.public().modulus_len()];
+                pair.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message, &mut signature)?;
+                Ok(signature)
+            }
+        }
+    }
+
+    fn public_key(&self) -> UnparsedPublicKey<&[u8]> {
+        match &self.pair {
+            Pair::P256(pair) => UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, pair.public_key().as_ref()),
+            Pair::Rsa(pair) => UnparsedPublicKey::new(&RSA_PKCS1_2048_8192_SHA256, pair.public_key().as_ref()),
+        }
     }
 
     /// A signed token with these claims.
     pub fn sign(&self, claims: &Value) -> Result<String, JwtError> {
-        let header = json!({ "alg": "ES256", "kid": self.key_id });
+        let header = json!({ "alg": self.algorithm(), "kid": self.key_id });
         let mut token = URL_SAFE_NO_PAD.encode(header.to_string());
         token.push('.');
         URL_SAFE_NO_PAD.encode_string(claims.to_string(), &mut token);
-        let signature = self.pair.sign(&SystemRandom::new(), token.as_bytes()).map_err(|_| JwtError::BadKey)?;
+        let signature = self.signature(token.as_bytes()).map_err(|_| JwtError::BadKey)?;
         token.push('.');
         URL_SAFE_NO_PAD.encode_string(signature, &mut token);
         Ok(token)
@@ -154,18 +195,12 @@ pub fn unverified_issuer(token: &str) -> Option<String> {
 /// The claims of `token` when one of `keys` signed it. Nothing inside the claims is judged here.
 pub fn verify<T: serde::de::DeserializeOwned>(token: &str, keys: &[SigningKey]) -> Result<T, JwtError> {
     let Unverified { header, signed, signature, claims } = Unverified::parse(token)?;
-    if header.alg != "ES256" {
-        return Err(JwtError::BadSignature);
-    }
     let mut candidates = keys.iter().filter(|key| header.kid.is_empty() || key.key_id == header.kid).peekable();
     if candidates.peek().is_none() {
         return Err(JwtError::UnknownKey);
     }
-    let valid = candidates.any(|key| {
-        UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key.pair.public_key().as_ref())
-            .verify(signed.as_bytes(), &signature)
-            .is_ok()
-    });
+    let valid = candidates
+        .any(|key| key.algorithm() == header.alg && key.public_key().verify(signed.as_bytes(), &signature).is_ok());
     if !valid {
         return Err(JwtError::BadSignature);
     }

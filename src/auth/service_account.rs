@@ -1,4 +1,4 @@
-//! Tokens of service accounts: ES256 JWTs bound to the account and, mostly, to a pod, secret or node. A token lives no longer
+//! Tokens of service accounts: JWTs bound to the account and, mostly, to a pod, secret or node. A token lives no longer
 //! than what it is bound to, so every use looks those objects up.
 
 use super::UserInfo;

@@ -4,7 +4,8 @@
 
 use super::UserInfo;
 use super::identity::SYSTEM_AUTHENTICATED;
-use super::pki::{ClusterKeys, LiveKeys, authority::validity};
+use super::pki::authority::{NOT_BEFORE, validity};
+use super::pki::{ClusterKeys, LiveKeys, server_name};
 use coracle_apimachinery::clock;
 use parking_lot::RwLock;
 use rustls::client::danger::HandshakeSignatureValid;
@@ -33,6 +34,8 @@ pub enum CertificateError {
     InvalidUid,
     #[error("the certificate is revoked")]
     Revoked,
+    #[error("the certificate has the name of a server, but no server has issued it")]
+    Reserved,
     #[error("the clock is before 1970")]
     Clock,
 }
@@ -40,20 +43,27 @@ pub enum CertificateError {
 /// The client CAs' view on certificates.
 #[derive(Debug)]
 pub struct ClientCertificates {
-    strict: Arc<dyn ClientCertVerifier>,
+    users: Arc<dyn ClientCertVerifier>,
+    /// With a supplied CA: trusts it without its chain.
+    servers: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 impl ClientCertificates {
     pub fn new(keys: &ClusterKeys) -> Result<ClientCertificates, rustls::Error> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut roots = RootCertStore::empty();
-        for authority in keys.client_roots() {
-            roots.add(authority.certificate().clone())?;
-        }
-        let strict = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
-            .build()
-            .map_err(|error| rustls::Error::General(error.to_string()))?;
-        Ok(ClientCertificates { strict })
+        let verifier = |depth: usize| {
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let mut roots = RootCertStore::empty();
+            for root in keys.client_roots().into_iter().flat_map(|authority| authority.chain().iter().take(depth)) {
+                roots.add(root.clone())?;
+            }
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+                .build()
+                .map_err(|error| rustls::Error::General(error.to_string()))
+        };
+        Ok(ClientCertificates {
+            users: verifier(usize::MAX)?,
+            servers: keys.is_supplied.then(|| verifier(1)).transpose()?,
+        })
     }
 
     /// Verifies the chain (client authentication, signed by the client CA, in its time) and reads the user out of the leaf.
@@ -68,7 +78,14 @@ impl ClientCertificates {
         let is_node = user.as_ref().is_ok_and(|user| super::pki::revocations::node_of(&user.name).is_some());
         let now = if is_node || clock::is_behind() { now.max(not_before) } else { now };
         let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH).map_err(|_| CertificateError::Clock)?;
-        self.strict
+        let is_reserved = || user.as_ref().is_ok_and(|user| server_name::is_reserved(&user.name, &user.groups, &[]));
+        let verifier = match self.servers.as_ref().filter(|_| is_reserved()) {
+            // k3s signs any name on request, but no requester chooses this date.
+            Some(_) if not_before != NOT_BEFORE => return Err(CertificateError::Reserved),
+            Some(servers) => servers,
+            None => &self.users,
+        };
+        verifier
             .verify_client_cert(leaf, intermediates, UnixTime::since_unix_epoch(since_epoch))
             .map_err(CertificateError::Chain)?;
         Ok((user?, not_after))

@@ -204,7 +204,7 @@ async fn open_newest(
         Ok(Some(keys)) => Ok(keys),
         Ok(None) => match record::read_cache(data_dir, cluster_key)? {
             Some(keys) => Ok(keys),
-            None => record::create(node, cluster_key, secrets, encrypt_secrets, clock::now()).await,
+            None => record::create(data_dir, node, cluster_key, secrets, encrypt_secrets, clock::now()).await,
         },
         // It was sealed with a new key while this server was away; with the keys of the copy it asks the others for that.
         Err(error @ PkiError::WrongClusterKey(_)) => record::read_cache(data_dir, cluster_key)?.ok_or(error),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use coracle_apimachinery::release::CLUSTER_VERSIONS;
-use coracle_auth::pki::{CLUSTER_KEY, ClusterKeys, JoinSecrets, PkiError, record};
+use coracle_auth::pki::{CLUSTER_KEY, ClusterKeys, JoinSecrets, PkiError, record, supplied};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::Token;
 use coracle_kubelet::node::address::ServerAddress;
@@ -82,6 +82,9 @@ pub async fn open(
     let keyring = Keyring::open(&settings.data_dir, &node, &secrets, settings.secrets_encryption).await;
     let keyring = keyring.context("open the keys of the cluster")?;
     warn_of_other_secrets(&secrets, &keyring.keys.current());
+    for path in supplied::unused(&settings.data_dir.join("server"), &keyring.keys.current()) {
+        tracing::warn!(path = %path.display(), "ignored: the cluster has a different CA, and only a new cluster takes one from files");
+    }
     peers.set_keys(&keyring.keys)?;
     let agreement = Arc::new(Agreement::of(settings));
     let name = settings.node.name.clone();
@@ -100,6 +103,10 @@ async fn begin(
         None => join_secrets(settings).map(|_| None)?,
     };
     if settings.server.is_none() {
+        if !super::damage::had_state(&settings.data_dir) {
+            // Before the store exists, so that the start after a correction is again the first.
+            supplied::keys(&settings.data_dir.join("server"), coracle_apimachinery::clock::now())?;
+        }
         return Ok(());
     }
     let listener = StartupListener::open(settings.listen(), clock_state.subscribe()).await?;

@@ -77,13 +77,17 @@ impl Security {
         server.aggregator().set_keys(self.keys.clone());
         let (address, issuer) = (address.clone(), self.tokens.issuer().to_owned());
         let jwks_uri = self.tokens.policy().jwks_uri.clone();
+        let keys = self.keys.clone();
         let configuration = move || {
+            let mut algorithms: Vec<_> = keys.current().service_account.iter().map(|key| key.algorithm()).collect();
+            algorithms.sort_unstable();
+            algorithms.dedup();
             let configuration = json!({
                 "issuer": issuer,
                 "jwks_uri": jwks_uri.clone().unwrap_or_else(|| format!("https://{address}/openid/v1/jwks")),
                 "response_types_supported": ["id_token"],
                 "subject_types_supported": ["public"],
-                "id_token_signing_alg_values_supported": ["ES256"],
+                "id_token_signing_alg_values_supported": algorithms,
             });
             configuration.to_string()
         };

@@ -3,6 +3,7 @@
 use super::PkiError;
 use super::revocations::{Marker, serial_number};
 use coracle_apimachinery::clock;
+use coracle_common::pem;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, SerialNumber,
@@ -17,7 +18,7 @@ pub const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 60 * 60
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Nothing is issued for later use, so a later `notBefore` would protect nothing. It would lock out clients whose clock is behind,
 /// and all clients after the issuer's clock was ahead.
-const NOT_BEFORE: SystemTime = SystemTime::UNIX_EPOCH;
+pub(crate) const NOT_BEFORE: SystemTime = SystemTime::UNIX_EPOCH;
 
 /// What a leaf is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,11 +59,12 @@ impl Leaf {
     }
 }
 
-/// A P-256 certificate authority with its key.
+/// A certificate authority with its key.
 pub struct Authority {
     common_name: String,
     certificate_pem: String,
-    certificate: CertificateDer<'static>,
+    /// Never empty; see [`Authority::chain`].
+    chain: Vec<CertificateDer<'static>>,
     issuer: Issuer<'static, KeyPair>,
     not_before: SystemTime,
     not_after: SystemTime,
@@ -97,9 +99,8 @@ impl Authority {
 
     /// An authority from its stored PEM forms.
     pub fn from_pem(certificate_pem: &str, key_pem: &str) -> Result<Authority, PkiError> {
-        use rustls_pki_types::pem::PemObject;
-        let certificate =
-            CertificateDer::from_pem_slice(certificate_pem.as_bytes()).map_err(|_| PkiError::BadAuthority)?;
+        let chain: Vec<CertificateDer<'static>> = pem::blocks(certificate_pem).map(|block| block.der.into()).collect();
+        let certificate = chain.first().ok_or(PkiError::BadAuthority)?.clone();
         let issuer = Issuer::from_ca_cert_der(&certificate, KeyPair::from_pem(key_pem)?)?;
         let (not_before, not_after) = validity(&certificate).ok_or(PkiError::BadAuthority)?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).map_err(|_| PkiError::BadAuthority)?;
@@ -107,8 +108,8 @@ impl Authority {
         let common_name = common_name.ok_or(PkiError::BadAuthority)?.to_owned();
         Ok(Authority {
             common_name,
-            certificate_pem: certificate_pem.to_owned(),
-            certificate,
+            certificate_pem: pem::encode(pem::CERTIFICATE, &certificate),
+            chain,
             issuer,
             not_before,
             not_after,
@@ -125,7 +126,17 @@ impl Authority {
     }
 
     pub fn certificate(&self) -> &CertificateDer<'static> {
-        &self.certificate
+        &self.chain[0]
+    }
+
+    /// Its certificate, then those that were supplied with it.
+    pub fn chain(&self) -> &[CertificateDer<'static>] {
+        &self.chain
+    }
+
+    /// PEM of [`Authority::chain`]. OpenSSL accepts only chains that end at a self-signed certificate.
+    pub fn chain_pem(&self) -> String {
+        self.chain.iter().map(|der| pem::encode(pem::CERTIFICATE, der)).collect()
     }
 
     /// The private key as PKCS#8 PEM.
@@ -133,8 +144,8 @@ impl Authority {
         self.issuer.key().serialize_pem()
     }
 
-    pub(super) fn key_der(&self) -> Vec<u8> {
-        self.issuer.key().serialize_der()
+    pub(super) fn key(&self) -> &KeyPair {
+        self.issuer.key()
     }
 
     pub fn not_before(&self) -> SystemTime {

@@ -39,7 +39,7 @@ pub struct ClusterKeys {
     pub other: Option<Authorities>,
     /// How often the authorities were replaced.
     pub generation: u64,
-    /// Hashes of the server CAs of before, as join tokens carry them.
+    /// Hashes of the server CAs of before and of a supplied chain, as join tokens carry them.
     pub former_cas: Vec<CaHash>,
     /// The cross-signed server CAs of the latest rotations, in base64; see [`coracle_common::join::rejoin`].
     pub succession: Vec<String>,
@@ -47,6 +47,8 @@ pub struct ClusterKeys {
     pub revocations: Revocations,
     /// The tokens of `coracle kubeconfig`.
     pub user_tokens: UserTokens,
+    /// The cluster began with a [supplied](super::supplied) CA, with which others may have issued certificates.
+    pub is_supplied: bool,
     /// Certificates by the old server, client and request-header CA for the new ones.
     pub(super) vouched: Option<[CertificateDer<'static>; 3]>,
 }
@@ -99,6 +101,8 @@ struct Record {
     revocations: Revocations,
     #[serde(default, skip_serializing_if = "UserTokens::is_unused")]
     user_tokens: UserTokens,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_supplied: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -135,7 +139,7 @@ struct Pair {
 
 impl Pair {
     fn of(authority: &Authority) -> Pair {
-        Pair { certificate: authority.certificate_pem().to_owned(), key: authority.key_pem() }
+        Pair { certificate: authority.chain_pem(), key: authority.key_pem() }
     }
 
     fn open(&self) -> Result<Authority, PkiError> {
@@ -164,7 +168,7 @@ impl Authorities {
 
 /// PEM of several authorities, the one that signs first.
 pub fn bundle(authorities: &[&Authority]) -> String {
-    authorities.iter().map(|authority| authority.certificate_pem()).collect()
+    authorities.iter().map(|authority| authority.chain_pem()).collect()
 }
 
 impl ClusterKeys {
@@ -187,6 +191,7 @@ impl ClusterKeys {
             succession: Vec::new(),
             revocations: Revocations::default(),
             user_tokens: UserTokens::default(),
+            is_supplied: false,
             vouched: None,
         })
     }
@@ -212,9 +217,9 @@ impl ClusterKeys {
     /// some take the first issuer that fits. Then the roots, by whose hash a joiner knows its cluster before it trusts anything.
     pub fn server_intermediates(&self) -> Vec<CertificateDer<'static>> {
         let mut chain: Vec<_> = self.vouched.iter().map(|[server, ..]| server.clone()).collect();
-        chain.push(self.server_ca.certificate().clone());
+        chain.extend_from_slice(self.server_ca.chain());
         if let Some(old) = self.other.as_ref().filter(|_| self.vouched.is_some()) {
-            chain.push(old.server_ca.certificate().clone());
+            chain.extend_from_slice(old.server_ca.chain());
         }
         chain
     }
@@ -263,6 +268,16 @@ impl ClusterKeys {
         self.user_tokens.merge(&newer.user_tokens) || changed
     }
 
+    /// Takes the secrets that were chosen.
+    pub fn set_secrets(&mut self, secrets: &JoinSecrets) {
+        if let Some(secret) = &secrets.server {
+            self.server_secret.clone_from(secret);
+        }
+        if let Some(secret) = &secrets.agent {
+            self.agent_secret.clone_from(secret);
+        }
+    }
+
     /// Replaces the secrets of both join tokens; what they let in before stays.
     pub(super) fn renew_secrets(&mut self) -> Result<(), PkiError> {
         self.server_secret = random_secret()?;
@@ -305,6 +320,7 @@ impl ClusterKeys {
             succession: self.succession.clone(),
             revocations: self.revocations.clone(),
             user_tokens: self.user_tokens.clone(),
+            is_supplied: self.is_supplied,
         };
         let format = if record.data.is_empty() { &[] } else { WITH_DATA_KEYS };
         Ok([format, &serde_json::to_vec(&record).map_err(PkiError::BadRecord)?].concat())
@@ -338,6 +354,7 @@ impl ClusterKeys {
             succession: record.succession,
             revocations: record.revocations,
             user_tokens: record.user_tokens,
+            is_supplied: record.is_supplied,
             vouched: None,
         };
         keys.vouch()?;

@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | [`authority`] | [`Authority`]: a CA that issues leaves |
 //! | [`cluster_keys`] | [`ClusterKeys`]: everything secret the cluster shares, and its record form |
+//! | [`supplied`] | keys that a new cluster takes from files |
 //! | [`data_keys`] | [`DataKeys`]: what encrypts Secrets at rest |
 //! | [`rotation`] | how all of it is replaced: phases, and what comes next |
 //! | [`revocations`] | nodes whose credentials are revoked |
@@ -36,6 +37,7 @@ pub mod seal;
 pub mod server_leaf;
 pub mod server_name;
 pub mod sign;
+pub mod supplied;
 pub mod user_tokens;
 
 pub use authority::{Authority, Leaf, LeafRequest, Usage};
@@ -57,6 +59,8 @@ pub enum PkiError {
     BadAuthority,
     #[error("a key was refused")]
     BadKey,
+    #[error("{} {problem}", path.display())]
+    Supplied { path: std::path::PathBuf, problem: supplied::Problem },
     #[error("writing a kubeconfig")]
     Kubeconfig(#[source] serde_yaml::Error),
     #[error("the system's random number generator failed")]

@@ -103,24 +103,20 @@ pub fn load(store: &Store, cluster_key: &ClusterKey) -> Result<Option<ClusterKey
 
 /// Makes the keys of a new cluster, unless they are there.
 pub async fn create(
+    data_dir: &Path,
     node: &coracle_raft::Node,
     cluster_key: &ClusterKey,
     secrets: &JoinSecrets,
     encrypt_secrets: bool,
     now: SystemTime,
 ) -> Result<ClusterKeys, PkiError> {
-    let mut keys = ClusterKeys::generate(now)?;
+    let mut keys = super::supplied::keys(&data_dir.join("server"), now)?;
     if encrypt_secrets {
         keys.data.rotate()?;
     }
-    if let Some(secret) = &secrets.server {
-        keys.server_secret.clone_from(secret);
-    }
-    if let Some(secret) = &secrets.agent {
-        keys.agent_secret.clone_from(secret);
-    }
+    keys.set_secrets(secrets);
     if write(node, cluster_key, &keys, 0).await? {
-        tracing::info!("cluster keys created");
+        tracing::info!(server_ca = keys.server_ca.common_name(), "cluster keys created");
         return Ok(keys);
     }
     load(node.store(), cluster_key)?.ok_or(PkiError::BadAuthority)

@@ -4,8 +4,7 @@
 use super::revocations::{Marker, serial_number};
 use super::{Authority, PkiError};
 use crate::certificates::CertificateRequest;
-use ring::rand::SystemRandom;
-use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
+use rcgen::{KeyPair, SigningKey};
 use rustls_pki_types::CertificateDer;
 use std::time::{Duration, SystemTime};
 
@@ -17,8 +16,6 @@ const OID: u8 = 0x06;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 const SEQUENCE: u8 = 0x30;
-/// ecdsa-with-SHA256
-const ECDSA_SHA256: [u8; 10] = [0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
 /// How far `notBefore` lies in the past, as upstream's signer has it.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
 /// A certificate of at least this life ends earlier by what it begins earlier; shorter ones keep their whole life.
@@ -47,7 +44,7 @@ const EXTENDED_USAGES: [(&str, u8); 6] = [
 ];
 
 /// Tag, length, content.
-fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+pub(super) fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut out = vec![tag];
     let length = content.len();
     if length < 0x80 {
@@ -62,8 +59,18 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     out
 }
 
-fn sequence(parts: &[&[u8]]) -> Vec<u8> {
+pub(super) fn sequence(parts: &[&[u8]]) -> Vec<u8> {
     element(SEQUENCE, &parts.concat())
+}
+
+/// The `AlgorithmIdentifier` of the key's signatures (RFC 5758, RFC 4055).
+pub(super) fn algorithm(key: &KeyPair) -> Option<Vec<u8>> {
+    let known: [(_, &[u8]); 3] = [
+        (&rcgen::PKCS_ECDSA_P256_SHA256, b"\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02"),
+        (&rcgen::PKCS_ECDSA_P384_SHA384, b"\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x03"),
+        (&rcgen::PKCS_RSA_SHA256, b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0b\x05\x00"),
+    ];
+    known.into_iter().find(|(kind, _)| *kind == key.algorithm()).map(|(_, content)| element(SEQUENCE, content))
 }
 
 fn time(at: SystemTime) -> Result<Vec<u8>, PkiError> {
@@ -149,7 +156,6 @@ pub fn sign_between(
         x509_parser::extensions::ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
         _ => None,
     });
-    let rng = SystemRandom::new();
     let serial = serial_number(marker)?;
 
     let mut extensions: Vec<Vec<u8>> = Vec::new();
@@ -160,7 +166,7 @@ pub fn sign_between(
     extensions.extend(key_id.map(|id| extension(35, false, &sequence(&[&element(0x80, &id)]))));
     extensions.extend(alternative_names(request).map(|names| extension(17, false, &names)));
 
-    let algorithm = element(SEQUENCE, &ECDSA_SHA256);
+    let algorithm = algorithm(authority.key()).ok_or(PkiError::BadKey)?;
     let until = until.min(authority.not_after());
     let from = from.max(authority.not_before()).min(until);
     let to_be_signed = sequence(&[
@@ -173,10 +179,8 @@ pub fn sign_between(
         &request.public_key,
         &element(0xa3, &element(SEQUENCE, &extensions.concat())),
     ]);
-    let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &authority.key_der(), &rng)
-        .map_err(|_| PkiError::BadKey)?;
-    let signature = key.sign(&rng, &to_be_signed).map_err(|_| PkiError::BadKey)?;
-    let bits = element(BIT_STRING, &[&[0][..], signature.as_ref()].concat());
+    let signature = authority.key().sign(&to_be_signed)?;
+    let bits = element(BIT_STRING, &[&[0][..], signature.as_slice()].concat());
     Ok(sequence(&[&to_be_signed, &algorithm, &bits]).into())
 }
 

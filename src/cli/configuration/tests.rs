@@ -407,12 +407,12 @@ fn a_machine_of_an_earlier_release_keeps_its_defaults() {
 }
 
 #[test]
-fn a_prepared_ca_is_not_overwritten() {
-    for name in ["server", "client"] {
-        let machine = Machine::with("");
-        machine.write(&format!("data/server/tls/{name}-ca.key"), "");
-        assert!(machine.server(&[], &[]).unwrap_err().contains("a custom CA: not supported"));
-    }
+fn a_prepared_ca_is_accepted_and_the_files_of_k3s_are_not_overwritten() {
+    let machine = Machine::with("");
+    machine.write("data/server/tls/server-ca.key", "");
+    assert!(machine.server(&[], &[]).is_ok());
+    machine.write("data/server/tls/client-admin.key", "");
+    assert!(machine.server(&[], &[]).unwrap_err().contains("the data directory of k3s: not supported"));
 }
 
 #[test]

@@ -143,7 +143,7 @@ async fn handshake(
 #[error("the CA does not match the hash in the token")]
 struct WrongHash;
 
-/// Trusts the one root that has the hash; without a hash, the last one that the server sends.
+/// Trusts the one root that has the hash; without a hash, the issuer that the server sends.
 #[derive(Debug)]
 struct ByHash {
     hash: Option<CaHash>,
@@ -164,8 +164,11 @@ impl ServerCertVerifier for ByHash {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let intermediates = &[&self.chain[..], intermediates].concat();
         let wrong = || CertificateError::Other(OtherError(Arc::new(WrongHash)));
-        let root =
-            intermediates.iter().rfind(|ca| self.hash.is_none_or(|hash| CaHash::of(ca) == hash)).ok_or_else(wrong)?;
+        let root = match self.hash {
+            Some(hash) => intermediates.iter().rfind(|ca| [CaHash::of(ca), CaHash::of_der(ca)].contains(&hash)),
+            None => intermediates.first(),
+        };
+        let root = root.ok_or_else(wrong)?;
         let mut roots = RootCertStore::empty();
         roots.add(root.clone().into_owned())?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())

@@ -35,6 +35,12 @@ impl CaHash {
         CaHash::of_pem(&to_pem("CERTIFICATE", ca))
     }
 
+    /// The form that k3s's tokens have for a CA with a chain.
+    #[must_use]
+    pub fn of_der(ca: &CertificateDer<'_>) -> CaHash {
+        CaHash(Sha256::digest(ca.as_ref()).into())
+    }
+
     /// The hash of a CA as its file has it.
     #[must_use]
     pub fn of_pem(pem: &str) -> CaHash {

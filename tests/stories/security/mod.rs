@@ -12,6 +12,7 @@ mod identity;
 mod limits;
 mod metrics;
 mod node;
+mod own_ca;
 mod rights;
 mod rotation;
 mod starvation;
