@@ -18,7 +18,7 @@ use super::args::{ImagesArgs, ImagesCommand, PullArgs};
 use super::terminal::{escape, print_error};
 
 /// The image store, in the data directory.
-pub(super) const STORE: &str = "agent/store";
+pub(super) const STORE: &str = coracle_images::store::FOLDER;
 /// How often the progress of a pull is shown: on a terminal, and elsewhere.
 const REFRESH: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 

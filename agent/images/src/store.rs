@@ -32,6 +32,8 @@ use super::reference::{is_digest, is_identifier};
 use super::share::{Charge, Meter, Shortage};
 use super::{Image, ImageError, ImageResult, PullPolicy, Reference};
 
+/// The store's place in the data directory.
+pub const FOLDER: &str = "agent/store";
 /// Images under this name are made from the program itself.
 pub const BUILTIN_PREFIX: &str = "coracle.local/";
 

@@ -64,6 +64,16 @@ pub(crate) fn save_created(folder: &Path, sandbox: &SandboxRecord, container: &C
     save(&folder.join(CREATED), &Created { sandbox, container });
 }
 
+/// Records an exited container of another runtime, which the next agent then takes for one of an earlier boot.
+///
+/// # Errors
+/// The file system's error.
+pub fn inherit(agent_dir: &Path, sandbox: SandboxRecord, container: ContainerRecord) -> std::io::Result<()> {
+    let folder = agent_dir.join("containers").join(&container.id);
+    std::fs::create_dir_all(&folder)?;
+    record::save(&folder.join(CREATED), &Created { sandbox, container })
+}
+
 /// Records how a container ended. The first record counts.
 pub(crate) fn save_end(folder: &Path, end: &End) {
     if folder.join(CREATED).exists() && !folder.join(END).exists() {

@@ -19,5 +19,7 @@ pub const TERMINATION_MESSAGE: &str = "coracle.dev/termination-message";
 pub const TERMINATION_MESSAGE_POLICY: &str = "io.kubernetes.container.terminationMessagePolicy";
 /// `spec.terminationGracePeriodSeconds`.
 pub const POD_GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
+/// On a container of another runtime: the images that its pod has run there, separated by spaces.
+pub const INHERITED_IMAGES: &str = "coracle.dev/inherited-images";
 /// Bytes of memory that the container requested when it was created; no cgroup records that.
 pub const MEMORY_REQUEST: &str = "coracle.dev/memory-request";

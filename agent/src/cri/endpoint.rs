@@ -13,14 +13,14 @@ use super::messages::{
 };
 
 /// For calls that change something; the kubelet's `runtimeRequestTimeout`.
-pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
-pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The largest response, as in the kubelet.
 const MAX_RESPONSE: usize = 16 << 20;
 const MAX_ID: usize = 128;
 
 #[derive(Clone)]
-pub(super) struct Endpoint {
+pub struct Endpoint {
     pub socket: PathBuf,
     service: &'static str,
     metadata: grpc::Metadata,
@@ -29,14 +29,14 @@ pub(super) struct Endpoint {
 /// A call that failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{method} at {}: {cause}", socket.display())]
-pub(super) struct CallError {
+pub struct CallError {
     socket: PathBuf,
     method: &'static str,
     pub cause: GrpcError,
 }
 
 impl CallError {
-    pub(super) fn is_not_found(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         self.cause.code() == Some(Code::NotFound)
     }
 }
@@ -48,16 +48,20 @@ impl From<CallError> for RuntimeError {
 }
 
 impl Endpoint {
-    pub(super) fn runtime(socket: PathBuf) -> Self {
+    pub fn new(socket: PathBuf, service: &'static str, metadata: grpc::Metadata) -> Self {
+        Self { socket, service, metadata }
+    }
+
+    pub fn runtime(socket: PathBuf) -> Self {
         Self { socket, service: "runtime.v1.RuntimeService", metadata: &[] }
     }
 
-    pub(super) fn images(socket: PathBuf) -> Self {
+    pub fn images(socket: PathBuf) -> Self {
         Self { socket, service: "runtime.v1.ImageService", metadata: &[] }
     }
 
     /// containerd's own records of the containers that CRI has created.
-    pub(super) fn containerd(socket: PathBuf) -> Self {
+    pub fn containerd(socket: PathBuf) -> Self {
         Self {
             socket,
             service: "containerd.services.containers.v1.Containers",
@@ -65,7 +69,7 @@ impl Endpoint {
         }
     }
 
-    pub(super) async fn call<R: Message + Default>(
+    pub async fn call<R: Message + Default>(
         &self,
         method: &'static str,
         request: &impl Message,
@@ -77,7 +81,7 @@ impl Endpoint {
         called.map_err(|cause| CallError { socket: self.socket.clone(), method, cause })
     }
 
-    pub(super) async fn query<R: Message + Default>(
+    pub async fn query<R: Message + Default>(
         &self,
         method: &'static str,
         request: &impl Message,
@@ -86,12 +90,7 @@ impl Endpoint {
     }
 
     /// Stops or removes something, which succeeds if it is gone.
-    pub(super) async fn end(
-        &self,
-        method: &'static str,
-        request: &impl Message,
-        timeout: Duration,
-    ) -> RuntimeResult<()> {
+    pub async fn end(&self, method: &'static str, request: &impl Message, timeout: Duration) -> RuntimeResult<()> {
         match self.call::<()>(method, request, timeout).await {
             Err(error) if !error.is_not_found() => Err(error.into()),
             _ => Ok(()),
@@ -99,18 +98,18 @@ impl Endpoint {
     }
 
     /// Creates something and returns its id.
-    pub(super) async fn create(&self, method: &'static str, request: &impl Message) -> RuntimeResult<String> {
+    pub async fn create(&self, method: &'static str, request: &impl Message) -> RuntimeResult<String> {
         let Text { value } = self.call(method, request, CHANGE_TIMEOUT).await?;
         if is_id(&value) { Ok(value) } else { Err(self.invalid(method, "a valid id").into()) }
     }
 
     /// The error for a response that lacks something.
-    pub(super) fn invalid(&self, method: &'static str, missing: &str) -> CallError {
+    pub fn invalid(&self, method: &'static str, missing: &str) -> CallError {
         let cause = GrpcError::Transport(format!("the response is without {missing}"));
         CallError { socket: self.socket.clone(), method, cause }
     }
 
-    pub(super) async fn version(&self) -> RuntimeResult<RuntimeVersion> {
+    pub async fn version(&self) -> RuntimeResult<RuntimeVersion> {
         let request = VersionRequest { version: "0.1.0".to_owned() };
         let VersionResponse { runtime_name, runtime_version } = self.query("Version", &request).await?;
         if !is_id(&runtime_name) {
@@ -119,14 +118,14 @@ impl Endpoint {
         Ok(RuntimeVersion { runtime_name, runtime_version })
     }
 
-    pub(super) async fn sandboxes(&self, filter: PodSandboxFilter) -> RuntimeResult<Vec<PodSandbox>> {
+    pub async fn sandboxes(&self, filter: PodSandboxFilter) -> RuntimeResult<Vec<PodSandbox>> {
         let request = ListPodSandboxRequest { filter: Some(filter) };
         let ListPodSandboxResponse { mut items } = self.query("ListPodSandbox", &request).await?;
         items.retain(|sandbox| is_id(&sandbox.id));
         Ok(items)
     }
 
-    pub(super) async fn containers(&self, filter: ContainerFilter) -> RuntimeResult<Vec<Container>> {
+    pub async fn containers(&self, filter: ContainerFilter) -> RuntimeResult<Vec<Container>> {
         let request = ListContainersRequest { filter: Some(filter) };
         let ListContainersResponse { mut containers } = self.query("ListContainers", &request).await?;
         containers.retain(|container| is_id(&container.id));

@@ -3,13 +3,14 @@
 //! Enumerations are their numbers. Messages of one field share a type: [`Text`] is every request that is only an id, and every
 //! response that is only an id or a URL.
 
-pub(super) type Map = std::collections::BTreeMap<String, String>;
+pub type Map = std::collections::BTreeMap<String, String>;
 
 /// Each field is `number name: type [protobuf type]`.
+#[macro_export]
 macro_rules! messages {
     ($($name:ident { $($tag:tt $field:ident: $type:ty [$($kind:tt)+])+ })+) => {$(
         #[derive(Clone, PartialEq, prost::Message)]
-        pub(super) struct $name {
+        pub struct $name {
             $(#[prost($($kind)+, tag = $tag)] pub $field: $type,)+
         }
     )+};
@@ -255,6 +256,7 @@ messages! {
         11 message: String [string]
         12 labels: Map [btree_map = "string, string"]
         13 annotations: Map [btree_map = "string, string"]
+        14 mounts: Vec<Mount> [message, repeated]
         15 log_path: String [string]
         16 resources: Option<ContainerResources> [message, optional]
         18 user: Option<ContainerUser> [message, optional]
@@ -366,6 +368,6 @@ impl From<&str> for Text {
 }
 
 /// `PodSandboxState`.
-pub(super) const SANDBOX_READY: i32 = 0;
+pub const SANDBOX_READY: i32 = 0;
 /// `CgroupDriver`.
-pub(super) const SYSTEMD: i32 = 0;
+pub const SYSTEMD: i32 = 0;

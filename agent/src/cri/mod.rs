@@ -21,11 +21,11 @@
 pub mod cni;
 mod containers;
 mod convert;
-mod endpoint;
+pub mod endpoint;
 mod images;
 pub mod leave;
 mod logs;
-mod messages;
+pub mod messages;
 mod mount_options;
 mod poll;
 mod sandboxes;

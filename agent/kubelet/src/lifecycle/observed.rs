@@ -41,6 +41,16 @@ impl Observed {
         self.containers.iter().filter(move |container| container.metadata.name == name)
     }
 
+    /// Whether this container is about to start for the first time since its pod ran `image` under another runtime.
+    pub fn has_inherited(&self, name: &str, image: &str) -> bool {
+        let lists = |status: &ContainerStatus| {
+            let images = status.annotations.get(coracle_runtime::labels::INHERITED_IMAGES);
+            images.is_some_and(|images| images.split(' ').any(|one| one == image))
+        };
+        // A new sandbox removes the init containers.
+        self.latest(name).map_or_else(|| self.containers.iter().any(lists), lists)
+    }
+
     /// The container with this id.
     pub fn by_id(&self, id: &str) -> Option<&ContainerStatus> {
         self.containers.iter().find(|container| container.id == id)

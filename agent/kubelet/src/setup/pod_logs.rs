@@ -23,7 +23,7 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
 /// Name of the link in the pod's own folder.
-pub(crate) const LINK: &str = "logs";
+pub const LINK: &str = "logs";
 /// Longest name that file systems take, in bytes, less `.log`.
 const NAME_BYTES: usize = 251;
 

@@ -1,0 +1,236 @@
+//! Hands the pods of this machine from k3s to Coracle, and back. To both it looks like a reboot: containers have exited, nothing is
+//! mounted, and no CNI or CSI plug-in was called.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | `containerd` | starts and stops k3s's containerd |
+//! | `inventory` | its containers, and their records for Coracle |
+//! | `graceful` | hooks, stop order and grace periods |
+//! | `processes` | the proof that nothing runs |
+//! | `kubelet_root` | mounts, emptyDirs and leftovers |
+
+pub(crate) mod containerd;
+mod graceful;
+mod inventory;
+mod kubelet_root;
+mod processes;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::json;
+use coracle_common::files;
+use coracle_common::pod::containers::uid;
+use coracle_host::mounts;
+use coracle_runtime::{RuntimeError, record};
+use k8s_openapi::api::core::v1::Pod;
+use serde::{Deserialize, Serialize};
+
+use self::containerd::Launch;
+use self::graceful::Order;
+use self::inventory::FoundPod;
+use self::processes::Tasks;
+use crate::installation::{Installation, Role};
+use crate::report::Report;
+use crate::source::{Source, SourceError};
+
+const RECORD: &str = "agent/hand-over.json";
+const LOG: &str = "agent/hand-over-containerd.log";
+
+/// Why the pods were not handed over.
+#[derive(Debug, thiserror::Error)]
+pub enum ContainersError {
+    #[error("find k3s's containerd at {}", containerd::SOCKET)]
+    Containerd(#[source] io::Error),
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error("access {}", .0.display())]
+    File(PathBuf, #[source] io::Error),
+    #[error(
+        "the processes {0:?} of k3s's containers did not end on SIGKILL; reboot the machine, and the migration continues"
+    )]
+    Survivors(Vec<i32>),
+    #[error("{} is still mounted; unmount it or reboot the machine, and the migration continues", .0.display())]
+    Mounted(PathBuf),
+}
+
+/// What is no longer available once k3s has stopped.
+#[derive(Serialize, Deserialize)]
+struct Record {
+    containerd: Launch,
+    /// By uid.
+    pods: BTreeMap<String, Order>,
+    /// From then on the mounts in the kubelet's directory are Coracle's.
+    is_complete: bool,
+}
+
+impl Record {
+    fn save(&self, data_dir: &Path) -> Result<(), ContainersError> {
+        let path = data_dir.join(RECORD);
+        let write = || files::write_durably(&path, &serde_json::to_vec(self)?, 0o600);
+        files::private_folder(&data_dir.join("agent")).and_then(|()| write()).map_err(failed(&path))
+    }
+}
+
+/// The result of [`stop`].
+#[derive(Debug, Default)]
+pub struct Stopped {
+    /// Those that ran.
+    pub containers: usize,
+    pub warnings: Vec<String>,
+}
+
+/// Reports a runtime whose pods cannot be handed over.
+pub fn check(k3s: &Installation, report: &mut Report) {
+    if let Some(endpoint) = k3s.runtime_endpoint.as_ref().filter(|_| k3s.has_node) {
+        report.blocks(
+            "external-runtime",
+            format!("container-runtime-endpoint {endpoint}"),
+            "pods are handed over only from k3s's own containerd",
+            "drain the node, remove the setting and restart k3s; set it for Coracle after the migration",
+        );
+    }
+}
+
+/// Records what [`stop`] needs, while k3s runs. Returns warnings.
+pub async fn prepare(k3s: &Installation, data_dir: &Path) -> Result<Vec<String>, ContainersError> {
+    let mut warnings = Vec::new();
+    if k3s.has_node {
+        let containerd = Launch::read().await.map_err(ContainersError::Containerd)?;
+        let pods = Box::pin(orders(k3s)).await.unwrap_or_else(|error| {
+            warnings.push(format!("sidecars and storage drivers may not be stopped last: {}", explain(&error)));
+            record::load::<Record>(&data_dir.join(RECORD)).map(|earlier| earlier.pods).unwrap_or_default()
+        });
+        Record { containerd, pods, is_complete: false }.save(data_dir)?;
+    }
+    Ok(warnings)
+}
+
+async fn orders(k3s: &Installation) -> Result<BTreeMap<String, Order>, SourceError> {
+    let kubeconfig = match k3s.role {
+        Role::Server => k3s.kubeconfig.clone(),
+        Role::Agent => k3s.data_dir.join("agent/kubelet.kubeconfig"),
+    };
+    let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", k3s.node_name);
+    let pods = Source::open(&[kubeconfig]).await?.list(&path).await?;
+    let pods = pods.iter().filter_map(|pod| json::from_slice::<Pod>(pod.to_string().as_bytes()).ok());
+    Ok(pods.map(|pod| (uid(&pod).to_owned(), Order::of(&pod))).collect())
+}
+
+/// Stops k3s's containers, and gives their history and emptyDirs to Coracle. Neither k3s nor Coracle may run.
+pub async fn stop(k3s: &Installation, data_dir: &Path) -> Result<Stopped, ContainersError> {
+    let (path, mut stopped) = (data_dir.join(RECORD), Stopped::default());
+    if !k3s.has_node {
+        return Ok(stopped);
+    }
+    let record: Record = record::load(&path).map_err(failed(&path))?;
+    if record.is_complete {
+        return Ok(stopped);
+    }
+    let mut folders = kubelet_root::volume_folders(&k3s.kubelet_root);
+    let ended = Box::pin(end_containers(&record, &folders, data_dir, &mut stopped)).await;
+    containerd::stop().await;
+    for pod in ended? {
+        pod.hand_over(data_dir).map_err(failed(data_dir))?;
+    }
+    folders.push(containerd::STATE.into());
+    stopped.warnings.extend(kubelet_root::unmount(&folders)?);
+    for [theirs, ours] in kubelet_root::empty_dirs(&k3s.kubelet_root, data_dir) {
+        stopped.warnings.extend(kubelet_root::move_empty_dir(&theirs, &ours));
+    }
+    sync(&path).map_err(failed(&path))?;
+    Record { is_complete: true, ..record }.save(data_dir)?;
+    Ok(stopped)
+}
+
+/// Returns the pods as they have ended.
+async fn end_containers(
+    record: &Record,
+    volumes: &[PathBuf],
+    data_dir: &Path,
+    stopped: &mut Stopped,
+) -> Result<Vec<FoundPod>, ContainersError> {
+    let mut tasks = Tasks::find();
+    let started = record.containerd.start(&data_dir.join(LOG)).await;
+    if let Err(error) = &started {
+        stopped.warnings.push(format!(
+            "k3s's containerd did not start, so containers get SIGTERM without hooks, and pods that finished during the migration run again: {error}"
+        ));
+        tasks.terminate().await;
+    } else {
+        let pods = inventory::list().await?;
+        tasks.extend(pods.iter().flat_map(FoundPod::ids));
+        stopped.containers = pods.iter().flat_map(FoundPod::running).count();
+        // A volume that a pod serves must be written back before that pod stops.
+        let is_served =
+            |point: &PathBuf| point.iter().any(|part| part == "kubernetes.io~csi" || part == "kubernetes.io~nfs");
+        let has_served = kubelet_root::mounted_below(volumes)?.iter().any(is_served);
+        let is_last = |pod: &&FoundPod| {
+            has_served && record.pods.get(&pod.metadata.uid).is_some_and(|order| order.may_serve_volumes)
+        };
+        let (last, first): (Vec<_>, Vec<_>) = pods.iter().partition(is_last);
+        stopped.warnings.extend(graceful::stop(&first, &record.pods).await);
+        stopped.warnings.extend(kubelet_root::unmount(volumes)?);
+        stopped.warnings.extend(graceful::stop(&last, &record.pods).await);
+    }
+    // Only the bundle of a running sandbox names its namespace.
+    for path in processes::network_namespaces() {
+        mounts::detach(&path)
+            .map_err(|error| error.source)
+            .and_then(|()| kubelet_root::remove(&path))
+            .map_err(failed(&path))?;
+    }
+    tasks.kill(started.is_ok()).await?;
+    Ok(if started.is_ok() { inventory::list().await? } else { Vec::new() })
+}
+
+/// Makes the kubelet's directory k3s's again, after Coracle and its pods have stopped. Returns warnings.
+pub fn give_back(k3s: &Installation, data_dir: &Path) -> Result<Vec<String>, ContainersError> {
+    let path = data_dir.join(RECORD);
+    if !path.exists() {
+        return Ok(Vec::new());
+    }
+    let mut folders = kubelet_root::volume_folders(&k3s.kubelet_root);
+    folders.push(data_dir.join("agent/pods"));
+    let mut warnings = kubelet_root::unmount(&folders)?;
+    for [theirs, ours] in kubelet_root::empty_dirs(&k3s.kubelet_root, data_dir) {
+        warnings.extend(kubelet_root::move_empty_dir(&ours, &theirs));
+    }
+    // Without this link, removing Coracle's pods leaves the logs that k3s's containers refer to.
+    for pod in entries(&k3s.kubelet_root.join("pods")).iter().filter(|pod| pod.join("containers").exists()) {
+        let link = data_dir
+            .join("agent/pods")
+            .join(pod.file_name().unwrap_or_default())
+            .join(coracle_kubelet::setup::pod_logs::LINK);
+        kubelet_root::remove(&link).map_err(failed(&link))?;
+    }
+    sync(&path).and_then(|()| fs::remove_file(&path)).map_err(failed(&path))?;
+    Ok(warnings)
+}
+
+/// Removes what only a revert would need.
+pub fn finish(k3s: &Installation, data_dir: &Path) -> Result<(), ContainersError> {
+    if data_dir.join(RECORD).exists() {
+        kubelet_root::remove_leftovers(&k3s.kubelet_root, data_dir)?;
+    }
+    [LOG, RECORD]
+        .map(|name| data_dir.join(name))
+        .iter()
+        .try_for_each(|path| kubelet_root::remove(path).map_err(failed(path)))
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> ContainersError {
+    move |error| ContainersError::File(path.to_owned(), error)
+}
+
+/// None for a folder that is missing.
+fn entries(folder: &Path) -> Vec<PathBuf> {
+    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+/// Writes the file system of `path` to disk.
+fn sync(path: &Path) -> io::Result<()> {
+    Ok(nix::unistd::syncfs(fs::File::open(path)?)?)
+}

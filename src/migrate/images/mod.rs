@@ -1,0 +1,151 @@
+//! Unpacks the images of k3s's containerd into Coracle's store while k3s runs, so that no pod needs a registry.
+
+mod containerd;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use coracle_agent::cri::endpoint::CallError;
+use coracle_apimachinery::error_chain::explain;
+use coracle_common::room::{self, NoRoom};
+use coracle_images::collect::{Thresholds, disk};
+use coracle_images::{ImageError, ImageStore, format_size};
+use coracle_runtime::RuntimeError;
+
+use self::containerd::{Containerd, Layer, Listed};
+use crate::installation::Installation;
+use crate::report::Report;
+
+/// Why images were not imported.
+#[derive(Debug, thiserror::Error)]
+pub enum ImagesError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error(transparent)]
+    Store(#[from] ImageError),
+    #[error(transparent)]
+    Room(#[from] NoRoom),
+    #[error("the blob {0} is missing or damaged in containerd's store; pull or import the image again")]
+    Blob(String),
+    #[error("it would fill the disk beyond {0} %")]
+    Threshold(u8),
+    #[error("import the image {0}")]
+    Image(String, #[source] Box<ImagesError>),
+}
+
+/// The result of [`import`].
+#[derive(Debug, Default)]
+pub struct Imported {
+    pub images: usize,
+    pub warnings: Vec<String>,
+}
+
+/// Reports whether the images of this machine's containers fit into `data_dir`.
+pub async fn check(k3s: &Installation, data_dir: &Path, report: &mut Report) {
+    if !k3s.has_node || k3s.runtime_endpoint.is_some() {
+        return;
+    }
+    let subject = format!("images on {}", k3s.node_name);
+    match Box::pin(check_room(k3s, data_dir)).await {
+        Ok(bytes) => report.unchanged(
+            "images",
+            subject,
+            format!("those in use are copied from containerd and take {}", format_size(bytes)),
+        ),
+        Err(ImagesError::Room(error)) => {
+            report.blocks(
+                "images-no-room",
+                subject,
+                error,
+                "k3s keeps its copy until --finish; `k3s crictl rmi --prune` removes unused images",
+            );
+        }
+        Err(error) => report.blocks(
+            "images-unreadable",
+            subject,
+            explain(&error),
+            "check that k3s runs and that `k3s crictl images` works",
+        ),
+    }
+}
+
+async fn check_room(k3s: &Installation, data_dir: &Path) -> Result<u64, ImagesError> {
+    let (containerd, all) = Containerd::open(&k3s.data_dir).await?;
+    let (mut bytes, mut seen) = (0, BTreeSet::new());
+    for listed in &all[..all.partition_point(|listed| listed.is_used)] {
+        for layer in containerd.read(listed)?.1 {
+            if seen.insert(layer.diff_id.clone()) {
+                bytes += containerd.size(&layer).await;
+            }
+        }
+    }
+    room::check(data_dir.ancestors().find(|folder| folder.exists()).unwrap_or(data_dir), bytes)?;
+    Ok(bytes)
+}
+
+/// Imports every image; `progress` gets their names. One that no container uses is left out, with a warning, if it fails.
+pub async fn import(
+    k3s: &Installation,
+    data_dir: &Path,
+    progress: &(dyn Fn(&str) + Sync),
+) -> Result<Imported, ImagesError> {
+    let mut imported = Imported::default();
+    if !k3s.has_node {
+        return Ok(imported);
+    }
+    let (containerd, all) = Containerd::open(&k3s.data_dir).await?;
+    // As its agent, which drops the layers that a power cut may have damaged.
+    let store = ImageStore::open(&data_dir.join(coracle_images::store::FOLDER), true)?;
+    for listed in all {
+        progress(&listed.name);
+        match Box::pin(import_one(&containerd, &listed, &store)).await {
+            Ok(()) => imported.images += 1,
+            Err(error) if listed.is_used => return Err(ImagesError::Image(listed.name, error.into())),
+            Err(error) => {
+                imported.warnings.push(format!("the unused image {} is left out: {}", listed.name, explain(&error)))
+            }
+        }
+    }
+    Ok(imported)
+}
+
+async fn import_one(containerd: &Containerd, listed: &Listed, store: &ImageStore) -> Result<(), ImagesError> {
+    let (mut image, layers) = containerd.read(listed)?;
+    let mut bytes = 0;
+    for layer in &layers {
+        if stored_id(layer, store).is_none() {
+            // A rebuilt layer is also on the disk as a tar.
+            bytes += containerd.size(layer).await * if layer.blob.is_some() { 1 } else { 2 };
+        }
+    }
+    // The kubelet would otherwise begin to collect images.
+    let ((size, used), limit) = (disk(&store.layers_folder()), Thresholds::default().low);
+    if !listed.is_used && bytes > 0 && used + bytes > size / 100 * u64::from(limit) {
+        return Err(ImagesError::Threshold(limit));
+    }
+    room::check(&store.layers_folder(), bytes)?;
+    for layer in &layers {
+        image.layers.push(unpack(containerd, layer, store).await?.clone());
+    }
+    Ok(store.inherit(image).map(drop)?)
+}
+
+fn stored_id<'a>(layer: &'a Layer, store: &ImageStore) -> Option<&'a String> {
+    [&layer.diff_id, &layer.chain_id].into_iter().find(|id| store.has_layer(id))
+}
+
+/// Returns the layer's id in the store.
+async fn unpack<'a>(containerd: &Containerd, layer: &'a Layer, store: &ImageStore) -> Result<&'a String, ImagesError> {
+    if let Some(id) = stored_id(layer, store) {
+        return Ok(id);
+    }
+    if let Some(blob) = &layer.blob {
+        store.inherit_layer(&layer.diff_id, blob)?;
+        return Ok(&layer.diff_id);
+    }
+    let unpacked =
+        containerd.rebuild(layer).await.and_then(|tar| Ok(store.inherit_rebuilt_layer(&layer.chain_id, &tar)?));
+    unpacked.and(containerd::release().await).map(|_| &layer.chain_id)
+}
