@@ -15,6 +15,7 @@
 //! | `migration` | StorageVersionMigrations |
 //! | `garbage`, `podgc` | owners and dependents, pods nobody finishes |
 //! | `volume` + `binding`, `protection`, `claim_usage`, `ephemeral` | PersistentVolumes and claims |
+//! | `volume_hold` | no volume is deleted while a migration from k3s can be reverted |
 //! | `attachment` | VolumeAttachments of CSI volumes |
 //! | `resource_claim`, `device_taint` | ResourceClaims of pods; pods that leave tainted devices |
 //! | `local_path` | the provisioner of the storage class `local-path` |
@@ -62,6 +63,7 @@ mod statefulset;
 mod testing;
 mod ttl;
 mod volume;
+mod volume_hold;
 mod workload;
 
 use std::sync::Arc;

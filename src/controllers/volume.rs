@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
+use coracle_apimachinery::client::resource::{
+    NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
+};
 use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind, Subscription};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
@@ -17,7 +19,7 @@ use super::binding::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, ClaimPlan, NodeTopology, SELECTED_NODE, VolumePlan, annotated, class_of,
     grows, is_for, plan_claim, plan_volume,
 };
-use super::{exported, local_path};
+use super::{exported, local_path, volume_hold};
 
 /// On a claim: who is to make its volume. Both spellings are current.
 pub const PROVISIONER: [&str; 2] =
@@ -41,7 +43,7 @@ pub fn start(term: &Term) {
         classes: classes.clone(),
         nodes: nodes.clone(),
     });
-    let needs = vec![claims.clone(), volumes.clone(), classes.clone(), nodes];
+    let needs = vec![claims.clone(), volumes.clone(), classes.clone(), nodes, term.informers.of(&NAMESPACES)];
     let subscriptions = vec![
         enqueue_self(&claim_queue, &claims),
         enqueue_claims(&claim_queue, &claims, &volumes),
@@ -298,6 +300,8 @@ impl Binder {
                     let patch = json!({"metadata": {"resourceVersion": version, "annotations": {exported::FORMER_CLAIM: uid}},
                         "spec": {"claimRef": {"uid": null, "resourceVersion": null}}});
                     self.api.patch(&PERSISTENT_VOLUMES, key, "", PatchKind::Merge, &patch).await?;
+                } else if self.hold(&object, &volume).await? {
+                    return Ok(volume_hold::RECHECK);
                 } else {
                     self.release(&object, &volume).await?;
                 }
@@ -328,6 +332,21 @@ impl Binder {
             Err(error) if error.is_not_found() => Ok(false),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Whether [`volume_hold`] applies, which the status then shows.
+    async fn hold(&self, object: &Object, volume: &PersistentVolume) -> Result<bool, ReconcileError> {
+        let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+        if policy != Some("Delete") || !volume_hold::is_active(&self.api)? {
+            return Ok(false);
+        }
+        let (mut status, reason, message) = (status_of(object)?, volume_hold::REASON, volume_hold::MESSAGE);
+        if status["reason"] != reason {
+            (status["reason"], status["message"]) = (json!(reason), json!(message));
+            self.api.update_status(&PERSISTENT_VOLUMES, object, &status).await?;
+            self.events.record(&PERSISTENT_VOLUMES, object, EventType::Normal, reason, message.to_owned());
+        }
+        Ok(true)
     }
 
     async fn release(&self, object: &Object, volume: &PersistentVolume) -> Result<(), ReconcileError> {

@@ -499,6 +499,27 @@ async fn an_address_from_another_load_balancer_stays() {
 }
 
 #[tokio::test]
+async fn a_volume_is_not_released_before_a_migration_is_finished() {
+    const VOLUME: &str = "/api/v1/persistentvolumes/data";
+    let cluster = Cluster::start().await;
+    let mark = |from: Value| json!({"metadata": {"annotations": {coracle_apimachinery::migration::FROM: from}}});
+    cluster.merge("/api/v1/namespaces/kube-system", mark("v1.35.1+k3s1".into())).await;
+    let (size, modes) = (json!({"storage": "1Gi"}), ["ReadWriteOnce"]);
+    let metadata = json!({"name": "data", "annotations": {"pv.kubernetes.io/provisioned-by": "csi.example.com"}});
+    let spec = json!({"capacity": size, "accessModes": modes, "persistentVolumeReclaimPolicy": "Delete",
+        "csi": {"driver": "csi.example.com", "volumeHandle": "h"}});
+    cluster.post("/api/v1/persistentvolumes", json!({"metadata": metadata, "spec": spec})).await;
+    let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": modes, "resources": {"requests": size}}});
+    cluster.post("/api/v1/namespaces/default/persistentvolumeclaims", claim).await;
+    cluster.eventually(VOLUME, |volume| volume["status"]["phase"] == "Bound").await;
+    cluster.delete("/api/v1/namespaces/default/persistentvolumeclaims/data", json!({})).await;
+    let held = cluster.eventually(VOLUME, |volume| volume["status"]["reason"] == "VolumeHeld").await;
+    assert_eq!(held["status"]["phase"], "Bound");
+    cluster.merge("/api/v1/namespaces/kube-system", mark(Value::Null)).await;
+    cluster.eventually(VOLUME, |volume| volume["status"]["phase"] == "Released").await;
+}
+
+#[tokio::test]
 async fn a_job_of_another_controller_is_left_alone() {
     const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
     let cluster = Cluster::start().await;

@@ -49,7 +49,7 @@ use serde_json::Value;
 pub(crate) use self::clone::{awaited_source, predates};
 use self::config::{ConfigError, Place};
 use self::overlap::Overlap;
-pub use self::placement::{Site, relocation};
+pub use self::placement::{Site, adoption, relocation};
 pub use self::volume::{is_ours, requested_size, volume_name};
 use self::volume::{is_shared, location};
 pub use crate::binding::{SELECTED_NODE, class_of};
@@ -89,7 +89,7 @@ pub fn start(term: &Term) {
         subscriptions: vec![enqueue_self(&queue, &claims)],
         queue,
         concurrency: 4,
-        needs: vec![claims, volumes.clone(), classes, namespaces],
+        needs: vec![claims, volumes.clone(), classes, namespaces.clone()],
         reconcile: Arc::new(Claims(provisioner.clone())),
     });
     let queue = Arc::new(Queue::default());
@@ -99,7 +99,7 @@ pub fn start(term: &Term) {
         queue,
         // Large folders take their time.
         concurrency: 4,
-        needs: vec![volumes],
+        needs: vec![volumes, namespaces],
         reconcile: Arc::new(Volumes(provisioner)),
     });
 }

@@ -113,6 +113,27 @@ pub fn relocation(volume: &PersistentVolume, wanted: &Value) -> Value {
     patch
 }
 
+/// The annotations that locate a volume of k3s's provisioner, which would otherwise be sought in the node's own storage folder.
+/// `config` is the data of `local-path-config`; `any_node` stands in for the creator of a volume on a shared file system.
+pub fn adoption(
+    mut volume: PersistentVolume,
+    config: &BTreeMap<String, String>,
+    any_node: &str,
+) -> Option<[(&'static str, String); 3]> {
+    let spec = volume.spec.as_ref()?;
+    let config = Config::parse(config, spec.storage_class_name.as_deref().unwrap_or_default()).unwrap_or_default();
+    if entry(&volume.metadata.annotations, NODE).is_none() && spec.node_affinity.is_none() {
+        volume.metadata.annotations.as_mut()?.insert(NODE.to_owned(), any_node.to_owned());
+    }
+    let Site { node, base, folder, .. } = Site::of(&volume)?;
+    // With a `pathPattern` the folder has several levels.
+    let path = format!("{base}/{folder}");
+    let mut bases = config.bases(&node).unwrap_or_default().into_iter().filter(|base| !base.is_empty());
+    let configured = bases.find_map(|base| Some((path.strip_prefix(&base)?.strip_prefix('/')?.to_owned(), base)));
+    let (folder, base) = configured.unwrap_or((folder, base));
+    Some([(NODE, node), (BASE, base), (FOLDER, folder)])
+}
+
 pub(super) async fn config_data(api: &Api) -> Result<BTreeMap<String, String>, ReconcileError> {
     let map: Option<ConfigMap> = optional(api.get(&CONFIG_MAPS, &Key::new("kube-system", "local-path-config")).await)?;
     Ok(map.and_then(|map| map.data).unwrap_or_default())

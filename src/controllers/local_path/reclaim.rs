@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::config::{Config, ConfigError, entry};
 use super::{FINALIZER, Provisioner, cause, is_ours, script};
+use crate::volume_hold;
 
 /// What is to be done about a volume.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,6 +45,7 @@ impl Provisioner {
         match plan_volume(&object.decode()?) {
             VolumePlan::Nothing => {}
             VolumePlan::Release => self.drop_finalizer(&object).await?,
+            VolumePlan::Delete if volume_hold::is_active(&self.api)? => return Ok(volume_hold::RECHECK),
             VolumePlan::Delete => {
                 // Data is at stake: the last word has the API, not the cache.
                 let volume: PersistentVolume = match self.api.get(&PERSISTENT_VOLUMES, key).await {

@@ -4,6 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::defaults::NAMESPACE_PATH;
+use coracle_apimachinery::migration;
 use coracle_controller_runtime::EventType;
 use coracle_volume_types::{Action, READ, Reply, WRITE};
 use futures::FutureExt;
@@ -37,6 +39,11 @@ impl Run {
     /// Moves the claims, or all of the node `from`, each with those that share its pods. Continues after a group has failed.
     pub async fn move_all(&self, named: &[Claim], from: Option<&str>, to: Option<&str>, force: bool) -> Outcome {
         let (cluster, mut left) = (&self.cluster, named.to_vec());
+        let system: serde_json::Value = cluster.api.client().get(NAMESPACE_PATH).await?;
+        if system["metadata"]["annotations"][migration::FROM].is_string() {
+            let why = "k3s would not find a moved volume after a revert: run `coracle migrate --finish` first";
+            return Err(Failure::Refused(why.to_owned()));
+        }
         from.iter().chain(&to).try_for_each(|node| cluster.node(node).map(drop))?;
         let is_there = |volume: &Volume| !volume.site.is_shared && Some(volume.site.node.as_str()) == from;
         left.extend(cluster.all_volumes().into_iter().filter(is_there).map(|volume| volume.claim));
