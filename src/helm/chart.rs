@@ -18,6 +18,8 @@ pub const CONTROLLER: &str = "coracle";
 const FINALIZER: &str = "coracle.io/helm-uninstall";
 /// The [`Location`] that the chart has claimed.
 const RELEASE: &str = "coracle.io/helm-release";
+/// Stands in for the Job of a release that k3s has installed: first the chart's generation at that time, then the release's digest.
+const ADOPTED: &str = "coracle.io/helm-adopted";
 /// What a chart that was exported from k3s carries.
 const K3S_CONTROLLER: &str = "helm-controller";
 const K3S_FINALIZER: &str = "wrangler.cattle.io/on-helm-chart-remove";
@@ -51,6 +53,15 @@ pub enum FailurePolicy {
 pub struct Chart {
     pub object: Value,
     pub config: Value,
+}
+
+/// Marks a HelmChart of k3s as installed, so that helm runs only after a change. False if it belongs to another controller.
+pub fn adopt(object: &mut Value) -> bool {
+    let is_ours = Chart { object: object.clone(), config: Value::Null }.manager(false) == Manager::Coracle;
+    if is_ours {
+        object["metadata"]["annotations"][ADOPTED] = object["metadata"]["generation"].to_string().into();
+    }
+    is_ours
 }
 
 impl Chart {
@@ -143,6 +154,19 @@ impl Chart {
         let mut patch = self.with_finalizers(&others.chain([FINALIZER]).collect::<Vec<_>>());
         patch["metadata"]["annotations"] = json!({ MANAGED_BY: CONTROLLER, RELEASE: location });
         (!is_claimed).then_some(patch)
+    }
+
+    /// Whether the chart still requests what it did at [`adopt`].
+    pub fn is_adopted(&self, release_digest: &str) -> bool {
+        let generation = self.object["metadata"]["generation"].to_string();
+        self.annotation(ADOPTED).is_some_and(|mark| mark == release_digest || mark == generation)
+    }
+
+    /// The merge patch that records the digest of the adopted release, or ends the adoption, unless that is done.
+    pub fn record_adoption(&self, release_digest: Option<&str>) -> Option<Value> {
+        let version = &self.object["metadata"]["resourceVersion"];
+        (self.annotation(ADOPTED) != release_digest)
+            .then(|| json!({ "metadata": { "resourceVersion": version, "annotations": { ADOPTED: release_digest } } }))
     }
 
     /// The merge patch that removes our finalizer, if it is there; of a chart that we manage, also k3s's.
@@ -281,5 +305,17 @@ pub mod tests {
             let message = chart(json!({field: value})).check().unwrap_err().message;
             assert!(message.starts_with(&format!("spec.{field} {value}: expected")), "{message}");
         }
+    }
+
+    #[test]
+    fn an_adoption_lasts_until_the_chart_or_its_inputs_change() {
+        let mut chart = Chart { object: json!({"metadata": {"generation": 3}}), config: Value::Null };
+        assert!(!chart.is_adopted("first") && chart.record_adoption(None).is_none());
+        assert!(adopt(&mut chart.object) && chart.is_adopted("first"));
+        let recorded = Chart { object: chart.record_adoption(Some("first")).unwrap(), config: Value::Null };
+        assert!(recorded.is_adopted("first") && !recorded.is_adopted("second"));
+        chart.object["metadata"]["generation"] = 4.into();
+        assert!(!chart.is_adopted("first"));
+        assert!(!adopt(&mut json!({"metadata": {"annotations": {UNMANAGED: "true"}}})));
     }
 }

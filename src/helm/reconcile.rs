@@ -126,7 +126,15 @@ impl Charts {
         let last = self.caches.attempts(Some(key)).pop();
         let revision = location.latest(self.api.client(), chart.name()).await?;
         let goal = self.goal(chart, Some(&inputs));
-        let step = plan(&goal, last.as_ref(), revision.as_ref(), Timestamp::now().as_second());
+        let is_adopted = last.is_none()
+            && chart.is_adopted(&goal.release_digest)
+            && revision.as_ref().is_some_and(|revision| revision.status != "uninstalled");
+        if let Some(patch) = chart.record_adoption(is_adopted.then_some(goal.release_digest.as_str())) {
+            chart.object =
+                self.api.patch(&CHARTS, key, "", PatchKind::Merge, &patch).await?.decode().map_err(ApiError::from)?;
+        }
+        let now = Timestamp::now().as_second();
+        let step = if is_adopted { Step::Done } else { plan(&goal, last.as_ref(), revision.as_ref(), now) };
         let was_client_side = match (&step, &revision) {
             (Step::Start(..), Some(revision)) if *chart.overridden("forceConflicts") == true => {
                 let record: serde_json::Value = self.api.client().get(&revision.path).await?;
