@@ -97,7 +97,7 @@ pub use membership::Peer;
 pub use node::{Node, Options, SaveError, SnapshotInfo, StartError};
 pub use offline::{
     LastIdentity, OfflineError, Restored, SnapshotHead, check_snapshot, export, forget, identity, read_snapshot, reset,
-    restore, resume, set_aside, snapshot_head,
+    restore, resume, revision_after, set_aside, snapshot_head,
 };
 pub use peers::{Dial, MembershipStatus};
 pub use propose::ProposeError;

@@ -152,7 +152,7 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path, last: LastIdentity) -> Res
 /// The first revision of a restored cluster. It must exceed those of earlier restores too, so that it counts as
 /// the newer state. A new machine has no record of them, so the clock orders them; `known` covers a clock
 /// that is behind.
-fn revision_after(known: u64, now: SystemTime) -> u64 {
+pub fn revision_after(known: u64, now: SystemTime) -> u64 {
     let elapsed = now.duration_since(SystemTime::UNIX_EPOCH + CLOCK_EPOCH).unwrap_or_default();
     let fraction = u64::from(elapsed.subsec_micros()) * REVISIONS_PER_SECOND / 1_000_000;
     let clock = elapsed.as_secs() * REVISIONS_PER_SECOND + fraction;

@@ -3,6 +3,7 @@
 //! The files are read again, and a credential plug-in runs again, when the credential expires or the server rejects it or is not
 //! reached. So a dashboard that stays open follows renewed certificates and a rotated CA.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -60,6 +61,8 @@ pub struct Cluster {
     server: String,
     namespace: String,
     uses_credential: bool,
+    /// Replaces the address of `server`, but not the name that its certificate must have.
+    address: Option<SocketAddr>,
     access: tokio::sync::Mutex<Option<Arc<Access>>>,
 }
 
@@ -105,7 +108,23 @@ impl Cluster {
     pub fn open(paths: Vec<PathBuf>, name: Option<&str>) -> Result<Cluster, AccessError> {
         let Context { name, namespace, cluster, .. } = Context::read(&paths, name)?;
         let access = tokio::sync::Mutex::default();
-        Ok(Cluster { paths, context: name, server: cluster.server, namespace, uses_credential: true, access })
+        Ok(Cluster {
+            paths,
+            context: name,
+            server: cluster.server,
+            namespace,
+            uses_credential: true,
+            address: None,
+            access,
+        })
+    }
+
+    /// The same cluster through one of its servers.
+    ///
+    /// # Errors
+    /// As [`Cluster::open`].
+    pub fn through(&self, address: SocketAddr) -> Result<Cluster, AccessError> {
+        Ok(Cluster { address: Some(address), ..Cluster::open(self.paths.clone(), Some(&self.context))? })
     }
 
     /// A server without TLS may be `kubectl proxy`, which would lend its own rights to any token.
@@ -172,14 +191,18 @@ impl Cluster {
     }
 
     /// Sends a request whose URI is a path.
-    pub(crate) async fn send(&self, request: Request<Bytes>, caller: &Caller) -> Result<Response<Incoming>, Status> {
+    ///
+    /// # Errors
+    /// The kubeconfig cannot be used, or the cluster is unreachable.
+    pub async fn send(&self, request: Request<Bytes>, caller: &Caller) -> Result<Response<Incoming>, Status> {
         let failed = |reason, message: String| Status::new(StatusCode::BAD_GATEWAY, reason, message);
         let unusable = |error: &dyn std::error::Error| {
             failed("Kubeconfig", format!("the kubeconfig cannot be used: {}", explain(error)))
         };
         let access = self.access().await.map_err(|error| unusable(&error))?;
         let (mut parts, body) = request.into_parts();
-        let uri = format!("{}{}", self.server.trim_end_matches('/'), parts.uri);
+        let server = self.address.map_or_else(|| self.server.clone(), |address| format!("https://{address}"));
+        let uri = format!("{}{}", server.trim_end_matches('/'), parts.uri);
         parts.uri = uri.parse().map_err(|_| Status::bad_request("the path is not valid"))?;
         let own = access.config.authorization().map_err(|error| unusable(error.as_ref()))?;
         parts.headers.extend(caller.token.clone().or(own).map(|value| (header::AUTHORIZATION, value)));
@@ -194,7 +217,7 @@ impl Cluster {
         if response.as_ref().map_or(true, is_rejected) && access.loaded.elapsed() >= RELOAD_INTERVAL {
             self.access.lock().await.take_if(|known| Arc::ptr_eq(known, &access));
         }
-        response.map_err(|why| failed("Unreachable", format!("the cluster at {} is unreachable: {why}", self.server)))
+        response.map_err(|why| failed("Unreachable", format!("the cluster at {server} is unreachable: {why}")))
     }
 
     /// Sends a request without a body.

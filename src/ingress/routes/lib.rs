@@ -57,6 +57,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use compiler::{Changes, Compiler};
 pub use incremental::ledger::{Admission, Charge, Ledger, Limit};
 pub use ingress::class::{ADDRESSES_ANNOTATION, ALIAS_CLASSES, CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION};
+pub use ingress::middleware::SHARE_ANNOTATION;
 pub use objects::{Difference, Id, Identity, Kind, Objects};
 pub use references::References;
 pub use report::{Problem, Report, WantedCertificate};

@@ -31,7 +31,7 @@ const BORROWED: &str = " -";
 /// Host names of one namespace.
 pub(crate) const HOSTS_MAX: usize = 2_000;
 /// Namespaces that one annotation may list.
-const SHARES_MAX: usize = 100;
+pub const SHARES_MAX: usize = 100;
 /// Bytes of the name of a namespace.
 const NAMESPACE_MAX: usize = 63;
 /// Bytes of the record, which must fit a ConfigMap. Names beyond it are owned by age.

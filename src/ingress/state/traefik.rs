@@ -55,6 +55,10 @@ async fn apply(client: &Client, mut service: Value) -> ApiResult<()> {
         if !services::is_own(&stored) || stored["metadata"]["labels"][LABEL] == *hash {
             return Ok(());
         }
+        if stored["metadata"]["labels"][LABEL] == services::ADOPTED {
+            let patch = json!({"metadata": {"labels": {LABEL: hash}}});
+            return client.patch::<_, Value>(&path, PatchKind::Merge, &patch).await.map(drop);
+        }
         service["metadata"]["resourceVersion"] = stored["metadata"]["resourceVersion"].clone();
     }
     service["metadata"]["labels"][LABEL] = hash.into();

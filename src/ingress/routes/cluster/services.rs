@@ -16,12 +16,14 @@ use crate::resolve::port_number;
 
 /// Marks the Services that stand for those of the chart. Its value is a hash of what the leader has written.
 pub const LABEL: &str = coracle_apimachinery::ingress_ports::TRAEFIK_LABEL;
+/// Its value on a Service that k3s's Traefik had, which stays as it is until the values change.
+pub const ADOPTED: &str = "adopted";
 /// The key of the Service `traefik`.
 pub(super) const DEFAULT: &str = "default";
 pub(super) const POD_LABELS: [(&str, &str); 2] =
     [("app.kubernetes.io/name", NAME), ("app.kubernetes.io/instance", "traefik-kube-system")];
 /// The fields of `spec` that the API refuses without the type LoadBalancer.
-const BALANCER_FIELDS: [&str; 4] =
+pub const BALANCER_FIELDS: [&str; 4] =
     ["loadBalancerSourceRanges", "loadBalancerClass", "allocateLoadBalancerNodePorts", "healthCheckNodePort"];
 
 /// Where the addresses of load balancers come from.

@@ -22,7 +22,7 @@ const SIZE_MAX: usize = 64 * 1024;
 const KINDS: [Kind; 2] = [Kind::Middleware, Kind::LegacyMiddleware];
 const PROVIDER: &str = "@kubernetescrd";
 /// The other namespaces whose routes may use a Middleware. Without it all may, as under Traefik.
-pub(super) const SHARE_ANNOTATION: &str = "coracle.io/share-with";
+pub const SHARE_ANNOTATION: &str = "coracle.io/share-with";
 
 /// One Middleware.
 pub(super) struct Middleware<'a> {

@@ -30,7 +30,7 @@ mod default_backend;
 mod entry;
 mod extension;
 mod headers;
-mod middleware;
+pub(crate) mod middleware;
 mod nginx;
 mod options;
 pub(crate) mod outpost;

@@ -1,0 +1,217 @@
+//! From the freeze to the list of changes, with Coracle's own API server in the place of k3s's.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::migration;
+use coracle_apiserver::definitions::bundled::{HELM_CHART_CONFIGS, HELM_CHARTS};
+use coracle_apiserver::testing::Harness;
+use coracle_auth::Identity;
+use coracle_storage::object::{self, meta};
+use coracle_store::{Op, RangeRequest, StoreError, Txn};
+use serde_json::{Value, json};
+
+use crate::changes::since_migration;
+use crate::convert::{Reader, describe};
+use crate::report::Report;
+use crate::seed::{SeedError, Target, seed};
+use crate::source::Source;
+
+const K3S: &str = include_str!("convert/k3s.yaml");
+
+struct Cluster {
+    api: Harness,
+    source: Source,
+}
+
+impl Cluster {
+    async fn with(yaml: &str) -> Cluster {
+        let api = Harness::new();
+        api.server.open();
+        api.server.registry().add_bundled(&HELM_CHARTS);
+        api.server.registry().add_bundled(&HELM_CHART_CONFIGS);
+        let source = Source::of(coracle_apiserver::client(&api.server, Identity::apiserver())).await.unwrap();
+        let cluster = Cluster { api, source };
+        cluster.store(yaml).await;
+        cluster
+    }
+
+    /// Past admission and validation.
+    async fn store(&self, yaml: &str) {
+        let (list, kinds) =
+            (coracle_schema::yaml::to_json(yaml.as_bytes()).unwrap().0, self.api.server.registry().snapshot());
+        for given in items(&list) {
+            let (group, version) = text(given, "apiVersion").split_once('/').unwrap_or(("", "v1"));
+            let (row, mut object) = (kinds.find_kind(group, version, text(given, "kind")).unwrap(), given.clone());
+            object["metadata"]["uid"] = format!("{}-{}", row.kind, meta(given, "name")).into();
+            let key = row.key(meta(given, "namespace"), meta(given, "name"));
+            let put = Op::Put { key, value: object::encode(row.head(), &object).unwrap(), lease: 0 };
+            self.api.server.backend().txn(Txn { then: vec![put], ..Txn::default() }).await.unwrap();
+        }
+    }
+
+    /// The objects by subject, and the codes of the findings.
+    async fn convert(&self) -> (BTreeMap<String, Value>, Vec<&'static str>) {
+        let (mut reader, mut all, mut report) =
+            (Reader::new(&self.source).await.unwrap(), BTreeMap::new(), Report::default());
+        while let Some(converted) = reader.next().await.unwrap() {
+            assert_eq!(all.insert(describe(&converted.object), converted.object), None);
+        }
+        reader.report(&mut report);
+        assert!(!report.is_blocked(), "{report}");
+        (all, report.items().iter().map(|item| item.code).collect())
+    }
+}
+
+fn target(data_dir: &Path) -> Target {
+    Target { data_dir: data_dir.to_owned(), name: "one".to_owned(), encrypts_secrets: true, kms: None }
+}
+
+fn is_on_disk(path: &Path, text: &str) -> bool {
+    match std::fs::read_dir(path) {
+        Ok(mut entries) => entries.any(|entry| is_on_disk(&entry.unwrap().path(), text)),
+        Err(_) => String::from_utf8_lossy(&std::fs::read(path).unwrap()).contains(text),
+    }
+}
+
+#[tokio::test]
+async fn packaged_components_give_way_and_take_nothing_of_the_user_along() {
+    let (all, codes) = Cluster::with(K3S).await.convert().await;
+    for gone in [
+        "ReplicaSet kube-system/dns",
+        "Pod kube-system/dns",
+        "APIService v1beta1.metrics.k8s.io",
+        "HelmChart kube-system/traefik",
+        "Endpoints kube-system/traefik",
+        "IngressClass traefik",
+        "Job default/helm-install-shop",
+    ] {
+        assert!(!all.contains_key(gone), "{gone}");
+    }
+    assert_eq!(all["Deployment kube-system/coredns"]["spec"]["replicas"], 0);
+    assert_eq!(all["Deployment default/coredns"]["spec"]["replicas"], 2);
+    assert!(all["PersistentVolumeClaim kube-system/traefik"]["metadata"]["ownerReferences"][0].is_null());
+    assert!(codes.contains(&"corefile") && all.contains_key("ConfigMap kube-system/coredns"));
+    let service = &all["Service kube-system/traefik"];
+    assert!(coracle_routes::cluster::services::is_own(service));
+    assert_eq!(json!([service["spec"]["type"], service["spec"]["ports"][0]["nodePort"]]), json!(["NodePort", 30080]));
+}
+
+#[tokio::test]
+async fn the_cluster_its_nodes_charts_and_volumes_are_marked() {
+    let cluster = Cluster::with(K3S).await;
+    let (all, _) = cluster.convert().await;
+    for (subject, key, value) in [
+        ("Namespace kube-system", migration::FROM, cluster.source.version()),
+        ("Namespace kube-system", "defaults.coracle.io/traefik-kinds", "true"),
+        ("Namespace kube-system", "defaults.coracle.io/failover", "false"),
+        ("Namespace kube-system", "coracle.io/share-hosts-with", "blog,default"),
+        ("Node one", migration::PENDING, "true"),
+        ("HelmChart default/shop", "coracle.io/helm-adopted", "3"),
+        ("PersistentVolume data", "local.path.provisioner/selected-node", "one"),
+        ("PersistentVolume data", "coracle.io/local-path-base", "/storage"),
+        ("PersistentVolume data", "coracle.io/local-path-folder", "default/data"),
+    ] {
+        assert_eq!(all[subject]["metadata"]["annotations"][key], value, "{subject} {key}");
+    }
+    assert_eq!(all["Secret default/password"]["metadata"]["deletionTimestamp"], "2026-01-01T00:00:00Z");
+}
+
+#[tokio::test]
+async fn traefik_stays_where_the_proxy_could_not_replace_it() {
+    for obstacle in [
+        "- {apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: lan}, spec: {controller: traefik.io/x}}",
+        "- {apiVersion: helm.cattle.io/v1, kind: HelmChartConfig, metadata: {name: traefik, namespace: kube-system}, \
+         spec: {valuesContent: 'experimental: {plugins: {ban: {version: v1}}}'}}",
+    ] {
+        let (all, codes) = Cluster::with(&format!("{K3S}{obstacle}")).await.convert().await;
+        assert!(codes.contains(&"traefik-stays") && all.contains_key("HelmChart kube-system/traefik"), "{obstacle}");
+        assert_eq!(all["Service kube-system/traefik"]["spec"]["type"], "LoadBalancer");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_store_has_all_pages_reservations_later_revisions_and_no_plaintext() {
+    let (cluster, directory) = (Cluster::with(K3S).await, tempfile::tempdir().unwrap());
+    for number in 100..150 {
+        cluster
+            .store(&format!("- {{apiVersion: v1, kind: ConfigMap, metadata: {{name: c{number}, namespace: z}}}}"))
+            .await;
+    }
+    let target = target(directory.path());
+    seed(&cluster.source, &target).await.unwrap();
+    assert!(matches!(seed(&cluster.source, &target).await, Err(SeedError::Exists(_))));
+    assert!(is_on_disk(directory.path(), "10.42.7.0/24") && !is_on_disk(directory.path(), "bm90LWZvci10aGUtZGlzaw"));
+
+    let node = coracle_raft::Node::start(coracle_raft::Options::new(directory.path().join("server/db"))).await.unwrap();
+    let last = cluster.api.server.backend().store().revision();
+    for key in ["core/configmaps/z/c149", "core/secrets/default/password", "networking.k8s.io/ipaddresses/10.43.0.80"] {
+        assert!(node.store().get(format!("/registry/{key}").as_bytes()).unwrap().expect(key).mod_revision > last);
+    }
+    let secret = node.store().get(b"/registry/core/secrets/default/password").unwrap().unwrap();
+    assert!(coracle_auth::pki::data_keys::key_of(&secret.value).is_some());
+    let earlier = node.store().range(&RangeRequest { revision: Some(last), ..RangeRequest::default() });
+    assert!(matches!(earlier, Err(StoreError::Compacted { .. })));
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_helm_blocks_and_leaves_no_store() {
+    let (cluster, directory) =
+        (Cluster::with(&K3S.replace("Complete", "Suspended")).await, tempfile::tempdir().unwrap());
+    let error = seed(&cluster.source, &target(directory.path())).await.unwrap_err().to_string();
+    assert!(error.starts_with("Job default/helm-install-shop: helm has not succeeded"), "{error}");
+    assert!(["server/db", "server/db.partial"].iter().all(|name| !directory.path().join(name).exists()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_behind_the_reader_is_not_lost() {
+    let (cluster, directory) = (std::sync::Arc::new(Cluster::with(K3S).await), tempfile::tempdir().unwrap());
+    let (partial, once) =
+        (directory.path().join("server/db.partial"), std::sync::Arc::new(tokio::sync::OnceCell::new()));
+    let service = tower::service_fn(move |request: http::Request<coracle_apimachinery::body::Body>| {
+        let (cluster, once) = (cluster.clone(), once.clone());
+        let is_due = partial.exists() && request.uri().path() == "/api/v1/secrets";
+        async move {
+            if is_due {
+                once.get_or_init(|| cluster.api.post("/api/v1/namespaces", json!({"metadata": {"name": "latecomer"}})))
+                    .await;
+            }
+            let (method, uri) = (request.method().to_string(), request.uri().to_string());
+            Ok::<_, std::convert::Infallible>(cluster.api.raw(&method, &uri, &[], String::new()).await)
+        }
+    });
+    let source = Source::of(coracle_apimachinery::client::Client::new(service)).await.unwrap();
+    seed(&source, &target(directory.path())).await.unwrap();
+    assert!(is_on_disk(&directory.path().join("server/db"), "latecomer"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_changes_that_data_may_depend_on_need_confirmation() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    let (cluster, directory) = (Cluster::with("[]").await, tempfile::tempdir().unwrap());
+    for (name, volume) in
+        [("web", json!({"name": "v", "emptyDir": {}})), ("db", json!({"name": "v", "hostPath": {"path": "/d"}}))]
+    {
+        let spec = json!({"containers": [{"name": "c", "image": "1"}], "volumes": [volume]});
+        assert_eq!(cluster.api.post(PODS, json!({"metadata": {"name": name}, "spec": spec})).await.0, 201);
+    }
+    cluster.store("- {apiVersion: v1, kind: Namespace, metadata: {name: default, labels: {kubernetes.io/metadata.name: default}}, spec: {}}").await;
+    seed(&cluster.source, &target(directory.path())).await.unwrap();
+    let changes = async || since_migration(&cluster.source, directory.path()).await.unwrap();
+    assert!(changes().await.is_empty(), "{}", changes().await);
+    for (name, is_critical) in [("web", false), ("db", true)] {
+        let patch = json!([{"op": "replace", "path": "/spec/containers/0/image", "value": "2"}]);
+        cluster
+            .api
+            .send("PATCH", &format!("{PODS}/{name}"), &[("content-type", "application/json-patch+json")], patch)
+            .await;
+        assert_eq!(changes().await.needs_confirmation(), is_critical, "{name}");
+    }
+    cluster.api.post("/api/v1/namespaces/default/secrets", json!({"metadata": {"name": "new"}})).await;
+    cluster.source.client().delete("/api/v1/namespaces/default/serviceaccounts/default", &()).await.unwrap();
+    let expected = "  changed  Pod default/web\n  deleted  ServiceAccount default/default\n\
+        ! changed  Pod default/db\n! created  Secret default/new\n";
+    assert!(changes().await.to_string().contains(expected), "{}", changes().await);
+}
