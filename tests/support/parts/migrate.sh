@@ -9,5 +9,10 @@ migration() { # scenario
 
 part_migrate() { migration one-machine; }
 part_migrate-machines() { step migration agents; migration servers; }
+part_migrate-network() {
+	use_binary
+	tests/migrate/build >/dev/null
+	in_package src/migrate lib.rs --ignored --nocapture network::
+}
 part_migrate-interruptions() { migration interruptions; }
 part_migrate-figures() { migration downtime; }
