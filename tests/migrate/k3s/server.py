@@ -86,6 +86,7 @@ def start_controllers(settings, api):
     if not settings.server:
         retry(lambda: publish_settings(api))
         every(4, lambda: cloud.reconcile(api, settings))
+    if not settings.server and not settings.disable_helm_controller:
         helm = f"helm-controller --kubeconfig {CRED}/supervisor.kubeconfig --default-job-image {image('klipper-helm')}"
         # As a program of its own it holds a lease, whose loss would not end k3s.
         every(5, lambda: subprocess.run([*WITH_PARENT, *helm.split()], check=True))

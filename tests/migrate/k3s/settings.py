@@ -55,7 +55,8 @@ class Settings(argparse.Namespace):
         parser = argparse.ArgumentParser(f"k3s {self.role}", allow_abbrev=False)
         parser.add_argument("--server", default=os.environ.get("K3S_URL"))
         parser.add_argument("--token", default=os.environ.get("K3S_TOKEN"))
-        parser.add_argument("--cluster-init", nargs="?", const=True, type=json.loads)
+        for flag in ("--cluster-init", "--disable-helm-controller"):
+            parser.add_argument(flag, nargs="?", const=True, type=json.loads)
         parser.add_argument("--write-kubeconfig-mode", default="600")
         for flag in ("--disable", "--tls-san", "--node-label"):
             parser.add_argument(flag, action="extend", type=lambda text: text.split(","), default=[])

@@ -52,7 +52,9 @@ func runWebhook(ctx context.Context) error {
 }
 
 func runInjector(ctx context.Context) error {
-	manager := must(ctrl.NewManager(ctrl.GetConfigOrDie(), ctrl.Options{}))
+	config := ctrl.GetConfigOrDie()
+	config.UserAgent = "cert-manager-cainjector"
+	manager := must(ctrl.NewManager(config, ctrl.Options{}))
 	kinds := map[string]bool{cainjector.MutatingWebhookConfigurationName: true, cainjector.ValidatingWebhookConfigurationName: true}
 	if err := cainjector.RegisterAllInjectors(ctx, manager, cainjector.SetupOptions{EnabledReconcilersFor: kinds}); err != nil {
 		return err

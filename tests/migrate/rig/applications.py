@@ -133,17 +133,15 @@ class Applications:
             expect_text(fetch(host, 8081, f"/cgi-bin/get?http://{pod['status'].get('podIP', '127.0.0.1')}:8081/start"), wanted)
         return len(pods) == len(hosts)
 
-    def wait_until_serving(self):
+    def wait_until_serving(self, waiting=()):
+        """`waiting` names the agents that still run k3s. They have neither ServiceLB's pods nor Coracle's proxies."""
         eventually("PostgreSQL responds on its node port", lambda: self.sql("SELECT 1"), 600)
         authority = eventually("the route has its certificate", lambda: self.secret("shop-tls", "tls.crt"))
-        ways = {
-            "a Service by its name": (8081, "/cgi-bin/get?http://web:8080/"),
-            "the LoadBalancer Service": (8080, "/"),
-            "the IngressRoute": (443, "/store/", authority),
-        }
+        inside = {"a Service by its name": (8081, "/cgi-bin/get?http://web:8080/")}
+        outside = {"the LoadBalancer Service": (8080, "/"), "the IngressRoute": (443, "/store/", authority)}
         for host in self.cluster.hosts:
             eventually(f"the pod on {host.name} reaches the others", lambda host=host: self.reaches_all_probes(host))
-            for name, way in ways.items():
+            for name, way in (inside if host.name in waiting else inside | outside).items():
                 eventually(f"{name} responds on {host.name}", lambda host=host, way=way: expect_text(fetch(host, *way), PAGE))
         eventually("cert-manager's webhook responds", self.webhook_refuses)
         eventually("all pods are ready", self.pods_are_ready)

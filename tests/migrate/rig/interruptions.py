@@ -13,7 +13,7 @@ from .witnesses import SCRATCH
 # The steps that lead away from each system.
 STEPS = {
     "k3s": "prepare import-images gather freeze seed stop-k3s await-servers stop-containers clean-network start-coracle await-applications",
-    "coracle": "gather-revert snapshot stop-coracle await-machines clean-up start-k3s await-k3s",
+    "coracle": "gather-revert stop-coracle snapshot await-machines clean-up start-k3s await-k3s",
 }
 OUTCOMES = {"migrated": "coracle", "rolled-back": "k3s", "reverted": "k3s"}
 POLL_INTERVAL = 0.003

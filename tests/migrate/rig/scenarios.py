@@ -135,7 +135,7 @@ def three_machines(trial, servers):
             names = [host.name for host in waiting]
             with trial.check(f"pods on {' and '.join(names)} keep running under k3s, with traffic in both directions"):
                 time.sleep(max(0, end - time.monotonic()))
-                trial.applications.wait_until_serving()
+                trial.applications.wait_until_serving(names)
                 trial.baseline.verify()
                 expect_text(sorted(missing(trial.hosts[0])), names)
                 Command(trial.hosts[0], "--finish", "--yes").wait(succeeds=False)
