@@ -117,12 +117,8 @@ impl K3sSettings {
         translation.is_migration = true;
         translation.run(&settings, data_dir);
         if self.ignored > 0 {
-            let value = Value::new("arguments", "", Origin::Variable("k3s's command line".to_owned()));
-            let reason = format!(
-                "its last {} arguments are ignored, as by k3s, because the first of them is no flag",
-                self.ignored
-            );
-            translation.note(&value, Class::Unsupported, &reason);
+            let value = Value::new("arguments", "", Origin::Variable(format!("k3s's last {} arguments", self.ignored)));
+            translation.note(&value, Class::Unsupported, "k3s also stops reading at a word that is no flag");
         }
         let dropped = self.faults.iter().cloned().chain(translation.faults.into_iter().map(|it| it.text)).collect();
         Ok(Configuration {

@@ -34,11 +34,9 @@ pub struct Options {
 /// # Errors
 /// The cluster or k3s's files cannot be read.
 pub async fn run(options: &Options) -> anyhow::Result<ExitCode> {
-    let k3s = match nix::unistd::geteuid().is_root() {
-        true => settings::find().context("find k3s on this machine")?,
-        false => None,
-    };
-    let found = match (k3s, &options.kubeconfig) {
+    let installed = if nix::unistd::geteuid().is_root() { settings::find() } else { Ok(None) };
+    let k3s = installed.as_ref().ok().cloned().flatten();
+    let mut found = match (k3s, &options.kubeconfig) {
         (Some(k3s), None) if k3s.role == installation::Role::Agent => {
             let mut found = Report::default();
             this_machine(&k3s, &mut found).await?;
@@ -47,7 +45,14 @@ pub async fn run(options: &Options) -> anyhow::Result<ExitCode> {
         }
         (mut k3s, named) => {
             let path = named.as_deref().or(k3s.as_ref().map(|k3s| k3s.kubeconfig.as_path()));
+            let usual = Some(Path::new(settings::K3S_KUBECONFIG)).filter(|path| std::fs::File::open(path).is_ok());
+            let path = path.or(usual.filter(|_| std::env::var_os("KUBECONFIG").is_none()));
             let paths = dashboard::kubeconfigs(path, DATA_DIR.as_ref());
+            if paths.is_err()
+                && let Err(error) = installed
+            {
+                return Err(error);
+            }
             let paths =
                 paths.ok().context("no cluster was found; run this as root on a k3s server, or add --kubeconfig")?;
             let source = Source::open(&paths).await?;
@@ -60,6 +65,9 @@ pub async fn run(options: &Options) -> anyhow::Result<ExitCode> {
             Box::pin(report(&source, k3s.as_ref(), &options.allowed_drivers)).await?
         }
     };
+    if let Err(error) = installed {
+        found.blocks("unit", "k3s on this machine", format!("{error:#}"), "correct that, and repeat the check");
+    }
     if options.json {
         terminal::print_json(&found)?;
     } else {

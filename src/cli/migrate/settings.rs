@@ -22,6 +22,8 @@ use crate::cli::configuration::value::{Layer, Origin, Value};
 use crate::cli::configuration::{Checked, Configuration, Role};
 use crate::cli::k3s::Class;
 
+/// The default path of k3s's kubeconfig.
+pub(super) const K3S_KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
 /// The first line of the configuration file, by which a repeated migration recognizes it.
 const HEADER: &str = "# Written by `coracle migrate` from the settings of k3s.\n";
 /// Flags about k3s's own files and membership.
@@ -68,7 +70,7 @@ fn find_below(root: &Path, host_name: &str) -> anyhow::Result<Option<Installatio
     Ok(Some(Installation {
         kubelet_root: path("kubelet-root-dir", root.join("var/lib/kubelet")),
         storage_dir: path("default-local-storage-path", data_dir.join("storage")),
-        kubeconfig: path("write-kubeconfig", root.join("etc/rancher/k3s/k3s.yaml")),
+        kubeconfig: path("write-kubeconfig", below(root, K3S_KUBECONFIG)),
         port: value("https-listen-port").map_or(Ok(6443), |port| port.parse()).context("k3s's https-listen-port")?,
         server: value("server"),
         runtime_endpoint: value("container-runtime-endpoint"),
@@ -192,6 +194,10 @@ impl Plan {
                 k3s.config.display()
             );
             report.blocks("setting", "Settings", fault, remedy);
+        }
+        if self.value("snapshot-s3") == Some("true") && self.value("snapshot-passphrase-file").is_none() {
+            let text = "the token does not restore Coracle's snapshots on a new machine";
+            report.differs("setting", "etcd-s3", text, "add snapshot-passphrase-file; see docs/backup.md");
         }
         let config = below(&self.root, CONFIG);
         if !text::read(&config).is_ok_and(|content| content.starts_with(HEADER)) {

@@ -73,6 +73,8 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
         routes.add(&object);
     }
     let total: usize = counts.values().sum();
+    let mut counts = Vec::from_iter(counts);
+    counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     let kinds: Vec<String> = counts.iter().map(|(plural, count)| format!("{plural} {count}")).collect();
     report.unchanged("objects", format!("{total} valid objects"), kinds.join(", "));
     reader.report(report);

@@ -8,8 +8,8 @@ use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::names;
 use coracle_routes::cluster::NAME;
 use coracle_routes::cluster::services::Balancer;
-use coracle_routes::table::Name;
-use coracle_routes::{Kind, Objects};
+use coracle_routes::table::{Name, Origin};
+use coracle_routes::{DEFAULT_CLASS_ANNOTATION, Kind, Objects};
 use serde_json::Value;
 
 use super::{Options, describe, kind_of, name_of};
@@ -73,10 +73,39 @@ impl Routes {
         }
     }
 
+    /// Reports the Ingresses that only one of Traefik and the proxy selects. Moves those of the proxy out of `served`.
+    fn check_classes(&self, served: &mut BTreeSet<Origin>, report: &mut Report) -> BTreeSet<Origin> {
+        let classes = || self.objects.all(Kind::IngressClass).map(|(_, class)| class);
+        let loses_classless = classes()
+            .any(|class| class["metadata"]["annotations"][DEFAULT_CLASS_ANNOTATION] == "true")
+            && !classes().any(|class| text(&class["spec"], "controller").starts_with("traefik.io/"));
+        let mut dormant = BTreeSet::new();
+        for (name, ingress) in self.objects.all(Kind::Ingress) {
+            let origin = Origin { kind: Kind::Ingress, name: name.clone() };
+            let annotated = ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].as_str();
+            match (annotated.or(ingress["spec"]["ingressClassName"].as_str()), served.contains(&origin)) {
+                (Some("nginx"), true) => {
+                    let text = "the built-in proxy starts to serve it, because no IngressClass nginx exists";
+                    report.differs("route", describe(ingress), text, "delete it if it must not be reachable");
+                    dormant.extend(served.take(&origin));
+                }
+                (None, false) if loses_classless => {
+                    let text =
+                        "it has no class: Traefik serves it, but the built-in proxy leaves it to the default class";
+                    report.blocks("route", describe(ingress), text, "set spec.ingressClassName, such as traefik");
+                }
+                (_, false) => report.unchanged("route", describe(ingress), "left to the controller of its class"),
+                (_, true) => {}
+            }
+        }
+        dormant
+    }
+
     pub(super) fn finish(self, options: &Options, report: &mut Report) {
         let compiled = coracle_routes::compile(&self.objects, &options.routes);
         let is_route = |kind: Kind| kind.is_ingress() || kind.names().1.ends_with("Route");
         let mut intact: BTreeSet<_> = compiled.reports.keys().filter(|it| is_route(it.kind)).cloned().collect();
+        let dormant = self.check_classes(&mut intact, report);
         let balancer = if options.disabled.contains("servicelb") { Balancer::External } else { Balancer::Nodes };
         for (origin, reason, finding) in coracle_ingress_controller::notices::preview(&self.objects, compiled, balancer)
         {
@@ -88,10 +117,17 @@ impl Routes {
             });
             let is_lost = OUTAGES.contains(&reason)
                 && !is_broken
+                && !dormant.contains(&origin)
                 && !self.objects.get(origin.kind, &origin.name).is_some_and(is_dashboard);
             let subject = format!("{} {}", origin.kind.names().1, origin.name);
             let verdict = if is_lost { Verdict::Blocks } else { Verdict::Differs };
-            report.add(verdict, "route", &subject, &finding.what, &finding.remedy);
+            report.add(
+                verdict,
+                "route",
+                &subject,
+                &finding.what,
+                &finding.remedy.replace("coracle kubectl", "kubectl"),
+            );
             intact.remove(&origin);
         }
         for route in self.udp.iter().filter(|_| !self.has_traefik) {

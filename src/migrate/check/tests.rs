@@ -88,6 +88,24 @@ fn a_route_blocks_only_if_an_application_would_be_lost() {
 }
 
 #[test]
+fn an_ingress_that_changes_its_controller_is_reported() {
+    let (mut routes, mut report) = (routes::Routes::default(), Report::default());
+    let mut default = object("networking.k8s.io/v1", "IngressClass", "kong", json!({"controller": "kong"}));
+    default["metadata"]["annotations"][coracle_routes::DEFAULT_CLASS_ANNOTATION] = "true".into();
+    routes.add(&system());
+    routes.add(&default);
+    for (name, class) in [("a/kong", Some("kong")), ("a/nginx", Some("nginx")), ("a/none", None)] {
+        routes.add(&object("networking.k8s.io/v1", "Ingress", name, json!({"ingressClassName": class})));
+    }
+    routes.digest(Vec::new());
+    routes.finish(&Options::default(), &mut report);
+    assert_findings(
+        &report,
+        &["Unchanged route Ingress a/kong", "Differs route Ingress a/nginx", "Blocks route Ingress a/none"],
+    );
+}
+
+#[test]
 fn what_depends_on_k3s_is_reported_once_for_each_workload() {
     let paths = ["/run/k3s/containerd", "/k3s/server/db", "/k3s/storage/a"];
     let spec = json!({"volumes": paths.map(|path| json!({"hostPath": {"path": path}}))});

@@ -45,6 +45,8 @@ pub(super) fn check(object: &Value, options: &Options, report: &mut Report) {
             "with each release of k3s it would cordon nodes, and then fail because k3s does not run",
             "delete it, also from the place that it is deployed from; `coracle upgrade` replaces it",
         ),
+        // It configures the built-in proxy, which is no release.
+        ("helm.cattle.io", "HelmChartConfig") if name_of(object) == (NAMESPACE, "traefik") => {}
         ("helm.cattle.io", "HelmChart" | "HelmChartConfig") if spec["failurePolicy"] == "reinstall" => report.differs(
             "helm-reinstall",
             describe(object),
@@ -63,7 +65,7 @@ pub(super) fn check(object: &Value, options: &Options, report: &mut Report) {
 
 /// The object to edit for a pod. Its findings then coincide with those of its template.
 fn workload(pod: &Value) -> String {
-    let Some(owner) = controller(pod) else { return describe(pod) };
+    let Some(owner) = controller(pod).filter(|owner| owner["kind"] != "Node") else { return describe(pod) };
     let (namespace, name) = (name_of(pod).0, text(owner, "name"));
     match name.strip_suffix(&format!("-{}", text(&pod["metadata"]["labels"], "pod-template-hash"))) {
         Some(name) => format!("Deployment {namespace}/{name}"),
