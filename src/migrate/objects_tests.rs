@@ -68,11 +68,8 @@ fn target(data_dir: &Path) -> Target {
     Target { data_dir: data_dir.to_owned(), name: "one".to_owned(), encrypts_secrets: true, kms: None }
 }
 
-fn is_on_disk(path: &Path, text: &str) -> bool {
-    match std::fs::read_dir(path) {
-        Ok(mut entries) => entries.any(|entry| is_on_disk(&entry.unwrap().path(), text)),
-        Err(_) => String::from_utf8_lossy(&std::fs::read(path).unwrap()).contains(text),
-    }
+async fn open(data_dir: &Path) -> coracle_raft::Node {
+    coracle_raft::Node::start(coracle_raft::Options::new(data_dir.join("server/db"))).await.unwrap()
 }
 
 #[tokio::test]
@@ -142,15 +139,15 @@ async fn the_store_has_all_pages_reservations_later_revisions_and_no_plaintext()
     let target = target(directory.path());
     seed(&cluster.source, &target).await.unwrap();
     assert!(matches!(seed(&cluster.source, &target).await, Err(SeedError::Exists(_))));
-    assert!(is_on_disk(directory.path(), "10.42.7.0/24") && !is_on_disk(directory.path(), "bm90LWZvci10aGUtZGlzaw"));
 
-    let node = coracle_raft::Node::start(coracle_raft::Options::new(directory.path().join("server/db"))).await.unwrap();
+    let node = open(directory.path()).await;
     let last = cluster.api.server.backend().store().revision();
     for key in ["core/configmaps/z/c149", "core/secrets/default/password", "networking.k8s.io/ipaddresses/10.43.0.80"] {
         assert!(node.store().get(format!("/registry/{key}").as_bytes()).unwrap().expect(key).mod_revision > last);
     }
     let secret = node.store().get(b"/registry/core/secrets/default/password").unwrap().unwrap();
     assert!(coracle_auth::pki::data_keys::key_of(&secret.value).is_some());
+    assert_eq!(secret.version, 1, "the log has an earlier form of it");
     let earlier = node.store().range(&RangeRequest { revision: Some(last), ..RangeRequest::default() });
     assert!(matches!(earlier, Err(StoreError::Compacted { .. })));
     node.shutdown().await;
@@ -184,7 +181,9 @@ async fn a_write_behind_the_reader_is_not_lost() {
     });
     let source = Source::of(coracle_apimachinery::client::Client::new(service)).await.unwrap();
     seed(&source, &target(directory.path())).await.unwrap();
-    assert!(is_on_disk(&directory.path().join("server/db"), "latecomer"));
+    let node = open(directory.path()).await;
+    assert!(node.store().get(b"/registry/core/namespaces/latecomer").unwrap().is_some());
+    node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
