@@ -167,6 +167,7 @@ impl AgentConfig {
             kubelet_root: self.kubelet_root_dir(),
             resolv_conf: self.resolv_conf.clone(),
             memory_share: self.reserves.namespace_memory_share,
+            selinux: self.selinux,
             seal: self.seal.clone(),
             contact: self.contact.clone(),
         }

@@ -96,7 +96,11 @@ fn apply(policy: &Contexts<String>, wanted: &SelinuxOptions) -> Contexts<String>
 /// What the file system says.
 pub fn relabel(path: &Path, context: &str) -> io::Result<()> {
     let label = |path: &Path| lsetxattr(path, "security.selinux", context.as_bytes(), XattrFlags::empty());
-    label(path)?;
+    match label(path) {
+        // A mount with the option `context`, or a file system without labels.
+        Err(rustix::io::Errno::OPNOTSUPP) => return Ok(()),
+        result => result?,
+    }
     if !fs::symlink_metadata(path)?.is_dir() {
         return Ok(());
     }

@@ -63,6 +63,7 @@ pub struct VolumeHost {
     pub(crate) clones: Clones,
     pub(crate) workspaces: crate::workspace::Workspaces,
     pub(crate) has_views: bool,
+    pub(crate) selinux: bool,
     locks: Arc<Locks>,
     pub(crate) memory_shares: MemoryShares,
     /// See [`VolumeOptions::memory_share`].
@@ -85,6 +86,8 @@ pub struct VolumeOptions {
     pub resolv_conf: PathBuf,
     /// Bytes of each namespace's [`crate::memory_share`], in place of the default.
     pub memory_share: Option<usize>,
+    /// `--selinux`.
+    pub selinux: bool,
     /// Encrypts the copies of Secrets on disk.
     pub seal: Option<Arc<dyn Seal>>,
     /// Whether the node is alone.
@@ -114,6 +117,7 @@ impl VolumeHost {
             pods_dir,
             memory_dir,
             seal: options.seal,
+            selinux: options.selinux,
             contact: options.contact,
             storage_dir: options.storage_dir,
             node,

@@ -131,15 +131,12 @@ pub fn capacity(new: &Field, _: Option<&Value>, out: &mut Warnings) {
     labels.entries().for_each(|(key, _)| cluster::node_label(&labels.get(key), key, out));
 }
 
-/// CSIDrivers. The warnings about fields without effect are not upstream's.
+/// CSIDrivers. The warning about a field without effect is not upstream's.
 pub fn driver(new: &Field, old: Option<&Value>, out: &mut Warnings) {
     let requests = new.get("spec.tokenRequests");
     let are_new = !requests.is_empty() && old.is_none_or(|old| old["spec"]["tokenRequests"] != *requests.value);
     if are_new && !new.get("spec.serviceAccountTokenInSecrets").is_set() {
         out.add(&"spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set to true to prevent possible logging of tokens in volume attributes");
-    }
-    if new.value["spec"]["seLinuxMount"] == true {
-        out.add(&"spec.seLinuxMount: has no effect; Coracle passes no SELinux context to drivers");
     }
     let period = new.get("spec.nodeAllocatableUpdatePeriodSeconds");
     out.if_set(&period, "has no effect; Coracle reads a driver's volume limit only when it registers");

@@ -11,12 +11,14 @@
 //! | [`protocol`] | the calls of a driver |
 //! | `registration` | from a registered plug-in to the CSINode |
 //! | `volume` | [`CsiVolume`], the record of a pod's volume |
+//! | `mount_context` | the SELinux context of a mount |
 //! | `publish` | wait for the attachment, stage, publish; and the reverse |
 //! | `unstage` | unstages volumes after their last pod has gone |
 //! | `maintenance` | expansion and `requiresRepublish`: one task, which has no timer while there is no driver |
 
 pub(crate) mod maintenance;
 pub mod messages;
+mod mount_context;
 pub mod protocol;
 mod publish;
 pub(crate) mod registration;

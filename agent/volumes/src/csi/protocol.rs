@@ -161,7 +161,7 @@ impl Driver {
         let group = volume.group.filter(|_| volume.driver_applies_group);
         let mount = (!volume.block).then(|| MountVolume {
             fs_type: volume.source.fs_type.clone().unwrap_or_default(),
-            mount_flags: volume.mount_options.clone(),
+            mount_flags: volume.mount_flags(),
             volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
         });
         VolumeCapability { block: volume.block.then_some(()), mount, access_mode: Some(AccessMode { mode }) }

@@ -20,7 +20,7 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use serde_json::json;
 
 use super::protocol::{Arguments, Driver, Map, TIMEOUT};
-use super::{CsiVolume, VolumeKey, maintenance, root, unstage};
+use super::{CsiVolume, VolumeKey, maintenance, mount_context, root, unstage};
 use crate::payload::TokenSpec;
 use crate::record::Record;
 use crate::{Mounted, PARALLEL, Volume, VolumeError, VolumeHost, token};
@@ -85,6 +85,9 @@ async fn stage_and_publish(
     volume: &CsiVolume,
 ) -> Result<(), VolumeError> {
     let driver = host.csi.driver(&volume.source.driver)?;
+    if host.selinux {
+        mount_context::check(volume, &mount_context::of_users(host, volume))?;
+    }
     let staged = host.csi.other_users(key, volume).iter().any(|(uid, name)| host.csi.published(uid, name).is_some());
     if driver.stages(volume) && !staged {
         let arguments = arguments(host, pod, volume, volume.source.node_stage_secret_ref.as_ref()).await?;

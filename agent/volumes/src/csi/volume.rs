@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::protocol::Capability;
-use super::root;
+use super::{mount_context, root};
 use crate::persistent::Use;
 use crate::{Mounted, Usage, Volume, VolumeError, VolumeHost, ownership, usage};
 
@@ -32,6 +32,9 @@ pub struct CsiVolume {
     pub(super) staging: PathBuf,
     pub(super) access_modes: Vec<String>,
     pub(super) mount_options: Vec<String>,
+    /// The SELinux context of all its files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) mount_context: Option<String>,
     pub(super) block: bool,
     /// For containers, even if it is published writable.
     read_only: bool,
@@ -71,7 +74,8 @@ impl CsiVolume {
             supplemental_group,
             ..Self::default()
         };
-        volume.complete(host, pod, name).await
+        let volume = volume.complete(host, pod, name).await?;
+        Ok(Self { mount_context: mount_context::choose(host, pod, &volume)?, ..volume })
     }
 
     /// The inline ephemeral volume `name`.
@@ -123,6 +127,11 @@ impl CsiVolume {
 
     pub(super) fn unique_name(&self) -> String {
         coracle_apimachinery::volume::unique_name(&self.source.driver, &self.source.volume_handle)
+    }
+
+    pub(super) fn mount_flags(&self) -> Vec<String> {
+        let context = self.mount_context.as_ref().map(|context| format!("context=\"{context}\""));
+        self.mount_options.iter().cloned().chain(context).collect()
     }
 
     pub(super) fn needs_attachment(&self) -> bool {
