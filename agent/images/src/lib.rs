@@ -20,6 +20,7 @@
 //! | [`store`] | the content-addressed store: names, configurations, who may use what |
 //! | `layers` | unpacked layers and their lifetime |
 //! | `import` | images from archives |
+//! | `inherit` | images from the store of another runtime |
 //! | [`pull`] | images from registries |
 //! | `pull_queue` | one pull at a time for a name and its credentials |
 //! | `pull_stored` | pulls that the store can satisfy once the digest is known |
@@ -45,6 +46,7 @@ pub mod folder;
 mod folder_layer;
 mod hasher;
 mod import;
+mod inherit;
 pub mod json;
 mod layers;
 mod marks;
@@ -96,7 +98,7 @@ pub enum ImageError {
     Pull { image: String, why: String },
     /// The reference does not follow the grammar of image names.
     #[error("Failed to apply default image tag {image:?}: couldn't parse image name {image:?}: {why}")]
-    InvalidName { image: String, why: &'static str },
+    InvalidName { image: String, why: String },
     /// No such image.
     #[error("image {0:?} not found")]
     NotFound(String),

@@ -17,7 +17,7 @@ pub struct Reference {
 impl Reference {
     /// Understands a name as users write it. Without tag and digest the tag is `latest`.
     pub fn parse(text: &str) -> ImageResult<Self> {
-        let invalid = |why| ImageError::InvalidName { image: text.to_owned(), why };
+        let invalid = |why: &str| ImageError::InvalidName { image: text.to_owned(), why: why.to_owned() };
         if is_identifier(text) {
             return Err(invalid("invalid reference format: repository name cannot be a 64-byte hexadecimal string"));
         }
@@ -37,7 +37,7 @@ impl Reference {
         }
         let (domain, path) = split_domain(path);
         if path.bytes().any(|byte| byte.is_ascii_uppercase()) {
-            return Err(invalid("invalid reference format: repository name must be lowercase"));
+            return Err(invalid(&format!("invalid reference format: repository name ({path}) must be lowercase")));
         }
         if !is_domain(&domain) || !path.split('/').all(is_component) || domain.len() + 1 + path.len() > 255 {
             return Err(invalid("invalid reference format"));

@@ -7,6 +7,7 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
+use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Gather;
 
 use super::VolumeError;
@@ -144,11 +145,16 @@ fn show(target: &Path, fresh: &Path) -> Result<(), VolumeError> {
 }
 
 fn link_names(target: &Path, payload: &Payload) -> Result<(), VolumeError> {
-    let wanted: BTreeSet<&str> = payload.keys().filter_map(|path| path.split('/').next()).gather();
-    for name in &wanted {
+    let wanted: BTreeMap<&str, Option<u32>> =
+        payload.iter().filter_map(|(path, file)| Some((path.split('/').next()?, file.owner))).gather();
+    for (name, owner) in &wanted {
         let link = target.join(name);
         if fs::symlink_metadata(&link).is_err() {
-            symlink(Path::new(DATA).join(name), &link).map_err(VolumeError::io("link", link))?;
+            symlink(Path::new(DATA).join(name), &link).map_err(VolumeError::io("link", &link))?;
+            // The previous release could not follow it for a subPath.
+            if owner.is_some() && kubernetes::serves(37) {
+                std::os::unix::fs::lchown(&link, *owner, None).map_err(VolumeError::io("chown", link))?;
+            }
         }
     }
     let entries = fs::read_dir(target).map_err(VolumeError::io("list", target))?;
@@ -156,7 +162,7 @@ fn link_names(target: &Path, payload: &Payload) -> Result<(), VolumeError> {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
-        if is_link && !name.starts_with("..") && !wanted.contains(name.as_ref()) {
+        if is_link && !name.starts_with("..") && !wanted.contains_key(name.as_ref()) {
             let _ = fs::remove_file(entry.path());
         }
     }
@@ -194,5 +200,17 @@ mod tests {
             let payload: Payload = [(path.to_owned(), file("1"))].into();
             assert!(write(dir.path(), &payload, |_| Ok(())).is_err(), "{path}");
         }
+    }
+
+    #[test]
+    fn the_link_to_a_file_has_its_owner() {
+        use std::os::unix::fs::MetadataExt;
+
+        let (dir, own) = (tempfile::tempdir().unwrap(), nix::unistd::geteuid());
+        let owner = if own.is_root() { 1000 } else { own.as_raw() };
+        let payload = [("token".to_owned(), File { owner: Some(owner), ..file("1") }), ("ca".to_owned(), file("2"))];
+        write(dir.path(), &payload.into(), |_| Ok(())).unwrap();
+        let owners = ["token", "ca"].map(|name| fs::symlink_metadata(dir.path().join(name)).unwrap().uid());
+        assert_eq!(owners, [owner, own.as_raw()]);
     }
 }

@@ -1,6 +1,6 @@
 //! Files and folders of the node.
 
-use std::fs;
+use std::fs::{self, FileType};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -8,6 +8,17 @@ use k8s_openapi::api::core::v1::HostPathVolumeSource;
 use serde::{Deserialize, Serialize};
 
 use super::{Mounted, Usage, Volume, VolumeError, usage};
+
+type IsType = fn(&FileType) -> bool;
+
+/// Each type with its name in messages.
+const TYPES: [(&str, &str, IsType); 5] = [
+    ("Directory", "directory", FileType::is_dir),
+    ("File", "file", FileType::is_file),
+    ("Socket", "socket file", FileType::is_socket),
+    ("CharDevice", "character device", FileType::is_char_device),
+    ("BlockDevice", "block device", FileType::is_block_device),
+];
 
 /// A hostPath. It is the node's: nothing of it is ever removed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -63,21 +74,20 @@ fn check(source: &HostPathVolumeSource) -> Result<(), VolumeError> {
         }
         _ => {}
     }
-    let kind_of = found.ok().map(|meta| meta.file_type());
-    let (matches, what) = match kind {
-        "Directory" | "DirectoryOrCreate" => (kind_of.is_some_and(|kind| kind.is_dir()), "directory"),
-        "File" | "FileOrCreate" => (kind_of.is_some_and(|kind| kind.is_file()), "file"),
-        "Socket" => (kind_of.is_some_and(|kind| kind.is_socket()), "socket file"),
-        "CharDevice" => (kind_of.is_some_and(|kind| kind.is_char_device()), "character device"),
-        "BlockDevice" => (kind_of.is_some_and(|kind| kind.is_block_device()), "block device"),
-        other => {
-            return Err(VolumeError::Invalid(format!("hostPath type check failed: {other} is an invalid volume type")));
-        }
+    let Some((_, what, matches)) = TYPES.iter().find(|(name, ..)| *name == kind.trim_end_matches("OrCreate")) else {
+        return Err(VolumeError::Invalid(format!("hostPath type check failed: {kind} is an invalid volume type")));
     };
-    if matches {
-        return Ok(());
-    }
-    Err(VolumeError::Invalid(format!("hostPath type check failed: {} is not a {what}", source.path)))
+    let actual = match found.map(|metadata| metadata.file_type()) {
+        Ok(actual) if matches(&actual) => return Ok(()),
+        Ok(actual) => TYPES.iter().find(|(.., is)| is(&actual)).ok_or_else(|| "it is a named pipe".to_owned()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(format!("path {path:?} does not exist")),
+        Err(error) => Err(error.to_string()),
+    };
+    let path = &source.path;
+    Err(VolumeError::Invalid(match actual {
+        Ok((actual, ..)) => format!("hostPath type check failed: {path} is not a {what}, it's a {actual}"),
+        Err(why) => format!("hostPath type check failed, {path} is not a {what}, unable to determine its type: {why}"),
+    }))
 }
 
 #[cfg(test)]
@@ -91,12 +101,12 @@ mod tests {
             path: dir.path().join(name).display().to_string(),
             type_: Some(kind.to_owned()),
         };
-        assert!(check(&at("d", "Directory")).is_err());
+        assert!(check(&at("d", "Directory")).unwrap_err().to_string().ends_with("/d\" does not exist"));
         check(&at("d", "DirectoryOrCreate")).unwrap();
         check(&at("d", "Directory")).unwrap();
         check(&at("f", "FileOrCreate")).unwrap();
         let refused = check(&at("f", "Directory")).unwrap_err().to_string();
-        assert!(refused.ends_with("/f is not a directory"), "{refused}");
+        assert!(refused.ends_with("/f is not a directory, it's a File"), "{refused}");
         check(&at("nothing", "")).unwrap();
     }
 }

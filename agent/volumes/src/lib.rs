@@ -167,7 +167,7 @@ pub enum VolumeError {
         name: String,
     },
     /// An object lacks a key that is requested.
-    #[error("references non-existent {kind} key: {key}")]
+    #[error("{}references non-existent {kind} key: {key}", if *.kind == "config" { "configmap " } else { "" })]
     NoKey {
         /// `config` or `secret`.
         kind: &'static str,

@@ -317,7 +317,7 @@ mod tests {
             compute(&volume, json!({"spec": {"containers": []}}))
         };
         assert_eq!(of(false, "zz", "a").unwrap_err().to_string(), "configmap \"zz\" not found");
-        assert_eq!(of(false, "m", "zz").unwrap_err().to_string(), "references non-existent config key: zz");
+        assert_eq!(of(false, "m", "zz").unwrap_err().to_string(), "configmap references non-existent config key: zz");
         assert!(of(true, "zz", "a").unwrap().is_empty());
         assert!(of(true, "m", "zz").unwrap().is_empty());
     }

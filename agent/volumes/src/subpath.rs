@@ -47,7 +47,8 @@ fn open_beneath(root: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedF
 /// name first. That result is not trusted; only the kernel's walk below the volume opens anything.
 fn open_entry(volume: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
     match open_beneath(volume, path, flags) {
-        Err(nix::Error::EXDEV) => {}
+        // With `fs.protected_symlinks`, not even root follows the link to a token, which belongs to the pod's user.
+        Err(nix::Error::EXDEV | nix::Error::EACCES) => {}
         result => return result,
     }
     let real = |path: PathBuf| path.canonicalize().map_err(|error| error.try_into().unwrap_or(nix::Error::EXDEV));
