@@ -151,6 +151,7 @@ mod tests {
             ("query=a&sinceTime=today", 400, "sinceTime: Invalid value: \"today\": invalid time format"),
             ("query=a%20b", 406, "input contains unsupported characters"),
             ("query=a&query=b&query=c&query=d&query=e", 406, "Too many"),
+            (&format!("query={}", "a".repeat(257)), 406, "length must be less than 256"),
             ("boot=0", 406, "cannot be empty with options"),
             ("query=a&query=/b", 406, "cannot specify a file and service"),
             ("query=/a&query=/b", 406, "cannot specify more than one file"),

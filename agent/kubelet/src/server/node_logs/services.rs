@@ -18,20 +18,27 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TEXT: u64 = 1 << 20;
 
 /// Each query may run a `journalctl`.
-static TURNS: Semaphore = Semaphore::const_new(4);
+const MAX_QUERIES: usize = 4;
+
+static TURNS: Semaphore = Semaphore::const_new(MAX_QUERIES);
 
 /// The text of the response to a valid query for services. Errors are lines in it, since it may have begun.
 pub(super) fn read(root: PathBuf, query: LogQuery) -> DuplexStream {
     let (mut out, text) = tokio::io::duplex(CHUNK);
     coracle_tasks::spawn(async move {
-        let work = async {
-            let _turn = TURNS.acquire().await;
-            write(&root, &query, &mut out).await
-        };
         // It fails only when the client has gone.
-        let _ = tokio::time::timeout(TIMEOUT, work).await;
+        let _ = in_turn(&TURNS, write(&root, &query, &mut out)).await;
     });
     text
+}
+
+/// `None` after the [`TIMEOUT`].
+async fn in_turn<T>(turns: &Semaphore, work: impl Future<Output = T>) -> Option<T> {
+    let work = async {
+        let _turn = turns.acquire().await;
+        work.await
+    };
+    tokio::time::timeout(TIMEOUT, work).await.ok()
 }
 
 async fn write(root: &Path, query: &LogQuery, out: &mut DuplexStream) -> io::Result<()> {
@@ -97,4 +104,21 @@ async fn write_file(root: &Path, service: &str, out: &mut DuplexStream) -> io::R
         }
     }
     out.write_all(format!("\nlog not found for {service}\n").as_bytes()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn four_queries_run_at_once_and_each_ends_after_30_seconds_with_its_wait() {
+        let (turns, begun) = (Semaphore::new(MAX_QUERIES), tokio::time::Instant::now());
+        let query = || async {
+            tokio::time::sleep(Duration::from_secs(12)).await;
+            begun.elapsed().as_secs()
+        };
+        let ends = futures::future::join_all((0..9).map(|_| in_turn(&turns, query()))).await;
+        assert_eq!(ends, [vec![Some(12); 4], vec![Some(24); 4], vec![None]].concat());
+        assert_eq!((begun.elapsed().as_secs(), turns.available_permits()), (30, 4));
+    }
 }
