@@ -171,7 +171,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     forget_lost_pods(&network, &*runtime).await;
     let machine = Machine::read(&config.data_dir, &runtime.version());
     config.reserves.pod_max_pids = Some(config.reserves.pod_pids(&machine));
-    let ceiling = divide_machine(&config, &machine, cgroups, pods_cgroup);
+    let ceiling = divide_machine(&config, &machine, cgroups.clone(), pods_cgroup.clone());
     let swap = Task::Swap.until(&shutdown).may_return();
     tasks.spawn(swap.run((instance.run_dir(), config.findings.clone()), |(run_dir, findings)| {
         coracle_runtime::swap::watch(run_dir, findings)
@@ -219,7 +219,10 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         node.task(Task::Eviction)
             .run_with((eviction, shutdown.clone()), |(eviction, stop)| Box::pin(eviction.run(stop.clone()))),
     );
-    drop(node);
+    let protection = Task::RuntimeUpkeep.until(&shutdown).about("memory protection").may_return();
+    tasks.spawn(protection.run((node, cgroups, pods_cgroup), |(node, cgroups, pods)| {
+        coracle_kubelet::node::memory_protection::run(node.context, node.statuses, cgroups, pods)
+    }));
     let static_pods =
         StaticPods::new(agent_dir.join("pod-manifests"), config.node_name.clone(), config.findings.clone());
     tasks.spawn(Manager::new(context, statuses, shutdown.clone()).run(client, static_pods));

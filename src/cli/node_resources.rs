@@ -8,7 +8,7 @@ use coracle_apimachinery::quantity::Quantity;
 use coracle_auth::component_config::duration;
 use coracle_kubelet::config::CPU_PERIOD;
 use coracle_kubelet::node::Machine;
-use coracle_kubelet::node::reserves::{Reserved, Reserves};
+use coracle_kubelet::node::reserves::{MemoryQos, Reserved, Reserves};
 use coracle_kubelet::shutdown::GracePeriods;
 
 use super::settings::Faults;
@@ -47,6 +47,12 @@ pub struct NodeResourceArgs {
     /// Period in which the CPU limits of new pods are measured, from 1ms to 1s (default: 100ms)
     #[arg(long, env = "CORACLE_CPU_CFS_QUOTA_PERIOD", value_name = "DURATION", help_heading = "Node")]
     pub cpu_cfs_quota_period: Option<String>,
+    /// Throttle a container at this fraction of the way from its memory request to its limit, such as 0.9; needs cgroup v2
+    #[arg(long, env = "CORACLE_MEMORY_THROTTLING_FACTOR", value_name = "FACTOR", help_heading = "Node")]
+    pub memory_throttling_factor: Option<String>,
+    /// TieredReservation protects the memory that pods request from reclaim; needs cgroup v2 (default: None)
+    #[arg(long, env = "CORACLE_MEMORY_RESERVATION_POLICY", value_name = "POLICY", help_heading = "Node")]
+    pub memory_reservation_policy: Option<String>,
     /// Total time allowed for pods to stop when the machine shuts down (default: 30s)
     #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", help_heading = "Node")]
     pub shutdown_grace_period: Option<String>,
@@ -75,7 +81,8 @@ impl NodeResourceArgs {
             .namespace_memory_share
             .as_ref()
             .and_then(|text| faults.check("namespace-memory-share", text, memory_share(text)));
-        let reserves = Reserves { system, kube, pod_max_pids: self.pod_max_pids, namespace_memory_share };
+        let memory_qos = self.memory_qos(faults);
+        let reserves = Reserves { system, kube, pod_max_pids: self.pod_max_pids, namespace_memory_share, memory_qos };
         let existing = data_dir.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."));
         if reserves != Reserves::default()
             && let Err(why) = reserves.check(&Machine::read_capacity(existing))
@@ -83,6 +90,19 @@ impl NodeResourceArgs {
             faults.0.push(format!("--system-reserved and --kube-reserved: {why}"));
         }
         reserves
+    }
+
+    fn memory_qos(&self, faults: &mut Faults) -> MemoryQos {
+        let throttling_factor = self.memory_throttling_factor.as_ref().and_then(|text| {
+            let factor = text.parse::<f64>().ok().filter(|factor| *factor > 0.0 && *factor <= 1.0);
+            faults.check("memory-throttling-factor", text, factor.ok_or("expected a number above 0 and at most 1"))
+        });
+        let policy = self.memory_reservation_policy.as_deref().unwrap_or("None");
+        let protects_requests = policy == "TieredReservation";
+        if !protects_requests && policy != "None" {
+            faults.0.push(format!("--memory-reservation-policy {policy:?}: expected None or TieredReservation"));
+        }
+        MemoryQos { throttling_factor, protects_requests }
     }
 
     /// The CPU bandwidth period in microseconds; what is wrong is noted.
@@ -160,5 +180,22 @@ mod tests {
         let mut faults = Faults::default();
         args.reserves(Path::new("/nowhere/data"), &mut faults);
         assert!(matches!(&faults.0[..], [pids, memory] if pids.contains("-2") && memory.contains("no memory")));
+    }
+
+    #[test]
+    fn memory_qos_takes_a_fraction_and_a_known_policy() {
+        let parse = |factor: &str, policy: &str| {
+            let args = NodeResourceArgs {
+                memory_throttling_factor: Some(factor.to_owned()),
+                memory_reservation_policy: Some(policy.to_owned()),
+                ..NodeResourceArgs::default()
+            };
+            let mut faults = Faults::default();
+            let settings = args.memory_qos(&mut faults);
+            faults.0.is_empty().then_some((settings.throttling_factor, settings.protects_requests))
+        };
+        assert_eq!(parse("0.9", "TieredReservation"), Some((Some(0.9), true)));
+        assert_eq!(parse("1", "None"), Some((Some(1.0), false)));
+        assert_eq!([parse("0", "None"), parse("1.1", "None"), parse("NaN", "None"), parse("1", "Hard")], [None; 4]);
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::quantity::Quantity;
 use coracle_common::pod::containers;
 use coracle_host::events::Recorder;
 use coracle_host::field_ref::NodeFacts;
@@ -95,6 +96,11 @@ impl Context {
     /// Addresses of the node, one per family.
     pub fn host_ips(&self) -> Vec<IpAddr> {
         self.node.read().host_ips.clone()
+    }
+
+    /// Bytes that pods may request.
+    pub fn allocatable_memory(&self) -> i64 {
+        self.node.read().allocatable.get("memory").map_or(self.memory, |amount| Quantity::from(amount).value())
     }
 
     /// `DATA/agent/pods/<uid>`.

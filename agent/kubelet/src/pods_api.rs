@@ -28,6 +28,10 @@ impl PodChanges {
         self.is_complete.send_if_modified(|_| self.is_complete.receiver_count() > 0);
     }
 
+    pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
+        self.is_complete.subscribe()
+    }
+
     pub(crate) fn set_complete(&self) {
         self.is_complete.send_replace(true);
     }

@@ -202,3 +202,21 @@ async fn the_change_policy_spares_a_volume_whose_root_has_the_group() {
         assert_eq!(mode(&file), expected, "{policy}");
     }
 }
+
+#[tokio::test]
+async fn a_refresh_is_retried_unless_a_watch_reports_the_end_of_its_failure() {
+    const MAP: &str = "/api/v1/namespaces/default/configmaps/m";
+    let (node, pod) = (TestNode::without_manager(), pod(json!({"configMap": {"name": "m"}}), &json!({})));
+    node.api.put(MAP, json!({"data": {"key": "old"}}));
+    let (root, mut volumes) = (made(&node, &pod).await.unwrap().path, PodVolumes::default());
+    let mut refresh =
+        async || (volumes.refresh(&node.context.volumes, &pod, &[]).await.len(), volumes.renew_at().is_some());
+    node.api.put(MAP, json!({"data": {"key": "new"}}));
+    fs::create_dir(root.join("..data_tmp")).unwrap();
+    assert_eq!(refresh().await, (1, true));
+    fs::remove_dir(root.join("..data_tmp")).unwrap();
+    assert_eq!(refresh().await, (0, false));
+    assert_eq!(fs::read(root.join("key")).unwrap(), b"new");
+    node.api.remove(MAP);
+    assert_eq!(refresh().await, (1, false));
+}

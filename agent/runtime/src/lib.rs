@@ -42,11 +42,12 @@
 //! | [`watchdog`] | the device that resets a machine whose agent hangs |
 //! | [`own_process`] | keeps this process responsive when memory runs out |
 //! | [`program_pages`] | which pages of the binary stay resident |
-//! | `history` | what is known of containers after a reboot |
+//! | [`history`] | what is known of containers after a reboot |
 //! | [`halt`] | ending containers and shims from outside the agent |
 //! | [`layers`] | freeing the writable layers of containers that have exited |
 //! | [`labels`] | labels and annotations on sandboxes and containers |
 //! | [`qos`] | cgroup settings from requests, limits and the QoS class |
+//! | [`memory_qos`] | protection of requested memory, and throttling below the limit |
 
 pub mod apparmor;
 pub mod block_io;
@@ -67,13 +68,14 @@ pub mod fake;
 mod freeze;
 pub mod halt;
 pub mod helper;
-mod history;
+pub mod history;
 mod image_volumes;
 mod kernel_mounts;
 mod kubelet_process;
 pub mod labels;
 pub mod layers;
 pub mod link_sysctls;
+pub mod memory_qos;
 mod mount_flags;
 pub mod mount_options;
 mod mount_point;

@@ -51,7 +51,7 @@ pub struct PodVolumes {
     mounted: BTreeMap<String, Mounted>,
     tokens: Tokens,
     certificates: Certificates,
-    /// When a pass failed that may have had a new credential or trust bundle to write.
+    /// When a pass failed that must be retried.
     failed_at: Option<SystemTime>,
     /// Ids of the images of image volumes, by volume name.
     images: BTreeMap<String, String>,
@@ -100,7 +100,7 @@ impl PodVolumes {
         self.mounted.values_mut().filter_map(|mounted| mounted.group_conflict.take()).collect()
     }
 
-    /// When a token is to be renewed or a certificate to be written: call [`PodVolumes::refresh`] then.
+    /// When a token is to be renewed or a failed refresh to be retried: call [`PodVolumes::refresh`] then.
     pub fn renew_at(&self) -> Option<SystemTime> {
         self.failed_at.or_else(|| self.tokens.renew_at())
     }
@@ -130,16 +130,10 @@ impl PodVolumes {
         let (expiring, others): (Vec<_>, Vec<_>) =
             used(pod).filter(|volume| payload::is_computed(volume)).partition(|volume| expires(volume));
         let failures = self.set_up_each(host, pod, [expiring, others].concat(), ips).await;
-        // No watch reports the end of these failures. Retries delay the pod's other steps, so only credentials get them.
-        let transient: BTreeSet<&String> = failures
-            .iter()
-            .filter(|(_, error)| matches!(error, VolumeError::Io { .. } | VolumeError::Api(_)))
-            .map(|(name, _)| name)
-            .collect();
-        let is_urgent = used(pod)
-            .filter(|volume| transient.contains(&volume.name))
-            .any(|volume| expires(volume) || payload::sources(volume).iter().any(holds_certificates));
-        self.failed_at = is_urgent.then(SystemTime::now);
+        // No watch reports the end of these failures.
+        let is_transient =
+            failures.iter().any(|(_, error)| matches!(error, VolumeError::Io { .. } | VolumeError::Api(_)));
+        self.failed_at = is_transient.then(SystemTime::now);
         failures
     }
 

@@ -79,8 +79,6 @@ const KUBELET: &[Row] = &[
     unsupported("fail-swap-on fail-cgroupv1", "Coracle starts on such machines").unless("false"),
     unsupported("merge-default-eviction-settings", "list every signal to monitor in eviction-hard").unless("false"),
     unsupported("memory-swap", "containers do not swap").unless("swapBehavior=NoSwap"),
-    unsupported("memory-throttling-factor", "containers are not throttled below their memory limit"),
-    unsupported("memory-reservation-policy", "requested memory is not protected from reclaim").unless("None"),
     unsupported("image-maximum-gc-age", "unused images are removed when the disk fills").unless("0 0s"),
     unsupported("enforce-node-allocatable", "only the total of all pods is limited").unless("pods"),
     unsupported("cgroups-per-qos cpu-cfs-quota register-node enable-controller-attach-detach", "it is always on")

@@ -15,6 +15,17 @@ memory_hog() {
 	[ "$(on 1 'systemctl show -p MainPID --value coracle')" = "$pid" ]
 	eventually 300 network_works
 }
+has_memory_qos() {
+	[ "$(kube exec protected -- /busybox cat /sys/fs/cgroup/memory.{low,high} | xargs)" = "$((16 << 20)) $((32 << 20))" ] &&
+		[ "$(on 1 "cat /sys/fs/cgroup/coracle*/kubepods/burstable/pod*/memory.low /sys/fs/cgroup/coracle*/kubepods/burstable/memory.low \
+			/sys/fs/cgroup/coracle*/kubepods/memory.low /sys/fs/cgroup/coracle*/kubepods/../memory.low" | sort -u)" = $((16 << 20)) ]
+}
+memory_qos() {
+	on 1 'printf "memory-throttling-factor: 0.5\nmemory-reservation-policy: TieredReservation\n" >>/etc/coracle/config.yaml && systemctl restart coracle'
+	eventually 300 kube get serviceaccount default
+	busybox_pod protected "/busybox sleep 999" 'resources: {requests: {memory: 16Mi}, limits: {memory: 48Mi}},'
+	eventually 300 has_memory_qos
+}
 without_memory_controller() {
 	set_up
 	grep 'cmdline.txt' "$dir/installed"
@@ -37,6 +48,7 @@ part_kernels() {
 	story "a pod that takes all memory is killed, and the server stays" memory_hog
 	story "after a reboot pods start again" reboot_beside
 	story "pods stopped before the network, and have their last state" pods_ended_in_order
+	story "memory QoS reaches the cgroup of a container and all above it" memory_qos
 	vm down "$prefix-1"
 	vm up "$prefix-1" --mem 512M --append cgroup_disable=memory
 	serve

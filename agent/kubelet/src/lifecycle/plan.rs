@@ -97,6 +97,8 @@ pub struct Input<'a> {
     pub backoffs: &'a Backoffs,
     /// Containers that could not be started just now and are not to be tried yet.
     pub held: &'a BTreeSet<String>,
+    /// The ids of containers that were killed to be started again, whatever their exit code and restart policy.
+    pub replaced: &'a [String],
     /// The clock.
     pub now: SystemTime,
 }
@@ -140,7 +142,8 @@ fn plan_new_sandbox(input: &Input<'_>, attempt: u32) -> Plan {
         .iter()
         .filter(|container| {
             let policy = container.restart_policy.as_deref().unwrap_or_else(|| containers::restart_policy(pod));
-            !(policy == "OnFailure" && input.observed.latest(&container.name).is_some_and(succeeded))
+            let last = input.observed.latest(&container.name).filter(|last| !input.replaced.contains(&last.id));
+            !(policy == "OnFailure" && last.is_some_and(succeeded))
         })
         .collect();
     let initialized =
@@ -259,7 +262,7 @@ impl Draft<'_> {
                     starts.push(index);
                 }
                 ContainerState::Running => self.resize(container, status),
-                ContainerState::Exited if sidecar => starts.push(index),
+                ContainerState::Exited if sidecar || self.input.replaced.contains(&status.id) => starts.push(index),
                 ContainerState::Exited if status.exit_code == 0 => done(&mut starts),
                 ContainerState::Exited => {
                     if !containers::restarts_after_exit(pod, ContainerKind::Init, container, status.exit_code) {
@@ -315,7 +318,9 @@ impl Draft<'_> {
                     }
                 }
                 Some(status) if status.state == ContainerState::Exited => {
-                    if containers::restarts_after_exit(pod, ContainerKind::Regular, container, status.exit_code) {
+                    if self.input.replaced.contains(&status.id)
+                        || containers::restarts_after_exit(pod, ContainerKind::Regular, container, status.exit_code)
+                    {
                         self.start(container, ContainerKind::Regular);
                         wanted += 1;
                     }
@@ -407,7 +412,12 @@ impl Draft<'_> {
             if blocked && matches!(kind, ContainerKind::Init | ContainerKind::Sidecar) {
                 continue;
             }
-            let superseded = self.input.observed.of(&container.name).skip(1);
+            let superseded = self
+                .input
+                .observed
+                .of(&container.name)
+                .skip(1)
+                .filter(|status| !self.input.replaced.contains(&status.id));
             plan.steps.extend(superseded.map(|status| Step::Remove { id: status.id.clone() }));
             plan.steps.push(Step::Start { name: container.name.clone(), kind });
         }

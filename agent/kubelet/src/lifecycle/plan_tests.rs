@@ -81,6 +81,7 @@ impl World {
             probes: &self.probes,
             backoffs: &self.backoffs,
             held: &self.held,
+            replaced: &[],
             now: self.now,
         })
     }

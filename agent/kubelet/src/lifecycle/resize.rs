@@ -4,7 +4,8 @@ use coracle_common::pod::containers;
 use coracle_runtime::{
     ContainerStatus, LinuxContainerResources, PodSandboxFilter, PodSandboxStatus, RuntimeError, labels, qos,
 };
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use serde::Serialize;
 
 use super::observed::Observed;
 use super::steps::Run;
@@ -68,6 +69,40 @@ pub fn is_in_progress(pod: &Pod, observed: &Observed) -> bool {
     observed.running().any(is_outdated) || is_pod_outdated(pod, observed)
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Summary<'a> {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    init_containers: Vec<Allocation<'a>>,
+    containers: Vec<Allocation<'a>>,
+    generation: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct Allocation<'a> {
+    name: &'a str,
+    resources: ResourceRequirements,
+}
+
+fn allocations(list: &[Container]) -> Vec<Allocation<'_>> {
+    list.iter()
+        .map(|one| Allocation { name: &one.name, resources: one.resources.clone().unwrap_or_default() })
+        .collect()
+}
+
+/// The message of an event about a resize to the resources of `pod`, in upstream's format.
+pub fn message(pod: &Pod, stage: &str, error: Option<&str>) -> String {
+    let summary = Summary {
+        init_containers: allocations(containers::init_containers(pod)),
+        containers: allocations(&containers::spec(pod).containers),
+        generation: pod.metadata.generation.unwrap_or(0),
+        error,
+    };
+    format!("Pod resize {stage}: {}", serde_json::to_string(&summary).unwrap_or_default())
+}
+
 /// Why a resize is incomplete, in the words of the condition `PodResizeInProgress`.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ResizeError {
@@ -88,11 +123,15 @@ impl Run {
         let (runtime, period) = (self.context.runtime.as_ref(), self.observed.cpu_period());
         let Some(sandbox) = self.observed.ready_sandbox() else { return Ok(()) };
         let (mut wanted, mut refused, mut outcome) = (qos::pod_resources(&self.pod, period), Vec::new(), Ok(()));
+        // Also while memory QoS is off: the thresholds of an earlier setting must not outlast the limits that they were for.
+        let (memory_qos, allocatable) = (self.context.config.reserves.memory_qos, self.context.allocatable_memory());
+        wanted.unified.extend(memory_qos.of_pod(&self.pod));
         for (id, name) in ids {
             let Some(found) = containers::find(&self.pod, name) else { continue };
             let own = self.observed.by_id(id).and_then(|status| status.resources.cpu_period).unwrap_or(qos::CPU_PERIOD);
             let mut resources = qos::container_resources(&self.pod, &found.container, self.context.memory, own);
             resources.oom_score_adj = None;
+            resources.unified.extend(memory_qos.of_container(&self.pod, &found.container, allocatable));
             resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
             let stats = self.context.stats.container_stats(id).await;
             let used = stats.map_or(0, |stats| stats.usage.memory_working_set_bytes);
@@ -108,6 +147,7 @@ impl Run {
         }
         if outcome.is_err() {
             wanted.memory_limit_in_bytes = None;
+            wanted.unified.clear();
         }
         let updated = runtime.update_pod_sandbox_resources(&sandbox.id, &wanted).await;
         outcome = outcome.and(updated.map_err(ResizeError::Runtime));

@@ -82,6 +82,11 @@ impl Run {
     }
 
     async fn image(&self, container: &Container, tools: &mut Tools) -> Result<Image, StartError> {
+        // A migration must neither depend on a registry nor change the image.
+        let is_inherited = container.image_pull_policy.as_deref() == Some("Always")
+            && self.observed.has_inherited(&container.name, container.image.as_deref().unwrap_or_default());
+        let relaxed = is_inherited.then(|| Box::new(Container { image_pull_policy: None, ..container.clone() }));
+        let container = relaxed.as_deref().unwrap_or(container);
         image_pull::ensure(&self.context, &self.pod, container, self.attempt(container) > 0, &mut tools.failed_pulls)
             .await
             .map_err(|failure| Failure::after(failure.reason, failure.message, failure.retry).into())
@@ -208,6 +213,11 @@ impl Run {
             && let Ok(name) = path.strip_prefix(self.context.config.agent_dir())
         {
             *path = self.context.config.kubelet_root_dir().join(name);
+        }
+        let memory_qos = self.context.config.reserves.memory_qos;
+        if memory_qos.is_enabled() {
+            let files = memory_qos.of_container(pod, container, self.context.allocatable_memory());
+            setup.config.linux.resources.unified.extend(files);
         }
         setup.config.cdi_devices.extend(self.context.volumes.dra.cdi_devices(pod, container));
         setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);

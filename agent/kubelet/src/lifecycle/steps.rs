@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::image_pull::{self, FailedPulls};
 use super::observed::{Observed, WaitReason};
 use super::plan::Step;
+use super::resize;
 use super::start::StartError;
 use super::stop::{self, StopRequest};
 use crate::admission::runtime_class;
@@ -121,7 +122,8 @@ impl Run {
                     // Other containers start all the same.
                     if let Err(error) = self.resize(&containers).await {
                         let why = error.to_string();
-                        self.context.recorder.pod(&self.pod, EventType::Warning, "ResizeError", why.clone());
+                        let message = resize::message(&self.pod, "error", Some(&why));
+                        self.context.recorder.pod(&self.pod, EventType::Warning, "ResizeError", message);
                         let _ = self.progress.send(Progress::ResizeFailed(why));
                         ended = Ended::Failed;
                     }
@@ -199,10 +201,7 @@ impl Run {
         self.set_up_volumes(tools).await?;
         self.prepare_claims().await?;
         Box::pin(self.reserve_devices()).await?;
-        let names = files::hostname(&self.context, pod).map_err(|message| {
-            self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
-            NodeFailure
-        })?;
+        let names = files::hostname(&self.context, pod).map_err(failed)?;
         let dns = files::dns(&self.context, pod);
         let log_dir = self.context.log_dir(pod);
         pod_logs::claim(&log_dir, &self.context.pod_dir(pod))
@@ -218,6 +217,10 @@ impl Run {
         };
         let mut wanted = config::sandbox(pod, input);
         wanted.linux.resources.pids_limit = self.context.config.reserves.pod_max_pids;
+        let memory_qos = self.context.config.reserves.memory_qos;
+        if memory_qos.is_enabled() {
+            wanted.linux.resources.unified.extend(memory_qos.of_pod(pod));
+        }
         wanted.runtime_handler = handler;
         let created = measured("run_podsandbox", self.context.runtime.run_pod_sandbox(&wanted)).await;
         if let Err(error @ RuntimeError::NetworkNotReady) = &created {

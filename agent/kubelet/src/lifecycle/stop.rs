@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::metrics::measured;
 
 /// Containers get at least this long between signal and kill, in seconds.
-const MINIMUM_GRACE: u64 = 2;
+pub const MINIMUM_GRACE: u64 = 2;
 
 /// Seconds the pod's containers get: what the deletion says, else the specification.
 pub fn grace(pod: &Pod) -> u64 {
@@ -139,7 +139,7 @@ fn ignore_missing(result: Result<(), RuntimeError>) -> Result<(), RuntimeError> 
 }
 
 /// Containers that must end before `name` is signalled: sidecars wait for the main ones and for later sidecars.
-fn before(pod: &Pod, name: &str, running: &BTreeSet<String>) -> BTreeSet<String> {
+pub fn before(pod: &Pod, name: &str, running: &BTreeSet<String>) -> BTreeSet<String> {
     let all = containers::containers(pod);
     let Some(at) = all.iter().position(|found| found.container.name == name) else { return BTreeSet::new() };
     if all[at].kind != ContainerKind::Sidecar {
@@ -177,14 +177,19 @@ async fn end(
     if let Some(hook) = container.lifecycle.as_ref().and_then(|hooks| hooks.pre_stop.as_ref()) {
         let ip = pod_ip(context, pod, id).await;
         let target = hooks::Target { context, pod, container, id, ip };
-        match tokio::time::timeout(left(begun), hooks::run(hook, &target)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                tracing::debug!(%error, pod = containers::describe(pod), "preStop hook failed");
-                let name = &container.name;
-                context.recorder.container(pod, name, EventType::Warning, "FailedPreStopHook", "PreStopHook failed");
+        let has_failed = match tokio::time::timeout(left(begun), hooks::run(hook, &target)).await {
+            Ok(result) => result
+                .inspect_err(|error| tracing::debug!(%error, pod = containers::describe(pod), "preStop hook failed"))
+                .is_err(),
+            Err(_) => {
+                tracing::info!(pod = containers::describe(pod), "preStop hook used the entire grace period");
+                // A sleep may be as long as the period.
+                hook.sleep.is_none()
             }
-            Err(_) => tracing::info!(pod = containers::describe(pod), "preStop hook used the entire grace period"),
+        };
+        if has_failed {
+            let name = &container.name;
+            context.recorder.container(pod, name, EventType::Warning, "FailedPreStopHook", "PreStopHook failed");
         }
     }
     if let Some(turn) = turn {

@@ -277,6 +277,13 @@ impl Manager {
         let before = handle.wanted.borrow().clone();
         let pending_resize =
             self.beside_others(uid, |others, allocatable| resize::refuse(desired, &before.pod, others, allocatable));
+        if let Some(pending) = &pending_resize
+            && (desired.metadata.generation != before.pod.metadata.generation
+                || before.pending_resize.as_ref().is_none_or(|known| known.reason != pending.reason))
+        {
+            let message = crate::lifecycle::resize::message(desired, pending.reason, Some(&pending.message));
+            self.context.recorder.record_named(desired, format!("Resize{}", pending.reason), message);
+        }
         let fits = pending_resize.is_none();
         let pod = if fits { desired.clone() } else { resize::held_back(desired, &before.pod) };
         if fits || pod.metadata != before.pod.metadata || pending_resize != before.pending_resize {

@@ -7,6 +7,7 @@
 //! | `cloud` | what a cloud controller manager sets in place of the node |
 //! | [`full_volumes`] | reports claims whose volumes are full as a finding |
 //! | `lease` | one renewal of its lease |
+//! | [`memory_protection`] | memory QoS for the cgroups above the pods |
 //! | [`reserves`] | resources reserved for the system |
 //! | [`sync`] | keeps the Node object and its lease current |
 //! | [`usage`] | current resource usage of the node and its pods |
@@ -15,6 +16,7 @@ pub mod address;
 mod cloud;
 pub mod full_volumes;
 pub(crate) mod lease;
+pub mod memory_protection;
 pub mod reserves;
 pub mod sync;
 pub mod usage;

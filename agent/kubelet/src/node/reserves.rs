@@ -3,6 +3,7 @@
 //! Pods together are limited to the capacity less both reserves. Less the eviction threshold too, that is `status.allocatable`.
 
 use coracle_apimachinery::quantity::Quantity;
+pub use coracle_runtime::memory_qos::MemoryQos;
 
 use super::Machine;
 
@@ -61,6 +62,8 @@ pub struct Reserves {
     pub pod_max_pids: Option<i64>,
     /// `--namespace-memory-share`, in bytes.
     pub namespace_memory_share: Option<usize>,
+    /// How the memory of pods is protected and throttled.
+    pub memory_qos: MemoryQos,
 }
 
 /// What all pods together may use.

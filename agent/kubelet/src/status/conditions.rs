@@ -14,7 +14,7 @@ pub const OWNED: [&str; 6] =
 /// Conditions of the kubelet that exist only while they are true.
 pub const TRANSIENT: [&str; 2] = [RESIZE_PENDING, RESIZE_IN_PROGRESS];
 const RESIZE_PENDING: &str = "PodResizePending";
-const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
+pub(crate) const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 const DISRUPTION: &str = "DisruptionTarget";
 
 #[derive(Default)]
@@ -150,9 +150,14 @@ fn containers_ready(input: &Input<'_>, status: &PodStatus) -> Verdict {
             Some(_) => {}
         }
     }
+    // Such a pod has the phase Failed although nothing in it has failed.
+    let mut all = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    let is_deleted_unstarted = input.pod.metadata.deletion_timestamp.is_some()
+        && status.reason.is_none()
+        && all.all(|one| one.container_id.is_none());
     match status.phase.as_deref() {
         Some("Succeeded") if unknown.is_empty() => Verdict::unmet("PodCompleted", String::new()),
-        Some("Failed") => Verdict::unmet("PodFailed", String::new()),
+        Some("Failed") if !is_deleted_unstarted => Verdict::unmet("PodFailed", String::new()),
         _ => explain("ContainersNotReady", &unknown, &unready, "unready").unwrap_or_else(Verdict::met),
     }
 }

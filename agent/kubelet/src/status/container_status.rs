@@ -37,6 +37,7 @@ pub(crate) struct Input<'a> {
     pub observed: &'a Observed,
     pub probes: &'a ProbeResults,
     pub waiting: &'a WaitReasons,
+    pub replaced: &'a [String],
     /// A container that is gone was removed for a restart of all.
     pub may_restart_all: bool,
 }
@@ -249,6 +250,7 @@ fn apply_waiting(input: &Input<'_>, kind: ContainerKind, container: &Container, 
         None => true,
         Some(found) => match found.state {
             ContainerState::Running => false,
+            ContainerState::Exited if input.replaced.contains(&found.id) => true,
             ContainerState::Exited => containers::restarts_after_exit(input.pod, kind, container, found.exit_code),
             ContainerState::Created | ContainerState::Unknown => true,
         },
@@ -293,7 +295,8 @@ fn ready(
     let state = status.state.as_ref();
     match kind {
         ContainerKind::Init => {
-            return state.and_then(|state| state.terminated.as_ref()).is_some_and(|ended| ended.exit_code == 0);
+            return state.and_then(|state| state.terminated.as_ref()).is_some_and(|ended| ended.exit_code == 0)
+                && input.replaced.iter().all(|id| id != container_id(status));
         }
         ContainerKind::Ephemeral => return false,
         ContainerKind::Sidecar | ContainerKind::Regular => {}

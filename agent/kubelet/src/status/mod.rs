@@ -22,7 +22,7 @@ use coracle_apimachinery::device_claim;
 use coracle_apimachinery::ordering::Order;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_runtime::qos;
-use k8s_openapi::api::core::v1::{ContainerStatus as ApiStatus, HostIP, Pod, PodIP, PodStatus};
+use k8s_openapi::api::core::v1::{ContainerStatus as ApiStatus, HostIP, Pod, PodCondition, PodIP, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::admission::resize::PendingResize;
@@ -61,6 +61,15 @@ pub struct Input<'a> {
 }
 
 impl Input<'_> {
+    /// Whether the pod failed before the node did anything for it. It gets no container statuses: their reason would hide the
+    /// pod's in `kubectl get`, and their exit code could meet a Job's failure policy.
+    fn is_rejected(&self) -> bool {
+        (self.failed.is_some() || self.old.phase.as_deref() == Some("Failed"))
+            && self.disruption.is_none()
+            && self.old.container_statuses.is_none()
+            && self.observed.sandboxes.is_empty()
+    }
+
     /// Whether the pod has a rule that restarts all containers, and is not ending.
     fn may_restart_all(&self) -> bool {
         let api_phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
@@ -82,6 +91,13 @@ pub fn status(input: &Input<'_>) -> PodStatus {
         extended_resource_claim_status: device_claim::extended(pod).cloned(),
         ..PodStatus::default()
     };
+    if input.is_rejected() {
+        phase(input, "Failed", &mut status);
+        let has_foreign =
+            |all: &Vec<PodCondition>| all.iter().any(|one| !conditions::OWNED.contains(&one.type_.as_str()));
+        status.conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).filter(has_foreign);
+        return status;
+    }
     container_statuses(input, &mut status);
     let implied = computed_phase(input, &status);
     // The containers that a restart has killed do not end the pod, and the sidecars that its end has killed do not restart it.
@@ -105,6 +121,7 @@ fn container_statuses(input: &Input<'_>, status: &mut PodStatus) {
         observed: input.observed,
         probes: input.probes,
         waiting: input.waiting,
+        replaced: input.replaced,
         may_restart_all: input.may_restart_all(),
     };
     let all = containers::containers(input.pod);
@@ -193,7 +210,10 @@ fn computed_phase(input: &Input<'_>, status: &PodStatus) -> &'static str {
         list.as_deref().unwrap_or_default().iter().find(|status| status.name == name).cloned()
     };
     let runs_again = |status: &ApiStatus| {
-        awaits_restart_of_all(status) || input.replaced.iter().any(|id| id == container_status::container_id(status))
+        // The entry may be that of a successor which was created but not started.
+        let id = container_status::container_id(status);
+        let mut runs = input.observed.of(&status.name).filter(|run| run.id == id || !is_terminated(status));
+        awaits_restart_of_all(status) || runs.any(|run| input.replaced.contains(&run.id))
     };
     let mut count = Count::default();
     for container in containers::init_containers(pod) {

@@ -101,6 +101,8 @@ pub enum Action {
     Delete,
     /// Keep a copy of the pod for times without a server.
     Save,
+    /// Record the ids of the containers that are being replaced.
+    SaveReplaced(Vec<String>),
     /// Watch the objects that the pod's volumes show.
     Watch,
     /// Write an event, about a container when it is named.

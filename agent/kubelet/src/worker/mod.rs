@@ -13,6 +13,9 @@
 //! | [`state`] | the decisions: `step(event) -> actions` (pure) |
 //! | [`event`] | the events and actions |
 //! | [`api_status`] | what the API shows of the pod, and when to write (pure) |
+//! | `refresh` | when volumes are brought up to date (pure) |
+//! | `resizing` | the progress of a resize, and its events (pure) |
+//! | `replaced` | containers that are killed to be started again |
 //! | here | the task: events in, actions out |
 //! | [`set_aside`] | pods whose processing has ended the process |
 //! | `evicted` | an eviction for disk space that the API cannot receive |
@@ -22,8 +25,11 @@ pub mod api_status;
 pub mod event;
 mod evicted;
 mod perform;
+mod refresh;
+mod replaced;
 #[cfg(test)]
 mod resize_tests;
+mod resizing;
 #[cfg(test)]
 mod restart_all_tests;
 pub mod set_aside;
@@ -274,6 +280,8 @@ impl Worker {
         let is_running = |status: &PodStatus| status.phase.as_deref() == Some("Running");
         let mut starting_since = (!wanted.pod.status.as_ref().is_some_and(is_running)).then(Instant::now);
         let mut state = PodState::new(wanted, refused);
+        let replaced = replaced::load(&self.context.pod_dir(state.pod()));
+        state.resume_updates(replaced, self.context.config.reserves.memory_qos.is_enabled());
         if restart_all::is_possible(state.pod())
             && let Some(saved) = pod_copy::load_copy(&self.context.pod_dir(state.pod())).and_then(|copy| copy.status)
         {

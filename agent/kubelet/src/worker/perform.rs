@@ -16,7 +16,7 @@ use tracing::Instrument as _;
 
 use super::event::{Action, Outcome};
 use super::state::PodState;
-use super::{ActionEnd, Worker, set_aside};
+use super::{ActionEnd, Worker, replaced, set_aside};
 use crate::lifecycle::plan::Step;
 use crate::lifecycle::steps::{Ended, Run, Tools};
 use crate::lifecycle::stop::{self, StopRequest};
@@ -53,6 +53,7 @@ impl Worker {
                 }));
             }
             Action::Save => self.save(state),
+            Action::SaveReplaced(ids) => replaced::save(&self.context.pod_dir(pod), &ids),
             Action::Watch => {
                 if pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"))
                     && self.context.volumes.lacks_views(containers::uid(pod))

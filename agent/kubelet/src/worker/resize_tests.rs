@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use coracle_apimachinery::conditions::find;
 use coracle_apimachinery::kubernetes::Emulation;
+use coracle_runtime::ContainerFilter;
+use coracle_runtime::fake::CrashPoint;
+use coracle_runtime::memory_qos::MemoryQos;
 use serde_json::{Value, json};
 
 use crate::testing::TestNode;
@@ -16,7 +19,10 @@ fn sized(cpu: &str, memory: &str) -> Value {
 
 /// Starts the pod on a node with two CPUs, and waits for its first container.
 async fn started(spec: Value) -> TestNode {
-    let node = TestNode::new();
+    started_on(TestNode::new(), spec).await
+}
+
+async fn started_on(node: TestNode, spec: Value) -> TestNode {
     node.context.node.write().allocatable =
         serde_json::from_value(json!({"cpu": "2", "memory": "1Gi", "pods": "9"})).unwrap();
     node.start("p", spec);
@@ -100,5 +106,86 @@ async fn a_new_pod_gets_the_cpu_period_of_its_node_and_keeps_it() {
     let pod = node.runtime.sandbox_config("p").unwrap().linux.resources;
     for cgroup in [pod, node.runtime.container_config("c").unwrap().linux.resources] {
         assert_eq!((cgroup.cpu_period, cgroup.cpu_quota), (Some(10_000), Some(5000)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_stage_of_a_resize_has_its_event() {
+    let node = started(json!({"containers": [{"name": "c", "image": "app", "resources": sized("1", "32Mi")}]})).await;
+    for cpu in ["2", "3"] {
+        resize(&node, "/spec/containers/0/resources", sized(cpu, "32Mi"));
+        tokio::time::sleep(Duration::from_secs(5)).await;
+    }
+    let events: Vec<_> = node.api.events().into_iter().filter(|event| event.starts_with("Resize")).collect();
+    let summary = r#"{"containers":[{"name":"c","resources":{"limits":{"cpu":"2","memory":"32Mi"},"requests":{"cpu":"2","memory":"32Mi"}}}],"generation":2}"#;
+    let [begin, end, refusal] = &events[..] else { panic!("{events:#?}") };
+    assert_eq!(*begin, format!("ResizeStarted: Pod resize started: {summary}"));
+    assert_eq!(*end, format!("ResizeCompleted: Pod resize completed: {summary}"));
+    assert!(
+        refusal.starts_with("ResizeInfeasible") && refusal.contains(r#""generation":3,"error":"Node"#),
+        "{refusal}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn memory_qos_follows_a_resize_of_the_request_alone() {
+    let settings = MemoryQos { throttling_factor: Some(0.5), protects_requests: true };
+    let node = TestNode::configured(|config| config.reserves.memory_qos = settings);
+    let resources = json!({"requests": {"memory": "10Mi"}, "limits": {"memory": "50Mi"}});
+    let node = started_on(node, json!({"containers": [{"name": "c", "image": "app", "resources": resources}]})).await;
+    let files = async || {
+        let runtime = &node.context.runtime;
+        let pod = runtime.pod_sandbox_status("s1").await.unwrap().resources.unified;
+        let own = runtime.list_containers(&ContainerFilter::default()).await.unwrap().remove(0).resources.unified;
+        [&pod["memory.low"], &own["memory.low"], &own["memory.high"]].map(|bytes| bytes.parse::<u64>().unwrap() >> 20)
+    };
+    assert_eq!(files().await, [10, 10, 30]);
+    resize(&node, "/spec/containers/0/resources/requests/memory", json!("30Mi"));
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!((files().await, count(&node, "update c")), ([30, 30, 40], 1));
+}
+
+fn never_restarted() -> Value {
+    let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
+    let container = json!({"name": "c", "image": "app", "resources": sized("1", "32Mi"), "resizePolicy": policy});
+    json!({"restartPolicy": "Never", "containers": [container]})
+}
+
+fn runs_again(node: &TestNode, restarts: i32) -> bool {
+    let status = node.status("p");
+    assert_eq!(status.phase.as_deref(), Some("Running"));
+    status.container_statuses.unwrap().iter().all(|one| one.ready && one.restart_count >= restarts)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_outlasts_a_failed_pull_and_a_restart_delay() {
+    let node = started(never_restarted()).await;
+    resize(&node, "/spec/containers/0/image", json!("missing/app"));
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    let reason = &shown(&node)["containerStatuses"][0]["state"]["waiting"]["reason"];
+    assert!(!runs_again(&node, 1) && reason.is_string(), "{}", shown(&node));
+    for restarts in 1..4 {
+        resize(&node, "/spec/containers/0/image", json!(format!("app:{restarts}")));
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        for _ in (0..100).take_while(|_| !runs_again(&node, restarts)) {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+        }
+        assert!(runs_again(&node, restarts), "{}", shown(&node));
+    }
+    node.runtime.exit("c", 1);
+    node.until("ended", |node| node.status("p").phase.as_deref() == Some("Failed")).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replacement_outlasts_the_agent() {
+    for moment in [CrashPoint::Before, CrashPoint::After] {
+        // The kill, the pod's new limits, the creation and the start.
+        for call in 0..4 {
+            let node = started(never_restarted()).await;
+            node.runtime.crash_at(call, moment);
+            resize(&node, "/spec/containers/0/resources", sized("1", "64Mi"));
+            node.until("dead", |node| node.runtime.is_dead()).await;
+            node.restart().until("replaced", |node| runs_again(node, 1)).await;
+        }
     }
 }

@@ -17,9 +17,11 @@ use coracle_runtime::ContainerState;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::time::Instant;
 
-use super::Wanted;
 use super::api_status::ApiStatus;
 use super::event::{Action, Event, Outcome, PodFailure, Suspension};
+use super::refresh::RefreshSchedule;
+use super::resizing::Resizing;
+use super::{Wanted, replaced};
 use crate::admission::resize::{self, PendingResize};
 use crate::context::Facts;
 use crate::devices::health::{self, PodHealth};
@@ -55,6 +57,7 @@ enum Stage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Running {
     Steps,
+    Refresh,
     Stop { grace: u64 },
     TearDown,
 }
@@ -90,20 +93,18 @@ pub struct PodState {
     /// The most seconds that eviction or shutdown leave to its containers.
     grace_limit: u64,
     pending_resize: Option<PendingResize>,
-    /// Why the admitted resources could not be applied.
-    resize_error: Option<String>,
+    resizing: Resizing,
     device_health: PodHealth,
     status: Arc<PodStatus>,
     api: ApiStatus,
     /// The end of the [`MERGE_WINDOW`], which also closes as soon as no action runs.
     merge_until: Option<Instant>,
     running: Option<Running>,
-    /// Ids of the containers that the running steps kill and start again.
+    /// Ids of the containers that are killed to be started again, until their successors have started.
     replaced: Vec<String>,
     deletion: Deletion,
     torn_down: bool,
-    volumes_outdated: bool,
-    renew_at: Option<SystemTime>,
+    refresh: RefreshSchedule,
     /// The phase in the durable copy; `None` when the copy is out of date.
     saved: Option<Option<String>>,
     retry: Backoff,
@@ -138,13 +139,12 @@ impl PodState {
             replaced: Vec::new(),
             deletion: Deletion::NotYet,
             torn_down: false,
-            volumes_outdated: false,
-            renew_at: None,
+            refresh: RefreshSchedule::new(),
             saved: None,
             retry: Backoff::new(Duration::from_millis(500), Duration::from_secs(120)),
             awaits_plugin: false,
             retry_at: None,
-            resize_error: None,
+            resizing: Resizing::default(),
             device_health: PodHealth::new(),
             pending_resize: wanted.pending_resize,
             mirror: wanted.mirror,
@@ -158,6 +158,11 @@ impl PodState {
         if is_true(&saved.conditions, restart_all::CONDITION) {
             self.status = Arc::new(saved);
         }
+    }
+
+    /// Continues the replacements of containers and the resize that an earlier agent may have begun.
+    pub fn resume_updates(&mut self, replaced: Vec<String>, has_memory_qos: bool) {
+        (self.replaced, self.resizing) = (replaced, Resizing::resume(&self.pod, has_memory_qos));
     }
 
     fn restarts_all(&self) -> bool {
@@ -240,7 +245,7 @@ impl PodState {
             Event::CopyOutdated => self.saved = None,
             Event::Updated(wanted) => self.update(wanted, &mut actions),
             Event::VolumesOutdated => {
-                self.volumes_outdated = true;
+                self.refresh.is_outdated = true;
                 self.retry_at = None;
             }
             Event::Probed(verdict) => {
@@ -265,7 +270,7 @@ impl PodState {
                 self.failures.insert(name, reason);
             }
             Event::Progress(Progress::AwaitsPlugin) => self.awaits_plugin = true,
-            Event::Progress(Progress::ResizeFailed(why)) => self.resize_error = Some(why),
+            Event::Progress(Progress::ResizeFailed(why)) => self.resizing.fail(why),
             Event::Ended(outcome) => self.end(outcome, facts),
             Event::Reported(answer) => {
                 let is_gone = answer.as_ref().as_ref().is_err_and(ApiError::is_not_found);
@@ -289,7 +294,7 @@ impl PodState {
         // Nothing is started or renewed before a retry is due.
         let free = idle && is_wanted && self.retry_at.is_none() && self.suspension.is_none();
         let starts = self.not_before.values().copied().chain(self.backing_off_until).min().filter(|_| free);
-        let renewal = self.renew_at.filter(|_| free).map(|at| facts.instant_of(at));
+        let renewal = self.refresh.due_at(facts).filter(|_| free);
         let deadline = self.deadline().filter(|_| is_wanted).map(|at| facts.instant_of(at));
         let retry = self.retry_at.filter(|_| idle);
         let report = self.api.due_at().filter(|_| self.may_report());
@@ -315,7 +320,7 @@ impl PodState {
     }
 
     fn try_later(&mut self, facts: &Facts) {
-        let is_soon = std::mem::take(&mut self.awaits_plugin) || self.resize_error.is_some();
+        let is_soon = std::mem::take(&mut self.awaits_plugin) || self.resizing.error.is_some();
         let longest = if is_soon { RESIZE_RETRY_DELAY } else { Duration::MAX };
         self.retry_at = Some(facts.instant + self.retry.delay().min(longest));
     }
@@ -328,7 +333,8 @@ impl PodState {
         let Suspension::Stop(limit) = suspension else { return };
         self.grace_limit = self.grace_limit.min(limit);
         // Its containers may exit with 0 without having done their work.
-        if self.stage == Stage::Running && plan::never_restarts(&self.pod) && self.observed.running().next().is_some() {
+        let is_busy = self.observed.running().next().is_some() || !self.replaced.is_empty();
+        if self.stage == Stage::Running && plan::never_restarts(&self.pod) && is_busy {
             let message = "Pod was terminated in response to imminent node shutdown.".to_owned();
             self.failure.get_or_insert(PodFailure {
                 reason: "Terminated".to_owned(),
@@ -348,12 +354,14 @@ impl PodState {
         let is_resized = resize::is_resize(&wanted.pod, &self.pod);
         // Without a server, the durable copy is the only source of these conditions.
         self.saved.take_if(|_| open_gates(&self.pod) != open_gates(&wanted.pod));
-        self.resize_error.take_if(|_| is_resized);
+        if is_resized && self.stage == Stage::Running {
+            actions.push(self.resizing.start(&wanted.pod));
+        }
         self.pending_resize = wanted.pending_resize;
         self.pod = wanted.pod;
         self.mirror = wanted.mirror;
         if changed || is_resized {
-            self.volumes_outdated = true;
+            self.refresh.is_outdated = true;
             self.retry_at = None;
             self.not_before.clear();
             if self.stage == Stage::Running && !self.removed {
@@ -364,10 +372,11 @@ impl PodState {
     }
 
     fn end(&mut self, outcome: Outcome, facts: &Facts) {
-        (self.running, self.in_hook, self.replaced) = (None, None, Vec::new());
+        let was_refresh = self.running == Some(Running::Refresh);
+        (self.running, self.in_hook) = (None, None);
         let complete = match outcome {
             Outcome::Steps { ended, renew_at } => {
-                self.renew_at = renew_at;
+                self.refresh.renew_at = renew_at;
                 match ended {
                     Ended::Cancelled => return,
                     Ended::Complete => true,
@@ -380,7 +389,9 @@ impl PodState {
                 complete
             }
         };
-        if complete {
+        if was_refresh {
+            self.refresh.end(complete, facts);
+        } else if complete {
             self.retry.reset();
         } else {
             self.try_later(facts);
@@ -456,7 +467,7 @@ impl PodState {
         self.removed
             || self.pod.metadata.deletion_timestamp.is_some()
             || self.failure.is_some()
-            || (self.replaced.is_empty() && plan::is_over(&self.pod, &self.observed))
+            || ((self.replaced.is_empty() || self.running.is_none()) && plan::is_over(&self.pod, &self.observed))
             || phases.into_iter().any(status::is_terminal)
     }
 
@@ -486,7 +497,7 @@ impl PodState {
                 .filter(|failure| failure.is_disruption)
                 .map(|failure| failure.message.as_str()),
             pending_resize: self.pending_resize.as_ref(),
-            resize_error: self.resize_error.as_deref(),
+            resize_error: self.resizing.error.as_deref(),
             now: api_time(facts.now),
         };
         let mut computed = status::status(&input);
@@ -526,10 +537,21 @@ impl PodState {
             probes: &self.probes,
             backoffs: &self.backoffs,
             held: &held,
+            replaced: &self.replaced,
             now: facts.now,
         };
         let restart = self.restarts_all().then(|| restart_all::plan(&self.pod, &self.observed, facts.now));
-        let plan = restart.flatten().unwrap_or_else(|| plan::plan(&input));
+        let mut plan = restart.flatten().unwrap_or_else(|| plan::plan(&input));
+        let outdated = self.refresh.is_due(facts);
+        if plan.steps.is_empty() && !outdated {
+            actions.extend(self.resizing.complete(&self.pod, &self.observed));
+            plan.steps.extend(self.resizing.take_update(&self.observed));
+        }
+        let replaced = replaced::next(&self.replaced, &self.observed, &plan.steps);
+        if replaced != self.replaced {
+            self.replaced.clone_from(&replaced);
+            actions.push(Action::SaveReplaced(replaced));
+        }
         for name in plan.waiting.keys().filter(|name| !self.backing_off.contains_key(*name)) {
             let message =
                 format!("Back-off restarting failed container {name} in pod {}", containers::describe(&self.pod));
@@ -538,21 +560,18 @@ impl PodState {
         }
         self.backing_off = plan.waiting;
         self.backing_off_until = plan.wake.map(|wake| facts.instant + wake);
-        let outdated = self.volumes_outdated || self.renew_at.is_some_and(|at| at <= facts.now);
         // A resize may fail for good, and tokens must not expire meanwhile.
-        let is_stuck = self.resize_error.is_some() && matches!(plan.steps[..], [Step::Resize { .. }]);
+        let is_stuck = self.resizing.error.is_some() && matches!(plan.steps[..], [Step::Resize { .. }]);
         if plan.steps.is_empty() || (is_stuck && outdated) {
             if outdated {
-                self.volumes_outdated = false;
-                self.running = Some(Running::Steps);
+                self.refresh.is_outdated = false;
+                self.running = Some(Running::Refresh);
                 actions.push(Action::RefreshVolumes);
             }
             return;
         }
         for step in &plan.steps {
             let Step::Start { name, .. } = step else { continue };
-            let alive = self.observed.latest(name).filter(|found| found.state == ContainerState::Running);
-            self.replaced.extend(alive.map(|found| found.id.clone()));
             if let Some(dead) = self.observed.of(name).find(|found| found.state == ContainerState::Exited) {
                 self.backoffs.escalate(name, dead.finished_at.unwrap_or(dead.created_at), facts.now);
             }
@@ -585,6 +604,7 @@ impl PodState {
             return;
         }
         self.stage = Stage::Stopped;
+        self.replaced.clear();
         self.compute(facts);
         self.settle(actions);
     }

@@ -160,3 +160,50 @@ async fn a_new_pod_is_first_reported_with_its_address_a_failure_or_a_delay() {
     assert!(reports(&slow.step(nothing(), &facts)));
     assert_eq!(slow.wake_at(&facts), None);
 }
+
+#[tokio::test]
+async fn a_failing_refresh_backs_off_without_delaying_a_restart() {
+    let (mut state, mut facts) = (state(), facts());
+    let with = |state| {
+        let container = plan::tests::container("c", 0, state, 1);
+        Event::Observed(Some(Observed::new(sandbox().sandboxes, vec![container])))
+    };
+    state.step(Event::VolumesOutdated, &facts);
+    let mut wake = facts.instant;
+    for _ in 0..8 {
+        facts.instant = wake;
+        assert_eq!(work(state.step(with(ContainerState::Running), &facts)), [Action::RefreshVolumes]);
+        state.step(Event::Ended(Outcome::Steps { ended: Ended::Failed, renew_at: Some(facts.now) }), &facts);
+        assert_eq!(work(state.step(with(ContainerState::Running), &facts)), []);
+        wake = state.wake_at(&facts).unwrap();
+    }
+    assert!(wake > facts.instant + Duration::from_secs(10));
+    let actions = work(state.step(with(ContainerState::Exited), &facts));
+    assert!(matches!(&actions[..], [Action::Run(_)]), "{actions:?}");
+}
+
+#[tokio::test]
+async fn a_rejected_pod_has_only_its_reason_also_for_the_next_agent() {
+    let failure =
+        PodFailure { reason: "OutOfcpu".to_owned(), message: "m".to_owned(), grace: None, is_disruption: false };
+    let mut pod = pod(json!({}));
+    for refused in [Some(failure), None] {
+        let mut state = PodState::new(Wanted::new(pod.clone()), refused);
+        state.step(Event::Observed(Some(Observed::default())), &facts());
+        let status = pod.status.insert((**state.status()).clone());
+        assert_eq!((status.phase.as_deref(), status.reason.as_deref()), (Some("Failed"), Some("OutOfcpu")));
+        assert_eq!((&status.container_statuses, &status.conditions), (&None, &None));
+    }
+}
+
+#[tokio::test]
+async fn a_pod_that_is_deleted_before_its_start_keeps_the_reason_for_not_being_ready() {
+    let (mut state, facts) = (state(), facts());
+    state.step(deleted(30), &facts);
+    state.step(Event::Observed(Some(Observed::default())), &facts);
+    let ready = coracle_apimachinery::conditions::find(&state.status().conditions, "Ready").unwrap();
+    assert_eq!(
+        (state.status().phase.as_deref(), ready.reason.as_deref()),
+        (Some("Failed"), Some("ContainersNotReady"))
+    );
+}

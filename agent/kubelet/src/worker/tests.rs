@@ -113,6 +113,18 @@ async fn a_deleted_pod_gets_its_hook_its_signal_and_its_grace() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_command_that_outlasts_the_grace_period_is_a_failed_hook_and_a_sleep_is_not() {
+    for (hook, fails) in [(exec("sleep 60"), true), (json!({"sleep": {"seconds": 30}}), false)] {
+        let node = TestNode::new();
+        node.start("p", json!({"containers": [{"name": "a", "image": "app", "lifecycle": {"preStop": hook}}]}));
+        node.until("running", |node| node.is_ready("p")).await;
+        node.delete("p", 5).await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        assert_eq!(node.api.events().iter().any(|event| event.starts_with("FailedPreStopHook")), fails);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_second_deletion_with_less_grace_hurries() {
     let node = TestNode::new();
     node.start("p", json!({"containers": [container("a")]}));

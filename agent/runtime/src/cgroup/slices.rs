@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use super::limits::weight;
 use crate::LinuxContainerResources;
+use crate::memory_qos::{HIGH, LOW, MIN};
 use crate::qos::CPU_PERIOD;
 
 /// Where `systemctl set-property --runtime` keeps the properties.
@@ -26,6 +27,14 @@ pub fn path(cgroup: &str) -> String {
 #[must_use]
 pub fn unit(path: &str) -> Option<&str> {
     path.rsplit('/').next().filter(|name| name.ends_with(SUFFIX))
+}
+
+/// The cgroup `name` below `path`, which is a slice if that is one.
+pub(crate) fn child(path: &str, name: &str) -> String {
+    match unit(path) {
+        Some(unit) => format!("{path}/{}-{name}{SUFFIX}", unit.trim_end_matches(SUFFIX)),
+        None => format!("{path}/{name}"),
+    }
 }
 
 /// Gives a slice these limits, keeps its others, and starts it. Blocks.
@@ -70,11 +79,18 @@ fn properties(is_v2: bool, resources: &LinuxContainerResources) -> Vec<String> {
     };
     let shares = |shares| if is_v2 { format!("CPUWeight={}", weight(shares)) } else { format!("CPUShares={shares}") };
     let set = |value: Option<i64>| value.filter(|value| *value != 0);
+    let unified = |file: &str, property: &str| {
+        let value = resources.unified.get(file).filter(|_| is_v2)?;
+        Some(format!("{property}={}", if value == "max" { "infinity" } else { value }))
+    };
     [
         resources.cpu_shares.filter(|shares| *shares > 0).map(shares),
         set(resources.cpu_quota).map(quota),
         (period != CPU_PERIOD).then(|| format!("CPUQuotaPeriodSec={period}us")),
         set(resources.memory_limit_in_bytes).map(|bytes| format!("MemoryMax={}", limit(bytes))),
+        unified(MIN, "MemoryMin"),
+        unified(LOW, "MemoryLow"),
+        unified(HIGH, "MemoryHigh"),
         set(resources.pids_limit).map(|count| format!("TasksMax={}", limit(count))),
     ]
     .into_iter()
@@ -103,13 +119,22 @@ mod tests {
             cpu_quota: Some(12_500),
             memory_limit_in_bytes: Some(1 << 20),
             pids_limit: Some(-1),
+            unified: [(LOW.to_owned(), "4096".to_owned()), (HIGH.to_owned(), "max".to_owned())].into(),
             ..Default::default()
         };
         assert_eq!(
             properties(true, &limited),
-            ["CPUWeight=39", "CPUQuota=13%", "MemoryMax=1048576", "TasksMax=infinity"]
+            [
+                "CPUWeight=39",
+                "CPUQuota=13%",
+                "MemoryMax=1048576",
+                "MemoryLow=4096",
+                "MemoryHigh=infinity",
+                "TasksMax=infinity"
+            ]
         );
         assert_eq!(properties(false, &limited)[0], "CPUShares=1024");
+        assert_eq!(child(&path("a-1/b"), "c"), path("a-1/b/c"));
         assert_eq!(
             properties(true, &LinuxContainerResources { cpu_quota: Some(-1), ..Default::default() }),
             ["CPUQuota="]

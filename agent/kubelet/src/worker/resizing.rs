@@ -1,0 +1,61 @@
+//! The progress of a pod's in-place resize, from its admission until the cgroups have the new resources.
+
+use coracle_apimachinery::conditions::is_true;
+use coracle_host::events::EventType;
+use k8s_openapi::api::core::v1::Pod;
+
+use super::event::Action;
+use crate::lifecycle::observed::Observed;
+use crate::lifecycle::plan::Step;
+use crate::lifecycle::resize;
+use crate::status::conditions::RESIZE_IN_PROGRESS;
+
+/// What a worker knows of a resize besides the state of the cgroups.
+#[derive(Default)]
+pub(super) struct Resizing {
+    /// Why the admitted resources could not be applied.
+    pub error: Option<String>,
+    /// `ResizeCompleted` has yet to be recorded.
+    is_started: bool,
+    has_memory_qos: bool,
+    /// The files of memory QoS follow requests, and not every runtime reports them. So each resize writes them.
+    needs_update: bool,
+}
+
+impl Resizing {
+    /// Continues what an earlier agent may have begun.
+    pub fn resume(pod: &Pod, has_memory_qos: bool) -> Self {
+        let is_started = pod.status.as_ref().is_some_and(|status| is_true(&status.conditions, RESIZE_IN_PROGRESS));
+        let needs_update = has_memory_qos && pod.metadata.generation > Some(1);
+        Self { error: None, is_started, has_memory_qos, needs_update }
+    }
+
+    /// Returns the event.
+    pub fn start(&mut self, pod: &Pod) -> Action {
+        (self.error, self.is_started, self.needs_update) = (None, true, self.has_memory_qos);
+        event(pod, "ResizeStarted", "started")
+    }
+
+    pub fn fail(&mut self, why: String) {
+        (self.error, self.needs_update) = (Some(why), self.has_memory_qos);
+    }
+
+    /// The step that writes the files of memory QoS, if it is due.
+    pub fn take_update(&mut self, observed: &Observed) -> Option<Step> {
+        let running = observed.running().map(|found| (found.id.clone(), found.metadata.name.clone()));
+        std::mem::take(&mut self.needs_update).then(|| Step::Resize { containers: running.collect() })
+    }
+
+    /// Returns the event if the resize has just completed.
+    pub fn complete(&mut self, pod: &Pod, observed: &Observed) -> Option<Action> {
+        if !self.is_started || self.needs_update || resize::is_in_progress(pod, observed) {
+            return None;
+        }
+        (self.error, self.is_started) = (None, false);
+        Some(event(pod, "ResizeCompleted", "completed"))
+    }
+}
+
+fn event(pod: &Pod, reason: &'static str, stage: &str) -> Action {
+    Action::Record { container: None, kind: EventType::Normal, reason, message: resize::message(pod, stage, None) }
+}
