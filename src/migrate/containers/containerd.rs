@@ -60,23 +60,22 @@ impl Launch {
         Ok(Self { program, name: arguments.next().unwrap_or_default(), arguments: arguments.collect(), path })
     }
 
-    /// Returns when it serves CRI. One that an interrupted attempt has left is used.
+    /// Returns when it serves CRI.
     pub async fn start(&self, log: &Path) -> io::Result<()> {
-        let mut waiter = None;
-        if pid().await.is_err() {
-            let mut command = coracle_common::child::command(&self.program);
-            command.arg0(&self.name).args(&self.arguments).envs(self.path.iter().map(|path| ("PATH", path)));
-            let mut child =
-                command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(log)?).spawn()?;
-            waiter = Some(std::thread::spawn(move || child.wait()));
-        }
+        // k3s's own may still accept connections while it ends.
+        stop().await;
+        let mut command = coracle_common::child::command(&self.program);
+        command.arg0(&self.name).args(&self.arguments).envs(self.path.iter().map(|path| ("PATH", path)));
+        let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(log)?).spawn()?;
         let deadline = tokio::time::Instant::now() + START_TIMEOUT;
         while let Err(error) = runtime().sandboxes(Default::default()).await {
-            if waiter.as_ref().is_some_and(|waiter| waiter.is_finished()) || tokio::time::Instant::now() > deadline {
+            if child.try_wait()?.is_some() || tokio::time::Instant::now() > deadline {
+                let _ = (child.kill(), child.wait());
                 return Err(io::Error::other(format!("{error}; see {}", log.display())));
             }
             tokio::time::sleep(super::processes::POLL_INTERVAL).await;
         }
+        std::thread::spawn(move || child.wait());
         Ok(())
     }
 }

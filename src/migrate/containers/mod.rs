@@ -158,7 +158,6 @@ async fn end_containers(
         stopped.warnings.push(format!(
             "k3s's containerd did not start, so containers get SIGTERM without hooks, and pods that finished during the migration run again: {error}"
         ));
-        tasks.terminate().await;
     } else {
         let pods = inventory::list().await?;
         tasks.extend(pods.iter().flat_map(FoundPod::ids));
@@ -182,6 +181,7 @@ async fn end_containers(
             .and_then(|()| kubelet_root::remove(&path))
             .map_err(failed(&path))?;
     }
+    tasks.terminate().await;
     tasks.kill(started.is_ok()).await?;
     Ok(if started.is_ok() { inventory::list().await? } else { Vec::new() })
 }

@@ -86,7 +86,7 @@ impl Tasks {
         entries(Path::new("/proc")).into_iter().filter_map(own).collect()
     }
 
-    /// The graceful stop without containerd: SIGTERM for the first process of each container.
+    /// Sends SIGTERM to the first process of each container that containerd has not stopped, and waits.
     pub async fn terminate(&self) {
         let first = |bundle: PathBuf| fs::read_to_string(bundle.join("init.pid")).ok()?.trim().parse().ok();
         let is_application =

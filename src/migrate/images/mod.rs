@@ -29,7 +29,7 @@ pub enum ImagesError {
     Room(#[from] NoRoom),
     #[error("the blob {0} is missing or damaged in containerd's store; pull or import the image again")]
     Blob(String),
-    #[error("it would fill the disk beyond {0} %")]
+    #[error("the disk would be more than {0} % full")]
     Threshold(u8),
     #[error("import the image {0}")]
     Image(String, #[source] Box<ImagesError>),
@@ -49,10 +49,14 @@ pub async fn check(k3s: &Installation, data_dir: &Path, report: &mut Report) {
     }
     let subject = format!("images on {}", k3s.node_name);
     match Box::pin(check_room(k3s, data_dir)).await {
-        Ok(bytes) => report.unchanged(
-            "images",
+        Ok((bytes, Ok(()))) => {
+            report.unchanged("images", subject, format!("are copied from containerd and take {}", format_size(bytes)))
+        }
+        Ok((_, Err(error))) => report.differs(
+            "images-left-out",
             subject,
-            format!("those in use are copied from containerd and take {}", format_size(bytes)),
+            format!("some that no container uses are left out, and need a registry: {error}"),
+            "free disk space, or import them later with `coracle images import`",
         ),
         Err(ImagesError::Room(error)) => {
             report.blocks(
@@ -71,18 +75,35 @@ pub async fn check(k3s: &Installation, data_dir: &Path, report: &mut Report) {
     }
 }
 
-async fn check_room(k3s: &Installation, data_dir: &Path) -> Result<u64, ImagesError> {
+/// The bytes of all images, and whether the unused ones fit too.
+async fn check_room(k3s: &Installation, data_dir: &Path) -> Result<(u64, Result<(), ImagesError>), ImagesError> {
     let (containerd, all) = Containerd::open(&k3s.data_dir).await?;
+    let folder = data_dir.ancestors().find(|folder| folder.exists()).unwrap_or(data_dir);
     let (mut bytes, mut seen) = (0, BTreeSet::new());
-    for listed in &all[..all.partition_point(|listed| listed.is_used)] {
-        for layer in containerd.read(listed)?.1 {
-            if seen.insert(layer.diff_id.clone()) {
-                bytes += containerd.size(&layer).await;
+    for listed in &all {
+        let fits = async {
+            for layer in containerd.read(listed)?.1 {
+                if seen.insert(layer.diff_id.clone()) {
+                    bytes += containerd.size(&layer).await;
+                }
             }
+            admit(listed, folder, bytes)
+        };
+        match fits.await {
+            Err(error) if !listed.is_used => return Ok((bytes, Err(error))),
+            result => result?,
         }
     }
-    room::check(data_dir.ancestors().find(|folder| folder.exists()).unwrap_or(data_dir), bytes)?;
-    Ok(bytes)
+    Ok((bytes, Ok(())))
+}
+
+/// No image may cause evictions, and an unused one must not be collected at once.
+fn admit(listed: &Listed, folder: &Path, bytes: u64) -> Result<(), ImagesError> {
+    let ((size, used), thresholds) = (disk(folder), Thresholds::default());
+    if !listed.is_used && bytes > 0 && thresholds.excess((size, used + bytes)) > 0 {
+        return Err(ImagesError::Threshold(thresholds.high));
+    }
+    Ok(room::check(folder, bytes)?)
 }
 
 /// Imports every image; `progress` gets their names. One that no container uses is left out, with a warning, if it fails.
@@ -120,12 +141,7 @@ async fn import_one(containerd: &Containerd, listed: &Listed, store: &ImageStore
             bytes += containerd.size(layer).await * if layer.blob.is_some() { 1 } else { 2 };
         }
     }
-    // The kubelet would otherwise begin to collect images.
-    let ((size, used), limit) = (disk(&store.layers_folder()), Thresholds::default().low);
-    if !listed.is_used && bytes > 0 && used + bytes > size / 100 * u64::from(limit) {
-        return Err(ImagesError::Threshold(limit));
-    }
-    room::check(&store.layers_folder(), bytes)?;
+    admit(listed, &store.layers_folder(), bytes)?;
     for layer in &layers {
         image.layers.push(unpack(containerd, layer, store).await?.clone());
     }
