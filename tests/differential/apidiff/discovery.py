@@ -2,7 +2,7 @@
 from . import kubectl, openapi
 from .compare import Difference, compare_names
 from .diff import differences
-from .normalize import INSTALLATION_PATHS, normalize
+from .normalize import INSTALLATION_PATHS, RANDOM, normalize
 from .server import TABLE
 
 AGGREGATED = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
@@ -35,7 +35,8 @@ def check(pair):
 
 
 def by_name(listing):
-    return {f"{item['metadata'].get('namespace', '')} {item['metadata']['name']}".strip(): item for item in listing.get("items") or []}
+    items = listing.get("items") or []
+    return {f"{item['metadata'].get('namespace', '')} {RANDOM.sub('RANDOM', item['metadata']['name'])}".strip(): item for item in items}
 
 
 def compare_lists(resource, theirs, ours):

@@ -100,7 +100,7 @@ def updates(pair, manifest, resource):
     """Yields (method, what follows the object's path, body, type of patch)."""
     metadata, containers, annotation = manifest["metadata"], container_patch(manifest), "/metadata/annotations/a~1b"
     labeled = with_field(manifest, ("metadata", "labels"), {**(metadata.get("labels") or {}), "updated": "yes"})
-    rival = with_field(manifest, ("metadata", "labels"), {"fifth": "6", "rival": "1"})
+    rival = with_field(copy.deepcopy(manifest), ("metadata", "labels"), {"fifth": "6", "rival": "1"})
     merge(rival, containers)
     yield "GET", "", None, None
     yield "PUT", "?fieldManager=second", labeled, None

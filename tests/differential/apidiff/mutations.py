@@ -79,8 +79,7 @@ def updates(stored, path, value):
     try:
         bodies = tuple(with_field(current, path, other_value(value)) for current in stored)
         for body in bodies:
-            body["metadata"].pop("resourceVersion", None)
-            body["metadata"].pop("managedFields", None)
+            body["metadata"] = {key: item for key, item in body["metadata"].items() if key not in ("resourceVersion", "managedFields")}
     except (KeyError, IndexError, TypeError):
         return None
     return bodies

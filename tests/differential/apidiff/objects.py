@@ -24,9 +24,10 @@ def without_indexes(path):
 
 
 def with_field(original, path, value):
-    """A copy in which the field has this value, or is absent for REMOVED."""
-    result = parent = copy.deepcopy(original)
+    """A copy in which the field has this value, or is absent for REMOVED. It shares all that is not on the path."""
+    result = parent = copy.copy(original)
     for step in path[:-1]:
+        parent[step] = copy.copy(parent[step])
         parent = parent[step]
     if value is REMOVED:
         del parent[path[-1]]
