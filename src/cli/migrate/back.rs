@@ -6,7 +6,7 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use coracle_common::instance::Instance;
 use coracle_kubelet::shutdown::request;
-use coracle_migrate::switch::journal::DIRECTORY;
+use coracle_migrate::switch::journal::{ATTEMPTS, DIRECTORY};
 use coracle_migrate::switch::service::{UNITS, Unit};
 use coracle_migrate::switch::step::Step;
 use coracle_migrate::switch::{files, scripts};
@@ -67,7 +67,8 @@ impl Worker {
         }
         if journal.has_started() {
             network::remove_coracle(Instance::of(data_dir()).id(), data_dir())?;
-            uninstall::remove_pods(data_dir(), &mut errors);
+            // It starts a runtime of its own.
+            tokio::task::block_in_place(|| uninstall::remove_pods(data_dir(), &mut errors));
             self.warn(&errors);
             for name in OWN_CONFIG {
                 let kept = self.archive(CONFIG_DIR.as_ref())?.join(name.replace('/', "-"));
@@ -126,7 +127,7 @@ impl Worker {
         if !(self.journal.is_first() || self.journal.is_server() && self.lacks_first()) {
             return Ok(());
         }
-        let begin = Instant::now();
+        let (begin, unit) = (Instant::now(), &self.journal.k3s.service.name);
         loop {
             let thawed = async {
                 // Before that step, a freeze would be that of a migration from another server.
@@ -136,8 +137,8 @@ impl Worker {
                 anyhow::Ok(self.journal.offer.withdraw(&self.k3s_client()).await?)
             };
             match thawed.await {
-                Err(_) if begin.elapsed() < self.journal.timeout => pause().await,
-                result => return result.context("allow writes to k3s"),
+                Err(_) if begin.elapsed() < self.journal.timeout / ATTEMPTS => pause().await,
+                result => return result.with_context(|| format!("allow writes to k3s (see `journalctl -u {unit}`)")),
             }
         }
     }

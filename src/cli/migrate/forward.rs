@@ -52,7 +52,7 @@ impl Worker {
 
     pub async fn import_images(&mut self) -> anyhow::Result<()> {
         let k3s = &self.journal.k3s;
-        self.warn(&containers::prepare(k3s, data_dir()).await?);
+        self.warn(&containers::prepare(k3s, data_dir(), &self.first()).await?);
         self.warn(&images::import(k3s, data_dir(), &|image| self.detail(image)).await?.warnings);
         self.record_pods().await?;
         flush()
@@ -61,7 +61,10 @@ impl Worker {
     /// Catches up with the pods that have started since the images were copied.
     pub async fn refresh(&mut self) -> anyhow::Result<()> {
         // k3s may have lost its quorum; the earlier record then stays.
-        timeout(REFRESH_TIMEOUT, containers::prepare(&self.journal.k3s, data_dir())).await.ok().transpose()?;
+        timeout(REFRESH_TIMEOUT, containers::prepare(&self.journal.k3s, data_dir(), &self.first()))
+            .await
+            .ok()
+            .transpose()?;
         images::import(&self.journal.k3s, data_dir(), &|_| ()).await?;
         flush()
     }
@@ -147,7 +150,7 @@ impl Worker {
         if outcome.problem.is_none() {
             let seconds = progress.stopped_at.map_or(0, |at| jiff::Timestamp::now().as_second() - at);
             self.log(format_args!(
-                "\nThis machine runs Coracle. Ready again after {seconds} s: {} pods.\n  \
+                "\nThis machine runs Coracle. Its pods ({}) were Ready again after {seconds} s.\n  \
                  {REVERT}   goes back to k3s\n  sudo coracle migrate --finish   removes k3s",
                 outcome.ready
             ));

@@ -16,7 +16,7 @@ pub const CONFIG_DIR: &str = "/etc/coracle";
 pub const JOIN_CONFIG: &str = "config.yaml.d/migration.yaml";
 /// What a migration creates in the two directories. None may exist before, because going back takes them away.
 pub const OWN_CONFIG: [&str; 5] = ["config.yaml", JOIN_CONFIG, "registries.yaml", "k3s", "coracle.yaml"];
-pub const OWN_DATA: [&str; 4] = ["server", "agent", "credentialprovider", "reserve"];
+pub const OWN_DATA: [&str; 5] = ["server", "agent", "credentialprovider", "reserve", coracle_agent::quarantine::FOLDER];
 
 /// Reports what blocks, and changes nothing.
 pub fn check(k3s: &Installation, report: &mut Report) {

@@ -104,6 +104,7 @@ pub async fn revert(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
     if journal.step.is_final() {
         return Ok(None);
     }
+    check_without(journal, args).await?;
     if journal.has_started() && !journal.step.leads_back() {
         if journal.is_first() {
             let all = Machine::list(&coracle_client(journal)).await.unwrap_or_default();
@@ -115,6 +116,22 @@ pub async fn revert(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
         }
     }
     Ok(Some(Request::Revert { without: args.without.clone(), timeout: args.timeout }))
+}
+
+async fn check_without(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<()> {
+    for name in &args.without {
+        let first = &journal.offer.first;
+        ensure!(args.revert || !journal.is_server(), "--without {name}: to finish without it, delete its Node");
+        ensure!(journal.is_first() || name == first, "--without {name}: this machine waits only for {first}");
+        let known = &journal.progress.machines;
+        let exists = async || name != first && Machine::get(&coracle_client(journal), name).await.is_ok();
+        ensure!(
+            !journal.is_first() || known.contains(name) || exists().await,
+            "--without {name}: expected one of the other machines ({})",
+            names(known)
+        );
+    }
+    Ok(())
 }
 
 async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<()> {
@@ -141,6 +158,7 @@ pub async fn finish(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
         return Ok(None);
     }
     ensure!(journal.step == Step::Migrated, "there is nothing to finish now: {}", journal.step.description());
+    check_without(journal, args).await?;
     let ready = service::run("coracle ready", child::command(std::env::current_exe()?).arg("ready"));
     ready.context("k3s is kept while Coracle does not work here")?;
     let (client, name, first) = (coracle_client(journal), &journal.k3s.node_name, &journal.offer.first);

@@ -24,6 +24,7 @@ use super::progress::names;
 use super::worker::{REVERT, Worker, coracle_client};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const API_START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the user has to run the command on the other machines.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long the rendezvous lasts after the last report, for all machines to learn that it is complete.
@@ -54,6 +55,17 @@ impl Worker {
         let mut all = Machine::list(client).await?;
         all.retain(|it| it.name != self.journal.k3s.node_name && !self.journal.progress.without.contains(&it.name));
         Ok(all)
+    }
+
+    /// `None` if Coracle is not merely starting.
+    async fn others_in_coracle(&self) -> Option<Vec<Machine>> {
+        let begin = Instant::now();
+        loop {
+            match self.others(&coracle_client(&self.journal)).await {
+                Err(_) if begin.elapsed() < API_START_TIMEOUT => pause().await,
+                others => return others.ok(),
+            }
+        }
     }
 
     /// Shows who is missing, and returns whether anybody is.
@@ -93,7 +105,7 @@ impl Worker {
     /// Without an API this phase is skipped, and every machine that may have moved must come to the rendezvous.
     pub async fn gather_machines(&mut self) -> anyhow::Result<()> {
         let (begin, mut unmoved) = (Instant::now(), Vec::new());
-        while let Ok(others) = self.others(&coracle_client(&self.journal)).await {
+        while let Some(others) = self.others_in_coracle().await {
             let moved: Vec<_>;
             (moved, unmoved) = others.into_iter().partition(Machine::has_begun);
             self.journal.progress.machines = moved.iter().map(|it| it.name.clone()).collect();

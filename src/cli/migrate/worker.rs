@@ -3,10 +3,11 @@
 use std::fmt::Display;
 use std::fs::File;
 use std::io::Write;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::error_chain::explain;
 use coracle_migrate::installation::{Installation, Role};
@@ -14,6 +15,7 @@ use coracle_migrate::source::Source;
 use coracle_migrate::switch::journal::{ATTEMPTS, Journal, Request};
 use coracle_migrate::switch::step::Step;
 use coracle_migrate::switch::{machines, service};
+use futures::FutureExt;
 
 use crate::cli::uninstall;
 
@@ -41,7 +43,8 @@ pub async fn run() -> anyhow::Result<()> {
     while let Some(next) = worker.journal.step.next(worker.journal.is_first()) {
         let step = worker.journal.step;
         worker.log(format_args!("{:4} s  {}", begin.elapsed().as_secs(), step.description()));
-        match Box::pin(worker.execute()).await {
+        let outcome = AssertUnwindSafe(Box::pin(worker.execute())).catch_unwind().await;
+        match outcome.unwrap_or_else(|_| Err(anyhow!("it panicked: see `journalctl -u {}`", service::WORKER))) {
             Ok(()) if worker.journal.step == step => worker.journal.enter(next),
             Ok(()) => {}
             Err(error) => {

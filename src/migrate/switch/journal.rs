@@ -116,6 +116,8 @@ impl Journal {
         self.step = step;
         if step <= Step::Migrated {
             self.reached = step;
+            // They apply to one revert.
+            self.progress.without.clear();
         }
         let progress = &mut self.progress;
         (progress.failures, progress.error) = (0, None);
