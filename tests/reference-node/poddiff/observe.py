@@ -56,7 +56,7 @@ def observe_output(part, result):
 
 
 def observe_events(cluster, name):
-    events = json.loads(cluster.kubectl("get", "events", "--field-selector", f"involvedObject.name={name}", "-o", "json").stdout)["items"]
+    events = json.loads(cluster.request("GET", f"events?fieldSelector=involvedObject.name={name}"))["items"]
     messages = collections.defaultdict(set)
     for event in events:
         messages[f"{event['type']} {event['reason']}"].add(event.get("message", "").strip())

@@ -25,7 +25,17 @@ def first_few(words):
     return ", ".join(words[:3]) + (f" and {len(words) - 3} more" if len(words) > 3 else "")
 
 
-def report(found, total, width):
+def share(reference, ours, ignored):
+    """How many values differ, including the consequences that `differences` omits."""
+    unequal = [(key[0], reference[name].get(key) != ours[name].get(key))
+               for name in reference for key in reference[name].keys() | ours[name].keys()
+               if not (ignored and re.search(ignored, f"{key[0]} {key[2]}"))]
+    count = sum(differs for _, differs in unequal)
+    wording = sum(differs for kind, differs in unequal if kind in WORDING)
+    return f"{len(unequal)} values, {count} differ ({100 * count / max(len(unequal), 1):.2f} %), of which {wording} are messages"
+
+
+def report(found, values_line, total, width):
     classes = collections.defaultdict(lambda: collections.defaultdict(list))
     for (kind, key, *values), places in found.items():
         classes[kind][tuple(values), tuple(places)].append(key)
@@ -39,4 +49,5 @@ def report(found, total, width):
     beyond_wording = {name for (kind, *_), places in found.items() if kind not in WORDING for name, _ in places}
     distinct = sum(map(len, classes.values()))
     print(f"\n{distinct} distinct differences; {len(beyond_wording)} pods differ in more than the wording of a message")
+    print(values_line)
     print(f"{total} pods, {len(pods)} differ")

@@ -1,7 +1,10 @@
 """Runs variants, whose format is described in variants.yaml."""
 import concurrent.futures
 import copy
+import http.client
 import shlex
+import subprocess
+import sys
 import time
 
 from . import images
@@ -29,28 +32,41 @@ def manifest(name, variant):
 
 def run(cluster, name, variant):
     """Runs one variant and returns {(class, container or command, key): value}, masked."""
-    cluster.create(manifest(name, variant))
+    cluster.request("POST", "pods", manifest(name, variant))
     until, settle = variant.get("until", "Ended"), variant.get("settle", DEFAULT_SETTLE)
     reached = cluster.wait_for(name, until, "Ended")
     time.sleep(settle)
     pod = reached if reached and not settle else cluster.versions[name][-1]
     seen = [("status", "", f"reaches {until}", str(bool(reached) and until in states(reached)))]
     for container in pod["spec"].get("initContainers", []) + pod["spec"]["containers"]:
-        seen += observe_output(container["name"], cluster.kubectl("logs", name, "-c", container["name"], check=False))
+        seen += observe_output(container["name"], cluster.logs(name, container["name"]))
     for command in variant.get("then", []):
         verb, *args = shlex.split(command)
         seen += observe_output(command, cluster.kubectl(verb, f"pod/{name}", *args, check=False))
         if verb == "delete":
             pod = cluster.wait_for(name, "Deleted") or cluster.versions[name][-1]
     seen += [*observe_status(pod), *observe_events(cluster, name)]
-    cluster.kubectl("delete", "pod", name, "--wait=false", "--ignore-not-found")
+    cluster.request("DELETE", f"pods/{name}", check=False)
     return {(kind, part, mask(key, pod)): mask(value, pod) for kind, part, key, value in seen}
+
+
+def attempt(cluster, name, variant):
+    """A variant that cannot be observed must not lose the others. Its outcome names the cluster, so it always differs."""
+    try:
+        return run(cluster, name, variant)
+    except (RuntimeError, OSError, IndexError, http.client.HTTPException, subprocess.TimeoutExpired) as error:
+        print(f"failed to observe {name}: {error!r}", file=sys.stderr)
+        return {("outcome", "", "not observed"): f"{error!r} from {cluster.prefix[0]}"}
 
 
 def run_all(cluster, archive, objects, variants, jobs):
     try:
         cluster.set_up(archive, objects)
         with concurrent.futures.ThreadPoolExecutor(jobs) as pool:
-            return dict(zip(variants, pool.map(lambda name: run(cluster, name, variants[name]), variants), strict=True))
+            return dict(zip(variants, pool.map(lambda name: attempt(cluster, name, variants[name]), variants), strict=True))
+    except Exception as error:
+        # The traceback appears only when the other cluster has finished.
+        print(f"{cluster.prefix[0]} failed: {error!r}", file=sys.stderr)
+        raise
     finally:
         cluster.tear_down()
