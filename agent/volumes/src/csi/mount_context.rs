@@ -1,12 +1,14 @@
 //! `seLinuxMount` (KEP-1710): the driver mounts a volume with the SELinux context of its pod, so that no file is relabelled.
 
+use std::sync::Arc;
+
 use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::volume::claim_name;
 use coracle_common::pod::containers;
 use coracle_runtime::{SelinuxOptions, selinux};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::CsiVolume;
+use super::{Csi, CsiVolume, VolumeKey};
 use crate::{VolumeError, VolumeHost};
 
 /// The context with which a pod's volume is to be mounted.
@@ -17,23 +19,29 @@ pub(super) fn choose(host: &VolumeHost, pod: &Pod, volume: &CsiVolume) -> Result
     }
     let Some(level) = level(pod, volume) else { return Ok(None) };
     // A volume that is in use without a context can still be shared, by relabelling.
-    if of_users(host, volume).contains(&None) {
+    if of_users(&host.csi, volume).contains(&None) {
         return Ok(None);
     }
     let contexts = selinux::contexts(Some(&SelinuxOptions { level, ..SelinuxOptions::default() }), false);
     Ok(contexts.map_err(|error| VolumeError::Invalid(error.to_string()))?.map(|contexts| contexts.files))
 }
 
-/// The contexts with which the same volume is published on this node.
-pub(super) fn of_users(host: &VolumeHost, volume: &CsiVolume) -> Vec<Option<String>> {
-    let (name, all) = (volume.unique_name(), host.csi.volumes.borrow().clone());
-    let users =
-        all.iter().filter(|(key, other)| other.unique_name() == name && host.csi.published(&key.0, &key.1).is_some());
-    users.map(|(_, other)| other.mount_context.clone()).collect()
+/// The contexts of the recorded users of the same volume. A volume has such a user for as long as it may be staged.
+fn of_users(csi: &Csi, volume: &CsiVolume) -> Vec<Option<String>> {
+    let (name, all) = (volume.unique_name(), csi.volumes.borrow());
+    all.values().filter(|other| other.unique_name() == name).map(|other| other.mount_context.clone()).collect()
+}
+
+/// Records a user unless its context conflicts. One that waits must not be recorded: it would keep the volume staged.
+pub(super) fn add_user(csi: &Csi, key: VolumeKey, volume: Arc<CsiVolume>) -> Result<(), VolumeError> {
+    static ADDING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _guard = ADDING.lock();
+    check(&volume, &of_users(csi, &volume))?;
+    csi.add_user(key, volume)
 }
 
 /// A file system has one context for all of its mounts.
-pub(super) fn check(volume: &CsiVolume, in_use: &[Option<String>]) -> Result<(), VolumeError> {
+fn check(volume: &CsiVolume, in_use: &[Option<String>]) -> Result<(), VolumeError> {
     let Some(other) = in_use.iter().find(|other| **other != volume.mount_context) else { return Ok(()) };
     let [other, own] = [other, &volume.mount_context].map(|context| context.as_deref().unwrap_or_default());
     Err(VolumeError::Invalid(format!(
@@ -101,8 +109,15 @@ mod tests {
         let context = Some("u:r:t:s0:c1,c2".to_owned());
         let labelled = volume(|volume| volume.mount_context.clone_from(&context));
         assert_eq!(labelled.mount_flags(), ["context=\"u:r:t:s0:c1,c2\""]);
-        let in_use = [context];
-        check(&labelled, &in_use).unwrap();
-        assert!(check(&volume(|_| {}), &in_use).unwrap_err().to_string().contains("conflicting SELinux labels"));
+        let dir = tempfile::tempdir().unwrap();
+        let csi = Csi::load(dir.path().join("kubelet"), dir.path().join("pods"), dir.path().join("run"));
+        let key = |uid: &str| (uid.to_owned(), "v".to_owned());
+        let add = |uid: &str, volume: &CsiVolume| add_user(&csi, key(uid), Arc::new(volume.clone()));
+        add("a", &labelled).and_then(|()| add("b", &labelled)).unwrap();
+        assert!(add("c", &volume(|_| {})).unwrap_err().to_string().contains("conflicting SELinux labels"));
+        csi.remove_user(&key("b")).unwrap();
+        assert!(csi.other_users(&key("a"), &labelled).is_empty(), "the last user unstages the volume");
+        csi.remove_user(&key("a")).unwrap();
+        add("c", &volume(|_| {})).unwrap();
     }
 }

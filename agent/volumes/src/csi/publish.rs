@@ -32,6 +32,7 @@ pub async fn set_up(host: &VolumeHost, pod: &Pod, name: &str, volume: Arc<CsiVol
     let uid = containers::uid(pod);
     let key = (uid.to_owned(), name.to_owned());
     let (csi, user, recorded) = (host.csi.clone(), key.clone(), volume.clone());
+    let has_selinux = host.selinux;
     let save = move || {
         let collides =
             |other: &Arc<CsiVolume>| other.target == recorded.target && other.unique_name() != recorded.unique_name();
@@ -40,7 +41,7 @@ pub async fn set_up(host: &VolumeHost, pod: &Pod, name: &str, volume: Arc<CsiVol
                 "an inline CSI volume of the pod has the name of a PersistentVolume".to_owned(),
             ));
         }
-        csi.add_user(user, recorded)
+        if has_selinux { mount_context::add_user(&csi, user, recorded) } else { csi.add_user(user, recorded) }
     };
     host.exclusively(uid, save).await?;
     if volume.needs_attachment() {
@@ -85,9 +86,6 @@ async fn stage_and_publish(
     volume: &CsiVolume,
 ) -> Result<(), VolumeError> {
     let driver = host.csi.driver(&volume.source.driver)?;
-    if host.selinux {
-        mount_context::check(volume, &mount_context::of_users(host, volume))?;
-    }
     let staged = host.csi.other_users(key, volume).iter().any(|(uid, name)| host.csi.published(uid, name).is_some());
     if driver.stages(volume) && !staged {
         let arguments = arguments(host, pod, volume, volume.source.node_stage_secret_ref.as_ref()).await?;
