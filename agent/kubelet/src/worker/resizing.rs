@@ -26,7 +26,8 @@ impl Resizing {
     /// Continues what an earlier agent may have begun.
     pub fn resume(pod: &Pod, has_memory_qos: bool) -> Self {
         let is_started = pod.status.as_ref().is_some_and(|status| is_true(&status.conditions, RESIZE_IN_PROGRESS));
-        let needs_update = has_memory_qos && pod.metadata.generation > Some(1);
+        let seen = pod.status.as_ref().and_then(|status| status.observed_generation);
+        let needs_update = has_memory_qos && (is_started || (seen.is_some() && seen < pod.metadata.generation));
         Self { error: None, is_started, has_memory_qos, needs_update }
     }
 
@@ -48,11 +49,11 @@ impl Resizing {
 
     /// Returns the event if the resize has just completed.
     pub fn complete(&mut self, pod: &Pod, observed: &Observed) -> Option<Action> {
-        if !self.is_started || self.needs_update || resize::is_in_progress(pod, observed) {
+        if (!self.is_started && self.error.is_none()) || self.needs_update || resize::is_in_progress(pod, observed) {
             return None;
         }
-        (self.error, self.is_started) = (None, false);
-        Some(event(pod, "ResizeCompleted", "completed"))
+        self.error = None;
+        std::mem::take(&mut self.is_started).then(|| event(pod, "ResizeCompleted", "completed"))
     }
 }
 
