@@ -118,6 +118,7 @@ pub async fn this_machine(k3s: &Installation, report: &mut Report) -> anyhow::Re
     super::preflight::check(k3s, report);
     keys::check(k3s, report);
     containers::check(k3s, report);
+    coracle_migrate::network::check(&k3s.data_dir, report);
     Box::pin(images::check(k3s, DATA_DIR.as_ref(), report)).await;
     settings::plan(k3s, report)
 }

@@ -4,8 +4,10 @@ use coracle_apimachinery::client::{Informer, Object};
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use coracle_apimachinery::migration::PENDING;
-use coracle_routes::Objects;
+use coracle_common::ingress::NAMESPACE;
 use coracle_routes::cluster::NAME;
+use coracle_routes::table::Name;
+use coracle_routes::{Kind, Objects};
 use serde_json::{Value, json};
 
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
@@ -31,9 +33,12 @@ pub fn addresses(nodes: &Informer) -> Vec<String> {
 pub fn service(objects: &Objects, wanted: &[Value], addresses: &[String]) -> Option<Value> {
     let traefik = wanted.iter().find(|it| !addresses.is_empty() && it["metadata"]["name"] == NAME)?;
     let values = &objects.cluster().services["default"];
+    // An administrator may have edited the Service instead of the values.
+    let stored = objects.get(Kind::Service, &Name::new(NAMESPACE, NAME))?;
     let is_open = values["spec"]["type"] == "LoadBalancer"
         && values["spec"]["loadBalancerClass"].is_null()
         && values["spec"]["externalTrafficPolicy"] != "Local"
+        && stored["spec"]["externalTrafficPolicy"] != "Local"
         && values["spec"]["loadBalancerSourceRanges"][0].is_null()
         && values["annotations"][SOURCE_RANGES_ANNOTATION].is_null();
     let port =

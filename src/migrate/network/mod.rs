@@ -3,6 +3,7 @@
 //!
 //! | module | what it holds |
 //! | --- | --- |
+//! | `plugins` | CNI plug-ins that block a migration |
 //! | `sandboxes` | the pods in the cache of CNI results |
 //! | `rules` | chains, rules and tables |
 //! | `sets` | the ipsets that those used |
@@ -10,6 +11,7 @@
 //! | here | links, routes and tracked connections |
 
 mod ipvs;
+mod plugins;
 mod rules;
 mod sandboxes;
 mod sets;
@@ -27,6 +29,7 @@ use coracle_network::netlink::message::Batch;
 use coracle_network::netlink::{NetlinkError, Socket};
 use ipnet::IpNet;
 
+pub use self::plugins::check;
 use self::sandboxes::Sandbox;
 
 /// Where container runtimes cache the results of CNI plug-ins.

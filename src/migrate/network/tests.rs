@@ -122,6 +122,8 @@ fn only_the_virtual_servers_of_kube_proxy_go() {
         return coracle_golden::skip("needs a kernel with IPVS");
     }
     in_namespace("ipvsadm", |network| {
+        // Without a table of local routes, no address counts as unicast.
+        shell("ip link set lo up");
         let before =
             shell("ipvsadm -A -t 192.0.2.1:6443 -s rr; ipvsadm -a -t 192.0.2.1:6443 -r 192.0.2.2 -m; ipvsadm -Sn");
         shell("ip link add kube-ipvs0 type bridge; ip address add 10.43.0.10 dev kube-ipvs0; ip address add fd43::1 dev kube-ipvs0
@@ -162,4 +164,21 @@ fn machines_move_one_by_one_beside_flannel_and_kube_proxy() {
         writeln!(responses, "{result:?}").unwrap();
     }
     assert!(script.wait().unwrap().success());
+}
+
+#[test]
+fn plug_ins_beside_flannel_block() {
+    let data = tempfile::tempdir().unwrap();
+    let folder = data.path().join("agent/etc/cni/net.d");
+    std::fs::create_dir_all(folder.join("multus.d")).unwrap();
+    for (file, plugin, blocks) in [
+        ("10-flannel.conflist", "portmap", false),
+        ("10-flannel.conflist", "istio-cni", true),
+        ("00-multus.conf", "multus", true),
+    ] {
+        std::fs::write(folder.join(file), json!({"plugins": [{"type": plugin}]}).to_string()).unwrap();
+        let mut report = crate::report::Report::default();
+        check(data.path(), &mut report);
+        assert_eq!(report.to_string().contains(plugin), blocks, "{report}");
+    }
 }
