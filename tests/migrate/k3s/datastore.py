@@ -3,7 +3,7 @@
 import hashlib
 
 from .client import Client
-from .processes import daemon
+from .processes import daemon, retry, spawn
 from .settings import SERVER, TLS, write
 
 MEMBERS = "db/etcd/initial-cluster"
@@ -14,10 +14,14 @@ def member_name(node):
     return f"{node}-{hashlib.sha256(node.encode()).hexdigest()[:8]}"
 
 
+def etcd():
+    return Client("127.0.0.1:2379", KEYS / "server-ca.crt", KEYS / "client")
+
+
 def add_member(node, address):
-    etcd = Client("127.0.0.1:2379", KEYS / "server-ca.crt", KEYS / "client")
-    members = etcd.post("/v3/cluster/member/add", {"peerURLs": [f"https://{address}:2380"]})["members"]
-    return ",".join(f"{member.get('name', member_name(node))}={member['peerURLs'][0]}" for member in members)
+    added = etcd().post("/v3/cluster/member/add", {"peerURLs": [f"https://{address}:2380"], "isLearner": True})
+    spawn(retry, lambda: etcd().post("/v3/cluster/member/promote", {"ID": added["member"]["ID"]}))
+    return ",".join(f"{member.get('name', member_name(node))}={member['peerURLs'][0]}" for member in added["members"])
 
 
 def start(settings):
@@ -34,5 +38,7 @@ def start(settings):
         --client-cert-auth --trusted-ca-file {KEYS}/server-ca.crt --cert-file {KEYS}/server-client.crt --key-file {KEYS}/server-client.key
         --peer-client-cert-auth --peer-trusted-ca-file {KEYS}/peer-ca.crt
         --peer-cert-file {KEYS}/peer-server-client.crt --peer-key-file {KEYS}/peer-server-client.key""")
+    # A read succeeds once this member votes and has a leader.
+    retry(lambda: etcd().post("/v3/kv/range", {"key": "AA=="}))
     return f"""--etcd-servers https://127.0.0.1:2379 --etcd-cafile {KEYS}/server-ca.crt
         --etcd-certfile {KEYS}/client.crt --etcd-keyfile {KEYS}/client.key"""

@@ -11,6 +11,8 @@ from .processes import WITH_PARENT, daemon, every, retry
 from .settings import CONFIG, CRED, DNS, DOMAIN, POD_RANGE, PROGRAMS, SERVER, SERVICE_RANGE, TLS, VERSION, image, write
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+# Longer than k3s's, because three servers share the machine's cores.
+LEASE = "--leader-elect-lease-duration 40s --leader-elect-renew-deadline 30s --leader-elect-retry-period 5s"
 SIGNERS = {"kube-apiserver-client": "client", "kubelet-client": "client", "kubelet-serving": "server", "legacy-unknown": "server"}
 
 
@@ -67,7 +69,7 @@ def start_controllers(settings, api):
         config = CRED / f"{user}.kubeconfig"
         return f"""{name} --kubeconfig {config} --authentication-kubeconfig {config} --authorization-kubeconfig {config} --profiling=false
             --bind-address 127.0.0.1 --tls-cert-file {TLS}/{name}/{name}.crt --tls-private-key-file {TLS}/{name}/{name}.key
-            --leader-elect={settings.has_etcd}"""
+            --leader-elect={settings.has_etcd} {LEASE}"""
 
     register_definitions(api)
     signers = " ".join(

@@ -38,8 +38,9 @@ def expect_text(found, wanted):
 
 
 class Applications:
-    def __init__(self, cluster):
-        self.cluster, self.api = cluster, cluster.api
+    def __init__(self, cluster, has_route=True):
+        """The route needs Traefik and cert-manager, which take half of the time of a start."""
+        self.cluster, self.api, self.has_route = cluster, cluster.api, has_route
         # The last host moves last, so the others use the database across both systems.
         self.database_host = cluster.hosts[-1]
 
@@ -59,7 +60,7 @@ class Applications:
         return base64.b64decode(self.api.get(f"{SHOP}/secrets/{name}")["data"][key]).decode()
 
     def install(self):
-        self.cluster.import_images("postgres", "cert-manager")
+        self.cluster.import_images("postgres")
         for host in self.cluster.hosts:
             host.write("/etc/systemd/system/firewall.service", (FILES / "firewall.service").read_text())
             host.run("systemctl", "enable", "--now", "firewall")
@@ -68,17 +69,22 @@ class Applications:
             self.api.post("/api/v1/namespaces", {"metadata": {"name": name}})
         self.apply("shop.yaml")
         self._install_web()
-        values = "crds.enabled=true,startupapicheck.enabled=false,imageRegistry=docker.io,webhook.livenessProbe.timeoutSeconds=10"
-        self.helm("install", "cert-manager", PROGRAMS / "cert-manager", "--namespace", "cert-manager", "--set", values)
+        if self.has_route:
+            self._install_route()
         eventually("PostgreSQL runs", lambda: self.sql("SELECT 1"), 600)
         self.sql("CREATE TABLE orders AS SELECT md5(n::text) AS id FROM generate_series(1, 10000) n; CREATE TABLE runs (job text)")
         self.apply("jobs.yaml")
         template = self.api.get("/apis/batch/v1/namespaces/shop/cronjobs/report")["spec"]["jobTemplate"]
         self.api.post(JOBS, {"metadata": {"name": "once"}, "spec": template["spec"]})
-        eventually("cert-manager's webhook responds", self.webhook_refuses, 600)
-        self.apply("route.yaml")
         eventually("the Job finishes", lambda: "once" in self.finished_jobs())
         self.wait_until_serving()
+
+    def _install_route(self):
+        self.cluster.import_images("cert-manager")
+        values = "crds.enabled=true,startupapicheck.enabled=false,imageRegistry=docker.io,webhook.livenessProbe.timeoutSeconds=10"
+        self.helm("install", "cert-manager", PROGRAMS / "cert-manager", "--namespace", "cert-manager", "--set", values)
+        eventually("cert-manager's webhook responds", self.webhook_refuses, 600)
+        self.apply("route.yaml")
 
     def _install_web(self):
         archive = io.BytesIO()
@@ -136,12 +142,14 @@ class Applications:
     def wait_until_serving(self, waiting=()):
         """`waiting` names the agents that still run k3s. They have neither ServiceLB's pods nor Coracle's proxies."""
         eventually("PostgreSQL responds on its node port", lambda: self.sql("SELECT 1"), 600)
-        authority = eventually("the route has its certificate", lambda: self.secret("shop-tls", "tls.crt"))
         inside = {"a Service by its name": (8081, "/cgi-bin/get?http://web:8080/")}
-        outside = {"the LoadBalancer Service": (8080, "/"), "the IngressRoute": (443, "/store/", authority)}
+        outside = {"the LoadBalancer Service": (8080, "/")}
+        if self.has_route:
+            authority = eventually("the route has its certificate", lambda: self.secret("shop-tls", "tls.crt"))
+            outside["the IngressRoute"] = (443, "/store/", authority)
+            eventually("cert-manager's webhook responds", self.webhook_refuses)
         for host in self.cluster.hosts:
             eventually(f"the pod on {host.name} reaches the others", lambda host=host: self.reaches_all_probes(host))
             for name, way in (inside if host.name in waiting else inside | outside).items():
                 eventually(f"{name} responds on {host.name}", lambda host=host, way=way: expect_text(fetch(host, *way), PAGE))
-        eventually("cert-manager's webhook responds", self.webhook_refuses)
         eventually("all pods are ready", self.pods_are_ready)

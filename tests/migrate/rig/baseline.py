@@ -61,7 +61,8 @@ class Baseline:
         self.tokens = [bound["status"]["token"], applications.secret("reader", "token")]
 
     def _objects(self):
-        items = ((path.split("?")[0], item["metadata"]["name"], item) for path in COLLECTIONS for item in self.cluster.api.items(path))
+        paths = [path for path in COLLECTIONS if self.applications.has_route or not ("cert-manager" in path or "traefik" in path)]
+        items = ((path.split("?")[0], item["metadata"]["name"], item) for path in paths for item in self.cluster.api.items(path))
         return {f"{path}/{name}": lasting_fields(item) for path, name, item in items if not is_transient(item)}
 
     def _runs(self):

@@ -51,7 +51,7 @@ def interruptions(trial):
     seed = int(os.environ.get("SEED") or random.randrange(1 << 16))
     print(f"SEED={seed}")
     choices, system, decks = random.Random(seed), "k3s", {"k3s": [], "coracle": []}
-    trial.start()
+    trial.start(has_route=False)
     host = trial.hosts[0]
     for number in range(1, int(os.environ.get("INTERRUPTIONS", 30)) + 1):
         steps = STEPS[system].split()

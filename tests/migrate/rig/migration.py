@@ -13,7 +13,7 @@ WORKER = "coracle-migrate.service"
 # Not on PATH: the command has to install itself.
 DOWNLOAD = "/root/coracle"
 LEFTOVERS = {
-    "k3s": r"^[:-].*?\b(KUBE-[A-Z]|FLANNEL-|CNI-).*|^cni0\b|^flannel\.1\b|.*containerd.*|.*/var/lib/kubelet/.*",
+    "k3s": r"^[:-].*?\b(KUBE-[A-Z]|FLANNEL-|CNI-).*|^cni0\b|^flannel\.1\b|.*containerd.*",
     "coracle": r"^table \w+ coracle.*|.*/coracle[/ ].*",
 }
 

@@ -39,7 +39,8 @@ def create_volume(trial, name):
 
 def release_volume(trial, name):
     volume = trial.api.request("DELETE", f"/api/v1/namespaces/scratch/persistentvolumeclaims/{name}")["spec"]["volumeName"]
-    eventually("the volume is released", lambda: trial.api.get(f"/api/v1/persistentvolumes/{volume}")["status"]["phase"] == "Released", 60)
+    path = f"/api/v1/persistentvolumes/{volume}"
+    eventually("the volume is held", lambda: trial.api.get(path)["status"].get("reason") == "VolumeHeld", 60)
 
 
 def finish(trial):
@@ -89,6 +90,7 @@ def one_machine(trial):
     with trial.check("back"):
         print(trial.back())
         expect(read_all(host, K3S_FILES) == files, "k3s's files are not as they were")
+        expect_text(fetch(host, 8081, "/scratch"), scratch)
         expect((spare / "file").exists(), "the volume of a claim that k3s has is gone")
         applications.wait_for_cron_job()
     with trial.check("there again, with what was written to k3s meanwhile"):

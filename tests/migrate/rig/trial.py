@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import re
 import shutil
 import time
 
@@ -16,18 +17,18 @@ from .witnesses import ApiWriter, RowWriter, ServiceWatcher
 COPY_LIFETIME = 86400
 
 
-def prepared_copy(cluster, servers, agents):
+def prepared_copy(cluster, servers, agents, has_route=True):
     """Installs k3s and the applications, unless there is a recent copy from the same sources."""
     sources = [*HERE.glob("applications/**/*.*"), HERE / "k3s/k3s", HERE / "k3s/certificates.py", *PROGRAMS.glob("keys/*")]
     key = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(sources))).hexdigest()[:12]
-    copy = PROGRAMS.with_name("migrate-copies") / f"{servers}-{agents}" / key
+    copy = PROGRAMS.with_name("migrate-copies") / f"{servers}-{agents}{'' if has_route else '-small'}" / key
     if not copy.exists() or time.time() - copy.stat().st_mtime > COPY_LIFETIME:
         print(f"building a cluster of {servers} servers and {agents} agents")
         run("rm", "-rf", copy.parent)
         copy.parent.mkdir(parents=True)
         cluster.down()
-        cluster.up(servers, agents)
-        Applications(cluster).install()
+        cluster.up(servers, agents, disable=[] if has_route else ["metrics-server", "traefik"])
+        Applications(cluster, has_route).install()
         cluster.save(copy)
     return copy
 
@@ -36,9 +37,9 @@ class Trial:
     def __init__(self, folder, binary):
         self.cluster, self.binary, self.passed, self.current = Cluster(folder), binary, 0, "the source cluster"
 
-    def start(self, servers=1, agents=0):
-        self.cluster.restore(prepared_copy(self.cluster, servers, agents))
-        self.hosts, self.api, self.applications = self.cluster.hosts, self.cluster.api, Applications(self.cluster)
+    def start(self, servers=1, agents=0, has_route=True):
+        self.cluster.restore(prepared_copy(self.cluster, servers, agents, has_route))
+        self.hosts, self.api, self.applications = self.cluster.hosts, self.cluster.api, Applications(self.cluster, has_route)
         for host in self.hosts:
             shutil.copy(self.binary, host.path(DOWNLOAD))
         self.applications.wait_until_serving()
@@ -79,7 +80,8 @@ class Trial:
             version = node["status"]["nodeInfo"]["kubeletVersion"]
             expect(("+k3s" in version) == (system == "k3s"), f"node {node['metadata']['name']} has version {version} under {system}")
         self.baseline.verify()
-        self.applications.issue_certificate()
+        if self.applications.has_route:
+            self.applications.issue_certificate()
         # With the copy of the kubeconfig, through the node.
         self.cluster.kubectl("--namespace", "shop", "exec", "db-0", "--", "psql", "-c", "SELECT 1")
 
@@ -90,6 +92,8 @@ class Trial:
             others = [Command(host, *first.line_for_others(), "--yes") for host in self.hosts[1:]]
             outputs = [command.wait() for command in [first, *others]]
             self.verify("coracle")
+        # That one depends on how full the machine's disk is.
+        expect(not re.search("warning: (?!the unused image)", "".join(outputs)), "".join(outputs))
         return outputs[0]
 
     def back(self):
