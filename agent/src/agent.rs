@@ -543,6 +543,7 @@ fn make_context(
         memory: machine.memory,
         pressure: watch::Sender::default(),
         shutdown_turn: watch::Sender::default(),
+        shutdown_periods: std::sync::OnceLock::new(),
         fence: coracle_kubelet::fence::Fence::load(&instance.run_dir()),
         clock: Arc::new(std::time::SystemTime::now),
     })

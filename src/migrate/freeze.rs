@@ -16,6 +16,7 @@ use crate::source::{Source, SourceError};
 /// Of the policy and of its binding.
 pub(crate) const NAME: &str = "freeze.migration.coracle.io";
 const API_VERSION: &str = "admissionregistration.k8s.io/v1";
+const POLICY_KIND: &str = "ValidatingAdmissionPolicy";
 const POLICIES: &str = "validatingadmissionpolicies";
 const BINDINGS: &str = "validatingadmissionpolicybindings";
 /// A frozen k3s must be able to start, or nothing could thaw it. It exits unless it can write the API server's own records, its
@@ -25,9 +26,12 @@ const IS_NOT_STARTUP: &str = "!(request.userInfo.username in ['system:apiserver'
     (request.name.endsWith('.k3s.cattle.io') || request.name.endsWith('.helm.cattle.io')))";
 /// Longer than a dead server stays among the endpoints.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(45);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// For a write between admission and the datastore.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The refusal of an API server that has not loaded its policies yet. It has no code of its own.
+const NOT_LOADED: &str = "not yet ready to handle request";
 const EXECUTING: &str = "apiserver_flowcontrol_current_executing_requests{";
 
 /// Why k3s's writes were not stopped or resumed.
@@ -49,13 +53,8 @@ pub enum FreezeError {
 /// That could not be confirmed. The policy may exist then, so call [`thaw`].
 pub async fn freeze(source: &Source) -> Result<(), FreezeError> {
     let binding = json!({"policyName": NAME, "validationActions": ["Deny"]});
-    for (plural, kind, spec) in
-        [(POLICIES, "ValidatingAdmissionPolicy", policy()), (BINDINGS, "ValidatingAdmissionPolicyBinding", binding)]
-    {
-        let object = json!({"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": NAME}, "spec": spec});
-        let path = format!("/apis/{API_VERSION}/{plural}/{NAME}?fieldManager=coracle-migrate&force=true");
-        source.client().patch::<_, Value>(&path, PatchKind::Apply, &object).await.map_err(SourceError::at(&path))?;
-    }
+    apply(source, POLICIES, POLICY_KIND, policy()).await?;
+    apply(source, BINDINGS, "ValidatingAdmissionPolicyBinding", binding).await?;
     let deadline = Instant::now() + EFFECT_TIMEOUT;
     let servers = loop {
         match confirm(source).await {
@@ -79,19 +78,36 @@ pub async fn freeze(source: &Source) -> Result<(), FreezeError> {
 /// # Errors
 /// It is unreachable, or keeps refusing.
 pub async fn thaw(source: &Source) -> Result<(), FreezeError> {
-    for plural in [BINDINGS, POLICIES] {
-        let path = format!("/apis/{API_VERSION}/{plural}/{NAME}");
-        optional(source.client().delete(&path, &()).await).map_err(SourceError::at(&path))?;
-    }
+    delete(source, BINDINGS).await?;
+    delete(source, POLICIES).await?;
     let deadline = Instant::now() + EFFECT_TIMEOUT;
+    let mut next_reload = Instant::now() + RELOAD_INTERVAL;
     // Any other refusal is that of a webhook, whose pods may start only now.
-    while matches!(is_frozen(source.client()).await, Ok(true)) {
+    while is_frozen(source.client()).await.unwrap_or_else(|error| error.to_string().contains(NOT_LOADED)) {
         if Instant::now() >= deadline {
             return Err(FreezeError::Frozen);
+        }
+        // A starting API server misses deletions while it compiles its policies, and reloads them only on the next change.
+        // Without its binding, the policy has no effect.
+        if Instant::now() >= next_reload {
+            apply(source, POLICIES, POLICY_KIND, policy()).await?;
+            delete(source, POLICIES).await?;
+            next_reload = Instant::now() + RELOAD_INTERVAL;
         }
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+async fn apply(source: &Source, plural: &str, kind: &str, spec: Value) -> Result<(), SourceError> {
+    let object = json!({"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": NAME}, "spec": spec});
+    let path = format!("/apis/{API_VERSION}/{plural}/{NAME}?fieldManager=coracle-migrate&force=true");
+    source.client().patch::<_, Value>(&path, PatchKind::Apply, &object).await.map(drop).map_err(SourceError::at(&path))
+}
+
+async fn delete(source: &Source, plural: &str) -> Result<(), SourceError> {
+    let path = format!("/apis/{API_VERSION}/{plural}/{NAME}");
+    optional(source.client().delete(&path, &()).await).map(drop).map_err(SourceError::at(&path))
 }
 
 /// Leases and tokens keep nodes and applications running.

@@ -60,6 +60,8 @@ pub struct Context {
     pub pressure: watch::Sender<Pressure>,
     /// Which pods are being stopped because the machine shuts down.
     pub shutdown_turn: watch::Sender<Option<super::shutdown::Turn>>,
+    /// Replace the configured ones if the pods are stopped while the machine stays up.
+    pub shutdown_periods: std::sync::OnceLock<super::shutdown::GracePeriods>,
     /// The pods that run only under the lease.
     pub fence: crate::fence::Fence,
     /// `SystemTime::now`, unless a test says otherwise.

@@ -145,6 +145,7 @@ fn context(runtime: &FakeRuntime, api: &FakeApi, folder: &Path, agent: &Cancella
         memory: 1 << 34,
         pressure: watch::Sender::default(),
         shutdown_turn: watch::Sender::default(),
+        shutdown_periods: std::sync::OnceLock::new(),
         fence: crate::fence::Fence::load(&folder.join("run")),
         clock: Arc::new(move || clock.now()),
         config,

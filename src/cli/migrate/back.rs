@@ -4,9 +4,11 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::instance::Instance;
 use coracle_kubelet::shutdown::request;
 use coracle_migrate::switch::journal::{ATTEMPTS, DIRECTORY};
+use coracle_migrate::switch::machines::Machine;
 use coracle_migrate::switch::service::{UNITS, Unit};
 use coracle_migrate::switch::step::Step;
 use coracle_migrate::switch::{files, scripts};
@@ -14,12 +16,15 @@ use coracle_migrate::{containers, freeze, network};
 
 use super::data_dir;
 use super::preflight::{CONFIG_DIR, OWN_CONFIG, OWN_DATA};
+use super::progress::names;
 use super::waiting::pause;
 use super::worker::{self, Worker};
 use crate::cli::uninstall;
 
 impl Worker {
     pub async fn roll_back(&self) -> anyhow::Result<()> {
+        // Removing the images takes a while.
+        let _ = self.try_thaw().await;
         // It frees the disk, but its failure must not leave k3s frozen.
         let cleaned = self.clean_up();
         Unit::k3s(&self.journal.k3s).start()?;
@@ -34,7 +39,7 @@ impl Worker {
         let unit = Unit::coracle(self.journal.k3s.role);
         unit.disable()?;
         if self.journal.has_started() {
-            request::stop_pods(data_dir()).context("stop the pods")?;
+            request::stop_pods_with_full_grace(data_dir()).context("stop the pods")?;
             unit.stop()?;
         } else if self.journal.is_first() {
             // The rendezvous needs its port.
@@ -66,7 +71,13 @@ impl Worker {
             self.warn(&containers::give_back(&journal.k3s, data_dir())?);
         }
         if journal.has_started() {
-            network::remove_coracle(Instance::of(data_dir()).id(), data_dir())?;
+            match network::remove_coracle(Instance::of(data_dir()).id(), data_dir()) {
+                // Otherwise neither distribution would run.
+                Err(error) if journal.progress.failures + 1 >= ATTEMPTS => {
+                    errors.push(format!("{}; a reboot removes what is left", explain(&error)));
+                }
+                result => result?,
+            }
             // It starts a runtime of its own.
             tokio::task::block_in_place(|| uninstall::remove_pods(data_dir(), &mut errors));
             self.warn(&errors);
@@ -82,7 +93,7 @@ impl Worker {
         for path in own.chain(OWN_CONFIG.iter().map(|name| Path::new(CONFIG_DIR).join(name))) {
             // k3s can start beside what is left.
             if let Err(error) = files::remove(&path) {
-                self.warn(&[coracle_apimachinery::error_chain::explain(&error)]);
+                self.warn(&[explain(&error)]);
             }
         }
         Ok(Unit::coracle(journal.k3s.role).remove_gate()?)
@@ -109,6 +120,13 @@ impl Worker {
         // A service that was never enabled does not start at boot.
         Unit::k3s(&self.journal.k3s).start()?;
         self.thaw().await?;
+        // Their kubelets have seen resource versions that k3s has not reached.
+        let unmoved = names(&self.journal.progress.unmoved);
+        if !unmoved.is_empty() {
+            self.log(format_args!(
+                "\nRestart k3s on {unmoved} now: until then, they run the pods that Coracle assigned."
+            ));
+        }
         if self.journal.reached > Step::StopContainers
             && let Some(problem) = self.await_pods(&self.k3s_client()).await.problem
         {
@@ -123,23 +141,29 @@ impl Worker {
 
     /// Retries without delay, because k3s needs to write in order to complete its start.
     async fn thaw(&self) -> anyhow::Result<()> {
-        // Only the first server knows that Coracle runs nowhere.
-        if !(self.journal.is_first() || self.journal.is_server() && self.lacks_first()) {
-            return Ok(());
-        }
         let (begin, unit) = (Instant::now(), &self.journal.k3s.service.name);
         loop {
-            let thawed = async {
-                // Before that step, a freeze would be that of a migration from another server.
-                if self.journal.reached >= Step::Freeze || self.lacks_first() {
-                    freeze::thaw(&self.source().await?).await?;
-                }
-                anyhow::Ok(self.journal.offer.withdraw(&self.k3s_client()).await?)
-            };
-            match thawed.await {
+            match self.try_thaw().await {
                 Err(_) if begin.elapsed() < self.journal.timeout / ATTEMPTS => pause().await,
                 result => return result.with_context(|| format!("allow writes to k3s (see `journalctl -u {unit}`)")),
             }
         }
+    }
+
+    /// Only the first server knows that Coracle runs nowhere. The others then ensure that their API server has noticed the thaw.
+    async fn try_thaw(&self) -> anyhow::Result<()> {
+        let (journal, client) = (&self.journal, self.k3s_client());
+        if journal.is_first() || journal.is_server() && self.lacks_first() {
+            // Before that step, a freeze would be that of a migration from another server.
+            if journal.reached >= Step::Freeze || self.lacks_first() {
+                freeze::thaw(&self.source().await?).await?;
+            }
+            journal.offer.withdraw(&client).await?;
+        } else if journal.is_server() && !journal.progress.is_cancelled && journal.reached >= Step::Gather {
+            let own = Machine::get(&client, &journal.k3s.node_name).await?;
+            ensure!(!own.has(&journal.offer), "{} has not done so yet", journal.offer.first);
+            freeze::thaw(&self.source().await?).await?;
+        }
+        Ok(())
     }
 }

@@ -47,6 +47,8 @@ impl Worker {
         for machine in Machine::list(&self.first()).await? {
             journal.offer.publish(&self.first(), &machine.name).await?;
         }
+        // For the order of the servers; this one may have no Node.
+        self.set_waiting(Some(Distribution::K3s)).await;
         Ok(())
     }
 
@@ -54,7 +56,12 @@ impl Worker {
         let k3s = &self.journal.k3s;
         self.warn(&containers::prepare(k3s, data_dir(), &self.first()).await?);
         self.warn(&images::import(k3s, data_dir(), &|image| self.detail(image)).await?.warnings);
-        self.record_pods().await?;
+        // The first server may be switching or booting.
+        let begin = Instant::now();
+        while let Err(error) = self.record_pods().await {
+            ensure!(begin.elapsed() < self.journal.timeout, error);
+            pause().await;
+        }
         flush()
     }
 
@@ -146,6 +153,7 @@ impl Worker {
 
     pub async fn await_applications(&mut self) -> anyhow::Result<()> {
         let outcome = self.await_pods(&coracle_client(&self.journal)).await;
+        self.set_waiting(None).await;
         let progress = &self.journal.progress;
         if outcome.problem.is_none() {
             let seconds = progress.stopped_at.map_or(0, |at| jiff::Timestamp::now().as_second() - at);

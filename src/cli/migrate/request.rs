@@ -92,6 +92,12 @@ async fn find_offer(k3s: &Installation, address: SocketAddr, secret: &Secret) ->
     let own = Machine::get(&machines::client(k3s_kubeconfig(k3s), Some(address)), &k3s.node_name).await;
     let own =
         own.with_context(|| format!("read the Node {} from {address} (retry if it is switching)", k3s.node_name))?;
+    ensure!(
+        own.is_server == (k3s.role == Role::Server),
+        "the labels of the Node {} do not match its role: all servers, and only they, must have \
+         node-role.kubernetes.io/control-plane or /etcd",
+        own.name
+    );
     own.offer.filter(|offer| offer.id == secret.id() && offer.first != k3s.node_name).context(
         "--secret belongs to no current migration: copy the command from `coracle migrate --status` on the first server",
     )
@@ -105,17 +111,18 @@ pub async fn revert(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
         return Ok(None);
     }
     check_without(journal, args).await?;
+    let mut accepts_loss = args.yes;
     if journal.has_started() && !journal.step.leads_back() {
         if journal.is_first() {
             let all = Machine::list(&coracle_client(journal)).await.unwrap_or_default();
             let has_lost_offer = |it: &Machine| it.name == journal.offer.first && !it.has(&journal.offer);
             ensure!(!all.iter().any(has_lost_offer), FINISHED);
-            confirm_changes(journal, args).await?;
+            accepts_loss |= confirm_changes(journal, args).await?;
         } else if args.without.contains(&journal.offer.first) {
             confirm(args, "k3s will have none of the API changes since the migration.")?;
         }
     }
-    Ok(Some(Request::Revert { without: args.without.clone(), timeout: args.timeout }))
+    Ok(Some(Request::Revert { without: args.without.clone(), timeout: args.timeout, accepts_loss }))
 }
 
 async fn check_without(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<()> {
@@ -134,22 +141,23 @@ async fn check_without(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<
     Ok(())
 }
 
-async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<()> {
-    let changes =
-        async { anyhow::Ok(changes::since_migration(&Source::of(coracle_client(journal)).await?, data_dir()).await?) };
-    match changes.await {
-        Ok(changes) => {
-            print_lines(&changes);
-            if changes.needs_confirmation() {
-                return confirm(args, "The volumes keep their current data, which may depend on these changes.");
-            }
-            if args.yes { Ok(()) } else { terminal::confirm("All pods will restart under k3s. Continue?") }
-        }
+/// What k3s will not have.
+pub async fn lost_changes(journal: &Journal) -> anyhow::Result<changes::Changes> {
+    Ok(changes::since_migration(&Source::of(coracle_client(journal)).await?, data_dir()).await?)
+}
+
+/// Returns whether the confirmation covers changes on which volumes depend.
+async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<bool> {
+    match lost_changes(journal).await.inspect(|changes| print_lines(changes)) {
+        Ok(changes) if changes.needs_confirmation() => confirm(args, "The marked changes will be lost.")?,
+        Ok(_) if args.yes => {}
+        Ok(_) => return terminal::confirm("All pods will restart under k3s. Continue?").map(|()| false),
         Err(error) => {
             terminal::print_error(format_args!("failed to list the changes: {}", explain(error.as_ref())));
-            confirm(args, "k3s will have none of the API changes since the migration.")
+            confirm(args, "k3s will have none of the API changes since the migration.")?;
         }
     }
+    Ok(true)
 }
 
 /// `--finish`; `None` if it has begun already.

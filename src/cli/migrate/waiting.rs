@@ -19,11 +19,13 @@ use coracle_migrate::switch::rendezvous::{self, Decision, Rendezvous, Report};
 use coracle_migrate::switch::step::Step;
 use http::{Request, header};
 
-use super::check;
 use super::progress::names;
 use super::worker::{REVERT, Worker, coracle_client};
+use super::{check, request};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a server waits for the pods of each earlier one, which may depend on its move.
+const TURN_TIMEOUT: Duration = Duration::from_secs(120);
 const API_START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the user has to run the command on the other machines.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -121,9 +123,13 @@ impl Worker {
             }
             pause().await;
         }
-        // Their kubelets have seen resource versions that k3s has not reached.
-        let restart = |it: &Machine| format!("restart k3s on {} afterwards, which has not moved", it.name);
-        self.warn(&unmoved.iter().map(restart).collect::<Vec<_>>());
+        self.journal.progress.unmoved = unmoved.into_iter().map(|it| it.name).collect();
+        if !self.journal.progress.accepts_loss
+            && !request::lost_changes(&self.journal).await.is_ok_and(|changes| !changes.needs_confirmation())
+        {
+            let problem = "Coracle keeps running: by now there are changes that need confirmation; repeat the command";
+            self.journal.abandon(self.journal.reached, problem.to_owned());
+        }
         Ok(())
     }
 
@@ -183,7 +189,7 @@ impl Worker {
         self.journal.progress.without.contains(&self.journal.offer.first)
     }
 
-    async fn set_waiting(&self, stop: Option<Distribution>) -> bool {
+    pub async fn set_waiting(&self, stop: Option<Distribution>) -> bool {
         self.journal.offer.set_waiting(&self.first(), &self.journal.k3s.node_name, stop).await.is_ok()
     }
 
@@ -238,6 +244,16 @@ impl Worker {
         false
     }
 
+    /// Servers restart their pods one after another, so that replicas stay available. Each waits until those before it have
+    /// cleared their annotation.
+    async fn has_turn(&self, since: Instant) -> bool {
+        let (offer, own) = (&self.journal.offer, &self.journal.k3s.node_name);
+        let Ok(mut earlier) = Machine::list(&self.first()).await else { return false };
+        earlier.retain(|it| it.is_server && (it.name == offer.first || it.name < *own));
+        earlier.iter().all(|it| !it.is_waiting(offer, K3s))
+            || since.elapsed() > earlier.iter().map(|_| TURN_TIMEOUT).sum::<Duration>()
+    }
+
     /// `None` while the server cannot decide.
     async fn is_token_accepted(&self) -> Option<bool> {
         let request = self.journal.token.as_deref().and_then(|token| {
@@ -275,14 +291,21 @@ impl Worker {
 
 /// On every machine.
 impl Worker {
-    /// The other servers keep their containers until Coracle runs on the first.
+    /// The other servers keep their containers until Coracle runs on the first, and it is their turn.
     pub async fn await_servers(&mut self) -> anyhow::Result<()> {
         if self.journal.is_first() {
             return self.hold_rendezvous(K3s, &self.journal.progress.servers.clone()).await;
         }
+        let mut serving_since = None;
         loop {
             match self.observe(Some(K3s)).await {
-                First::Port(Serving::Api(Coracle)) => return Ok(()),
+                First::Port(Serving::Api(Coracle)) if !self.journal.is_server() => return Ok(()),
+                First::Port(Serving::Api(Coracle)) => {
+                    if self.has_turn(*serving_since.get_or_insert_with(Instant::now)).await {
+                        return Ok(());
+                    }
+                    pause().await;
+                }
                 First::Decided(Decision { stop: Coracle, .. }) | First::Port(Serving::Api(K3s)) => {
                     self.journal
                         .abandon(Step::StopCoracle, format!("{} has gone back to k3s", self.journal.offer.first));

@@ -15,10 +15,11 @@ mod inventory;
 mod kubelet_root;
 mod processes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use coracle_apimachinery::client::{ApiResult, Client};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::json;
 use coracle_common::files;
@@ -28,13 +29,12 @@ use coracle_runtime::{RuntimeError, record};
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 
-use self::containerd::Launch;
 use self::graceful::Order;
 use self::inventory::FoundPod;
 use self::processes::Tasks;
-use crate::installation::{Installation, Role};
+use crate::installation::Installation;
 use crate::report::Report;
-use crate::source::{Source, SourceError};
+use crate::switch::applications::pods_on;
 
 const RECORD: &str = "agent/hand-over.json";
 const LOG: &str = "agent/hand-over-containerd.log";
@@ -42,26 +42,25 @@ const LOG: &str = "agent/hand-over-containerd.log";
 /// Why the pods were not handed over.
 #[derive(Debug, thiserror::Error)]
 pub enum ContainersError {
-    #[error("find k3s's containerd at {}", containerd::SOCKET)]
-    Containerd(#[source] io::Error),
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
     #[error("access {}", .0.display())]
     File(PathBuf, #[source] io::Error),
     #[error(
-        "the processes {0:?} of k3s's containers did not end on SIGKILL; reboot the machine, and the migration continues"
+        "the processes {0:?} of k3s's containers did not end on SIGKILL; reboot the machine"
     )]
     Survivors(Vec<i32>),
-    #[error("{} is still mounted; unmount it or reboot the machine, and the migration continues", .0.display())]
+    #[error("{} is still mounted; unmount it or reboot the machine", .0.display())]
     Mounted(PathBuf),
 }
 
 /// What is no longer available once k3s has stopped.
 #[derive(Serialize, Deserialize)]
 struct Record {
-    containerd: Launch,
     /// By uid.
     pods: BTreeMap<String, Order>,
+    /// Containers of pods that run to completion, which may exit with 0 on being stopped although their work is not done.
+    interrupted: BTreeSet<String>,
     /// From then on the mounts in the kubelet's directory are Coracle's.
     is_complete: bool,
 }
@@ -91,30 +90,33 @@ pub fn check(k3s: &Installation, report: &mut Report) {
             "pods are handed over only from k3s's own containerd",
             "drain the node, remove the setting and restart k3s; set it for Coracle after the migration",
         );
+    } else if k3s.has_node
+        && let Err(error) = containerd::probe(&k3s.data_dir)
+    {
+        report.blocks(
+            "containerd-unusable",
+            k3s.data_dir.join("data/current/bin/containerd").display(),
+            format!("it is needed to stop the containers, but cannot be run with its config.toml: {error}"),
+            "restart k3s, which writes both",
+        );
     }
 }
 
-/// Records what [`stop`] needs, while k3s runs. Returns warnings.
-pub async fn prepare(k3s: &Installation, data_dir: &Path) -> Result<Vec<String>, ContainersError> {
+/// Records what [`stop`] needs from the API of either system. Returns warnings.
+pub async fn prepare(k3s: &Installation, data_dir: &Path, api: &Client) -> Result<Vec<String>, ContainersError> {
     let mut warnings = Vec::new();
     if k3s.has_node {
-        let containerd = Launch::read().await.map_err(ContainersError::Containerd)?;
-        let pods = Box::pin(orders(k3s)).await.unwrap_or_else(|error| {
+        let pods = Box::pin(orders(api, &k3s.node_name)).await.unwrap_or_else(|error| {
             warnings.push(format!("sidecars and storage drivers may not be stopped last: {}", explain(&error)));
             record::load::<Record>(&data_dir.join(RECORD)).map(|earlier| earlier.pods).unwrap_or_default()
         });
-        Record { containerd, pods, is_complete: false }.save(data_dir)?;
+        Record { pods, interrupted: BTreeSet::new(), is_complete: false }.save(data_dir)?;
     }
     Ok(warnings)
 }
 
-async fn orders(k3s: &Installation) -> Result<BTreeMap<String, Order>, SourceError> {
-    let kubeconfig = match k3s.role {
-        Role::Server => k3s.kubeconfig.clone(),
-        Role::Agent => k3s.data_dir.join("agent/kubelet.kubeconfig"),
-    };
-    let path = format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{}", k3s.node_name);
-    let pods = Source::open(&[kubeconfig]).await?.list(&path).await?;
+async fn orders(api: &Client, node: &str) -> ApiResult<BTreeMap<String, Order>> {
+    let pods = pods_on(api, node).await?;
     let pods = pods.iter().filter_map(|pod| json::from_slice::<Pod>(pod.to_string().as_bytes()).ok());
     Ok(pods.map(|pod| (uid(&pod).to_owned(), Order::of(&pod))).collect())
 }
@@ -125,15 +127,15 @@ pub async fn stop(k3s: &Installation, data_dir: &Path) -> Result<Stopped, Contai
     if !k3s.has_node {
         return Ok(stopped);
     }
-    let record: Record = record::load(&path).map_err(failed(&path))?;
+    let mut record: Record = record::load(&path).map_err(failed(&path))?;
     if record.is_complete {
         return Ok(stopped);
     }
     let mut folders = kubelet_root::volume_folders(&k3s.kubelet_root);
-    let ended = Box::pin(end_containers(&record, &folders, data_dir, &mut stopped)).await;
+    let ended = Box::pin(end_containers(k3s, &mut record, &folders, data_dir, &mut stopped)).await;
     containerd::stop().await;
     for pod in ended? {
-        pod.hand_over(data_dir).map_err(failed(data_dir))?;
+        pod.hand_over(data_dir, &record.interrupted).map_err(failed(data_dir))?;
     }
     folders.push(containerd::STATE.into());
     stopped.warnings.extend(kubelet_root::unmount(&folders)?);
@@ -147,13 +149,14 @@ pub async fn stop(k3s: &Installation, data_dir: &Path) -> Result<Stopped, Contai
 
 /// Returns the pods as they have ended.
 async fn end_containers(
-    record: &Record,
+    k3s: &Installation,
+    record: &mut Record,
     volumes: &[PathBuf],
     data_dir: &Path,
     stopped: &mut Stopped,
 ) -> Result<Vec<FoundPod>, ContainersError> {
     let mut tasks = Tasks::find();
-    let started = record.containerd.start(&data_dir.join(LOG)).await;
+    let started = containerd::start(&k3s.data_dir, data_dir).await;
     if let Err(error) = &started {
         stopped.warnings.push(format!(
             "k3s's containerd did not start, so containers get SIGTERM without hooks, and pods that finished during the migration run again: {error}"
@@ -162,6 +165,12 @@ async fn end_containers(
         let pods = inventory::list().await?;
         tasks.extend(pods.iter().flat_map(FoundPod::ids));
         stopped.containers = pods.iter().flat_map(FoundPod::running).count();
+        let finite = pods.iter().filter(|pod| record.pods.get(&pod.metadata.uid).is_some_and(|order| order.is_finite));
+        let reacting = finite
+            .flat_map(FoundPod::running)
+            .filter(|found| found.annotation(graceful::PRE_STOP).is_some() || processes::handles_sigterm(&found.id));
+        record.interrupted.extend(reacting.map(|found| found.id.clone()));
+        record.save(data_dir)?;
         // A volume that a pod serves must be written back before that pod stops.
         let is_served =
             |point: &PathBuf| point.iter().any(|part| part == "kubernetes.io~csi" || part == "kubernetes.io~nfs");
@@ -194,7 +203,9 @@ pub fn give_back(k3s: &Installation, data_dir: &Path) -> Result<Vec<String>, Con
     }
     let mut folders = kubelet_root::volume_folders(&k3s.kubelet_root);
     folders.push(data_dir.join("agent/pods"));
-    let mut warnings = kubelet_root::unmount(&folders)?;
+    // Until the hand-over is complete, the mounts are k3s's, and its containers may still use them.
+    let is_complete = record::load::<Record>(&path).map_err(failed(&path))?.is_complete;
+    let mut warnings = if is_complete { kubelet_root::unmount(&folders)? } else { Vec::new() };
     for [theirs, ours] in kubelet_root::empty_dirs(&k3s.kubelet_root, data_dir) {
         warnings.extend(kubelet_root::move_empty_dir(&ours, &theirs));
     }

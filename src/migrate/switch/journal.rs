@@ -57,6 +57,10 @@ pub struct Progress {
     pub stopped: BTreeSet<String>,
     /// The machines that the user has declared to be off.
     pub without: BTreeSet<String>,
+    /// The machines that a revert has found under k3s.
+    pub unmoved: Vec<String>,
+    /// The user has confirmed that a revert may lose changes on which volumes depend.
+    pub accepts_loss: bool,
     pub pods: Vec<ReadyPod>,
     /// Bytes of k3s's processes.
     pub memory: u64,
@@ -77,7 +81,7 @@ pub struct Progress {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     Begin(Box<Journal>),
-    Revert { without: Vec<String>, timeout: Duration },
+    Revert { without: Vec<String>, timeout: Duration, accepts_loss: bool },
     Finish { volumes: Vec<PathBuf> },
 }
 
@@ -163,7 +167,8 @@ impl Journal {
             (stored, request) => (stored?, request),
         };
         match request {
-            Some(Request::Revert { without, timeout }) => {
+            Some(Request::Revert { without, timeout, accepts_loss }) => {
+                journal.progress.accepts_loss = accepts_loss;
                 journal.timeout = timeout;
                 journal.revert(without);
             }
@@ -171,7 +176,8 @@ impl Journal {
                 (journal.progress.volumes, journal.progress.problem) = (volumes, None);
                 journal.enter(Step::Release);
             }
-            _ if journal.can_roll_back() => {
+            // The k3s of an agent cannot start again once the servers have moved.
+            _ if journal.can_roll_back() && journal.is_server() => {
                 journal.abandon(Step::RollBack, format!("interrupted while {}", journal.step.description()));
             }
             _ => {}

@@ -78,7 +78,7 @@ fn an_interruption_rolls_back_before_the_commit_and_continues_after_it() {
 
 #[test]
 fn a_request_applies_only_where_it_is_safe() {
-    let revert = || Some(Request::Revert { without: Vec::new(), timeout: Duration::ZERO });
+    let revert = || Some(Request::Revert { without: Vec::new(), timeout: Duration::ZERO, accepts_loss: true });
     assert_eq!(resumed("s1", Step::AwaitServers, revert()), Step::StopCoracle);
     assert_eq!(resumed("s2", Step::AwaitServers, revert()), Step::GatherRevert);
     assert_eq!(resumed("s1", Step::StartCoracle, revert()), Step::GatherRevert);

@@ -35,6 +35,8 @@ const SOCKET: &str = "shutdown.sock";
 /// The agent's [`GracePeriods`], for a caller that has no configuration.
 const PERIODS_FILE: &str = "shutdown.json";
 const REQUEST: &[u8; 5] = b"stop\n";
+/// With [`GracePeriods::FULL`].
+const FULL_REQUEST: &[u8; 5] = b"full\n";
 /// Only for the fenced pods.
 const FENCE_REQUEST: &[u8; 5] = b"shut\n";
 const RESPONSE: &[u8; 5] = b"done\n";
@@ -63,6 +65,13 @@ impl Default for GracePeriods {
 }
 
 impl GracePeriods {
+    /// Each pod gets its own period, up to an hour.
+    const FULL: Self = Self { ordinary: Duration::from_secs(3600), critical: Duration::from_secs(3600) };
+
+    pub(crate) fn current(context: &Context) -> Self {
+        context.shutdown_periods.get().copied().unwrap_or(context.config.shutdown)
+    }
+
     fn of(self, turn: Turn) -> Duration {
         match turn {
             Turn::Ordinary => self.ordinary,
@@ -114,9 +123,14 @@ pub async fn serve(context: Arc<Context>, statuses: PodStatuses, run_dir: PathBu
         };
         let mut request = [0; REQUEST.len()];
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, stream.read_exact(&mut request)).await;
-        let grace = context.config.shutdown.ordinary;
+        if &request == FULL_REQUEST {
+            context.shutdown_periods.get_or_init(|| GracePeriods::FULL);
+        }
+        let grace = GracePeriods::current(&context).ordinary;
         match &request {
-            REQUEST => tokio::join!(stop_pods(&context, &statuses), end_fenced_pods(&context, &statuses, grace)).0,
+            REQUEST | FULL_REQUEST => {
+                tokio::join!(stop_pods(&context, &statuses), end_fenced_pods(&context, &statuses, grace));
+            }
             FENCE_REQUEST => end_fenced_pods(&context, &statuses, grace.min(SERVICE_STOP_GRACE)).await,
             _ => continue,
         }
@@ -144,7 +158,7 @@ async fn stop_pods(context: &Context, statuses: &PodStatuses) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let timeout = context.config.shutdown.of(turn).saturating_add(CLEANUP_TIMEOUT);
+        let timeout = GracePeriods::current(context).of(turn).saturating_add(CLEANUP_TIMEOUT);
         if tokio::time::timeout(timeout, stopped).await.is_err() {
             tracing::warn!(?turn, "pods did not stop within their shutdown grace period");
         }

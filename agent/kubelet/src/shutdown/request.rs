@@ -16,7 +16,8 @@ use coracle_runtime::record;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{
-    CLEANUP_TIMEOUT, FENCE_REQUEST, GracePeriods, PERIODS_FILE, REPORT_TIMEOUT, REQUEST, RESPONSE, SOCKET, Turn,
+    CLEANUP_TIMEOUT, FENCE_REQUEST, FULL_REQUEST, GracePeriods, PERIODS_FILE, REPORT_TIMEOUT, REQUEST, RESPONSE,
+    SOCKET, Turn,
 };
 use crate::lifecycle::stop;
 
@@ -26,14 +27,25 @@ use crate::lifecycle::stop;
 /// # Errors
 /// Processes are left.
 pub fn stop_pods(data_dir: &Path) -> io::Result<()> {
+    stop_all(data_dir, REQUEST, record::load(&Instance::of(data_dir).run_dir().join(PERIODS_FILE)).unwrap_or_default())
+}
+
+/// As [`stop_pods`], for a machine that stays up: `--shutdown-grace-period` does not shorten the pods' own periods.
+///
+/// # Errors
+/// Processes are left.
+pub fn stop_pods_with_full_grace(data_dir: &Path) -> io::Result<()> {
+    stop_all(data_dir, FULL_REQUEST, GracePeriods::FULL)
+}
+
+fn stop_all(data_dir: &Path, message: &[u8], periods: GracePeriods) -> io::Result<()> {
     let instance = Instance::of(data_dir);
     let (run_dir, cgroup) = (instance.run_dir(), instance.scoped_name());
     if !run_dir.exists() {
         return Ok(());
     }
-    let periods: GracePeriods = record::load(&run_dir.join(PERIODS_FILE)).unwrap_or_default();
     let cgroups = Hierarchy::detect()?;
-    match request(&run_dir, REQUEST, periods) {
+    match request(&run_dir, message, periods) {
         Ok(()) => {}
         // The time is used up.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

@@ -394,7 +394,7 @@ impl Worker {
     /// What the machine's shutdown means for the pod now, if there is one.
     fn shutdown_event(&mut self) -> Event {
         let turn = *self.shutdown_turn.borrow_and_update();
-        let periods = self.context.config.shutdown;
+        let periods = crate::shutdown::GracePeriods::current(&self.context);
         turn.map_or(Event::Woken, |turn| Event::Suspended(turn.suspension(&self.wanted.borrow().pod, periods)))
     }
 
