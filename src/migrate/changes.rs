@@ -6,6 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::client::Resource;
+use coracle_apimachinery::client::resource::{CRON_JOBS, JOBS};
+use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::helm::JOB_NAMESPACE;
 use coracle_apimachinery::ingress_ports::TRAEFIK_LABEL;
@@ -25,6 +27,8 @@ use crate::source::{Source, SourceError, kinds};
 
 /// Below the data directory.
 pub const INVENTORY: &str = "server/migration-inventory";
+/// The part of the inventory that has the [`progress`] of Jobs and CronJobs. No resource has this name.
+const RUNS: &str = "Runs";
 /// Lines of changes that need no confirmation.
 const SHOWN_MAX: usize = 100;
 /// Labels of objects that every control plane writes for itself.
@@ -65,6 +69,8 @@ struct Entry {
 pub struct Changes {
     critical: Vec<String>,
     others: Vec<String>,
+    /// Jobs and CronJobs with a run that k3s does not know.
+    repeated: Vec<String>,
 }
 
 /// Compares the running cluster with the inventory of the server that has created it.
@@ -73,6 +79,7 @@ pub struct Changes {
 /// The inventory is missing or damaged, or the cluster is unreachable.
 pub async fn since_migration(coracle: &Source, data_dir: &Path) -> Result<Changes, ChangesError> {
     let (mut inventory, mut changes) = (Inventory::load(data_dir)?, Changes::default());
+    let mut runs = inventory.0.remove(RUNS).unwrap_or_default();
     for kind in Box::pin(kinds::discover(coracle)).await? {
         let mut before = inventory.0.remove(&kind.resource.to_string()).unwrap_or_default();
         let mut pages = Pages::of(coracle, &kind.path());
@@ -80,6 +87,9 @@ pub async fn since_migration(coracle: &Source, data_dir: &Path) -> Result<Change
             match pages.next().await {
                 Ok(Some(object)) => {
                     let subject = describe(&object);
+                    if runs.get(&subject).is_some_and(|old| Some(old.content) == progress(&kind.resource, &object)) {
+                        runs.remove(&subject);
+                    }
                     let old = before.remove(&subject);
                     if let Some(new) = Entry::of(&kind.resource, object) {
                         changes.compare(&subject, old.as_ref(), Some(&new));
@@ -95,12 +105,15 @@ pub async fn since_migration(coracle: &Source, data_dir: &Path) -> Result<Change
         }
     }
     inventory.0.values().for_each(|objects| changes.deleted(objects));
-    Ok(changes)
+    Ok(Changes { repeated: runs.into_keys().collect(), ..changes })
 }
 
 impl Inventory {
     pub fn add(&mut self, resource: &Resource, object: Value) {
         let subject = describe(&object);
+        if let Some(content) = progress(resource, &object) {
+            self.0.entry(RUNS.to_owned()).or_default().insert(subject.clone(), Entry { content, critical: None });
+        }
         if let Some(entry) = Entry::of(resource, object) {
             self.0.entry(resource.to_string()).or_default().insert(subject, entry);
         }
@@ -151,7 +164,7 @@ impl Entry {
 
 impl Changes {
     pub fn is_empty(&self) -> bool {
-        self.critical.is_empty() && self.others.is_empty()
+        self.critical.is_empty() && self.others.is_empty() && self.repeated.is_empty()
     }
 
     /// Whether claims, volumes, Secrets, or images of pods with volumes have changed.
@@ -186,6 +199,7 @@ impl fmt::Display for Changes {
         if self.others.len() > SHOWN_MAX {
             writeln!(out, "  and {} more", self.others.len() - SHOWN_MAX)?;
         }
+        self.repeated.iter().try_for_each(|job| writeln!(out, "  ran      {job}, which k3s may run again at once"))?;
         self.critical.iter().try_for_each(|line| writeln!(out, "! {line}"))?;
         if self.needs_confirmation() {
             writeln!(
@@ -217,6 +231,15 @@ fn is_derived(kind: Option<&str>, object: &Value) -> bool {
     let is_coracles = [JOB_NAMESPACE, OPERATIONS_NAMESPACE].contains(&namespace)
         || ["", NAMESPACE].contains(&namespace) && name.starts_with("coracle");
     is_of_kind || is_coracles || SYSTEM_LABELS.iter().any(|label| metadata["labels"][label].is_string())
+}
+
+/// A digest of how far a CronJob or an unfinished Job has come.
+fn progress(resource: &Resource, object: &Value) -> Option<u64> {
+    if *resource == CRON_JOBS {
+        return Some(digest(&object["status"]["lastScheduleTime"]));
+    }
+    let is_unfinished = *resource == JOBS && !is_true_json(object, "Complete") && !is_true_json(object, "Failed");
+    is_unfinished.then(|| digest(&object["status"]["succeeded"]))
 }
 
 /// The labels and annotations, without those that Coracle's controllers add.

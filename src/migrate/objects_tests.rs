@@ -98,7 +98,9 @@ async fn packaged_components_give_way_and_take_nothing_of_the_user_along() {
 #[tokio::test]
 async fn the_cluster_its_nodes_charts_and_volumes_are_marked() {
     let cluster = Cluster::with(K3S).await;
-    let (all, _) = cluster.convert().await;
+    let (all, codes) = cluster.convert().await;
+    let (_, without_job) = Cluster::with(&K3S.replace("/chart: shop", "/chart: other")).await.convert().await;
+    assert!(!codes.contains(&"helm-unconfirmed") && without_job.contains(&"helm-unconfirmed"));
     for (subject, key, value) in [
         ("Namespace kube-system", migration::FROM, cluster.source.version()),
         ("Namespace kube-system", "defaults.coracle.io/traefik-kinds", "true"),
@@ -118,6 +120,8 @@ async fn the_cluster_its_nodes_charts_and_volumes_are_marked() {
 #[tokio::test]
 async fn traefik_stays_where_the_proxy_could_not_replace_it() {
     for obstacle in [
+        "- {apiVersion: helm.cattle.io/v1, kind: HelmChartConfig, metadata: {name: traefik, namespace: kube-system}, \
+         spec: {valuesContent: 'certificatesResolvers: {le: {acme: {email: a@example.com}}}'}}",
         "- {apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: lan}, spec: {controller: traefik.io/x}}",
         "- {apiVersion: helm.cattle.io/v1, kind: HelmChartConfig, metadata: {name: traefik, namespace: kube-system}, \
          spec: {valuesContent: 'experimental: {plugins: {ban: {version: v1}}}'}}",
@@ -213,4 +217,20 @@ async fn only_changes_that_data_may_depend_on_need_confirmation() {
     let expected = "  changed  Pod default/web\n  deleted  ServiceAccount default/default\n\
         ! changed  Pod default/db\n! created  Secret default/new\n";
     assert!(changes().await.to_string().contains(expected), "{}", changes().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn runs_that_k3s_does_not_know_are_listed() {
+    let jobs = |status: &str| {
+        ["Job", "CronJob"].map(|kind| {
+            format!("- {{apiVersion: batch/v1, kind: {kind}, metadata: {{name: a, namespace: z}}, status: {status}}}\n")
+        })
+    };
+    let (cluster, directory) = (Cluster::with(&jobs("{}").concat()).await, tempfile::tempdir().unwrap());
+    seed(&cluster.source, &target(directory.path())).await.unwrap();
+    let changes = async || since_migration(&cluster.source, directory.path()).await.unwrap().to_string();
+    assert_eq!(changes().await.matches("may run again").count(), 0);
+    let done = "{lastScheduleTime: '2026-01-01T00:00:00Z', conditions: [{type: Complete, status: 'True'}]}";
+    cluster.store(&jobs(done).concat()).await;
+    assert_eq!(changes().await.matches("may run again").count(), 2);
 }

@@ -20,12 +20,14 @@ pub(super) const CHART_LABEL: &str = "helmcharts.helm.cattle.io/chart";
 pub(super) struct Charts {
     /// The charts of k3s's controller, by namespace and name; none if that is disabled.
     adopted: Option<HashSet<(String, String)>>,
+    /// Those that have a Job. Jobs are read before charts.
+    confirmed: HashSet<(String, String)>,
 }
 
 impl Charts {
     pub async fn read(source: &Source, nodes: &[Value]) -> Result<Charts, SourceError> {
         if nodes.iter().any(disables_controller) {
-            return Ok(Charts { adopted: None });
+            return Ok(Charts { adopted: None, confirmed: HashSet::new() });
         }
         let (mut pages, mut adopted) = (Pages::of_metadata(source, &CHARTS.collection("")), HashSet::new());
         while let Some(mut chart) = pages.next_if_served().await? {
@@ -33,21 +35,30 @@ impl Charts {
                 adopted.insert((meta(&chart, "namespace").to_owned(), meta(&chart, "name").to_owned()));
             }
         }
-        Ok(Charts { adopted: Some(adopted) })
+        Ok(Charts { adopted: Some(adopted), confirmed: HashSet::new() })
     }
 
-    pub fn convert(&self, subject: &mut Subject<'_>, findings: &mut Report) -> Option<Fate> {
+    pub fn convert(&mut self, subject: &mut Subject<'_>, findings: &mut Report) -> Option<Fate> {
         let adopted = self.adopted.as_ref()?;
         let is_adopted = |(namespace, name): (&str, &str)| adopted.contains(&(namespace.to_owned(), name.to_owned()));
         let is_dropped = match subject.resource {
             // With a stored definition, Coracle would leave the charts to another controller.
             DEFINITIONS => [&CHARTS, &CONFIGS].iter().any(|kind| kind.to_string() == subject.name()),
             RESOURCE => {
-                coracle_helm::adopt(subject.object);
+                let key = (meta(subject.object, "namespace").to_owned(), subject.name().to_owned());
+                if coracle_helm::adopt(subject.object) && !self.confirmed.contains(&key) {
+                    let text =
+                        "has no Job that shows whether its release is up to date; helm runs only at its next change";
+                    let remedy = "to run helm, remove its annotation coracle.io/helm-adopted after the migration";
+                    findings.differs("helm-unconfirmed", describe(subject.object), text, remedy);
+                }
                 false
             }
             "jobs.batch" if is_adopted((meta(subject.object, "namespace"), subject.label(CHART_LABEL))) => {
-                if !is_true_json(subject.object, "Complete") {
+                self.confirmed
+                    .insert((meta(subject.object, "namespace").to_owned(), subject.label(CHART_LABEL).to_owned()));
+                // k3s deletes the Job when the chart has changed.
+                if !is_true_json(subject.object, "Complete") || !meta(subject.object, "deletionTimestamp").is_empty() {
                     let remedy = "wait for it, correct its HelmChart, or annotate that with helmcharts.helm.cattle.io/unmanaged=true";
                     findings.blocks("helm-unfinished", describe(subject.object), "helm has not succeeded", remedy);
                 }

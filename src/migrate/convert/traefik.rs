@@ -175,6 +175,9 @@ async fn obstacle(source: &Source) -> Result<Option<String>, SourceError> {
     }
     let system = json!({"metadata": {"annotations": {WiderDefault::TraefikChart.annotation(): "true"}}});
     let settings = coracle_ingress_state::settings_of(system, config, secrets, false).unwrap_or_default();
+    if !text_at(&settings, "/spec/resolvers").is_empty() {
+        return Ok(Some("the built-in proxy would have to request all certificates of acme.json again".to_owned()));
+    }
     let unsupported = [text(&settings, "error"), text(&settings, "unsupported")].into_iter().find(|it| !it.is_empty());
     Ok(unsupported.map(|what| format!("the built-in proxy cannot follow its HelmChartConfig: {what}")))
 }
