@@ -30,6 +30,7 @@
 //! | [`status`] | `metav1.Status`: what a failure looks like outside | `apimachinery/pkg/api/errors` |
 //! | [`schedule`], [`timezone`] | when a CronJob runs | `robfig/cron` |
 //! | [`clock`] | the time for credentials, and whether the system clock can be trusted | |
+//! | [`migration`] | the marks of a cluster that came from k3s | |
 //! | [`mirror`] | second copies of small state files | |
 //! | [`metrics`] | counters and the text format of Prometheus | `component-base/metrics` |
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
@@ -64,6 +65,7 @@ pub mod json;
 pub mod kubernetes;
 pub mod load_balancer;
 pub mod metrics;
+pub mod migration;
 pub mod mirror;
 pub mod names;
 pub mod node_features;
