@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::names::dns1123_subdomain;
 use coracle_auth::pki::supplied::{self, AUTHORITIES, SECRETS, SERVICE_KEYS};
-use coracle_auth::pki::{PkiError, files};
+use coracle_auth::pki::{PkiError, files, server_leaf};
 use coracle_common::join::token::{BadToken, JoinToken, SERVER_USER};
 use coracle_common::join::{CaHash, Login, Token};
 use coracle_common::pem;
@@ -90,6 +92,21 @@ pub fn finish(data_dir: &Path) -> Result<(), KeysError> {
     links.try_for_each(|link| fs::remove_file(&link).map_err(failed(&link)))
 }
 
+/// The names in k3s's serving certificate, without those that every server has. k3s keeps each name that any server was ever given.
+pub fn serving_names(k3s_data_dir: &Path) -> Vec<String> {
+    let text = fs::read(k3s_data_dir.join("server/tls/dynamic-cert.json")).unwrap_or_default();
+    let secret: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
+    let standard = server_leaf::server_names("cluster.local", "", &[], &[]);
+    let annotations = secret["metadata"]["annotations"].as_object().into_iter().flatten();
+    let names = annotations
+        .filter(|(key, _)| key.starts_with("listener.cattle.io/cn-"))
+        .filter_map(|(_, name)| Some(name.as_str()?.to_ascii_lowercase()));
+    // Earlier versions added any name that a client sent.
+    let is_valid =
+        |name: &str| name.parse::<IpAddr>().is_ok() || dns1123_subdomain(name.trim_start_matches("*.")).is_empty();
+    names.filter(|name| is_valid(name) && !standard.contains(name)).collect()
+}
+
 /// The token with which this machine joins Coracle. `configured` is k3s's setting, which only an agent needs.
 pub fn join_token(k3s: &Installation, configured: Option<&str>) -> Result<String, KeysError> {
     token(k3s.role, &k3s.data_dir, configured)
@@ -119,6 +136,15 @@ fn token(role: Role, k3s: &Path, configured: Option<&str>) -> Result<String, Key
 mod tests {
     use super::*;
     use coracle_auth::pki::ClusterKeys;
+
+    #[test]
+    fn the_names_that_k3s_has_collected_are_kept() {
+        let k3s = tempfile::tempdir().unwrap();
+        let secret = r#"{"metadata":{"annotations":{"listener.cattle.io/cn-__1-f16284":"::1","listener.cattle.io/fingerprint":"ab",
+            "listener.cattle.io/cn-api.lan":"api.lan","listener.cattle.io/cn-a_b":"a b"}}}"#;
+        files::write_durably(&k3s.path().join("server/tls/dynamic-cert.json"), secret.as_bytes(), 0o600).unwrap();
+        assert_eq!(serving_names(k3s.path()), ["api.lan"]);
+    }
 
     #[test]
     fn the_new_cluster_has_all_keys_of_k3s_or_is_not_created() {

@@ -39,11 +39,11 @@ impl ImageStore {
         })
     }
 
-    /// Names an image. Its `layers` are the ids under which they were unpacked.
+    /// Names an image. Its `layers` are the ids under which they were unpacked. It is not collected while `keeper` exists.
     ///
     /// # Errors
     /// When the configuration is invalid, or a layer is missing.
-    pub fn inherit(&self, image: ArchivedImage) -> ImageResult<Image> {
+    pub fn inherit(&self, image: ArchivedImage, keeper: Option<&Path>) -> ImageResult<Image> {
         let ArchivedImage { names, digests, config, layers } = image;
         let id = digest_of(&config);
         let mut parsed = checked_config(&config, layers.len(), &id, "the other runtime")?;
@@ -54,7 +54,7 @@ impl ImageStore {
             digests,
             parsed,
             pinned: false,
-            keeper: None,
+            keeper: keeper.map(Path::to_owned),
             pulled: None,
             namespace: None,
         };

@@ -104,6 +104,13 @@ fn plan_below(root: &Path, k3s: &Installation, report: &mut Report) -> anyhow::R
     for (name, text) in [("node-name", &k3s.node_name), ("default-local-storage-path", &storage)] {
         configuration.flags.insert(name.to_owned(), vec![Value::new(name, text, Origin::CommandLine)]);
     }
+    let is_server = k3s.role == installation::Role::Server;
+    for name in coracle_migrate::keys::serving_names(&k3s.data_dir).iter().filter(|_| is_server) {
+        let names = configuration.flags.entry("tls-san".to_owned()).or_default();
+        if names.iter().all(|known| known.text != *name) {
+            names.push(Value::new("tls-san", name, Origin::CommandLine));
+        }
+    }
     let unconfined = vec![Value::new("seccomp-default", "false", Origin::CommandLine)];
     configuration.flags.entry("seccomp-default".to_owned()).or_insert(unconfined);
     let mut flags = configuration.flags.clone();

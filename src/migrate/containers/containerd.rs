@@ -3,14 +3,13 @@
 use std::fs;
 use std::io;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use coracle_agent::cri::endpoint::Endpoint;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 
 use super::processes::{is_alive, wait_until};
@@ -31,53 +30,47 @@ async fn pid() -> io::Result<i32> {
     peer.pid().filter(|pid| *pid > 0).ok_or_else(|| io::Error::other("it runs in another PID namespace"))
 }
 
-/// How k3s starts it.
-#[derive(Serialize, Deserialize)]
-pub struct Launch {
-    program: PathBuf,
-    /// k3s's binary chooses its function by this first argument.
-    name: String,
-    arguments: Vec<String>,
-    /// Leads to k3s's shim and runc.
-    path: Option<String>,
+pub async fn is_running() -> bool {
+    pid().await.is_ok()
 }
 
-impl Launch {
-    /// That of the running process.
-    pub async fn read() -> io::Result<Self> {
-        let process = PathBuf::from(format!("/proc/{}", pid().await?));
-        let list = |name| {
-            let bytes = fs::read(process.join(name))?;
-            io::Result::Ok(
-                String::from_utf8_lossy(&bytes).split_terminator('\0').map(str::to_owned).collect::<Vec<_>>(),
-            )
-        };
-        let (program, mut arguments) = (fs::read_link(process.join("exe"))?, list("cmdline")?.into_iter());
-        if !program.exists() {
-            return Err(io::Error::other(format!("its program is {}; restart k3s", program.display())));
-        }
-        let path = list("environ")?.iter().find_map(|entry| entry.strip_prefix("PATH=")).map(str::to_owned);
-        Ok(Self { program, name: arguments.next().unwrap_or_default(), arguments: arguments.collect(), path })
+/// As k3s starts it. That cannot be read from the process, which overwrites its arguments with a title.
+fn command(k3s_data_dir: &Path) -> io::Result<Command> {
+    let (bin, config) = (k3s_data_dir.join("data/current/bin"), k3s_data_dir.join("agent/etc/containerd/config.toml"));
+    let mut command = coracle_common::child::command(bin.join("containerd"));
+    let path =
+        format!("{0}:{1}:{0}/aux", bin.display(), std::env::var("PATH").unwrap_or_else(|_| "/usr/bin".to_owned()));
+    // k3s's binary chooses its function by the first argument.
+    command.arg0("containerd").arg("-c").arg(&config).env("PATH", path).stdin(Stdio::null()).stdout(Stdio::null());
+    // Templates of earlier versions may lack these.
+    if !fs::read_to_string(&config)?.lines().any(|line| line.replace(' ', "") == "version=3") {
+        command.args(["-a", SOCKET, "--state", STATE, "--root"]).arg(k3s_data_dir.join("agent/containerd"));
     }
+    Ok(command)
+}
 
-    /// Returns when it serves CRI.
-    pub async fn start(&self, log: &Path) -> io::Result<()> {
-        // k3s's own may still accept connections while it ends.
-        stop().await;
-        let mut command = coracle_common::child::command(&self.program);
-        command.arg0(&self.name).args(&self.arguments).envs(self.path.iter().map(|path| ("PATH", path)));
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(log)?).spawn()?;
-        let deadline = tokio::time::Instant::now() + START_TIMEOUT;
-        while let Err(error) = runtime().sandboxes(Default::default()).await {
-            if child.try_wait()?.is_some() || tokio::time::Instant::now() > deadline {
-                let _ = (child.kill(), child.wait());
-                return Err(io::Error::other(format!("{error}; see {}", log.display())));
-            }
-            tokio::time::sleep(super::processes::POLL_INTERVAL).await;
+/// Checks that [`start`] can execute it.
+pub fn probe(k3s_data_dir: &Path) -> io::Result<()> {
+    let status = command(k3s_data_dir)?.arg("--version").stderr(Stdio::null()).status()?;
+    if status.success() { Ok(()) } else { Err(io::Error::other(format!("--version: {status}"))) }
+}
+
+/// Returns when it serves CRI.
+pub async fn start(k3s_data_dir: &Path, data_dir: &Path) -> io::Result<()> {
+    // k3s's own may still accept connections while it ends.
+    stop().await;
+    let log = data_dir.join(super::LOG);
+    let mut child = command(k3s_data_dir)?.stderr(fs::File::create(&log)?).spawn()?;
+    let deadline = tokio::time::Instant::now() + START_TIMEOUT;
+    while let Err(error) = runtime().sandboxes(Default::default()).await {
+        if child.try_wait()?.is_some() || tokio::time::Instant::now() > deadline {
+            let _ = (child.kill(), child.wait());
+            return Err(io::Error::other(format!("{error}; see {}", log.display())));
         }
-        std::thread::spawn(move || child.wait());
-        Ok(())
+        tokio::time::sleep(super::processes::POLL_INTERVAL).await;
     }
+    std::thread::spawn(move || child.wait());
+    Ok(())
 }
 
 /// Ends it, if it runs.

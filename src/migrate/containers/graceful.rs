@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout_at};
 use super::containerd::runtime;
 use super::inventory::{Found, FoundPod};
 
+pub const PRE_STOP: &str = "io.kubernetes.container.preStopHandler";
 const DEFAULT_GRACE: u32 = 30;
 
 /// What the kubelet does not record in the runtime.
@@ -33,6 +34,8 @@ pub struct Order {
     after: BTreeMap<String, BTreeSet<String>>,
     /// It is privileged and has no claim, like the pods of a storage driver.
     pub may_serve_volumes: bool,
+    /// It runs to completion.
+    pub is_finite: bool,
 }
 
 impl Order {
@@ -44,6 +47,7 @@ impl Order {
         let has_claim = containers::spec(pod).volumes.iter().flatten().any(|volume| claim_name(pod, volume).is_some());
         Self {
             after: after.filter(|(_, earlier)| !earlier.is_empty()).collect(),
+            is_finite: containers::restart_policy(pod) != "Always",
             may_serve_volumes: !has_claim && contexts.any(|context| context.privileged == Some(true)),
         }
     }
@@ -90,7 +94,7 @@ async fn stop_one(
 }
 
 async fn pre_stop(pod: &FoundPod, found: &Found) -> Result<(), HookError> {
-    let Some(hook) = found.annotation("io.kubernetes.container.preStopHandler") else { return Ok(()) };
+    let Some(hook) = found.annotation(PRE_STOP) else { return Ok(()) };
     let ports = found.annotation("io.kubernetes.container.ports").unwrap_or("[]");
     let text = format!(r#"{{"name":"","ports":{ports},"lifecycle":{{"preStop":{hook}}}}}"#);
     let container: Container = json::from_slice(text.as_bytes()).map_err(|_| HookError::Invalid)?;

@@ -2,6 +2,7 @@
 //!
 //! The API learns of no exit after the freeze. With these records the kubelet still knows what has finished, and finds the logs.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
@@ -17,6 +18,8 @@ use super::containerd::runtime;
 /// `ContainerState`.
 const CREATED: i32 = 0;
 const EXITED: i32 = 2;
+/// The exit code after SIGTERM.
+const TERMINATED: i32 = 143;
 /// Of a termination message, as in the kubelet.
 const MAX_MESSAGE: u64 = 4096;
 
@@ -68,7 +71,7 @@ impl FoundPod {
     }
 
     /// Writes the records of its containers, which have stopped.
-    pub fn hand_over(&self, data_dir: &Path) -> io::Result<()> {
+    pub fn hand_over(&self, data_dir: &Path, interrupted: &BTreeSet<String>) -> io::Result<()> {
         let (agent_dir, cgroup) = (data_dir.join("agent"), Instance::of(data_dir).scoped_name());
         let pod_dir = agent_dir.join("pods").join(&self.metadata.uid);
         let images: Vec<_> = self.containers.iter().map(|found| found.image.user_specified_image.as_str()).collect();
@@ -86,6 +89,12 @@ impl FoundPod {
                 cgroup: format!("{cgroup}/kubepods/{}", found.id),
                 ..found.record()
             };
+            if let Some(end) =
+                container.end.as_mut().filter(|end| end.exit.code == 0 && interrupted.contains(&found.id))
+            {
+                (end.exit.code, end.reason) = (TERMINATED, "Error".to_owned());
+                "It exited with 0 when the migration from k3s stopped it.".clone_into(&mut end.message);
+            }
             container.config.log_path = log.strip_prefix(logs).unwrap_or(log).to_owned();
             container.config.annotations = [
                 (labels::INHERITED_IMAGES, images.join(" ")),

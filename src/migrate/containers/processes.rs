@@ -13,6 +13,7 @@ use serde::Deserialize;
 use super::containerd::STATE;
 use super::{ContainersError, entries};
 
+const BUNDLES: &str = "io.containerd.runtime.v2.task/k8s.io";
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// For containers whose own grace period is unknown; the default of pods.
 const GRACE: Duration = Duration::from_secs(30);
@@ -45,7 +46,21 @@ struct Process {
 pub struct Tasks(BTreeSet<String>);
 
 fn bundles() -> Vec<PathBuf> {
-    entries(&Path::new(STATE).join("io.containerd.runtime.v2.task/k8s.io"))
+    entries(&Path::new(STATE).join(BUNDLES))
+}
+
+fn first_process(bundle: &Path) -> Option<i32> {
+    fs::read_to_string(bundle.join("init.pid")).ok()?.trim().parse().ok()
+}
+
+/// Without a handler, a container either continues its work or ends with an error.
+pub fn handles_sigterm(id: &str) -> bool {
+    let status =
+        first_process(&Path::new(STATE).join(BUNDLES).join(id)).map(|pid| read(pid, "status")).unwrap_or_default();
+    let masks = status.lines().filter_map(|line| line.strip_prefix("SigCgt:"));
+    masks
+        .filter_map(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .any(|mask| mask & (1 << (Signal::SIGTERM as u32 - 1)) != 0)
 }
 
 /// The files that hold the network namespaces of running sandboxes.
@@ -88,10 +103,10 @@ impl Tasks {
 
     /// Sends SIGTERM to the first process of each container that containerd has not stopped, and waits.
     pub async fn terminate(&self) {
-        let first = |bundle: PathBuf| fs::read_to_string(bundle.join("init.pid")).ok()?.trim().parse().ok();
         let is_application =
             |pid: &i32| self.is_named_in(&read(*pid, "cgroup")) && read(*pid, "comm").trim() != "pause";
-        let pids: Vec<i32> = bundles().into_iter().filter_map(first).filter(is_application).collect();
+        let pids: Vec<i32> =
+            bundles().into_iter().filter_map(|bundle| first_process(&bundle)).filter(is_application).collect();
         for pid in &pids {
             let _ = kill(Pid::from_raw(*pid), Signal::SIGTERM);
         }

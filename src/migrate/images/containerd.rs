@@ -68,9 +68,16 @@ fn leases() -> Endpoint {
 pub struct Listed {
     /// For people.
     pub name: String,
-    /// By a container, running or not.
+    /// By a container, running or not; or it is pinned.
     pub is_used: bool,
     image: cri::Image,
+}
+
+impl Listed {
+    /// k3s pins the images of its archives, which no registry may have.
+    pub fn is_pinned(&self) -> bool {
+        self.image.pinned
+    }
 }
 
 pub struct Layer {
@@ -109,9 +116,10 @@ impl Containerd {
 
         let listed = |image: cri::Image| {
             let is_named = |name: &String| *name == image.id || image.repo_digests.contains(name);
-            let is_used = containers
-                .iter()
-                .any(|one| is_named(&one.image_ref) || one.image.iter().any(|spec| is_named(&spec.image)));
+            let is_used = image.pinned
+                || containers
+                    .iter()
+                    .any(|one| is_named(&one.image_ref) || one.image.iter().any(|spec| is_named(&spec.image)));
             Listed {
                 name: image.repo_tags.iter().chain(&image.repo_digests).next().unwrap_or(&image.id).clone(),
                 is_used,

@@ -7,14 +7,17 @@ use std::path::Path;
 
 use coracle_agent::cri::endpoint::CallError;
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::room::{self, NoRoom};
 use coracle_images::collect::{Thresholds, disk};
 use coracle_images::{ImageError, ImageStore, format_size};
 use coracle_runtime::RuntimeError;
 
 use self::containerd::{Containerd, Layer, Listed};
-use crate::installation::Installation;
+use crate::containers::containerd::{is_running, start, stop};
+use crate::installation::{Installation, Role};
 use crate::report::Report;
+
+/// Of the disk. k3s evicts pods below 5 %, however large it is.
+const KEPT_PERCENT: u64 = 6;
 
 /// Why images were not imported.
 #[derive(Debug, thiserror::Error)]
@@ -25,8 +28,10 @@ pub enum ImagesError {
     Runtime(#[from] RuntimeError),
     #[error(transparent)]
     Store(#[from] ImageError),
-    #[error(transparent)]
-    Room(#[from] NoRoom),
+    #[error("{} are needed, but k3s would evict pods if more than {} were written", format_size(*.needed), format_size(*.spare))]
+    Room { needed: u64, spare: u64 },
+    #[error("start k3s's containerd")]
+    Start(#[source] std::io::Error),
     #[error("the blob {0} is missing or damaged in containerd's store; pull or import the image again")]
     Blob(String),
     #[error("the disk would be more than {0} % full")]
@@ -48,6 +53,10 @@ pub async fn check(k3s: &Installation, data_dir: &Path, report: &mut Report) {
         return;
     }
     let subject = format!("images on {}", k3s.node_name);
+    if is_stranded(k3s).await {
+        let text = "k3s's containerd is not running, so disk space is checked only while they are copied";
+        return report.differs("images-unchecked", subject, text, "keep as much space free as they take");
+    }
     match Box::pin(check_room(k3s, data_dir)).await {
         Ok((bytes, Ok(()))) => {
             report.unchanged("images", subject, format!("are copied from containerd and take {}", format_size(bytes)))
@@ -58,7 +67,7 @@ pub async fn check(k3s: &Installation, data_dir: &Path, report: &mut Report) {
             format!("some that no container uses are left out, and need a registry: {error}"),
             "free disk space, or import them later with `coracle images import`",
         ),
-        Err(ImagesError::Room(error)) => {
+        Err(error @ ImagesError::Room { .. }) => {
             report.blocks(
                 "images-no-room",
                 subject,
@@ -73,6 +82,11 @@ pub async fn check(k3s: &Installation, data_dir: &Path, report: &mut Report) {
             "check that k3s runs and that `k3s crictl images` works",
         ),
     }
+}
+
+/// An agent that starts after its servers have moved waits for them, and never starts its containerd.
+async fn is_stranded(k3s: &Installation) -> bool {
+    k3s.role == Role::Agent && !is_running().await
 }
 
 /// The bytes of all images, and whether the unused ones fit too.
@@ -103,7 +117,8 @@ fn admit(listed: &Listed, folder: &Path, bytes: u64) -> Result<(), ImagesError> 
     if !listed.is_used && bytes > 0 && thresholds.excess((size, used + bytes)) > 0 {
         return Err(ImagesError::Threshold(thresholds.high));
     }
-    Ok(room::check(folder, bytes)?)
+    let spare = (size - used).saturating_sub(size / 100 * KEPT_PERCENT);
+    if size > 0 && bytes > spare { Err(ImagesError::Room { needed: bytes, spare }) } else { Ok(()) }
 }
 
 /// Imports every image; `progress` gets their names. One that no container uses is left out, with a warning, if it fails.
@@ -112,16 +127,32 @@ pub async fn import(
     data_dir: &Path,
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<Imported, ImagesError> {
-    let mut imported = Imported::default();
     if !k3s.has_node {
-        return Ok(imported);
+        return Ok(Imported::default());
     }
+    let is_stranded = is_stranded(k3s).await;
+    if is_stranded {
+        Box::pin(start(&k3s.data_dir, data_dir)).await.map_err(ImagesError::Start)?;
+    }
+    let imported = Box::pin(import_all(k3s, data_dir, progress)).await;
+    if is_stranded {
+        stop().await;
+    }
+    imported
+}
+
+async fn import_all(
+    k3s: &Installation,
+    data_dir: &Path,
+    progress: &(dyn Fn(&str) + Sync),
+) -> Result<Imported, ImagesError> {
+    let (mut imported, archives) = (Imported::default(), k3s.data_dir.join("agent/images"));
     let (containerd, all) = Containerd::open(&k3s.data_dir).await?;
     // As its agent, which drops the layers that a power cut may have damaged.
     let store = ImageStore::open(&data_dir.join(coracle_images::store::FOLDER), true)?;
     for listed in all {
         progress(&listed.name);
-        match Box::pin(import_one(&containerd, &listed, &store)).await {
+        match Box::pin(import_one(&containerd, &listed, &store, &archives)).await {
             Ok(()) => imported.images += 1,
             Err(error) if listed.is_used => return Err(ImagesError::Image(listed.name, error.into())),
             Err(error) => {
@@ -132,7 +163,12 @@ pub async fn import(
     Ok(imported)
 }
 
-async fn import_one(containerd: &Containerd, listed: &Listed, store: &ImageStore) -> Result<(), ImagesError> {
+async fn import_one(
+    containerd: &Containerd,
+    listed: &Listed,
+    store: &ImageStore,
+    archives: &Path,
+) -> Result<(), ImagesError> {
     let (mut image, layers) = containerd.read(listed)?;
     let mut bytes = 0;
     for layer in &layers {
@@ -145,7 +181,7 @@ async fn import_one(containerd: &Containerd, listed: &Listed, store: &ImageStore
     for layer in &layers {
         image.layers.push(unpack(containerd, layer, store).await?.clone());
     }
-    Ok(store.inherit(image).map(drop)?)
+    Ok(store.inherit(image, listed.is_pinned().then_some(archives)).map(drop)?)
 }
 
 fn stored_id<'a>(layer: &'a Layer, store: &ImageStore) -> Option<&'a String> {
