@@ -99,7 +99,8 @@ async fn packaged_components_give_way_and_take_nothing_of_the_user_along() {
 async fn the_cluster_its_nodes_charts_and_volumes_are_marked() {
     let cluster = Cluster::with(K3S).await;
     let (all, codes) = cluster.convert().await;
-    let (_, without_job) = Cluster::with(&K3S.replace("/chart: shop", "/chart: other")).await.convert().await;
+    let (pending, without_job) = Cluster::with(&K3S.replace("/chart: shop", "/chart: other")).await.convert().await;
+    assert!(pending["HelmChart default/shop"]["metadata"]["annotations"].is_null());
     assert!(!codes.contains(&"helm-unconfirmed") && without_job.contains(&"helm-unconfirmed"));
     for (subject, key, value) in [
         ("Namespace kube-system", migration::FROM, cluster.source.version()),

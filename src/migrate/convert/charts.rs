@@ -46,11 +46,11 @@ impl Charts {
             DEFINITIONS => [&CHARTS, &CONFIGS].iter().any(|kind| kind.to_string() == subject.name()),
             RESOURCE => {
                 let key = (meta(subject.object, "namespace").to_owned(), subject.name().to_owned());
-                if coracle_helm::adopt(subject.object) && !self.confirmed.contains(&key) {
-                    let text =
-                        "has no Job that shows whether its release is up to date; helm runs only at its next change";
-                    let remedy = "to run helm, remove its annotation coracle.io/helm-adopted after the migration";
-                    findings.differs("helm-unconfirmed", describe(subject.object), text, remedy);
+                if self.confirmed.contains(&key) {
+                    coracle_helm::adopt(subject.object);
+                } else if adopted.contains(&key) {
+                    let text = "has no Job yet, so helm runs after the migration";
+                    findings.differs("helm-unconfirmed", describe(subject.object), text, "wait until k3s has run it");
                 }
                 false
             }
