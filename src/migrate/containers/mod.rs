@@ -206,6 +206,8 @@ pub fn give_back(k3s: &Installation, data_dir: &Path) -> Result<Vec<String>, Con
     // Until the hand-over is complete, the mounts are k3s's, and its containers may still use them.
     let is_complete = record::load::<Record>(&path).map_err(failed(&path))?.is_complete;
     let mut warnings = if is_complete { kubelet_root::unmount(&folders)? } else { Vec::new() };
+    // Coracle's mount points are where the emptyDirs return.
+    warnings.extend(coracle_volumes::csi::root::purge(&data_dir.join("agent/pods")).iter().map(ToString::to_string));
     for [theirs, ours] in kubelet_root::empty_dirs(&k3s.kubelet_root, data_dir) {
         warnings.extend(kubelet_root::move_empty_dir(&ours, &theirs));
     }

@@ -76,6 +76,12 @@ state = "/run/k3s/containerd"
 [plugins.'io.containerd.internal.v1.opt']
   path = "{root}"
 
+[plugins.'io.containerd.cri.v1.images']
+  use_local_image_pull = true
+
+[plugins.'io.containerd.cri.v1.images'.registry]
+  config_path = "{AGENT}/etc/containerd/certs.d"
+
 [plugins.'io.containerd.cri.v1.images'.pinned_images]
   sandbox = "{image("pause")}"
 

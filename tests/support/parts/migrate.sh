@@ -7,7 +7,7 @@ migration() { # scenario
 	tests/migrate/run "$1" "$log/migrate-$1"
 }
 
-part_migrate() { migration one-machine; }
+part_migrate() { step migration hand-over; migration one-machine; }
 part_migrate-machines() { step migration agents; migration servers; }
 part_migrate-network() {
 	use_binary
