@@ -29,8 +29,8 @@ use crate::source::{Source, SourceError, kinds};
 pub const INVENTORY: &str = "server/migration-inventory";
 /// The part of the inventory that has the [`progress`] of Jobs and CronJobs. No resource has this name.
 const RUNS: &str = "Runs";
-/// Lines of changes that need no confirmation.
-const SHOWN_MAX: usize = 100;
+/// Lines of changes that need no confirmation, for each kind.
+const SHOWN_MAX: usize = 20;
 /// Labels of objects that every control plane writes for itself.
 const SYSTEM_LABELS: [&str; 6] = [
     "kubernetes.io/bootstrapping",
@@ -195,9 +195,11 @@ impl fmt::Display for Changes {
             return writeln!(out, "No object has changed since the migration.");
         }
         writeln!(out, "k3s will not have these changes:")?;
-        self.others.iter().take(SHOWN_MAX).try_for_each(|line| writeln!(out, "  {line}"))?;
-        if self.others.len() > SHOWN_MAX {
-            writeln!(out, "  and {} more", self.others.len() - SHOWN_MAX)?;
+        for of_kind in self.others.chunk_by(|a, b| a.split_whitespace().nth(1) == b.split_whitespace().nth(1)) {
+            of_kind.iter().take(SHOWN_MAX).try_for_each(|line| writeln!(out, "  {line}"))?;
+            if of_kind.len() > SHOWN_MAX {
+                writeln!(out, "  and {} more of this kind", of_kind.len() - SHOWN_MAX)?;
+            }
         }
         self.repeated.iter().try_for_each(|job| writeln!(out, "  ran      {job}, which k3s may run again at once"))?;
         self.critical.iter().try_for_each(|line| writeln!(out, "! {line}"))?;

@@ -84,7 +84,7 @@ impl<'a> Translation<'a> {
         self.containerd(data_dir);
         // Only a k3s server writes this file. A first start would overwrite its tokens and certificates.
         let path = data_dir.join("server/tls/client-admin.key");
-        if self.role == Role::Server && defaults::apply(data_dir) && path.exists() {
+        if self.role == Role::Server && !self.is_migration && defaults::apply(data_dir) && path.exists() {
             let value = Value::new("the data directory of k3s", "", Origin::File { path, line: 1 });
             let reason = "set another data-dir, or move the cluster with `coracle migrate`";
             self.note(&value, Class::Misleading, reason);

@@ -29,9 +29,7 @@ use crate::cli::uninstall;
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Worker {
-    pub async fn prepare(&mut self) -> anyhow::Result<()> {
-        // Reading all objects will inflate it.
-        self.journal.progress.memory = memory::of_k3s(&self.journal.k3s);
+    pub async fn prepare(&self) -> anyhow::Result<()> {
         let (journal, k3s) = (&self.journal, &self.journal.k3s);
         Unit::k3s(k3s).open_gate()?;
         Unit::k3s(k3s).add_gate()?;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::child;
-use coracle_common::join::Token;
+use coracle_common::join::JoinToken;
 use coracle_migrate::installation::{Installation, Role};
 use coracle_migrate::report::Report;
 use coracle_migrate::source::Source;
@@ -13,7 +13,7 @@ use coracle_migrate::switch::journal::{Journal, Progress, Request};
 use coracle_migrate::switch::machines::{self, Machine, OFFER, Offer};
 use coracle_migrate::switch::rendezvous::Secret;
 use coracle_migrate::switch::step::Step;
-use coracle_migrate::switch::{applications, service};
+use coracle_migrate::switch::{applications, memory, service};
 use coracle_migrate::{changes, keys};
 
 use super::progress::{names, print_lines};
@@ -24,6 +24,8 @@ use crate::cli::terminal;
 /// `coracle migrate`, with or without `--join`.
 pub async fn begin(args: &MigrateArgs) -> anyhow::Result<Request> {
     let k3s = settings::find()?.context("this machine has no k3s service: run the command on a k3s server")?;
+    // Reading all objects will inflate it.
+    let memory = memory::of_k3s(&k3s);
     let mut report = Report::default();
     let secret = args.secret.clone().unwrap_or_else(Secret::generate);
     let (address, offer, token) = match args.join {
@@ -31,7 +33,7 @@ pub async fn begin(args: &MigrateArgs) -> anyhow::Result<Request> {
             let offer = find_offer(&k3s, address, &secret).await?;
             let plan = check::this_machine(&k3s, &mut report).await?;
             let token = match &args.token {
-                Some(token) => Token::parse(token).context("--token")?.to_text(),
+                Some(token) => JoinToken::parse(token).context("--token").map(|_| token.trim().to_owned())?,
                 None => keys::join_token(&k3s, plan.k3s_token()).context("find a join token (or set --token)")?,
             };
             (address, offer, Some(token))
@@ -61,7 +63,7 @@ pub async fn begin(args: &MigrateArgs) -> anyhow::Result<Request> {
         token,
         allowed_drivers: args.allow_storage_driver.clone(),
         timeout: args.timeout,
-        progress: Progress::default(),
+        progress: Progress { memory, ..Progress::default() },
     })))
 }
 
@@ -134,8 +136,7 @@ async fn check_without(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<
         let exists = async || name != first && Machine::get(&coracle_client(journal), name).await.is_ok();
         ensure!(
             !journal.is_first() || known.contains(name) || exists().await,
-            "--without {name}: expected one of the other machines ({})",
-            names(known)
+            "--without {name}: expected one of the other machines, {known:?}"
         );
     }
     Ok(())

@@ -10,7 +10,8 @@ use anyhow::{Context, ensure};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{ApiResult, Client};
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::join::Token;
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::join::JoinToken;
 use coracle_common::join::protocol::SETTINGS_PATH;
 use coracle_migrate::switch::applications::{self, State};
 use coracle_migrate::switch::machines::{self, Machine, Serving};
@@ -256,11 +257,14 @@ impl Worker {
 
     /// `None` while the server cannot decide.
     async fn is_token_accepted(&self) -> Option<bool> {
-        let request = self.journal.token.as_deref().and_then(|token| {
-            let authorization = Token::parse(token).ok()?.login.authorization();
-            Request::get(SETTINGS_PATH).header(header::AUTHORIZATION, authorization).body(Body::empty()).ok()
-        });
-        let Some(request) = request else { return Some(false) };
+        let Some(Ok(token)) = self.journal.token.as_deref().map(JoinToken::parse) else { return Some(false) };
+        // The address needs no name server.
+        let login = match token.connect(&Resolver::new("/dev/null".into()), &self.journal.address.to_string()).await {
+            Ok((_, login)) => login,
+            Err(error) => return error.is_final().then_some(false),
+        };
+        let request = Request::get(SETTINGS_PATH).header(header::AUTHORIZATION, login.authorization());
+        let Ok(request) = request.body(Body::empty()) else { return Some(false) };
         match self.first().open(request).await {
             Ok(_) => Some(true),
             Err(error) => matches!(error.code(), Some(401 | 403)).then_some(false),

@@ -187,7 +187,7 @@ impl Journal {
 
     fn revert(&mut self, without: Vec<String>) {
         self.progress.without.extend(without);
-        self.progress.problem = None;
+        (self.progress.problem, self.progress.failures) = (None, 0);
         match self.step {
             _ if self.can_roll_back() => self.enter(Step::RollBack),
             Step::Gather => self.progress.is_cancelled = true,
