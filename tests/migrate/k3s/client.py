@@ -5,6 +5,7 @@ import json
 import select
 import ssl
 import threading
+import time
 
 
 class Refusal(http.client.HTTPException):
@@ -21,16 +22,20 @@ class Client:
         if identity:
             self.tls.load_cert_chain(f"{identity}.crt", f"{identity}.key")
 
-    def request(self, method, path, body=None, accept="application/json"):
+    def request(self, method, path, body=None, retries=30):
         connection = vars(self.local).pop("connection", None)
         # An idle connection is readable only if the server has closed it.
         if not connection or not connection.sock or select.select([connection.sock], [], [], 0)[0]:
             connection = http.client.HTTPSConnection(self.address, context=self.tls, timeout=60)
         media = "application/merge-patch+json" if method == "PATCH" else "application/json"
-        connection.request(method, path, body and json.dumps(body), {**self.headers, "Content-Type": media, "Accept": accept})
+        connection.request(method, path, body and json.dumps(body), {**self.headers, "Content-Type": media, "Accept": "application/json"})
         response = connection.getresponse()
         data = response.read()
         self.local.connection = connection
+        # Upstream's response while it fills the cache of a resource.
+        if response.status == 429 and retries:
+            time.sleep(1)
+            return self.request(method, path, body, retries - 1)
         if response.status >= 300:
             raise Refusal(f"{method} {path}", response.status, data)
         return json.loads(data) if "json" in response.getheader("Content-Type", "") else data.decode()
