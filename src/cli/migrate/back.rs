@@ -41,6 +41,8 @@ impl Worker {
         if self.journal.has_started() {
             request::stop_pods_with_full_grace(data_dir()).context("stop the pods")?;
             unit.stop()?;
+            // An agent that was still starting has missed the request.
+            request::stop_pods_with_full_grace(data_dir()).context("stop the pods")?;
         } else if self.journal.is_first() {
             // The rendezvous needs its port.
             self.stop_k3s()?;

@@ -10,8 +10,8 @@ use coracle_migrate::installation::{Installation, Role};
 use coracle_migrate::report::Report;
 use coracle_migrate::source::Source;
 use coracle_migrate::switch::journal::{Journal, Progress, Request};
-use coracle_migrate::switch::machines::{self, Machine, OFFER, Offer};
-use coracle_migrate::switch::rendezvous::Secret;
+use coracle_migrate::switch::machines::{self, Machine, OFFER, Offer, Serving};
+use coracle_migrate::switch::rendezvous::{Distribution, Secret};
 use coracle_migrate::switch::step::Step;
 use coracle_migrate::switch::{applications, memory, service};
 use coracle_migrate::{changes, keys};
@@ -115,10 +115,13 @@ pub async fn revert(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
     check_without(journal, args).await?;
     let mut accepts_loss = args.yes;
     if journal.has_started() && !journal.step.leads_back() {
+        let client = coracle_client(journal);
+        if machines::probe(&client).await == Serving::Api(Distribution::Coracle) {
+            // Any server may have finished it for the cluster.
+            let own = Machine::get(&client, &journal.k3s.node_name).await;
+            ensure!(own.ok().is_none_or(|own| own.has(&journal.offer)), FINISHED);
+        }
         if journal.is_first() {
-            let all = Machine::list(&coracle_client(journal)).await.unwrap_or_default();
-            let has_lost_offer = |it: &Machine| it.name == journal.offer.first && !it.has(&journal.offer);
-            ensure!(!all.iter().any(has_lost_offer), FINISHED);
             accepts_loss |= confirm_changes(journal, args).await?;
         } else if args.without.contains(&journal.offer.first) {
             confirm(args, "k3s will have none of the API changes since the migration.")?;

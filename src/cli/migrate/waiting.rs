@@ -305,6 +305,9 @@ impl Worker {
             match self.observe(Some(K3s)).await {
                 First::Port(Serving::Api(Coracle)) if !self.journal.is_server() => return Ok(()),
                 First::Port(Serving::Api(Coracle)) => {
+                    if serving_since.is_none() {
+                        self.detail("waiting for the pods of the servers that move before this one");
+                    }
                     if self.has_turn(*serving_since.get_or_insert_with(Instant::now)).await {
                         return Ok(());
                     }
