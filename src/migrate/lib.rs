@@ -16,11 +16,11 @@
 //! | [`installation`] | k3s on this machine |
 //! | [`report`] | what moves unchanged, what will differ and what blocks |
 
-pub mod check;
 pub mod changes;
+pub mod check;
+pub mod containers;
 pub mod convert;
 pub mod freeze;
-pub mod containers;
 pub mod images;
 pub mod installation;
 pub mod keys;

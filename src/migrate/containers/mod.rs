@@ -46,9 +46,7 @@ pub enum ContainersError {
     Runtime(#[from] RuntimeError),
     #[error("access {}", .0.display())]
     File(PathBuf, #[source] io::Error),
-    #[error(
-        "the processes {0:?} of k3s's containers did not end on SIGKILL; reboot the machine"
-    )]
+    #[error("the processes {0:?} of k3s's containers did not end on SIGKILL; reboot the machine")]
     Survivors(Vec<i32>),
     #[error("{} is still mounted; unmount it or reboot the machine", .0.display())]
     Mounted(PathBuf),

@@ -44,7 +44,7 @@ def parse_arguments():
     parser.add_argument("--jobs", type=int, default=6, help="Concurrent pods in each cluster (default: 6)")
     parser.add_argument("--width", type=int, default=200, help="Characters shown of each value (default: 200)")
     parser.add_argument("--log", metavar="FILE", type=pathlib.Path, help="File that receives all observations of both clusters as JSON")
-    parser.add_argument("--replay", metavar="FILE", type=recording, help="Take the reference's observations from the --log of an earlier run")
+    parser.add_argument("--replay", metavar="FILE", type=recording, help="Take the reference's observations from an earlier --log")
     # Set by the script `compare`, which starts the clusters.
     parser.add_argument("--reference", help=argparse.SUPPRESS)
     parser.add_argument("--kubectl", type=shlex.split, help=argparse.SUPPRESS)

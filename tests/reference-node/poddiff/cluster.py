@@ -46,7 +46,8 @@ class Cluster:
             connection.sock = socket.socket(socket.AF_UNIX)
             connection.sock.settimeout(COMMAND_TIMEOUT)
             connection.sock.connect(self.socket)
-            connection.request(method, f"/api/v1/namespaces/{self.namespace}/{path}", body and json.dumps(body), {"Content-Type": "application/json"})
+            headers = {"Content-Type": "application/json"}
+            connection.request(method, f"/api/v1/namespaces/{self.namespace}/{path}", body and json.dumps(body), headers)
             response = connection.getresponse()
             text = response.read().decode(errors="backslashreplace")
         if check and response.status >= 300:
