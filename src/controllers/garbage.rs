@@ -72,6 +72,11 @@ impl Graph {
         if let Some(new) = &delta.new {
             self.put(resource, new, &mut wake);
         }
+        // An owner whose dependents are not listed yet would lose its finalizer, and those to be orphaned would then be deleted.
+        // `completed` returns what is left out here.
+        if !self.complete {
+            wake.clear();
+        }
         wake
     }
 
@@ -99,7 +104,7 @@ impl Graph {
                 self.dependents.entry(owner.uid.as_str().into()).or_default().insert(object.uid.clone());
             }
         }
-        let unsettled = self.complete && object.owners.iter().any(|owner| self.is_unsettled(&owner.uid));
+        let unsettled = object.owners.iter().any(|owner| self.is_unsettled(&owner.uid));
         if acts || (unsettled && !same_owners) {
             wake.push(object.uid.clone());
         }
@@ -556,6 +561,16 @@ mod tests {
         change(&mut graph, None, Some(&object("owner", &[], &[])));
         assert_eq!(graph.completed(), ["stray".into()]);
         assert!(graph.completed().is_empty());
+    }
+
+    #[test]
+    fn a_deletion_that_is_listed_before_its_dependents_waits_for_them() {
+        for finalizer in [ORPHAN, FOREGROUND] {
+            let mut graph = Graph::default();
+            assert!(change(&mut graph, None, Some(&object("owner", &[], &[finalizer]))).is_empty());
+            assert!(change(&mut graph, None, Some(&object("child", &["owner"], &[]))).is_empty());
+            assert!(graph.completed().contains(&"owner".into()));
+        }
     }
 
     #[test]
