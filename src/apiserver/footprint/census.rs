@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// The namespace of administrators, which has no limit.
 pub const SYSTEM: &str = "kube-system";
-/// The ConfigMap in [`SYSTEM`] that sets other limits. A Role can allow a tenant to annotate its own Namespace.
+/// The ConfigMap in `kube-system` that sets other limits. A Role can allow a tenant to annotate its own Namespace.
 pub const OVERRIDES: &str = "coracle-namespace-limits";
 const BASE_LIMIT: u64 = 256 << 20;
 const LIMIT_PER_NODE: u64 = 8 << 20;
