@@ -117,10 +117,8 @@ fn only_the_connections_and_the_bridge_of_the_cluster_go() {
 }
 
 #[test]
+#[ignore = "tests/vm/run ipvs"]
 fn only_the_virtual_servers_of_kube_proxy_go() {
-    if Socket::generic("IPVS", "").is_err() {
-        return coracle_golden::skip("needs a kernel with IPVS");
-    }
     in_namespace("ipvsadm", |network| {
         // Without a table of local routes, no address counts as unicast.
         shell("ip link set lo up");

@@ -12,7 +12,7 @@ part_migrate-machines() { step migration agents; migration servers; }
 part_migrate-network() {
 	use_binary
 	tests/migrate/build >/dev/null
-	in_package src/migrate lib.rs --ignored --nocapture network::
+	in_package src/migrate lib.rs --ignored --nocapture network::tests::machines_move
 }
 part_migrate-interruptions() { migration interruptions; }
 part_migrate-figures() { migration downtime; }

@@ -1,6 +1,9 @@
 # shellcheck shell=bash disable=SC2154,SC2016
 # coracle migrate with cgroup v2, and with power cuts that lose what was not synced. The source is that of tests/migrate.
 
+# debootstrap does not resolve the virtual package that python3-cffi-backend provides.
+MIGRATE_PACKAGES="iptables ipvsadm python3-yaml python3-cryptography python3-cffi-backend"
+
 migrate_disk() { # file: what a host of tests/migrate has in /opt
 	local programs
 	programs=$(tests/migrate/build pause busybox local-path-provisioner postgres)
@@ -71,8 +74,7 @@ migrate_finish() {
 }
 
 part_migrate() {
-	# debootstrap does not resolve the virtual package that python3-cffi-backend provides.
-	local -x VMRIG_DIR=$rigs-migrate VMRIG_PACKAGES="iptables python3-yaml python3-cryptography python3-cffi-backend"
+	local -x VMRIG_DIR=$rigs-migrate VMRIG_PACKAGES=$MIGRATE_PACKAGES
 	install_kubectl
 	migrate_disk "$dir/opt.img"
 	vm up "$prefix-1" --mem 3G --cpus 2 --data "$dir/opt.img"
