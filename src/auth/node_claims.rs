@@ -2,10 +2,14 @@
 //! secret's hash. A name is free again as soon as its Node object is deleted. The claim outlasts the deletion: a machine that still
 //! runs registers its Node again, and the name is then protected as before. But its certificate no longer proves that it is
 //! wanted: it needs a token to get one of a new CA.
+//!
+//! A Node that was taken over from k3s has no claim yet. Its machine announces the hash on it, with k3s's certificate of that node.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::json::text;
+use coracle_apimachinery::migration::PENDING;
 use coracle_apimachinery::status::Status;
 use coracle_storage::objects::{Objects, prefix};
 use coracle_store::{Compare, KeyValue, Op, Store, Txn};
@@ -16,6 +20,8 @@ use crate::bootstrap_token::same;
 
 /// What the records' keys begin with.
 pub const PREFIX: &str = "/coracle/nodes/";
+/// An annotation of a Node that still runs k3s, with the [`hash`] of the only secret that may claim its name.
+pub const RESERVED_FOR: &str = "migration.coracle.io/node-secret-hash";
 /// So long a machine that was let in may take to register its Node; until then nobody else gets the name.
 const GRACE: Duration = Duration::from_secs(300);
 /// Bounds on the length of a secret, in bytes.
@@ -97,6 +103,13 @@ fn read(store: &Store, name: &str) -> Result<Option<(Claim, u64)>, Status> {
     let row = store.get(format!("{PREFIX}{name}").as_bytes()).map_err(Status::internal)?;
     let decode = |row: KeyValue| serde_json::from_slice(&row.value).map(|claim| (claim, row.mod_revision));
     row.map(decode).transpose().map_err(Status::internal)
+}
+
+/// Whether the Node still runs k3s, and its machine has not announced this secret.
+fn is_reserved(store: &Store, name: &str, secret: &str) -> Result<bool, Status> {
+    let node = Objects::new(store.clone()).get::<serde_json::Value>("", "nodes", "", name).map_err(Status::internal)?;
+    let annotations = &node.unwrap_or_default()["metadata"]["annotations"];
+    Ok(annotations[PENDING].is_string() && !same(text(annotations, RESERVED_FOR), &hash(secret)))
 }
 
 fn exists(store: &Store, key: &[u8]) -> Result<bool, Status> {
@@ -229,6 +242,12 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
     if proof == Proof::Certificate && !is_admitted && stored.as_ref().is_some_and(|claim| claim.tracked) {
         return Err(forbidden(deleted_message(name)));
     }
+    if proof == Proof::Token && stored.is_none() && is_reserved(store, name, secret)? {
+        return Err(forbidden(format!(
+            "the node name {name:?} belongs to a machine that still runs k3s: move it with `coracle migrate --join`, \
+             or delete that node (kubectl delete node {name}) if the machine is gone"
+        )));
+    }
     let registration = match (exists(store, &node_key(name))?, is_admitted) {
         (true, _) => Registration::Exists,
         (false, true) => Registration::Awaited,
@@ -308,6 +327,21 @@ mod tests {
             "it may still be registering"
         );
         assert_eq!(judge(Some(&fresh), Registration::Deleted, "other", now), Verdict::New);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_name_of_a_node_under_k3s_needs_the_secret_that_it_has_announced() {
+        const SECRET: &str = "0123456789abcdef";
+        let dir = tempfile::tempdir().unwrap();
+        let node = coracle_raft::Node::start(coracle_raft::Options::new(dir.path())).await.unwrap();
+        for (announced, expected) in [(None, Err(403)), (Some("other"), Err(403)), (Some(SECRET), Ok(()))] {
+            let annotations = serde_json::json!({PENDING: "true", RESERVED_FOR: announced.map(hash)});
+            let value = format!(r#"{{"metadata":{{"annotations":{annotations}}}}}"#).into();
+            let then = vec![Op::Put { key: node_key("a1"), value, lease: 0 }];
+            node.txn(Txn { then, ..Txn::default() }).await.unwrap();
+            assert_eq!(claim(&node, "a1", SECRET, Proof::Token).await.map_err(|refusal| refusal.code()), expected);
+        }
+        node.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
