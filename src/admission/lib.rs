@@ -26,6 +26,7 @@
 //! | [`rbac_escalation`] | nobody grants what they do not hold |
 //! | [`helm`] | only administrators write HelmCharts |
 //! | [`volume_operations`] | only they request backups, restores and moves of volumes |
+//! | [`volume_hold`] | a released volume stays until a migration from k3s is finished |
 //! | [`configurations`], [`matching`] | webhooks and policies in force; which requests they are for |
 //! | [`manifests`] | webhooks and policies from files |
 //! | [`webhooks`] | MutatingAdmissionWebhook, ValidatingAdmissionWebhook |
@@ -61,6 +62,7 @@ pub mod quota;
 pub mod rbac_escalation;
 pub mod request;
 pub mod service_account;
+pub mod volume_hold;
 pub mod volume_operations;
 pub mod webhooks;
 
@@ -273,6 +275,7 @@ impl Admission {
         rbac_escalation::check(world, request).await?;
         helm::check(world, request).await?;
         volume_operations::check(world, request).await?;
+        volume_hold::check(world, request)?;
         policy::authorization::check(world, request)?;
         let configured = self.configured(request)?;
         let (policies, hooks) = (&configured.validating_policies, &configured.validating_webhooks);

@@ -517,6 +517,13 @@ async fn a_volume_is_not_released_before_a_migration_is_finished() {
     assert_eq!(held["status"]["phase"], "Bound");
     cluster.merge("/api/v1/namespaces/kube-system", mark(Value::Null)).await;
     cluster.eventually(VOLUME, |volume| volume["status"]["phase"] == "Released").await;
+
+    let policy = |policy: &str| json!({"spec": {"persistentVolumeReclaimPolicy": policy}});
+    cluster.merge(VOLUME, policy("Retain")).await;
+    for (from, code) in [("v1.35.1+k3s1".into(), 403), (Value::Null, 200)] {
+        cluster.merge("/api/v1/namespaces/kube-system", mark(from)).await;
+        assert_eq!(cluster.call("PATCH", VOLUME, "application/merge-patch+json", policy("Delete")).await.0, code);
+    }
 }
 
 #[tokio::test]
