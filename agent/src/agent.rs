@@ -368,7 +368,7 @@ fn start_ingress(
     let task = Task::NodeShutdown.until(shutdown).about("ingress").may_return();
     tasks.spawn(task.run((context.shutdown_turn.subscribe(), halt), |(mut turn, halt)| async move {
         // It serves the ordinary pods until their end.
-        if turn.wait_for(|turn| *turn == Some(Turn::Critical)).await.is_ok() {
+        if turn.wait_for(|turn| *turn >= Some(Turn::Critical)).await.is_ok() {
             halt.cancel();
         }
     }));

@@ -9,7 +9,6 @@ use coracle_agent::cri::messages::{
 };
 use coracle_apimachinery::json;
 use coracle_apimachinery::kubernetes::LIFECYCLE_AGENT;
-use coracle_apimachinery::volume::claim_name;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::pod::containers;
 use coracle_kubelet::lifecycle::hooks::HookError;
@@ -32,7 +31,6 @@ const DEFAULT_GRACE: u32 = 30;
 pub struct Order {
     /// For each sidecar, the containers that end before it.
     after: BTreeMap<String, BTreeSet<String>>,
-    /// It is privileged and has no claim, like the pods of a storage driver.
     pub may_serve_volumes: bool,
     /// It runs to completion.
     pub is_finite: bool,
@@ -43,12 +41,10 @@ impl Order {
         let all = containers::containers(pod);
         let names: BTreeSet<String> = all.iter().map(|found| found.container.name.clone()).collect();
         let after = names.iter().map(|name| (name.clone(), before(pod, name, &names)));
-        let mut contexts = all.iter().filter_map(|found| found.container.security_context.as_ref());
-        let has_claim = containers::spec(pod).volumes.iter().flatten().any(|volume| claim_name(pod, volume).is_some());
         Self {
             after: after.filter(|(_, earlier)| !earlier.is_empty()).collect(),
             is_finite: containers::restart_policy(pod) != "Always",
-            may_serve_volumes: !has_claim && contexts.any(|context| context.privileged == Some(true)),
+            may_serve_volumes: coracle_kubelet::shutdown::may_serve_volumes(pod),
         }
     }
 }

@@ -18,7 +18,9 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::taint::NOT_READY;
+use coracle_apimachinery::volume::claim_name;
 use coracle_common::findings::Finding;
+use coracle_common::pod::containers;
 use coracle_runtime::{PodSandboxFilter, PodSandboxState};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde::{Deserialize, Serialize};
@@ -35,7 +37,7 @@ const SOCKET: &str = "shutdown.sock";
 /// The agent's [`GracePeriods`], for a caller that has no configuration.
 const PERIODS_FILE: &str = "shutdown.json";
 const REQUEST: &[u8; 5] = b"stop\n";
-/// With [`GracePeriods::FULL`].
+/// With [`GracePeriods::FULL`]. It leaves [`Turn::Storage`] to a later [`REQUEST`].
 const FULL_REQUEST: &[u8; 5] = b"full\n";
 /// Only for the fenced pods.
 const FENCE_REQUEST: &[u8; 5] = b"shut\n";
@@ -75,8 +77,13 @@ impl GracePeriods {
     fn of(self, turn: Turn) -> Duration {
         match turn {
             Turn::Ordinary => self.ordinary,
-            Turn::Critical => self.critical,
+            Turn::Critical | Turn::Storage => self.critical,
         }
+    }
+
+    /// `--shutdown-grace-period` has no share for a third turn.
+    fn last_turn(self) -> Turn {
+        if self == Self::FULL { Turn::Storage } else { Turn::Critical }
     }
 }
 
@@ -87,21 +94,35 @@ pub enum Turn {
     Ordinary,
     /// Static pods and those of the system's priority classes, which the others may need until their end.
     Critical,
+    /// If the machine stays up: those that [`may_serve_volumes`].
+    Storage,
 }
 
 impl Turn {
-    const ALL: [Turn; 2] = [Turn::Ordinary, Turn::Critical];
+    const ALL: [Turn; 3] = [Turn::Ordinary, Turn::Critical, Turn::Storage];
 
-    fn of(pod: &Pod) -> Self {
+    fn of(pod: &Pod, periods: GracePeriods) -> Self {
+        if periods.last_turn() == Turn::Storage && may_serve_volumes(pod) {
+            return Turn::Storage;
+        }
         if rank::is_critical(pod) { Turn::Critical } else { Turn::Ordinary }
     }
 
     /// What this turn means for a pod.
     #[must_use]
     pub fn suspension(self, pod: &Pod, periods: GracePeriods) -> Suspension {
-        let own = Turn::of(pod);
+        let own = Turn::of(pod, periods);
         if own <= self { Suspension::Stop(periods.of(own).as_secs()) } else { Suspension::Hold }
     }
+}
+
+/// Whether it is privileged and has no claim, like the pods of a storage driver.
+#[must_use]
+pub fn may_serve_volumes(pod: &Pod) -> bool {
+    let all = containers::containers(pod);
+    let mut contexts = all.iter().filter_map(|found| found.container.security_context.as_ref());
+    let has_claim = containers::spec(pod).volumes.iter().flatten().any(|volume| claim_name(pod, volume).is_some());
+    !has_claim && contexts.any(|context| context.privileged == Some(true))
 }
 
 /// Serves requests to stop the pods, one after the other. Returns only when it cannot listen.
@@ -123,19 +144,29 @@ pub async fn serve(context: Arc<Context>, statuses: PodStatuses, run_dir: PathBu
         };
         let mut request = [0; REQUEST.len()];
         let _ = tokio::time::timeout(REQUEST_TIMEOUT, stream.read_exact(&mut request)).await;
-        if &request == FULL_REQUEST {
-            context.shutdown_periods.get_or_init(|| GracePeriods::FULL);
+        if execute(&context, &statuses, &request).await {
+            let _ = stream.write_all(RESPONSE).await;
         }
-        let grace = GracePeriods::current(&context).ordinary;
-        match &request {
-            REQUEST | FULL_REQUEST => {
-                tokio::join!(stop_pods(&context, &statuses), end_fenced_pods(&context, &statuses, grace));
-            }
-            FENCE_REQUEST => end_fenced_pods(&context, &statuses, grace.min(SERVICE_STOP_GRACE)).await,
-            _ => continue,
-        }
-        let _ = stream.write_all(RESPONSE).await;
     }
+}
+
+/// Returns whether the request is known.
+async fn execute(context: &Context, statuses: &PodStatuses, request: &[u8]) -> bool {
+    let last = if request == FULL_REQUEST {
+        context.shutdown_periods.get_or_init(|| GracePeriods::FULL);
+        Turn::Critical
+    } else {
+        GracePeriods::current(context).last_turn()
+    };
+    let grace = GracePeriods::current(context).ordinary;
+    if request == REQUEST || request == FULL_REQUEST {
+        tokio::join!(stop_pods(context, statuses, last), end_fenced_pods(context, statuses, grace));
+    } else if request == FENCE_REQUEST {
+        end_fenced_pods(context, statuses, grace.min(SERVICE_STOP_GRACE)).await;
+    } else {
+        return false;
+    }
+    true
 }
 
 /// Only root enters `run_dir`.
@@ -145,13 +176,14 @@ fn listen(run_dir: &Path, periods: GracePeriods) -> std::io::Result<UnixListener
     UnixListener::bind(run_dir.join(SOCKET))
 }
 
-/// Makes the node NotReady and stops all pods. Nothing starts afterwards in this process.
-async fn stop_pods(context: &Context, statuses: &PodStatuses) {
-    if context.shutdown_turn.borrow().is_some() {
+/// Makes the node NotReady and stops the pods up to the `last` turn. Nothing starts afterwards in this process.
+async fn stop_pods(context: &Context, statuses: &PodStatuses, last: Turn) {
+    let done = *context.shutdown_turn.borrow();
+    if done >= Some(last) {
         return;
     }
     report_shutdown(context);
-    for turn in Turn::ALL {
+    for turn in Turn::ALL.into_iter().filter(|turn| Some(*turn) > done && *turn <= last) {
         context.shutdown_turn.send_replace(Some(turn));
         let stopped = async {
             while has_sandboxes(context, statuses, turn).await {
@@ -207,6 +239,8 @@ async fn end_fenced_pods(context: &Context, statuses: &PodStatuses, grace: Durat
 async fn has_sandboxes(context: &Context, statuses: &PodStatuses, turn: Turn) -> bool {
     let filter = PodSandboxFilter { state: Some(PodSandboxState::Ready), ..PodSandboxFilter::default() };
     let sandboxes = context.runtime.list_pod_sandboxes(&filter).await.unwrap_or_default();
-    let statuses = statuses.read();
-    sandboxes.iter().any(|sandbox| statuses.get(&sandbox.metadata.uid).is_none_or(|found| Turn::of(&found.pod) <= turn))
+    let (statuses, periods) = (statuses.read(), GracePeriods::current(context));
+    sandboxes
+        .iter()
+        .any(|sandbox| statuses.get(&sandbox.metadata.uid).is_none_or(|found| Turn::of(&found.pod, periods) <= turn))
 }

@@ -27,31 +27,40 @@ use crate::lifecycle::stop;
 /// # Errors
 /// Processes are left.
 pub fn stop_pods(data_dir: &Path) -> io::Result<()> {
-    stop_all(data_dir, REQUEST, record::load(&Instance::of(data_dir).run_dir().join(PERIODS_FILE)).unwrap_or_default())
+    let periods = record::load(&Instance::of(data_dir).run_dir().join(PERIODS_FILE)).unwrap_or_default();
+    stop_turns(data_dir, REQUEST, &Turn::ALL, periods)?;
+    kill_rest(data_dir)
 }
 
-/// As [`stop_pods`], for a machine that stays up: `--shutdown-grace-period` does not shorten the pods' own periods.
+/// As [`stop_pods`], for a machine that stays up: `--shutdown-grace-period` does not shorten the pods' own periods, and storage
+/// drivers stop last, after a call of `unmount`.
 ///
 /// # Errors
 /// Processes are left.
-pub fn stop_pods_with_full_grace(data_dir: &Path) -> io::Result<()> {
-    stop_all(data_dir, FULL_REQUEST, GracePeriods::FULL)
+pub fn stop_pods_with_full_grace(data_dir: &Path, unmount: &dyn Fn()) -> io::Result<()> {
+    stop_turns(data_dir, FULL_REQUEST, &[Turn::Ordinary, Turn::Critical], GracePeriods::FULL)?;
+    unmount();
+    stop_turns(data_dir, REQUEST, &Turn::ALL, GracePeriods::FULL)?;
+    kill_rest(data_dir)
 }
 
-fn stop_all(data_dir: &Path, message: &[u8], periods: GracePeriods) -> io::Result<()> {
+/// `message` requests these turns of the agent.
+fn stop_turns(data_dir: &Path, message: &[u8], turns: &[Turn], periods: GracePeriods) -> io::Result<()> {
     let instance = Instance::of(data_dir);
-    let (run_dir, cgroup) = (instance.run_dir(), instance.scoped_name());
-    if !run_dir.exists() {
-        return Ok(());
+    let run_dir = instance.run_dir();
+    // After a timeout, the grace periods are used up.
+    if run_dir.exists()
+        && request(&run_dir, message, periods).is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock)
+    {
+        let left = LeftContainer::all(&run_dir, &instance.scoped_name());
+        stop_directly(&left, &Hierarchy::detect()?, &data_dir.join("agent"), turns, periods);
     }
-    let cgroups = Hierarchy::detect()?;
-    match request(&run_dir, message, periods) {
-        Ok(()) => {}
-        // The time is used up.
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-        Err(_) => stop_directly(&LeftContainer::all(&run_dir, &cgroup), &cgroups, &data_dir.join("agent"), periods),
-    }
-    halt::kill_all(&cgroups, &cgroup)
+    Ok(())
+}
+
+fn kill_rest(data_dir: &Path) -> io::Result<()> {
+    let instance = Instance::of(data_dir);
+    if instance.run_dir().exists() { halt::kill_all(&Hierarchy::detect()?, &instance.scoped_name()) } else { Ok(()) }
 }
 
 /// Has the agent end its fenced pods and stop the watchdog, and blocks until then.
@@ -71,7 +80,7 @@ fn request(run_dir: &Path, request: &[u8], periods: GracePeriods) -> io::Result<
 }
 
 /// One thread for each pod; the durable copies provide priorities, grace periods and sidecars.
-fn stop_directly(left: &[LeftContainer], cgroups: &Hierarchy, agent_dir: &Path, periods: GracePeriods) {
+fn stop_directly(left: &[LeftContainer], cgroups: &Hierarchy, agent_dir: &Path, turns: &[Turn], periods: GracePeriods) {
     let mut by_pod: BTreeMap<&String, Vec<&LeftContainer>> = BTreeMap::new();
     for container in left {
         if let Some(uid) = container.record.config.labels.get(labels::POD_UID) {
@@ -81,9 +90,9 @@ fn stop_directly(left: &[LeftContainer], cgroups: &Hierarchy, agent_dir: &Path, 
     let copy =
         |uid: &String| coracle_volumes::pod_copy::load_copy(&agent_dir.join("pods").join(uid)).unwrap_or_default();
     let pods: Vec<(Pod, Vec<&LeftContainer>)> = by_pod.into_iter().map(|(uid, left)| (copy(uid), left)).collect();
-    for turn in Turn::ALL {
+    for &turn in turns {
         std::thread::scope(|scope| {
-            for (pod, left) in pods.iter().filter(|(pod, _)| Turn::of(pod) == turn) {
+            for (pod, left) in pods.iter().filter(|(pod, _)| Turn::of(pod, periods) == turn) {
                 let grace = Duration::from_secs(stop::grace(pod)).min(periods.of(turn));
                 scope.spawn(move || stop_pod(pod, left, cgroups, agent_dir, Instant::now() + grace));
             }

@@ -19,7 +19,7 @@ async fn ordinary_pods_stop_before_critical_ones_and_all_start_again_with_the_ne
     node.until("running", |node| node.runtime.running_containers().len() == 3).await;
     let before = node.runtime.calls().len();
 
-    stop_pods(&node.context, &node.statuses).await;
+    execute(&node.context, &node.statuses, REQUEST).await;
     let calls = node.runtime.calls().split_off(before);
     let at = |call: &str| calls.iter().position(|one| one == call).unwrap_or_else(|| panic!("{call}: {calls:?}"));
     assert!(at("exec web flush") < at("stop web 20") && at("stop web 20") < at("exec dns flush"));
@@ -38,11 +38,29 @@ async fn ordinary_pods_stop_before_critical_ones_and_all_start_again_with_the_ne
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_full_stop_grants_each_pod_its_own_period_and_leaves_storage_drivers_to_the_next_request() {
+    let node = TestNode::new();
+    let driver = json!({"name": "driver", "image": "app", "securityContext": {"privileged": true}});
+    node.start("driver", json!({"containers": [driver]}));
+    node.start("dns", spec("dns", json!({"priority": 2_000_000_000})));
+    node.start("db", spec("db", json!({"terminationGracePeriodSeconds": 300})));
+    node.runtime.ignores_signals("db");
+    node.until("running", |node| node.runtime.running_containers().len() == 3).await;
+
+    execute(&node.context, &node.statuses, FULL_REQUEST).await;
+    assert_eq!(node.runtime.running_containers(), ["driver"]);
+    execute(&node.context, &node.statuses, REQUEST).await;
+    let (mut calls, expected) = (node.runtime.calls(), ["stop db 300", "stop dns 30", "stop driver 30"]);
+    calls.retain(|call| expected.contains(&call.as_str()));
+    assert_eq!(calls, expected);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pod_that_cannot_restart_fails_as_disrupted() {
     let node = TestNode::new();
     node.start("job", spec("job", json!({"restartPolicy": "Never"})));
     node.until("running", |node| node.runtime.running_containers() == ["job"]).await;
-    stop_pods(&node.context, &node.statuses).await;
+    execute(&node.context, &node.statuses, REQUEST).await;
     let shown = node.status("job");
     assert_eq!((shown.phase.as_deref(), shown.reason.as_deref()), (Some("Failed"), Some("Terminated")));
     assert!(shown.conditions.unwrap().iter().any(|condition| condition.type_ == "DisruptionTarget"));
@@ -56,7 +74,7 @@ async fn a_deletion_under_way_gets_no_more_than_the_shutdown_period() {
     node.until("running", |node| node.runtime.running_containers() == ["p"]).await;
     node.api.delete_pod("p", 3600);
     node.until("stopping", |node| node.runtime.calls().contains(&"exec p flush".to_owned())).await;
-    stop_pods(&node.context, &node.statuses).await;
+    execute(&node.context, &node.statuses, REQUEST).await;
     assert!(node.runtime.running_containers().is_empty());
 }
 
