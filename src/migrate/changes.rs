@@ -1,13 +1,11 @@
 //! What k3s will not have after `--revert`: the difference between the cluster and the digests that were taken at the migration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::client::Resource;
-use coracle_apimachinery::client::resource::{CRON_JOBS, JOBS};
-use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::helm::JOB_NAMESPACE;
 use coracle_apimachinery::ingress_ports::TRAEFIK_LABEL;
@@ -22,13 +20,12 @@ use sha2::{Digest, Sha256};
 
 use crate::convert::{controller, describe};
 use crate::report::printable;
+use crate::runs::{Baseline, Runs};
 use crate::source::pages::Pages;
 use crate::source::{Source, SourceError, kinds};
 
 /// Below the data directory.
 pub const INVENTORY: &str = "server/migration-inventory";
-/// The part of the inventory that has the [`progress`] of Jobs and CronJobs. No resource has this name.
-const RUNS: &str = "Runs";
 /// Lines of changes that need no confirmation, for each kind.
 const SHOWN_MAX: usize = 20;
 /// Labels of objects that every control plane writes for itself.
@@ -52,9 +49,13 @@ pub enum ChangesError {
     Inventory(PathBuf, #[source] io::Error),
 }
 
-/// The digests of a cluster's objects, by resource and subject.
+/// The cluster as k3s has it.
 #[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Inventory(BTreeMap<String, BTreeMap<String, Entry>>);
+pub(crate) struct Inventory {
+    /// By resource and subject.
+    digests: BTreeMap<String, BTreeMap<String, Entry>>,
+    runs: Baseline,
+}
 
 #[derive(Serialize, Deserialize)]
 struct Entry {
@@ -69,7 +70,7 @@ struct Entry {
 pub struct Changes {
     critical: Vec<String>,
     others: Vec<String>,
-    /// Jobs and CronJobs with a run that k3s does not know.
+    /// Jobs and CronJobs with a run that k3s will not know.
     repeated: Vec<String>,
 }
 
@@ -79,17 +80,13 @@ pub struct Changes {
 /// The inventory is missing or damaged, or the cluster is unreachable.
 pub async fn since_migration(coracle: &Source, data_dir: &Path) -> Result<Changes, ChangesError> {
     let (mut inventory, mut changes) = (Inventory::load(data_dir)?, Changes::default());
-    let mut runs = inventory.0.remove(RUNS).unwrap_or_default();
     for kind in Box::pin(kinds::discover(coracle)).await? {
-        let mut before = inventory.0.remove(&kind.resource.to_string()).unwrap_or_default();
+        let mut before = inventory.digests.remove(&kind.resource.to_string()).unwrap_or_default();
         let mut pages = Pages::of(coracle, &kind.path());
         loop {
             match pages.next().await {
                 Ok(Some(object)) => {
                     let subject = describe(&object);
-                    if runs.get(&subject).is_some_and(|old| Some(old.content) == progress(&kind.resource, &object)) {
-                        runs.remove(&subject);
-                    }
                     let old = before.remove(&subject);
                     if let Some(new) = Entry::of(&kind.resource, object) {
                         changes.compare(&subject, old.as_ref(), Some(&new));
@@ -104,18 +101,24 @@ pub async fn since_migration(coracle: &Source, data_dir: &Path) -> Result<Change
             }
         }
     }
-    inventory.0.values().for_each(|objects| changes.deleted(objects));
-    Ok(Changes { repeated: runs.into_keys().collect(), ..changes })
+    inventory.digests.values().for_each(|objects| changes.deleted(objects));
+    Ok(Changes { repeated: inventory.runs.compare(coracle).await?.repeated, ..changes })
+}
+
+/// The same for Jobs and CronJobs alone.
+///
+/// # Errors
+/// As for [`since_migration`].
+pub async fn runs_since_migration(coracle: &Source, data_dir: &Path) -> Result<Runs, ChangesError> {
+    Ok(Inventory::load(data_dir)?.runs.compare(coracle).await?)
 }
 
 impl Inventory {
     pub fn add(&mut self, resource: &Resource, object: Value) {
         let subject = describe(&object);
-        if let Some(content) = progress(resource, &object) {
-            self.0.entry(RUNS.to_owned()).or_default().insert(subject.clone(), Entry { content, critical: None });
-        }
+        self.runs.add(resource, &object);
         if let Some(entry) = Entry::of(resource, object) {
-            self.0.entry(resource.to_string()).or_default().insert(subject, entry);
+            self.digests.entry(resource.to_string()).or_default().insert(subject, entry);
         }
     }
 
@@ -170,6 +173,11 @@ impl Changes {
     /// Whether claims, volumes, Secrets, or images of pods with volumes have changed.
     pub fn needs_confirmation(&self) -> bool {
         !self.critical.is_empty()
+    }
+
+    /// The lines that need it.
+    pub fn critical(&self) -> BTreeSet<String> {
+        self.critical.iter().cloned().collect()
     }
 
     fn compare(&mut self, subject: &str, old: Option<&Entry>, new: Option<&Entry>) {
@@ -233,15 +241,6 @@ fn is_derived(kind: Option<&str>, object: &Value) -> bool {
     let is_coracles = [JOB_NAMESPACE, OPERATIONS_NAMESPACE].contains(&namespace)
         || ["", NAMESPACE].contains(&namespace) && name.starts_with("coracle");
     is_of_kind || is_coracles || SYSTEM_LABELS.iter().any(|label| metadata["labels"][label].is_string())
-}
-
-/// A digest of how far a CronJob or an unfinished Job has come.
-fn progress(resource: &Resource, object: &Value) -> Option<u64> {
-    if *resource == CRON_JOBS {
-        return Some(digest(&object["status"]["lastScheduleTime"]));
-    }
-    let is_unfinished = *resource == JOBS && !is_true_json(object, "Complete") && !is_true_json(object, "Failed");
-    is_unfinished.then(|| digest(&object["status"]["succeeded"]))
 }
 
 /// The labels and annotations, without those that Coracle's controllers add.

@@ -15,6 +15,8 @@ use crate::source::{Source, SourceError};
 
 /// Of the policy and of its binding.
 pub(crate) const NAME: &str = "freeze.migration.coracle.io";
+/// The field manager of this command's writes.
+pub(crate) const MANAGER: &str = "coracle-migrate";
 const API_VERSION: &str = "admissionregistration.k8s.io/v1";
 const POLICY_KIND: &str = "ValidatingAdmissionPolicy";
 const POLICIES: &str = "validatingadmissionpolicies";
@@ -99,9 +101,19 @@ pub async fn thaw(source: &Source) -> Result<(), FreezeError> {
     Ok(())
 }
 
+/// Whether the thaw has yet to begin.
+pub(crate) async fn is_stored(source: &Source) -> Result<bool, SourceError> {
+    Ok(source.get(&format!("/apis/{API_VERSION}/{BINDINGS}/{NAME}")).await?.is_some())
+}
+
+/// Whether a write has failed only because k3s is not up yet.
+pub(crate) fn is_starting(error: &ApiError) -> bool {
+    matches!(error.code(), None | Some(429 | 503)) || error.to_string().contains(NOT_LOADED)
+}
+
 async fn apply(source: &Source, plural: &str, kind: &str, spec: Value) -> Result<(), SourceError> {
     let object = json!({"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": NAME}, "spec": spec});
-    let path = format!("/apis/{API_VERSION}/{plural}/{NAME}?fieldManager=coracle-migrate&force=true");
+    let path = format!("/apis/{API_VERSION}/{plural}/{NAME}?fieldManager={MANAGER}&force=true");
     source.client().patch::<_, Value>(&path, PatchKind::Apply, &object).await.map(drop).map_err(SourceError::at(&path))
 }
 
@@ -121,10 +133,18 @@ fn policy() -> Value {
         rule(&["", "events.k8s.io"], &["events", "serviceaccounts/token"]),
     ];
     let message = "k3s is read-only because of `coracle migrate`: retry in a minute, or see `coracle migrate --status`";
+    // See `runs::record`.
+    let is_not_revert = format!(
+        "!(request.resource.group == 'batch' && request.operation == 'UPDATE' && \
+         has(request.options.fieldManager) && request.options.fieldManager == '{MANAGER}')"
+    );
     json!({
         "failurePolicy": "Fail",
         "matchConstraints": {"resourceRules": [rule(&["*"], &["*/*"])], "excludeResourceRules": exempt},
-        "matchConditions": [{"name": "not-startup", "expression": IS_NOT_STARTUP}],
+        "matchConditions": [
+            {"name": "not-startup", "expression": IS_NOT_STARTUP},
+            {"name": "not-revert", "expression": is_not_revert},
+        ],
         "validations": [{"expression": "false", "reason": "Forbidden", "message": message}],
     })
 }

@@ -8,6 +8,7 @@
 //! | [`freeze`] | makes k3s refuse writes |
 //! | [`seed`] | builds Coracle's store |
 //! | [`changes`] | what k3s will not have after a revert |
+//! | [`runs`] | the completed runs of Jobs, which it must not repeat |
 //! | [`keys`] | k3s's CAs, service account keys and join tokens |
 //! | [`images`] | images from containerd's store |
 //! | [`containers`] | stops k3s's containers, and hands over their history and emptyDirs |
@@ -26,6 +27,7 @@ pub mod installation;
 pub mod keys;
 pub mod network;
 pub mod report;
+pub mod runs;
 pub mod seed;
 pub mod source;
 pub mod switch;

@@ -1,5 +1,7 @@
 //! From the freeze to the list of changes, with Coracle's own API server in the place of k3s's.
 
+mod components;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -12,7 +14,7 @@ use coracle_storage::object::{self, meta};
 use coracle_store::{Op, RangeRequest, StoreError, Txn};
 use serde_json::{Value, json};
 
-use crate::changes::since_migration;
+use crate::changes::{runs_since_migration, since_migration};
 use crate::convert::{Reader, describe};
 use crate::report::Report;
 use crate::seed::{SeedError, Target, seed};
@@ -23,6 +25,7 @@ const K3S: &str = include_str!("convert/k3s.yaml");
 struct Cluster {
     api: Harness,
     source: Source,
+    options: crate::check::Options,
 }
 
 impl Cluster {
@@ -32,7 +35,7 @@ impl Cluster {
         api.server.registry().add_bundled(&HELM_CHARTS);
         api.server.registry().add_bundled(&HELM_CHART_CONFIGS);
         let source = Source::of(coracle_apiserver::client(&api.server, Identity::apiserver())).await.unwrap();
-        let cluster = Cluster { api, source };
+        let cluster = Cluster { api, source, options: Default::default() };
         cluster.store(yaml).await;
         cluster
     }
@@ -54,7 +57,7 @@ impl Cluster {
     /// The objects by subject, and the codes of the findings.
     async fn convert(&self) -> (BTreeMap<String, Value>, Vec<&'static str>) {
         let (mut reader, mut all, mut report) =
-            (Reader::new(&self.source).await.unwrap(), BTreeMap::new(), Report::default());
+            (Reader::new(&self.source, &self.options.disabled).await.unwrap(), BTreeMap::new(), Report::default());
         while let Some(converted) = reader.next().await.unwrap() {
             assert_eq!(all.insert(describe(&converted.object), converted.object), None);
         }
@@ -65,7 +68,13 @@ impl Cluster {
 }
 
 fn target(data_dir: &Path) -> Target {
-    Target { data_dir: data_dir.to_owned(), name: "one".to_owned(), encrypts_secrets: true, kms: None }
+    Target {
+        data_dir: data_dir.to_owned(),
+        name: "one".to_owned(),
+        encrypts_secrets: true,
+        kms: None,
+        disabled: [].into(),
+    }
 }
 
 async fn open(data_dir: &Path) -> coracle_raft::Node {
@@ -116,6 +125,17 @@ async fn the_cluster_its_nodes_charts_and_volumes_are_marked() {
         assert_eq!(all[subject]["metadata"]["annotations"][key], value, "{subject} {key}");
     }
     assert_eq!(all["Secret default/password"]["metadata"]["deletionTimestamp"], "2026-01-01T00:00:00Z");
+}
+
+#[tokio::test]
+async fn a_released_volume_that_its_driver_would_delete_is_held() {
+    for (policy, phase) in [("Delete", "Bound"), ("Retain", "Released")] {
+        let volume = format!(
+            "- {{apiVersion: v1, kind: PersistentVolume, metadata: {{name: a}}, status: {{phase: Released}}, \
+             spec: {{persistentVolumeReclaimPolicy: {policy}, csi: {{driver: d, volumeHandle: h}}}}}}"
+        );
+        assert_eq!(Cluster::with(&volume).await.convert().await.0["PersistentVolume a"]["status"]["phase"], phase);
+    }
 }
 
 #[tokio::test]
@@ -221,17 +241,42 @@ async fn only_changes_that_data_may_depend_on_need_confirmation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn runs_that_k3s_does_not_know_are_listed() {
-    let jobs = |status: &str| {
-        ["Job", "CronJob"].map(|kind| {
-            format!("- {{apiVersion: batch/v1, kind: {kind}, metadata: {{name: a, namespace: z}}, status: {status}}}\n")
-        })
+async fn completed_runs_are_recorded_in_a_frozen_k3s_and_the_others_are_listed() {
+    let batch = |kind: &str, name: &str, status: &str| {
+        format!(
+            "- {{apiVersion: batch/v1, kind: {kind}, metadata: {{name: {name}, namespace: z}}, status: {{{status}}}}}\n"
+        )
     };
-    let (cluster, directory) = (Cluster::with(&jobs("{}").concat()).await, tempfile::tempdir().unwrap());
+    let pod = |job: &str, policy: &str| {
+        format!(
+            "- {{apiVersion: v1, kind: Pod, spec: {{restartPolicy: {policy}}}, status: {{phase: Running}}, metadata: \
+             {{name: {job}, namespace: z, ownerReferences: [{{kind: Job, uid: Job-{job}, controller: true}}]}}}}\n"
+        )
+    };
+    let complete = "conditions: [{type: Complete, status: 'True'}]";
+    let later = [
+        ("CronJob", "active", "lastScheduleTime: '2026-01-01T00:00:00Z', active: [{name: a}]"),
+        ("CronJob", "done", "lastScheduleTime: '2026-01-01T00:00:00Z'"),
+        ("CronJob", "idle", ""),
+        ("Job", "done", complete),
+        ("Job", "half", "succeeded: 1"),
+        ("Job", "restarts", complete),
+    ];
+    let before = later.map(|(kind, name, _)| batch(kind, name, "")).concat();
+    let cluster = Cluster::with(&[before, pod("done", "Never"), pod("restarts", "OnFailure")].concat()).await;
+    let directory = tempfile::tempdir().unwrap();
     seed(&cluster.source, &target(directory.path())).await.unwrap();
-    let changes = async || since_migration(&cluster.source, directory.path()).await.unwrap().to_string();
-    assert_eq!(changes().await.matches("may run again").count(), 0);
-    let done = "{lastScheduleTime: '2026-01-01T00:00:00Z', conditions: [{type: Complete, status: 'True'}]}";
-    cluster.store(&jobs(done).concat()).await;
-    assert_eq!(changes().await.matches("may run again").count(), 2);
+    cluster.store(&later.map(|(kind, name, status)| batch(kind, name, status)).concat()).await;
+    let runs = runs_since_migration(&cluster.source, directory.path()).await.unwrap();
+    assert_eq!(runs.repeated, ["CronJob z/active", "Job z/half", "Job z/restarts"]);
+    let changes = since_migration(&cluster.source, directory.path()).await.unwrap();
+    assert_eq!(changes.to_string().matches("may run again").count(), 3);
+
+    // The responses for the version, the freeze and each status; the number of warnings.
+    for (codes, warnings) in [(&[200, 404][..], Some(0)), (&[200, 200, 422, 200], Some(1)), (&[200, 200, 503], None)] {
+        let responses = codes.iter().map(|code| (*code, r#"{"minor": "35"}"#.to_owned()));
+        let (client, requests) = coracle_apimachinery::client::testing::scripted(responses.collect());
+        let recorded = crate::runs::record(&Source::of(client).await.unwrap(), &runs.completed).await;
+        assert_eq!((recorded.ok().map(|all| all.len()), requests.lock().len()), (warnings, codes.len()));
+    }
 }

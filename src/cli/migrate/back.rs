@@ -7,16 +7,16 @@ use anyhow::{Context, ensure};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::instance::Instance;
 use coracle_kubelet::shutdown::request;
+use coracle_migrate::source::Source;
 use coracle_migrate::switch::journal::{ATTEMPTS, DIRECTORY};
 use coracle_migrate::switch::machines::Machine;
 use coracle_migrate::switch::service::{UNITS, Unit};
 use coracle_migrate::switch::step::Step;
 use coracle_migrate::switch::{files, scripts};
-use coracle_migrate::{containers, freeze, network};
+use coracle_migrate::{changes, containers, freeze, network, runs};
 
 use super::data_dir;
 use super::preflight::{CONFIG_DIR, OWN_CONFIG, OWN_DATA};
-use super::progress::names;
 use super::waiting::pause;
 use super::worker::{self, Worker};
 use crate::cli::uninstall;
@@ -35,17 +35,44 @@ impl Worker {
         Ok(())
     }
 
-    pub fn stop_coracle(&self) -> anyhow::Result<()> {
+    pub async fn stop_coracle(&mut self) -> anyhow::Result<()> {
         let unit = Unit::coracle(self.journal.k3s.role);
-        unit.disable()?;
+        if !self.journal.only_reverts() {
+            unit.disable()?;
+        }
         if self.journal.has_started() {
-            request::stop_pods_with_full_grace(data_dir()).context("stop the pods")?;
+            self.stop_pods()?;
+            if self.journal.is_first() {
+                self.note_runs().await?;
+            }
             unit.stop()?;
             // An agent that was still starting has missed the request.
-            request::stop_pods_with_full_grace(data_dir()).context("stop the pods")?;
+            self.stop_pods()?;
         } else if self.journal.is_first() {
             // The rendezvous needs its port.
             self.stop_k3s()?;
+        } else if self.journal.has_stale_containers() {
+            self.stop_k3s()?;
+            self.warn(&containers::stop(&self.journal.k3s, data_dir()).await?.warnings);
+        }
+        if self.journal.reached >= Step::AwaitServers {
+            containers::end_logging().await;
+        }
+        Ok(())
+    }
+
+    fn stop_pods(&self) -> anyhow::Result<()> {
+        let unmount = || self.warn(&containers::write_back(&self.journal.k3s, data_dir()));
+        request::stop_pods_with_full_grace(data_dir(), &unmount).context("stop the pods")
+    }
+
+    /// If Coracle does not respond, the result of an earlier call stays.
+    pub async fn note_runs(&mut self) -> anyhow::Result<()> {
+        if let Ok(coracle) = Source::of(worker::coracle_client(&self.journal)).await
+            && let Ok(runs) = changes::runs_since_migration(&coracle, data_dir()).await
+        {
+            self.journal.progress.completed_runs = runs.completed;
+            self.journal.save()?;
         }
         Ok(())
     }
@@ -69,7 +96,7 @@ impl Worker {
         uninstall::remove_services(&mut errors);
         ensure!(errors.is_empty(), errors.join("\n"));
         files::sync(UNITS.as_ref())?;
-        if journal.reached >= Step::StopContainers {
+        if journal.reached >= Step::StopContainers || journal.has_stale_containers() {
             self.warn(&containers::give_back(&journal.k3s, data_dir())?);
         }
         if journal.has_started() {
@@ -122,14 +149,7 @@ impl Worker {
         // A service that was never enabled does not start at boot.
         Unit::k3s(&self.journal.k3s).start()?;
         self.thaw().await?;
-        // Their kubelets have seen resource versions that k3s has not reached.
-        let unmoved = names(&self.journal.progress.unmoved);
-        if !unmoved.is_empty() {
-            self.log(format_args!(
-                "\nRestart k3s on {unmoved} now: until then, they run the pods that Coracle assigned."
-            ));
-        }
-        if self.journal.reached > Step::StopContainers
+        if (self.journal.reached > Step::StopContainers || self.journal.has_stale_containers())
             && let Some(problem) = self.await_pods(&self.k3s_client()).await.problem
         {
             self.journal.progress.problem.get_or_insert(problem);
@@ -158,7 +178,9 @@ impl Worker {
         if journal.is_first() || journal.is_server() && self.lacks_first() {
             // Before that step, a freeze would be that of a migration from another server.
             if journal.reached >= Step::Freeze || self.lacks_first() {
-                freeze::thaw(&self.source().await?).await?;
+                let source = self.source().await?;
+                self.warn(&runs::record(&source, &journal.progress.completed_runs).await?);
+                freeze::thaw(&source).await?;
             }
             journal.offer.withdraw(&client).await?;
         } else if journal.is_server() && !journal.progress.is_cancelled && journal.reached >= Step::Gather {

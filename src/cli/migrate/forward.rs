@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use coracle_apimachinery::client::error::optional;
 use coracle_migrate::report::Report;
 use coracle_migrate::source::Source;
 use coracle_migrate::switch::applications::{self, ReadyPod};
@@ -33,7 +34,10 @@ impl Worker {
         let (journal, k3s) = (&self.journal, &self.journal.k3s);
         Unit::k3s(k3s).open_gate()?;
         Unit::k3s(k3s).add_gate()?;
-        let plan = settings::plan(k3s, &mut Report::default())?;
+        let mut plan = settings::plan(k3s, &mut Report::default())?;
+        if journal.token.is_some() {
+            plan.follow_cluster();
+        }
         coracle_common::files::private_folder(data_dir()).context("create the data directory")?;
         plan.write()?;
         Unit::coracle(k3s.role).install(uninstall::installed_binary(), data_dir(), plan.environment())?;
@@ -45,8 +49,8 @@ impl Worker {
         for machine in Machine::list(&self.first()).await? {
             journal.offer.publish(&self.first(), &machine.name).await?;
         }
-        // For the order of the servers; this one may have no Node.
-        self.set_waiting(Some(Distribution::K3s)).await;
+        // This server may have no Node.
+        optional(journal.offer.accept(&self.first(), &k3s.node_name, &coracle_server::node_secret(data_dir())?).await)?;
         Ok(())
     }
 
@@ -115,7 +119,7 @@ impl Worker {
     pub async fn stop_containers(&mut self) -> anyhow::Result<()> {
         self.journal.progress.stopped_at.get_or_insert(jiff::Timestamp::now().as_second());
         self.journal.save()?;
-        self.journal.offer.network.keep_addresses(data_dir())?;
+        self.warn(&self.journal.offer.network.hand_over(data_dir())?);
         self.warn(&containers::stop(&self.journal.k3s, data_dir()).await?.warnings);
         Ok(())
     }
@@ -154,11 +158,13 @@ impl Worker {
         self.set_waiting(None).await;
         let progress = &self.journal.progress;
         if outcome.problem.is_none() {
-            let seconds = progress.stopped_at.map_or(0, |at| jiff::Timestamp::now().as_second() - at);
+            let ready_at = (jiff::Timestamp::now() - outcome.ready_for).as_second();
+            let state = progress.stopped_at.map(|at| format!("were Ready again after {} s", ready_at - at));
             self.log(format_args!(
-                "\nThis machine runs Coracle. Its pods ({}) were Ready again after {seconds} s.\n  \
+                "\nThis machine runs Coracle. Its pods ({}) {}.\n  \
                  {REVERT}   goes back to k3s\n  sudo coracle migrate --finish   removes k3s",
-                outcome.ready
+                outcome.ready,
+                state.as_deref().unwrap_or("are Ready")
             ));
         }
         let [before, after] =
@@ -184,6 +190,7 @@ impl Worker {
         keys::finish(data_dir())?;
         files::remove(&data_dir().join(changes::INVENTORY))?;
         containers::finish(k3s, data_dir())?;
+        journal.offer.network.finish()?;
         for note in leftovers::remove(k3s, journal.offer.network.has_flannel, &journal.progress.volumes)? {
             self.detail(note);
         }

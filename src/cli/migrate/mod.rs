@@ -31,15 +31,16 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{ArgGroup, Args};
-use coracle_migrate::switch::journal::Journal;
+use coracle_migrate::switch::journal::{Journal, Request};
 use coracle_migrate::switch::rendezvous::Secret;
+use coracle_migrate::switch::step::Step;
 
 use super::args::DATA_DIR;
 use super::client::Output;
 
 /// Flags of `coracle migrate`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("action").args(["check", "status", "join", "revert", "finish", "resume"]))]
+#[command(group = ArgGroup::new("action").args(["check", "status", "revert", "cancel_revert", "finish", "resume"]))]
 pub struct MigrateArgs {
     /// Print what moves unchanged, what will differ and what blocks; change nothing
     #[arg(long)]
@@ -47,12 +48,15 @@ pub struct MigrateArgs {
     /// Show the progress, and the machines that are missing
     #[arg(long)]
     status: bool,
-    /// Move this machine after the first server, which prints this address and the secret
-    #[arg(long, value_name = "IP:PORT", requires = "secret")]
+    /// Follow the first server, which prints this address and the secret; with --revert, back to k3s
+    #[arg(long, value_name = "IP:PORT", requires = "secret", conflicts_with_all = ["check", "status", "cancel_revert", "finish", "resume"])]
     join: Option<SocketAddr>,
     /// Go back to k3s with the volumes' current data; run it on every machine
     #[arg(long)]
     revert: bool,
+    /// Stay with Coracle while --revert still waits for other machines
+    #[arg(long, conflicts_with_all = ["allow_storage_driver", "timeout"])]
+    cancel_revert: bool,
     /// Remove k3s, and with it the way back; run it on every machine
     #[arg(long)]
     finish: bool,
@@ -90,7 +94,7 @@ impl MigrateArgs {
     fn validate(&self) -> anyhow::Result<()> {
         for (flag, is_given, action, has_action) in [
             ("--secret", self.secret.is_some(), "--join", self.join.is_some()),
-            ("--token", self.token.is_some(), "--join", self.join.is_some()),
+            ("--token", self.token.is_some(), "--join without --revert", self.join.is_some() && !self.revert),
             ("--kubeconfig", self.kubeconfig.is_some(), "--check", self.check),
             ("--output", self.output.is_some(), "--check or --status", self.check || self.status),
             ("--without", !self.without.is_empty(), "--revert or --finish", self.revert || self.finish),
@@ -121,16 +125,33 @@ async fn dispatch(args: &MigrateArgs) -> anyhow::Result<ExitCode> {
     let begun = || journal.as_ref().context("no migration has begun on this machine; see `coracle migrate --check`");
     let request = match &journal {
         _ if args.status => return progress::status(begun()?, json).await,
-        _ if args.revert => request::revert(begun()?, args).await?,
+        _ if args.revert => match args.join {
+            Some(address) => Box::pin(request::join_revert(journal.as_ref(), address, args)).await?,
+            None => request::revert(begun()?, args).await?,
+        },
+        _ if args.cancel_revert => Some(request::cancel_revert(begun()?)?),
         _ if args.finish => request::finish(begun()?, args).await?,
         Some(journal) if !journal.step.is_final() => {
             let doing = journal.step.description();
             ensure!(!journal.step.leads_back(), "this machine is going back to k3s ({doing}); see --status");
-            None
+            // Success must mean that the pods are Ready, also for a user who has missed the first result.
+            let has_failed = journal.step.is_idle() && journal.progress.problem.is_some();
+            has_failed.then_some(Request::Await { timeout: args.timeout })
         }
         _ => Some(Box::pin(request::begin(args)).await?),
     };
-    progress::follow(request)
+    let is_requested = request.is_some();
+    let code = progress::follow(request)?;
+    // A command in another terminal or on another machine may have decided otherwise.
+    if let Some(journal) = Journal::load()?.filter(|_| is_requested) {
+        let has_stayed = journal.step == Step::Migrated || journal.step == Step::RolledBack && journal.only_reverts();
+        ensure!(!(args.revert && has_stayed), "the revert was cancelled");
+        if args.cancel_revert {
+            ensure!(has_stayed, "it was too late to cancel the revert");
+            progress::print_lines("The revert is cancelled.");
+        }
+    }
+    Ok(code)
 }
 
 /// A migration always creates the default instance.

@@ -115,7 +115,7 @@ pub async fn status(journal: &Journal, json: bool) -> anyhow::Result<ExitCode> {
         print_line(format_args!("Log:           {LOG}"));
         if !status.missing.is_empty() {
             print_line(format_args!("Missing:       {}", names(&status.missing)));
-            print_line(format_args!("Run there:     {}", status.join.as_deref().unwrap_or(worker::REVERT)));
+            print_line(format_args!("Run there:     {}", status.join.unwrap_or_else(|| journal.revert_command())));
         }
         if let Some(error) = status.error {
             print_lines(format_args!("Last problem:  {error}"));

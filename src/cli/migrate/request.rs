@@ -1,5 +1,6 @@
 //! From the arguments to a confirmed request. Nothing here changes the machine or the cluster.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail, ensure};
@@ -7,19 +8,24 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_common::child;
 use coracle_common::join::JoinToken;
 use coracle_migrate::installation::{Installation, Role};
+use coracle_migrate::network::K3sNetwork;
 use coracle_migrate::report::Report;
 use coracle_migrate::source::Source;
 use coracle_migrate::switch::journal::{Journal, Progress, Request};
 use coracle_migrate::switch::machines::{self, Machine, OFFER, Offer, Serving};
-use coracle_migrate::switch::rendezvous::{Distribution, Secret};
+use coracle_migrate::switch::rendezvous::{self, Distribution, Secret};
 use coracle_migrate::switch::step::Step;
 use coracle_migrate::switch::{applications, memory, service};
-use coracle_migrate::{changes, keys};
+use coracle_migrate::{changes, containers, keys};
 
 use super::progress::{names, print_lines};
 use super::worker::{coracle_client, k3s_kubeconfig};
-use super::{MigrateArgs, check, data_dir, settings};
+use super::{MigrateArgs, check, data_dir, preflight, settings};
 use crate::cli::terminal;
+
+const WRONG_SECRET: &str =
+    "--secret belongs to no current migration: copy the command from `coracle migrate --status` on the first server";
+const UNKNOWN_LOSS: &str = "k3s will have none of the API changes since the migration, and may repeat Jobs.";
 
 /// `coracle migrate`, with or without `--join`.
 pub async fn begin(args: &MigrateArgs) -> anyhow::Result<Request> {
@@ -100,9 +106,70 @@ async fn find_offer(k3s: &Installation, address: SocketAddr, secret: &Secret) ->
          node-role.kubernetes.io/control-plane or /etcd",
         own.name
     );
-    own.offer.filter(|offer| offer.id == secret.id() && offer.first != k3s.node_name).context(
-        "--secret belongs to no current migration: copy the command from `coracle migrate --status` on the first server",
-    )
+    own.offer.filter(|offer| offer.id == secret.id() && offer.first != k3s.node_name).context(WRONG_SECRET)
+}
+
+/// `--revert --join`, which suits every machine. An agent that has not moved gets a journal for the revert alone.
+pub async fn join_revert(
+    journal: Option<&Journal>,
+    address: SocketAddr,
+    args: &MigrateArgs,
+) -> anyhow::Result<Option<Request>> {
+    let secret = args.secret.clone().context("--join requires --secret")?;
+    match journal {
+        Some(journal) if journal.offer.id != secret.id() => ensure!(journal.step.is_final(), WRONG_SECRET),
+        Some(journal) if journal.step != Step::RolledBack => return revert(journal, args).await,
+        _ => {}
+    }
+    let k3s = settings::find()?.filter(|k3s| k3s.role == Role::Agent);
+    let k3s = k3s.context(
+        "this machine has not moved, and has no k3s agent; if it joined later, uninstall Coracle and delete its Node",
+    )?;
+    ensure!(
+        args.without.is_empty(),
+        "--without: if the first server is lost, turn this machine off until k3s runs again"
+    );
+    let own = rendezvous::Report { node: k3s.node_name.clone(), stopped: None };
+    let offer = if machines::probe(&machines::client(k3s_kubeconfig(&k3s), Some(address))).await
+        == Serving::Api(Distribution::K3s)
+    {
+        bail!("{address} runs k3s; if it went back without this machine, reboot this machine");
+    } else if rendezvous::report(address, &secret, &own).await.is_some_and(|it| it.stop == Distribution::Coracle) {
+        // There is no API to read the offer from, and the network of this machine stays as it is.
+        Offer { id: secret.id(), first: address.to_string(), network: K3sNetwork::default() }
+    } else {
+        find_offer(&k3s, address, &secret).await?
+    };
+    let mut report = Report::default();
+    preflight::check(&k3s, &mut report);
+    containers::check(&k3s, &mut report).await;
+    ensure!(
+        !report.is_blocked(),
+        "{report}\nNothing was changed. Or turn this machine off, and add --without {} on the first server.",
+        k3s.node_name
+    );
+    Ok(Some(Request::Begin(Box::new(Journal {
+        step: Step::GatherRevert,
+        reached: Step::Prepare,
+        k3s,
+        offer,
+        address,
+        secret,
+        token: None,
+        allowed_drivers: Vec::new(),
+        timeout: args.timeout,
+        progress: Progress { has_seen_coracle: true, ..Progress::default() },
+    }))))
+}
+
+/// `--cancel-revert`.
+pub fn cancel_revert(journal: &Journal) -> anyhow::Result<Request> {
+    ensure!(
+        journal.step != Step::AwaitMachines,
+        "Coracle has stopped, so it is too late to cancel: complete the revert (see --status), and migrate again"
+    );
+    ensure!(journal.step == Step::GatherRevert, "no revert is waiting here: {}", journal.step.description());
+    Ok(Request::CancelRevert)
 }
 
 /// `--revert`; `None` if it is done already.
@@ -113,8 +180,8 @@ pub async fn revert(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
         return Ok(None);
     }
     check_without(journal, args).await?;
-    let mut accepts_loss = args.yes;
-    if journal.has_started() && !journal.step.leads_back() {
+    let mut confirmed = (!args.yes).then(BTreeSet::new);
+    if journal.has_started() && journal.step <= Step::GatherRevert {
         let client = coracle_client(journal);
         if machines::probe(&client).await == Serving::Api(Distribution::Coracle) {
             // Any server may have finished it for the cluster.
@@ -122,12 +189,12 @@ pub async fn revert(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
             ensure!(own.ok().is_none_or(|own| own.has(&journal.offer)), FINISHED);
         }
         if journal.is_first() {
-            accepts_loss |= confirm_changes(journal, args).await?;
+            confirmed = confirm_changes(journal, args).await?;
         } else if args.without.contains(&journal.offer.first) {
-            confirm(args, "k3s will have none of the API changes since the migration.")?;
+            confirm(args, UNKNOWN_LOSS)?;
         }
     }
-    Ok(Some(Request::Revert { without: args.without.clone(), timeout: args.timeout, accepts_loss }))
+    Ok(Some(Request::Revert { without: args.without.clone(), timeout: args.timeout, confirmed }))
 }
 
 async fn check_without(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<()> {
@@ -150,18 +217,19 @@ pub async fn lost_changes(journal: &Journal) -> anyhow::Result<changes::Changes>
     Ok(changes::since_migration(&Source::of(coracle_client(journal)).await?, data_dir()).await?)
 }
 
-/// Returns whether the confirmation covers changes on which volumes depend.
-async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<bool> {
-    match lost_changes(journal).await.inspect(|changes| print_lines(changes)) {
+/// Returns [`Progress::confirmed`].
+async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Option<BTreeSet<String>>> {
+    let changes = lost_changes(journal).await.inspect(|changes| print_lines(changes));
+    match &changes {
         Ok(changes) if changes.needs_confirmation() => confirm(args, "The marked changes will be lost.")?,
         Ok(_) if args.yes => {}
-        Ok(_) => return terminal::confirm("All pods will restart under k3s. Continue?").map(|()| false),
+        Ok(_) => terminal::confirm("All pods will restart under k3s. Continue?")?,
         Err(error) => {
             terminal::print_error(format_args!("failed to list the changes: {}", explain(error.as_ref())));
-            confirm(args, "k3s will have none of the API changes since the migration.")?;
+            confirm(args, UNKNOWN_LOSS)?;
         }
     }
-    Ok(true)
+    Ok(changes.ok().filter(|_| !args.yes).map(|changes| changes.critical()))
 }
 
 /// `--finish`; `None` if it has begun already.

@@ -3,6 +3,8 @@
 //! Both directions have two phases. While the API runs, the first server gathers the machines that must follow it; nothing has
 //! stopped yet, and it can give up. It then commits, stops its control plane and holds the rendezvous, until all have stopped theirs.
 
+mod revert;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -13,7 +15,8 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::JoinToken;
 use coracle_common::join::protocol::SETTINGS_PATH;
-use coracle_migrate::switch::applications::{self, State};
+use coracle_migrate::containers;
+use coracle_migrate::switch::applications::{self, MIN_READY, ReadySince, State};
 use coracle_migrate::switch::machines::{self, Machine, Serving};
 use coracle_migrate::switch::rendezvous::Distribution::{self, Coracle, K3s};
 use coracle_migrate::switch::rendezvous::{self, Decision, Rendezvous, Report};
@@ -21,13 +24,12 @@ use coracle_migrate::switch::step::Step;
 use http::{Request, header};
 
 use super::progress::names;
-use super::worker::{REVERT, Worker, coracle_client};
-use super::{check, request};
+use super::worker::{REVERT, Worker};
+use super::{check, data_dir};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a server waits for the pods of each earlier one, which may depend on its move.
 const TURN_TIMEOUT: Duration = Duration::from_secs(120);
-const API_START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the user has to run the command on the other machines.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long the rendezvous lasts after the last report, for all machines to learn that it is complete.
@@ -43,6 +45,8 @@ enum First {
 #[derive(Default)]
 pub struct Pods {
     pub ready: usize,
+    /// How long the last of them has been.
+    pub ready_for: Duration,
     /// Bytes of the pods that built-in components have replaced.
     pub replaced_memory: u64,
     pub problem: Option<String>,
@@ -58,17 +62,6 @@ impl Worker {
         let mut all = Machine::list(client).await?;
         all.retain(|it| it.name != self.journal.k3s.node_name && !self.journal.progress.without.contains(&it.name));
         Ok(all)
-    }
-
-    /// `None` if Coracle is not merely starting.
-    async fn others_in_coracle(&self) -> Option<Vec<Machine>> {
-        let begin = Instant::now();
-        loop {
-            match self.others(&coracle_client(&self.journal)).await {
-                Err(_) if begin.elapsed() < API_START_TIMEOUT => pause().await,
-                others => return others.ok(),
-            }
-        }
     }
 
     /// Shows who is missing, and returns whether anybody is.
@@ -100,36 +93,7 @@ impl Worker {
         if !self.journal.progress.missing.is_empty() {
             let source = self.source().await?;
             let report = check::report(&source, Some(&self.journal.k3s), &self.journal.allowed_drivers).await?;
-            ensure!(!report.is_blocked(), "something blocks by now: see `coracle migrate --check`");
-        }
-        Ok(())
-    }
-
-    /// Without an API this phase is skipped, and every machine that may have moved must come to the rendezvous.
-    pub async fn gather_machines(&mut self) -> anyhow::Result<()> {
-        let (begin, mut unmoved) = (Instant::now(), Vec::new());
-        while let Some(others) = self.others_in_coracle().await {
-            let moved: Vec<_>;
-            (moved, unmoved) = others.into_iter().partition(Machine::has_begun);
-            self.journal.progress.machines = moved.iter().map(|it| it.name.clone()).collect();
-            let missing = moved.into_iter().filter(|it| !it.is_waiting(&self.journal.offer, Coracle));
-            if !self.is_missing(missing.map(|it| it.name).collect(), &revert_instruction())? {
-                break;
-            }
-            if begin.elapsed() > GATHER_TIMEOUT {
-                let problem =
-                    format!("Coracle keeps running: {} did not revert", names(&self.journal.progress.missing));
-                self.journal.abandon(self.journal.reached, problem);
-                return Ok(());
-            }
-            pause().await;
-        }
-        self.journal.progress.unmoved = unmoved.into_iter().map(|it| it.name).collect();
-        if !self.journal.progress.accepts_loss
-            && !request::lost_changes(&self.journal).await.is_ok_and(|changes| !changes.needs_confirmation())
-        {
-            let problem = "Coracle keeps running: by now there are changes that need confirmation; repeat the command";
-            self.journal.abandon(self.journal.reached, problem.to_owned());
+            ensure!(!report.is_blocked(), "something blocks by now:\n{report}");
         }
         Ok(())
     }
@@ -142,7 +106,7 @@ impl Worker {
         }
         let instruction = match stop {
             K3s => format!("The other servers follow by themselves. If one has failed, start it, or run: {REVERT}"),
-            Coracle => revert_instruction(),
+            Coracle => self.revert_instruction(),
         };
         let listening = Rendezvous::listen(self.journal.address, self.journal.secret.clone()).await;
         let mut rendezvous = listening.context("listen on the API port")?;
@@ -166,17 +130,11 @@ impl Worker {
     }
 }
 
-fn revert_instruction() -> String {
-    format!(
-        "Unless you have done so, run this on each machine that has moved:\n  {REVERT}\n\
-         For a machine that is turned off or does not run Coracle, repeat it here with --without NODE."
-    )
-}
-
 /// On the other machines.
 impl Worker {
-    async fn observe(&self, stopped: Option<Distribution>) -> First {
+    async fn observe(&mut self, stopped: Option<Distribution>) -> First {
         let serving = machines::probe(&self.first()).await;
+        self.journal.progress.has_seen_coracle |= serving == Serving::Api(Coracle);
         if serving != Serving::Nothing {
             return First::Port(serving);
         }
@@ -196,7 +154,7 @@ impl Worker {
 
     /// A server switches together with the first one, an agent once Coracle runs there.
     pub async fn await_switch(&mut self) -> anyhow::Result<()> {
-        let first = self.journal.offer.first.clone();
+        let (first, node_secret) = (self.journal.offer.first.clone(), coracle_server::node_secret(data_dir())?);
         self.detail(format_args!("waiting for {first}"));
         loop {
             match self.observe(None).await {
@@ -204,7 +162,7 @@ impl Worker {
                 First::Decided(Decision { stop: Coracle, .. }) => {
                     self.journal.abandon(Step::StopCoracle, format!("{first} has gone back to k3s"));
                 }
-                First::Port(Serving::Api(running)) if self.announce(running).await => break,
+                First::Port(Serving::Api(running)) if self.announce(running, &node_secret).await => break,
                 First::Port(Serving::Nothing) if self.lacks_first() => self.journal.enter(Step::RollBack),
                 _ => {}
             }
@@ -221,7 +179,7 @@ impl Worker {
     }
 
     /// Keeps this machine's annotation current, and returns whether it can switch now. Writes fail while k3s is frozen.
-    async fn announce(&mut self, running: Distribution) -> bool {
+    async fn announce(&mut self, running: Distribution, node_secret: &str) -> bool {
         let Ok(own) = Machine::get(&self.first(), &self.journal.k3s.node_name).await else { return false };
         if !own.has(&self.journal.offer) {
             self.journal.abandon(Step::RollBack, format!("{} has ended the migration", self.journal.offer.first));
@@ -229,8 +187,8 @@ impl Worker {
             if self.set_waiting(None).await {
                 self.journal.enter(Step::RollBack);
             }
-        } else if !own.is_waiting(&self.journal.offer, K3s) {
-            self.set_waiting(Some(K3s)).await;
+        } else if !own.has_accepted(&self.journal.offer, node_secret) {
+            let _ = self.journal.offer.accept(&self.first(), &own.name, node_secret).await;
         } else if running == Coracle {
             match self.is_token_accepted().await {
                 Some(true) => return true,
@@ -270,33 +228,15 @@ impl Worker {
             Err(error) => matches!(error.code(), Some(401 | 403)).then_some(false),
         }
     }
-
-    pub async fn await_revert(&mut self) -> anyhow::Result<()> {
-        let (begin, first, mut is_announced) = (Instant::now(), self.journal.offer.first.clone(), false);
-        self.detail(format_args!("waiting for the same command on {first}; if it is lost, add --without {first}"));
-        loop {
-            match self.observe(None).await {
-                First::Decided(Decision { stop: Coracle, .. }) | First::Port(Serving::Api(K3s)) => return Ok(()),
-                First::Port(Serving::Nothing | Serving::Unavailable) if self.lacks_first() => return Ok(()),
-                First::Port(Serving::Api(Coracle)) if !is_announced => {
-                    is_announced = self.set_waiting(Some(Coracle)).await;
-                }
-                First::Port(_) if begin.elapsed() > GATHER_TIMEOUT && self.set_waiting(Some(K3s)).await => {
-                    self.journal
-                        .abandon(self.journal.reached, format!("Coracle keeps running: {first} did not revert"));
-                    return Ok(());
-                }
-                _ => {}
-            }
-            pause().await;
-        }
-    }
 }
 
 /// On every machine.
 impl Worker {
     /// The other servers keep their containers until Coracle runs on the first, and it is their turn.
     pub async fn await_servers(&mut self) -> anyhow::Result<()> {
+        if self.journal.is_server() && !(self.journal.is_first() && self.journal.progress.servers.is_empty()) {
+            self.warn(&containers::keep_logging(&self.journal.k3s, data_dir()).await);
+        }
         if self.journal.is_first() {
             return self.hold_rendezvous(K3s, &self.journal.progress.servers.clone()).await;
         }
@@ -323,40 +263,29 @@ impl Worker {
         }
     }
 
-    /// k3s may place a pod elsewhere than Coracle did, so it starts nowhere until Coracle's pods have stopped everywhere.
-    pub async fn await_machines(&mut self) -> anyhow::Result<()> {
-        let progress = &self.journal.progress;
-        if self.journal.is_first() {
-            let machines = if self.journal.has_started() { &progress.machines } else { &progress.servers }.clone();
-            return self.hold_rendezvous(Coracle, &machines).await;
-        }
-        loop {
-            match self.observe(Some(Coracle)).await {
-                First::Decided(Decision { stop: Coracle, is_complete: true }) => return Ok(()),
-                // Coracle has stopped there for good, so this is k3s, which may need this server for its quorum.
-                First::Port(Serving::Api(K3s) | Serving::Unavailable) => return Ok(()),
-                First::Port(Serving::Nothing) if self.lacks_first() => return Ok(()),
-                _ => pause().await,
-            }
-        }
-    }
-
     /// Waits until the pods that were Ready are so again, or until the timeout.
     pub async fn await_pods(&self, client: &Client) -> Pods {
-        let begin = Instant::now();
+        let (begin, mut since) = (Instant::now(), ReadySince::new());
         loop {
             let (mut outcome, mut waiting, mut gone) = (Pods::default(), Vec::new(), Vec::new());
-            match applications::pods_on(client, &self.journal.k3s.node_name).await {
-                Ok(pods) => self.journal.progress.pods.iter().for_each(|pod| match pod.state(&pods) {
+            let listed = applications::pods_on(client, &self.journal.k3s.node_name).await;
+            let (now, mut timeout) = (begin.elapsed(), self.journal.timeout);
+            match listed {
+                Ok(pods) => self.journal.progress.pods.iter().for_each(|pod| match pod.state(&pods, &mut since, now) {
                     State::Ready => outcome.ready += 1,
+                    State::Settling => {
+                        timeout = self.journal.timeout.saturating_add(MIN_READY);
+                        waiting.push(format!("{}/{}: it has been Ready only briefly", pod.namespace, pod.name));
+                    }
                     State::Waiting(cause) => waiting.push(format!("{}/{}: {cause}", pod.namespace, pod.name)),
                     State::Gone if pod.is_system() => outcome.replaced_memory += pod.memory,
                     State::Gone => gone.push(format!("{}/{} is no longer on this node", pod.namespace, pod.name)),
                 }),
                 Err(error) => waiting.push(format!("failed to list them: {}", explain(&error))),
             }
-            if waiting.is_empty() || begin.elapsed() > self.journal.timeout {
+            if waiting.is_empty() || now > timeout {
                 self.warn(&gone);
+                outcome.ready_for = since.values().max().map_or(Duration::ZERO, |last| now.saturating_sub(*last));
                 let heading = format!("pods that were Ready are not after {} s:", begin.elapsed().as_secs());
                 outcome.problem = (!waiting.is_empty()).then(|| format!("{heading}\n{}", waiting.join("\n")));
                 return outcome;

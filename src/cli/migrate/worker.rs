@@ -87,7 +87,7 @@ impl Worker {
             Step::RollBack => self.roll_back().await,
             Step::GatherRevert if is_first => self.gather_machines().await,
             Step::GatherRevert => self.await_revert().await,
-            Step::StopCoracle => self.stop_coracle(),
+            Step::StopCoracle => self.stop_coracle().await,
             Step::Snapshot => self.snapshot(),
             Step::AwaitMachines => self.await_machines().await,
             Step::CleanUp => self.clean_up(),

@@ -55,6 +55,8 @@ pub enum ContainersError {
 /// What is no longer available once k3s has stopped.
 #[derive(Serialize, Deserialize)]
 struct Record {
+    /// The folder from which k3s ran containerd.
+    programs: PathBuf,
     /// By uid.
     pods: BTreeMap<String, Order>,
     /// Containers of pods that run to completion, which may exit with 0 on being stopped although their work is not done.
@@ -71,6 +73,10 @@ impl Record {
     }
 }
 
+fn recorded_programs(data_dir: &Path) -> Option<PathBuf> {
+    record::load::<Record>(&data_dir.join(RECORD)).ok().map(|record| record.programs)
+}
+
 /// The result of [`stop`].
 #[derive(Debug, Default)]
 pub struct Stopped {
@@ -80,7 +86,8 @@ pub struct Stopped {
 }
 
 /// Reports a runtime whose pods cannot be handed over.
-pub fn check(k3s: &Installation, report: &mut Report) {
+pub async fn check(k3s: &Installation, report: &mut Report) {
+    let programs = containerd::programs(&k3s.data_dir, None).await;
     if let Some(endpoint) = k3s.runtime_endpoint.as_ref().filter(|_| k3s.has_node) {
         report.blocks(
             "external-runtime",
@@ -89,11 +96,11 @@ pub fn check(k3s: &Installation, report: &mut Report) {
             "drain the node, remove the setting and restart k3s; set it for Coracle after the migration",
         );
     } else if k3s.has_node
-        && let Err(error) = containerd::probe(&k3s.data_dir)
+        && let Err(error) = containerd::probe(&k3s.data_dir, &programs)
     {
         report.blocks(
             "containerd-unusable",
-            k3s.data_dir.join("data/current/bin/containerd").display(),
+            programs.join("containerd").display(),
             format!("it is needed to stop the containers, but cannot be run with its config.toml: {error}"),
             "restart k3s, which writes both",
         );
@@ -108,7 +115,8 @@ pub async fn prepare(k3s: &Installation, data_dir: &Path, api: &Client) -> Resul
             warnings.push(format!("sidecars and storage drivers may not be stopped last: {}", explain(&error)));
             record::load::<Record>(&data_dir.join(RECORD)).map(|earlier| earlier.pods).unwrap_or_default()
         });
-        Record { pods, interrupted: BTreeSet::new(), is_complete: false }.save(data_dir)?;
+        let programs = containerd::programs(&k3s.data_dir, recorded_programs(data_dir)).await;
+        Record { programs, pods, interrupted: BTreeSet::new(), is_complete: false }.save(data_dir)?;
     }
     Ok(warnings)
 }
@@ -117,6 +125,21 @@ async fn orders(api: &Client, node: &str) -> ApiResult<BTreeMap<String, Order>> 
     let pods = pods_on(api, node).await?;
     let pods = pods.iter().filter_map(|pod| json::from_slice::<Pod>(pod.to_string().as_bytes()).ok());
     Ok(pods.map(|pod| (uid(&pod).to_owned(), Order::of(&pod))).collect())
+}
+
+/// Runs containerd while k3s is stopped: without it, containers block once the pipes of their output are full. Returns warnings.
+pub async fn keep_logging(k3s: &Installation, data_dir: &Path) -> Vec<String> {
+    if k3s.has_node
+        && let Err(error) = containerd::start(&k3s.data_dir, data_dir).await
+    {
+        return vec![format!("k3s's containerd did not start, so containers that log may block: {error}")];
+    }
+    Vec::new()
+}
+
+/// Ends [`keep_logging`], so that k3s can start.
+pub async fn end_logging() {
+    containerd::stop().await;
 }
 
 /// Stops k3s's containers, and gives their history and emptyDirs to Coracle. Neither k3s nor Coracle may run.
@@ -169,10 +192,7 @@ async fn end_containers(
             .filter(|found| found.annotation(graceful::PRE_STOP).is_some() || processes::handles_sigterm(&found.id));
         record.interrupted.extend(reacting.map(|found| found.id.clone()));
         record.save(data_dir)?;
-        // A volume that a pod serves must be written back before that pod stops.
-        let is_served =
-            |point: &PathBuf| point.iter().any(|part| part == "kubernetes.io~csi" || part == "kubernetes.io~nfs");
-        let has_served = kubelet_root::mounted_below(volumes)?.iter().any(is_served);
+        let has_served = has_served(volumes)?;
         let is_last = |pod: &&FoundPod| {
             has_served && record.pods.get(&pod.metadata.uid).is_some_and(|order| order.may_serve_volumes)
         };
@@ -193,14 +213,33 @@ async fn end_containers(
     Ok(if started.is_ok() { inventory::list().await? } else { Vec::new() })
 }
 
+/// Whether a volume is mounted that a pod may serve. It must be written back before that pod stops.
+fn has_served(folders: &[PathBuf]) -> Result<bool, ContainersError> {
+    let is_served =
+        |point: &PathBuf| point.iter().any(|part| part == "kubernetes.io~csi" || part == "kubernetes.io~nfs");
+    Ok(kubelet_root::mounted_below(folders)?.iter().any(is_served))
+}
+
+/// The folders below which Coracle mounts volumes.
+fn own_volume_folders(k3s: &Installation, data_dir: &Path) -> Vec<PathBuf> {
+    [kubelet_root::volume_folders(&k3s.kubelet_root), vec![data_dir.join("agent/pods")]].concat()
+}
+
+/// Unmounts Coracle's volumes if its storage drivers, the only pods that still run, are needed for that. Returns warnings.
+pub fn write_back(k3s: &Installation, data_dir: &Path) -> Vec<String> {
+    let folders = own_volume_folders(k3s, data_dir);
+    let unmount =
+        || if k3s.has_node && has_served(&folders)? { kubelet_root::unmount(&folders) } else { Ok(Vec::new()) };
+    unmount().unwrap_or_else(|error| vec![explain(&error)])
+}
+
 /// Makes the kubelet's directory k3s's again, after Coracle and its pods have stopped. Returns warnings.
 pub fn give_back(k3s: &Installation, data_dir: &Path) -> Result<Vec<String>, ContainersError> {
     let path = data_dir.join(RECORD);
     if !path.exists() {
         return Ok(Vec::new());
     }
-    let mut folders = kubelet_root::volume_folders(&k3s.kubelet_root);
-    folders.push(data_dir.join("agent/pods"));
+    let folders = own_volume_folders(k3s, data_dir);
     // Until the hand-over is complete, the mounts are k3s's, and its containers may still use them.
     let is_complete = record::load::<Record>(&path).map_err(failed(&path))?.is_complete;
     let mut warnings = if is_complete { kubelet_root::unmount(&folders)? } else { Vec::new() };

@@ -50,7 +50,10 @@ impl Marks {
                 }
             }
             "nodes" => subject.annotate(migration::PENDING, "true"),
-            "persistentvolumes" => self.locate(subject, findings),
+            "persistentvolumes" => {
+                hold(subject.object);
+                self.locate(subject, findings);
+            }
             _ => {}
         }
     }
@@ -66,6 +69,13 @@ impl Marks {
         for (key, value) in annotations {
             subject.object["metadata"]["annotations"][key] = value.into();
         }
+    }
+}
+
+/// Its provisioner would delete a released volume. The binder releases it again after [`finish`].
+fn hold(volume: &mut Value) {
+    if volume["status"]["phase"] == "Released" && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete" {
+        volume["status"]["phase"] = "Bound".into();
     }
 }
 

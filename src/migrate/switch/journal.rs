@@ -14,6 +14,7 @@ use super::machines::Offer;
 use super::rendezvous::Secret;
 use super::step::Step;
 use crate::installation::{Installation, Role};
+use crate::runs::Completed;
 
 /// Holds the journal, the log, the gate and k3s's scripts. Only root can enter it.
 pub const DIRECTORY: &str = "/var/lib/coracle-migration";
@@ -49,7 +50,7 @@ pub struct Journal {
 pub struct Progress {
     /// On the first server: the other servers.
     pub servers: BTreeSet<String>,
-    /// On the first server: the other machines that may run Coracle.
+    /// On the first server: the other machines.
     pub machines: BTreeSet<String>,
     /// The machines that the current step waits for.
     pub missing: BTreeSet<String>,
@@ -57,10 +58,12 @@ pub struct Progress {
     pub stopped: BTreeSet<String>,
     /// The machines that the user has declared to be off.
     pub without: BTreeSet<String>,
-    /// The machines that a revert has found under k3s.
-    pub unmoved: Vec<String>,
-    /// The user has confirmed that a revert may lose changes on which volumes depend.
-    pub accepts_loss: bool,
+    /// Coracle has served the API, so the kubelet and the pods of this machine may have its state.
+    pub has_seen_coracle: bool,
+    /// On the first server: what k3s must not repeat.
+    pub completed_runs: Vec<Completed>,
+    /// The changes on which volumes depend and which a revert may lose; `None` if the user accepts any.
+    pub confirmed: Option<BTreeSet<String>>,
     pub pods: Vec<ReadyPod>,
     /// Bytes of k3s's processes.
     pub memory: u64,
@@ -68,7 +71,7 @@ pub struct Progress {
     pub stopped_at: Option<i64>,
     /// Paths of volumes, which `--finish` keeps.
     pub volumes: Vec<PathBuf>,
-    /// The user wants this machine to stop waiting for the first server.
+    /// The user wants this machine to stop waiting for others.
     pub is_cancelled: bool,
     /// Failures of the current step, and the last of them.
     pub failures: u32,
@@ -81,7 +84,9 @@ pub struct Progress {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     Begin(Box<Journal>),
-    Revert { without: Vec<String>, timeout: Duration, accepts_loss: bool },
+    Await { timeout: Duration },
+    Revert { without: Vec<String>, timeout: Duration, confirmed: Option<BTreeSet<String>> },
+    CancelRevert,
     Finish { volumes: Vec<PathBuf> },
 }
 
@@ -116,8 +121,32 @@ impl Journal {
         format!("sudo coracle migrate --join {quote}{}{quote} --secret {}", self.address, self.secret.text())
     }
 
+    /// The command for a revert, which also suits an agent that has no journal.
+    pub fn revert_command(&self) -> String {
+        self.join_command().replace("--join", "--revert --join")
+    }
+
+    /// Whether this is an agent that has never begun to move, and only takes part in the revert.
+    pub fn only_reverts(&self) -> bool {
+        self.reached == Step::Prepare && self.progress.has_seen_coracle
+    }
+
+    /// Whether k3s's containers have run under Coracle's control plane. A revert stops them too: k3s may place their pods
+    /// elsewhere, and their watches would wait for resource versions that it never reaches.
+    pub fn has_stale_containers(&self) -> bool {
+        self.step >= Step::StopCoracle && self.progress.has_seen_coracle && !self.has_started()
+    }
+
+    /// Ends a revert that is not committed.
+    pub fn stay(&mut self, reason: Option<String>) {
+        self.progress.problem = reason.map(|reason| format!("Coracle keeps running: {reason}"));
+        self.enter(if self.only_reverts() { Step::RollBack } else { self.reached });
+    }
+
     pub fn enter(&mut self, step: Step) {
         self.step = step;
+        // A cancellation that came too late must not apply to a later wait.
+        self.progress.is_cancelled &= step == Step::RollBack;
         if step <= Step::Migrated {
             self.reached = step;
             // They apply to one revert.
@@ -167,11 +196,16 @@ impl Journal {
             (stored, request) => (stored?, request),
         };
         match request {
-            Some(Request::Revert { without, timeout, accepts_loss }) => {
-                journal.progress.accepts_loss = accepts_loss;
+            Some(Request::Revert { without, timeout, confirmed }) => {
+                journal.progress.confirmed = confirmed;
                 journal.timeout = timeout;
                 journal.revert(without);
             }
+            Some(Request::Await { timeout }) if journal.step == Step::Migrated => {
+                (journal.timeout, journal.progress.stopped_at, journal.progress.problem) = (timeout, None, None);
+                journal.enter(Step::StartCoracle);
+            }
+            Some(Request::CancelRevert) if journal.step == Step::GatherRevert => journal.progress.is_cancelled = true,
             Some(Request::Finish { volumes }) if journal.step == Step::Migrated => {
                 (journal.progress.volumes, journal.progress.problem) = (volumes, None);
                 journal.enter(Step::Release);
@@ -191,6 +225,7 @@ impl Journal {
         match self.step {
             _ if self.can_roll_back() => self.enter(Step::RollBack),
             Step::Gather => self.progress.is_cancelled = true,
+            Step::GatherRevert => self.progress.is_cancelled = false,
             step if step > Step::Migrated => {}
             _ if self.is_first() && !self.has_started() => self.enter(Step::StopCoracle),
             _ => self.enter(Step::GatherRevert),

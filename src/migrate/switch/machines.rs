@@ -9,6 +9,7 @@ use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::{ApiError, ApiResult, Client, PatchKind};
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::{kubernetes, migration};
+use coracle_auth::node_claims::{self, RESERVED_FOR};
 use coracle_common::join::protocol::SERVER_NAME;
 use coracle_http::client::{Http1Options, http1_once};
 use coracle_http::kubeconfig::Kubeconfig;
@@ -49,6 +50,7 @@ pub struct Machine {
     pub is_pending: bool,
     pub offer: Option<Offer>,
     waiting: String,
+    reserved_for: String,
     addresses: Vec<IpAddr>,
 }
 
@@ -72,6 +74,12 @@ impl Offer {
         annotate(client, node, json!({ OFFER: serde_json::to_string(self)?, WAITING: null })).await
     }
 
+    /// Declares that a machine is waiting to stop k3s, and will claim its name in Coracle with this secret.
+    pub async fn accept(&self, client: &Client, node: &str, node_secret: &str) -> ApiResult<()> {
+        let (waiting, hash) = (self.waiting_to_stop(Distribution::K3s), node_claims::hash(node_secret));
+        annotate(client, node, json!({ WAITING: waiting, RESERVED_FOR: hash })).await
+    }
+
     /// Sets or clears what a machine is waiting to stop.
     pub async fn set_waiting(&self, client: &Client, node: &str, stop: Option<Distribution>) -> ApiResult<()> {
         annotate(client, node, json!({ WAITING: stop.map(|stop| self.waiting_to_stop(stop)) })).await
@@ -80,7 +88,7 @@ impl Offer {
     /// Removes the annotations of this migration from all Nodes.
     pub async fn withdraw(&self, client: &Client) -> ApiResult<()> {
         for machine in Machine::list(client).await?.iter().filter(|machine| machine.has(self)) {
-            annotate(client, &machine.name, json!({ OFFER: null, WAITING: null })).await?;
+            annotate(client, &machine.name, json!({ OFFER: null, WAITING: null, RESERVED_FOR: null })).await?;
         }
         Ok(())
     }
@@ -95,6 +103,7 @@ impl Machine {
             is_pending: annotations.get(migration::PENDING).is_some(),
             offer: serde_json::from_str(text(annotations, OFFER)).ok(),
             waiting: text(annotations, WAITING).to_owned(),
+            reserved_for: text(annotations, RESERVED_FOR).to_owned(),
             addresses: items(&node["status"]["addresses"]).filter_map(|it| text(it, "address").parse().ok()).collect(),
         }
     }
@@ -115,9 +124,9 @@ impl Machine {
         self.waiting == offer.waiting_to_stop(stop)
     }
 
-    /// In Coracle: whether it has moved, or may do so at any moment.
-    pub fn has_begun(&self) -> bool {
-        !self.is_pending || !self.waiting.is_empty()
+    /// Whether [`Offer::accept`] is in effect.
+    pub fn has_accepted(&self, offer: &Offer, node_secret: &str) -> bool {
+        self.is_waiting(offer, Distribution::K3s) && self.reserved_for == node_claims::hash(node_secret)
     }
 
     /// The address at which other machines reach this server.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::applications::{ReadyPod, State};
+use super::applications::{MIN_READY, ReadyPod, ReadySince, State};
 use super::journal::{ATTEMPTS, Journal, Progress, Request};
 use super::machines::{Machine, Offer};
 use super::rendezvous::{self, Decision, Distribution, Rendezvous, Report, Secret};
@@ -78,12 +78,15 @@ fn an_interruption_rolls_back_before_the_commit_and_continues_after_it() {
 
 #[test]
 fn a_request_applies_only_where_it_is_safe() {
-    let revert = || Some(Request::Revert { without: Vec::new(), timeout: Duration::ZERO, accepts_loss: true });
+    let revert = || Some(Request::Revert { without: Vec::new(), timeout: Duration::ZERO, confirmed: None });
     assert_eq!(resumed("s1", Step::AwaitServers, revert()), Step::StopCoracle);
     assert_eq!(resumed("s2", Step::AwaitServers, revert()), Step::GatherRevert);
     assert_eq!(resumed("s1", Step::StartCoracle, revert()), Step::GatherRevert);
     assert_eq!(resumed("s1", Step::RemoveK3s, revert()), Step::RemoveK3s);
     assert_eq!(resumed("s1", Step::Reverted, Some(Request::Finish { volumes: Vec::new() })), Step::Reverted);
+    let wait = || Some(Request::Await { timeout: Duration::ZERO });
+    assert_eq!(resumed("s1", Step::Migrated, wait()), Step::StartCoracle);
+    assert_eq!(resumed("s1", Step::CleanUp, wait()), Step::CleanUp);
     let begin = || Some(Request::Begin(Box::new(journal("s1", Step::Prepare))));
     assert_eq!(resumed("s1", Step::Migrated, begin()), Step::Migrated);
     assert_eq!(resumed("s1", Step::Reverted, begin()), Step::Prepare);
@@ -98,6 +101,25 @@ fn a_lasting_failure_leads_back_only_until_coracle_has_started() {
     };
     let steps = [Step::Seed, Step::CleanNetwork, Step::StartCoracle].map(after_failures);
     assert_eq!(steps, [Step::RollBack, Step::StopCoracle, Step::StartCoracle]);
+}
+
+#[test]
+fn a_revert_can_be_cancelled_until_it_is_committed() {
+    let cancel = |step| Journal::resume(Some(journal("s1", step)), Some(Request::CancelRevert)).unwrap();
+    let (mut waiting, committed) = (cancel(Step::GatherRevert), cancel(Step::AwaitMachines));
+    assert!(waiting.progress.is_cancelled && !committed.progress.is_cancelled);
+    waiting.stay(None);
+    assert_eq!((waiting.step, waiting.progress.is_cancelled), (Step::Migrated, false));
+}
+
+#[test]
+fn a_machine_that_has_not_moved_stops_its_containers_only_in_a_revert_after_coracle_has_run() {
+    let mut unmoved = Journal { reached: Step::Prepare, ..journal("s2", Step::StopCoracle) };
+    assert!(!unmoved.has_stale_containers());
+    unmoved.progress.has_seen_coracle = true;
+    assert!(unmoved.has_stale_containers());
+    unmoved.stay(None);
+    assert_eq!((unmoved.step, unmoved.has_stale_containers()), (Step::RollBack, false));
 }
 
 #[test]
@@ -141,6 +163,18 @@ fn finishing_keeps_volumes_the_files_of_users_and_kubectl() {
 }
 
 #[test]
+fn finishing_removes_the_gateway_manifest_only_if_it_is_packaged() {
+    for (content, stays) in [("chart: https://k3s/static/charts/gateway-api-crd-1.tgz", false), ("kind: List", true)] {
+        let root = tempfile::tempdir().unwrap();
+        let names = ["manifests/gateway-api-crd.yaml", "static/charts/gateway-api-crd-1.tgz"];
+        let paths = names.map(|name| root.path().join("k3s/server").join(name));
+        paths.iter().for_each(|path| files::write(path, content.as_bytes(), 0o600).unwrap());
+        leftovers::remove(&k3s(root.path()), true, &[]).unwrap();
+        assert_eq!(paths.map(|path| path.exists()), [stays; 2]);
+    }
+}
+
+#[test]
 fn the_unit_is_that_of_the_installer() {
     let units = tempfile::tempdir().unwrap();
     service::write_units("agent", "/opt/bin/coracle".as_ref(), "/data".as_ref(), units.path()).unwrap();
@@ -150,16 +184,24 @@ fn the_unit_is_that_of_the_installer() {
 }
 
 #[test]
-fn the_status_from_before_the_switch_does_not_count_as_ready() {
+fn only_new_containers_that_stay_ready_count() {
     let pod = |id: &str, ready: &str| {
         let container = json!({"containerID": id, "state": {"waiting": {"reason": "ErrImagePull"}}});
         let status = json!({"conditions": [{"type": "Ready", "status": ready}], "containerStatuses": [container]});
         [json!({"metadata": {"namespace": "a", "name": "b"}, "spec": {"restartPolicy": "Always"}, "status": status})]
     };
     let before = ReadyPod::of(&pod("old", "True")[0]).unwrap();
-    assert!(matches!(before.state(&pod("old", "True")), State::Waiting(_)));
-    assert_eq!(before.state(&pod("new", "False")), State::Waiting("ErrImagePull".to_owned()));
-    assert_eq!([before.state(&pod("new", "True")), before.state(&[])], [State::Ready, State::Gone]);
+    let (mut since, mut now) = (ReadySince::new(), Duration::ZERO);
+    let mut next = |pods: &[serde_json::Value]| {
+        now += MIN_READY;
+        before.state(pods, &mut since, now)
+    };
+    assert!(matches!(next(&pod("old", "True")), State::Waiting(_)));
+    assert_eq!(next(&pod("new", "True")), State::Settling);
+    assert_eq!(next(&pod("new", "False")), State::Waiting("ErrImagePull".to_owned()));
+    let states = ["new", "restarted", "restarted"].map(|id| next(&pod(id, "True")));
+    assert_eq!(states, [State::Settling, State::Settling, State::Ready]);
+    assert_eq!(next(&[]), State::Gone);
 }
 
 #[test]

@@ -140,16 +140,16 @@ class Applications:
         return len(pods) == len(hosts)
 
     def wait_until_serving(self, waiting=()):
-        """`waiting` names the agents that still run k3s. They have neither ServiceLB's pods nor Coracle's proxies."""
+        """`waiting` names the agents that still run k3s. They lack ServiceLB's pods, and forward only the ports of routes."""
         eventually("PostgreSQL responds on its node port", lambda: self.sql("SELECT 1"), 600)
-        inside = {"a Service by its name": (8081, "/cgi-bin/get?http://web:8080/")}
-        outside = {"the LoadBalancer Service": (8080, "/")}
+        everywhere = {"a Service by its name": (8081, "/cgi-bin/get?http://web:8080/")}
+        moved = {"the LoadBalancer Service": (8080, "/")}
         if self.has_route:
             authority = eventually("the route has its certificate", lambda: self.secret("shop-tls", "tls.crt"))
-            outside["the IngressRoute"] = (443, "/store/", authority)
+            everywhere["the IngressRoute"] = (443, "/store/", authority)
             eventually("cert-manager's webhook responds", self.webhook_refuses)
         for host in self.cluster.hosts:
             eventually(f"the pod on {host.name} reaches the others", lambda host=host: self.reaches_all_probes(host))
-            for name, way in (inside if host.name in waiting else inside | outside).items():
+            for name, way in (everywhere if host.name in waiting else everywhere | moved).items():
                 eventually(f"{name} responds on {host.name}", lambda host=host, way=way: expect_text(fetch(host, *way), PAGE))
         eventually("all pods are ready", self.pods_are_ready)

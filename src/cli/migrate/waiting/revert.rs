@@ -1,0 +1,148 @@
+//! The waits of a revert. Every machine takes part, since one that has not moved runs the pods that Coracle has assigned to it.
+
+use std::time::{Duration, Instant};
+
+use coracle_migrate::containers;
+use coracle_migrate::switch::machines::{Machine, Serving};
+use coracle_migrate::switch::rendezvous::Decision;
+use coracle_migrate::switch::rendezvous::Distribution::{Coracle, K3s};
+use coracle_migrate::switch::step::Step;
+
+use super::{First, GATHER_TIMEOUT, pause};
+use crate::cli::migrate::progress::names;
+use crate::cli::migrate::worker::{Worker, coracle_client};
+use crate::cli::migrate::{data_dir, request};
+
+const API_START_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// On the first server.
+impl Worker {
+    /// `None` if Coracle is not merely starting.
+    async fn others_in_coracle(&self) -> Option<Vec<Machine>> {
+        let begin = Instant::now();
+        loop {
+            match self.others(&coracle_client(&self.journal)).await {
+                Err(_) if begin.elapsed() < API_START_TIMEOUT => pause().await,
+                others => return others.ok(),
+            }
+        }
+    }
+
+    pub(super) fn revert_instruction(&self) -> String {
+        format!(
+            "Unless you have done so, run this on each other machine, also on those that have not moved:\n  {}\n\
+             For a machine that is turned off, repeat it here with --without NODE.",
+            self.journal.revert_command()
+        )
+    }
+
+    /// Without an API this phase is skipped, and the machines meet only at the rendezvous.
+    pub async fn gather_machines(&mut self) -> anyhow::Result<()> {
+        if self.journal.progress.is_cancelled {
+            return self.dismiss_machines().await;
+        }
+        let begin = Instant::now();
+        let instruction = self.revert_instruction() + "\nTo stay with Coracle: sudo coracle migrate --cancel-revert";
+        while let Some(others) = self.others_in_coracle().await {
+            let progress = &mut self.journal.progress;
+            progress.machines = others.iter().map(|it| &it.name).chain(&progress.without).cloned().collect();
+            let missing = others.into_iter().filter(|it| !it.is_waiting(&self.journal.offer, Coracle));
+            if !self.is_missing(missing.map(|it| it.name).collect(), &instruction)? {
+                break;
+            }
+            if begin.elapsed() > GATHER_TIMEOUT {
+                self.journal.stay(Some(format!("{} did not revert", names(&self.journal.progress.missing))));
+                return Ok(());
+            }
+            pause().await;
+        }
+        if let Some(confirmed) = &self.journal.progress.confirmed
+            && !request::lost_changes(&self.journal).await.is_ok_and(|changes| changes.critical().is_subset(confirmed))
+        {
+            self.journal.stay(Some("by now there are changes that need confirmation; repeat the command".to_owned()));
+            return Ok(());
+        }
+        // After the commit, a power cut leaves no API to read them from.
+        self.note_runs().await
+    }
+
+    /// A machine stops waiting when its annotation is gone.
+    async fn dismiss_machines(&mut self) -> anyhow::Result<()> {
+        let (others, offer) = (self.others_in_coracle().await, &self.journal.offer);
+        if others.is_none() {
+            self.warn(&["Coracle does not respond, so cancel the revert on each other machine too".to_owned()]);
+        }
+        for machine in others.iter().flatten().filter(|it| it.is_waiting(offer, Coracle)) {
+            offer.set_waiting(&coracle_client(&self.journal), &machine.name, None).await?;
+        }
+        self.journal.stay(None);
+        Ok(())
+    }
+}
+
+/// On the other machines.
+impl Worker {
+    pub async fn await_revert(&mut self) -> anyhow::Result<()> {
+        if self.journal.only_reverts() {
+            self.warn(&containers::prepare(&self.journal.k3s, data_dir(), &self.first()).await?);
+            // Without an API, the revert does not wait for the pods.
+            let _ = self.record_pods().await;
+        } else if self.journal.reached == Step::AwaitServers {
+            self.warn(&containers::keep_logging(&self.journal.k3s, data_dir()).await);
+        }
+        let (begin, first, mut is_announced) = (Instant::now(), self.journal.offer.first.clone(), false);
+        self.detail(format_args!("waiting for the same command on {first}; if it is lost, add --without {first}"));
+        let reason = loop {
+            match self.observe(None).await {
+                First::Decided(Decision { stop: Coracle, .. }) | First::Port(Serving::Api(K3s)) => return Ok(()),
+                _ if self.journal.progress.is_cancelled => break None,
+                First::Port(Serving::Nothing | Serving::Unavailable) if self.lacks_first() => return Ok(()),
+                First::Port(Serving::Api(Coracle)) => {
+                    if !is_announced {
+                        is_announced = self.set_waiting(Some(Coracle)).await;
+                    } else if self.is_dismissed().await {
+                        break Some(format!("{first} has cancelled the revert"));
+                    } else if begin.elapsed() > GATHER_TIMEOUT {
+                        break Some(format!("{first} did not revert"));
+                    }
+                }
+                _ => {}
+            }
+            pause().await;
+        };
+        let is_moving = (Step::Gather..Step::Migrated).contains(&self.journal.reached);
+        if !self.set_waiting(is_moving.then_some(K3s)).await {
+            self.warn(&[format!("{first} does not respond; if it reverts, it waits for this machine")]);
+        }
+        self.journal.stay(reason);
+        Ok(())
+    }
+
+    /// Only Coracle's response counts: k3s, which may have taken the port meanwhile, never had the annotation.
+    async fn is_dismissed(&mut self) -> bool {
+        let own = Machine::get(&self.first(), &self.journal.k3s.node_name).await;
+        own.is_ok_and(|own| !own.is_waiting(&self.journal.offer, Coracle))
+            && matches!(self.observe(None).await, First::Port(Serving::Api(Coracle)))
+    }
+}
+
+/// On every machine.
+impl Worker {
+    /// k3s may place a pod elsewhere than Coracle did, so it starts nowhere until Coracle's pods have stopped everywhere.
+    pub async fn await_machines(&mut self) -> anyhow::Result<()> {
+        let progress = &self.journal.progress;
+        if self.journal.is_first() {
+            let machines = if self.journal.has_started() { &progress.machines } else { &progress.servers }.clone();
+            return self.hold_rendezvous(Coracle, &machines).await;
+        }
+        loop {
+            match self.observe(Some(Coracle)).await {
+                First::Decided(Decision { stop: Coracle, is_complete: true }) => return Ok(()),
+                // Coracle has stopped there for good, so this is k3s, which may need this server for its quorum.
+                First::Port(Serving::Api(K3s) | Serving::Unavailable) => return Ok(()),
+                First::Port(Serving::Nothing) if self.lacks_first() => return Ok(()),
+                _ => pause().await,
+            }
+        }
+    }
+}
