@@ -26,6 +26,7 @@ COLLECTIONS = [
     "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations",
     "/apis/helm.cattle.io/v1/helmcharts?fieldSelector=metadata.name=web",
 ]
+NODE_LABELS = ("/instance-type", "/hostname", "/arch", "/os", "/control-plane", "/etcd")
 USERS = ("helm", "kubectl-client-side-apply", "test")
 
 
@@ -40,6 +41,7 @@ def lasting_fields(item):
     return {
         **{field: metadata.get(field) for field in ("uid", "creationTimestamp", "deletionTimestamp", "ownerReferences")},
         **{f"spec.{field}": value for field, value in spec.items() if field != "taints"},
+        **{f"label {key}": value for key, value in metadata.get("labels", {}).items() if key.endswith(NODE_LABELS)},
         "content": hashlib.sha256(json.dumps([item.get("data"), item.get("webhooks")], sort_keys=True).encode()).hexdigest(),
         "managedFields": {entry["manager"]: entry["fieldsV1"] for entry in metadata.get("managedFields", []) if entry["manager"] in USERS},
     }

@@ -21,6 +21,7 @@ pub mod reserves;
 pub mod sync;
 pub mod usage;
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -198,7 +199,7 @@ pub struct Input<'a> {
 }
 
 /// Labels the kubelet owns, and those of the command line.
-pub fn labels(config: &AgentConfig) -> std::collections::BTreeMap<String, String> {
+pub fn labels(config: &AgentConfig) -> BTreeMap<String, String> {
     let arch = architecture();
     let own = [
         ("beta.kubernetes.io/arch", arch),
@@ -212,6 +213,14 @@ pub fn labels(config: &AgentConfig) -> std::collections::BTreeMap<String, String
     let own = own.into_iter().filter(|(key, _)| !(config.has_cloud_provider && key.ends_with("/instance-type")));
     let own = own.map(|(key, value)| (key.to_owned(), value.to_owned()));
     own.chain(config.node_labels.iter().cloned()).collect()
+}
+
+/// Those that a start sets on an existing Node. Its instance type may be the administrator's or k3s's, and pods may select it.
+fn labels_to_set(config: &AgentConfig, current: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut labels = labels(config);
+    labels.retain(|key, _| !(key.ends_with("/instance-type") && current.contains_key(key)));
+    labels.extend(config.node_labels.iter().cloned());
+    labels
 }
 
 /// The object to register.
@@ -394,6 +403,20 @@ mod tests {
     use super::*;
     use crate::lifecycle::observed::api_time;
     use std::time::{Duration, SystemTime};
+
+    #[test]
+    fn only_a_flag_replaces_the_instance_type_of_an_existing_node() {
+        let mut config = AgentConfig::new("/data".into(), "n1".into());
+        let keys = ["node.kubernetes.io/instance-type", "kubernetes.io/os", "beta.kubernetes.io/instance-type"];
+        let after = |config: &AgentConfig| {
+            let mut current = BTreeMap::from([keys[0], keys[1]].map(|key| (key.to_owned(), "k3s".to_owned())));
+            current.extend(labels_to_set(config, &current));
+            keys.map(|key| current[key].clone())
+        };
+        assert_eq!(after(&config), ["k3s", "linux", "coracle"]);
+        config.node_labels.push((keys[0].to_owned(), "large".to_owned()));
+        assert_eq!(after(&config), ["large", "linux", "coracle"]);
+    }
 
     #[test]
     fn readiness_follows_the_runtime_and_transitions_keep_their_time() {

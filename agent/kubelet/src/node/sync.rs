@@ -172,8 +172,8 @@ impl NodeSync {
             Ok(node) => node,
             Err(error) if error.is_already_exists() => {
                 let existing: Node = self.context.api.get(&self.path()).await?;
-                let labels = wanted.metadata.labels.clone().unwrap_or_default();
                 let current = existing.metadata.labels.clone().unwrap_or_default();
+                let labels = super::labels_to_set(&self.context.config, &current);
                 let has_labels = labels.iter().all(|(key, value)| current.get(key) == Some(value));
                 let provided_ip = cloud::provided_ip_of(&wanted);
                 if !has_labels || provided_ip != cloud::provided_ip_of(&existing) {
