@@ -44,6 +44,14 @@ pub struct Access {
 }
 
 impl Access {
+    /// For Secrets whose content is unknown. A copy under another name needs a pull of its own.
+    pub(crate) fn of_secrets(secrets: &[SecretRef]) -> Self {
+        Self {
+            everyone: false,
+            secrets: secrets.iter().take(MAX_SECRETS).map(|it| (it.clone(), String::new())).collect(),
+        }
+    }
+
     /// After a successful pull with these credentials, or without any of a pod.
     pub fn record(&mut self, used: Option<&PullCredentials>) {
         let Some(used) = used else {

@@ -1,8 +1,10 @@
 //! Images from the store of another runtime, layer by layer.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 
+use super::access::{Access, SecretRef};
 use super::archive::{ArchivedImage, decompressed, digest_of};
 use super::import::checked_config;
 use super::share::Meter;
@@ -59,5 +61,17 @@ impl ImageStore {
             namespace: None,
         };
         self.insert(new)?.ok_or_else(|| ImageError::Damaged { what: id, why: "a layer is missing".to_owned() })
+    }
+
+    /// Reserves an image for pods with one of the Secrets, by repository. Other pods have to pull it.
+    ///
+    /// # Errors
+    /// When it is missing, or the index cannot be written.
+    pub fn restrict(&self, id: &str, secrets: &BTreeMap<String, Vec<SecretRef>>) -> ImageResult<()> {
+        self.change(|index| {
+            let stored = index.images.get_mut(id).ok_or_else(|| ImageError::NotFound(id.to_owned()))?;
+            stored.access = Some(secrets.iter().map(|(name, all)| (name.clone(), Access::of_secrets(all))).collect());
+            Ok(())
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! Unpacks the images of k3s's containerd into Coracle's store while k3s runs, so that no pod needs a registry.
 
 mod containerd;
+mod pull_records;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -49,7 +50,8 @@ pub struct Imported {
 
 /// Reports whether the images of this machine's containers fit into `data_dir`.
 pub async fn check(k3s: &Installation, data_dir: &Path, report: &mut Report) {
-    if !k3s.has_node || k3s.runtime_endpoint.is_some() {
+    // When the check is repeated after the import, the images have taken their space already.
+    if !k3s.has_node || k3s.runtime_endpoint.is_some() || data_dir.join(coracle_images::store::FOLDER).exists() {
         return;
     }
     let subject = format!("images on {}", k3s.node_name);
@@ -146,13 +148,13 @@ async fn import_all(
     data_dir: &Path,
     progress: &(dyn Fn(&str) + Sync),
 ) -> Result<Imported, ImagesError> {
-    let (mut imported, archives) = (Imported::default(), k3s.data_dir.join("agent/images"));
+    let mut imported = Imported::default();
     let (containerd, all) = Containerd::open(&k3s.data_dir).await?;
     // As its agent, which drops the layers that a power cut may have damaged.
     let store = ImageStore::open(&data_dir.join(coracle_images::store::FOLDER), true)?;
     for listed in all {
         progress(&listed.name);
-        match Box::pin(import_one(&containerd, &listed, &store, &archives)).await {
+        match Box::pin(import_one(&containerd, &listed, &store, k3s)).await {
             Ok(()) => imported.images += 1,
             Err(error) if listed.is_used => return Err(ImagesError::Image(listed.name, error.into())),
             Err(error) => {
@@ -167,7 +169,7 @@ async fn import_one(
     containerd: &Containerd,
     listed: &Listed,
     store: &ImageStore,
-    archives: &Path,
+    k3s: &Installation,
 ) -> Result<(), ImagesError> {
     let (mut image, layers) = containerd.read(listed)?;
     let mut bytes = 0;
@@ -181,7 +183,10 @@ async fn import_one(
     for layer in &layers {
         image.layers.push(unpack(containerd, layer, store).await?.clone());
     }
-    Ok(store.inherit(image, listed.is_pinned().then_some(archives)).map(drop)?)
+    if listed.is_pinned() {
+        return Ok(store.inherit(image, Some(&k3s.data_dir.join("agent/images"))).map(drop)?);
+    }
+    Ok(pull_records::apply(&k3s.kubelet_root, store, &store.inherit(image, None)?.id)?)
 }
 
 fn stored_id<'a>(layer: &'a Layer, store: &ImageStore) -> Option<&'a String> {
