@@ -1,7 +1,8 @@
 //! The nodes' own addresses, on which their service proxies answer: rules and labels are those of k3s's ServiceLB.
 //!
 //! A node's external addresses, else its internal ones; with a node labelled `svccontroller.k3s.cattle.io/enablelb=true` only such
-//! nodes, and of these, for a Service labelled `svccontroller.k3s.cattle.io/lbpool`, those with the same label.
+//! nodes, and of these, for a Service labelled `svccontroller.k3s.cattle.io/lbpool`, those with the same label or with
+//! `lbpool.svccontroller.k3s.cattle.io/POOL=true`.
 //!
 //! A port of a node belongs to one Service, the one that has it, else the oldest that asks for it. Ports that lead to the machine itself are never given away.
 
@@ -17,6 +18,7 @@ use super::{OVERLAY_PORT, addresses, may_balance};
 
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
 const POOL: &str = "svccontroller.k3s.cattle.io/lbpool";
+const POOL_PREFIX: &str = "lbpool.svccontroller.k3s.cattle.io/";
 /// Ports of all load balancers of a namespace: each is recorded for each node.
 const NAMESPACE_PORTS_MAX: usize = 20_000;
 
@@ -25,7 +27,7 @@ const NAMESPACE_PORTS_MAX: usize = 20_000;
 pub(super) struct Candidate {
     name: String,
     enabled: bool,
-    pool: Option<String>,
+    pools: Vec<String>,
     addresses: Vec<IpAddr>,
     /// It runs the ingress proxy. The node protects the ports of that itself, also before it has reported them.
     has_proxy: bool,
@@ -86,7 +88,7 @@ fn place<'a>(
     taken: &mut Taken<'a>,
 ) -> Result<Vec<IpAddr>, String> {
     let fits = |node: &&Candidate| {
-        !restricted || node.enabled && service.pool.as_ref().is_none_or(|pool| node.pool.as_ref() == Some(pool))
+        !restricted || node.enabled && service.pool.as_ref().is_none_or(|pool| node.pools.contains(pool))
     };
     let (mut addresses, mut conflict, mut eligible) = (BTreeSet::new(), None, 0);
     for node in nodes.iter().filter(fits) {
@@ -128,10 +130,16 @@ pub(super) fn candidate(object: &Object) -> Result<Option<Candidate>, serde_json
     Ok(Some(Candidate {
         name: object.key.name().to_owned(),
         enabled: object.labels.get(ENABLED) == Some("true"),
-        pool: object.labels.get(POOL).map(str::to_owned),
+        pools: node.metadata.labels.iter().flatten().filter_map(|(key, value)| pool_of(key, value)).collect(),
         addresses: if external.is_empty() { addresses(&node, "InternalIP") } else { external },
         has_proxy: node.metadata.annotations.is_some_and(|all| all.contains_key(REPORT_ANNOTATION)),
     }))
+}
+
+/// The pool that a label puts a node in.
+fn pool_of(key: &str, value: &str) -> Option<String> {
+    let pool = if key == POOL { value } else { key.strip_prefix(POOL_PREFIX).filter(|_| value == "true")? };
+    Some(pool.to_owned())
 }
 
 impl Request {
@@ -166,7 +174,7 @@ mod tests {
         Candidate {
             name: name.to_owned(),
             enabled: label("enablelb").as_deref() == Some("true"),
-            pool: label("lbpool"),
+            pools: labels.iter().filter_map(|(key, value)| pool_of(key, value)).collect(),
             has_proxy: false,
             addresses: vec![address.parse().unwrap(), "fd00::1".parse().unwrap()],
         }
@@ -211,11 +219,21 @@ mod tests {
     fn labels_choose_nodes_and_pools() {
         let nodes = [
             node("a", "192.0.2.1", &[]),
-            node("b", "192.0.2.2", &[("enablelb", "true"), ("lbpool", "x")]),
-            node("c", "192.0.2.3", &[("enablelb", "true"), ("lbpool", "y")]),
+            node("b", "192.0.2.2", &[("enablelb", "true"), (POOL, "x")]),
+            node("c", "192.0.2.3", &[("enablelb", "true"), (POOL, "y")]),
         ];
         let pooled = Request { pool: Some("y".to_owned()), ..service("n/pooled", 80) };
         assert_eq!(assigned(&[pooled, service("n/any", 80)], &nodes), ["192.0.2.3", "192.0.2.2"]);
+    }
+
+    #[test]
+    fn a_node_can_be_in_several_pools() {
+        let [y, z] = ["y", "z"].map(|pool| format!("lbpool.svccontroller.k3s.cattle.io/{pool}"));
+        let nodes = [node("a", "192.0.2.1", &[("enablelb", "true"), (POOL, "x"), (&y, "true"), (&z, "false")])];
+        let is_served = |pool: &str| {
+            assigned(&[Request { pool: Some(pool.to_owned()), ..service("n/s", 80) }], &nodes) == ["192.0.2.1"]
+        };
+        assert_eq!(["x", "y", "z"].map(is_served), [true, true, false]);
     }
 
     #[test]
