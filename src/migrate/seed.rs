@@ -1,6 +1,7 @@
 //! Builds Coracle's store from a frozen k3s, without an API server: admission must not change what k3s has admitted, and controllers
 //! must not see half a cluster. Secrets pass the same cipher as in a running server, so no file ever has their plaintext.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -58,6 +59,8 @@ pub struct Target {
     pub(crate) name: String,
     pub(crate) encrypts_secrets: bool,
     pub(crate) kms: Option<KmsEndpoint>,
+    /// The components that it will not run, by k3s's names.
+    pub disabled: BTreeSet<String>,
 }
 
 /// What the store has.
@@ -83,7 +86,14 @@ struct Batch {
 
 impl Target {
     pub fn of(settings: &coracle_server::Settings) -> Target {
+        let components = [
+            ("coredns", settings.node.dns),
+            ("local-storage", settings.local_storage),
+            ("metrics-server", settings.metrics_deployment),
+            ("traefik", settings.ingress),
+        ];
         Target {
+            disabled: components.into_iter().filter(|(_, is_on)| !is_on).map(|(name, _)| name.to_owned()).collect(),
             data_dir: settings.data_dir.clone(),
             name: settings.node.name.clone(),
             encrypts_secrets: settings.secrets_encryption,
@@ -146,7 +156,7 @@ async fn fill(source: &Source, target: &Target, node: &Node, last_revision: u64)
     let data_keys = keyring.keys.current().data.clone();
     let backend = cipher::backend(node.store().clone(), Arc::new(node.clone()), keyring.cluster_key.clone(), data_keys);
     let mut batch = Batch { backend, writes: Vec::new(), bytes: 0 };
-    let (mut reader, mut inventory) = (Reader::new(source).await?, Inventory::default());
+    let (mut reader, mut inventory) = (Reader::new(source, &target.disabled).await?, Inventory::default());
     let (mut objects, mut has_addresses) = (0, false);
     while let Some(converted) = reader.next().await? {
         // k3s's IPAddresses must follow the reservations of their Services, which they replace.

@@ -115,7 +115,15 @@ impl<'a> Translation<'a> {
             let path = manifests.join(format!("{name}.yaml.skip"));
             if path.exists() && values.iter().all(|value| value.text != name) {
                 let value = Value::new(&format!("skipping {name}"), "", Origin::File { path, line: 1 });
-                self.note(&value, Class::Unsupported, "the component is built in; list it in `disable`");
+                if !self.is_migration {
+                    self.note(&value, Class::Unsupported, "the component is built in; list it in `disable`");
+                } else if self.role == Role::Server {
+                    // The administrator has edited, replaced or declined the component.
+                    let reason =
+                        format!("it becomes `disable: {name}`, so what runs today keeps running, and you upgrade it");
+                    self.note(&value, Class::Moot, &reason);
+                    values.push(Value::new("disable", name, value.origin));
+                }
             }
         }
         self.flags.insert("disable".to_owned(), values);

@@ -57,6 +57,7 @@ pub(super) const SERVER: &[Row] = &[
     moot("supervisor-metrics", "these metrics are in /metrics of the API"),
     moot("etcd-snapshot-compress", "snapshots are always compressed"),
     moot("etcd-snapshot-reconcile-interval=", "`coracle snapshot list` reads the directory directly"),
+    unsupported("etcd-snapshot-restrictions=", "Coracle does not restrict the options of `coracle snapshot`"),
     flag("apiserver-port=", "lb-server-port").unless("0"),
     moot("apiserver-bind-address=", "the local port of the API is on 127.0.0.1"),
     moot(

@@ -102,7 +102,15 @@ pub async fn report(source: &Source, k3s: Option<&Installation>, allowed_drivers
             report.blocks("setting", format!("node-name {}", k3s.node_name), "the cluster has no such Node", remedy);
         }
     }
+    let own = options.disabled.clone();
     nodes.iter().try_for_each(|node| other_machine(node, &mut options, &mut report))?;
+    if k3s.is_some_and(|k3s| k3s.role == installation::Role::Server) {
+        for name in options.disabled.difference(&own).filter(|name| settings::is_cluster_wide(name)) {
+            let text = "only another server has it, and the list of the first server counts";
+            report.differs("setting", format!("disable {name}"), text, "add it here to keep the component off");
+        }
+        options.disabled = own;
+    }
     let text =
         "containers without a profile run as under k3s; `seccomp-default: true` turns on Coracle's usual default";
     report.unchanged("seccomp", "Seccomp", text);
@@ -117,7 +125,7 @@ pub async fn report(source: &Source, k3s: Option<&Installation>, allowed_drivers
 pub async fn this_machine(k3s: &Installation, report: &mut Report) -> anyhow::Result<settings::Plan> {
     super::preflight::check(k3s, report);
     keys::check(k3s, report);
-    containers::check(k3s, report);
+    containers::check(k3s, report).await;
     coracle_migrate::network::check(&k3s.data_dir, report);
     Box::pin(images::check(k3s, DATA_DIR.as_ref(), report)).await;
     settings::plan(k3s, report)

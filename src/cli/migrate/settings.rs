@@ -13,6 +13,7 @@ use coracle_migrate::installation::{self, Installation, Launch};
 use coracle_migrate::network::K3sNetwork;
 use coracle_migrate::report::Report;
 use coracle_schema::text;
+use coracle_server::join::agreement::CLUSTER_COMPONENTS;
 use coracle_volumes::k3s_paths;
 
 use self::files::Files;
@@ -21,6 +22,7 @@ use crate::cli::configuration::of_k3s::K3sSettings;
 use crate::cli::configuration::value::{Layer, Origin, Value};
 use crate::cli::configuration::{Checked, Configuration, Role};
 use crate::cli::k3s::Class;
+use crate::cli::node::TRAEFIK;
 
 /// The default path of k3s's kubeconfig.
 pub(super) const K3S_KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
@@ -30,8 +32,8 @@ const HEADER: &str = "# Written by `coracle migrate` from the settings of k3s.\n
 const OMITTED: &str = "agent-token agent-token-file cluster-reset cluster-reset-restore-path config data-dir server token \
     token-file with-node-id";
 /// Unsupported settings without which nodes lose each other, clients their access, or static pods their source.
-const ESSENTIAL: &str = "client-ca-file flannel-external-ip pod-manifest-path service-account-key-file \
-    service-account-signing-key-file staticPodPath tls-cert-file";
+const ESSENTIAL: &str = "client-ca-file flannel-conf flannel-external-ip pod-manifest-path service-account-key-file \
+    service-account-signing-endpoint service-account-signing-key-file staticPodPath tls-cert-file";
 
 /// What Coracle gets from the settings of k3s.
 pub struct Plan {
@@ -147,6 +149,14 @@ impl Plan {
         self.files.write()
     }
 
+    /// For a machine that joins. Its list of components would replace the one for which the objects were converted.
+    pub fn follow_cluster(&mut self) {
+        self.flags.retain(|name, values| {
+            values.retain(|it| name != "disable" || !is_cluster_wide(&it.text));
+            !values.is_empty()
+        });
+    }
+
     /// The variables for Coracle's service.
     pub fn environment(&self) -> &BTreeMap<String, String> {
         &self.environment
@@ -172,6 +182,7 @@ impl Plan {
             cluster_cidrs: ranges("cluster-cidr").unwrap_or(default.cluster_cidrs),
             service_cidrs: ranges("service-cidr").unwrap_or(default.service_cidrs),
             has_flannel: self.value("flannel-backend") != Some("none"),
+            is_host_gw: self.value("flannel-backend") == Some("host-gw"),
             has_kube_proxy: has("kube-proxy"),
             has_network_policy: has("network-policy"),
             ..default
@@ -225,6 +236,8 @@ pub(super) fn report_notes(configuration: &Configuration, prefix: &str, report: 
     for (key, note) in &configuration.notes {
         let subject = format!("{prefix}{}", note.place);
         match note.class {
+Class::Moot if key.starts_with("skipping ") => report.differs("skipped-component", subject, &note.reason,
+"to get the built-in component, delete the file; only those of the first server count"),
             Class::Moot => report.unchanged("setting-not-needed", subject, format!("not needed: {}", note.reason)),
             _ if key == "datastore-endpoint" => report.differs(
                 "setting",
@@ -239,6 +252,11 @@ pub(super) fn report_notes(configuration: &Configuration, prefix: &str, report: 
             _ => report.blocks("setting", subject, &note.reason, "make the cluster work without it, remove it and restart k3s"),
         }
     }
+}
+
+/// Whether a name in `disable` applies to all machines.
+pub(super) fn is_cluster_wide(component: &str) -> bool {
+    component == TRAEFIK || CLUSTER_COMPONENTS.contains(&component)
 }
 
 fn is_among(names: &str, name: &str) -> bool {

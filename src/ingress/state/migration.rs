@@ -10,7 +10,8 @@ use coracle_routes::table::Name;
 use coracle_routes::{Kind, Objects};
 use serde_json::{Value, json};
 
-const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
+/// While a node has this label, ServiceLB runs only on such nodes.
+pub const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
 
 /// The addresses of the pending nodes on which ServiceLB ran.
 pub fn addresses(nodes: &Informer) -> Vec<String> {

@@ -22,7 +22,7 @@ use coracle_store::StoreError;
 use serde_json::Value;
 
 use crate::convert::{Converted, Reader, controller, describe};
-use crate::report::Report;
+use crate::report::{Report, Verdict};
 use crate::source::{MINORS, Source, SourceError};
 
 /// Why the check could not be completed.
@@ -63,7 +63,8 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
     let ranges = items(&ranges["spec"]["cidrs"]).filter_map(|range| range.as_str()?.parse().ok());
     let mut validator = validation::Validator::new(ranges.collect())?;
     let (mut routes, mut nodes) = (routes::Routes::default(), nodes::Nodes::default());
-    let (mut reader, mut counts) = (Box::pin(Reader::new(source)).await?, BTreeMap::<String, usize>::new());
+    let (mut reader, mut counts) =
+        (Box::pin(Reader::new(source, &options.disabled)).await?, BTreeMap::<String, usize>::new());
     while let Some(Converted { resource, object, .. }) = Box::pin(reader.next()).await? {
         if validator.check(&object, report)? {
             *counts.entry(resource.plural.to_string()).or_default() += 1;
@@ -83,6 +84,12 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
     if !options.disabled.contains("traefik") {
         Box::pin(routes.fetch(source)).await?;
         routes.finish(options, report);
+        if report.items().iter().any(|item| item.code == "route" && item.verdict == Verdict::Blocks) {
+            let text = "the built-in proxy cannot serve all routes as they are";
+            let remedy = "correct them, or keep Traefik: on the server where you begin, create the empty file traefik.yaml.skip \
+                in k3s's server/manifests, and repeat the check there";
+            report.blocks("traefik-needed", "Traefik", text, remedy);
+        }
     }
     Ok(())
 }

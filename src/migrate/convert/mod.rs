@@ -5,20 +5,22 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `packaged` | k3s's add-ons and records, and the objects of users' manifests |
+//! | `hosts` | the administrator's entries in CoreDNS's `NodeHosts` |
 //! | `traefik` | Traefik's release, and what namespaces share |
 //! | `charts` | HelmCharts and their Jobs |
 //! | `marks` | the annotations of `kube-system`, Nodes and volumes |
 
 mod charts;
+mod hosts;
 mod marks;
 mod packaged;
 mod traefik;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Resource;
-use coracle_apimachinery::client::resource::NODES;
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, NODES};
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::json::{items, text};
@@ -50,6 +52,8 @@ pub struct Reader {
     source: Source,
     kinds: std::vec::IntoIter<Kind>,
     current: Option<(Kind, Pages)>,
+    disabled: BTreeSet<String>,
+    hosts: hosts::Hosts,
     marks: marks::Marks,
     traefik: traefik::Traefik,
     charts: charts::Charts,
@@ -76,17 +80,25 @@ struct Subject<'a> {
 }
 
 impl Reader {
-    /// Reads what the conversion of other objects depends on.
+    /// Reads what the conversion of other objects depends on. `disabled` has k3s's names of the components that Coracle will not
+    /// run; their objects move like any others.
     ///
     /// # Errors
     /// A request failed.
-    pub async fn new(source: &Source) -> Result<Reader, SourceError> {
+    pub async fn new(source: &Source, disabled: &BTreeSet<String>) -> Result<Reader, SourceError> {
         let (kinds, mut findings) = (Box::pin(kinds::discover(source)).await?, Report::default());
         let nodes = source.list(&NODES.collection("")).await?;
         findings.differs("events", "Events", "are not moved", "");
+        let hosts = match disabled.contains("coredns") {
+            true => hosts::Hosts::default(),
+            false => hosts::Hosts::read(source, &nodes, &mut findings).await?,
+        };
+        let has_proxy = !disabled.contains("traefik");
         Ok(Reader {
+            disabled: disabled.clone(),
+            hosts,
             marks: marks::Marks::read(source, &nodes).await?,
-            traefik: Box::pin(traefik::Traefik::read(source, &kinds, &nodes, &mut findings)).await?,
+            traefik: Box::pin(traefik::Traefik::read(source, &kinds, &nodes, has_proxy, &mut findings)).await?,
             charts: charts::Charts::read(source, &nodes).await?,
             source: source.clone(),
             kinds: kinds.into_iter(),
@@ -104,7 +116,12 @@ impl Reader {
     pub async fn next(&mut self) -> Result<Option<Converted>, SourceError> {
         loop {
             let Some((kind, pages)) = &mut self.current else {
-                let Some(kind) = self.kinds.next() else { return Ok(None) };
+                let Some(kind) = self.kinds.next() else {
+                    return Ok(self
+                        .hosts
+                        .finish()
+                        .map(|object| Converted { resource: Arc::new(CONFIG_MAPS.clone()), object }));
+                };
                 self.current = Some((kind.clone(), Pages::of(&self.source, &kind.path())));
                 continue;
             };
@@ -161,7 +178,7 @@ impl Reader {
     fn adjust(&mut self, subject: &mut Subject<'_>) -> Option<()> {
         let fate = self.is_derived_from_dropped(subject).then_some(Fate::Drop);
         let fate = fate
-            .or_else(|| packaged::convert(subject, &mut self.findings))
+            .or_else(|| packaged::convert(subject, &self.disabled, &mut self.findings))
             .or_else(|| self.traefik.convert(subject, &mut self.findings))
             .or_else(|| self.charts.convert(subject, &mut self.findings));
         if fate.is_some() && subject.resource == "services" && subject.is_system() {
@@ -175,7 +192,8 @@ impl Reader {
             Some(Fate::Replace(component)) => {
                 let text = "gives way to the built-in component, and has no pods afterwards";
                 self.findings.differs("built-in-component", describe(subject.object), text, "");
-                *subject.object = placeholder(component);
+                *subject.object = created(component.deployment());
+                subject.object["metadata"]["generation"] = 1.into();
             }
             Some(Fate::Detach) | None => {}
         }
@@ -187,6 +205,7 @@ impl Reader {
         if subject.resource == DEFINITIONS {
             self.note_stored_version(subject.object);
         }
+        self.hosts.convert(subject);
         self.marks.add(subject, &mut self.findings);
         Some(())
     }
@@ -280,12 +299,11 @@ pub(crate) fn controller(object: &Value) -> Option<&Value> {
     items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true)
 }
 
-fn placeholder(component: &Component) -> Value {
-    let mut deployment = component.deployment();
-    let metadata = &mut deployment["metadata"];
+/// A new object of `kube-system`.
+fn created(mut object: Value) -> Value {
+    let metadata = &mut object["metadata"];
     metadata["namespace"] = NAMESPACE.into();
     metadata["uid"] = names::uuid().into();
     metadata["creationTimestamp"] = time::now().into();
-    metadata["generation"] = 1.into();
-    deployment
+    object
 }

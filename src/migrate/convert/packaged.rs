@@ -1,6 +1,8 @@
 //! k3s's add-ons and its own records. An add-on is recognized by the manifest that it came from, so a user's CoreDNS moves like any
 //! other application. The finalizers of k3s stay: Coracle's controllers remove them at a deletion.
 
+use std::collections::BTreeSet;
+
 use coracle_apimachinery::json::{text, text_at};
 use coracle_strategy::built_in;
 use serde_json::{Value, json};
@@ -25,7 +27,7 @@ const LEASES: [&str; 5] =
 const STOCK_DIRECTIVES: &str = "#|}|.:53|errors|health|ready|kubernetes |pods insecure|fallthrough|hosts /etc/coredns/NodeHosts|\
     ttl |reload|prometheus|cache|loop|loadbalance|import /etc/coredns/custom/|forward . /etc/resolv.conf";
 
-pub(super) fn convert(subject: &mut Subject<'_>, findings: &mut Report) -> Option<Fate> {
+pub(super) fn convert(subject: &mut Subject<'_>, disabled: &BTreeSet<String>, findings: &mut Report) -> Option<Fate> {
     if is_record(subject) {
         return Some(Fate::Drop);
     }
@@ -37,6 +39,7 @@ pub(super) fn convert(subject: &mut Subject<'_>, findings: &mut Report) -> Optio
     let (_, addon) = subject.applied_for("k3s.cattle.io/v1", "Addon")?;
     let is_metrics = METRICS_ADDONS.contains(&addon);
     match (addon, subject.resource, subject.name()) {
+        _ if disabled.contains(if is_metrics { "metrics-server" } else { addon }) => {}
         _ if !subject.is_system() && subject.object["metadata"]["namespace"].is_string() => {}
         ("coredns", "deployments.apps", "coredns") => return Some(Fate::Replace(&built_in::DNS)),
         ("coredns", "configmaps", "coredns") => return corefile(subject.object, findings),
@@ -79,7 +82,8 @@ fn corefile(map: &Value, findings: &mut Report) -> Option<Fate> {
         return Some(Fate::Drop);
     };
     let text = format!("the built-in DNS server does not read the Corefile, which has the line {line:?}");
-    findings.differs("corefile", describe(map), text, "move your changes to the ConfigMap coredns-custom");
+    let remedy = "move your changes to the ConfigMap coredns-custom, or keep CoreDNS: create coredns.yaml.skip in k3s's server/manifests";
+    findings.differs("corefile", describe(map), text, remedy);
     None
 }
 

@@ -8,6 +8,8 @@ use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::helm::{CHARTS, CONFIGS};
 use coracle_apimachinery::json::{items, text, text_at};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
+use coracle_common::ingress::NODE_LABEL;
+use coracle_ingress_state::migration::ENABLED;
 use coracle_routes::cluster::NAME;
 use coracle_routes::cluster::services::{ADOPTED, BALANCER_FIELDS, LABEL};
 use coracle_routes::{Kind as RouteKind, owners};
@@ -39,10 +41,11 @@ impl Traefik {
         source: &Source,
         kinds: &[Kind],
         nodes: &[Value],
+        has_proxy: bool,
         findings: &mut Report,
     ) -> Result<Traefik, SourceError> {
         let chart = source.get(&CHARTS.object(NAMESPACE, NAME)).await?.unwrap_or_default();
-        let mut is_replaced = text_at(&chart, "/spec/chart").contains("/static/charts/traefik-");
+        let mut is_replaced = has_proxy && text_at(&chart, "/spec/chart").contains("/static/charts/traefik-");
         if is_replaced && let Some(why) = obstacle(source).await? {
             let text = format!("Traefik keeps running as a pod, and upgrading it is up to you, because {why}");
             findings.differs(
@@ -52,6 +55,13 @@ impl Traefik {
                 "delete this HelmChart to use the built-in proxy",
             );
             is_replaced = false;
+        }
+        let labelled = |key: &str| nodes.iter().filter(|node| node["metadata"]["labels"][key] == "true").count();
+        if is_replaced && labelled(ENABLED) > 0 && nodes.len() > 1 && labelled(NODE_LABEL) == 0 {
+            let text = "open on every node, because the built-in proxy does not follow ServiceLB's labels";
+            let remedy =
+                format!("kubectl label node -l {ENABLED}=true {NODE_LABEL}=true, and move those machines first");
+            findings.differs("ingress-nodes", "Ports 80 and 443", text, remedy);
         }
         let addresses = nodes.iter().flat_map(|node| items(&node["status"]["addresses"]));
         Ok(Traefik {

@@ -23,6 +23,12 @@ agent/etc crictl.yaml flannel k3s-agent-load-balancer.json k3s-api-server-agent-
 agent containerd client-ca.crt client-k3s-controller.* client-kube* server-ca.crt serving-kubelet.*
 agent k3scontroller.kubeconfig kubelet.kubeconfig kubeproxy.kubeconfig";
 
+/// The manifest of the Gateway API that k3s writes since 1.37. Before, a file of this name is the user's.
+pub fn gateway_manifest(data_dir: &Path) -> Option<PathBuf> {
+    let path = data_dir.join("server/manifests/gateway-api-crd.yaml");
+    coracle_schema::text::read(&path).ok()?.contains("/static/charts/gateway-api-crd-").then_some(path)
+}
+
 /// Removes k3s, except for paths that hold one of `volumes`. Returns notes on what stays.
 pub fn remove(k3s: &Installation, has_flannel: bool, volumes: &[PathBuf]) -> Result<Vec<String>, FileError> {
     let mut notes = Vec::new();
@@ -38,6 +44,10 @@ pub fn remove(k3s: &Installation, has_flannel: bool, volumes: &[PathBuf]) -> Res
         }
     }
     paths.extend(GENERATED.lines().flat_map(|line| matching(&k3s.data_dir, line)));
+    if let Some(manifest) = gateway_manifest(&k3s.data_dir) {
+        paths.extend(matching(&k3s.data_dir, "server/static/charts gateway-api-crd-*"));
+        paths.push(manifest);
+    }
     let resolve = |path: &PathBuf| [path.canonicalize().unwrap_or_else(|_| path.clone()), path.clone()];
     let volumes: Vec<_> = volumes.iter().chain([&k3s.storage_dir, &k3s.kubeconfig]).flat_map(resolve).collect();
     for path in paths {

@@ -11,12 +11,13 @@ use coracle_common::files::write_durably;
 use coracle_images::registry::{config::Config, provider::Providers};
 use coracle_migrate::installation::Installation;
 use coracle_migrate::report::Report;
+use coracle_migrate::switch::leftovers;
 use coracle_schema::text;
 
 use super::{CONFIG, DATA_DIR, Layer, below, is_among};
 
 /// The manifests that k3s writes at each start, without their endings.
-const PACKAGED: &str = "ccm coredns gateway-api-crd local-storage metrics-server rolebindings runtimes traefik";
+const PACKAGED: &str = "ccm coredns local-storage metrics-server rolebindings runtimes traefik";
 /// Flags for a place that Coracle writes to.
 const OUTPUTS: &str = "audit-log-path ingress-access-log log snapshot-dir";
 /// Flags for a directory that Coracle only reads. The others, such as that of volumes, stay in use where they are.
@@ -73,10 +74,12 @@ impl Files {
 
         // The packaged charts are copied, because Traefik stays where the built-in proxy cannot replace it.
         let manifests = k3s.data_dir.join("server/manifests");
+        let gateway = leftovers::gateway_manifest(&k3s.data_dir);
         let is_left_out = |path: &Path| {
             let Some(name) = path.strip_prefix(&manifests).ok().and_then(Path::to_str) else { return false };
             let stem = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
             is_among(PACKAGED, name.trim_end_matches(".skip").trim_end_matches(".yaml"))
+                || gateway.as_deref() == Some(path)
                 || disabled.iter().any(|disabled| [name, stem].contains(disabled))
         };
         let trees = ["server/manifests", "server/static", "agent/pod-manifests"].map(|it| (k3s.data_dir.join(it), it));

@@ -137,6 +137,7 @@ fn nothing_depends_on_the_directories_of_k3s() {
 #[test]
 fn what_would_break_the_cluster_or_the_start_blocks() {
     for (file, content, expected) in [
+        (K3S_CONFIG, "kube-apiserver-arg: service-account-signing-endpoint=/run/signer", "signing-endpoint"),
         (K3S_CONFIG, "docker: true", "docker"),
         (K3S_CONFIG, "flannel-external-ip: true", "flannel-external-ip"),
         (K3S_CONFIG, "kubelet-arg: max-pods=many", "many"),
@@ -146,5 +147,30 @@ fn what_would_break_the_cluster_or_the_start_blocks() {
         let report = migrate("server", &[(file, content)]).report;
         let blocking = Vec::from_iter(report.items().iter().filter(|item| item.verdict == Verdict::Blocks));
         assert!(blocking.len() == 1 && format!("{blocking:?}").contains(expected), "{report}");
+    }
+}
+
+#[test]
+fn skipped_components_are_disabled_by_the_first_server_only() {
+    let names = ["coredns", "local-storage", "traefik"];
+    let paths = names.map(|name| format!("var/lib/rancher/k3s/server/manifests/{name}.yaml.skip"));
+    let mut it = migrate("server --disable-network-policy", &paths.each_ref().map(|path| (path.as_str(), "")));
+    assert_eq!(it.flag("disable"), "network-policy traefik coredns local-storage");
+    assert_eq!(it.report.items().iter().filter(|item| item.code == "skipped-component").count(), 3);
+    let Checked::Server(settings) = it.plan.check().unwrap() else { panic!("no server") };
+    assert_eq!(Vec::from_iter(coracle_migrate::seed::Target::of(&settings).disabled), names);
+    it.plan.follow_cluster();
+    it.plan.write().unwrap();
+    assert_eq!(it.flag("disable"), "network-policy");
+}
+
+#[test]
+fn the_gateway_manifest_is_copied_unless_it_is_packaged() {
+    let name = "server/manifests/gateway-api-crd.yaml";
+    for (content, is_copied) in
+        [("chart: https://k3s/static/charts/gateway-api-crd-1.tgz", false), ("kind: List", true)]
+    {
+        let it = migrate("server", &[(&format!("var/lib/rancher/k3s/{name}"), content)]);
+        assert_eq!(below(it.root.path(), DATA_DIR).join(name).exists(), is_copied);
     }
 }
