@@ -50,6 +50,9 @@ impl Network {
         let addresses: Option<Follower> = Some(Box::new(move |event: Event| {
             let Some(addresses) = tracker.lock().take(&event) else { return };
             inner.scrapers.send_modify(|scrapers| scrapers.nodes.clone_from(&addresses.all));
+            if let Some(policy) = &inner.threads.policy {
+                policy.worker.send(policy::Input::Migrating(!addresses.pending.is_empty()));
+            }
             if let Some(proxy) = &inner.threads.proxy {
                 proxy.send(proxy::Input::Redirects(Redirects::load(&inner.config.agent_dir, &addresses.pending)));
                 proxy.send(proxy::Input::Nodes(addresses));

@@ -28,7 +28,7 @@ const DNS_EGRESS: &str = "dns-egress";
 const FILTER_PRIORITY: i32 = 10;
 
 /// A table in which no pod is isolated.
-pub fn ruleset(config: &NetworkConfig) -> Ruleset {
+pub fn ruleset(config: &NetworkConfig, is_migrating: bool) -> Ruleset {
     let families = config.cluster_cidrs.iter().map(|cidr| Family::of(cidr.addr())).collect();
     let mut ruleset = Ruleset { families, ..Ruleset::default() };
     let mut add_set = |name, key, data| {
@@ -40,9 +40,9 @@ pub fn ruleset(config: &NetworkConfig) -> Ruleset {
         add_set(isolated_set(direction), &[KeyType::Link], SetData::None);
     }
     let hairpin = vec![(ANY, vec![Expr::InName(0), Expr::OutName(4), Expr::InSet(0, HAIRPIN.into()), Expr::Accept])];
-    let to_node =
-        filter(Direction::Egress, [protect_overlay(config), rewritten_dns(config), only_dns(config)].concat());
-    let egress = filter(Direction::Egress, [protect_overlay(config), hairpin.clone()].concat());
+    let overlay = protect_overlay(config, is_migrating);
+    let to_node = filter(Direction::Egress, [overlay.clone(), rewritten_dns(config), only_dns(config)].concat());
+    let egress = filter(Direction::Egress, [overlay, hairpin.clone()].concat());
     ruleset.chains.extend([source_check()]);
     ruleset.chains.insert(DNS_EGRESS.into(), Chain { hook: None, rules: filter(Direction::Egress, Vec::new()) });
     for (name, number, priority, rules) in [
@@ -101,18 +101,20 @@ pub fn filter(direction: Direction, exceptions: Vec<Statement>) -> Vec<Statement
 }
 
 /// A VXLAN packet that a pod sends to a node, directly or through a Service, could carry any source address inside.
-fn protect_overlay(config: &NetworkConfig) -> Vec<Statement> {
+/// During a migration the links have flannel's identifier, which is configurable, so the port alone decides.
+fn protect_overlay(config: &NetworkConfig, is_migrating: bool) -> Vec<Statement> {
     if config.backend != OverlayBackend::Vxlan {
         return Vec::new();
     }
-    let is_overlay = [
+    let mut is_overlay = vec![
         Expr::L4Proto(0),
         Expr::Equal(0, vec![libc::IPPROTO_UDP as u8]),
         Expr::DestinationPort(0),
         Expr::Equal(0, PORT.to_be_bytes().to_vec()),
-        Expr::VxlanId(0),
-        Expr::Equal(0, VNI.to_be_bytes()[1..].to_vec()),
     ];
+    if !is_migrating {
+        is_overlay.extend([Expr::VxlanId(0), Expr::Equal(0, VNI.to_be_bytes()[1..].to_vec())]);
+    }
     [from_pod(true), vec![Expr::WasDnat]].map(|origin| (ANY, [&is_overlay[..], &origin, &[Expr::Drop]].concat())).into()
 }
 

@@ -70,7 +70,8 @@ fn plan_without(
     directory: &Directory,
     inherited: Inherited<'_>,
 ) -> Result<(Ruleset, BTreeSet<String>), Abandoned> {
-    let mut planner = Planner { config, directory, inherited, ruleset: base::ruleset(config), cost: 0 };
+    let ruleset = base::ruleset(config, directory.is_migrating());
+    let mut planner = Planner { config, directory, inherited, ruleset, cost: 0 };
     // The proxy's source address is not ours to choose on another network.
     if !directory.has_cni() {
         super::proxies::add_chains(&mut planner.ruleset, config, directory.own_proxy());

@@ -47,6 +47,8 @@ pub enum Input {
     Proxies(Sources),
     /// CNI plug-ins have taken over the pods.
     Cni,
+    /// Whether a node still runs k3s.
+    Migrating(bool),
     /// Takes the events about policies.
     Recorder(Recorder),
     /// Replies when all earlier inputs are in the kernel, or with the reason why they are not.
@@ -185,6 +187,7 @@ impl Worker {
             Input::Detach(uid) => self.objects.directory.detach(&uid),
             Input::Proxies(sources) => self.objects.directory.set_proxies(sources),
             Input::Cni => self.objects.directory.set_cni(),
+            Input::Migrating(is_migrating) => self.objects.directory.set_migrating(is_migrating),
             Input::Recorder(recorder) => self.overruns.recorder = Some(recorder),
             Input::Barrier(reply) => {
                 self.barriers.retain(|waiting| !waiting.is_closed());

@@ -143,6 +143,22 @@ fn forged_sources_forged_overlay_packets_and_link_local_addresses_get_around_not
 }
 
 #[test]
+fn flannels_identifier_is_closed_to_pods_only_during_a_migration() {
+    let Some(cluster) = Cluster::for_policies("0000a0f", 1) else { return };
+    let (host, from, to) = (&cluster.hosts[0], cluster.pod(0, "from"), cluster.pod(0, "to"));
+    cluster.policy("db", FROM_WEB);
+    let receiver = bind(&to.space, "[::]:8472");
+    for is_migrating in [false, true, false] {
+        host.network.enforcer().worker.send(Input::Migrating(is_migrating));
+        host.await_policies();
+        for (source, destination) in from.ips.iter().zip(&to.ips) {
+            bind(&from.space, &at(source, 0)).send_to(&[8, 0, 0, 0, 0, 0, 1, 0], at(destination, 8472)).unwrap();
+            assert_arrives(&receiver, !is_migrating);
+        }
+    }
+}
+
+#[test]
 fn a_new_pod_inherits_neither_rights_nor_connections_with_an_address() {
     let Some(cluster) = Cluster::for_policies("0000a04", 1) else { return };
     let host = &cluster.hosts[0];
