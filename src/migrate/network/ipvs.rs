@@ -8,10 +8,11 @@ use coracle_network::netlink::route::octets;
 use coracle_network::netlink::{NetlinkError, Socket};
 use ipnet::IpNet;
 
+use super::sets::{self, ServicePort};
+
 const LINK: &str = "kube-ipvs0";
 /// Missing without the module.
 const LIST: &str = "/proc/thread-self/net/ip_vs";
-const DEFAULT_NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 const PROTOCOLS: [(&str, u16); 3] = [("TCP", 6), ("UDP", 17), ("SCTP", 132)];
 
 const VERSION: u8 = 1;
@@ -29,7 +30,8 @@ pub(super) fn remove(pod_ranges: &[IpNet]) -> Result<(), NetlinkError> {
     let mut socket = Socket::route()?;
     let Some(link) = socket.link(LINK)? else { return Ok(()) };
     let bound = socket.addresses()?.into_iter().filter(|(on, _)| *on == link.index).map(|(_, ip)| ip).collect();
-    let servers = of_kube_proxy(&std::fs::read_to_string(LIST).unwrap_or_default(), &bound, pod_ranges);
+    let list = std::fs::read_to_string(LIST).unwrap_or_default();
+    let servers = of_kube_proxy(&list, &bound, &sets::service_ports()?, pod_ranges);
     if !servers.is_empty() {
         delete(servers)?;
     }
@@ -38,8 +40,13 @@ pub(super) fn remove(pod_ranges: &[IpNet]) -> Result<(), NetlinkError> {
     socket.apply(&mut batch)
 }
 
-/// Those on an address of the link, on a node port, or with a pod behind them. Others are keepalived's or kube-vip's.
-fn of_kube_proxy(list: &str, bound: &BTreeSet<IpAddr>, pod_ranges: &[IpNet]) -> BTreeSet<Server> {
+/// Those on an address of the link, in its sets, or with a pod behind them. Others are keepalived's or kube-vip's.
+fn of_kube_proxy(
+    list: &str,
+    bound: &BTreeSet<IpAddr>,
+    ports: &BTreeSet<ServicePort>,
+    pod_ranges: &[IpNet],
+) -> BTreeSet<Server> {
     let (mut found, mut server) = (BTreeSet::new(), None);
     for mut words in list.lines().map(str::split_whitespace) {
         let (kind, address) = (words.next(), words.next().and_then(address));
@@ -47,7 +54,9 @@ fn of_kube_proxy(list: &str, bound: &BTreeSet<IpAddr>, pod_ranges: &[IpNet]) -> 
             address.is_some_and(|(ip, _)| pod_ranges.iter().any(|range| range.contains(&ip)))
         } else {
             server = PROTOCOLS.iter().find(|(name, _)| kind == Some(*name)).map(|(_, number)| *number).zip(address);
-            address.is_some_and(|(ip, port)| bound.contains(&ip) || DEFAULT_NODE_PORTS.contains(&port))
+            server.is_some_and(|(protocol, (ip, port))| {
+                bound.contains(&ip) || [None, Some(ip)].iter().any(|on| ports.contains(&(protocol, *on, port)))
+            })
         };
         found.extend(server.filter(|_| is_owned));
     }

@@ -29,13 +29,15 @@ use coracle_network::netlink::message::Batch;
 use coracle_network::netlink::{NetlinkError, Socket};
 use ipnet::IpNet;
 
-pub use self::plugins::check;
 use self::sandboxes::Sandbox;
+use crate::report::Report;
 
 /// Where container runtimes cache the results of CNI plug-ins.
 pub const CNI_DIR: &str = "/var/lib/cni";
+/// Below [`CNI_DIR`].
+const FLANNEL_STATE: [&str; 2] = ["flannel", "networks/cbr0"];
 const BRIDGE: &str = "cni0";
-const FLANNEL_LINKS: [&str; 3] = ["flannel.", "flannel-v6.", "flannel-wg"];
+const FLANNEL_LINKS: [&str; 4] = ["flannel.", "flannel-v6.", "flannel-wg", "flannel-wg-v6"];
 
 /// Why the network was not handed over.
 #[derive(Debug, thiserror::Error)]
@@ -65,11 +67,14 @@ pub struct K3sNetwork {
     pub service_cidrs: Vec<IpNet>,
     /// `flannel-backend` is not `none`.
     pub has_flannel: bool,
+    /// `flannel-backend` is `host-gw`.
+    #[serde(default)]
+    pub is_host_gw: bool,
     /// Not `disable-kube-proxy`.
     pub has_kube_proxy: bool,
     /// Not `disable-network-policy`.
     pub has_network_policy: bool,
-    /// [`CNI_DIR`], which is only read: k3s needs it after a revert.
+    /// [`CNI_DIR`], which is only read until the end: k3s needs it after a revert.
     #[serde(skip, default = "default_cni_dir")]
     pub cni_dir: PathBuf,
 }
@@ -86,6 +91,7 @@ impl Default for K3sNetwork {
             cluster_cidrs,
             service_cidrs,
             has_flannel: true,
+            is_host_gw: false,
             has_kube_proxy: true,
             has_network_policy: true,
             cni_dir: CNI_DIR.into(),
@@ -95,20 +101,40 @@ impl Default for K3sNetwork {
 
 impl K3sNetwork {
     /// Has flannel's pods get their addresses again under Coracle, because the rules of a stopped kube-proxy still lead there.
+    /// Other plug-ins get a DEL for each sandbox. Returns warnings.
     ///
     /// # Errors
     /// A file is not accessible.
-    pub fn keep_addresses(&self, data_dir: &Path) -> Result<(), Error> {
-        if !self.has_flannel {
-            return Ok(());
+    pub fn hand_over(&self, data_dir: &Path) -> Result<Vec<String>, Error> {
+        let (sandboxes, agent_dir) = (sandboxes::read(&self.cni_dir)?, data_dir.join("agent"));
+        let failed = |error| Error::File(agent_dir.clone(), error);
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&agent_dir).map_err(failed)?;
+        let mut warnings = Vec::new();
+        if self.has_flannel {
+            let pods = sandboxes.iter().filter_map(|sandbox| sandbox.pod(&self.cluster_cidrs)).collect();
+            coracle_network::migration::keep_addresses(&agent_dir, pods).map_err(failed)?;
+            return Ok(warnings);
         }
-        let pods =
-            sandboxes::read(&self.cni_dir)?.iter().filter_map(|sandbox| sandbox.pod(&self.cluster_cidrs)).collect();
-        let agent_dir = data_dir.join("agent");
-        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&agent_dir);
-        created
-            .and_then(|()| coracle_network::migration::keep_addresses(&agent_dir, pods))
-            .map_err(|error| Error::File(agent_dir, error))
+        for sandbox in sandboxes.iter().filter_map(Sandbox::inherited) {
+            match sandbox.schedule_deletion(&agent_dir) {
+                Err(NetworkError::Cni(error)) => warnings.push(format!("a pod's address stays allocated: {error}")),
+                result => result?,
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Removes the cached results and flannel's leases, which only a revert would need.
+    ///
+    /// # Errors
+    /// A file is not accessible.
+    pub fn finish(&self) -> Result<(), Error> {
+        let mut paths = Vec::from_iter(sandboxes::read(&self.cni_dir)?.into_iter().map(|sandbox| sandbox.file));
+        if self.has_flannel {
+            paths.extend(FLANNEL_STATE.map(|name| self.cni_dir.join(name)));
+        }
+        let remove = |path: PathBuf| coracle_host::tree::remove(&path).map_err(|error| Error::File(path, error));
+        paths.into_iter().filter(|path| path.exists()).try_for_each(remove)
     }
 
     /// Removes what k3s has set up, once its containers are stopped.
@@ -117,7 +143,7 @@ impl K3sNetwork {
     /// The first step that fails; the others are done all the same.
     pub fn remove(&self) -> Result<(), Error> {
         let sandboxes = sandboxes::read(&self.cni_dir)?;
-        // Virtual servers are recognized by the addresses of a link, and sets cannot go before their rules.
+        // Virtual servers are recognized by the members of sets, which cannot go before their rules.
         let steps = [
             if self.has_kube_proxy { ipvs::remove(&self.cluster_cidrs).map_err(Error::from) } else { Ok(()) },
             rules::remove(self, &sandboxes),
@@ -130,9 +156,9 @@ impl K3sNetwork {
 
     fn remove_flannel(&self, sandboxes: &[Sandbox]) -> Result<(), NetlinkError> {
         let (mut socket, mut batch) = (Socket::route()?, Batch::new());
-        // Those of host-gw are on the machine's own links. One to the whole range is the administrator's.
+        // The routes of other backends go with their links. One to the whole range is the administrator's.
         let is_of_node = |to: IpNet| self.cluster_cidrs.iter().any(|range| range.contains(&to) && *range != to);
-        for route in socket.foreign_routes(|route| is_of_node(route.to))? {
+        for route in socket.foreign_routes(|route| self.is_host_gw && is_of_node(route.to))? {
             route.via.into_iter().for_each(|via| batch.delete_foreign_route(route.to, via));
         }
         let (addresses, queues) = (socket.addresses()?, Vec::from_iter(sandboxes.iter().map(Sandbox::queue_link)));
@@ -143,12 +169,18 @@ impl K3sNetwork {
                 let ports = socket.bridge_ports(link.index)?;
                 ports.iter().filter(|name| name.starts_with("veth")).for_each(|name| batch.delete_link(name));
                 batch.delete_link(BRIDGE);
-            } else if has_prefix(&link.name, &FLANNEL_LINKS) || queues.contains(&link.name) {
+            } else if is_one_of(&link.name, &FLANNEL_LINKS) || queues.contains(&link.name) {
                 batch.delete_link(&link.name);
             }
         }
         socket.apply(&mut batch)
     }
+}
+
+/// Reports what would break the network of this machine's pods under Coracle.
+pub fn check(k3s_data_dir: &Path, report: &mut Report) {
+    plugins::check(k3s_data_dir, report);
+    rules::check_saved(Path::new("/etc"), report);
 }
 
 /// Removes what Coracle has set up, once it and its pods are stopped.
@@ -177,6 +209,7 @@ fn forget_connections(ranges: &[IpNet]) -> Result<(), NetlinkError> {
     Ok(())
 }
 
-fn has_prefix(name: &str, prefixes: &[&str]) -> bool {
-    prefixes.iter().any(|prefix| name.starts_with(prefix))
+/// A pattern that ends in a separator is a prefix.
+fn is_one_of(name: &str, patterns: &[&str]) -> bool {
+    patterns.iter().any(|pattern| name == *pattern || pattern.ends_with(['-', '.']) && name.starts_with(pattern))
 }

@@ -12,7 +12,7 @@ const FLANNEL: &str = "10-flannel.conflist";
 const OF_K3S: [&str; 3] = ["flannel", "portmap", "bandwidth"];
 
 /// Blocks for each plug-in that is chained to flannel or configured beside it.
-pub fn check(k3s_data_dir: &Path, report: &mut Report) {
+pub(super) fn check(k3s_data_dir: &Path, report: &mut Report) {
     let folder = k3s_data_dir.join(FOLDER);
     let Ok(bytes) = std::fs::read(folder.join(FLANNEL)) else { return };
     let list: Value = serde_json::from_slice(&bytes).unwrap_or_default();

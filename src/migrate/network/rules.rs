@@ -3,13 +3,15 @@
 //! `KUBE-` and `CNI-` alone prove nothing: kube-vip, podman and administrators have such chains too.
 
 use std::cell::Cell;
+use std::path::Path;
 
 use coracle_network::netlink::{NetlinkError, Socket};
 use coracle_network::nft::{Family, Transaction};
 use coracle_network::purge::{self, Listing, Rule, Selection};
 
 use super::sandboxes::Sandbox;
-use super::{Error, K3sNetwork, has_prefix};
+use super::{Error, K3sNetwork, is_one_of};
+use crate::report::Report;
 
 /// `portmap` has a table of its own on hosts without iptables.
 const TABLES: [&str; 4] = ["nat", "mangle", "cni_hostport", "filter"];
@@ -19,23 +21,26 @@ const LOCALNET_GUARD: &str = "KUBE-FIREWALL";
 const ROUTE_LOCALNET: &str = "/proc/sys/net/ipv4/conf/all/route_localnet";
 const NODE_PORTS: &str = "KUBE-NODEPORTS";
 const KUBELET: [&str; 2] = ["KUBE-KUBELET-CANARY", "KUBE-IPTABLES-HINT"];
-const KUBE_PROXY: [&str; 16] = [
+const KUBE_PROXY: [&str; 19] = [
     LOCALNET_GUARD,
     NODE_PORTS,
     "KUBE-SERVICES",
-    "KUBE-EXT",
+    "KUBE-EXT-",
+    "KUBE-EXTERNAL-SERVICES",
     "KUBE-FORWARD",
     "KUBE-POSTROUTING",
-    "KUBE-MARK-",
-    "KUBE-PROXY-",
+    "KUBE-MARK-MASQ",
+    "KUBE-PROXY-CANARY",
+    "KUBE-PROXY-FIREWALL",
     "KUBE-SVC-",
     "KUBE-SVL-",
     "KUBE-SEP-",
     "KUBE-FW-",
-    "KUBE-IPVS-",
+    "KUBE-IPVS-FILTER",
+    "KUBE-IPVS-OUT-FILTER",
     "KUBE-NODE-PORT",
     "KUBE-LOAD-BALANCER",
-    "KUBE-SOURCE-RANGES-",
+    "KUBE-SOURCE-RANGES-FIREWALL",
 ];
 const KUBE_ROUTER: [&str; 5] =
     ["KUBE-ROUTER-INPUT", "KUBE-ROUTER-FORWARD", "KUBE-ROUTER-OUTPUT", "KUBE-POD-FW-", "KUBE-NWPLCY-"];
@@ -46,6 +51,35 @@ const FLANNEL: [&str; 2] = ["FLANNEL-FWD", "FLANNEL-POSTRTG"];
 const FLANNEL_COMMENT: &str = r#"name: "cbr0" id: "#;
 /// The chains of `portmap`, which all runtimes share. ServiceLB consists of host ports.
 const HOST_PORTS: [&str; 3] = ["CNI-HOSTPORT-DNAT", "CNI-HOSTPORT-SETMARK", "CNI-HOSTPORT-MASQ"];
+/// Below `/etc`: what distributions load at boot.
+const SAVED: [&str; 8] = [
+    "iptables/rules.v4",
+    "iptables/rules.v6",
+    "iptables/iptables.rules",
+    "iptables/ip6tables.rules",
+    "sysconfig/iptables",
+    "sysconfig/ip6tables",
+    "sysconfig/nftables.conf",
+    "nftables.conf",
+];
+/// Parts of rules that translate or filter by the addresses of pods.
+const STALE_WHEN_SAVED: [&str; 4] = ["KUBE-SVC-", "KUBE-POD-FW-", "table ip kube-proxy", "table ip6 kube-proxy"];
+
+/// Blocks for rulesets that were saved while k3s ran. k3s corrects them after each boot, and Coracle would not.
+pub(super) fn check_saved(etc: &Path, report: &mut Report) {
+    for path in SAVED.map(|name| etc.join(name)) {
+        let bytes = std::fs::read(&path).unwrap_or_default();
+        let is_stale = |line: &str| !line.starts_with('#') && STALE_WHEN_SAVED.iter().any(|part| line.contains(part));
+        if String::from_utf8_lossy(&bytes).lines().map(str::trim_start).any(is_stale) {
+            report.blocks(
+                "saved-firewall",
+                path.display(),
+                "contains rules of k3s, which would send connections to former pods after a reboot",
+                "delete its KUBE-*, CNI-* and FLANNEL-* chains, the jumps to them, and the table kube-proxy; k3s creates them itself",
+            );
+        }
+    }
+}
 
 pub(super) fn remove(network: &K3sNetwork, sandboxes: &[Sandbox]) -> Result<(), Error> {
     if network.has_kube_proxy {
@@ -81,7 +115,7 @@ fn select(network: &K3sNetwork, sandboxes: &[Sandbox], table: &Listing) -> Selec
         (network.has_network_policy, &KUBE_ROUTER),
         (network.has_flannel, &FLANNEL),
     ];
-    let is_owned = |name: &&String| owners.iter().any(|(has_run, chains)| *has_run && has_prefix(name, chains));
+    let is_owned = |name: &&String| owners.iter().any(|(has_run, chains)| *has_run && is_one_of(name, chains));
     let mut selection =
         Selection { chains: table.chains.iter().filter(is_owned).cloned().collect(), ..Selection::default() };
     // Also with another CNI: the host port of a stopped sandbox would hide that of its successor.

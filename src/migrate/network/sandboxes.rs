@@ -1,11 +1,16 @@
 //! The pods that CNI plug-ins have attached, from libcni's cache. It needs neither the API nor the runtime.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use coracle_network::cni::Inherited;
+use coracle_network::ipam::Attachment;
 use coracle_network::migration::FormerPod;
+use coracle_network::names::POD_LINK;
 use ipnet::IpNet;
+use k8s_openapi::ByteString;
 use serde::Deserialize;
+use serde_json::{Map, Value};
 use sha2::{Digest, Sha512};
 
 use super::Error;
@@ -17,10 +22,16 @@ const FOLDERS: [&str; 2] = ["results", "cache/results"];
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Sandbox {
+    #[serde(skip)]
+    pub file: PathBuf,
     pub container_id: String,
     network_name: String,
     cni_args: Vec<(String, String)>,
-    result: Assignment,
+    if_name: String,
+    config: ByteString,
+    #[serde(default)]
+    capability_args: Map<String, Value>,
+    result: Value,
 }
 
 #[derive(Deserialize)]
@@ -47,14 +58,26 @@ impl Sandbox {
 
     /// Its pod, if the link has an address in each of the ranges.
     pub fn pod(&self, ranges: &[IpNet]) -> Option<FormerPod> {
-        let all = self.result.ips.iter().filter_map(|ip| Some(ip.address.parse::<IpNet>().ok()?.addr()));
-        let is_file_name =
-            |uid: &&str| !uid.is_empty() && uid.chars().all(|it| it.is_ascii_alphanumeric() || it == '-');
+        let assignment = Assignment::deserialize(&self.result).ok()?;
+        let all = assignment.ips.iter().filter_map(|ip| Some(ip.address.parse::<IpNet>().ok()?.addr()));
         Some(FormerPod {
-            uid: self.argument("K8S_POD_UID").filter(is_file_name)?.to_owned(),
+            uid: self.argument("K8S_POD_UID").filter(|uid| is_file_name(uid))?.to_owned(),
             namespace: self.argument("K8S_POD_NAMESPACE")?.to_owned(),
             name: self.argument("K8S_POD_NAME")?.to_owned(),
             ips: ranges.iter().map(|range| all.clone().find(|ip| range.contains(ip))).collect::<Option<_>>()?,
+        })
+    }
+
+    /// What DEL needs, if this is the pod's first link. Meta plug-ins release the further ones with it.
+    pub fn inherited(&self) -> Option<Inherited<'_>> {
+        let FormerPod { uid, namespace, name, .. } = self.pod(&[])?;
+        (self.if_name == POD_LINK && is_file_name(&self.container_id)).then(|| Inherited {
+            origin: &self.file,
+            id: self.container_id.clone(),
+            pod: Attachment { uid, namespace, name, ..Attachment::default() },
+            config: &self.config.0,
+            capabilities: self.capability_args.clone(),
+            result: self.result.clone(),
         })
     }
 
@@ -62,6 +85,10 @@ impl Sandbox {
     pub fn queue_link(&self) -> String {
         format!("bwp{:.12x}", Sha512::digest(format!("{}{}", self.network_name, self.container_id)))
     }
+}
+
+fn is_file_name(id: &str) -> bool {
+    !id.is_empty() && id.chars().all(|it| it.is_ascii_alphanumeric() || it == '-')
 }
 
 /// Oldest first. Files of other programs, and those that a power cut has emptied, are left out.
@@ -74,7 +101,7 @@ pub(super) fn read(cni_dir: &Path) -> Result<Vec<Sandbox>, Error> {
         };
         found.extend(entries.flatten().filter_map(|entry| {
             let sandbox: Sandbox = serde_json::from_slice(&std::fs::read(entry.path()).ok()?).ok()?;
-            Some(((entry.metadata().ok()?.modified().ok()?, entry.path()), sandbox))
+            Some(((entry.metadata().ok()?.modified().ok()?, entry.path()), Sandbox { file: entry.path(), ..sandbox }))
         }));
     }
     Ok(found.into_values().filter(Sandbox::is_of_kubernetes).collect())

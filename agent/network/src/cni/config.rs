@@ -103,7 +103,7 @@ impl Chain {
         self.version.as_str() >= version
     }
 
-    fn parse(path: &Path, top: &Map<String, Value>, mut plugins: Vec<Plugin>) -> Result<Self, ConfigError> {
+    pub(super) fn parse(path: &Path, top: &Map<String, Value>, mut plugins: Vec<Plugin>) -> Result<Self, ConfigError> {
         let get = |field: &str| top.get(field).unwrap_or(&Value::Null);
         let invalid = |field, value: &Value, expected| {
             let value = if value.is_null() { "missing".to_owned() } else { format!("{:.80}", value.to_string()) };

@@ -10,6 +10,7 @@
 //! | [`delegate`] | with any other backend: the built-in network as a plug-in |
 //! | `pod` | capability arguments; the addresses in a result (pure) |
 //! | `record`, `netns` | a sandbox on disk, and in `/var/run/netns` |
+//! | `inherited` | records for the sandboxes of k3s |
 //! | here | attaching and detaching pods |
 //! | `protocol`, `exec` | the operations on a chain; one process |
 //! | `upkeep` | STATUS, CHECK, GC, retries of DEL, and the teardown |
@@ -22,6 +23,7 @@
 mod config;
 pub mod delegate;
 mod exec;
+mod inherited;
 mod netns;
 mod pod;
 mod protocol;
@@ -49,6 +51,7 @@ use crate::{NetworkConfig, NetworkError, PodNetworkRequest};
 use config::Chain;
 pub use config::ConfigError;
 pub use exec::CallError;
+pub use inherited::Inherited;
 pub use pod::Sandbox;
 use protocol::Caller;
 pub use protocol::PluginError;

@@ -413,7 +413,7 @@ pub(super) fn address(payload: &[u8]) -> Option<(u32, IpNet)> {
 }
 
 /// An address from its bytes in network order.
-pub(super) fn ip(bytes: &[u8]) -> Option<IpAddr> {
+pub fn ip(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => Some(<[u8; 4]>::try_from(bytes).ok()?.into()),
         16 => Some(<[u8; 16]>::try_from(bytes).ok()?.into()),
