@@ -1,12 +1,20 @@
 //! The pods of this machine that were Ready before the switch, and whether they are again.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use coracle_apimachinery::client::{ApiResult, Client};
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::json::{items, text, text_at};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+/// How long a pod must stay Ready. A container without a readiness probe is Ready between its crashes.
+pub const MIN_READY: Duration = Duration::from_secs(5);
+
+/// For each container of a Ready pod, by ID: when it was first seen so.
+pub type ReadySince = BTreeMap<String, Duration>;
 
 /// A pod that was Ready under k3s.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -24,6 +32,8 @@ pub struct ReadyPod {
 #[derive(Debug, PartialEq, Eq)]
 pub enum State {
     Ready,
+    /// Ready for less than [`MIN_READY`].
+    Settling,
     /// With the reason.
     Waiting(String),
     Gone,
@@ -49,14 +59,18 @@ impl ReadyPod {
     }
 
     /// Pods are matched by name, which those of StatefulSets and mirror pods keep when they are replaced.
-    pub fn state(&self, pods: &[Value]) -> State {
+    pub fn state(&self, pods: &[Value], since: &mut ReadySince, now: Duration) -> State {
         let is_same =
             |pod: &&Value| pod["metadata"]["name"] == self.name && pod["metadata"]["namespace"] == self.namespace;
         let Some(pod) = pods.iter().find(is_same) else { return State::Gone };
         if is_true_json(pod, "Ready") {
-            let is_stale = container_ids(pod).any(|id| self.containers.iter().any(|old| old == id));
-            return if is_stale { State::Waiting("it has not started again".to_owned()) } else { State::Ready };
+            if container_ids(pod).any(|id| self.containers.iter().any(|old| old == id)) {
+                return State::Waiting("it has not started again".to_owned());
+            }
+            let latest = container_ids(pod).map(|id| *since.entry(id.to_owned()).or_insert(now)).max();
+            return if latest.is_some_and(|latest| now < latest + MIN_READY) { State::Settling } else { State::Ready };
         }
+        container_ids(pod).for_each(|id| _ = since.remove(id));
         let status = &pod["status"];
         let containers = items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"]));
         let waiting = containers.map(|container| &container["state"]["waiting"]);
