@@ -3,11 +3,12 @@
 use std::fs;
 use std::io;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use coracle_agent::cri::endpoint::Endpoint;
+use coracle_volumes::k3s_paths::DATA_DIR;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::UnixStream;
@@ -34,9 +35,18 @@ pub async fn is_running() -> bool {
     pid().await.is_ok()
 }
 
+/// The folder of k3s's programs. The link `current` is only a fallback: k3s does not update it after a downgrade or a move of its
+/// data directory, and uses programs in the default directory if they are there.
+pub async fn programs(k3s_data_dir: &Path, recorded: Option<PathBuf>) -> PathBuf {
+    let running = pid().await.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")));
+    let [own, default] = [k3s_data_dir, DATA_DIR.as_ref()].map(|folder| folder.join("data/current/bin"));
+    let known = running.ok().map(|program| program.with_file_name("")).into_iter().chain(recorded);
+    known.chain([own.clone(), default]).find(|folder| folder.join("containerd").exists()).unwrap_or(own)
+}
+
 /// As k3s starts it. That cannot be read from the process, which overwrites its arguments with a title.
-fn command(k3s_data_dir: &Path) -> io::Result<Command> {
-    let (bin, config) = (k3s_data_dir.join("data/current/bin"), k3s_data_dir.join("agent/etc/containerd/config.toml"));
+fn command(k3s_data_dir: &Path, bin: &Path) -> io::Result<Command> {
+    let config = k3s_data_dir.join("agent/etc/containerd/config.toml");
     let mut command = coracle_common::child::command(bin.join("containerd"));
     let path =
         format!("{0}:{1}:{0}/aux", bin.display(), std::env::var("PATH").unwrap_or_else(|_| "/usr/bin".to_owned()));
@@ -50,8 +60,8 @@ fn command(k3s_data_dir: &Path) -> io::Result<Command> {
 }
 
 /// Checks that [`start`] can execute it.
-pub fn probe(k3s_data_dir: &Path) -> io::Result<()> {
-    let status = command(k3s_data_dir)?.arg("--version").stderr(Stdio::null()).status()?;
+pub fn probe(k3s_data_dir: &Path, programs: &Path) -> io::Result<()> {
+    let status = command(k3s_data_dir, programs)?.arg("--version").stderr(Stdio::null()).status()?;
     if status.success() { Ok(()) } else { Err(io::Error::other(format!("--version: {status}"))) }
 }
 
@@ -60,7 +70,8 @@ pub async fn start(k3s_data_dir: &Path, data_dir: &Path) -> io::Result<()> {
     // k3s's own may still accept connections while it ends.
     stop().await;
     let log = data_dir.join(super::LOG);
-    let mut child = command(k3s_data_dir)?.stderr(fs::File::create(&log)?).spawn()?;
+    let programs = programs(k3s_data_dir, super::recorded_programs(data_dir)).await;
+    let mut child = command(k3s_data_dir, &programs)?.stderr(fs::File::create(&log)?).spawn()?;
     let deadline = tokio::time::Instant::now() + START_TIMEOUT;
     while let Err(error) = runtime().sandboxes(Default::default()).await {
         if child.try_wait()?.is_some() || tokio::time::Instant::now() > deadline {

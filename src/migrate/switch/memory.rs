@@ -3,12 +3,15 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use coracle_volumes::k3s_paths::DATA_DIR;
+
 use super::files;
 use crate::installation::Installation;
 
 /// Bytes of k3s, containerd and its shims.
 pub fn of_k3s(k3s: &Installation) -> u64 {
-    let programs = [k3s.binary.clone(), k3s.data_dir.join("data")].map(|path| path.canonicalize().unwrap_or(path));
+    let programs = [k3s.binary.clone(), k3s.data_dir.join("data"), Path::new(DATA_DIR).join("data")];
+    let programs = programs.map(|path| path.canonicalize().unwrap_or(path));
     let is_own = |process: &PathBuf| programs.iter().any(|path| program(process).starts_with(path));
     processes().filter(is_own).map(|process| size(&process, "Pss:")).sum()
 }

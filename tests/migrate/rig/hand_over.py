@@ -79,6 +79,8 @@ def prepare(trial):
     # What discard_unpacked_layers leaves of the image.
     manifest = json.loads(host.run("k3s", "ctr", "content", "get", digest))
     host.run("k3s", "ctr", "content", "rm", *(layer["digest"] for layer in manifest["layers"]))
+    # As after a move of the data directory. The stand-in for k3s needs the link, so `move` restores it.
+    host.run("mv", f"{DATA}/data/current", f"{DATA}/data/aside")
     # This mount propagates into the kubelet's directory, and an unmount there could propagate back.
     host.run("sh", "-ec", "mount -t tmpfs disk /mnt/events/disk; touch /mnt/events/disk/file")
 
@@ -118,6 +120,7 @@ def move(trial):
         expect(status["ready"] and status["restartCount"] == 1 and status["lastState"]["terminated"]["exitCode"] == 137, status)
         eventually("what exited with 0 on the signal runs again", lambda: kubectl("exec", "interrupted", "--", "echo"), 60)
     with trial.check("back"):
+        host.run("mv", f"{DATA}/data/aside", f"{DATA}/data/current")
         # k3s would need the registry for it.
         kubectl("delete", "pod", "always")
         command = Command(host, "--revert", "--yes")
