@@ -19,6 +19,8 @@ def notify(path):
 def main():
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     systemd = os.environ.pop("NOTIFY_SOCKET", None)
+    # Memory is cheaper than the CPU time of a start.
+    os.environ["GOGC"] = "400"
     settings = Settings(os.environ.pop("RIG_ARGUMENTS").splitlines())
     Path("/proc/self/comm").write_text(f"k3s-{settings.role}")
     if settings.role == "server":

@@ -33,7 +33,7 @@ def eventually(what, condition, seconds=300):
         waited = time.monotonic() - start
         if waited > seconds:
             raise Failure(f"not within {seconds} s: {what}: {last}")
-        time.sleep(POLL_INTERVAL + waited / 50)
+        time.sleep(POLL_INTERVAL + min(waited / 15, 3))
 
 
 def expect(condition, message):

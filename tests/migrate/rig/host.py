@@ -135,8 +135,11 @@ class Host:
 
     def service_processes(self, pattern):
         """With the numbers that they have on this machine."""
-        unified = next(cgroup for cgroup in self.cgroups if (cgroup.parent / "cgroup.controllers").exists())
-        return [int(pid) for file in unified.glob(f"system.slice/{pattern}/cgroup.procs") for pid in file.read_text().split()]
+        return [int(pid) for file in self._services.glob(f"{pattern}/cgroup.procs") for pid in file.read_text().split()]
+
+    @functools.cached_property
+    def _services(self):
+        return next(cgroup / "system.slice" for cgroup in self.cgroups if (cgroup.parent / "cgroup.controllers").exists())
 
     def is_active(self, unit):
         return self.run("systemctl", "is-active", unit, check=False).strip() == "active"

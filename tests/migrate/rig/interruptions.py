@@ -1,71 +1,94 @@
-"""Migrations and reverts of one machine, each interrupted at a random step."""
+"""Migrations, reverts and the --finish of one machine, interrupted in every step."""
 
 import contextlib
 import os
 import random
 import signal
-import time
 
+from .applications import expect_text, fetch
 from .commands import eventually, expect
 from .migration import WORKER, Command, current_step
+from .scenarios import expect_finished
+from .stepper import TIMEOUT, Stepper
 from .witnesses import SCRATCH
 
-# The steps that lead away from each system.
-STEPS = {
-    "k3s": "prepare import-images gather freeze seed stop-k3s await-servers stop-containers clean-network start-coracle await-applications",
-    "coracle": "gather-revert stop-coracle snapshot await-machines clean-up start-k3s await-k3s",
+PREPARATION = "prepare import-images gather freeze seed".split()
+# For each outcome: the flags of the command, the system that then runs, and the steps that continue after an interruption.
+MOVES = {
+    "rolled-back": ([], "k3s", ["roll-back"]),
+    "migrated": ([], "coracle", "stop-k3s await-servers stop-containers clean-network start-coracle await-applications".split()),
+    "reverted": (["--revert"], "k3s", "gather-revert stop-coracle snapshot await-machines clean-up start-k3s await-k3s".split()),
+    "finished": (["--finish"], "coracle", ["release", "remove-k3s"]),
 }
-OUTCOMES = {"migrated": "coracle", "rolled-back": "k3s", "reverted": "k3s"}
-POLL_INTERVAL = 0.003
+STEPS = PREPARATION + [step for *_, steps in MOVES.values() for step in steps]
+# Seconds into a step. Where the step is shorter, the interruption comes just before its completion is recorded.
+DELAYS = [0, 0.01, 0.03, 0.1, 0.3, 1, 3, TIMEOUT]
+KILL, POWER_CUT, LOST_TERMINAL = "kill", "power cut", "lost terminal"
 
 
-def cut_power(host, _):
-    host.power_cut()
-    host.boot()
+def plan(choices, total):
+    """Returns moves as their outcome and their (step, fault). Every step gets a kill or a power cut before any gets the other."""
+    faults = {step: choices.sample([KILL, POWER_CUT], 2) for step in STEPS}
+    deck = [(step, faults[step][turn % 2]) for turn in range(total) for step in choices.sample(STEPS, len(STEPS))]
+    terminals = total // 10
+    drawn = sorted(deck[: total - terminals], key=lambda card: STEPS.index(card[0]))
+    # Restarting the applications takes most of the time, so a move has several interruptions.
+    moves = [(outcome, []) for outcome in [*["migrated", "reverted"] * max(1, total // 10), "migrated", "finished"]]
+    for step, fault in drawn:
+        fitting = [cards for outcome, cards in moves if step in MOVES[outcome][2]]
+        if fitting:
+            choices.choice(fitting).append((step, fault))
+        else:
+            place = choices.choice([index for index, (outcome, _) in enumerate(moves) if outcome == "migrated"])
+            moves.insert(place, ("rolled-back", [(step if step in PREPARATION else "seed", fault)]))
+    for outcome, cards in choices.sample([move for move in moves if move[0] != "rolled-back"], terminals):
+        steps = PREPARATION * (outcome == "migrated") + MOVES[outcome][2]
+        # It comes first, since a power cut leaves no terminal.
+        cards.insert(0, (choices.choice(steps[: steps.index(cards[0][0]) + 1] if cards else steps), LOST_TERMINAL))
+    return moves
 
 
-def kill(host, _):
-    # Starting systemctl would take longer than the short steps.
-    for pid in host.service_processes(WORKER):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-
-
-def hang_up(_, command):
-    with contextlib.suppress(ProcessLookupError):
+def interrupt(stepper, command, step, fault, delay):
+    stepper.run_to(command, step)
+    if fault == LOST_TERMINAL:
         os.killpg(command.process.pid, signal.SIGHUP)
+        command.wait(succeeds=False)
+        print(f"   {fault} in {step}")
+        return
+    print(f"   {fault} in {step}, {'at its end' if stepper.run_for(delay) else f'after {delay} s'}")
+    (stepper.kill if fault == KILL else stepper.cut_power)()
 
 
-def wait_for_step(host, command, steps, delay):
-    """Returns the step in which the migration is, `delay` seconds after it has reached one of `steps` or when that one ends."""
-    while (step := current_step(host)) not in steps:
-        expect(command.is_running(), f"{command.name} ended before {steps[0]}:\n{command.file.read_text()}")
-        time.sleep(POLL_INTERVAL)
-    end = time.monotonic() + delay
-    while time.monotonic() < end and current_step(host) == step:
-        time.sleep(POLL_INTERVAL)
-    return current_step(host)
+def move(trial, choices, outcome, cards):
+    host, (flags, system, _), faults = trial.hosts[0], MOVES[outcome], {fault for _, fault in cards}
+    restarts = contextlib.nullcontext() if POWER_CUT in faults else trial.one_clean_restart(outcome in ("migrated", "reverted"))
+    with trial.witnessed(keeps_api_writes=outcome != "reverted"), restarts:
+        with Stepper(host) as stepper:
+            command = Command(host, "--yes", *flags)
+            for step, fault in cards:
+                interrupt(stepper, command, step, fault, choices.choice(DELAYS))
+        command.wait(succeeds=faults <= {KILL} and outcome != "rolled-back")
+        eventually("the worker ends", lambda: current_step(host) in MOVES and not host.service_processes(WORKER), TIMEOUT)
+        status = trial.status()
+        expect(status["step"] == outcome and bool(status["error"]) == (outcome == "rolled-back"), status)
+        trial.verify(system)
+    trial.api.request("DELETE", f"{SCRATCH}?labelSelector=by=writer")
 
 
 def interruptions(trial):
     seed = int(os.environ.get("SEED") or random.randrange(1 << 16))
     print(f"SEED={seed}")
-    choices, system, decks = random.Random(seed), "k3s", {"k3s": [], "coracle": []}
+    choices = random.Random(seed)
     trial.start(has_route=False)
     host = trial.hosts[0]
-    for number in range(1, int(os.environ.get("INTERRUPTIONS", 30)) + 1):
-        steps = STEPS[system].split()
-        # Without replacement, so that every step has its turn.
-        decks[system] = decks[system] or choices.sample(range(len(steps)), len(steps))
-        steps, fault = steps[decks[system].pop():], choices.choices([cut_power, kill, hang_up], [4, 5, 1])[0]
-        with trial.check(f"{number}: {fault.__name__} at {steps[0]}"), trial.witnessed(keeps_api_writes=system == "k3s"):
-            command = Command(host, "--yes", *(["--revert"] if system == "coracle" else []))
-            step = wait_for_step(host, command, steps, choices.choice([0, 0, 0.02, 0.3, 2]))
-            fault(host, command)
-            eventually("the migration comes to rest", lambda: current_step(host) in OUTCOMES and not host.is_active(WORKER), 900)
-            eventually("the command ends", lambda command=command: not command.is_running(), 60)
-            before, system = system, OUTCOMES[current_step(host)]
-            print(f"   interrupted in {step}: {current_step(host)}")
-            expect(fault is not hang_up or system != before, "the loss of the terminal stopped the work")
-            trial.verify(system)
-        trial.api.request("DELETE", f"{SCRATCH}?labelSelector=by=writer")
+    files, scratch = trial.installed_files(), fetch(host, 8081, "/scratch")
+    for outcome, cards in plan(choices, int(os.environ.get("INTERRUPTIONS", 30))):
+        with trial.check(outcome):
+            move(trial, choices, outcome, cards)
+            expect_text(fetch(host, 8081, "/scratch"), scratch)
+            if outcome == "finished":
+                expect_finished(host)
+            elif outcome != "migrated":
+                trial.expect_files(files)
+            if outcome == "reverted":
+                trial.expect_snapshot()

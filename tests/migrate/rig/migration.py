@@ -10,6 +10,7 @@ from .commands import Failure, eventually, expect
 from .witnesses import running_systems
 
 WORKER = "coracle-migrate.service"
+JOURNAL = "/var/lib/coracle-migration/journal.json"
 # Not on PATH: the command has to install itself.
 DOWNLOAD = "/root/coracle"
 LEFTOVERS = {
@@ -48,9 +49,9 @@ class Command:
         return search()[1].split()
 
 
-def current_step(host):
+def current_step(host, journal=JOURNAL):
     with contextlib.suppress(FileNotFoundError):
-        return json.loads(host.path("/var/lib/coracle-migration/journal.json").read_text())["step"]
+        return json.loads(host.path(journal).read_text())["step"]
     return None
 
 

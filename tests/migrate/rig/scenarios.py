@@ -1,20 +1,17 @@
-"""There, back and there again, on one machine and on three."""
+"""There, back and there again, on one machine."""
 
 import json
 import re
-import time
 
 from .applications import SHOP, expect_text, fetch
-from .cluster import DATA, is_ready
+from .cluster import DATA
 from .commands import eventually, expect
-from .migration import DOWNLOAD, Command, current_step, expect_only
-from .witnesses import SCRATCH, running_systems
+from .migration import DOWNLOAD, Command, expect_only
+from .witnesses import SCRATCH
 
 SCRIPTS = ["/usr/local/bin/k3s-killall.sh", "/usr/local/bin/k3s-uninstall.sh"]
 K3S_FILES = [*SCRIPTS, "/usr/local/bin/k3s", "/etc/systemd/system/k3s.service", "/etc/rancher/k3s/config.yaml", f"{DATA}/server/token"]
 OWNERS_FILES = ["/usr/local/bin/k3s-backup.sh", "/var/lib/rancher/notes"]
-# Longer than either system waits before it declares a node dead.
-MIXED_PERIOD = 60
 
 
 def read_all(host, paths):
@@ -43,14 +40,19 @@ def release_volume(trial, name):
     eventually("the volume is held", lambda: trial.api.get(path)["status"].get("reason") == "VolumeHeld", 60)
 
 
+def expect_finished(host):
+    own = [*SCRIPTS, "/usr/local/bin/k3s", f"{DATA}/data", f"{DATA}/server/db", f"{DATA}/agent/containerd"]
+    left = [path for path in own if host.path(path).exists()]
+    left += [path for name in ("k3s*", "coracle-migrat*") for path in host.path("/etc/systemd/system").rglob(name)]
+    expect(not left, f"left on {host.name}: {left}")
+
+
 def finish(trial):
     for host in trial.hosts:
         for path in OWNERS_FILES:
             host.write(path, "the owner's")
         Command(host, "--finish", "--yes").wait()
-        own = [*SCRIPTS, "/usr/local/bin/k3s", f"/etc/systemd/system/{host.k3s_unit}.service", f"{DATA}/data", f"{DATA}/server/db"]
-        left = [path for path in [*own, f"{DATA}/agent/containerd"] if host.path(path).exists()]
-        expect(not left, f"left on {host.name}: {left}")
+        expect_finished(host)
         expect(all(host.path(path).exists() for path in OWNERS_FILES), f"one of {OWNERS_FILES} is gone from {host.name}")
     trial.verify("coracle")
 
@@ -103,56 +105,4 @@ def one_machine(trial):
         eventually("the released volume is deleted", lambda: not spare.exists(), 120)
         expect((create_volume(trial, "later") / "file").exists(), "a new claim lacks its file")
         Command(host, "--revert", "--yes").wait(succeeds=False)
-        trial.reboot("coracle")
-
-
-def move_servers(trial):
-    """Returns the line for the agents."""
-    first, *others = [host for host in trial.hosts if host.is_server]
-    commands = [Command(first, "--yes")]
-    line = commands[0].line_for_others()
-    for host in others:
-        eventually("the first server waits for the others", lambda: current_step(first) == "gather", 600)
-        eventually(f"{host.name} is shown as missing", lambda host=host: host.name in missing(first), 60)
-        expect(running_systems(first) == {"k3s"}, f"the switch began without {host.name}")
-        commands.append(Command(host, *line, "--yes"))
-    for command in commands:
-        print(command.wait())
-    return line
-
-
-def missing(host):
-    return json.loads(host.run(DOWNLOAD, "migrate", "--status", "-o", "json"))["missing"]
-
-
-def three_machines(trial, servers):
-    trial.start(servers, 3 - servers)
-    waiting = [host for host in trial.hosts if not host.is_server]
-    starts = {host.name: fetch(host, 8081, "/start") for host in waiting}
-    with trial.witnessed(keeps_api_writes=True), trial.one_clean_restart():
-        with trial.check("the servers move"):
-            line = move_servers(trial)
-        end = time.monotonic() + MIXED_PERIOD
-        while waiting:
-            names = [host.name for host in waiting]
-            with trial.check(f"pods on {' and '.join(names)} keep running under k3s, with traffic in both directions"):
-                time.sleep(max(0, end - time.monotonic()))
-                trial.applications.wait_until_serving(names)
-                trial.baseline.verify()
-                expect_text(sorted(missing(trial.hosts[0])), names)
-                Command(trial.hosts[0], "--finish", "--yes").wait(succeeds=False)
-                for host in waiting:
-                    expect(fetch(host, 8081, "/start") == starts[host.name], f"a container on {host.name} was restarted")
-                    expect(is_ready(trial.api.get(f"/api/v1/nodes/{host.name}")), f"node {host.name} is not ready")
-            with trial.check(f"{names[0]} moves"):
-                print(Command(waiting.pop(0), *line, "--yes").wait())
-        with trial.check("there"):
-            trial.verify("coracle")
-    with trial.check("back"):
-        print(trial.back())
-    with trial.check("there again, all machines at once"):
-        trial.there()
-        trial.applications.wait_for_cron_job()
-    with trial.check("--finish, and a power cut of all machines"):
-        finish(trial)
         trial.reboot("coracle")

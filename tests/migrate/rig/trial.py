@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import json
 import re
 import shutil
 import time
@@ -10,7 +11,7 @@ from .applications import Applications
 from .baseline import Baseline
 from .cluster import PROGRAMS, Cluster
 from .commands import HERE, expect, run
-from .migration import DOWNLOAD, Command, expect_only
+from .migration import DOWNLOAD, JOURNAL, Command, current_step, expect_only
 from .witnesses import ApiWriter, RowWriter, ServiceWatcher
 
 # cert-manager's webhook renews its certificate after some days, which would look like a change.
@@ -33,6 +34,11 @@ def prepared_copy(cluster, servers, agents, has_route=True):
     return copy
 
 
+def expect_no_warning(outputs):
+    # These depend on how full the machine's disk is, and on whether the CronJob is running.
+    expect(not re.search("warning: (?!the unused image|shop/report-)", "".join(outputs)), "".join(outputs))
+
+
 class Trial:
     def __init__(self, folder, binary):
         self.cluster, self.binary, self.passed, self.current = Cluster(folder), binary, 0, "the source cluster"
@@ -52,12 +58,15 @@ class Trial:
         self.passed += 1
         print(f"ok {name} ({time.monotonic() - start:.0f} s)")
 
+    def _is_freezing(self):
+        return current_step(self.hosts[0]) in ("freeze", "seed", "stop-k3s", "await-servers")
+
     @contextlib.contextmanager
     def witnessed(self, keeps_api_writes):
         """A revert discards what was written to Coracle's API."""
         witnesses = [RowWriter(self.applications), ServiceWatcher(self.cluster)]
         if keeps_api_writes:
-            witnesses += [ApiWriter(self.cluster.client(host)) for host in self.hosts if host.is_server]
+            witnesses += [ApiWriter(self.cluster.client(host), self._is_freezing) for host in self.hosts if host.is_server]
         with contextlib.ExitStack() as stack:
             for witness in witnesses:
                 stack.enter_context(witness)
@@ -66,11 +75,30 @@ class Trial:
             witness.verify()
 
     @contextlib.contextmanager
-    def one_clean_restart(self):
+    def one_clean_restart(self, is_expected=True):
         before = len(self.applications.database_starts())
         yield
         starts = self.applications.database_starts()[before:]
-        expect(starts == ["clean"], f"PostgreSQL should have shut down and started once; its starts: {starts}")
+        expect(starts == ["clean"] * is_expected, f"PostgreSQL should have had {is_expected:d} clean restart; its starts: {starts}")
+
+    def status(self):
+        return json.loads(self.hosts[0].run(DOWNLOAD, "migrate", "--status", "-o", "json"))
+
+    def expect_snapshot(self):
+        """Of the last revert."""
+        migration = json.loads(self.hosts[0].path(JOURNAL).read_text())["offer"]["id"]
+        archive = self.hosts[0].path(f"/var/lib/coracle/reverted-{migration}")
+        sizes = [file.stat().st_size for file in archive.glob("before-revert*")]
+        expect(any(sizes) and (archive / "server/db").exists(), f"no snapshot or no store among {list(archive.iterdir())}")
+
+    def installed_files(self):
+        """Units, programs and settings of the first host with their modes and checksums, except for Coracle's binary."""
+        find = "find /etc/systemd/system /etc/rancher /usr/local/bin ! -name coracle -printf '%p %m\\n' -type f -exec cksum {} +"
+        return set(self.hosts[0].run("sh", "-c", find).splitlines())
+
+    def expect_files(self, before):
+        changed = self.installed_files() ^ before
+        expect(not changed, f"files are not as they were: {sorted(changed)}")
 
     def verify(self, system):
         self.applications.wait_until_serving()
@@ -92,15 +120,16 @@ class Trial:
             others = [Command(host, *first.line_for_others(), "--yes") for host in self.hosts[1:]]
             outputs = [command.wait() for command in [first, *others]]
             self.verify("coracle")
-        # That one depends on how full the machine's disk is.
-        expect(not re.search("warning: (?!the unused image)", "".join(outputs)), "".join(outputs))
+        expect_no_warning(outputs)
         return outputs[0]
 
-    def back(self):
+    def back(self, *arguments):
         with self.witnessed(keeps_api_writes=False), self.one_clean_restart():
-            commands = [Command(host, "--revert", "--yes") for host in self.hosts]
+            commands = [Command(host, "--revert", "--yes", *arguments) for host in self.hosts]
             outputs = [command.wait() for command in commands]
             self.verify("k3s")
+        expect_no_warning(outputs)
+        self.expect_snapshot()
         return outputs[0]
 
     def reboot(self, system):

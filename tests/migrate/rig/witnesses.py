@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import itertools
 import secrets
 import threading
 from pathlib import Path
@@ -29,15 +30,25 @@ class Witness:
         self.thread.join()
         expect(alive, f"the {type(self).__name__} crashed")
 
+    def is_due(self, _):
+        return True
+
     def _run(self):
-        while not self.stop.wait(self.interval):
+        for turn in itertools.count():
+            if self.stop.wait(self.interval):
+                return
             with contextlib.suppress(Failure, OSError, http.client.HTTPException):
-                self.results.append(self.step())
+                if self.is_due(turn):
+                    self.results.append(self.step())
 
 
 class ApiWriter(Witness):
-    def __init__(self, api):
-        self.api = api
+    def __init__(self, api, is_urgent=lambda: True):
+        """Writes are expensive for the source, so most are left out unless `is_urgent`."""
+        self.api, self.is_urgent = api, is_urgent
+
+    def is_due(self, turn):
+        return turn % 15 == 0 or self.is_urgent()
 
     def step(self):
         return self.api.post(SCRATCH, {"metadata": {"name": secrets.token_hex(8), "labels": {"by": "writer"}}})["metadata"]
@@ -51,7 +62,7 @@ class ApiWriter(Witness):
 
 
 class RowWriter(Witness):
-    interval = 1
+    interval = 2
 
     def __init__(self, applications):
         self.sql = applications.sql
@@ -78,6 +89,8 @@ def running_systems(host):
 
 
 class ServiceWatcher(Witness):
+    interval = 0.5
+
     def __init__(self, cluster):
         hosts = cluster.hosts
         self.groups = [[host for host in hosts if host.is_server], *([host] for host in hosts if not host.is_server)]

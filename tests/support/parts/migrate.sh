@@ -14,5 +14,5 @@ part_migrate-network() {
 	tests/migrate/build >/dev/null
 	in_package src/migrate lib.rs --ignored --nocapture network::tests::machines_move
 }
-part_migrate-interruptions() { migration interruptions; }
+part_migrate-interruptions() { step migration failures; migration interruptions; }
 part_migrate-figures() { migration downtime; }

@@ -1,0 +1,94 @@
+"""Steps that keep failing, and applications that do not come back, on one machine."""
+
+import re
+
+from .applications import expect_text, fetch
+from .commands import eventually, expect
+from .migration import Command
+from .stepper import Stepper
+
+PODS = "/api/v1/namespaces/scratch/pods"
+OFFER = "To go back to k3s: sudo coracle migrate --revert"
+SCRIPT, OWN_PODS, CNI = "/usr/local/bin/k3s-uninstall.sh", "/var/lib/coracle/agent/pods", "/var/lib/cni/results"
+# For each step: what makes it fail, the step of the return until which that lasts, what repairs it, and whether pods have stopped by then.
+OBSTACLES = {
+    "stop-k3s": (f"mount --bind -o ro {SCRIPT} {SCRIPT}", "await-k3s", f"umount {SCRIPT}", False),
+    "stop-containers": (f"mount --mkdir -t tmpfs -o nr_inodes=1 full {OWN_PODS}", "clean-up", f"umount {OWN_PODS}", True),
+    "clean-network": (f"mv {CNI} {CNI}.aside; touch {CNI}", "start-k3s", f"rm {CNI}; mv {CNI}.aside {CNI}", True),
+}
+
+
+def returns_by_itself(trial, step):
+    host, (obstruct, until, repair, has_stopped) = trial.hosts[0], OBSTACLES[step]
+    with trial.witnessed(keeps_api_writes=True), trial.one_clean_restart(has_stopped):
+        with Stepper(host) as stepper:
+            command = Command(host, "--yes")
+            for moment, script in [(step, obstruct), (until, repair)]:
+                stepper.run_to(command, moment)
+                host.run("sh", "-ec", script)
+        output = command.wait(succeeds=False)
+        print(output[output.find("coracle-migrate.service") :])
+        expect(len(re.findall("^failed while", output, re.MULTILINE)) == 3, "the step should have been tried three times")
+        expect("This machine runs k3s again" in output and trial.status()["step"] == "reverted", trial.status())
+        trial.verify("k3s")
+
+
+def add_fragile_pod(trial, name, script, **fields):
+    """It runs `script` first if it starts while the host has /mnt/NAME."""
+    spec = trial.api.get("/apis/apps/v1/namespaces/shop/deployments/web")["spec"]["template"]["spec"]
+    (container,) = spec["containers"]
+    container["command"][2] = f"if [ -e /mnt/{name} ]; then {script}; fi; {container['command'][2]}"
+    container.update(volumeMounts=[{"name": "host", "mountPath": "/mnt"}], **fields)
+    spec["volumes"] = [{"name": "host", "hostPath": {"path": "/mnt"}}]
+    trial.api.post(PODS, {"metadata": {"name": name}, "spec": spec})
+
+
+def expect_named(command, names):
+    output = command.wait(succeeds=False)
+    problem = output.partition("pods that were Ready are not")[2]
+    print(problem)
+    expect(re.findall(r"^\s*(\S+/\S+): \S", problem, re.MULTILINE) == names and OFFER in problem, output)
+
+
+def applications_stay_away(trial):
+    host = trial.hosts[0]
+    # Without a probe it is Ready whenever it runs.
+    add_fragile_pod(trial, "crashing", "sleep 2; exit 1", readinessProbe=None)
+    add_fragile_pod(trial, "stuck", "while [ -e /mnt/stuck ]; do sleep 1; done")
+    eventually("the added pods are ready", trial.applications.pods_are_ready)
+    host.run("touch", "/mnt/crashing", "/mnt/stuck")
+    with trial.check("pods that do not become Ready are named, and the revert is offered"):
+        expect_named(Command(host, "--yes", "--timeout", "40s"), ["scratch/crashing", "scratch/stuck"])
+        expect("scratch/stuck" in trial.status()["error"], trial.status())
+    with trial.check("the repeated command waits again, and a pod that is Ready between its crashes does not count"):
+        host.run("rm", "/mnt/stuck")
+        expect_named(Command(host, "--timeout", "50s"), ["scratch/crashing"])
+    with trial.check("the offered revert brings them back"):
+        host.run("rm", "/mnt/crashing")
+        trial.back()
+
+
+def coracle_does_not_start(trial):
+    host, drop_in = trial.hosts[0], "/etc/systemd/system/coracle.service.d/broken.conf"
+    host.write(drop_in, "[Service]\nExecStartPre=test -e /mnt/repaired\n")
+    with trial.witnessed(keeps_api_writes=True), trial.one_clean_restart():
+        output = Command(host, "--yes", "--timeout", "5s").wait(succeeds=False)
+        expect("Coracle has not become ready" in output and OFFER in output, output)
+        Command(host, "--finish", "--yes").wait(succeeds=False)
+        host.write("/mnt/repaired", "")
+        print(Command(host).wait())
+        expect(not trial.status()["error"], trial.status())
+        trial.verify("coracle")
+
+
+def failures(trial):
+    trial.start(has_route=False)
+    files, scratch = trial.installed_files(), fetch(trial.hosts[0], 8081, "/scratch")
+    for step in OBSTACLES:
+        with trial.check(f"k3s returns when {step} fails three times"):
+            returns_by_itself(trial, step)
+            trial.expect_files(files)
+            expect_text(fetch(trial.hosts[0], 8081, "/scratch"), scratch)
+    applications_stay_away(trial)
+    with trial.check("a Coracle that does not start is reported, and the command succeeds after the repair"):
+        coracle_does_not_start(trial)
