@@ -41,6 +41,7 @@ mod monitoring;
 mod network;
 mod offsite;
 mod packaged;
+mod peak_memory;
 mod pods;
 mod publishing;
 mod registry;

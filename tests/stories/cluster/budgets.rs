@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::hosts::{Cluster, Role};
 use super::tasks::{add, create_pod, new_cluster, publish, shows, status};
 use crate::assert_eventually;
-use crate::harness::status_of;
+use crate::peak_memory::PeakMemory;
 
 const SERVER: usize = 0;
 const MEMORY_MAX_MIB: usize = 300;
@@ -54,11 +54,8 @@ fn send(cluster: &Cluster, verb: &str, object: &Value) -> Result<String, String>
     tenant(cluster, &[verb, "--validate=false", "-f", &file.path().to_string_lossy()])
 }
 
-/// Without the pages of the binary, which is several times larger than a release.
-fn assert_small(cluster: &Cluster) {
-    let pid = fs::read_to_string(cluster.hosts[SERVER].data_dir().join("server/coracle.pid")).unwrap();
-    let kib = |field| status_of(pid.trim().parse().unwrap(), field).trim_end_matches(" kB").parse::<usize>().unwrap();
-    let peak = (kib("VmHWM") - kib("RssFile")) / 1024;
+fn assert_small(memory: &PeakMemory) {
+    let peak = memory.mebibytes();
     println!("peak: {peak} MiB");
     assert!(peak < MEMORY_MAX_MIB, "the server took {peak} MiB");
 }
@@ -116,6 +113,7 @@ fn pod(name: &str) -> Value {
 #[test]
 fn without_three_limits_the_budget_keeps_the_server_small_and_others_served() {
     let Some(mut cluster) = start(&["defaults", "endpoint-slices", "environment"]) else { return };
+    let memory = PeakMemory::watch(&cluster.hosts[SERVER].data_dir());
     tenant(&cluster, &["create", "namespace", "tenant"]).unwrap();
     define_pages(&cluster, Some(100_000));
     shows("created", || send(&cluster, "create", &page("small", 1)));
@@ -131,7 +129,7 @@ fn without_three_limits_the_budget_keeps_the_server_small_and_others_served() {
         }
         publish(&cluster, "neighbour");
     });
-    assert_small(&cluster);
+    assert_small(&memory);
     assert_eq!(tenant(&cluster, &["get", "pages", "-o=name"]).unwrap().trim(), "page.example.com/small");
     assert_all_set_aside(&cluster, "endpointslice-mirroring");
     assert_all_set_aside(&cluster, "kubelet");
@@ -142,7 +140,7 @@ fn without_three_limits_the_budget_keeps_the_server_small_and_others_served() {
     assert_eventually!(60, "the findings end", {
         status(&cluster).and_then(|text| if text.contains("has set tenant/") { Err(text) } else { Ok(()) })
     });
-    assert_small(&cluster);
+    assert_small(&memory);
     cluster.hosts[SERVER].assert_alive();
     let log = cluster.hosts[SERVER].log();
     assert_eq!(log.lines().find(|line| line.contains("a task failed") || line.contains("worker is blocked")), None);
@@ -151,6 +149,7 @@ fn without_three_limits_the_budget_keeps_the_server_small_and_others_served() {
 #[test]
 fn lists_and_watches_end_at_a_part_that_exceeds_the_budget() {
     let Some(cluster) = start(&["defaults"]) else { return };
+    let memory = PeakMemory::watch(&cluster.hosts[SERVER].data_dir());
     tenant(&cluster, &["create", "namespace", "tenant"]).unwrap();
     define_pages(&cluster, None);
     // Longer than the first piece of a list.
@@ -169,7 +168,7 @@ fn lists_and_watches_end_at_a_part_that_exceeds_the_budget() {
     shows(REFUSAL, || read(&format!("watch=1&timeoutSeconds=5&resourceVersion={revision}")));
     assert!(read("").is_err(), "a list that has begun is broken off");
     read("fieldSelector=metadata.name!=large").unwrap();
-    assert_small(&cluster);
+    assert_small(&memory);
 }
 
 #[test]

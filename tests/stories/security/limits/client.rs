@@ -1,6 +1,6 @@
 //! Requests with exact bytes, as the administrator or as a tenant.
 
-use crate::harness::{Server, run, status_of};
+use crate::harness::{Server, run};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -87,13 +87,6 @@ impl<'s> Client<'s> {
         let schema = json!({"type": "object", "properties": {"spec": {"x-kubernetes-preserve-unknown-fields": true}}});
         self.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition(&schema)).accepted();
         self.server.kubectl(&["wait", "--for=condition=Established", "crd/nests.example.com"]);
-    }
-
-    /// The most memory that the server has had, in MiB, without the pages of its binary.
-    pub fn peak_memory(&self) -> usize {
-        let pid = std::fs::read_to_string(self.server.data_dir().join("server/coracle.pid")).unwrap();
-        let kib = |field| status_of(pid.trim().parse().unwrap(), field).trim_end_matches(" kB").parse::<usize>();
-        (kib("VmHWM").unwrap() - kib("RssFile").unwrap()) / 1024
     }
 }
 

@@ -4,6 +4,7 @@ use super::client::{CORE, Client, JSON, NESTS, RBAC, names, nested, with_control
 use crate::assert_eventually;
 use crate::harness::{Background, Server};
 use crate::https::serve;
+use crate::peak_memory::PeakMemory;
 use serde_json::{Value, json};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -88,6 +89,7 @@ fn the_administrators_latency_while_a_tenant_sends_expensive_inputs() {
     let server = Server::start(&[]);
     let admin = Client::administrator(&server);
     let tenant = admin.tenant("tenant", json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["create", "get"]}]));
+    let memory = PeakMemory::watch(&server.data_dir());
     admin.define_nests();
     measure(&admin, "idle", 5);
 
@@ -123,5 +125,5 @@ fn the_administrators_latency_while_a_tenant_sends_expensive_inputs() {
         is_over.store(true, Ordering::Relaxed);
         measured.unwrap();
     });
-    println!("{} requests of the tenant; peak memory {} MiB", sent.into_inner(), admin.peak_memory());
+    println!("{} requests of the tenant; peak memory {} MiB", sent.into_inner(), memory.mebibytes());
 }

@@ -5,6 +5,7 @@ mod client;
 mod latency;
 
 use crate::harness::Server;
+use crate::peak_memory::PeakMemory;
 use client::Client;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,10 +19,11 @@ const MEMORY_MAX: usize = 256;
 fn each_limit_of_the_api_holds_and_costs_little_memory() {
     let server = Server::start(&["--disable-agent"]);
     let admin = Client::administrator(&server);
+    let memory = PeakMemory::watch(&server.data_dir());
     admin.define_nests();
     for (row, trial) in api::TRIALS {
         trial(&admin);
-        let peak = admin.peak_memory();
+        let peak = memory.mebibytes();
         println!("{row}: {peak} MiB so far");
         assert!(peak < MEMORY_MAX, "{row}: the server took {peak} MiB");
     }
