@@ -27,7 +27,7 @@ const ORPHAN: &str = "orphan";
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Attempts to orphan an object outside its owner's namespace.
 const RELEASE_ATTEMPTS: usize = 3;
-/// How long the first check waits for all resources to be listed.
+/// How long the first check waits for all resources to be listed. As upstream, one broken API must not stop all collection.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Uid = Box<str>;
@@ -67,7 +67,7 @@ impl Graph {
         if let Some(old) = &delta.old
             && delta.new.as_ref().is_none_or(|new| new.uid != old.uid)
         {
-            self.remove(old, &mut wake);
+            self.remove(&old.uid, &mut wake);
         }
         if let Some(new) = &delta.new {
             self.put(resource, new, &mut wake);
@@ -115,15 +115,25 @@ impl Graph {
         self.nodes.get(uid).is_none_or(|owner| owner.foreground)
     }
 
-    fn remove(&mut self, object: &Object, wake: &mut Vec<Uid>) {
-        self.nodes.remove(&object.uid);
-        for owner in &object.owners {
-            self.unlink(&owner.uid, &object.uid);
+    fn remove(&mut self, uid: &str, wake: &mut Vec<Uid>) {
+        for owner in self.nodes.remove(uid).into_iter().flat_map(|node| node.owners) {
+            self.unlink(&owner.uid, uid);
             if self.nodes.get(owner.uid.as_str()).is_some_and(|owner| owner.foreground) {
                 wake.push(owner.uid.as_str().into());
             }
         }
-        wake.extend(self.dependents.get(&object.uid).into_iter().flatten().cloned());
+        wake.extend(self.dependents.get(uid).into_iter().flatten().cloned());
+    }
+
+    /// Removes the objects of a resource that is no longer served. Returns the uids to check.
+    fn remove_resource(&mut self, resource: &Resource) -> Vec<Uid> {
+        let gone = self.nodes.iter().filter(|(_, node)| *node.resource == *resource);
+        let gone: Vec<Uid> = gone.map(|(uid, _)| uid.clone()).collect();
+        let mut wake = Vec::new();
+        for uid in &gone {
+            self.remove(uid, &mut wake);
+        }
+        wake
     }
 
     fn unlink(&mut self, owner: &str, dependent: &str) {
@@ -244,7 +254,9 @@ fn watch(
     for resource in gone {
         watched.remove(&resource);
         informers.drop_metadata(&resource);
-        graph.lock().nodes.retain(|_, node| *node.resource != resource);
+        let mut graph = graph.lock();
+        let wake = graph.remove_resource(&resource);
+        graph.enqueue(queue, &wake);
     }
     for resource in wanted {
         if watched.contains_key(resource) {
@@ -355,10 +367,13 @@ impl Garbage {
         let dependents = self.graph.lock().dependents_of(uid);
         if !owners.waiting.is_empty() && !dependents.is_empty() {
             // Two that wait for each other would wait for ever.
-            if dependents.iter().any(|(_, dependent)| dependent.foreground) {
+            let blocks = owners.waiting.iter().any(|owner| owner.block_owner_deletion == Some(true));
+            if blocks && dependents.iter().any(|(_, dependent)| dependent.foreground) {
                 let mut references = live.owner_references.clone().unwrap_or_default();
                 references.iter_mut().for_each(|owner| owner.block_owner_deletion = Some(false));
                 self.set_owners(node, live, &references).await?;
+                // The change wakes the object, which is then deleted at its new resource version.
+                return Ok(Next::Done);
             }
             self.delete(uid, node, live, "Foreground").await?;
             return Ok(Next::Done);
@@ -379,9 +394,9 @@ impl Garbage {
         for reference in references {
             let known = self.graph.lock().nodes.get(reference.uid.as_str()).map(|owner| owner.foreground);
             match known {
-                Some(true) => owners.waiting.push(reference),
                 Some(false) => owners.solid.push(reference),
-                None => match self.fetch_owner(node, &reference).await? {
+                // The graph may lag behind a change from foreground to orphan deletion.
+                Some(true) | None => match self.fetch_owner(node, &reference).await? {
                     Some(Some(true)) => owners.waiting.push(reference),
                     Some(Some(false)) => owners.solid.push(reference),
                     Some(None) => owners.dangling.push(reference),
@@ -392,7 +407,7 @@ impl Garbage {
         Ok(Some(owners))
     }
 
-    /// Asks the API for an owner that is not in the graph: whether it waits for dependents, `Some(None)` when it is gone.
+    /// Reads an owner from the API: whether it waits for dependents, `Some(None)` when it is gone.
     async fn fetch_owner(&self, node: &Node, owner: &OwnerReference) -> Result<Option<Option<bool>>, ApiError> {
         let catalog = self.discovery.catalog().await?;
         let Some(resource) = catalog.kind(&owner.api_version, &owner.kind) else { return Ok(None) };
@@ -509,7 +524,7 @@ impl Garbage {
             preconditions: Some(Preconditions {
                 uid: Some(uid.to_owned()),
                 // Who changed owners meanwhile saved the object; it is checked again.
-                resource_version: live.resource_version.clone().filter(|_| policy == "Background"),
+                resource_version: live.resource_version.clone(),
             }),
             ..DeleteOptions::default()
         };
@@ -581,6 +596,15 @@ mod tests {
         assert_eq!(change(&mut graph, None, Some(&child)), ["child"]);
         assert_eq!(change(&mut graph, Some(&child), None), ["owner"]);
         assert!(graph.dependents_of("owner").is_empty());
+    }
+
+    #[test]
+    fn a_resource_that_is_no_longer_served_releases_the_owners_of_its_objects() {
+        let mut graph = Graph { complete: true, ..Graph::default() };
+        change(&mut graph, None, Some(&object("owner", &[], &[FOREGROUND])));
+        graph.put(&Arc::new(API_SERVICES.clone()), &object("child", &["owner"], &[]), &mut Vec::new());
+        assert_eq!(graph.remove_resource(&API_SERVICES), ["owner".into()]);
+        assert!(graph.dependents.is_empty());
     }
 
     #[test]
