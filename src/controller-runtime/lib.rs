@@ -212,6 +212,7 @@ pub fn run_with_standby(context: Context, standby: Standby, start: impl Fn(&Term
             start(&term);
             term.active.cancel();
             context.leadership_is(false).await;
+            tracing::info!("stopping the controllers: this server no longer leads");
             term.end().await;
         }
     })))
