@@ -24,12 +24,17 @@ static TURNS: Semaphore = Semaphore::const_new(MAX_QUERIES);
 
 /// The text of the response to a valid query for services. Errors are lines in it, since it may have begun.
 pub(super) fn read(root: PathBuf, query: LogQuery) -> DuplexStream {
-    let (mut out, text) = tokio::io::duplex(CHUNK);
-    coracle_tasks::spawn(async move {
-        // It fails only when the client has gone.
-        let _ = in_turn(&TURNS, write(&root, &query, &mut out)).await;
-    });
+    let (out, text) = tokio::io::duplex(CHUNK);
+    coracle_tasks::spawn(respond(&TURNS, root, query, out));
     text
+}
+
+async fn respond(turns: &Semaphore, root: PathBuf, query: LogQuery, mut out: DuplexStream) {
+    // A write fails only when the client has gone.
+    if in_turn(turns, write(&root, &query, &mut out)).await.is_none() {
+        let line = format!("\nerror: the query timed out after {} s\n", TIMEOUT.as_secs());
+        let _ = tokio::time::timeout(TIMEOUT, out.write_all(line.as_bytes())).await;
+    }
 }
 
 /// `None` after the [`TIMEOUT`].
@@ -120,5 +125,13 @@ mod tests {
         let ends = futures::future::join_all((0..9).map(|_| in_turn(&turns, query()))).await;
         assert_eq!(ends, [vec![Some(12); 4], vec![Some(24); 4], vec![None]].concat());
         assert_eq!((begun.elapsed().as_secs(), turns.available_permits()), (30, 4));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_query_that_times_out_ends_with_an_error() {
+        let ((out, mut response), mut text) = (tokio::io::duplex(CHUNK), String::new());
+        respond(&Semaphore::new(0), PathBuf::new(), LogQuery::default(), out).await;
+        response.read_to_string(&mut text).await.unwrap();
+        assert_eq!(text, "\nerror: the query timed out after 30 s\n");
     }
 }
