@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -50,7 +51,7 @@ class Cluster:
             connection.request(method, f"/api/v1/namespaces/{self.namespace}/{path}", body and json.dumps(body), headers)
             response = connection.getresponse()
             text = response.read().decode(errors="backslashreplace")
-        if check and response.status >= 300:
+        if check and response.status >= 300 and (method, response.status) != ("DELETE", 404):
             raise RuntimeError(text)
         return text if response.status < 300 else None
 
@@ -69,7 +70,8 @@ class Cluster:
         self.create(*objects)
         self.socket = os.path.join(self.resources.enter_context(tempfile.TemporaryDirectory(prefix="compare-")), "api")
         self.watch = self.start_kubectl("get", "--raw", f"/api/v1/namespaces/{self.namespace}/pods?watch=1&timeoutSeconds=86400")
-        if not self.start_kubectl("proxy", "--unix-socket", self.socket).stdout.readline():
+        banner = self.start_kubectl("proxy", "--unix-socket", self.socket).stdout
+        if not select.select([banner], [], [], COMMAND_TIMEOUT)[0] or not banner.readline():
             raise RuntimeError("kubectl proxy did not start")
         threading.Thread(target=self.record_versions, daemon=True).start()
 

@@ -46,7 +46,7 @@ def run(cluster, name, variant):
         if verb == "delete":
             pod = cluster.wait_for(name, "Deleted") or cluster.versions[name][-1]
     seen += [*observe_status(pod), *observe_events(cluster, name)]
-    cluster.request("DELETE", f"pods/{name}", check=False)
+    cluster.request("DELETE", f"pods/{name}")
     return {(kind, part, mask(key, pod)): mask(value, pod) for kind, part, key, value in seen}
 
 

@@ -154,7 +154,8 @@ fn never_restarted() -> Value {
 fn runs_again(node: &TestNode, restarts: i32) -> bool {
     let status = node.status("p");
     assert_eq!(status.phase.as_deref(), Some("Running"));
-    status.container_statuses.unwrap().iter().all(|one| one.ready && one.restart_count >= restarts)
+    let containers = status.container_statuses.unwrap();
+    !containers.is_empty() && containers.iter().all(|one| one.ready && one.restart_count >= restarts)
 }
 
 #[tokio::test(start_paused = true)]
