@@ -358,8 +358,14 @@ fn stateful_set(spec: &Field, old: Option<&Field>) -> ErrorList {
     ["replicas", "minReadySeconds", "ordinals.start"]
         .iter()
         .for_each(|key| spec.get(key).check_not_negative(&mut errors));
-    let with_claims = with_claims(spec.value, claims.list());
-    errors.extend(selector_and_template(&spec.with(&with_claims), "statefulset"));
+    let of_template =
+        |spec: &Field| selector_and_template(&spec.with(&with_claims(spec.value, claims.list())), "statefulset");
+    let mut found = of_template(spec);
+    // Earlier versions of Kubernetes did not validate the template, and a set that they have stored can still be updated.
+    if let Some(stored) = old.filter(|_| !found.is_empty()).map(of_template) {
+        found.retain(|error| !stored.contains(error));
+    }
+    errors.extend(found);
     errors
 }
 
