@@ -64,10 +64,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     faults.check("write-kubeconfig-name", &args.write_kubeconfig_name, kubeconfig::name(&args.write_kubeconfig_name));
     faults.check("snapshot-name", &args.snapshot_name, coracle_backup::snapshots::check_name(&args.snapshot_name));
     for san in &args.tls_san {
-        // Docker Compose names hosts with underscores, and clients accept them.
-        let name = san.strip_prefix("*.").unwrap_or(san).replace('_', "a");
-        let valid = san.parse::<IpAddr>().is_ok() || domain_name(&name).is_ok();
-        let valid = if valid { Ok(()) } else { Err("expected a DNS name or an IP address") };
+        let valid = if is_tls_san(san) { Ok(()) } else { Err("expected a DNS name or an IP address") };
         faults.check("tls-san", san, valid);
     }
     let token = args.node.check_token(&mut faults);
@@ -181,6 +178,12 @@ pub(super) fn domain_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err("expected lower case letters, digits, '-' and '.', such as \"node-1\" or \"node-1.example.com\"".to_owned())
+}
+
+pub(super) fn is_tls_san(san: &str) -> bool {
+    // Docker Compose names hosts with underscores, and clients accept them.
+    let name = san.strip_prefix("*.").unwrap_or(san).replace('_', "a");
+    san.parse::<IpAddr>().is_ok() || domain_name(&name).is_ok()
 }
 
 #[cfg(test)]

@@ -117,7 +117,11 @@ impl K3sSettings {
         translation.is_migration = true;
         translation.run(&settings, data_dir);
         if self.ignored > 0 {
-            let value = Value::new("arguments", "", Origin::Variable(format!("k3s's last {} arguments", self.ignored)));
+            let value = Value::new(
+                "arguments",
+                "",
+                Origin::Variable(format!("the end of k3s's command line (words: {})", self.ignored)),
+            );
             translation.note(&value, Class::Unsupported, "k3s also stops reading at a word that is no flag");
         }
         let dropped = self.faults.iter().cloned().chain(translation.faults.into_iter().map(|it| it.text)).collect();

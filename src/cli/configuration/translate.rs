@@ -268,7 +268,15 @@ impl<'a> Translation<'a> {
         let reason = format!("unknown key; the nearest is {nearest:?}, and `coracle {command} --help` lists all keys");
         let is_moot = find_flag(self.server, nearest).is_none()
             && keys::find(nearest).is_some_and(|key| matches!(key.row.meaning(""), Meaning::NoEffect(Class::Moot, _)));
-        if (meant.is_some() && !is_moot) || PROTECTIVE.iter().any(|word| typed.contains(word)) {
+        let is_protective = PROTECTIVE.iter().any(|word| typed.contains(word));
+        // k3s runs without a misspelled key already. Any other may be a flag of a later k3s.
+        let is_fault = match self.is_migration {
+            true => meant.is_none() && is_protective,
+            false => (meant.is_some() && !is_moot) || is_protective,
+        };
+        let reason =
+            if self.is_migration && meant.is_none() { "Coracle does not know this key".to_owned() } else { reason };
+        if is_fault {
             self.faults.push(Fault { flag: Some(name.to_owned()), text: format!("{}: {reason}", value.place()) });
         } else {
             self.note(value, Class::Unsupported, &reason);

@@ -97,6 +97,8 @@ pub async fn report(source: &Source, k3s: Option<&Installation>, allowed_drivers
         let plan = this_machine(k3s, &mut report).await?;
         learn(&k3s.node_name, &plan.configuration, &mut options);
         options.data_dirs.insert(k3s.data_dir.clone());
+        options.network = (k3s.role == installation::Role::Server).then(|| plan.network());
+        options.cluster_dns = plan.value("cluster-dns").map(str::to_owned);
         if nodes.extract_if(.., |node| node["metadata"]["name"] == k3s.node_name).count() == 0 && k3s.has_node {
             let remedy = format!("set node-name in {} to the name of this machine's Node", k3s.config.display());
             report.blocks("setting", format!("node-name {}", k3s.node_name), "the cluster has no such Node", remedy);

@@ -23,6 +23,7 @@ use crate::cli::configuration::value::{Layer, Origin, Value};
 use crate::cli::configuration::{Checked, Configuration, Role};
 use crate::cli::k3s::Class;
 use crate::cli::node::TRAEFIK;
+use crate::cli::settings::is_tls_san;
 
 /// The default path of k3s's kubeconfig.
 pub(super) const K3S_KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
@@ -98,9 +99,18 @@ pub fn plan(k3s: &Installation, report: &mut Report) -> anyhow::Result<Plan> {
 }
 
 fn plan_below(root: &Path, k3s: &Installation, report: &mut Report) -> anyhow::Result<Plan> {
-    installation::check(k3s, report)?;
+    installation::check(root, k3s, report)?;
     let settings = K3sSettings::read(role_of(k3s.role), &k3s.arguments, &k3s.environment, k3s.config.clone())?;
     let mut configuration = settings.translate(&k3s.data_dir)?;
+    configuration.flags.entry("tls-san".to_owned()).or_default().retain_mut(|name| {
+        name.text.make_ascii_lowercase();
+        let is_valid = is_tls_san(&name.text);
+        if !is_valid {
+            let text = format!("{:?} is left out: it is neither a DNS name nor an address", name.text);
+            report.differs("setting", name.place(), text, "write it without scheme and port");
+        }
+        is_valid
+    });
     configuration.flags.retain(|name, values| !values.is_empty() && !is_among(OMITTED, name));
     let storage = k3s.storage_dir.display().to_string();
     for (name, text) in [("node-name", &k3s.node_name), ("default-local-storage-path", &storage)] {
@@ -115,6 +125,10 @@ fn plan_below(root: &Path, k3s: &Installation, report: &mut Report) -> anyhow::R
     }
     let unconfined = vec![Value::new("seccomp-default", "false", Origin::CommandLine)];
     configuration.flags.entry("seccomp-default".to_owned()).or_insert(unconfined);
+    if is_server && !configuration.flags.contains_key("authentication-config") {
+        let off = vec![Value::new("anonymous-auth", "false", Origin::CommandLine)];
+        configuration.flags.entry("anonymous-auth".to_owned()).or_insert(off);
+    }
     let mut flags = configuration.flags.clone();
     let files = Files::collect(root, k3s, &settings.disabled(), &mut flags, report)?;
     let mut environment = k3s.environment.clone();
@@ -236,8 +250,11 @@ pub(super) fn report_notes(configuration: &Configuration, prefix: &str, report: 
     for (key, note) in &configuration.notes {
         let subject = format!("{prefix}{}", note.place);
         match note.class {
-Class::Moot if key.starts_with("skipping ") => report.differs("skipped-component", subject, &note.reason,
-"to get the built-in component, delete the file; only those of the first server count"),
+            Class::Moot if key.starts_with("skipping ") => {
+                let file = format!("{}.yaml.skip", key.trim_start_matches("skipping "));
+                let remedy = "to get the built-in component, delete the file; only those of the first server count";
+                report.differs("skipped-component", file, &note.reason, remedy);
+            }
             Class::Moot => report.unchanged("setting-not-needed", subject, format!("not needed: {}", note.reason)),
             _ if key == "datastore-endpoint" => report.differs(
                 "setting",

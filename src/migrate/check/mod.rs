@@ -5,9 +5,11 @@
 //! | `validation` | the API's validation and limits |
 //! | `routes` | Ingresses, Gateways and Traefik's kinds |
 //! | `workloads` | pods, volumes, charts and upgrade Plans |
+//! | `ranges` | that the settings match the addresses in use |
 //! | `nodes` | memory, and the time in which only some machines have moved |
 
 mod nodes;
+mod ranges;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -22,6 +24,7 @@ use coracle_store::StoreError;
 use serde_json::Value;
 
 use crate::convert::{Converted, Reader, controller, describe};
+use crate::network::K3sNetwork;
 use crate::report::{Report, Verdict};
 use crate::source::{MINORS, Source, SourceError};
 
@@ -45,6 +48,9 @@ pub struct Options {
     /// The nodes whose settings reserve memory.
     pub nodes_with_reserves: BTreeSet<String>,
     pub allowed_drivers: Vec<String>,
+    /// From the files of this machine, if it is a server.
+    pub network: Option<K3sNetwork>,
+    pub cluster_dns: Option<String>,
 }
 
 /// Checks every object of a cluster.
@@ -70,6 +76,7 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
             *counts.entry(resource.plural.to_string()).or_default() += 1;
         }
         workloads::check(&object, options, report);
+        ranges::check(&object, options, report);
         nodes.add(&object);
         routes.add(&object);
     }

@@ -1,6 +1,6 @@
 //! Compiles the routes as the built-in proxy will.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::defaults::NAMESPACE;
@@ -19,6 +19,9 @@ use crate::source::{Source, SourceError};
 /// The reasons for which requests that Traefik serves would fail.
 const OUTAGES: [&str; 5] = ["HostConflict", "InvalidValues", "LimitExceeded", "NotServed", "RouteClosed"];
 
+const NGINX: &str = "nginx.ingress.kubernetes.io/";
+const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
+
 #[derive(Default)]
 pub(super) struct Routes {
     objects: Objects,
@@ -26,7 +29,8 @@ pub(super) struct Routes {
     config: Value,
     /// Whether a Traefik other than k3s's stays in `kube-system`.
     has_traefik: bool,
-    udp: Vec<String>,
+    /// With their classes.
+    udp: Vec<(String, String)>,
 }
 
 impl Routes {
@@ -37,7 +41,9 @@ impl Routes {
             (("", "Pod"), (NAMESPACE, _)) => {
                 self.has_traefik |= object["metadata"]["labels"]["app.kubernetes.io/name"] == NAME;
             }
-            (("traefik.io", "IngressRouteUDP"), _) => self.udp.push(describe(object)),
+            (("traefik.io", "IngressRouteUDP"), _) => {
+                self.udp.push((describe(object), class_of(object).unwrap_or_default().to_owned()))
+            }
             (names, _) => {
                 if let Some(kind) = Kind::ROUTING.into_iter().find(|kind| (kind.names().0, kind.names().1) == names) {
                     self.objects.insert(kind, Arc::new(object.clone()));
@@ -82,8 +88,7 @@ impl Routes {
         let mut dormant = BTreeSet::new();
         for (name, ingress) in self.objects.all(Kind::Ingress) {
             let origin = Origin { kind: Kind::Ingress, name: name.clone() };
-            let annotated = ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].as_str();
-            match (annotated.or(ingress["spec"]["ingressClassName"].as_str()), served.contains(&origin)) {
+            match (class_of(ingress), served.contains(&origin)) {
                 (Some("nginx"), true) => {
                     let text = "the built-in proxy starts to serve it, because no IngressClass nginx exists";
                     report.differs("route", describe(ingress), text, "delete it if it must not be reachable");
@@ -101,11 +106,21 @@ impl Routes {
         dormant
     }
 
+    /// The annotations of an Ingress that Traefik does not read.
+    fn foreign_annotations(&self, origin: &Origin) -> BTreeSet<&str> {
+        let ingress = self.objects.get(origin.kind, &origin.name).filter(|_| origin.kind == Kind::Ingress);
+        let all = ingress.and_then(|it| it["metadata"]["annotations"].as_object()).into_iter().flatten();
+        let is_foreign =
+            |key: &&str| key.contains(".ingress.") || key.starts_with("ingress.") || key.starts_with("nginx.");
+        all.map(|(key, _)| key.as_str()).filter(is_foreign).filter(|key| !key.starts_with(TRAEFIK)).collect()
+    }
+
     pub(super) fn finish(self, options: &Options, report: &mut Report) {
         let compiled = coracle_routes::compile(&self.objects, &options.routes);
         let is_route = |kind: Kind| kind.is_ingress() || kind.names().1.ends_with("Route");
         let mut intact: BTreeSet<_> = compiled.reports.keys().filter(|it| is_route(it.kind)).cloned().collect();
         let dormant = self.check_classes(&mut intact, report);
+        let mut foreign: BTreeMap<_, _> = intact.iter().map(|it| (it.clone(), self.foreign_annotations(it))).collect();
         let balancer = if options.disabled.contains("servicelb") { Balancer::External } else { Balancer::Nodes };
         for (origin, reason, finding) in coracle_ingress_controller::notices::preview(&self.objects, compiled, balancer)
         {
@@ -121,16 +136,24 @@ impl Routes {
                 && !self.objects.get(origin.kind, &origin.name).is_some_and(is_dashboard);
             let subject = format!("{} {}", origin.kind.names().1, origin.name);
             let verdict = if is_lost { Verdict::Blocks } else { Verdict::Differs };
-            report.add(
-                verdict,
-                "route",
-                &subject,
-                &finding.what,
-                &finding.remedy.replace("coracle kubectl", "kubectl"),
-            );
+            let named =
+                foreign.get_mut(&origin).and_then(|keys| finding.what.split(' ').find_map(|word| keys.take(word)));
+            let remedy = named.map_or_else(|| finding.remedy.replace("coracle kubectl", "kubectl"), removal);
+            report.add(verdict, "route", &subject, &finding.what, &remedy);
             intact.remove(&origin);
         }
-        for route in self.udp.iter().filter(|_| !self.has_traefik) {
+        for (origin, key) in foreign
+            .iter()
+            .flat_map(|(origin, keys)| keys.iter().map(move |key| (origin, key)))
+            .filter(|(_, key)| key.starts_with(NGINX))
+        {
+            let text = format!("the built-in proxy starts to apply the annotation {key}");
+            report.differs("route", format!("Ingress {}", origin.name), text, removal(key));
+            intact.remove(origin);
+        }
+        let own = self.objects.cluster().crd.class.as_str();
+        let is_replaced = |class: &str| !self.has_traefik && (class == own || (own.is_empty() && class == NAME));
+        for (route, _) in self.udp.iter().filter(|(_, class)| is_replaced(class)) {
             let remedy = "expose its pods with a Service of type LoadBalancer, and delete it";
             report.blocks("route", route, "the built-in proxy does not forward UDP", remedy);
         }
@@ -138,6 +161,18 @@ impl Routes {
             report.unchanged("route", format!("{} {}", origin.kind.names().1, origin.name), "served as written");
         }
     }
+}
+
+fn class_of(route: &Value) -> Option<&str> {
+    route["metadata"]["annotations"]["kubernetes.io/ingress.class"]
+        .as_str()
+        .or(route["spec"]["ingressClassName"].as_str())
+}
+
+fn removal(key: &str) -> String {
+    format!(
+        "Traefik ignores it, so remove it, also from your manifests: kubectl -n NAMESPACE annotate ingress NAME {key}-"
+    )
 }
 
 fn is_dashboard(route: &Value) -> bool {

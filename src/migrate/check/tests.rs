@@ -160,3 +160,89 @@ fn pods_must_fit_beside_the_default_reserves() {
     };
     assert_eq!(["1690Mi", "1710Mi"].map(blocks), [false, true]);
 }
+
+#[tokio::test]
+async fn a_stateful_set_with_an_invalid_template_can_be_updated_but_not_created() {
+    let pod =
+        json!({"containers": [{"name": "c", "image": "i", "volumeMounts": [{"name": "missing", "mountPath": "/a"}]}]});
+    let spec = json!({"podManagementPolicy": "Parallel", "updateStrategy": {"type": "OnDelete"}, "selector": {"matchLabels": {"a": "b"}},
+        "template": {"metadata": {"labels": {"a": "b"}}, "spec": pod}});
+    let (mut validator, mut report) = (validation::Validator::new(Vec::new()).unwrap(), Report::default());
+    validator.check(&object("apps/v1", "StatefulSet", "a/lax", spec), &mut report).unwrap();
+    assert_findings(&report, &["Differs invalid-object StatefulSet a/lax"]);
+}
+
+fn check_routes(objects: &[Value]) -> Report {
+    let (mut routes, mut report) = (routes::Routes::default(), Report::default());
+    routes.add(&system());
+    routes.add(&object("v1", "Service", "a/web", json!({"clusterIP": "10.43.0.9", "ports": [{"port": 80}]})));
+    objects.iter().for_each(|object| routes.add(object));
+    routes.digest(Vec::new());
+    routes.finish(&Options::default(), &mut report);
+    report
+}
+
+#[test]
+fn annotations_that_traefik_ignores_are_named() {
+    for (key, verdict) in [
+        ("traefik.ingress.k8s.io/router.entrypoints", "Blocks"),
+        ("nginx.ingress.kubernetes.io/whitelist-source-range", "Differs"),
+    ] {
+        let path =
+            json!({"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "web", "port": {"number": 80}}}});
+        let spec = json!({"ingressClassName": "traefik", "rules": [{"host": "a.example", "http": {"paths": [path]}}]});
+        let mut ingress = object("networking.k8s.io/v1", "Ingress", "a/web", spec);
+        ingress["metadata"]["annotations"][key] = "192.0.2.0/24".into();
+        let report = check_routes(&[ingress]);
+        assert_findings(&report, &[&format!("{verdict} route Ingress a/web")]);
+        assert!(report.items()[0].remedy.ends_with(&format!("{key}-")), "{report}");
+    }
+}
+
+#[test]
+fn a_udp_route_of_another_traefik_does_not_block() {
+    let routes = ["traefik", "external"].map(|class| {
+        let mut route = object("traefik.io/v1alpha1", "IngressRouteUDP", &format!("a/{class}"), json!({}));
+        route["metadata"]["annotations"]["kubernetes.io/ingress.class"] = class.into();
+        route
+    });
+    assert_findings(&check_routes(&routes), &["Blocks route IngressRouteUDP a/traefik"]);
+}
+
+#[test]
+fn a_directive_of_coredns_blocks_only_if_it_is_a_source_of_records() {
+    for (directive, blocks) in
+        [("file /db", true), ("forward . tls://192.0.2.1", true), ("debug", false), ("forward . 192.0.2.1", false)]
+    {
+        let (mut map, mut report) =
+            (object("v1", "ConfigMap", "kube-system/coredns-custom", Value::Null), Report::default());
+        map["data"]["a.server"] = format!("lan {{\n {directive}\n}}").into();
+        workloads::check(&map, &Options::default(), &mut report);
+        assert_eq!(report.is_blocked(), blocks, "{report}");
+    }
+}
+
+#[test]
+fn settings_that_contradict_the_cluster_block() {
+    let network = crate::network::K3sNetwork::default();
+    let options = Options { network: Some(network), cluster_dns: Some("10.43.0.10".into()), ..Options::default() };
+    for (pods, services, expected) in [
+        (42, 43, &[][..]),
+        (52, 53, &["Blocks setting cluster-cidr", "Blocks setting service-cidr", "Blocks setting cluster-dns"]),
+    ] {
+        let mut report = Report::default();
+        for object in [
+            object("v1", "Node", "one", json!({"podCIDRs": [format!("10.{pods}.1.0/24")]})),
+            object(
+                "networking.k8s.io/v1",
+                "ServiceCIDR",
+                "kubernetes",
+                json!({"cidrs": [format!("10.{services}.0.0/16")]}),
+            ),
+            object("v1", "Service", "kube-system/kube-dns", json!({"clusterIP": format!("10.{services}.0.10")})),
+        ] {
+            ranges::check(&object, &options, &mut report);
+        }
+        assert_findings(&report, expected);
+    }
+}

@@ -1,13 +1,17 @@
 //! Valid objects that depend on something of k3s.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::json::{self, items, text, text_at};
 use coracle_common::pod::limits;
+use coracle_network::dns::config::Config;
+use coracle_network::dns::corefile;
 use serde_json::{Value, json};
 
 use super::{Options, controller, describe, has_ended, kind_of, name_of};
+use crate::convert::KEEP_COREDNS;
 use crate::report::Report;
 
 /// Volume sources without a plug-in. A test compares them with `tests/fields.txt`.
@@ -18,6 +22,8 @@ const SHIMS: [&str; 8] = ["kata", "lunatic", "slight", "spin", "wasmedge", "wasm
 const RUNTIME_DIRS: [&str; 4] = ["/run/k3s", "/var/run/k3s", "/run/containerd", "/var/run/containerd"];
 /// What stays in use below k3s's data directory: volumes, and the files of CNI plug-ins.
 const KEPT: [&str; 3] = ["storage", "agent/etc/cni", "data"];
+/// The plug-ins of CoreDNS without which names would stop resolving.
+const RECORD_SOURCES: &str = "auto azure clouddns dns64 etcd file grpc k8s_external route53 secondary";
 
 pub(super) fn check(object: &Value, options: &Options, report: &mut Report) {
     let spec = &object["spec"];
@@ -54,12 +60,36 @@ pub(super) fn check(object: &Value, options: &Options, report: &mut Report) {
             "set spec.failurePolicy to abort, or after the migration to retry",
         ),
         ("", "ConfigMap") if name_of(object) == (NAMESPACE, "coredns-custom") && !options.disabled.contains("coredns") => {
-            let data = json::from_value(&object["data"]).unwrap_or_default();
-            for problem in coracle_network::dns::config::Config::parse(&data, &options.routes.cluster_domain, &[]).1 {
-                report.differs("dns", describe(object), problem, "docs/dns.md lists the directives that work");
-            }
+            custom_dns(object, options, report);
         }
         _ => {}
+    }
+}
+
+fn custom_dns(map: &Value, options: &Options, report: &mut Report) {
+    let data: BTreeMap<String, String> = json::from_value(&map["data"]).unwrap_or_default();
+    for problem in Config::parse(&data, &options.routes.cluster_domain, &[]).1 {
+        report.differs("dns", describe(map), problem, "docs/dns.md lists the directives that work");
+    }
+    for (key, content) in &data {
+        let top = corefile::parse(content).unwrap_or_default();
+        let in_blocks = top.iter().flat_map(|block| &block.children).filter(|_| key.ends_with(".server"));
+        for directive in in_blocks.chain(top.iter().filter(|_| key.ends_with(".override"))) {
+            let name = directive.name();
+            let is_encrypted = name == "forward" && directive.arguments().iter().any(|to| to.starts_with("tls://"));
+            if is_encrypted || RECORD_SOURCES.split(' ').any(|source| source == name) {
+                let text = format!(
+                    "{key}, line {}: the built-in DNS server cannot get records from this `{name}`",
+                    directive.line
+                );
+                report.blocks(
+                    "dns",
+                    describe(map),
+                    text,
+                    format!("use `hosts` or a plain `forward`, or {KEEP_COREDNS}"),
+                );
+            }
+        }
     }
 }
 

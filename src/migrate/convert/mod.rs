@@ -38,6 +38,7 @@ use crate::source::kinds::{self, Form, K3S_GROUP, Kind};
 use crate::source::pages::Pages;
 use crate::source::{Source, SourceError};
 
+pub(crate) const KEEP_COREDNS: &str = "keep CoreDNS: create coredns.yaml.skip in k3s's server/manifests";
 const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 
 /// An object in the version in which it will be stored.

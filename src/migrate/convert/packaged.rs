@@ -7,7 +7,7 @@ use coracle_apimachinery::json::{text, text_at};
 use coracle_strategy::built_in;
 use serde_json::{Value, json};
 
-use super::{DEFINITIONS, Fate, Subject, describe};
+use super::{DEFINITIONS, Fate, KEEP_COREDNS, Subject, describe};
 use crate::freeze;
 use crate::report::Report;
 use crate::source::kinds::K3S_GROUP;
@@ -82,7 +82,7 @@ fn corefile(map: &Value, findings: &mut Report) -> Option<Fate> {
         return Some(Fate::Drop);
     };
     let text = format!("the built-in DNS server does not read the Corefile, which has the line {line:?}");
-    let remedy = "move your changes to the ConfigMap coredns-custom, or keep CoreDNS: create coredns.yaml.skip in k3s's server/manifests";
+    let remedy = format!("move your changes to the ConfigMap coredns-custom, or {KEEP_COREDNS}");
     findings.differs("corefile", describe(map), text, remedy);
     None
 }

@@ -133,13 +133,16 @@ pub fn find(root: &Path, host_name: &str) -> Result<Option<Launch>, Installation
     found.pop().map(|(_, launch)| launch).transpose()
 }
 
-/// Reports what k3s's unit does besides running k3s.
+/// Reports what k3s's unit does besides running k3s, and the services below `root` that depend on it.
 ///
 /// # Errors
 /// The unit cannot be read.
-pub fn check(k3s: &Installation, report: &mut Report) -> Result<(), InstallationError> {
+pub fn check(root: &Path, k3s: &Installation, report: &mut Report) -> Result<(), InstallationError> {
     match k3s.service.init {
-        Init::Systemd => systemd::check(&k3s.service, &k3s.scripts, report).map_err(InstallationError::Read),
+        Init::Systemd => {
+            systemd::check_dependents(root, &k3s.service, report);
+            systemd::check(&k3s.service, &k3s.scripts, report).map_err(InstallationError::Read)
+        }
         Init::OpenRc => Ok(()),
     }
 }

@@ -12,6 +12,9 @@ use crate::report::Report;
 const FOLDERS: [&str; 5] = ["lib", "usr/lib", "usr/local/lib", "run", "etc"];
 /// What the units of k3s's installers run or require, and Coracle does not need.
 const STOCK: [&str; 5] = ["br_netfilter", "modprobe overlay", "nm-cloud-setup", "/tmp/k3s.", "coracle"];
+/// Commands, dependencies and limits. No installer of k3s sets these limits by default.
+const NOT_COPIED: &str = "ExecStartPre ExecStartPost ExecCondition Requires Requisite RequiresMountsFor BindsTo PartOf OnFailure \
+    AllowedCPUs CPUAffinity CPUQuota CPUWeight IOWeight MemoryHigh MemoryLimit MemoryLow MemoryMax MemoryMin Nice Slice";
 
 /// The values of each key. An empty assignment resets the list.
 struct Unit(BTreeMap<String, Vec<String>>);
@@ -102,13 +105,42 @@ pub(super) fn check(service: &Service, scripts: &[PathBuf], report: &mut Report)
             report.blocks("unit", format!("{key} of {name}.service"), text, remedy);
         }
     }
-    for key in ["ExecStartPre", "ExecStartPost", "Requires", "RequiresMountsFor", "BindsTo"] {
+    for key in NOT_COPIED.split(' ') {
         if unit.values(key).iter().any(|line| !STOCK.iter().any(|stock| line.contains(stock))) {
             let remedy = "if it is still needed, add it to Coracle's unit with `systemctl edit` before the next boot";
             report.differs("unit", format!("{key} of {name}.service"), "Coracle's unit does not have it", remedy);
         }
     }
     Ok(())
+}
+
+/// Reports the services that stop together with k3s, such as one that drains the node.
+pub(super) fn check_dependents(root: &Path, k3s: &Service, report: &mut Report) {
+    let name = format!("{}.service", k3s.name);
+    for service in services(root) {
+        // Another program's unit that cannot be read must not prevent the check.
+        let Ok(unit) = Unit::read(&service) else { continue };
+        let lines = ["Requires", "Requisite", "BindsTo", "PartOf"].into_iter().flat_map(|key| unit.values(key));
+        if lines.flat_map(|line| line.split_whitespace()).any(|word| word == name) {
+            let subject = format!("{}.service", service.name);
+            if service.is_enabled && ["ExecStop", "ExecStopPost"].iter().any(|key| !unit.values(key).is_empty()) {
+                let text = "it stops with k3s, so its stop command would run in the middle of the migration";
+                report.blocks(
+                    "unit",
+                    subject,
+                    text,
+                    format!("remove {name} from it, and run `systemctl daemon-reload`"),
+                );
+            } else {
+                report.differs(
+                    "unit",
+                    subject,
+                    "it stops with k3s",
+                    "afterwards, make it depend on Coracle's unit, and start it",
+                );
+            }
+        }
+    }
 }
 
 /// The files of a path whose last part may have one `*`.

@@ -83,3 +83,21 @@ fn an_unknown_command_at_the_stop_of_k3s_blocks() {
     assert_eq!(subjects, ["ExecStopPost of k3s.service", "RequiresMountsFor of k3s.service"]);
     assert!(report.is_blocked());
 }
+
+#[test]
+fn a_service_that_stops_with_k3s_blocks_if_it_runs_a_command_then() {
+    for (lines, expected) in [
+        ("After=k3s.service", (0, false)),
+        ("PartOf=k3s.service", (1, false)),
+        ("Requires=a k3s.service\n[Service]\nExecStop=/drain", (1, true)),
+    ] {
+        let root = machine(&[
+            (UNIT, ""),
+            ("etc/systemd/system/other.service", &format!("[Unit]\n{lines}")),
+            ("etc/systemd/system/multi-user.target.wants/other.service", "->../other.service"),
+        ]);
+        let mut report = Report::default();
+        systemd::check_dependents(root.path(), &systemd::services(root.path())[0], &mut report);
+        assert_eq!((report.items().len(), report.is_blocked()), expected, "{lines}");
+    }
+}

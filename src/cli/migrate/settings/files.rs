@@ -217,7 +217,15 @@ impl Files {
 
 fn check_registries(path: &Path, report: &mut Report) -> anyhow::Result<()> {
     let remedy = "correct it; see docs/images.md";
-    match Config::parse(&text::read(path)?) {
+    let content = text::read(path)?;
+    let document = coracle_schema::yaml::to_json(content.as_bytes()).unwrap_or_default().0;
+    for (_, host) in document["configs"].as_object().into_iter().flatten() {
+        let names = ["ca_file", "cert_file", "key_file"].into_iter().filter_map(|key| host["tls"][key].as_str());
+        for name in names.filter(|name| name.starts_with('/') && !Path::new(name).exists()) {
+            report.differs("file", path.display(), format!("it names {name}, which does not exist"), remedy);
+        }
+    }
+    match Config::parse(&content) {
         Ok(config) => config.warnings.iter().for_each(|text| report.differs("file", path.display(), text, remedy)),
         Err(text) => report.blocks("file", path.display(), text, remedy),
     }

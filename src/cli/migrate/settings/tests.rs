@@ -72,6 +72,7 @@ fn settings_have_the_precedence_and_the_defaults_of_k3s() {
         ("max-pods", "200"),
         ("nonroot-devices", "true"),
         ("seccomp-default", "false"),
+        ("anonymous-auth", "false"),
         ("api-audiences", "https://kubernetes.default.svc.lan k3s"),
         ("service-account-issuer", "https://id https://kubernetes.default.svc.lan"),
         ("default-local-storage-path", it.root.path().join("data/storage").to_str().unwrap()),
@@ -138,6 +139,7 @@ fn nothing_depends_on_the_directories_of_k3s() {
 fn what_would_break_the_cluster_or_the_start_blocks() {
     for (file, content, expected) in [
         (K3S_CONFIG, "kube-apiserver-arg: service-account-signing-endpoint=/run/signer", "signing-endpoint"),
+        (K3S_CONFIG, "require-supervisor-auth: true", "require-supervisor-auth"),
         (K3S_CONFIG, "docker: true", "docker"),
         (K3S_CONFIG, "flannel-external-ip: true", "flannel-external-ip"),
         (K3S_CONFIG, "kubelet-arg: max-pods=many", "many"),
@@ -173,4 +175,22 @@ fn the_gateway_manifest_is_copied_unless_it_is_packaged() {
         let it = migrate("server", &[(&format!("var/lib/rancher/k3s/{name}"), content)]);
         assert_eq!(below(it.root.path(), DATA_DIR).join(name).exists(), is_copied);
     }
+}
+
+#[test]
+fn what_k3s_runs_with_is_named_but_does_not_block() {
+    let config =
+        "write_kubeconfig_mode: 644\ntls-san: [My_Server, 'https://a.test']\nkube-apiserver-arg: anonymous-auth=true";
+    let it = migrate(
+        "server --etcd-snapshot-restrictions all",
+        &[
+            (K3S_CONFIG, config),
+            ("etc/rancher/k3s/registries.yaml", "configs: {a.test: {tls: {ca_file: ROOT/gone.crt}}}"),
+            ("etc/systemd/system/k3s.service.d/limit.conf", "[Service]\nMemoryMax=2G"),
+        ],
+    );
+    for word in ["write_kubeconfig_mode", "https://a.test", "etcd-snapshot-restrictions", "gone.crt", "MemoryMax"] {
+        assert!(!it.report.is_blocked() && it.report.to_string().contains(word), "{word}: {}", it.report);
+    }
+    assert_eq!([it.flag("tls-san"), it.flag("anonymous-auth")], ["my_server", "true"]);
 }
