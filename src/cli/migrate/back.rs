@@ -49,8 +49,10 @@ impl Worker {
             // An agent that was still starting has missed the request.
             self.stop_pods()?;
         } else if self.journal.is_first() {
-            // The rendezvous needs its port.
-            self.stop_k3s()?;
+            // The rendezvous needs k3s's port, also if the failure of that step is the reason for going back.
+            if !self.journal.progress.servers.is_empty() && self.stop_k3s().is_err() {
+                Unit::k3s(&self.journal.k3s).stop()?;
+            }
         } else if self.journal.has_stale_containers() {
             self.stop_k3s()?;
             self.warn(&containers::stop(&self.journal.k3s, data_dir()).await?.warnings);
@@ -137,7 +139,10 @@ impl Worker {
 
     pub fn start_k3s(&self) -> anyhow::Result<()> {
         let (k3s, unit) = (&self.journal.k3s, Unit::k3s(&self.journal.k3s));
-        scripts::restore(&k3s.scripts, DIRECTORY.as_ref())?;
+        // k3s runs without them.
+        if let Err(error) = scripts::restore(&k3s.scripts, DIRECTORY.as_ref()) {
+            self.warn(&[format!("failed to {}; k3s's scripts are kept below {DIRECTORY}", explain(&error))]);
+        }
         if k3s.service.is_enabled {
             unit.enable()?;
         }

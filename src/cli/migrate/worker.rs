@@ -51,6 +51,9 @@ pub async fn run() -> anyhow::Result<()> {
                 let error = format!("failed while {}: {}", step.description(), explain(error.as_ref()));
                 worker.log(&error);
                 worker.journal.fail(error);
+                if worker.journal.step != step {
+                    worker.log("\nGoing back to k3s.");
+                }
             }
         }
         worker.save()?;

@@ -29,7 +29,9 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
 
 /// Replaces a file, and creates its directory if necessary.
 pub fn write(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
-    coracle_common::files::write_durably(path, content, mode).map_err(failed("write", path))?;
+    let written = coracle_common::files::write_durably(path, content, mode);
+    // The directory may be one that going back does not remove.
+    written.inspect_err(|_| drop(fs::remove_file(format!("{}.tmp", path.display())))).map_err(failed("write", path))?;
     path.parent().map_or(Ok(()), sync_parent)
 }
 

@@ -69,10 +69,13 @@ class Stepper:
 
     def run_to(self, command, step):
         """Returns when the journal names the step, and none of its work is done."""
+        def has_begun():
+            expect(command.process.poll() != 1, f"{command.name} failed before {step}:\n{command.file.read_text()}")
+            return current_step(self.host) == step and not self._unrecorded_step()
+
         if not self.pid:
             self._attach(command)
-        has_begun = self._run_until(lambda: current_step(self.host) == step and not self._unrecorded_step(), TIMEOUT)
-        expect(has_begun, f"{step} was not reached:\n{Path(self.log.name).read_text()}")
+        expect(self._run_until(has_begun, TIMEOUT), f"{step} was not reached:\n{Path(self.log.name).read_text()}")
 
     def run_for(self, seconds=TIMEOUT):
         """Returns True, earlier, when all the work of the step is done but not yet recorded."""
