@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coracle_apimachinery::address::parse_ip;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, ENDPOINTS, SERVICES};
 use coracle_apimachinery::client::{Informer, Key, Object};
 use coracle_apimachinery::ordering::Gather;
@@ -88,7 +89,8 @@ fn groups(subsets: &[EndpointSubset], family: &str) -> Vec<Group> {
 
 fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
     Endpoint {
-        addresses: vec![address.ip.clone()],
+        // Older Endpoints may have spellings that a slice refuses.
+        addresses: vec![parse_ip(&address.ip).map_or_else(|| address.ip.clone(), |ip| ip.to_canonical().to_string())],
         conditions: Some(EndpointConditions { ready: Some(ready), ..EndpointConditions::default() }),
         hostname: address.hostname.clone().filter(|name| !name.is_empty()),
         node_name: address.node_name.clone(),
@@ -171,7 +173,7 @@ mod tests {
     #[test]
     fn subsets_become_groups_of_one_family() {
         let subsets: Vec<EndpointSubset> = serde_json::from_value(json!([{
-            "addresses": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}], "notReadyAddresses": [{"ip": "10.0.0.2"}],
+            "addresses": [{"ip": "10.0.0.001"}, {"ip": "fd00::1"}], "notReadyAddresses": [{"ip": "::ffff:10.0.0.2"}],
             "ports": [{"port": 80}]}]))
         .unwrap();
         let four = groups(&subsets, "IPv4");
