@@ -98,6 +98,7 @@ async fn packaged_components_give_way_and_take_nothing_of_the_user_along() {
     assert_eq!(all["Deployment kube-system/coredns"]["spec"]["replicas"], 0);
     assert_eq!(all["Deployment default/coredns"]["spec"]["replicas"], 2);
     assert!(all["PersistentVolumeClaim kube-system/traefik"]["metadata"]["ownerReferences"][0].is_null());
+    assert!(codes.contains(&"ingress-class"));
     assert!(codes.contains(&"corefile") && all.contains_key("ConfigMap kube-system/coredns"));
     let service = &all["Service kube-system/traefik"];
     assert!(coracle_routes::cluster::services::is_own(service));
@@ -279,4 +280,7 @@ async fn completed_runs_are_recorded_in_a_frozen_k3s_and_the_others_are_listed()
         let recorded = crate::runs::record(&Source::of(client).await.unwrap(), &runs.completed).await;
         assert_eq!((recorded.ok().map(|all| all.len()), requests.lock().len()), (warnings, codes.len()));
     }
+    let mut successes = Vec::new();
+    runs.add_successes_to(&mut successes);
+    assert_eq!(items(&json!(successes)).map(|run| text(run, "subject")).collect::<Vec<_>>(), ["Job z/done"]);
 }

@@ -6,6 +6,7 @@
 //! | `routes` | Ingresses, Gateways and Traefik's kinds |
 //! | `workloads` | pods, volumes, charts and upgrade Plans |
 //! | `ranges` | that the settings match the addresses in use |
+//! | `webhooks` | admission webhooks that are down |
 //! | `nodes` | memory, and the time in which only some machines have moved |
 
 mod nodes;
@@ -14,6 +15,7 @@ mod routes;
 #[cfg(test)]
 mod tests;
 mod validation;
+mod webhooks;
 mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +71,7 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
     let ranges = items(&ranges["spec"]["cidrs"]).filter_map(|range| range.as_str()?.parse().ok());
     let mut validator = validation::Validator::new(ranges.collect())?;
     let (mut routes, mut nodes) = (routes::Routes::default(), nodes::Nodes::default());
+    let mut webhooks = webhooks::Webhooks::default();
     let (mut reader, mut counts) =
         (Box::pin(Reader::new(source, &options.disabled)).await?, BTreeMap::<String, usize>::new());
     while let Some(Converted { resource, object, .. }) = Box::pin(reader.next()).await? {
@@ -77,6 +80,7 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
         }
         workloads::check(&object, options, report);
         ranges::check(&object, options, report);
+        webhooks.add(&object);
         nodes.add(&object);
         routes.add(&object);
     }
@@ -87,6 +91,7 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
     report.unchanged("objects", format!("{total} valid objects"), kinds.join(", "));
     reader.report(report);
     validator.finish(report)?;
+    webhooks.finish(report);
     nodes.finish(options, report);
     if !options.disabled.contains("traefik") {
         Box::pin(routes.fetch(source)).await?;

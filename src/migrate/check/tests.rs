@@ -246,3 +246,27 @@ fn settings_that_contradict_the_cluster_block() {
         assert_findings(&report, expected);
     }
 }
+
+#[test]
+fn a_required_webhook_without_endpoints_is_reported() {
+    let (mut webhooks, mut report) = (webhooks::Webhooks::default(), Report::default());
+    for (name, policy, is_ready) in [("up", "Fail", true), ("down", "Fail", false), ("optional", "Ignore", false)] {
+        let mut configuration =
+            object("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration", name, Value::Null);
+        configuration["webhooks"] =
+            json!([{"failurePolicy": policy, "clientConfig": {"service": {"namespace": "a", "name": name}}}]);
+        let mut slice = object("discovery.k8s.io/v1", "EndpointSlice", "a/slice", Value::Null);
+        slice["metadata"]["labels"]["kubernetes.io/service-name"] = name.into();
+        slice["endpoints"] = json!([{"conditions": {"ready": is_ready}}]);
+        webhooks.add(&configuration);
+        webhooks.add(&slice);
+    }
+    webhooks.finish(&mut report);
+    assert_findings(&report, &["Differs webhook-down MutatingWebhookConfiguration down"]);
+}
+
+#[tokio::test]
+async fn a_refused_request_names_the_rights_that_are_needed() {
+    let (client, _) = coracle_apimachinery::client::testing::scripted([(403, "{}".to_owned())].into_iter().collect());
+    assert!(Source::of(client).await.err().unwrap().to_string().contains("administrator"));
+}

@@ -25,7 +25,7 @@ use crate::source::{Source, SourceError};
 
 const CHART_NAMES: [&str; 2] = [NAME, "traefik-crd"];
 /// The kinds of the release that only serve its pods, or that the proxy derives from the values itself.
-const DROPPED: &str = "DaemonSet ServiceAccount Role RoleBinding ClusterRole ClusterRoleBinding IngressClass HorizontalPodAutoscaler \
+const DROPPED: &str = "DaemonSet ServiceAccount Role RoleBinding ClusterRole ClusterRoleBinding HorizontalPodAutoscaler \
     PodDisruptionBudget ServiceMonitor PrometheusRule TLSOption TLSStore";
 
 pub(super) struct Traefik {
@@ -84,6 +84,11 @@ impl Traefik {
             _ if !is_of_release(subject.object) => false,
             "deployments.apps" if subject.name() == NAME => return Some(Fate::Replace(&built_in::INGRESS)),
             "deployments.apps" => true,
+            "ingressclasses.networking.k8s.io" => {
+                let text = "is removed, so new Ingresses do not default to it; the built-in proxy serves this class without it";
+                findings.differs("ingress-class", describe(subject.object), text, "");
+                true
+            }
             "services" if subject.name() == NAME || subject.object["spec"]["type"] == "LoadBalancer" => {
                 self.adopt(subject.object, findings);
                 return Some(Fate::Detach);

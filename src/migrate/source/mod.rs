@@ -27,7 +27,7 @@ pub const MINORS: RangeInclusive<u32> = 33..=kubernetes::MINOR;
 pub enum SourceError {
     #[error("the kubeconfig cannot be used")]
     Kubeconfig(#[from] AccessError),
-    #[error("the request for {path} failed")]
+    #[error("the request for {path} failed{}", hint(.source))]
     Request { path: String, source: ApiError },
     #[error("the cluster reports the version {0:?}: expected one like v1.35.1+k3s1")]
     Version(String),
@@ -132,4 +132,8 @@ fn client_of(cluster: Arc<Cluster>) -> Client {
         }
     });
     Client::new(service).with_user_agent("coracle-migrate")
+}
+
+fn hint(error: &ApiError) -> &'static str {
+    if matches!(error.code(), Some(401 | 403)) { " (it needs the kubeconfig of an administrator)" } else { "" }
 }
