@@ -125,15 +125,14 @@ impl Graph {
         wake.extend(self.dependents.get(uid).into_iter().flatten().cloned());
     }
 
-    /// Removes the objects of a resource that is no longer served. Returns the uids to check.
-    fn remove_resource(&mut self, resource: &Resource) -> Vec<Uid> {
+    /// Removes the objects of a resource that is no longer served. Another version may list them again, so the graph is incomplete.
+    fn remove_resource(&mut self, resource: &Resource) {
         let gone = self.nodes.iter().filter(|(_, node)| *node.resource == *resource);
         let gone: Vec<Uid> = gone.map(|(uid, _)| uid.clone()).collect();
-        let mut wake = Vec::new();
         for uid in &gone {
-            self.remove(uid, &mut wake);
+            self.remove(uid, &mut Vec::new());
+            self.complete = false;
         }
-        wake
     }
 
     fn unlink(&mut self, owner: &str, dependent: &str) {
@@ -254,9 +253,7 @@ fn watch(
     for resource in gone {
         watched.remove(&resource);
         informers.drop_metadata(&resource);
-        let mut graph = graph.lock();
-        let wake = graph.remove_resource(&resource);
-        graph.enqueue(queue, &wake);
+        graph.lock().remove_resource(&resource);
     }
     for resource in wanted {
         if watched.contains_key(resource) {
@@ -334,7 +331,8 @@ impl Garbage {
             return Ok(Next::Done);
         }
         let live = self.api.get::<Live>(&node.resource, &node.key).await?.metadata;
-        if live.uid.as_deref() != Some(uid) {
+        // The completion of the graph wakes the object again.
+        if live.uid.as_deref() != Some(uid) || !self.graph.lock().complete {
             return Ok(Next::Done);
         }
         let deleting = live.deletion_timestamp.is_some();
@@ -603,8 +601,9 @@ mod tests {
         let mut graph = Graph { complete: true, ..Graph::default() };
         change(&mut graph, None, Some(&object("owner", &[], &[FOREGROUND])));
         graph.put(&Arc::new(API_SERVICES.clone()), &object("child", &["owner"], &[]), &mut Vec::new());
-        assert_eq!(graph.remove_resource(&API_SERVICES), ["owner".into()]);
-        assert!(graph.dependents.is_empty());
+        graph.remove_resource(&API_SERVICES);
+        assert!(graph.dependents.is_empty() && !graph.complete);
+        assert_eq!(graph.completed(), ["owner".into()]);
     }
 
     #[test]
