@@ -40,6 +40,7 @@ pub struct Completed {
     subject: String,
     path: String,
     patch: Value,
+    has_succeeded: bool,
 }
 
 impl Baseline {
@@ -74,12 +75,22 @@ impl Baseline {
                 };
                 let path = resource.object(meta(&object, "namespace"), meta(&object, "name"));
                 let patch = json!([{"op": "add", "path": field, "value": object.pointer(field)}]);
-                runs.completed.push(Completed { subject, path, patch });
+                runs.completed.push(Completed { subject, path, patch, has_succeeded: has_succeeded(&object) });
             }
         }
         // They were deleted, so their outcome is unknown.
         runs.repeated.extend(self.open.into_values().map(|(subject, _)| subject));
         Ok(runs)
+    }
+}
+
+impl Runs {
+    /// Updates an earlier result after pods were stopped. A run that has failed since then may only have been interrupted.
+    pub fn add_successes_to(self, earlier: &mut Vec<Completed>) {
+        for run in self.completed.into_iter().filter(|run| run.has_succeeded) {
+            earlier.retain(|old| old.path != run.path);
+            earlier.push(run);
+        }
     }
 }
 
@@ -92,7 +103,7 @@ pub async fn record(k3s: &Source, completed: &[Completed]) -> Result<Vec<String>
     if completed.is_empty() || !freeze::is_stored(k3s).await? {
         return Ok(warnings);
     }
-    for Completed { subject, path, patch } in completed {
+    for Completed { subject, path, patch, .. } in completed {
         let path = format!("{path}/status?fieldManager={}", freeze::MANAGER);
         match k3s.client().patch::<_, Value>(&path, PatchKind::Json, patch).await {
             Ok(_) => {}
@@ -110,6 +121,12 @@ fn progress(resource: &Resource, object: &Value) -> Option<Value> {
     }
     let is_unfinished = *resource == JOBS && !is_true_json(object, "Complete") && !is_true_json(object, "Failed");
     is_unfinished.then(|| object["status"]["succeeded"].clone())
+}
+
+/// For a Job, or the last run of a CronJob. The API's times are in UTC, so they compare as text.
+fn has_succeeded(object: &Value) -> bool {
+    let status = &object["status"];
+    is_true_json(object, "Complete") || status["lastSuccessfulTime"].as_str() >= Some(text(status, "lastScheduleTime"))
 }
 
 /// Whether a kubelet starts containers for this pod after a reboot.

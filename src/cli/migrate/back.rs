@@ -12,7 +12,7 @@ use coracle_migrate::switch::journal::{ATTEMPTS, DIRECTORY};
 use coracle_migrate::switch::machines::Machine;
 use coracle_migrate::switch::service::{UNITS, Unit};
 use coracle_migrate::switch::step::Step;
-use coracle_migrate::switch::{files, scripts};
+use coracle_migrate::switch::{files, memory, scripts};
 use coracle_migrate::{changes, containers, freeze, network, runs};
 
 use super::data_dir;
@@ -43,7 +43,8 @@ impl Worker {
         if self.journal.has_started() {
             self.stop_pods()?;
             if self.journal.is_first() {
-                self.note_runs().await?;
+                self.runs().await.add_successes_to(&mut self.journal.progress.completed_runs);
+                self.journal.save()?;
             }
             unit.stop()?;
             // An agent that was still starting has missed the request.
@@ -60,6 +61,10 @@ impl Worker {
         if self.journal.reached >= Step::AwaitServers {
             containers::end_logging().await;
         }
+        if self.journal.reached == Step::StopContainers {
+            // Only the pods that the unfinished step has ended will start again.
+            self.journal.progress.pods.retain(|pod| memory::of_pod(&pod.uid) == 0);
+        }
         Ok(())
     }
 
@@ -68,15 +73,10 @@ impl Worker {
         request::stop_pods_with_full_grace(data_dir(), &unmount).context("stop the pods")
     }
 
-    /// If Coracle does not respond, the result of an earlier call stays.
-    pub async fn note_runs(&mut self) -> anyhow::Result<()> {
-        if let Ok(coracle) = Source::of(worker::coracle_client(&self.journal)).await
-            && let Ok(runs) = changes::runs_since_migration(&coracle, data_dir()).await
-        {
-            self.journal.progress.completed_runs = runs.completed;
-            self.journal.save()?;
-        }
-        Ok(())
+    /// Empty if Coracle does not respond.
+    pub async fn runs(&self) -> runs::Runs {
+        let Ok(coracle) = Source::of(worker::coracle_client(&self.journal)).await else { return runs::Runs::default() };
+        changes::runs_since_migration(&coracle, data_dir()).await.unwrap_or_default()
     }
 
     /// The whole store is kept as well, so one that is damaged does not block the way back.
@@ -154,7 +154,7 @@ impl Worker {
         // A service that was never enabled does not start at boot.
         Unit::k3s(&self.journal.k3s).start()?;
         self.thaw().await?;
-        if (self.journal.reached > Step::StopContainers || self.journal.has_stale_containers())
+        if (self.journal.reached >= Step::StopContainers || self.journal.has_stale_containers())
             && let Some(problem) = self.await_pods(&self.k3s_client()).await.problem
         {
             self.journal.progress.problem.get_or_insert(problem);

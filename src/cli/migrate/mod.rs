@@ -140,10 +140,15 @@ async fn dispatch(args: &MigrateArgs) -> anyhow::Result<ExitCode> {
         }
         _ => Some(Box::pin(request::begin(args)).await?),
     };
+    let was_preparing = journal.is_some_and(|it| !it.is_server() && it.step <= Step::Gather);
     let is_requested = request.is_some();
     let code = progress::follow(request)?;
     // A command in another terminal or on another machine may have decided otherwise.
     if let Some(journal) = Journal::load()?.filter(|_| is_requested) {
+        // An agent that was still preparing its move has only undone that.
+        if args.revert && args.join.is_some() && was_preparing && journal.step == Step::RolledBack {
+            return Box::pin(dispatch(args)).await;
+        }
         let has_stayed = journal.step == Step::Migrated || journal.step == Step::RolledBack && journal.only_reverts();
         ensure!(!(args.revert && has_stayed), "the revert was cancelled");
         if args.cancel_revert {

@@ -27,6 +27,8 @@ use crate::network::K3sNetwork;
 pub const OFFER: &str = "migration.coracle.io/offer";
 /// See [`Offer::waiting_to_stop`].
 const WAITING: &str = "migration.coracle.io/waiting";
+/// See [`Machine::set_committed`].
+const COMMITTED: &str = "migration.coracle.io/committed";
 const SERVER_LABELS: [&str; 2] = ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/etcd"];
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -48,6 +50,7 @@ pub struct Machine {
     pub is_server: bool,
     /// In Coracle: its pods still run under k3s.
     pub is_pending: bool,
+    pub is_committed: bool,
     pub offer: Option<Offer>,
     waiting: String,
     reserved_for: String,
@@ -101,6 +104,7 @@ impl Machine {
             name: text(metadata, "name").to_owned(),
             is_server: SERVER_LABELS.iter().any(|label| metadata["labels"].get(label).is_some()),
             is_pending: annotations.get(migration::PENDING).is_some(),
+            is_committed: annotations.get(COMMITTED).is_some(),
             offer: serde_json::from_str(text(annotations, OFFER)).ok(),
             waiting: text(annotations, WAITING).to_owned(),
             reserved_for: text(annotations, RESERVED_FOR).to_owned(),
@@ -114,6 +118,12 @@ impl Machine {
 
     pub async fn get(client: &Client, name: &str) -> ApiResult<Machine> {
         Ok(Machine::of(&client.get(&format!("/api/v1/nodes/{name}")).await?))
+    }
+
+    /// The first server sets this mark before it reads for the last time who waits for a revert. A machine reads it after it has
+    /// withdrawn, so at least one of the two notices the other.
+    pub async fn set_committed(&self, client: &Client, is_committed: bool) -> ApiResult<()> {
+        annotate(client, &self.name, json!({ COMMITTED: is_committed.then_some("true") })).await
     }
 
     pub fn has(&self, offer: &Offer) -> bool {

@@ -3,6 +3,7 @@
 import os
 import signal
 import socket
+import time
 from pathlib import Path
 
 from . import agent, server, supervisor
@@ -31,5 +32,6 @@ def main():
     else:
         agent.start(settings, supervisor.request(settings, "node", agent.identity(settings)))
         notify(systemd)
+    # Handlers run only in this thread, which a signal to another one does not wake.
     while True:
-        signal.pause()
+        time.sleep(0.2)

@@ -121,6 +121,11 @@ class Applications:
         self.api.post(CERTIFICATES, self._certificate(name, commonName="new.test"))
         eventually("cert-manager issues a certificate", lambda: is_ready(self.api.get(f"{CERTIFICATES}/{name}")))
 
+    def pin_cron_job(self):
+        """On a disk that is nearly full, only the database's host keeps its image, and there is no registry."""
+        template = {"spec": {"nodeSelector": {"database": "here"}}}
+        self.api.patch("/apis/batch/v1/namespaces/shop/cronjobs/report", spec={"jobTemplate": {"spec": {"template": template}}})
+
     def wait_for_cron_job(self):
         earlier = set(self.sql("SELECT job FROM runs"))
         eventually("the CronJob runs", lambda: self.finished_jobs() - earlier)

@@ -1,10 +1,9 @@
 """There, back and there again on three machines."""
 
-import http.client
 import socket
 import time
 
-from .applications import expect_text, fetch
+from .applications import PAGE, expect_text, fetch
 from .cluster import is_ready
 from .commands import eventually, expect
 from .migration import Command, current_step
@@ -20,7 +19,7 @@ JOB_PORT, STRAY_PORT = 8082, 8083
 
 def pod_on(host, script):
     container = {"name": "main", "image": "rancher/mirrored-library-busybox:1.37.0", "command": ["sh", "-c", script]}
-    spec = {"nodeName": host.name, "hostNetwork": True, "restartPolicy": "Never", "terminationGracePeriodSeconds": 2}
+    spec = {"nodeName": host.name, "hostNetwork": True, "restartPolicy": "Never", "terminationGracePeriodSeconds": 20}
     return {"spec": {**spec, "containers": [container]}}
 
 
@@ -35,7 +34,8 @@ class StrayPod(Witness):
 
     def __init__(self, trial, host):
         self.first, self.host = trial.hosts[0], host
-        trial.api.post(PODS, {"metadata": {"name": "stray"}, **pod_on(host, f"httpd -f -p {STRAY_PORT}")})
+        pod = pod_on(host, f"trap exit TERM; httpd -f -p {STRAY_PORT} & wait")
+        trial.api.post(PODS, {"metadata": {"name": "stray"}, **pod})
         eventually("k3s's kubelet runs a pod of Coracle", lambda: is_listening(host, STRAY_PORT))
 
     def step(self):
@@ -50,7 +50,10 @@ class LoggingPod(Witness):
 
     def __init__(self, trial, host):
         self.host = host
-        trial.api.post(PODS, {"metadata": {"name": "log", "labels": {"job-name": "log"}}, **pod_on(host, "while sleep 1; do date; done")})
+        pod = pod_on(host, "trap exit TERM; while sleep 1; do date; done")
+        # The label exempts it from having to be Ready afterwards.
+        trial.api.post(PODS, {"metadata": {"name": "log", "labels": {"job-name": "log"}}, **pod})
+        eventually("the pod logs", self.step)
 
     def step(self):
         size = sum(file.stat().st_size for file in self.host.path("/var/log/pods").glob("scratch_log_*/main/0.log"))
@@ -120,10 +123,8 @@ def expect_unmoved(trial, hosts, starts):
     expect(container_starts(hosts).items() <= starts.items(), "a container was restarted")
     for host in hosts:
         expect(is_ready(trial.api.get(f"/api/v1/nodes/{host.name}")), f"node {host.name} is not ready")
-        # The route has only port 443, which wait_until_serving has tried.
-        connection = http.client.HTTPConnection(host.address, 80, timeout=10)
-        connection.request("GET", "/")
-        expect_text(connection.getresponse().status, 404)
+        # wait_until_serving has tried port 443.
+        eventually(f"port 80 responds on {host.name}", lambda host=host: expect_text(fetch(host, 80, "/index.html"), PAGE), 60)
 
 
 def cancel_revert(trial, line):
@@ -142,12 +143,12 @@ def cancel_revert(trial, line):
     expect_text(container_starts(trial.hosts), starts)
 
 
-def revert_without(trial, absent):
+def revert_without(trial, absent, line):
     first, other = [host for host in trial.hosts if host is not absent]
     with trial.witnessed(keeps_api_writes=False), trial.one_clean_restart():
         Command(first, "--revert", "--yes", "--without", "unknown").wait(succeeds=False)
         absent.power_cut()
-        commands = [Command(first, "--revert", "--yes", "--without", absent.name), Command(other, "--revert")]
+        commands = [Command(first, "--revert", "--yes", "--without", absent.name), Command(other, "--revert", *line)]
         eventually("k3s starts", lambda: current_step(first) in ("await-k3s", "reverted") and trial.api.get("/version"), 600)
         absent.boot()
         for command in [*commands, Command(absent, "--revert")]:
@@ -167,6 +168,7 @@ def there_for_good(trial):
 def agents(trial):
     trial.start(servers=1, agents=2)
     _, early, late = trial.hosts
+    trial.cluster.kubectl("--namespace", "shop", "create", "ingress", "plain", "--rule", "shop.test/index.html=web:8080")
     starts, runs = container_starts([early, late]), Runs(trial.api, late)
     with trial.witnessed(keeps_api_writes=True), trial.one_clean_restart(is_expected=False):
         with trial.check("the server moves"):
@@ -181,16 +183,12 @@ def agents(trial):
             expect_unmoved(trial, [late], starts)
         with trial.check("a revert that waits is cancelled"):
             cancel_revert(trial, line)
-    with trial.check("back with an agent that never moved; completed runs are not repeated"):
+    with trial.check("back with an agent that never moved, and without one that is off; completed runs are not repeated"):
         with StrayPod(trial, late) as stray:
-            print(trial.back(*line))
+            revert_without(trial, early, line)
         stray.verify()
         expect_text(runs.times(), times)
         expect_text(len(trial.api.items(f"{PODS}?labelSelector=job-name=slow")), 1)
-    with trial.check("there"):
-        trial.there()
-    with trial.check("back without a machine that is off, which follows later"):
-        revert_without(trial, early)
     there_for_good(trial)
 
 

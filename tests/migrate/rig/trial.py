@@ -49,6 +49,7 @@ class Trial:
         for host in self.hosts:
             shutil.copy(self.binary, host.path(DOWNLOAD))
         self.applications.wait_until_serving()
+        self.applications.pin_cron_job()
         self.baseline = Baseline(self.applications)
 
     @contextlib.contextmanager
@@ -123,9 +124,9 @@ class Trial:
         expect_no_warning(outputs)
         return outputs[0]
 
-    def back(self, *arguments):
+    def back(self):
         with self.witnessed(keeps_api_writes=False), self.one_clean_restart():
-            commands = [Command(host, "--revert", "--yes", *arguments) for host in self.hosts]
+            commands = [Command(host, "--revert", "--yes") for host in self.hosts]
             outputs = [command.wait() for command in commands]
             self.verify("k3s")
         expect_no_warning(outputs)

@@ -29,8 +29,9 @@ impl Worker {
     }
 
     pub(super) fn revert_instruction(&self) -> String {
+        let others = if self.journal.has_started() { "machine, also on those that have not moved" } else { "server" };
         format!(
-            "Unless you have done so, run this on each other machine, also on those that have not moved:\n  {}\n\
+            "Unless you have done so, run this on each other {others}:\n  {}\n\
              For a machine that is turned off, repeat it here with --without NODE.",
             self.journal.revert_command()
         )
@@ -39,43 +40,51 @@ impl Worker {
     /// Without an API this phase is skipped, and the machines meet only at the rendezvous.
     pub async fn gather_machines(&mut self) -> anyhow::Result<()> {
         if self.journal.progress.is_cancelled {
-            return self.dismiss_machines().await;
+            return self.dismiss_machines(None).await;
         }
         let begin = Instant::now();
         let instruction = self.revert_instruction() + "\nTo stay with Coracle: sudo coracle migrate --cancel-revert";
         while let Some(others) = self.others_in_coracle().await {
             let progress = &mut self.journal.progress;
             progress.machines = others.iter().map(|it| &it.name).chain(&progress.without).cloned().collect();
-            let missing = others.into_iter().filter(|it| !it.is_waiting(&self.journal.offer, Coracle));
-            if !self.is_missing(missing.map(|it| it.name).collect(), &instruction)? {
+            let missing = others.iter().filter(|it| !it.is_waiting(&self.journal.offer, Coracle));
+            let is_complete = !self.is_missing(missing.map(|it| it.name.clone()).collect(), &instruction)?;
+            let mut is_settled = is_complete;
+            for machine in others.iter().filter(|it| it.is_committed != is_complete) {
+                // A Coracle that refuses writes must not prevent the revert.
+                is_settled &= machine.set_committed(&coracle_client(&self.journal), is_complete).await.is_err();
+            }
+            if is_settled {
                 break;
             }
-            if begin.elapsed() > GATHER_TIMEOUT {
-                self.journal.stay(Some(format!("{} did not revert", names(&self.journal.progress.missing))));
-                return Ok(());
+            if !is_complete && begin.elapsed() > GATHER_TIMEOUT {
+                let reason = format!("{} did not revert", names(&self.journal.progress.missing));
+                return self.dismiss_machines(Some(reason)).await;
             }
             pause().await;
         }
         if let Some(confirmed) = &self.journal.progress.confirmed
             && !request::lost_changes(&self.journal).await.is_ok_and(|changes| changes.critical().is_subset(confirmed))
         {
-            self.journal.stay(Some("by now there are changes that need confirmation; repeat the command".to_owned()));
-            return Ok(());
+            let reason = "by now there are changes that need confirmation; repeat the command on all machines";
+            return self.dismiss_machines(Some(reason.to_owned())).await;
         }
         // After the commit, a power cut leaves no API to read them from.
-        self.note_runs().await
+        self.journal.progress.completed_runs = self.runs().await.completed;
+        Ok(())
     }
 
     /// A machine stops waiting when its annotation is gone.
-    async fn dismiss_machines(&mut self) -> anyhow::Result<()> {
+    async fn dismiss_machines(&mut self, reason: Option<String>) -> anyhow::Result<()> {
         let (others, offer) = (self.others_in_coracle().await, &self.journal.offer);
         if others.is_none() {
             self.warn(&["Coracle does not respond, so cancel the revert on each other machine too".to_owned()]);
         }
         for machine in others.iter().flatten().filter(|it| it.is_waiting(offer, Coracle)) {
+            machine.set_committed(&coracle_client(&self.journal), false).await?;
             offer.set_waiting(&coracle_client(&self.journal), &machine.name, None).await?;
         }
-        self.journal.stay(None);
+        self.journal.stay(reason);
         Ok(())
     }
 }
@@ -113,6 +122,11 @@ impl Worker {
         let is_moving = (Step::Gather..Step::Migrated).contains(&self.journal.reached);
         if !self.set_waiting(is_moving.then_some(K3s)).await {
             self.warn(&[format!("{first} does not respond; if it reverts, it waits for this machine")]);
+        }
+        if Machine::get(&self.first(), &self.journal.k3s.node_name).await.is_ok_and(|own| own.is_committed) {
+            self.detail(format_args!("{first} relies on this machine by now, so the revert continues"));
+            self.journal.progress.is_cancelled = false;
+            return Box::pin(self.await_revert()).await;
         }
         self.journal.stay(reason);
         Ok(())
