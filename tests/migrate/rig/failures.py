@@ -9,17 +9,18 @@ from .stepper import Stepper
 
 PODS = "/api/v1/namespaces/scratch/pods"
 OFFER = "To go back to k3s: sudo coracle migrate --revert"
-SCRIPT, OWN_PODS, CNI = "/usr/local/bin/k3s-uninstall.sh", "/var/lib/coracle/agent/pods", "/var/lib/cni/results"
+SCRIPT, RECORDS, CNI = "/usr/local/bin/k3s-uninstall.sh", "/var/lib/coracle/agent/containers", "/var/lib/cni/results"
 # For each step: what makes it fail, the step of the return until which that lasts, what repairs it, and whether pods have stopped by then.
 OBSTACLES = {
     "stop-k3s": (f"mount --bind -o ro {SCRIPT} {SCRIPT}", "await-k3s", f"umount {SCRIPT}", False),
-    "stop-containers": (f"mount --mkdir -t tmpfs -o nr_inodes=1 full {OWN_PODS}", "clean-up", f"umount {OWN_PODS}", True),
+    "stop-containers": (f"mount --mkdir -t tmpfs -o nr_inodes=1 full {RECORDS}", "clean-up", f"umount {RECORDS}", True),
     "clean-network": (f"mv {CNI} {CNI}.aside; touch {CNI}", "start-k3s", f"rm {CNI}; mv {CNI}.aside {CNI}", True),
 }
 
 
 def returns_by_itself(trial, step):
     host, (obstruct, until, repair, has_stopped) = trial.hosts[0], OBSTACLES[step]
+    starts = len(trial.applications.database_starts())
     with trial.witnessed(keeps_api_writes=True), trial.one_clean_restart(has_stopped):
         with Stepper(host) as stepper:
             command = Command(host, "--yes")
@@ -30,6 +31,7 @@ def returns_by_itself(trial, step):
         print(output[output.find("coracle-migrate.service") :])
         expect(len(re.findall("^failed while", output, re.MULTILINE)) == 3, "the step should have been tried three times")
         expect("This machine runs k3s again" in output and trial.status()["step"] == "reverted", trial.status())
+        expect(len(trial.applications.database_starts()) == starts + has_stopped, "the command has not waited for the pods")
         trial.verify("k3s")
 
 
