@@ -190,7 +190,7 @@ impl Worker {
         keys::finish(data_dir())?;
         files::remove(&data_dir().join(changes::INVENTORY))?;
         containers::finish(k3s, data_dir())?;
-        journal.offer.network.finish()?;
+        journal.offer.network.finish(journal.progress.stopped_at.unwrap_or_default())?;
         for note in leftovers::remove(k3s, journal.offer.network.has_flannel, &journal.progress.volumes)? {
             self.detail(note);
         }

@@ -111,7 +111,8 @@ impl Worker {
     /// Appends to the log, unless a step keeps failing: the journal then has the last error.
     pub fn log(&self, text: impl Display) {
         if self.journal.progress.failures < ATTEMPTS {
-            let _ = (&self.log).write_all(format!("{text}\n").as_bytes());
+            // A power cut would leave zeros in place of the warnings of steps that are not repeated.
+            let _ = (&self.log).write_all(format!("{text}\n").as_bytes()).and_then(|()| self.log.sync_data());
         }
     }
 

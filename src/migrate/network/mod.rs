@@ -20,7 +20,7 @@ mod tests;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use coracle_network::NetworkError;
@@ -124,13 +124,16 @@ impl K3sNetwork {
         Ok(warnings)
     }
 
-    /// Removes the cached results and flannel's leases, which only a revert would need.
+    /// Removes the cached results and flannel's leases, which only a revert would need. Results from after `stopped_at`, in seconds
+    /// since the epoch, are those of another runtime.
     ///
     /// # Errors
     /// A file is not accessible.
-    pub fn finish(&self) -> Result<(), Error> {
-        let mut paths = Vec::from_iter(sandboxes::read(&self.cni_dir)?.into_iter().map(|sandbox| sandbox.file));
-        if self.has_flannel {
+    pub fn finish(&self, stopped_at: i64) -> Result<(), Error> {
+        let files = sandboxes::read(&self.cni_dir)?.into_iter().map(|sandbox| sandbox.file);
+        let (mut paths, later): (Vec<_>, Vec<_>) =
+            files.partition(|path| path.metadata().is_ok_and(|file| file.mtime() <= stopped_at));
+        if self.has_flannel && later.is_empty() {
             paths.extend(FLANNEL_STATE.map(|name| self.cni_dir.join(name)));
         }
         let remove = |path: PathBuf| coracle_host::tree::remove(&path).map_err(|error| Error::File(path, error));

@@ -162,8 +162,10 @@ fn the_end_removes_only_the_files_of_the_cluster() {
     let paths = ["networks/cbr0", "networks/podman", "results/c0ffee01", "results/f00df00d"]
         .map(|name| folder.path().join(name));
     paths[..2].iter().for_each(|path| std::fs::create_dir_all(path).unwrap());
+    network.finish(0).unwrap();
+    assert!(paths.iter().all(|path| path.exists()));
     for has_flannel in [false, true] {
-        K3sNetwork { has_flannel, ..network.clone() }.finish().unwrap();
+        K3sNetwork { has_flannel, ..network.clone() }.finish(i64::MAX).unwrap();
         assert_eq!(paths.each_ref().map(|path| path.exists()), [!has_flannel, true, false, true]);
     }
 }
