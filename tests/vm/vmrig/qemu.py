@@ -9,7 +9,7 @@ from .machine import Machine
 from .settings import ACCELERATOR, AGENT_PORTS, BASE, STATE
 
 # A machine keeps these settings for its next start.
-DEFAULTS = {"mem": "512M", "cpus": 1, "append": "", "net": ["0"], "data": None}
+DEFAULTS = {"mem": "512M", "cpus": 1, "icount": False, "append": "", "net": ["0"], "data": None}
 # x86-64-v2. Emulating AVX would only make the guest slower.
 EMULATED_CPU = "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+rdrand,+rdseed"
 # QEMU rejects invalid arguments within this many seconds.
@@ -58,15 +58,19 @@ def command_line(machine, options):
     kernel_parameters = (f"console=ttyS0 quiet net.ifnames=0 vmrig.name={machine.name} vmrig.id={config['id']} "
                          f"vmrig.nets={','.join(map(str, machine.networks()))} vmrig.route={'' if options.no_route else 'y'} "
                          + config["append"])
+    # The programs of Kubernetes overflow a smaller cache of translations. It takes memory only as it fills.
+    emulator = f"tcg,thread={'single' if config['icount'] else 'multi'},tb-size={1024 if config['icount'] else 256}"
     command = [
         "qemu-system-x86_64", "-name", f"vmrig-{machine.name}", "-M", "q35", "-smp", str(config["cpus"]), "-m", config["mem"],
-        "-accel", "tcg,thread=multi,tb-size=256" if is_emulated else ACCELERATOR, "-cpu", EMULATED_CPU if is_emulated else "host",
+        "-accel", emulator if is_emulated else ACCELERATOR, "-cpu", EMULATED_CPU if is_emulated else "host",
         "-nodefaults", "-no-user-config", "-display", "none", "-rtc", f"clock=vm,base={options.rtc or 'utc'}",
         "-kernel", BASE / "vmlinux", "-initrd", BASE / "initrd", "-append", kernel_parameters,
         "-drive", "if=none,id=hd0,file=disk.qcow2,format=qcow2,cache=writeback,discard=unmap", "-device", "virtio-blk-pci,drive=hd0",
         "-device", "virtio-rng-pci", "-device", "virtio-serial-pci", "-qmp", "unix:qmp,server=on,wait=off",
         "-chardev", "file,id=console,path=console.log,append=on", "-serial", "chardev:console",
     ]
+    if config["icount"] and is_emulated:
+        command += ["-icount", "shift=0"]
     for port in range(AGENT_PORTS):
         command += ["-chardev", f"socket,id=a{port},path=a{port},server=on,wait=off",
                     "-device", f"virtserialport,chardev=a{port},name=vmrig.{port}"]
