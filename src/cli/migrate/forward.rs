@@ -159,7 +159,8 @@ impl Worker {
         let progress = &self.journal.progress;
         if outcome.problem.is_none() {
             let ready_at = (jiff::Timestamp::now() - outcome.ready_for).as_second();
-            let state = progress.stopped_at.map(|at| format!("were Ready again after {} s", ready_at - at));
+            let stopped_at = progress.stopped_at.filter(|_| !progress.waits_again);
+            let state = stopped_at.map(|at| format!("were Ready again after {} s", ready_at - at));
             self.log(format_args!(
                 "\nThis machine runs Coracle. Its pods ({}) {}.\n  \
                  {REVERT}   goes back to k3s\n  sudo coracle migrate --finish   removes k3s",

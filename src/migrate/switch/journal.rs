@@ -69,6 +69,8 @@ pub struct Progress {
     pub memory: u64,
     /// When the containers began to stop, in seconds since the epoch.
     pub stopped_at: Option<i64>,
+    /// The user has repeated the wait for the pods, so the time at which they became Ready is unknown.
+    pub waits_again: bool,
     /// Paths of volumes, which `--finish` keeps.
     pub volumes: Vec<PathBuf>,
     /// The user wants this machine to stop waiting for others.
@@ -202,7 +204,7 @@ impl Journal {
                 journal.revert(without);
             }
             Some(Request::Await { timeout }) if journal.step == Step::Migrated => {
-                (journal.timeout, journal.progress.stopped_at, journal.progress.problem) = (timeout, None, None);
+                (journal.timeout, journal.progress.waits_again, journal.progress.problem) = (timeout, true, None);
                 journal.enter(Step::StartCoracle);
             }
             Some(Request::CancelRevert) if journal.step == Step::GatherRevert => journal.progress.is_cancelled = true,

@@ -87,6 +87,9 @@ fn a_request_applies_only_where_it_is_safe() {
     let wait = || Some(Request::Await { timeout: Duration::ZERO });
     assert_eq!(resumed("s1", Step::Migrated, wait()), Step::StartCoracle);
     assert_eq!(resumed("s1", Step::CleanUp, wait()), Step::CleanUp);
+    let mut migrated = journal("s1", Step::Migrated);
+    migrated.progress.stopped_at = Some(7);
+    assert_eq!(Journal::resume(Some(migrated), wait()).unwrap().progress.stopped_at, Some(7), "--finish needs it");
     let begin = || Some(Request::Begin(Box::new(journal("s1", Step::Prepare))));
     assert_eq!(resumed("s1", Step::Migrated, begin()), Step::Migrated);
     assert_eq!(resumed("s1", Step::Reverted, begin()), Step::Prepare);
