@@ -257,7 +257,9 @@ async fn completed_runs_are_recorded_in_a_frozen_k3s_and_the_others_are_listed()
     let complete = "conditions: [{type: Complete, status: 'True'}]";
     let later = [
         ("CronJob", "active", "lastScheduleTime: '2026-01-01T00:00:00Z', active: [{name: a}]"),
-        ("CronJob", "done", "lastScheduleTime: '2026-01-01T00:00:00Z'"),
+        // The success is that of an earlier run.
+        ("CronJob", "done", "lastScheduleTime: '2026-01-01T00:00:00Z', lastSuccessfulTime: '2026-01-01T00:00:09Z'"),
+        ("Job", "done-29453760", "conditions: []"),
         ("CronJob", "idle", ""),
         ("Job", "done", complete),
         ("Job", "half", "succeeded: 1"),

@@ -75,7 +75,8 @@ impl Baseline {
                 };
                 let path = resource.object(meta(&object, "namespace"), meta(&object, "name"));
                 let patch = json!([{"op": "add", "path": field, "value": object.pointer(field)}]);
-                runs.completed.push(Completed { subject, path, patch, has_succeeded: has_succeeded(&object) });
+                let has_succeeded = has_succeeded(last_job(coracle, &object).await?.as_ref().unwrap_or(&object));
+                runs.completed.push(Completed { subject, path, patch, has_succeeded });
             }
         }
         // They were deleted, so their outcome is unknown.
@@ -121,6 +122,13 @@ fn progress(resource: &Resource, object: &Value) -> Option<Value> {
     }
     let is_unfinished = *resource == JOBS && !is_true_json(object, "Complete") && !is_true_json(object, "Failed");
     is_unfinished.then(|| object["status"]["succeeded"].clone())
+}
+
+/// The Job of a CronJob's last run, if it still exists. Where runs overlap, the CronJob's last success may be an earlier run's.
+async fn last_job(coracle: &Source, cron_job: &Value) -> Result<Option<Value>, SourceError> {
+    let Ok(time) = text_at(cron_job, "/status/lastScheduleTime").parse::<jiff::Timestamp>() else { return Ok(None) };
+    let name = format!("{}-{}", meta(cron_job, "name"), time.as_second() / 60);
+    coracle.get(&JOBS.object(meta(cron_job, "namespace"), &name)).await
 }
 
 /// For a Job, or the last run of a CronJob. The API's times are in UTC, so they compare as text.
