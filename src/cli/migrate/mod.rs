@@ -145,8 +145,12 @@ async fn dispatch(args: &MigrateArgs) -> anyhow::Result<ExitCode> {
     let code = progress::follow(request)?;
     // A command in another terminal or on another machine may have decided otherwise.
     if let Some(journal) = Journal::load()?.filter(|_| is_requested) {
-        // An agent that was still preparing its move has only undone that.
-        if args.revert && args.join.is_some() && was_preparing && journal.step == Step::RolledBack {
+        // An agent that was still preparing its move has only undone that, which is enough unless the servers have moved.
+        if let Some(first) = args.join.filter(|_| args.revert && args.without.is_empty())
+            && was_preparing
+            && journal.step == Step::RolledBack
+            && !request::runs_k3s(&journal.k3s, first).await
+        {
             return Box::pin(dispatch(args)).await;
         }
         let has_stayed = journal.step == Step::Migrated || journal.step == Step::RolledBack && journal.only_reverts();

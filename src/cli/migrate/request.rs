@@ -130,9 +130,7 @@ pub async fn join_revert(
         "--without: if the first server is lost, turn this machine off until k3s runs again"
     );
     let own = rendezvous::Report { node: k3s.node_name.clone(), stopped: None };
-    let offer = if machines::probe(&machines::client(k3s_kubeconfig(&k3s), Some(address))).await
-        == Serving::Api(Distribution::K3s)
-    {
+    let offer = if runs_k3s(&k3s, address).await {
         bail!("{address} runs k3s; if it went back without this machine, reboot this machine");
     } else if rendezvous::report(address, &secret, &own).await.is_some_and(|it| it.stop == Distribution::Coracle) {
         // There is no API to read the offer from, and the network of this machine stays as it is.
@@ -269,4 +267,8 @@ fn confirm(args: &MigrateArgs, consequence: &str) -> anyhow::Result<()> {
     }
     ensure!(terminal::is_interactive(), "nothing was changed\n{consequence} To confirm that, add --yes.");
     terminal::confirm(&format!("{consequence} Continue?"))
+}
+
+pub async fn runs_k3s(k3s: &Installation, server: SocketAddr) -> bool {
+    machines::probe(&machines::client(k3s_kubeconfig(k3s), Some(server))).await == Serving::Api(Distribution::K3s)
 }

@@ -91,7 +91,8 @@ impl Offer {
     /// Removes the annotations of this migration from all Nodes.
     pub async fn withdraw(&self, client: &Client) -> ApiResult<()> {
         for machine in Machine::list(client).await?.iter().filter(|machine| machine.has(self)) {
-            annotate(client, &machine.name, json!({ OFFER: null, WAITING: null, RESERVED_FOR: null })).await?;
+            annotate(client, &machine.name, json!({ OFFER: null, WAITING: null, RESERVED_FOR: null, COMMITTED: null }))
+                .await?;
         }
         Ok(())
     }

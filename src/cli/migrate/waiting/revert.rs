@@ -80,9 +80,13 @@ impl Worker {
         if others.is_none() {
             self.warn(&["Coracle does not respond, so cancel the revert on each other machine too".to_owned()]);
         }
-        for machine in others.iter().flatten().filter(|it| it.is_waiting(offer, Coracle)) {
-            machine.set_committed(&coracle_client(&self.journal), false).await?;
-            offer.set_waiting(&coracle_client(&self.journal), &machine.name, None).await?;
+        for machine in others.iter().flatten() {
+            if machine.is_committed {
+                machine.set_committed(&coracle_client(&self.journal), false).await?;
+            }
+            if machine.is_waiting(offer, Coracle) {
+                offer.set_waiting(&coracle_client(&self.journal), &machine.name, None).await?;
+            }
         }
         self.journal.stay(reason);
         Ok(())
