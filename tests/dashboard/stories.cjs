@@ -83,7 +83,8 @@ story("the overview shows machines, backups, certificates and warnings", async (
   const card = (title) => page.locator(".card", { has: page.getByRole("heading", { name: title }) });
   await eventually(async () => assert.equal(await card("Nodes").getByRole("meter").count(), 6));
   assert.match(await card("Servers").innerText(), /s1\s+Leader\s+0 entries\s+ready/);
-  assert.match(await card("Backups").innerText(), /1 snapshot on s1/);
+  // The schedule adds one at noon and at midnight.
+  assert.match(await card("Backups").innerText(), /\b(1 snapshot|2 snapshots) on s1/);
   assert.match(await card("Certificates").innerText(), /36\dd left/);
   await card("Recent warnings").getByText("BackOff").first().waitFor();
 });
