@@ -50,7 +50,11 @@ function importShell() {
   fs.writeFileSync(path.join(folder, "config.json"), JSON.stringify({ architecture, os: "linux", config: {}, rootfs: { type: "layers", diff_ids: [layer] } }));
   fs.writeFileSync(path.join(folder, "manifest.json"), JSON.stringify([{ Config: "config.json", RepoTags: [SHELL_IMAGE], Layers: ["layer.tar"] }]));
   run("tar", ["-cf", "image.tar", "manifest.json", "config.json", "layer.tar"], { cwd: folder });
-  for (const host of ["s1", "a1"]) coracle(host, "images", "import", path.join(folder, "image.tar"));
+  for (const host of ["s1", "a1"]) {
+    coracle(host, "images", "import", path.join(folder, "image.tar"));
+    // Only images from this folder are kept between two stories on a disk that is 85 % full.
+    fs.cpSync(path.join(folder, "image.tar"), path.join(HOSTS, host, "data/agent/images/shell.tar"));
+  }
 }
 
 /** Runs `coracle dashboard`. `nextLink` presses Enter for another link. */
