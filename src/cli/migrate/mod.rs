@@ -146,7 +146,7 @@ async fn dispatch(args: &MigrateArgs) -> anyhow::Result<ExitCode> {
     // A command in another terminal or on another machine may have decided otherwise.
     if let Some(journal) = Journal::load()?.filter(|_| is_requested) {
         // An agent that was still preparing its move has only undone that, which is enough unless the servers have moved.
-        if let Some(first) = args.join.filter(|_| args.revert && args.without.is_empty())
+        if let Some(first) = args.join.filter(|_| args.revert)
             && was_preparing
             && journal.step == Step::RolledBack
             && !request::runs_k3s(&journal.k3s, first).await
