@@ -3,6 +3,8 @@
 //! What is counted all the time is a [`Counter`], [`Gauge`] or [`Histogram`] in a `static`, as in upstream's registry; what is read
 //! when somebody asks is written to a [`Text`] directly.
 
+mod exponential;
+
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -11,6 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 
 use crate::ordering::Order;
+pub use exponential::Exponential;
 
 /// `Content-Type` of the format.
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -33,13 +36,33 @@ const SERIES_MAX: usize = 10_000;
 
 /// An answer to a scrape.
 #[derive(Default)]
-pub struct Text(String);
+pub struct Text {
+    content: String,
+    /// Native buckets, which the text format lacks, by the position of their series' `_count` line.
+    native: Option<BTreeMap<usize, Exponential>>,
+}
 
 impl Text {
+    /// An empty text that also collects the native buckets of histograms.
+    #[must_use]
+    pub fn with_native_buckets() -> Text {
+        Text { content: String::new(), native: Some(BTreeMap::new()) }
+    }
+
+    /// Each line. The `_count` of a histogram comes with its native buckets, if they were collected.
+    pub fn lines(&self) -> impl Iterator<Item = (&str, Option<&Exponential>)> {
+        let mut position = 0;
+        self.content.split('\n').map(move |line| {
+            let native = self.native.as_ref().and_then(|native| native.get(&position));
+            position += line.len() + 1;
+            (line, native)
+        })
+    }
+
     /// Begins a metric; `kind` is `counter`, `gauge` or `histogram`.
     pub fn metric(&mut self, name: &str, kind: &str, help: &str) {
         // Writing to a string does not fail.
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        let _ = writeln!(self.content, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
     /// The content of `/metrics/slis`. `run` returns the name and result of each check of an endpoint.
@@ -62,42 +85,42 @@ impl Text {
     /// One value of a metric.
     pub fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: impl std::fmt::Display) {
         self.line(name, labels, value);
-        self.0.push('\n');
+        self.content.push('\n');
     }
 
     /// One value that was measured at this time.
     pub fn sample_at(&mut self, name: &str, labels: &[(&str, &str)], value: impl std::fmt::Display, at: SystemTime) {
         self.line(name, labels, value);
         let millis = at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
-        let _ = writeln!(self.0, " {millis}");
+        let _ = writeln!(self.content, " {millis}");
     }
 
     fn line(&mut self, name: &str, labels: &[(&str, &str)], value: impl std::fmt::Display) {
-        self.0.push_str(name);
+        self.content.push_str(name);
         for (index, (key, value)) in labels.iter().enumerate() {
-            let _ = write!(self.0, "{}{key}=\"", if index == 0 { '{' } else { ',' });
+            let _ = write!(self.content, "{}{key}=\"", if index == 0 { '{' } else { ',' });
             for c in value.chars() {
                 match c {
-                    '\\' => self.0.push_str("\\\\"),
-                    '"' => self.0.push_str("\\\""),
-                    '\n' => self.0.push_str("\\n"),
-                    c => self.0.push(c),
+                    '\\' => self.content.push_str("\\\\"),
+                    '"' => self.content.push_str("\\\""),
+                    '\n' => self.content.push_str("\\n"),
+                    c => self.content.push(c),
                 }
             }
-            self.0.push('"');
+            self.content.push('"');
         }
-        let _ = write!(self.0, "{} {value}", if labels.is_empty() { "" } else { "}" });
+        let _ = write!(self.content, "{} {value}", if labels.is_empty() { "" } else { "}" });
     }
 
     /// The whole text.
     #[must_use]
     pub fn finish(self) -> String {
-        self.0
+        self.content
     }
 
     /// Adds text in the same format.
     pub fn append(&mut self, text: &str) {
-        self.0.push_str(text);
+        self.content.push_str(text);
     }
 }
 
@@ -217,6 +240,7 @@ struct Buckets {
     /// One a bound, and one for what is above all.
     counts: Vec<u64>,
     sum: f64,
+    native: Exponential,
 }
 
 /// How long something takes.
@@ -247,6 +271,7 @@ impl Histogram {
             value.counts.resize(self.bounds.len() + 1, 0);
             value.counts[bucket] += 1;
             value.sum += seconds;
+            value.native.observe(seconds);
         });
     }
 
@@ -268,6 +293,9 @@ impl Histogram {
                 text.sample(&buckets, &labels, total);
             }
             text.sample(&sum, labels, value.sum);
+            if let Some(native) = &mut text.native {
+                native.insert(text.content.len(), value.native.clone());
+            }
             text.sample(&count, labels, total);
         });
     }

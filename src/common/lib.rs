@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`child`] | the environment of the programs that Coracle runs |
 //! | [`dns`] | DNS messages, and name resolution without the C library |
+//! | [`exposition`] | the formats in which metrics are served |
 //! | [`files`] | atomic file writes and folder changes |
 //! | `finding` | one thing that is wrong, as `coracle status`, the dashboard, metrics and alerts share it |
 //! | [`findings`] | persistent problems of this machine, for the Node's condition and `coracle status` |
@@ -25,6 +26,7 @@
 
 pub mod child;
 pub mod dns;
+pub mod exposition;
 pub mod files;
 mod finding;
 pub mod findings;

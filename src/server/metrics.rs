@@ -6,10 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
+use coracle_apimachinery::metrics::Text;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::routing::query::Query;
 use coracle_apiserver::{ApiServer, metrics};
+use coracle_common::exposition::Format;
 use coracle_controller_runtime::INFORMER_USER;
 use coracle_http::server::respond;
 use coracle_node::metrics::{Component, Member, SLIS_PATH, port, process};
@@ -29,7 +30,8 @@ pub fn attach(admin: &Admin) {
     let sources = (api.clone(), admin.cluster.node.clone(), FindingCounts::new(admin.clone()), volumes);
     let handler = Arc::new(move |request: Request<Body>| {
         let ((api, node, findings, volumes), uri) = (sources.clone(), request.uri().clone());
-        async move { answer(&api, &node, &findings, &volumes, &uri).await }.boxed()
+        let format = Format::accepted(request.headers());
+        async move { answer(&api, &node, &findings, &volumes, &uri, format).await }.boxed()
     });
     api.add_path("/metrics", handler.clone());
     api.add_path(SLIS_PATH, handler);
@@ -41,8 +43,9 @@ async fn answer(
     findings: &FindingCounts,
     volumes: &Volumes,
     uri: &Uri,
+    format: Format,
 ) -> Response<Body> {
-    let mut text = Text::default();
+    let mut text = format.text();
     match Query::parse(uri.query()).get("component").unwrap_or_default() {
         // Also every escaped spelling of the other path, for which alone the caller may be authorized.
         _ if uri.path() != "/metrics" => api.health().write_metrics(&mut text),
@@ -65,7 +68,7 @@ async fn answer(
             return Status::bad_request(why).into_response();
         }
     }
-    respond(StatusCode::OK, MEDIA_TYPE, text.finish().into())
+    respond(StatusCode::OK, format.media_type(), format.encode(text).into())
 }
 
 struct Store(Node);

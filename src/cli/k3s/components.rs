@@ -35,7 +35,7 @@ const COMMON: &[Row] = &[
          +KubeletCredentialProviders +KubeletPodResources +ManifestBasedAdmissionControlConfig \
          +MatchLabelKeysInPodAffinity +MatchLabelKeysInPodTopologySpread +MaxUnavailableStatefulSet +MemoryQoS \
          +MixedProtocolLBService +MutablePodResourcesForSuspendedJobs +MutableSchedulingDirectivesForSuspendedJobs \
-         +MutatingAdmissionPolicy +NFTablesProxyMode +NodeDeclaredFeatures +NodeLogQuery +NodeSwap \
+         +MutatingAdmissionPolicy +NFTablesProxyMode +NativeHistograms +NodeDeclaredFeatures +NodeLogQuery +NodeSwap \
          +PodCertificateRequest +PodDeletionCost +PodLevelResources +PodLifecycleSleepAction +PodSchedulingReadiness \
          +PodSecurity +PodsAPI +ProcMountType +ReadWriteOncePod +RecursiveReadOnlyMounts \
          +RelaxedServiceNameValidation +ResourceHealthStatus +RestartAllContainersOnContainerExits \

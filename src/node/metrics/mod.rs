@@ -21,8 +21,9 @@ use std::net::IpAddr;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::metrics::{CONTROLLER_MANAGER_PORT, DNS_METRICS_PORT, KUBELET_PORT, SCHEDULER_PORT, Text};
 use coracle_apimachinery::status::Status;
+use coracle_common::exposition::Format;
 use coracle_common::link::NodeLink;
-use http::Request;
+use http::{Request, header};
 
 /// Results of health checks (KEP-3466).
 pub const SLIS_PATH: &str = "/metrics/slis";
@@ -81,8 +82,8 @@ impl Component {
 
     /// The metrics at one of [`Component::paths`]. The link also runs commands in containers, so no byte of a caller's request may
     /// reach it: hence `'static`.
-    async fn collect(&self, path: &'static str) -> Result<Text, Status> {
-        let mut text = Text::default();
+    async fn collect(&self, path: &'static str, format: Format) -> Result<Vec<u8>, Status> {
+        let mut text = format.text();
         match self {
             _ if path == SLIS_PATH => text.health_checks(&|_| vec![("ping".to_owned(), true)]),
             Component::ControllerManager => coracle_controller_runtime::metrics::write(&mut text),
@@ -90,16 +91,16 @@ impl Component {
             Component::Dns => coracle_network::dns::metrics::write(&mut text),
             Component::ServiceProxy { .. } => coracle_network::proxy::metrics::write(&mut text),
             Component::Store(member) => member.write(&mut text),
-            Component::Kubelet { link, .. } => text.append(&from_kubelet(link, path).await?),
+            Component::Kubelet { link, .. } => return from_kubelet(link, path, format).await,
         }
-        Ok(text)
+        Ok(format.encode(text))
     }
 }
 
-async fn from_kubelet(link: &NodeLink, path: &str) -> Result<String, Status> {
-    let request = Request::get(path).body(Body::empty()).map_err(Status::internal)?;
+async fn from_kubelet(link: &NodeLink, path: &str, format: Format) -> Result<Vec<u8>, Status> {
+    let request = Request::get(path).header(header::ACCEPT, format.media_type());
+    let request = request.body(Body::empty()).map_err(Status::internal)?;
     let (head, body) = link.send(request).await.map_err(Status::internal)?.into_parts();
     let body = Body::new(body).collect(usize::MAX).await.map_err(Status::internal)?;
-    let text = String::from_utf8_lossy(&body).into_owned();
-    if head.status.is_success() { Ok(text) } else { Err(Status::internal(text)) }
+    if head.status.is_success() { Ok(body.into()) } else { Err(Status::internal(String::from_utf8_lossy(&body))) }
 }

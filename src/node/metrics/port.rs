@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Client;
-use coracle_apimachinery::metrics::MEDIA_TYPE;
 use coracle_apimachinery::status::Status;
 use coracle_auth::authn::bearer_token;
 use coracle_auth::pki::LiveKeys;
+use coracle_common::exposition::Format;
 use coracle_common::findings::Findings;
 use coracle_http::listener::Connections;
 use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
@@ -151,14 +151,18 @@ impl Port {
             review::check(&self.api, &self.component, &token, path).await?;
             slot.promote(Rank::Caller);
         }
-        let media_type = if matches!(path, "/pods" | "/stats/summary") { "application/json" } else { MEDIA_TYPE };
         let (is_main, query) = (path == "/metrics", request.uri().query().unwrap_or_default());
+        // etcd has no native histograms, and a scraper that receives them drops the classic buckets that etcd's dashboards use.
+        let has_native = is_main && !matches!(self.component, Component::Store(_));
+        let format = if has_native { Format::accepted(request.headers()) } else { Format::Text };
+        let is_json = matches!(path, "/pods" | "/stats/summary");
+        let media_type = if is_json { "application/json" } else { format.media_type() };
         if path == "/stats/summary" && query.contains("only_cpu_and_memory=true") {
             path = "/stats/summary?only_cpu_and_memory=true";
         } else if is_main && self.node.as_ref().is_some_and(|node| *node.dns.borrow()) {
             path = "/metrics?dns=false";
         }
-        let mut text = self.component.collect(path).await?;
+        let (mut body, mut text) = (self.component.collect(path, format).await?, format.text());
         match self.component {
             Component::Dns => {}
             Component::Store(_) if is_main => process::write_usage(&mut text),
@@ -166,6 +170,7 @@ impl Port {
             _ if is_main => process::write_standard(&mut text),
             _ => {}
         }
-        Ok(respond(StatusCode::OK, media_type, text.finish().into()))
+        body.extend(format.encode(text));
+        Ok(respond(StatusCode::OK, media_type, body.into()))
     }
 }

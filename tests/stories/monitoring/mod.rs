@@ -4,6 +4,7 @@
 use std::process::Command;
 
 use coracle_apimachinery::client::query_escape;
+use prost::Message;
 use serde_json::Value;
 
 use crate::assert_eventually;
@@ -100,6 +101,66 @@ fn prometheus_finds_each_component_on_its_own_port_and_nothing_twice() {
         "container_fs_limit_bytes{id='/'} > 0",
     ];
     scrape(&Server::start(&["--metrics-bind-address=0.0.0.0"]), include_str!("ports.yml"), 6, &queries);
+}
+
+/// The fields of Prometheus' `MetricFamily` that lead to the schema of a native histogram.
+#[derive(prost::Message)]
+struct Family {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, repeated, tag = "4")]
+    metrics: Vec<Metric>,
+}
+
+#[derive(prost::Message)]
+struct Metric {
+    #[prost(message, optional, tag = "7")]
+    histogram: Option<Histogram>,
+}
+
+#[derive(prost::Message)]
+struct Histogram {
+    #[prost(sint32, optional, tag = "5")]
+    schema: Option<i32>,
+}
+
+#[test]
+fn components_serve_native_histograms_to_a_scraper_that_prefers_protobuf() {
+    const PROTOBUF: &str =
+        "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
+    let server = Server::start(&["--metrics-bind-address=0.0.0.0"]);
+    assert_eventually!(60, "a pod", server.kubectl_try(&["run", "web", "--image=coracle.local/hello"]));
+    server.kubectl(&["wait", "pod/web", "--for=condition=Ready", "--timeout=120s"]);
+    server.kubectl(&[
+        "create",
+        "clusterrolebinding",
+        "b",
+        "--clusterrole=cluster-admin",
+        "--user=system:serviceaccount:default:default",
+    ]);
+    let token = server.kubectl(&["create", "token", "default"]);
+    for (target, name) in [
+        ("6443/metrics", "apiserver_request_duration_seconds"),
+        ("6443/api/v1/nodes/n1/proxy/metrics", "kubelet_pod_start_duration_seconds"),
+        ("10250/metrics", "kubelet_pod_start_duration_seconds"),
+        ("10257/metrics", "workqueue_queue_duration_seconds"),
+        ("10259/metrics", "scheduler_pod_scheduling_sli_duration_seconds"),
+    ] {
+        assert_eventually!(60, format!("a native {name} at {target}"), {
+            let mut curl = server.host.command("curl");
+            curl.args(["-sSfk", "--max-time", "30", "--oauth2-bearer", &token, "-w", "%{stderr}%{content_type}"]);
+            curl.args(["-H", &format!("Accept: {PROTOBUF}"), &format!("https://127.0.0.1:{target}")]);
+            let output = curl.output().unwrap();
+            let (mut body, mut native) = (output.stdout.as_slice(), Vec::new());
+            while output.stderr == PROTOBUF.as_bytes() && !body.is_empty() {
+                let family = Family::decode_length_delimited(&mut body).unwrap();
+                let schema = family.metrics[0].histogram.as_ref().and_then(|histogram| histogram.schema);
+                native.extend(schema.map(|_| family.name));
+            }
+            let found = format!("{}: {native:?}", String::from_utf8_lossy(&output.stderr));
+            if native.iter().any(|family| family == name) { Ok(()) } else { Err(found) }
+        });
+    }
 }
 
 #[test]

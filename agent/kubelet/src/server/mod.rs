@@ -51,6 +51,7 @@ use coracle_apimachinery::load_balancer::ANNOUNCEMENTS_PATH;
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
 use coracle_apimachinery::release::UPGRADE_PATH;
 use coracle_apimachinery::statusz::Statusz;
+use coracle_common::exposition::Format;
 use coracle_common::pod::containers;
 use coracle_common::query::Query;
 use coracle_network::announce::Announcer;
@@ -184,8 +185,8 @@ impl NodeService {
                 summary::respond(&self.context, &self.statuses, self.usage.clone(), is_full).await
             }
             ["metrics"] => {
-                let has_dns = query.get("dns") != Some("false");
-                Ok(stats::metrics(&self.context, &self.statuses, &(self.ingress)().await, has_dns).await)
+                let (has_dns, format) = (query.get("dns") != Some("false"), Format::accepted(request.headers()));
+                Ok(stats::metrics(&self.context, &self.statuses, &(self.ingress)().await, has_dns, format).await)
             }
             ["metrics", "probes"] => Ok(probe_metrics()),
             ["metrics", "resource"] => stats::resource_metrics(&self.context, &self.statuses).await,

@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
 use coracle_apimachinery::ordering::Order;
+use coracle_common::exposition::Format;
 use http::{Response, StatusCode};
 
 use super::sample::{self, Sample, seconds};
@@ -138,13 +139,19 @@ fn resources(sample: &Sample) -> String {
 }
 
 /// `/metrics`: the kubelet itself, and the volumes of claims.
-pub async fn metrics(context: &Context, statuses: &PodStatuses, ingress: &str, has_dns: bool) -> Response<Body> {
-    let mut text = Text::default();
+pub async fn metrics(
+    context: &Context,
+    statuses: &PodStatuses,
+    ingress: &str,
+    has_dns: bool,
+    format: Format,
+) -> Response<Body> {
+    let mut text = format.text();
     crate::metrics::write(&mut text, &context.config.node_name, statuses);
     text.append(&volume_stats::metrics(context, statuses).await);
     if has_dns {
         coracle_network::dns::metrics::write(&mut text);
     }
     text.append(ingress);
-    answer(StatusCode::OK, MEDIA_TYPE, text.finish())
+    answer(StatusCode::OK, format.media_type(), format.encode(text))
 }
