@@ -248,8 +248,10 @@ fn watch(
     graph: &Arc<Mutex<Graph>>,
 ) {
     let mut watched = watched.lock();
-    let gone: Vec<Resource> =
-        watched.keys().filter(|resource| all_known && !wanted.contains(resource)).cloned().collect();
+    // With two versions of a resource watched, the removal of one would take objects that the other does not list again.
+    let is_replaced = |old: &Resource| wanted.iter().any(|new| new.group == old.group && new.plural == old.plural);
+    let is_gone = |resource: &&Resource| !wanted.contains(*resource) && (all_known || is_replaced(resource));
+    let gone: Vec<Resource> = watched.keys().filter(is_gone).cloned().collect();
     for resource in gone {
         watched.remove(&resource);
         informers.drop_metadata(&resource);
@@ -438,16 +440,18 @@ impl Garbage {
             self.remove_finalizer(node, live, FOREGROUND).await?;
             return Ok(Next::Done);
         }
+        // One that cannot be read or deleted must not hold up the others.
+        let mut result = Ok(Next::After(RESYNC_INTERVAL));
         for (dependent_uid, dependent) in &dependents {
             if !dependent.deleting {
-                let key = dependent_uid.to_string();
-                match Box::pin(self.reconcile_dependent(&key)).await {
+                match Box::pin(self.reconcile_dependent(dependent_uid)).await {
                     Err(ReconcileError::Api(error)) if error.is_not_found() => {}
-                    other => drop(other?),
+                    Err(error) => result = Err(error),
+                    Ok(_) => {}
                 }
             }
         }
-        Ok(Next::After(RESYNC_INTERVAL))
+        result
     }
 
     async fn reconcile_dependent(&self, uid: &str) -> Result<Next, ReconcileError> {
@@ -517,7 +521,7 @@ impl Garbage {
     }
 
     async fn delete(&self, uid: &str, node: &Node, live: &ObjectMeta, policy: &str) -> Result<(), ReconcileError> {
-        let options = DeleteOptions {
+        let mut options = DeleteOptions {
             propagation_policy: Some(policy.to_owned()),
             preconditions: Some(Preconditions {
                 uid: Some(uid.to_owned()),
@@ -526,7 +530,16 @@ impl Garbage {
             }),
             ..DeleteOptions::default()
         };
-        self.api.delete_with(&node.resource, &node.key, uid, &options).await?;
+        let mut result = self.api.delete_with(&node.resource, &node.key, uid, &options).await;
+        // As upstream: frequent updates of other fields must not starve the deletion.
+        if result.as_ref().is_err_and(ApiError::is_conflict) {
+            let current = self.api.get::<Live>(&node.resource, &node.key).await?.metadata;
+            if current.owner_references == live.owner_references && current.finalizers == live.finalizers {
+                options.preconditions = Some(Preconditions { uid: Some(uid.to_owned()), resource_version: None });
+                result = self.api.delete_with(&node.resource, &node.key, uid, &options).await;
+            }
+        }
+        result?;
         Ok(())
     }
 }
@@ -616,5 +629,46 @@ mod tests {
             assert_eq!(graph.dependents_of("owner").len(), count, "{namespace}");
             assert_eq!(graph.referrers("owner", false).len(), 1 - count, "{namespace}");
         }
+    }
+
+    /// An owner in foreground deletion with the dependents `a` and `b`, on an API with these responses.
+    fn collector(responses: Vec<(u16, String)>) -> (Garbage, Arc<Mutex<Vec<String>>>) {
+        let (api, _, requests) = crate::testing::scripted(responses);
+        let mut graph = Graph::default();
+        for one in [object("owner", &[], &[FOREGROUND]), object("a", &["owner"], &[]), object("b", &["owner"], &[])] {
+            change(&mut graph, None, Some(&one));
+        }
+        (Garbage { discovery: Discovery::new(api.clone()), api, graph: Arc::new(Mutex::new(graph)) }, requests)
+    }
+
+    #[tokio::test]
+    async fn a_dependent_that_fails_does_not_hold_up_the_others() {
+        let (garbage, requests) = collector(vec![(500, "{}".to_owned()); 2]);
+        let node = garbage.graph.lock().nodes["owner"].clone();
+        assert!(garbage.wait_for_dependents("owner", &node, &ObjectMeta::default()).await.is_err());
+        assert_eq!(requests.lock().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_deletion_is_repeated_after_a_conflict_unless_the_owners_have_changed() {
+        let adopter = json!([{"apiVersion": "v1", "kind": "Pod", "name": "new", "uid": "new"}]);
+        for (owners, is_deleted) in [(json!(null), true), (adopter, false)] {
+            let current = json!({"metadata": {"ownerReferences": owners}}).to_string();
+            let (garbage, requests) = collector(vec![(409, "{}".to_owned()), (200, current), (200, "{}".to_owned())]);
+            let node = garbage.graph.lock().nodes["a"].clone();
+            let result = garbage.delete("a", &node, &ObjectMeta::default(), "Background").await;
+            assert_eq!((result.is_ok(), requests.lock().len()), (is_deleted, 2 + usize::from(is_deleted)));
+        }
+    }
+
+    #[tokio::test]
+    async fn another_version_replaces_a_watch_although_discovery_is_incomplete() {
+        let (api, ..) = crate::testing::scripted(Vec::new());
+        let (watched, queue, graph) = (Mutex::default(), Arc::default(), Arc::default());
+        let next = Resource { version: "v2".into(), ..PODS.clone() };
+        for resource in [PODS.clone(), next.clone()] {
+            watch(api.informers(), &HashSet::from([resource]), false, &watched, &queue, &graph);
+        }
+        assert!(watched.lock().keys().eq([&next]));
     }
 }
