@@ -47,8 +47,9 @@ impl Observed {
             let images = status.annotations.get(coracle_runtime::labels::INHERITED_IMAGES);
             images.is_some_and(|images| images.split(' ').any(|one| one == image))
         };
-        // A new sandbox removes the init containers.
-        self.latest(name).map_or_else(|| self.containers.iter().any(lists), lists)
+        // A new sandbox removes the init containers. An inherited record outlives the next run of its container.
+        let mut newest = self.containers.iter().filter_map(|one| self.latest(&one.metadata.name));
+        self.latest(name).map_or_else(|| newest.any(lists), lists)
     }
 
     /// The container with this id.

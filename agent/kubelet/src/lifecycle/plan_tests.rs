@@ -257,3 +257,12 @@ fn a_pod_keeps_the_cpu_period_of_its_sandbox() {
     assert_eq!((world.observed.cpu_period(), world.observed.containers[0].resources.cpu_quota), (10_000, Some(5000)));
     assert_eq!(world.plan().steps, []);
 }
+
+#[test]
+fn an_image_is_inherited_only_until_its_pod_has_run_here() {
+    let mut old = container("c", 0, ContainerState::Exited, 0);
+    old.annotations.insert(coracle_runtime::labels::INHERITED_IMAGES.to_owned(), "app".to_owned());
+    let inherits = |all| Observed::new(Vec::new(), all).has_inherited("init", "app");
+    assert!(inherits(vec![old.clone()]));
+    assert!(!inherits(vec![old, container("c", 1, ContainerState::Exited, 255)]));
+}
