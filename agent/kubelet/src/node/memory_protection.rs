@@ -38,7 +38,10 @@ pub async fn run(context: Arc<Context>, statuses: PodStatuses, cgroups: Hierarch
     changes.mark_changed();
     while changes.changed().await.is_ok() {
         tokio::time::sleep(BATCH_DELAY).await;
-        changes.mark_unchanged();
+        // Until the manager knows the pods, the sums of an earlier process stay.
+        if !*changes.borrow_and_update() {
+            continue;
+        }
         let (requests, cgroups, kubepods) = (requests(&statuses), cgroups.clone(), kubepods.clone());
         if let Ok(finding) = coracle_tasks::spawn_blocking(move || protect(requests, &cgroups, &kubepods)).await {
             findings.set(FINDING, finding);
@@ -94,6 +97,18 @@ mod tests {
         node.start("p", json!({"restartPolicy": "Never", "containers": [container]}));
         node.until("protected", |_| tree.read("pods/memory.low") == "1048576").await;
         node.runtime.exit("c", 0);
+        node.until("released", |_| tree.read("pods/memory.low") == "0").await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_protection_of_an_earlier_process_stays_until_the_pods_are_known() {
+        let mut node = TestNode::without_manager();
+        Arc::get_mut(&mut node.context).unwrap().config.reserves.memory_qos.protects_requests = true;
+        let tree = FakeTree::v2(&[("pods/memory.low", "1048576")]);
+        tokio::spawn(run(node.context.clone(), node.statuses.clone(), tree.cgroups.clone(), "pods".to_owned()));
+        tokio::time::sleep(5 * BATCH_DELAY).await;
+        assert_eq!(tree.read("pods/memory.low"), "1048576");
+        node.context.pod_changes.set_complete();
         node.until("released", |_| tree.read("pods/memory.low") == "0").await;
     }
 }

@@ -145,6 +145,19 @@ async fn memory_qos_follows_a_resize_of_the_request_alone() {
     assert_eq!((files().await, count(&node, "update c")), ([30, 30, 40], 1));
 }
 
+#[tokio::test(start_paused = true)]
+async fn memory_qos_does_not_resize_a_starting_sidecar_that_needs_a_restart() {
+    let node = TestNode::configured(|config| config.reserves.memory_qos.protects_requests = true);
+    let sidecar = json!({"name": "s", "image": "app", "restartPolicy": "Always", "resources": sized("1", "32Mi"),
+        "resizePolicy": [{"resourceName": "cpu", "restartPolicy": "RestartContainer"}],
+        "startupProbe": {"exec": {"command": ["started"]}, "initialDelaySeconds": 30}});
+    let node =
+        started_on(node, json!({"initContainers": [sidecar], "containers": [{"name": "c", "image": "app"}]})).await;
+    resize(&node, "/spec/initContainers/0/resources", sized("2", "32Mi"));
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert_eq!((count(&node, "update s"), count(&node, "start s")), (0, 2));
+}
+
 fn never_restarted() -> Value {
     let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
     let container = json!({"name": "c", "image": "app", "resources": sized("1", "32Mi"), "resizePolicy": policy});

@@ -1,7 +1,9 @@
 //! The progress of a pod's in-place resize, from its admission until the cgroups have the new resources.
 
 use coracle_apimachinery::conditions::is_true;
+use coracle_common::pod::containers;
 use coracle_host::events::EventType;
+use coracle_runtime::ContainerStatus;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::event::Action;
@@ -41,9 +43,13 @@ impl Resizing {
         (self.error, self.needs_update) = (Some(why), self.has_memory_qos);
     }
 
-    /// The step that writes the files of memory QoS, if it is due.
-    pub fn take_update(&mut self, observed: &Observed) -> Option<Step> {
-        let running = observed.running().map(|found| (found.id.clone(), found.metadata.name.clone()));
+    /// The step that writes the files of memory QoS, if it is due. It would hide that a starting sidecar still needs its restart.
+    pub fn take_update(&mut self, pod: &Pod, observed: &Observed) -> Option<Step> {
+        let stays = |found: &&ContainerStatus| {
+            containers::find(pod, &found.metadata.name)
+                .is_none_or(|one| resize::change(pod, &one.container, found) != resize::Change::Restart)
+        };
+        let running = observed.running().filter(stays).map(|found| (found.id.clone(), found.metadata.name.clone()));
         std::mem::take(&mut self.needs_update).then(|| Step::Resize { containers: running.collect() })
     }
 

@@ -545,7 +545,7 @@ impl PodState {
         let outdated = self.refresh.is_due(facts);
         if plan.steps.is_empty() && !outdated {
             actions.extend(self.resizing.complete(&self.pod, &self.observed));
-            plan.steps.extend(self.resizing.take_update(&self.observed));
+            plan.steps.extend(self.resizing.take_update(&self.pod, &self.observed));
         }
         let replaced = replaced::next(&self.replaced, &self.observed, &plan.steps);
         if replaced != self.replaced {
