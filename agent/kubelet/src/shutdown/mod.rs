@@ -30,8 +30,8 @@ use tokio::net::UnixListener;
 use super::context::Context;
 use super::eviction::rank;
 use super::status;
-use super::worker::PodStatuses;
 use super::worker::event::Suspension;
+use super::worker::{PodStatuses, Published};
 
 const SOCKET: &str = "shutdown.sock";
 /// The agent's [`GracePeriods`], for a caller that has no configuration.
@@ -195,8 +195,12 @@ async fn stop_pods(context: &Context, statuses: &PodStatuses, last: Turn) {
             tracing::warn!(?turn, "pods did not stop within their shutdown grace period");
         }
     }
+    let periods = GracePeriods::current(context);
+    let is_settled = |pod: &Published| {
+        Turn::of(&pod.pod, periods) > last || (pod.is_reported && !status::has_running_container(&pod.status))
+    };
     let reported = async {
-        while !statuses.read().values().all(|pod| pod.is_reported && !status::has_running_container(&pod.status)) {
+        while !statuses.read().values().all(is_settled) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };

@@ -88,3 +88,14 @@ async fn a_pod_that_lost_its_sandbox_between_its_containers_and_never_restarts_f
     node.runtime.lose_sandboxes();
     node.until("failed", |node| node.status("p").phase.as_deref() == Some("Failed")).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_full_stop_does_not_wait_for_the_report_of_a_storage_driver() {
+    let node = TestNode::new();
+    let driver = json!({"name": "driver", "image": "app", "securityContext": {"privileged": true}});
+    node.start("driver", json!({"containers": [driver]}));
+    node.until("running", |node| node.runtime.running_containers() == ["driver"]).await;
+    let start = tokio::time::Instant::now();
+    execute(&node.context, &node.statuses, FULL_REQUEST).await;
+    assert!(start.elapsed() < REPORT_TIMEOUT, "{:?} of paused time", start.elapsed());
+}
