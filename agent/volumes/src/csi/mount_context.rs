@@ -19,7 +19,7 @@ pub(super) fn choose(host: &VolumeHost, pod: &Pod, volume: &CsiVolume) -> Result
     }
     let Some(level) = level(pod, volume) else { return Ok(None) };
     // A volume that is in use without a context can still be shared, by relabelling.
-    if of_users(&host.csi, volume).contains(&None) {
+    if of_users(&host.csi, volume, None).contains(&None) {
         return Ok(None);
     }
     let contexts = selinux::contexts(Some(&SelinuxOptions { level, ..SelinuxOptions::default() }), false);
@@ -27,16 +27,17 @@ pub(super) fn choose(host: &VolumeHost, pod: &Pod, volume: &CsiVolume) -> Result
 }
 
 /// The contexts of the recorded users of the same volume. A volume has such a user for as long as it may be staged.
-fn of_users(csi: &Csi, volume: &CsiVolume) -> Vec<Option<String>> {
+fn of_users(csi: &Csi, volume: &CsiVolume, except: Option<&VolumeKey>) -> Vec<Option<String>> {
     let (name, all) = (volume.unique_name(), csi.volumes.borrow());
-    all.values().filter(|other| other.unique_name() == name).map(|other| other.mount_context.clone()).collect()
+    let users = all.iter().filter(|(key, other)| Some(*key) != except && other.unique_name() == name);
+    users.map(|(_, other)| other.mount_context.clone()).collect()
 }
 
 /// Records a user unless its context conflicts. One that waits must not be recorded: it would keep the volume staged.
 pub(super) fn add_user(csi: &Csi, key: VolumeKey, volume: Arc<CsiVolume>) -> Result<(), VolumeError> {
     static ADDING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _guard = ADDING.lock();
-    check(&volume, &of_users(csi, &volume))?;
+    check(&volume, &of_users(csi, &volume, Some(&key)))?;
     csi.add_user(key, volume)
 }
 
@@ -119,5 +120,6 @@ mod tests {
         assert!(csi.other_users(&key("a"), &labelled).is_empty(), "the last user unstages the volume");
         csi.remove_user(&key("a")).unwrap();
         add("c", &volume(|_| {})).unwrap();
+        add("c", &labelled).expect("a user does not conflict with its own earlier record");
     }
 }
