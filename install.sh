@@ -228,9 +228,10 @@ refuse_k3s() { # its files
 # A second node cannot run beside that of k3s.
 point_to_migration() {
 	on_systemd && will_start && ! as_k3s && ! is "$(shown disable-agent)" && [ ! -f "$UNIT" ] || return 0
-	for name in k3s k3s-agent; do
-		[ -f "$SYSTEMD_DIR/$name.service" ] || [ -f "/usr/lib/systemd/system/$name.service" ] || continue
-		systemctl is-active -q $name || continue
+	for file in "$SYSTEMD_DIR"/k3s*.service /usr/lib/systemd/system/k3s*.service; do
+		if [ ! -f "$file" ] || grep -q '^Type=oneshot' "$file"; then continue; fi
+		# An agent whose servers have moved never finishes its start.
+		case $(systemctl is-active "${file##*/}") in active | activating) ;; *) continue ;; esac
 		place
 		place_kubectl
 		die "k3s runs on this machine, so Coracle was not started. To move its cluster to Coracle, run on one of its servers:

@@ -207,6 +207,25 @@ pub const SYSTEMD: [&str; 6] = [
 ];
 
 #[test]
+fn beside_a_k3s_that_runs_or_starts_only_the_binary_is_installed() {
+    for (name, state) in [("k3s", "active"), ("k3s-agent", "activating"), ("k3s-node", "active")] {
+        let machine = Machine::new();
+        machine.publish_file(b"#!/bin/true\n");
+        std::fs::create_dir(machine.path("systemd")).unwrap();
+        std::fs::write(machine.path(&format!("systemd/{name}.service")), "").unwrap();
+        let systemctl = machine.path("systemctl");
+        std::fs::write(&systemctl, format!("#!/bin/sh\n[ \"$*\" != 'is-active {name}.service' ] || echo {state}\n"))
+            .unwrap();
+        std::fs::set_permissions(&systemctl, std::fs::Permissions::from_mode(0o755)).unwrap();
+        let shell = SYSTEMD.map(|word| word.replace("/bin/true", systemctl.to_str().unwrap()));
+        let shell = Vec::from_iter(shell.iter().map(String::as_str).chain(["dash"]));
+        let error = machine.install(&shell, &[("INSTALL_CORACLE_SKIP_SYSTEMD", "")], &[]).unwrap_err();
+        assert!(error.contains("migrate --check"), "{name}: {error}");
+        assert!(machine.path("bin/coracle").exists() && !machine.path("systemd/coracle.service").exists());
+    }
+}
+
+#[test]
 fn a_token_is_in_a_file_of_root_and_nowhere_else() {
     let machine = Machine::new();
     machine.publish_file(b"#!/bin/true\n");
