@@ -133,6 +133,11 @@ async fn last_job(coracle: &Source, cron_job: &Value) -> Result<Option<Value>, S
 
 /// For a Job, or the last run of a CronJob. The API's times are in UTC, so they compare as text.
 fn has_succeeded(object: &Value) -> bool {
+    // The pod of such a Job also succeeds if it exits with 0 on being stopped.
+    let job = object.pointer("/spec/jobTemplate").unwrap_or(object);
+    if job["spec"]["template"]["spec"]["restartPolicy"] == "OnFailure" {
+        return false;
+    }
     let status = &object["status"];
     is_true_json(object, "Complete") || status["lastSuccessfulTime"].as_str() >= Some(text(status, "lastScheduleTime"))
 }
@@ -143,5 +148,19 @@ fn will_start(pod: &Value) -> bool {
         "Succeeded" | "Failed" => false,
         "Running" => pod["spec"]["restartPolicy"] != "Never",
         _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_that_a_stop_can_complete_is_no_success() {
+        let job = |policy: &str| {
+            json!({"spec": {"template": {"spec": {"restartPolicy": policy}}},
+                "status": {"conditions": [{"type": "Complete", "status": "True"}]}})
+        };
+        assert_eq!(["Never", "OnFailure"].map(|policy| has_succeeded(&job(policy))), [true, false]);
     }
 }

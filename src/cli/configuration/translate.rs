@@ -229,6 +229,13 @@ impl<'a> Translation<'a> {
                     self.note(value, Class::Moot, "it is the same as https-listen-port");
                 }
                 _ if key.name == "etcd-arg" && value.text.contains("listen-metrics-urls") => self.store_metrics(value),
+                _ if self.is_migration
+                    && key.name == "helm-controller-arg"
+                    && value.text.contains("default-job-image=") =>
+                {
+                    let image = value.text.split_once('=').map_or("", |(_, image)| image);
+                    self.set_weakly("helm-job-image", &value.with_text(image));
+                }
                 Meaning::Flag(name) => self.set_weakly(name, value),
                 // As in k3s, no schedule turns snapshots on again.
                 Meaning::Switch(name, "") => drop(self.flags.insert(name.to_owned(), vec![value.with_text("")])),
@@ -321,20 +328,38 @@ impl<'a> Translation<'a> {
             }
             paths.extend(files_in(&folder, &["conf"]));
         }
-        paths.extend(files_in(&data_dir.join(KUBELET_DROP_INS), &["conf"]));
+        let own = data_dir.join(KUBELET_DROP_INS);
+        paths.extend(if self.is_migration { drop_ins_of_k3s(&own) } else { files_in(&own, &["conf"]) });
         paths.retain(|path| !(self.is_migration && path.ends_with("00-k3s-defaults.conf")));
-        let mut fields = BTreeMap::new();
+        let mut fields = BTreeMap::<String, Value>::new();
         for path in paths {
             match kubelet_config::read(&path) {
-                Ok(read) => fields.extend(read.into_iter().map(|field| {
-                    let origin = Origin::File { path: path.clone(), line: field.line };
-                    (field.flag, Value { is_dispensable: true, ..Value::new(&field.name, &field.value, origin) })
-                })),
+                Ok(read) => {
+                    for mut field in read {
+                        if self.is_migration {
+                            field.inherit(fields.get(&field.flag).map(|earlier| earlier.text.as_str()));
+                        }
+                        let origin = Origin::File { path: path.clone(), line: field.line };
+                        let value = Value { is_dispensable: true, ..Value::new(&field.name, &field.value, origin) };
+                        fields.insert(field.flag, value);
+                    }
+                }
                 Err(error) => self.faults.push(Fault { flag: None, text: format!("kubelet configuration {error}") }),
             }
         }
         fields.into_iter().chain(flags).collect()
     }
+}
+
+/// In the kubelet's order, with subfolders: k3s copies `config-dir` into one.
+fn drop_ins_of_k3s(folder: &Path) -> Vec<PathBuf> {
+    let mut paths = files_in(folder, &["conf"]);
+    let entries = folder.read_dir().into_iter().flatten().flatten();
+    for entry in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
+        paths.extend(drop_ins_of_k3s(&entry.path()));
+    }
+    paths.sort();
+    paths
 }
 
 /// Whether they differ only in case, separators and two letters; one for a short name.

@@ -1,5 +1,6 @@
 //! A `KubeletConfiguration` as flags of the kubelet, so that one table decides about both.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use coracle_schema::text::Error;
@@ -16,6 +17,16 @@ const RENAMED: [(&str, &str); 7] = [
     ("staticPodPath", "pod-manifest-path"),
 ];
 
+/// The fields that the kubelet merges key by key, with their values in k3s's own drop-in.
+const MAPS: [(&str, &str); 6] = [
+    ("evictionHard", "imagefs.available<5%,nodefs.available<5%"),
+    ("evictionMinimumReclaim", "imagefs.available=10%,nodefs.available=10%"),
+    ("evictionSoft", ""),
+    ("evictionSoftGracePeriod", ""),
+    ("kubeReserved", ""),
+    ("systemReserved", ""),
+];
+
 /// One field.
 #[derive(Debug)]
 pub struct Field {
@@ -26,6 +37,17 @@ pub struct Field {
     pub flag: String,
     /// The value as that flag takes it.
     pub value: String,
+}
+
+impl Field {
+    /// Adds the keys of a map that an earlier file of k3s's kubelet has set and this one does not.
+    pub fn inherit(&mut self, earlier: Option<&str>) {
+        let Some((_, default)) = MAPS.iter().find(|(name, _)| *name == self.name) else { return };
+        let items = earlier.unwrap_or(default).split(',').chain(self.value.split(',')).filter(|item| !item.is_empty());
+        let mut by_key = BTreeMap::new();
+        by_key.extend(items.map(|item| (item.split(['<', '=']).next(), item)));
+        self.value = Vec::from_iter(by_key.into_values()).join(",");
+    }
 }
 
 /// The fields of a file that are set.

@@ -8,11 +8,12 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_common::instance::Instance;
 use coracle_kubelet::shutdown::request;
 use coracle_migrate::source::Source;
+use coracle_migrate::switch::applications::ReadyPod;
 use coracle_migrate::switch::journal::{ATTEMPTS, DIRECTORY};
 use coracle_migrate::switch::machines::Machine;
 use coracle_migrate::switch::service::{UNITS, Unit};
 use coracle_migrate::switch::step::Step;
-use coracle_migrate::switch::{files, memory, scripts};
+use coracle_migrate::switch::{files, scripts};
 use coracle_migrate::{changes, containers, freeze, network, runs};
 
 use super::data_dir;
@@ -58,12 +59,15 @@ impl Worker {
             self.stop_k3s()?;
             self.warn(&containers::stop(&self.journal.k3s, data_dir()).await?.warnings);
         }
+        if self.journal.reached == Step::StopContainers {
+            self.warn(&Box::pin(containers::abandon(&self.journal.k3s, data_dir())).await);
+        }
         if self.journal.reached >= Step::AwaitServers {
             containers::end_logging().await;
         }
         if self.journal.reached == Step::StopContainers {
             // Only the pods that the unfinished step has ended will start again.
-            self.journal.progress.pods.retain(|pod| memory::of_pod(&pod.uid) == 0);
+            self.journal.progress.pods.retain(ReadyPod::has_ended);
         }
         Ok(())
     }

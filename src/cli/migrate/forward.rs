@@ -38,6 +38,9 @@ impl Worker {
         if journal.token.is_some() {
             plan.follow_cluster();
         }
+        if !journal.is_server() {
+            plan.follow_servers(&journal.offer.network);
+        }
         coracle_common::files::private_folder(data_dir()).context("create the data directory")?;
         plan.write()?;
         Unit::coracle(k3s.role).install(uninstall::installed_binary(), data_dir(), plan.environment())?;
@@ -81,7 +84,7 @@ impl Worker {
     pub async fn record_pods(&mut self) -> anyhow::Result<()> {
         let pods = applications::pods_on(&self.first(), &self.journal.k3s.node_name).await?;
         let mut pods: Vec<_> = pods.iter().filter_map(ReadyPod::of).collect();
-        pods.iter_mut().filter(|pod| pod.is_system()).for_each(|pod| pod.memory = memory::of_pod(&pod.uid));
+        pods.iter_mut().filter(|pod| pod.is_system()).for_each(|pod| pod.memory = memory::of_cgroup(&pod.uid));
         self.journal.progress.pods = pods;
         Ok(())
     }

@@ -133,6 +133,10 @@ fn plan_below(root: &Path, k3s: &Installation, report: &mut Report) -> anyhow::R
     let files = Files::collect(root, k3s, &settings.disabled(), &mut flags, report)?;
     let mut environment = k3s.environment.clone();
     environment.retain(|name, _| Configuration::reads_variable(name) || name == "TZ" || name.starts_with("SSL_CERT_"));
+    for name in k3s.environment.keys().filter(|name| !name.starts_with("K3S_") && !environment.contains_key(*name)) {
+        let remedy = "if it is still needed, add it to Coracle's unit with `systemctl edit`";
+        report.differs("setting", format!("variable {name}"), "Coracle's service does not get it", remedy);
+    }
     let in_file = || text::read_trimmed(settings.value("token-file")?.as_ref()).ok();
     let token = in_file().or(settings.value("token").map(str::to_owned));
     let plan = Plan { root: root.to_owned(), configuration, flags, token, environment, files };
@@ -169,6 +173,16 @@ impl Plan {
             values.retain(|it| name != "disable" || !is_cluster_wide(&it.text));
             !values.is_empty()
         });
+    }
+
+    /// For an agent. That of k3s takes these settings from its servers, but Coracle reads them on each machine.
+    pub fn follow_servers(&mut self, network: &K3sNetwork) {
+        for (name, is_on) in [("kube-proxy", network.has_kube_proxy), ("network-policy", network.has_network_policy)] {
+            if !is_on {
+                let value = Value::new("disable", name, Origin::CommandLine);
+                self.flags.entry("disable".to_owned()).or_default().push(value);
+            }
+        }
     }
 
     /// The variables for Coracle's service.
@@ -231,6 +245,9 @@ impl Plan {
             let text = "the token does not restore Coracle's snapshots on a new machine";
             report.differs("setting", "etcd-s3", text, "add snapshot-passphrase-file; see docs/backup.md");
         }
+        if k3s.role == installation::Role::Server {
+            self.report_defaults(report);
+        }
         let config = below(&self.root, CONFIG);
         if !text::read(&config).is_ok_and(|content| content.starts_with(HEADER)) {
             for path in [config.with_file_name("registries.yaml"), config].iter().filter(|path| path.exists()) {
@@ -241,6 +258,25 @@ impl Plan {
             let text = format!("volumes stay there, but Coracle keeps its state and images in {DATA_DIR}");
             let remedy = format!("if that disk is too small or too slow, first mount another at {DATA_DIR}");
             report.differs("setting", format!("data-dir {}", k3s.data_dir.display()), text, remedy);
+        }
+    }
+
+    /// Reports what changes for a server that does not have a setting.
+    fn report_defaults(&self, report: &mut Report) {
+        if self.value("node-external-ip").is_some() && self.value("advertise-address").is_none() {
+            let text = "k3s advertises node-external-ip, and Coracle the node's own address";
+            report.differs(
+                "setting",
+                "advertise-address",
+                text,
+                "set it if other machines reach only the external one",
+            );
+        }
+        let network = self.network();
+        let has_ipv6 = network.has_flannel && network.cluster_cidrs.iter().any(|range| range.addr().is_ipv6());
+        if has_ipv6 && !self.configuration.notes.contains_key("flannel-ipv6-masq") {
+            let text = "pods reach other networks from their node's IPv6 address, instead of their own";
+            report.differs("setting", "flannel-ipv6-masq", text, "admit the nodes' addresses there");
         }
     }
 }

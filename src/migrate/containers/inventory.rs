@@ -66,6 +66,12 @@ impl FoundPod {
         self.containers.iter().filter(|found| found.status.state != EXITED)
     }
 
+    /// The IDs of the containers that have exited with 0.
+    pub fn succeeded(&self) -> impl Iterator<Item = &str> {
+        let has_succeeded = |found: &&Found| found.status.state == EXITED && found.status.exit_code == 0;
+        self.containers.iter().filter(has_succeeded).map(|found| found.id.as_str())
+    }
+
     pub fn ids(&self) -> impl Iterator<Item = &str> {
         self.containers.iter().map(|found| found.id.as_str()).chain([self.sandbox.as_str()])
     }

@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use coracle_agent::cri::endpoint::CHANGE_TIMEOUT;
+use coracle_agent::cri::messages::Text;
 use coracle_apimachinery::client::{ApiResult, Client};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::json;
@@ -155,9 +157,7 @@ pub async fn stop(k3s: &Installation, data_dir: &Path) -> Result<Stopped, Contai
     let mut folders = kubelet_root::volume_folders(&k3s.kubelet_root);
     let ended = Box::pin(end_containers(k3s, &mut record, &folders, data_dir, &mut stopped)).await;
     containerd::stop().await;
-    for pod in ended? {
-        pod.hand_over(data_dir, &record.interrupted).map_err(failed(data_dir))?;
-    }
+    ended?;
     folders.push(containerd::STATE.into());
     stopped.warnings.extend(kubelet_root::unmount(&folders)?);
     for [theirs, ours] in kubelet_root::empty_dirs(&k3s.kubelet_root, data_dir) {
@@ -168,14 +168,14 @@ pub async fn stop(k3s: &Installation, data_dir: &Path) -> Result<Stopped, Contai
     Ok(stopped)
 }
 
-/// Returns the pods as they have ended.
+/// Stops them, and writes their records for Coracle.
 async fn end_containers(
     k3s: &Installation,
     record: &mut Record,
     volumes: &[PathBuf],
     data_dir: &Path,
     stopped: &mut Stopped,
-) -> Result<Vec<FoundPod>, ContainersError> {
+) -> Result<(), ContainersError> {
     let mut tasks = Tasks::find();
     let started = containerd::start(&k3s.data_dir, data_dir).await;
     if let Err(error) = &started {
@@ -210,7 +210,49 @@ async fn end_containers(
     }
     tasks.terminate().await;
     tasks.kill(started.is_ok()).await?;
-    Ok(if started.is_ok() { inventory::list().await? } else { Vec::new() })
+    let pods = if started.is_ok() { inventory::list().await? } else { Vec::new() };
+    // First, because a repetition no longer finds what is removed.
+    pods.iter().try_for_each(|pod| pod.hand_over(data_dir, &record.interrupted)).map_err(failed(data_dir))?;
+    if !record.interrupted.is_empty() {
+        sync(data_dir).map_err(failed(data_dir))?;
+        stopped.warnings.extend(remove_interrupted(&pods, record).await);
+    }
+    Ok(())
+}
+
+/// After a revert, k3s would take their exit with 0 for a success. A container that has vanished counts as killed. Returns warnings.
+async fn remove_interrupted(pods: &[FoundPod], record: &Record) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for id in pods.iter().flat_map(FoundPod::succeeded).filter(|id| record.interrupted.contains(*id)) {
+        if let Err(error) = containerd::runtime().end("RemoveContainer", &Text::from(id), CHANGE_TIMEOUT).await {
+            warnings.push(format!("after a revert, k3s would count the container {id} as succeeded: {error}"));
+        }
+    }
+    warnings
+}
+
+/// Ends a [`stop`] that will not be completed; [`end_logging`] must follow. Returns warnings.
+pub async fn abandon(k3s: &Installation, data_dir: &Path) -> Vec<String> {
+    let Ok(record) = record::load::<Record>(&data_dir.join(RECORD)) else { return Vec::new() };
+    if record.is_complete || record.interrupted.is_empty() {
+        return Vec::new();
+    }
+    let listed = match containerd::start(&k3s.data_dir, data_dir).await {
+        Ok(()) => inventory::list().await.map_err(|error| error.to_string()),
+        Err(error) => Err(error.to_string()),
+    };
+    match listed {
+        Ok(pods) => {
+            let mut warnings = remove_interrupted(&pods, &record).await;
+            for pod in pods.iter().filter(|pod| pod.running().any(|found| record.interrupted.contains(&found.id))) {
+                let name = format!("{}/{}", pod.metadata.namespace, pod.metadata.name);
+                warnings
+                    .push(format!("{name} may have had its stop signal, and k3s counts an exit with 0 as a success"));
+            }
+            warnings
+        }
+        Err(why) => vec![format!("k3s may count the Jobs that the migration has stopped as succeeded: {why}")],
+    }
 }
 
 /// Whether a volume is mounted that a pod may serve. It must be written back before that pod stops.

@@ -10,6 +10,8 @@ use coracle_apimachinery::json::{items, text, text_at};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::memory;
+
 /// How long a pod must stay Ready. A container without a readiness probe is Ready between its crashes.
 pub const MIN_READY: Duration = Duration::from_secs(5);
 
@@ -56,6 +58,11 @@ impl ReadyPod {
     /// Whether it may belong to one of k3s's packaged components.
     pub fn is_system(&self) -> bool {
         self.namespace == "kube-system"
+    }
+
+    /// Whether none of its containers runs. Its sandbox may.
+    pub fn has_ended(&self) -> bool {
+        self.containers.iter().all(|id| memory::of_cgroup(id.rsplit('/').next().unwrap_or(id)) == 0)
     }
 
     /// Pods are matched by name, which those of StatefulSets and mirror pods keep when they are replaced.

@@ -16,9 +16,9 @@ pub fn of_k3s(k3s: &Installation) -> u64 {
     processes().filter(is_own).map(|process| size(&process, "Pss:")).sum()
 }
 
-/// Bytes of the containers of a pod. systemd's cgroup driver writes the uid with underscores.
-pub fn of_pod(uid: &str) -> u64 {
-    let is_own = |process: &PathBuf| read(process, "cgroup").replace('_', "-").contains(uid);
+/// Bytes of a pod or a container, by its uid or ID. systemd's cgroup driver writes a uid with underscores.
+pub fn of_cgroup(id: &str) -> u64 {
+    let is_own = |process: &PathBuf| read(process, "cgroup").replace('_', "-").contains(id);
     processes().filter(is_own).map(|process| size(&process, "Pss:")).sum()
 }
 

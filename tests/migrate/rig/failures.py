@@ -1,5 +1,6 @@
 """Steps that keep failing, and applications that do not come back, on one machine."""
 
+import functools
 import re
 
 from .applications import expect_text, fetch
@@ -35,14 +36,35 @@ def returns_by_itself(trial, step):
         trial.verify("k3s")
 
 
-def add_fragile_pod(trial, name, script, **fields):
+def add_fragile_pod(trial, name, script, pod_fields=(), **fields):
     """It runs `script` first if it starts while the host has /mnt/NAME."""
     spec = trial.api.get("/apis/apps/v1/namespaces/shop/deployments/web")["spec"]["template"]["spec"]
     (container,) = spec["containers"]
     container["command"][2] = f"if [ -e /mnt/{name} ]; then {script}; fi; {container['command'][2]}"
     container.update(volumeMounts=[{"name": "host", "mountPath": "/mnt"}], **fields)
-    spec["volumes"] = [{"name": "host", "hostPath": {"path": "/mnt"}}]
+    spec.update(pod_fields, volumes=[{"name": "host", "hostPath": {"path": "/mnt"}}])
     trial.api.post(PODS, {"metadata": {"name": name}, "spec": spec})
+
+
+def reverts_during_a_slow_stop(trial):
+    """The sandboxes of the pods that have stopped still run then."""
+    host, stopping = trial.hosts[0], "/mnt/slow-stopping"
+    kubectl = functools.partial(trial.cluster.kubectl, "--namespace", "scratch")
+    host.run("touch", "/mnt/slow", "/mnt/interrupted")
+    hook = {"preStop": {"exec": {"command": ["sh", "-c", f"touch {stopping}; while [ -e /mnt/slow ]; do sleep 1; done"]}}}
+    add_fragile_pod(trial, "slow", ":", {"terminationGracePeriodSeconds": 300}, lifecycle=hook)
+    add_fragile_pod(trial, "interrupted", "trap 'exit 0' TERM; sleep 9999 & wait", {"restartPolicy": "OnFailure"}, readinessProbe=None)
+    eventually("the added pods are ready", trial.applications.pods_are_ready)
+    starts, command = len(trial.applications.database_starts()), Command(host, "--yes")
+    eventually("the slow pod stops", host.path(stopping).exists, 600)
+    eventually("PostgreSQL has stopped", lambda: "postgres" not in host.run("ps", "-eo", "comm"))
+    print(Command(host, "--revert", "--yes").wait())
+    expect(len(trial.applications.database_starts()) == starts + 1, "the command has not waited for the pods")
+    command.process.wait(60)
+    host.run("rm", "/mnt/slow")
+    eventually("what exited with 0 on the signal runs again", lambda: kubectl("exec", "interrupted", "--", "echo"), 60)
+    kubectl("delete", "pod", "slow", "interrupted", "--grace-period", "1")
+    trial.verify("k3s")
 
 
 def expect_named(command, names):
@@ -91,6 +113,8 @@ def failures(trial):
             returns_by_itself(trial, step)
             trial.expect_files(files)
             expect_text(fetch(trial.hosts[0], 8081, "/scratch"), scratch)
+    with trial.check("a revert while one pod is slow to stop waits for those that have stopped"):
+        reverts_during_a_slow_stop(trial)
     applications_stay_away(trial)
     with trial.check("a Coracle that does not start is reported, and the command succeeds after the repair"):
         coracle_does_not_start(trial)

@@ -128,6 +128,7 @@ def move(trial):
         eventually("k3s takes writes", lambda: trial.api.request("DELETE", f"{PODS}/always"))
         print(command.wait())
         verify("k3s", 3)
+        eventually("k3s too repeats what exited with 0 on the signal", lambda: kubectl("exec", "interrupted", "--", "echo"), 60)
 
 
 def hand_over(trial):

@@ -16,8 +16,8 @@ use coracle_schema::text;
 
 use super::{CONFIG, DATA_DIR, Layer, below, is_among};
 
-/// The manifests that k3s writes at each start, without their endings.
-const PACKAGED: &str = "ccm coredns local-storage metrics-server rolebindings runtimes traefik";
+/// The manifests that k3s writes at each start, besides those in the folder `metrics-server`.
+const PACKAGED: &str = "ccm.yaml coredns.yaml local-storage.yaml rolebindings.yaml runtimes.yaml traefik.yaml";
 /// Flags for a place that Coracle writes to.
 const OUTPUTS: &str = "audit-log-path ingress-access-log log snapshot-dir";
 /// Flags for a directory that Coracle only reads. The others, such as that of volumes, stay in use where they are.
@@ -78,7 +78,8 @@ impl Files {
         let is_left_out = |path: &Path| {
             let Some(name) = path.strip_prefix(&manifests).ok().and_then(Path::to_str) else { return false };
             let stem = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
-            is_among(PACKAGED, name.trim_end_matches(".skip").trim_end_matches(".yaml"))
+            name == "metrics-server"
+                || is_among(PACKAGED, name.trim_end_matches(".skip"))
                 || gateway.as_deref() == Some(path)
                 || disabled.iter().any(|disabled| [name, stem].contains(disabled))
         };

@@ -182,15 +182,69 @@ fn what_k3s_runs_with_is_named_but_does_not_block() {
     let config =
         "write_kubeconfig_mode: 644\ntls-san: [My_Server, 'https://a.test']\nkube-apiserver-arg: anonymous-auth=true";
     let it = migrate(
-        "server --etcd-snapshot-restrictions all",
+        "server --etcd-snapshot-restrictions all --node-external-ip 203.0.113.7",
         &[
+            ("env", "AWS_REGION=x"),
             (K3S_CONFIG, config),
             ("etc/rancher/k3s/registries.yaml", "configs: {a.test: {tls: {ca_file: ROOT/gone.crt}}}"),
             ("etc/systemd/system/k3s.service.d/limit.conf", "[Service]\nMemoryMax=2G"),
         ],
     );
-    for word in ["write_kubeconfig_mode", "https://a.test", "etcd-snapshot-restrictions", "gone.crt", "MemoryMax"] {
+    for word in [
+        "write_kubeconfig_mode",
+        "https://a.test",
+        "etcd-snapshot-restrictions",
+        "gone.crt",
+        "MemoryMax",
+        "advertise-address",
+        "AWS_REGION",
+    ] {
         assert!(!it.report.is_blocked() && it.report.to_string().contains(word), "{word}: {}", it.report);
     }
     assert_eq!([it.flag("tls-san"), it.flag("anonymous-auth")], ["my_server", "true"]);
+}
+
+#[test]
+fn drop_ins_merge_as_in_the_kubelet_of_k3s() {
+    let first = "kind: KubeletConfiguration\nmaxPods: 100\nevictionHard: {memory.available: 200Mi}\nsystemReserved: {cpu: 100m}";
+    let second = "kind: KubeletConfiguration\nmaxPods: 200\nsystemReserved: {memory: 64Mi}";
+    let it = migrate(
+        "server -d ROOT/data",
+        &[
+            ("data/agent/etc/kubelet.conf.d/10-cli-config.conf", first),
+            ("data/agent/etc/kubelet.conf.d/20-cli-config-dir/a.conf", second),
+        ],
+    );
+    assert_eq!(it.flag("max-pods"), "200");
+    assert_eq!(it.flag("system-reserved"), "cpu=100m memory=64Mi");
+    assert_eq!(it.flag("eviction-hard"), "imagefs.available<5%,memory.available<200Mi,nodefs.available<5%");
+}
+
+#[test]
+fn the_image_of_helm_is_also_read_from_the_arguments_of_its_controller() {
+    let it = migrate("server --helm-controller-arg default-job-image=lan/helm:1", &[]);
+    assert_eq!(it.flag("helm-job-image"), "lan/helm:1");
+}
+
+#[test]
+fn an_agent_disables_what_its_servers_have_disabled() {
+    let mut it = migrate("agent -s https://one:6443", &[]);
+    it.plan.follow_servers(&K3sNetwork { has_kube_proxy: false, has_network_policy: false, ..K3sNetwork::default() });
+    it.plan.write().unwrap();
+    assert_eq!(it.flag("disable"), "kube-proxy network-policy");
+}
+
+#[test]
+fn a_folder_with_the_name_of_a_component_is_the_users() {
+    let name = "server/manifests/traefik/config.yaml";
+    let it = migrate("server", &[(&format!("var/lib/rancher/k3s/{name}"), "")]);
+    assert!(below(it.root.path(), DATA_DIR).join(name).exists());
+}
+
+#[test]
+fn masquerading_of_ipv6_is_a_difference_unless_k3s_had_it() {
+    let ranges = "--cluster-cidr 10.42.0.0/16,fd00:42::/56 --service-cidr 10.43.0.0/16,fd00:43::/112";
+    let differs =
+        |flags: &str| migrate(&format!("server {flags}"), &[]).report.to_string().contains("node's IPv6 address");
+    assert_eq!([differs(ranges), differs(&format!("{ranges} --flannel-ipv6-masq")), differs("")], [true, false, false]);
 }
