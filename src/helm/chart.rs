@@ -64,6 +64,13 @@ pub fn adopt(object: &mut Value) -> bool {
     is_ours
 }
 
+/// Why the controller would not run helm for a HelmChart that it manages.
+pub fn refusal(object: &Value) -> Option<String> {
+    let chart = Chart { object: object.clone(), config: Value::Null };
+    let refusal = chart.check().and_then(|()| crate::source::Source::of(&chart)).err()?;
+    (chart.manager(false) == Manager::Coracle).then_some(refusal.message)
+}
+
 impl Chart {
     pub fn name(&self) -> &str {
         text_at(&self.object, "/metadata/name")

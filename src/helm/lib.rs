@@ -42,7 +42,7 @@ use std::sync::Arc;
 use coracle_apimachinery::release::stamp;
 use coracle_controller_runtime::{Controller, Queue, Term};
 
-pub use self::chart::adopt;
+pub use self::chart::{adopt, refusal};
 pub use self::status::{Snapshot, problems};
 
 /// k3s's image, of which only `helm` is used. It exists for all our architectures. `.ci/release` reads this constant.

@@ -112,6 +112,9 @@ async fn the_cluster_its_nodes_charts_and_volumes_are_marked() {
     let (pending, without_job) = Cluster::with(&K3S.replace("/chart: shop", "/chart: other")).await.convert().await;
     assert!(pending["HelmChart default/shop"]["metadata"]["annotations"].is_null());
     assert!(!codes.contains(&"helm-unconfirmed") && without_job.contains(&"helm-unconfirmed"));
+    let with_repo = K3S.replace("{chart: shop}", "{chart: shop, repo: 'https://example.com'}");
+    let (_, valid) = Cluster::with(&with_repo).await.convert().await;
+    assert!(codes.contains(&"helm-refused") && !valid.contains(&"helm-refused"));
     for (subject, key, value) in [
         ("Namespace kube-system", migration::FROM, cluster.source.version()),
         ("Namespace kube-system", "defaults.coracle.io/traefik-kinds", "true"),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_apimachinery::conditions::is_true_json;
-use coracle_apimachinery::json::{text, text_at};
+use coracle_apimachinery::json::{items, text, text_at};
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::resource::PodResources;
 use coracle_kubelet::node::Machine;
@@ -30,6 +30,9 @@ struct Node {
     /// Bytes, unless k3s reserves some: those settings move too.
     memory: Option<i64>,
     backend: String,
+    /// Where flannel receives packets, if Coracle will not send them there.
+    tunnel: Option<String>,
+    is_behind_nat: bool,
 }
 
 impl Nodes {
@@ -37,12 +40,18 @@ impl Nodes {
         match kind_of(object) {
             ("", "Node") => {
                 let memory = |key: &str| Some(Quantity::parse(text(&object["status"][key], "memory")).ok()?.value());
+                let annotations = &object["metadata"]["annotations"];
+                let flannel = |key: &str| text(annotations, &format!("flannel.alpha.coreos.com/{key}")).to_owned();
+                let (backend, address) = (flannel("backend-type"), flannel("public-ip"));
+                let is_used = items(&object["status"]["addresses"])
+                    .any(|it| text(it, "address") == address && (it["type"] == "InternalIP" || backend == "wireguard"));
                 self.nodes.push(Node {
                     name: name_of(object).1.to_owned(),
                     is_ready: is_true_json(object, "Ready"),
                     memory: memory("capacity").filter(|all| memory("allocatable") >= Some(all - EVICTION_MEMORY)),
-                    backend: text(&object["metadata"]["annotations"], "flannel.alpha.coreos.com/backend-type")
-                        .to_owned(),
+                    backend,
+                    tunnel: (!["", "0.0.0.0"].contains(&address.as_str()) && !is_used).then_some(address),
+                    is_behind_nat: !flannel("public-ip-overwrite").is_empty(),
                 });
             }
             ("", "Pod") if !has_ended(object) => {
@@ -61,6 +70,16 @@ impl Nodes {
             if !node.is_ready {
                 let text = "it is not Ready, and its pods are not replaced until it has moved";
                 report.differs("node-not-ready", &subject, text, "repair the machine, or delete the Node");
+            }
+            if let Some(address) = node.tunnel.as_ref().filter(|_| self.nodes.len() > 1) {
+                let text =
+                    format!("flannel reaches it at {address}, but Coracle sends the traffic of pods to its InternalIP");
+                if node.is_behind_nat {
+                    let remedy = "connect the nodes at their node-ip, and remove the annotation public-ip-overwrite";
+                    report.blocks("node-address", &subject, text, remedy);
+                } else {
+                    report.differs("node-address", &subject, text, "to keep the path, set node-ip to that address");
+                }
             }
             let Some(memory) = node.memory.filter(|_| !options.nodes_with_reserves.contains(&node.name)) else {
                 continue;

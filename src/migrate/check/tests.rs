@@ -270,3 +270,19 @@ async fn a_refused_request_names_the_rights_that_are_needed() {
     let (client, _) = coracle_apimachinery::client::testing::scripted([(403, "{}".to_owned())].into_iter().collect());
     assert!(Source::of(client).await.err().unwrap().to_string().contains("administrator"));
 }
+
+#[test]
+fn a_node_that_flannel_reaches_through_nat_blocks() {
+    let (mut nodes, mut report) = (nodes::Nodes::default(), Report::default());
+    for (name, public) in [("near", "192.0.2.1"), ("far", "203.0.113.7")] {
+        let mut node = object("v1", "Node", name, json!({}));
+        node["status"] = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}],
+            "conditions": [{"type": "Ready", "status": "True"}]});
+        for key in ["public-ip", "public-ip-overwrite"] {
+            node["metadata"]["annotations"][format!("flannel.alpha.coreos.com/{key}")] = public.into();
+        }
+        nodes.add(&node);
+    }
+    nodes.finish(&Options::default(), &mut report);
+    assert_findings(&report, &["Blocks node-address Node far"]);
+}

@@ -45,6 +45,10 @@ impl Charts {
             // With a stored definition, Coracle would leave the charts to another controller.
             DEFINITIONS => [&CHARTS, &CONFIGS].iter().any(|kind| kind.to_string() == subject.name()),
             RESOURCE => {
+                if let Some(why) = coracle_helm::refusal(subject.object) {
+                    let text = format!("its release stays, but helm will not run for it: {why}");
+                    findings.differs("helm-refused", describe(subject.object), text, "correct the HelmChart");
+                }
                 let key = (meta(subject.object, "namespace").to_owned(), subject.name().to_owned());
                 if self.confirmed.contains(&key) {
                     coracle_helm::adopt(subject.object);

@@ -12,6 +12,8 @@ use crate::report::Report;
 const FOLDERS: [&str; 5] = ["lib", "usr/lib", "usr/local/lib", "run", "etc"];
 /// What the units of k3s's installers run or require, and Coracle does not need.
 const STOCK: [&str; 5] = ["br_netfilter", "modprobe overlay", "nm-cloud-setup", "/tmp/k3s.", "coracle"];
+/// What Coracle's unit waits for too.
+const STOCK_TARGETS: [&str; 3] = ["network-online.target", "network.target", "remote-fs.target"];
 /// Commands, dependencies and limits. No installer of k3s sets these limits by default.
 const NOT_COPIED: &str = "ExecStartPre ExecStartPost ExecCondition Requires Requisite RequiresMountsFor BindsTo PartOf OnFailure \
     AllowedCPUs CPUAffinity CPUQuota CPUWeight IOWeight MemoryHigh MemoryLimit MemoryLow MemoryMax MemoryMin Nice Slice";
@@ -105,11 +107,13 @@ pub(super) fn check(service: &Service, scripts: &[PathBuf], report: &mut Report)
             report.blocks("unit", format!("{key} of {name}.service"), text, remedy);
         }
     }
-    for key in NOT_COPIED.split(' ') {
-        if unit.values(key).iter().any(|line| !STOCK.iter().any(|stock| line.contains(stock))) {
-            let remedy = "if it is still needed, add it to Coracle's unit with `systemctl edit` before the next boot";
-            report.differs("unit", format!("{key} of {name}.service"), "Coracle's unit does not have it", remedy);
-        }
+    let is_set = |key: &&str| unit.values(key).iter().any(|line| !STOCK.iter().any(|stock| line.contains(stock)));
+    let names_other_unit = |key: &&str| {
+        unit.values(key).iter().flat_map(|line| line.split_whitespace()).any(|other| !STOCK_TARGETS.contains(&other))
+    };
+    for key in NOT_COPIED.split(' ').filter(is_set).chain(["After", "Wants"].into_iter().filter(names_other_unit)) {
+        let remedy = "if it is still needed, add it to Coracle's unit with `systemctl edit` before the next boot";
+        report.differs("unit", format!("{key} of {name}.service"), "Coracle's unit does not have it", remedy);
     }
     Ok(())
 }

@@ -75,12 +75,13 @@ fn an_init_script_is_read_without_running_it() {
 
 #[test]
 fn an_unknown_command_at_the_stop_of_k3s_blocks() {
-    let unit = "[Unit]\nRequiresMountsFor=/data\n[Service]\nExecStartPre=-/sbin/modprobe overlay\n\
+    let unit = "[Unit]\nRequiresMountsFor=/data\nAfter=network-online.target a.mount\nWants=network-online.target\n\
+                [Service]\nExecStartPre=-/sbin/modprobe overlay\n\
                 ExecStop=-/bin/k3s-killall.sh\nExecStopPost=/bin/clean";
     let (root, mut report) = (machine(&[(UNIT, unit)]), Report::default());
     systemd::check(&systemd::services(root.path())[0], &["/bin/k3s-killall.sh".into()], &mut report).unwrap();
     let subjects = Vec::from_iter(report.items().iter().map(|item| item.subject.as_str()));
-    assert_eq!(subjects, ["ExecStopPost of k3s.service", "RequiresMountsFor of k3s.service"]);
+    assert_eq!(subjects, ["ExecStopPost of k3s.service", "RequiresMountsFor of k3s.service", "After of k3s.service"]);
     assert!(report.is_blocked());
 }
 
