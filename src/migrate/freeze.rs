@@ -23,6 +23,7 @@ const POLICIES: &str = "validatingadmissionpolicies";
 const BINDINGS: &str = "validatingadmissionpolicybindings";
 /// A frozen k3s must be able to start, or nothing could thaw it. It exits unless it can write the API server's own records, its
 /// definitions, and flannel's annotations, which are the only right to write that `system:k3s-controller` has.
+/// Its other writes wait for the thaw.
 const IS_NOT_STARTUP: &str = "!(request.userInfo.username in ['system:apiserver', 'system:k3s-controller']) && \
     !(request.resource.resource == 'customresourcedefinitions' && request.operation != 'DELETE' && has(request.name) && \
     (request.name.endsWith('.k3s.cattle.io') || request.name.endsWith('.helm.cattle.io')))";

@@ -102,7 +102,7 @@ impl Worker {
         }
     }
 
-    /// A rollback must also work on a disk that the preparation has filled. It needs no record, since every earlier step leads to it.
+    /// A rollback must also work on a disk that the preparation has filled. Without its record, a server rolls back again and an agent starts over.
     fn save(&self) -> anyhow::Result<()> {
         let saved = self.journal.save();
         if self.journal.step == Step::RollBack { Ok(()) } else { Ok(saved?) }

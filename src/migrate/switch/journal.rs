@@ -141,7 +141,7 @@ impl Journal {
 
     /// Ends a revert that is not committed.
     pub fn stay(&mut self, reason: Option<String>) {
-        self.progress.problem = reason.map(|reason| format!("Coracle keeps running: {reason}"));
+        self.progress.problem = reason.map(|reason| format!("the revert was cancelled: {reason}"));
         self.enter(if self.only_reverts() { Step::RollBack } else { self.reached });
     }
 
@@ -216,6 +216,8 @@ impl Journal {
             _ if journal.can_roll_back() && journal.is_server() => {
                 journal.abandon(Step::RollBack, format!("interrupted while {}", journal.step.description()));
             }
+            // A rollback that a full disk kept out of the journal may have removed the preparation.
+            _ if journal.step == Step::ImportImages => journal.enter(Step::Prepare),
             _ => {}
         }
         Some(journal)

@@ -74,6 +74,9 @@ fn an_interruption_rolls_back_before_the_commit_and_continues_after_it() {
         }
     }
     assert_eq!(resumed("s2", Step::Gather, None), Step::Gather, "the first server may have committed");
+    let mut agent = journal("s2", Step::ImportImages);
+    agent.k3s.role = Role::Agent;
+    assert_eq!(Journal::resume(Some(agent), None).unwrap().step, Step::Prepare);
 }
 
 #[test]
@@ -225,8 +228,9 @@ async fn the_rendezvous_ignores_idle_connections_and_other_secrets() {
     let decision = Decision { stop: Distribution::K3s, is_complete: false };
     let report = |node: &str| Report { node: node.to_owned(), stopped: Some(Distribution::K3s) };
     let machines = async {
-        let _idle = tokio::net::TcpStream::connect(address).await.unwrap();
         assert_eq!(rendezvous::report(address, &Secret::generate(), &report("s3")).await, None);
+        let connect = || tokio::net::TcpStream::connect(address);
+        let _idle = [connect().await.unwrap(), connect().await.unwrap()];
         assert_eq!(rendezvous::report(address, &secret, &report("s2")).await, Some(decision));
     };
     let (received, ()) = tokio::join!(server.next(decision), machines);

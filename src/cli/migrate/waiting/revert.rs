@@ -63,11 +63,15 @@ impl Worker {
             }
             pause().await;
         }
-        if let Some(confirmed) = &self.journal.progress.confirmed
-            && !request::lost_changes(&self.journal).await.is_ok_and(|changes| changes.critical().is_subset(confirmed))
-        {
-            let reason = "by now there are changes that need confirmation; repeat the command on all machines";
-            return self.dismiss_machines(Some(reason.to_owned())).await;
+        if let Some(confirmed) = &self.journal.progress.confirmed {
+            let cause = match request::lost_changes(&self.journal).await {
+                Ok(changes) if changes.critical().is_subset(confirmed) => None,
+                Ok(_) => Some("by now there are changes that need confirmation"),
+                Err(_) => Some("Coracle's changes can no longer be listed"),
+            };
+            if let Some(cause) = cause {
+                return self.dismiss_machines(Some(format!("{cause}; repeat the command on all machines"))).await;
+            }
         }
         // After the commit, a power cut leaves no API to read them from.
         self.journal.progress.completed_runs = self.runs().await.completed;
@@ -78,7 +82,8 @@ impl Worker {
     async fn dismiss_machines(&mut self, reason: Option<String>) -> anyhow::Result<()> {
         let (others, offer) = (self.others_in_coracle().await, &self.journal.offer);
         if others.is_none() {
-            self.warn(&["Coracle does not respond, so cancel the revert on each other machine too".to_owned()]);
+            let advice = "cancel the revert on each other machine too; if one keeps waiting, repeat --revert here";
+            self.warn(&[format!("Coracle does not respond, so {advice}")]);
         }
         for machine in others.iter().flatten() {
             if machine.is_committed {
@@ -114,7 +119,7 @@ impl Worker {
                     if !is_announced {
                         is_announced = self.set_waiting(Some(Coracle)).await;
                     } else if self.is_dismissed().await {
-                        break Some(format!("{first} has cancelled the revert"));
+                        break Some(format!("{first} has ended the wait"));
                     } else if begin.elapsed() > GATHER_TIMEOUT {
                         break Some(format!("{first} did not revert"));
                     }
