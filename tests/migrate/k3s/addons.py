@@ -1,4 +1,4 @@
-"""The manifests folder: k3s's own files, one Addon for each file, and the marks that wrangler leaves on objects (pkg/deploy)."""
+"""The manifests folder: the files of ../packaged, one Addon for each file, and the marks that wrangler leaves on objects (pkg/deploy)."""
 
 import base64
 import gzip
@@ -12,16 +12,7 @@ from .settings import DATA, DNS, DOMAIN, PROGRAMS, SERVER, compact, write
 MANIFESTS = SERVER / "manifests"
 ADDONS = "/apis/k3s.cattle.io/v1/namespaces/kube-system/addons"
 MARK = "objectset.rio.cattle.io"
-VARIABLES = {
-    "CLUSTER_DNS": DNS,
-    "CLUSTER_DNS_LIST": f"[{DNS}]",
-    "CLUSTER_DNS_IPFAMILYPOLICY": "SingleStack",
-    "CLUSTER_DOMAIN": DOMAIN,
-    "DEFAULT_LOCAL_STORAGE_PATH": f"{DATA}/storage",
-    "SYSTEM_DEFAULT_REGISTRY": "",
-    "SYSTEM_DEFAULT_REGISTRY_RAW": "",
-    "PREFERRED_ADDRESS_TYPES": "InternalIP,ExternalIP,Hostname",
-}
+VARIABLES = {"CLUSTER_DNS": DNS, "CLUSTER_DOMAIN": DOMAIN, "DEFAULT_LOCAL_STORAGE_PATH": f"{DATA}/storage"}
 
 
 def stage(disabled):

@@ -1,4 +1,4 @@
-"""Hosts on one bridge, with k3s's layout installed by k3s's own script."""
+"""Hosts on one bridge, with k3s's layout installed by ../packaged/install.sh."""
 
 import concurrent.futures
 import ctypes
@@ -113,7 +113,7 @@ class Cluster:
         # Settings come from all three places: the file, the unit and its environment.
         if host.is_server:
             host.write("/etc/rancher/k3s/config.yaml", f"tls-san: [k3s.test]\ndisable: {json.dumps(list(disable))}\n")
-        variables = ["INSTALL_K3S_SKIP_DOWNLOAD=true", "INSTALL_K3S_SYMLINK=force"]
+        variables = []
         if host.name != "s1":
             token = self.first.path(f"{DATA}/server/token").read_text().strip()
             variables += [f"K3S_URL=https://{self.first.address}:6443", f"K3S_TOKEN={token}"]

@@ -42,7 +42,7 @@ k3s_install() {
 		ln -s /opt/programs/images/* $data/agent/images
 		ldconfig -X /opt/programs/lib
 		cp /opt/rig/k3s/k3s /usr/local/bin
-		INSTALL_K3S_SKIP_DOWNLOAD=true sh /opt/programs/install.sh server \
+		sh /opt/programs/install.sh server \
 			--disable coredns,metrics-server,servicelb,traefik --disable-helm-controller --node-label database=here'
 	on 1 'cat /etc/rancher/k3s/k3s.yaml' | sed "s/127\.0\.0\.1/$(address 1)/" >"$dir/hosts.yaml"
 }

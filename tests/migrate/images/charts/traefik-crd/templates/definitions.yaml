@@ -1,0 +1,13 @@
+{{- range list "IngressRoute" "IngressRouteTCP" "IngressRouteUDP" "Middleware" "MiddlewareTCP" "ServersTransport" "ServersTransportTCP"
+  "TLSOption" "TLSStore" "TraefikService" }}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: {{ lower . }}s.traefik.io}
+spec:
+  group: traefik.io
+  names: {kind: {{ . }}, plural: {{ lower . }}s}
+  scope: Namespaced
+  versions:
+    - {name: v1alpha1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}
+{{- end }}
