@@ -83,8 +83,16 @@ class Applications:
         self.cluster.import_images("cert-manager")
         values = "crds.enabled=true,startupapicheck.enabled=false,imageRegistry=docker.io,webhook.livenessProbe.timeoutSeconds=10"
         self.helm("install", "cert-manager", PROGRAMS / "cert-manager", "--namespace", "cert-manager", "--set", values)
-        eventually("cert-manager's webhook responds", self.webhook_refuses, 600)
+        eventually("cert-manager's webhook responds", self._webhook_is_injected, 600)
         self.apply("route.yaml")
+
+    def _webhook_is_injected(self):
+        """cert-manager's injector can miss a CA that appears while it starts, and then retries only after a change."""
+        for kind in ("mutating", "validating"):
+            path = f"/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations/cert-manager-webhook"
+            if not self.api.get(path)["webhooks"][0]["clientConfig"].get("caBundle"):
+                self.api.patch(path, metadata={"annotations": {"attempt": secrets.token_hex(3)}})
+        return self.webhook_refuses()
 
     def _install_web(self):
         archive = io.BytesIO()
