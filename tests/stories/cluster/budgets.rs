@@ -11,8 +11,7 @@ use crate::assert_eventually;
 use crate::peak_memory::PeakMemory;
 
 const SERVER: usize = 0;
-/// One whole budget, the pool, and what all concurrent units may hold outside it add up to 320 MiB. One input without a budget takes 1 GB.
-const MEMORY_MAX_MIB: usize = 400;
+const MEMORY_MAX_MIB: usize = 300;
 /// Inputs of each kind that are sent at once.
 const COPIES: usize = 20;
 const REFUSAL: &str = "processing it needs more than";
