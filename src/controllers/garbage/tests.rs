@@ -1,0 +1,125 @@
+use super::*;
+use coracle_apimachinery::client::object::parse;
+use coracle_apimachinery::client::resource::PODS;
+
+fn object(uid: &str, owners: &[&str], finalizers: &[&str]) -> Arc<Object> {
+    let owners: Vec<_> = owners
+        .iter()
+        .map(|uid| json!({"apiVersion": "v1", "kind": "Pod", "name": uid, "uid": uid, "blockOwnerDeletion": true}))
+        .collect();
+    let json = json!({"metadata": {"name": uid, "namespace": "n", "uid": uid, "ownerReferences": owners, "finalizers": finalizers,
+            "deletionTimestamp": (!finalizers.is_empty()).then_some("2026-01-01T00:00:00Z")}});
+    Arc::new(parse(&PODS, json.to_string().as_bytes(), true).unwrap())
+}
+
+fn change(graph: &mut Graph, old: Option<&Arc<Object>>, new: Option<&Arc<Object>>) -> Vec<String> {
+    let delta = Delta { old: old.cloned(), new: new.cloned() };
+    let mut wake: Vec<String> =
+        graph.apply(&Arc::new(PODS.clone()), &delta).iter().map(|uid| uid.to_string()).collect();
+    wake.sort();
+    wake
+}
+
+#[test]
+fn dependents_are_checked_when_their_owner_goes() {
+    let mut graph = Graph { complete: true, ..Graph::default() };
+    let (owner, child) = (object("owner", &[], &[]), object("child", &["owner"], &[]));
+    assert!(change(&mut graph, None, Some(&owner)).is_empty());
+    assert!(change(&mut graph, None, Some(&child)).is_empty());
+    assert_eq!(change(&mut graph, Some(&owner), None), ["child"]);
+    // One whose owner never came is checked, too.
+    assert_eq!(change(&mut graph, None, Some(&object("stray", &["nobody"], &[]))), ["stray"]);
+}
+
+#[test]
+fn before_everything_is_listed_nobody_is_taken_for_an_orphan() {
+    let mut graph = Graph::default();
+    assert!(change(&mut graph, None, Some(&object("child", &["owner"], &[]))).is_empty());
+    assert!(change(&mut graph, None, Some(&object("stray", &["nobody"], &[]))).is_empty());
+    change(&mut graph, None, Some(&object("owner", &[], &[])));
+    assert_eq!(graph.completed(), ["stray".into()]);
+    assert!(graph.completed().is_empty());
+}
+
+#[test]
+fn a_deletion_that_is_listed_before_its_dependents_waits_for_them() {
+    for finalizer in [ORPHAN, FOREGROUND] {
+        let mut graph = Graph::default();
+        assert!(change(&mut graph, None, Some(&object("owner", &[], &[finalizer]))).is_empty());
+        assert!(change(&mut graph, None, Some(&object("child", &["owner"], &[]))).is_empty());
+        assert!(graph.completed().contains(&"owner".into()));
+    }
+}
+
+#[test]
+fn a_foreground_deletion_is_checked_again_whenever_a_dependent_goes() {
+    let mut graph = Graph { complete: true, ..Graph::default() };
+    let (owner, child) = (object("owner", &[], &[FOREGROUND]), object("child", &["owner"], &[]));
+    assert_eq!(change(&mut graph, None, Some(&owner)), ["owner"]);
+    assert_eq!(change(&mut graph, None, Some(&child)), ["child"]);
+    assert_eq!(change(&mut graph, Some(&child), None), ["owner"]);
+    assert!(graph.dependents_of("owner").is_empty());
+}
+
+#[test]
+fn a_resource_that_is_no_longer_served_releases_the_owners_of_its_objects() {
+    let mut graph = Graph { complete: true, ..Graph::default() };
+    change(&mut graph, None, Some(&object("owner", &[], &[FOREGROUND])));
+    graph.put(&Arc::new(API_SERVICES.clone()), &object("child", &["owner"], &[]), &mut Vec::new());
+    graph.remove_resource(&API_SERVICES);
+    assert!(graph.dependents.is_empty() && !graph.complete);
+    assert_eq!(graph.completed(), ["owner".into()]);
+}
+
+#[test]
+fn an_object_of_another_namespace_is_no_dependent() {
+    let mut graph = Graph::default();
+    change(&mut graph, None, Some(&object("owner", &[], &[FOREGROUND])));
+    change(&mut graph, None, Some(&object("child", &["owner"], &[])));
+    for (namespace, count) in [("n", 1), ("", 1), ("other", 0)] {
+        graph.nodes.get_mut("owner").unwrap().key = Key::new(namespace, "owner");
+        assert_eq!(graph.dependents_of("owner").len(), count, "{namespace}");
+        assert_eq!(graph.referrers("owner", false).len(), 1 - count, "{namespace}");
+    }
+}
+
+/// An owner in foreground deletion with the dependents `a` and `b`, on an API with these responses.
+fn collector(responses: Vec<(u16, String)>) -> (Garbage, Arc<Mutex<Vec<String>>>) {
+    let (api, _, requests) = crate::testing::scripted(responses);
+    let mut graph = Graph::default();
+    for one in [object("owner", &[], &[FOREGROUND]), object("a", &["owner"], &[]), object("b", &["owner"], &[])] {
+        change(&mut graph, None, Some(&one));
+    }
+    (Garbage { discovery: Discovery::new(api.clone()), api, graph: Arc::new(Mutex::new(graph)) }, requests)
+}
+
+#[tokio::test]
+async fn a_dependent_that_fails_does_not_hold_up_the_others() {
+    let (garbage, requests) = collector(vec![(500, "{}".to_owned()); 2]);
+    let node = garbage.graph.lock().nodes["owner"].clone();
+    assert!(garbage.wait_for_dependents("owner", &node, &ObjectMeta::default()).await.is_err());
+    assert_eq!(requests.lock().len(), 2);
+}
+
+#[tokio::test]
+async fn a_deletion_is_repeated_after_a_conflict_unless_the_owners_have_changed() {
+    let adopter = json!([{"apiVersion": "v1", "kind": "Pod", "name": "new", "uid": "new"}]);
+    for (owners, is_deleted) in [(json!(null), true), (adopter, false)] {
+        let current = json!({"metadata": {"ownerReferences": owners}}).to_string();
+        let (garbage, requests) = collector(vec![(409, "{}".to_owned()), (200, current), (200, "{}".to_owned())]);
+        let node = garbage.graph.lock().nodes["a"].clone();
+        let result = garbage.delete("a", &node, &ObjectMeta::default(), "Background").await;
+        assert_eq!((result.is_ok(), requests.lock().len()), (is_deleted, 2 + usize::from(is_deleted)));
+    }
+}
+
+#[tokio::test]
+async fn another_version_replaces_a_watch_although_discovery_is_incomplete() {
+    let (api, ..) = crate::testing::scripted(Vec::new());
+    let (watched, queue, graph) = (Mutex::default(), Arc::default(), Arc::default());
+    let next = Resource { version: "v2".into(), ..PODS.clone() };
+    for resource in [PODS.clone(), next.clone()] {
+        watch(api.informers(), &HashSet::from([resource]), false, &watched, &queue, &graph);
+    }
+    assert!(watched.lock().keys().eq([&next]));
+}
