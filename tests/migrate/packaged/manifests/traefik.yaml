@@ -1,4 +1,4 @@
-# The charts are those in images/charts. Their addresses stay as they are, also in k3s.
+# The charts are those in images/charts. As in k3s, the variable in their URLs is not substituted.
 apiVersion: helm.cattle.io/v1
 kind: HelmChart
 metadata: {name: traefik-crd, namespace: kube-system}
