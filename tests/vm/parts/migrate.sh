@@ -58,15 +58,20 @@ k3s_applications() {
 	echo 1000 >"$dir/rows"
 }
 
+migrate_lacks() { # pattern, script: fails if the script does, or if its output matches
+	migrate_on "$2" >"$dir/output"
+	if grep -E "$1" "$dir/output"; then return 1; fi
+}
 # With k3s's kubeconfig. Each call adds a row that the next one expects.
 runs_alone() { # service, the other service
 	[ "$(migrate_get 8081/scratch)" = "$(<"$dir/scratch")" ]
 	eventually 900 migrate_sql 'SELECT 1'
-	on 1 "systemctl is-active $1 && ! systemctl is-active $2 && ! grep overlap /var/lib/rancher/k3s/storage/*/starts"
+	on 1 "systemctl is-active $1 && ! systemctl is-active $2"
+	migrate_lacks overlap 'cat /var/lib/rancher/k3s/storage/*/starts'
 	case $2 in
-	k3s) on 1 '! { cat /proc/[0-9]*/cgroup /proc/mounts; systemctl --type=scope; iptables-save; ip link; } |
-		grep -E "kubepods.slice|k3s.service|cri-containerd|/run/k3s|KUBE-|CNI-|FLANNEL|flannel|cni0"' ;;
-	coracle) on 1 '! { cat /proc/mounts; ls /sys/fs/cgroup; nft list ruleset; ip link; } | grep coracle' ;;
+	k3s) migrate_lacks 'kubepods.slice|k3s.service|cri-containerd|/run/k3s|KUBE-|CNI-|FLANNEL|flannel|cni0' \
+		'ps -eww -o cgroup; cat /proc/mounts; systemctl --type=scope; iptables-save; ip link' ;;
+	coracle) migrate_lacks coracle 'cat /proc/mounts; ls /sys/fs/cgroup; nft list ruleset; ip link' ;;
 	esac
 	[ "$(migrate_sql 'SELECT count(*) FROM orders')" = "$(<"$dir/rows")" ]
 	[ "$(migrate_uids)" = "$(<"$dir/uids")" ]
