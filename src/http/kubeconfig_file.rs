@@ -120,6 +120,7 @@ impl Context {
         let References { cluster, user, namespace } = match find(merged.contexts, "context", &name) {
             // Without a context, client-go selects the entries that have no name.
             Err(_) if name.is_empty() && merged.clusters.iter().any(|it| it.name.is_empty()) => References::default(),
+            Err(_) if name.is_empty() => return Err(KubeconfigError::Missing("current-context".to_owned())),
             found => found?.context,
         };
         let cluster = find(merged.clusters, "cluster", &cluster)?.cluster;
@@ -196,6 +197,7 @@ mod tests {
         assert_eq!(context.user.exec.unwrap().command, dir.path().join("sub/login"));
         assert!(Context::read(&paths, Some("b")).unwrap().user.exec.is_none());
         assert_eq!(Context::read(&paths, Some("x")).err().unwrap().to_string(), "it has no context \"x\"");
+        assert_eq!(Context::read(&paths[..1], None).err().unwrap().to_string(), "it has no current-context");
     }
 
     #[test]
