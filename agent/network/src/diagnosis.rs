@@ -264,7 +264,7 @@ impl Setup {
             targets.into_iter().zip(results).filter_map(|((target, to), result)| Some((target, to, result.err()?)));
         let explain = |(target, to, error): (Target, SocketAddr, io::Error)| {
             let packets = self.packets(agent_dir, [&client.link, &server.link], &target, to).unwrap_or_default();
-            self.explain(target, to, &error, &Firewalls::dropping(&packets))
+            self.explain(target, to, &error, &Firewalls::dropping(&packets, None))
         };
         let mut failures: Vec<Failure> = local.map(explain).collect();
         // A node that does not forward reaches no other either.
@@ -332,7 +332,7 @@ impl Setup {
         let (pid, served): (u32, Vec<u16>) =
             serde_json::from_slice(&std::fs::read(agent_dir.join(INGRESS_FILE)).ok()?).ok()?;
         let closed = |port: &u16| {
-            let commands = Firewalls::closed_to_clients(*port, &self.node_ips, &self.cluster_ranges())?;
+            let commands = Firewalls::closed_to_clients(*port, &self.node_ips, &self.cluster_ranges(), None)?;
             Some((format!("{port}/tcp"), commands))
         };
         let served: Vec<u16> = WEB_PORTS.into_iter().filter(|port| pid == self.pid && served.contains(port)).collect();

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use ipnet::IpNet;
 
+use super::purge::{self, Select};
 use super::verdict::{Packet, Source};
 use super::{expressions, firewalld, legacy};
 use crate::names;
@@ -19,6 +20,8 @@ const LEGACY: [(Family, &str); 2] = [(Family::Ip, "iptables-legacy"), (Family::I
 /// How the names of links begin that lead only to containers and virtual machines.
 const INNER_LINKS: [&str; 11] =
     ["docker", "br-", "virbr", "podman", "veth", "cni", "cilium", "lxc", "cali", "flannel", "kube-"];
+/// Stands for any port that no rule names.
+const UNASSIGNED_PORT: u16 = 4;
 
 /// Index and name of a link to other machines, and one of its addresses.
 type Entrance = ((u32, String), IpNet);
@@ -54,13 +57,21 @@ impl Firewalls {
         Self(found)
     }
 
-    /// Those whose rules drop the packets, and none unless each of the packets is dropped for certain.
-    pub(crate) fn dropping(packets: &[Packet]) -> Self {
+    /// Those whose rules drop the packets, and none unless each of the packets is dropped for certain. The rules that
+    /// `without` selects do not count.
+    pub(crate) fn dropping(packets: &[Packet], without: Option<Select<'_>>) -> Self {
         let (mut found, mut is_dropped) = (Vec::new(), vec![false; packets.len()]);
         each_base_chain(&mut |socket, chain, hook, tool| {
+            let mut skipped = None;
             for (packet, is_dropped) in packets.iter().zip(&mut is_dropped).filter(|(packet, _)| packet.hook == hook) {
                 let other = if packet.destination.is_ipv4() { libc::NFPROTO_IPV6 } else { libc::NFPROTO_IPV4 };
-                if i32::from(chain.family) != other && expressions::drops(socket, chain, packet) {
+                if i32::from(chain.family) == other {
+                    continue;
+                }
+                let skipped = skipped.get_or_insert_with(|| {
+                    without.map(|select| purge::selected(socket, chain, select)).unwrap_or_default()
+                });
+                if expressions::drops(socket, chain, packet, skipped) {
                     *is_dropped = true;
                     found.push((hook, tool.clone()));
                 }
@@ -68,6 +79,7 @@ impl Firewalls {
         });
         for (family, program) in LEGACY {
             let Some(table) = legacy::read(family) else { continue };
+            let table = without.and_then(|select| table.without(select).ok()?).map_or(table, |(rest, _)| rest);
             for (packet, is_dropped) in packets.iter().zip(&mut is_dropped) {
                 if Family::of(packet.destination) == family && table.drops(packet) {
                     *is_dropped = true;
@@ -86,12 +98,18 @@ impl Firewalls {
         let mut entrances = entrances(&mut Socket::route().ok()?, peer)?;
         let neighbour = peer.filter(|peer| entrances.iter().any(|(_, network)| network.contains(peer)));
         entrances.retain(|(_, network)| neighbour.is_none_or(|peer| network.contains(&peer)));
-        Self::closed_at(entrances, &neighbour.map_or_else(|| outside(cluster), Source::Address), port, protocol)
+        let source = neighbour.map_or_else(|| outside(cluster), Source::Address);
+        Self::closed_at(entrances, &source, port, protocol, None)
     }
 
     /// As [`Self::closed_port`], for a TCP port that serves clients anywhere. They arrive by the default route, or else at one of
-    /// the `node_ips`, so it does not help them that a VPN's link is open.
-    pub(crate) fn closed_to_clients(port: u16, node_ips: &[IpAddr], cluster: &[IpNet]) -> Option<String> {
+    /// the `node_ips`, so it does not help them that a VPN's link is open. The rules that `without` selects do not count.
+    pub fn closed_to_clients(
+        port: u16,
+        node_ips: &[IpAddr],
+        cluster: &[IpNet],
+        without: Option<Select<'_>>,
+    ) -> Option<String> {
         let mut socket = Socket::route().ok()?;
         let mut entrances = entrances(&mut socket, None)?;
         let defaults = socket.foreign_routes(|route| route.to.prefix_len() == 0).ok()?;
@@ -103,10 +121,47 @@ impl Firewalls {
         };
         let best = entrances.iter().map(rank).max()?;
         entrances.retain(|entrance| rank(entrance) == best);
-        Self::closed_at(entrances, &outside(cluster), port, "tcp")
+        Self::closed_at(entrances, &outside(cluster), port, "tcp", without)
     }
 
-    fn closed_at(entrances: Vec<Entrance>, source: &Source, port: u16, protocol: &str) -> Option<String> {
+    /// Those that let the pods of `ranges` pass only on the link `former`, or only with the rules that `without` selects.
+    /// Traffic that a node admits by itself does not count.
+    pub fn closing_to_pods(ranges: &[IpNet], former: &str, without: Select<'_>) -> Option<Self> {
+        let pod = ranges.first()?.hosts().nth(2)?;
+        let host = entrances(&mut Socket::route().ok()?, Some(pod))?.first()?.1.addr();
+        let mut found = Vec::new();
+        for (hook, destination) in [(NF_INPUT, host), (NF_FORWARD, pod)] {
+            let packet = |link: String| Packet {
+                hook,
+                output: (hook == NF_FORWARD).then(|| (0, link.clone())),
+                input: (0, link),
+                source: Source::Address(pod),
+                destination,
+                protocol: libc::IPPROTO_TCP as u8,
+                port: UNASSIGNED_PORT,
+                is_dnat: false,
+            };
+            if Self::dropping(&[packet(former.to_owned())], None).0.is_empty() {
+                found.extend(Self::dropping(&[packet(names::link("", ""))], Some(without)).0);
+            }
+        }
+        found
+            .retain(|(hook, tool)| matches!(tool, Tool::Nftables(..)) || *hook == NF_INPUT && *tool != Tool::Firewalld);
+        Some(Self(found))
+    }
+
+    /// Whether one of them is a table to which a node adds no rules, not even for the API and the DNS.
+    pub fn has_unmanaged(&self) -> bool {
+        self.0.iter().any(|(_, tool)| matches!(tool, Tool::Nftables(..)))
+    }
+
+    fn closed_at(
+        entrances: Vec<Entrance>,
+        source: &Source,
+        port: u16,
+        protocol: &str,
+        without: Option<Select<'_>>,
+    ) -> Option<String> {
         let packet = |(input, network): Entrance| Packet {
             hook: NF_INPUT,
             input,
@@ -117,7 +172,7 @@ impl Firewalls {
             port,
             is_dnat: false,
         };
-        Self::dropping(&entrances.into_iter().map(packet).collect::<Vec<_>>()).open_port(port, protocol)
+        Self::dropping(&entrances.into_iter().map(packet).collect::<Vec<_>>(), without).open_port(port, protocol)
     }
 
     /// Whether packets between pods may be dropped when they use a link of the machine. With `has_own_rules`, iptables accepts them.
@@ -139,7 +194,7 @@ impl Firewalls {
     }
 
     /// The commands that let the traffic of pods pass; none without a firewall.
-    pub(crate) fn admit_pods(&self, ranges: &[IpNet]) -> Option<String> {
+    pub fn admit_pods(&self, ranges: &[IpNet]) -> Option<String> {
         self.commands(|hook, tool| {
             let mut commands: Vec<String> = ranges.iter().flat_map(|range| admit(hook, tool, *range)).collect();
             if let (NF_FORWARD, Tool::Nftables(family, chain)) = (hook, tool) {

@@ -1,12 +1,13 @@
 //! Evaluates the nftables rules of other programs for a [`Packet`]. The numbers are those of `linux/netfilter/nf_tables.h`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use super::verdict::{self, Action, Packet, STATE_NEW, Source, TCP_SYN, Truth};
 use crate::netlink::Socket;
 use crate::netlink::message::{attribute, attributes, text};
 use crate::netlink::route::octets;
 use crate::nft::chains::ChainInfo;
+use crate::nft::foreign;
 
 const NFTA_RULE_EXPRESSIONS: u16 = 4;
 const TABLE_DORMANT: u32 = 1;
@@ -33,13 +34,15 @@ struct Rule<'a> {
     action: Action<String>,
 }
 
-/// Whether a base chain drops the packet for certain.
-pub fn drops(socket: &mut Socket, chain: &ChainInfo, packet: &Packet) -> bool {
+/// Whether a base chain drops the packet for certain, without the rules whose handles are `skipped`.
+pub fn drops(socket: &mut Socket, chain: &ChainInfo, packet: &Packet, skipped: &BTreeSet<u64>) -> bool {
     let mut steps = |name: &String| {
         let mut rules = Vec::new();
         let collect = |payload: &[u8]| {
-            let list = attribute(payload.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS);
-            rules.extend(list.map(<[u8]>::to_vec));
+            let rule = payload.get(4..).unwrap_or_default();
+            if foreign::handle(rule).is_none_or(|handle| !skipped.contains(&handle)) {
+                rules.extend(attribute(rule, NFTA_RULE_EXPRESSIONS).map(<[u8]>::to_vec));
+            }
             false
         };
         socket.any_rule(chain.family, &chain.table, Some(name.as_str()), collect).ok()?;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::legacy;
 use crate::NetworkError;
 use crate::netlink::{NetlinkError, Socket};
+use crate::nft::chains::ChainInfo;
 use crate::nft::{Family, Transaction, foreign};
 
 /// The content of a table.
@@ -71,8 +72,16 @@ pub fn table(name: &str, select: Select<'_>) -> Result<(), NetworkError> {
     result
 }
 
-fn of_nftables(family: Family, table: &str, select: Select<'_>) -> Result<(), NetlinkError> {
-    let (mut socket, mut listing) = (Socket::netfilter()?, Listing::default());
+/// The handles of the rules that [`table`] would remove from the table of a chain.
+pub(super) fn selected(socket: &mut Socket, chain: &ChainInfo, select: Select<'_>) -> BTreeSet<u64> {
+    let family = [Family::Ip, Family::Ip6].into_iter().find(|family| family.number() == chain.family);
+    let listing = family.and_then(|family| list(socket, family, &chain.table).ok()).unwrap_or_default();
+    let selection = select(&listing);
+    listing.rules.iter().filter(|rule| selection.includes(rule)).map(|rule| rule.id).collect()
+}
+
+fn list(socket: &mut Socket, family: Family, table: &str) -> Result<Listing, NetlinkError> {
+    let mut listing = Listing::default();
     for chain in socket.chains()?.into_iter().filter(|chain| chain.family == family.number() && chain.table == table) {
         socket.rules(family, table, &chain.name, |id, rule| {
             let (chain, target) = (chain.name.clone(), foreign::target(rule));
@@ -80,6 +89,12 @@ fn of_nftables(family: Family, table: &str, select: Select<'_>) -> Result<(), Ne
         })?;
         listing.chains.push(chain.name);
     }
+    Ok(listing)
+}
+
+fn of_nftables(family: Family, table: &str, select: Select<'_>) -> Result<(), NetlinkError> {
+    let mut socket = Socket::netfilter()?;
+    let listing = list(&mut socket, family, table)?;
     let (selection, mut transaction) = (select(&listing), Transaction::new(table));
     for rule in listing.rules.iter().filter(|rule| selection.includes(rule)) {
         transaction.delete_rule(family, &rule.chain, rule.id);

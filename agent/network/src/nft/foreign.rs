@@ -116,8 +116,8 @@ impl Socket {
         });
         let listed = self.dump(&mut batch, |_, payload| {
             let rule = payload.get(4..).unwrap_or_default();
-            if let Some(handle) = attribute(rule, NFTA_RULE_HANDLE).and_then(|bytes| bytes.try_into().ok()) {
-                each(u64::from_be_bytes(handle), rule);
+            if let Some(handle) = handle(rule) {
+                each(handle, rule);
             }
         });
         listed.map(drop)
@@ -144,4 +144,9 @@ pub fn target(rule: &[u8]) -> Option<String> {
         let path = [NFTA_EXPR_DATA, NFTA_IMMEDIATE_DATA, NFTA_DATA_VERDICT, NFTA_VERDICT_CHAIN];
         path.into_iter().try_fold(expression, attribute).map(text)
     })
+}
+
+/// The handle among the attributes of a rule.
+pub fn handle(rule: &[u8]) -> Option<u64> {
+    attribute(rule, NFTA_RULE_HANDLE)?.try_into().ok().map(u64::from_be_bytes)
 }

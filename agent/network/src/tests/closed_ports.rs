@@ -153,7 +153,8 @@ fn a_rule_for_more_than_the_pods_may_admit_clients() {
         for (prefix, is_closed) in [(17, true), (16, true), (12, false), (8, false)] {
             lan.node.command(&format!("{program} -w -F"));
             lan.node.command(&format!("{program} -w -A INPUT -s 10.0.0.0/{prefix} -j ACCEPT"));
-            let remedy = lan.node.run(|| Firewalls::closed_to_clients(80, &[], &["10.0.0.0/16".parse().unwrap()]));
+            let remedy =
+                lan.node.run(|| Firewalls::closed_to_clients(80, &[], &["10.0.0.0/16".parse().unwrap()], None));
             assert_eq!(remedy.is_some(), is_closed, "{program} /{prefix}");
         }
     }
@@ -171,7 +172,7 @@ fn an_open_vpn_admits_peers_but_no_clients() {
     lan.node.command("iptables-nft -A INPUT ! -i vpn -j DROP");
     let is_closed = |node_ip: &str| {
         let node_ips = [node_ip.parse().unwrap()];
-        lan.node.run(move || Firewalls::closed_to_clients(80, &node_ips, &[])).is_some()
+        lan.node.run(move || Firewalls::closed_to_clients(80, &node_ips, &[], None)).is_some()
     };
     assert_eq!([is_closed("192.0.2.1"), is_closed("203.0.113.1")], [true, false]);
     lan.node.command("ip route add default via 192.0.2.2 dev wire onlink");
