@@ -59,16 +59,10 @@ pub async fn check(k3s: &Installation, data_dir: &Path, report: &mut Report) {
         let text = "k3s's containerd is not running, so disk space is checked only while they are copied";
         return report.differs("images-unchecked", subject, text, "keep as much space free as they take");
     }
-    match Box::pin(check_room(k3s, data_dir)).await {
-        Ok((bytes, Ok(()))) => {
+    match Box::pin(check_room(k3s, data_dir, report)).await {
+        Ok(bytes) => {
             report.unchanged("images", subject, format!("are copied from containerd and take {}", format_size(bytes)))
         }
-        Ok((_, Err(error))) => report.differs(
-            "images-left-out",
-            subject,
-            format!("some that no container uses are left out, and need a registry: {error}"),
-            "free disk space, or import them later with `coracle images import`",
-        ),
         Err(error @ ImagesError::Room { .. }) => {
             report.blocks(
                 "images-no-room",
@@ -91,26 +85,36 @@ async fn is_stranded(k3s: &Installation) -> bool {
     k3s.role == Role::Agent && !is_running().await
 }
 
-/// The bytes of all images, and whether the unused ones fit too.
-async fn check_room(k3s: &Installation, data_dir: &Path) -> Result<(u64, Result<(), ImagesError>), ImagesError> {
+/// Returns the bytes of the images that are copied, and reports each of the others.
+async fn check_room(k3s: &Installation, data_dir: &Path, report: &mut Report) -> Result<u64, ImagesError> {
     let (containerd, all) = Containerd::open(&k3s.data_dir).await?;
     let folder = data_dir.ancestors().find(|folder| folder.exists()).unwrap_or(data_dir);
     let (mut bytes, mut seen) = (0, BTreeSet::new());
     for listed in &all {
+        let (mut total, mut added) = (bytes, BTreeSet::new());
         let fits = async {
             for layer in containerd.read(listed)?.1 {
-                if seen.insert(layer.diff_id.clone()) {
-                    bytes += containerd.size(&layer).await;
+                if !seen.contains(&layer.diff_id) && added.insert(layer.diff_id.clone()) {
+                    total += containerd.size(&layer).await;
                 }
             }
-            admit(listed, folder, bytes)
+            admit(listed, folder, if added.is_empty() { 0 } else { total })
         };
         match fits.await {
-            Err(error) if !listed.is_used => return Ok((bytes, Err(error))),
-            result => result?,
+            Ok(()) => {
+                bytes = total;
+                seen.extend(added);
+            }
+            Err(error) if listed.is_used => return Err(error),
+            Err(error) => report.differs(
+                "images-left-out",
+                format!("Image {}", listed.name),
+                format!("no container uses it, and it is left out: {error}. On a full disk k3s deletes its copy too"),
+                "free disk space; or, if no registry has it, first save it elsewhere with `k3s ctr images export`",
+            ),
         }
     }
-    Ok((bytes, Ok(())))
+    Ok(bytes)
 }
 
 /// No image may cause evictions, and an unused one must not be collected at once.
