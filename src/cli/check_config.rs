@@ -1,5 +1,6 @@
 //! `coracle check-config`: tries what a node needs of the machine, and prints the remedy for what fails.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use coracle_agent::machine_check::{self, OLDEST_KERNEL};
@@ -10,34 +11,51 @@ use super::client::{Instance, print_line};
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// Prints a line for each requirement; fails when one that is not optional is missing.
-pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
+/// The result of one trial.
+pub(super) struct Requirement {
+    pub name: &'static str,
+    /// With its remedy.
+    pub failure: Option<String>,
+    pub optional: bool,
+}
+
+/// Tries each requirement. `data_dir` need not exist.
+pub(super) fn requirements(data_dir: &Path) -> Vec<Requirement> {
     let mut facts = vec![kernel_release()];
-    facts.extend(machine_check::facts(&instance.data_dir));
+    facts.extend(machine_check::facts(data_dir));
     facts.push(forwarding());
     for fact in coracle_network::check::facts() {
         if facts.iter().all(|known| known.name != fact.name) {
             facts.push(fact);
         }
     }
-    let mut missing = 0;
-    let mut print = |name: &str, failure: Option<String>, optional: bool| match (failure, optional) {
-        (None, _) => print_line(format_args!("ok       {name}")),
-        (Some(remedy), true) => print_line(format_args!("lacking  {name} (optional): {remedy}")),
-        (Some(remedy), false) => {
-            missing += 1;
-            print_line(format_args!("MISSING  {name}: {remedy}"));
-        }
-    };
+    let mut all = Vec::new();
     for Fact { name, lack, remedy, optional } in facts {
-        print(name, lack.map(|lack| format!("{remedy} ({lack})")), optional);
+        all.push(Requirement { name, failure: lack.map(|lack| format!("{remedy} ({lack})")), optional });
     }
-    let controllers = cgroup_check::missing_controllers();
+    let (name, controllers) = ("cgroup controllers", cgroup_check::missing_controllers());
     if controllers.is_empty() {
-        print("cgroup controllers", None, true);
+        all.push(Requirement { name, failure: None, optional: true });
     }
     for finding in controllers {
-        print("cgroup controllers", Some(format!("{}: {}", finding.what, finding.remedy)), !finding.blocking);
+        let failure = Some(format!("{}: {}", finding.what, finding.remedy));
+        all.push(Requirement { name, failure, optional: !finding.blocking });
+    }
+    all
+}
+
+/// Prints a line for each requirement; fails when one that is not optional is missing.
+pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
+    let mut missing = 0;
+    for Requirement { name, failure, optional } in requirements(&instance.data_dir) {
+        match (failure, optional) {
+            (None, _) => print_line(format_args!("ok       {name}")),
+            (Some(remedy), true) => print_line(format_args!("lacking  {name} (optional): {remedy}")),
+            (Some(remedy), false) => {
+                missing += 1;
+                print_line(format_args!("MISSING  {name}: {remedy}"));
+            }
+        }
     }
     if missing == 0 {
         print_line("This machine can run Coracle.");
@@ -50,9 +68,14 @@ pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
 /// An older kernel may have the system calls as backports, and still lacks what no trial covers.
 fn kernel_release() -> Fact {
     let release = nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned());
+    kernel(&release.unwrap_or_default())
+}
+
+/// Judges the output of `uname -r`.
+pub(super) fn kernel(release: &str) -> Fact {
     Fact {
         name: "kernel 5.10 or newer",
-        lack: release.ok().filter(|release| is_too_old(release)).map(|release| format!("this is Linux {release}")),
+        lack: is_too_old(release).then(|| format!("this is Linux {release}")),
         remedy: "install a newer kernel (Debian 11 and later have one)",
         optional: false,
     }

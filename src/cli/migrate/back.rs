@@ -103,7 +103,8 @@ impl Worker {
         ensure!(errors.is_empty(), errors.join("\n"));
         files::sync(UNITS.as_ref())?;
         if journal.reached >= Step::StopContainers || journal.has_stale_containers() {
-            self.warn(&containers::give_back(&journal.k3s, data_dir())?);
+            let has_stopped = journal.reached > Step::StopContainers;
+            self.warn(&containers::give_back(&journal.k3s, data_dir(), has_stopped)?);
         }
         if journal.has_started() {
             match network::remove_coracle(Instance::of(data_dir()).id(), data_dir()) {

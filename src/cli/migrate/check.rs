@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use coracle_apimachinery::json::{text, text_at};
 use coracle_migrate::installation::{self, Installation};
+use coracle_migrate::network::Ingress;
 use coracle_migrate::report::Report;
 use coracle_migrate::source::Source;
 use coracle_migrate::{check, containers, images, keys};
@@ -16,7 +17,7 @@ use crate::cli::args::DATA_DIR;
 use crate::cli::client::print_line;
 use crate::cli::configuration::of_k3s::K3sSettings;
 use crate::cli::configuration::{Configuration, Role};
-use crate::cli::{dashboard, terminal};
+use crate::cli::{check_config, dashboard, terminal};
 
 const NODES: &str = "/api/v1/nodes";
 /// The annotation in which k3s publishes its command line and configuration file, without secrets.
@@ -39,7 +40,7 @@ pub async fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let mut found = match (k3s, &options.kubeconfig) {
         (Some(k3s), None) if k3s.role == installation::Role::Agent => {
             let mut found = Report::default();
-            this_machine(&k3s, &mut found).await?;
+            this_machine(&k3s, &mut found).await?.network().check_ports(Ingress::Undecided, &mut found)?;
             found.differs("not-checked", "Objects", "an agent cannot read them", "run the check on a server too");
             found
         }
@@ -117,6 +118,9 @@ pub async fn report(source: &Source, k3s: Option<&Installation>, allowed_drivers
         "containers without a profile run as under k3s; `seccomp-default: true` turns on Coracle's usual default";
     report.unchanged("seccomp", "Seccomp", text);
     Box::pin(check::objects(source, &options, &mut report)).await?;
+    if k3s.is_some() {
+        options.network.unwrap_or_default().check_ports(check::ingress(&report), &mut report)?;
+    }
     Ok(report)
 }
 
@@ -126,6 +130,9 @@ pub async fn report(source: &Source, k3s: Option<&Installation>, allowed_drivers
 /// They cannot be read.
 pub async fn this_machine(k3s: &Installation, report: &mut Report) -> anyhow::Result<settings::Plan> {
     super::preflight::check(k3s, report);
+    if k3s.has_node {
+        super::preflight::check_node(k3s, report);
+    }
     keys::check(k3s, report);
     containers::check(k3s, report).await;
     coracle_migrate::network::check(&k3s.data_dir, report);
@@ -143,6 +150,11 @@ fn other_machine(node: &Value, options: &mut check::Options, report: &mut Report
         "its service, environment and files were not checked",
         remedy,
     );
+    let kernel = check_config::kernel(text_at(node, "/status/nodeInfo/kernelVersion"));
+    if let Some(lack) = kernel.lack {
+        let text = format!("{lack}, and Coracle requires {}", kernel.name);
+        report.blocks("machine", format!("Node {name}"), text, kernel.remedy);
+    }
     let published = serde_json::from_str::<Vec<String>>(text(&node["metadata"]["annotations"], NODE_ARGS));
     let Some((command, arguments)) = published.as_deref().ok().and_then(<[String]>::split_first) else { return Ok(()) };
     let role = if command == "server" { Role::Server } else { Role::Agent };
@@ -185,5 +197,15 @@ mod tests {
         assert!(report.to_string().contains("Blocks the migration:\n  Node two: --docker [setting]"), "{report}");
         assert_eq!(Vec::from_iter(options.disabled), ["traefik"]);
         assert_eq!(options.routes.cluster_domain, "lan");
+    }
+
+    #[test]
+    fn an_old_kernel_on_another_machine_blocks() {
+        for (release, blocks) in [("5.4.0-216-generic", true), ("5.15.0", false)] {
+            let node = serde_json::json!({"status": {"nodeInfo": {"kernelVersion": release}}});
+            let mut report = Report::default();
+            other_machine(&node, &mut check::Options::default(), &mut report).unwrap();
+            assert_eq!(report.is_blocked(), blocks, "{report}");
+        }
     }
 }

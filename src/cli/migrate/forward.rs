@@ -12,7 +12,7 @@ use coracle_migrate::switch::applications::{self, ReadyPod};
 use coracle_migrate::switch::journal::DIRECTORY;
 use coracle_migrate::switch::machines::Machine;
 use coracle_migrate::switch::rendezvous::Distribution;
-use coracle_migrate::switch::service::Unit;
+use coracle_migrate::switch::service::{UNITS, Unit};
 use coracle_migrate::switch::step::Step;
 use coracle_migrate::switch::{files, leftovers, memory, scripts};
 use coracle_migrate::{changes, containers, convert, freeze, images, keys, seed};
@@ -43,6 +43,7 @@ impl Worker {
         }
         coracle_common::files::private_folder(data_dir()).context("create the data directory")?;
         plan.write()?;
+        Unit::coracle(k3s.role).require_volumes(k3s, data_dir(), UNITS.as_ref())?;
         Unit::coracle(k3s.role).install(uninstall::installed_binary(), data_dir(), plan.environment())?;
         if let Some(token) = &journal.token {
             let config = format!("server: \"https://{}\"\ntoken: {}\n", journal.address, json!(token));

@@ -9,7 +9,7 @@ use coracle_migrate::switch::{files, service};
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access};
 
-use crate::cli::uninstall;
+use crate::cli::{check_config, uninstall};
 
 pub const CONFIG_DIR: &str = "/etc/coracle";
 /// Holds the server and the token of a machine that joins.
@@ -39,5 +39,18 @@ pub fn check(k3s: &Installation, report: &mut Report) {
     for path in unit.into_iter().chain(own.filter(|path| files::exists(path))) {
         let remedy = "move it away, or remove that instance with `coracle uninstall`";
         report.blocks("coracle-exists", path.display(), "it belongs to an installation of Coracle", remedy);
+    }
+}
+
+/// Reports what Coracle's node would lack. A revert does not depend on it.
+pub fn check_node(k3s: &Installation, report: &mut Report) {
+    for required in check_config::requirements(super::data_dir()).into_iter().filter(|it| !it.optional) {
+        if let Some(mut remedy) = required.failure {
+            if remedy.contains("--data-dir") {
+                remedy += &format!("; for a migration, mount that disk at {}", super::data_dir().display());
+            }
+            let text = format!("it fails a requirement of Coracle: {}", required.name);
+            report.blocks("machine", format!("Node {}", k3s.node_name), text, remedy);
+        }
     }
 }

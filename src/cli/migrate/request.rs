@@ -8,6 +8,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_common::child;
 use coracle_common::join::JoinToken;
 use coracle_migrate::installation::{Installation, Role};
+use coracle_migrate::network::Ingress;
 use coracle_migrate::network::K3sNetwork;
 use coracle_migrate::report::Report;
 use coracle_migrate::source::Source;
@@ -38,6 +39,7 @@ pub async fn begin(args: &MigrateArgs) -> anyhow::Result<Request> {
         Some(address) => {
             let offer = find_offer(&k3s, address, &secret).await?;
             let plan = check::this_machine(&k3s, &mut report).await?;
+            offer.network.check_ports(Ingress::Undecided, &mut report)?;
             let token = match &args.token {
                 Some(token) => JoinToken::parse(token).context("--token").map(|_| token.trim().to_owned())?,
                 None => keys::join_token(&k3s, plan.k3s_token()).context("find a join token (or set --token)")?,
@@ -55,9 +57,6 @@ pub async fn begin(args: &MigrateArgs) -> anyhow::Result<Request> {
     };
     print_lines(&report);
     ensure!(!report.is_blocked(), "the migration is blocked; nothing was changed");
-    if k3s.has_node {
-        service::run("coracle check-config", child::command(std::env::current_exe()?).arg("check-config"))?;
-    }
     confirm(args, "The pods of this machine will restart under Coracle.")?;
     Ok(Request::Begin(Box::new(Journal {
         step: Step::Prepare,

@@ -12,6 +12,7 @@ use coracle_common::files::write_durably;
 use coracle_migrate::installation::{self, Installation, Launch};
 use coracle_migrate::network::K3sNetwork;
 use coracle_migrate::report::Report;
+use coracle_migrate::switch::files::share_disk;
 use coracle_schema::text;
 use coracle_server::join::agreement::CLUSTER_COMPONENTS;
 use coracle_volumes::k3s_paths;
@@ -254,7 +255,9 @@ impl Plan {
                 report.blocks("file", path.display(), "the migration would overwrite it", "move it elsewhere");
             }
         }
-        if k3s.data_dir != below(&self.root, k3s_paths::DATA_DIR) {
+        if k3s.data_dir != below(&self.root, k3s_paths::DATA_DIR)
+            || !share_disk(&k3s.data_dir, &below(&self.root, DATA_DIR))
+        {
             let text = format!("volumes stay there, but Coracle keeps its state and images in {DATA_DIR}");
             let remedy = format!("if that disk is too small or too slow, first mount another at {DATA_DIR}");
             report.differs("setting", format!("data-dir {}", k3s.data_dir.display()), text, remedy);

@@ -2,12 +2,19 @@
 
 use std::path::Path;
 
+use coracle_apimachinery::error_chain::explain;
+use coracle_migrate::installation::Role;
+use coracle_migrate::switch::service::Unit;
+
 use super::remove;
 use super::target::{Layout, PACKAGED_SERVICES};
 use crate::cli::kubectl;
 
 /// Removes every service of the installed binary.
 pub(super) fn remove_all(layout: &Layout<'_>, errors: &mut Vec<String>) {
+    for role in [Role::Server, Role::Agent] {
+        errors.extend(Unit::coracle(role).forget_volumes(layout.units).err().map(|error| explain(&error)));
+    }
     if layout.package.is_some() {
         return disable_packaged();
     }

@@ -26,7 +26,7 @@ use coracle_store::StoreError;
 use serde_json::Value;
 
 use crate::convert::{Converted, Reader, controller, describe};
-use crate::network::K3sNetwork;
+use crate::network::{Ingress, K3sNetwork};
 use crate::report::{Report, Verdict};
 use crate::source::{MINORS, Source, SourceError};
 
@@ -104,6 +104,16 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
         }
     }
     Ok(())
+}
+
+/// What serves Traefik's ports on the nodes' addresses, by the findings of [`objects`].
+pub fn ingress(report: &Report) -> Ingress {
+    let has = |code: &str| report.items().iter().any(|item| item.code == code && item.text != routes::FOREIGN);
+    match ["traefik-service", "route"].map(has) {
+        [false, _] => Ingress::Traefik,
+        [true, true] => Ingress::Proxy,
+        [true, false] => Ingress::Undecided,
+    }
 }
 
 /// The API group and the kind.

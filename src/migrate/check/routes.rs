@@ -19,6 +19,9 @@ use crate::source::{Source, SourceError};
 /// The reasons for which requests that Traefik serves would fail.
 const OUTAGES: [&str; 5] = ["HostConflict", "InvalidValues", "LimitExceeded", "NotServed", "RouteClosed"];
 
+/// The finding for an Ingress that is no route of the proxy.
+pub(super) const FOREIGN: &str = "left to the controller of its class";
+
 const NGINX: &str = "nginx.ingress.kubernetes.io/";
 const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
 
@@ -99,7 +102,7 @@ impl Routes {
                         "it has no class: Traefik serves it, but the built-in proxy leaves it to the default class";
                     report.blocks("route", describe(ingress), text, "set spec.ingressClassName, such as traefik");
                 }
-                (_, false) => report.unchanged("route", describe(ingress), "left to the controller of its class"),
+                (_, false) => report.unchanged("route", describe(ingress), FOREIGN),
                 (_, true) => {}
             }
         }

@@ -286,3 +286,14 @@ fn a_node_that_flannel_reaches_through_nat_blocks() {
     nodes.finish(&Options::default(), &mut report);
     assert_findings(&report, &["Blocks node-address Node far"]);
 }
+
+#[test]
+fn the_proxy_needs_its_ports_only_for_its_own_routes_in_place_of_traefik() {
+    let mut report = Report::default();
+    report.unchanged("route", "Ingress a/b", routes::FOREIGN);
+    assert_eq!(ingress(&report), Ingress::Traefik);
+    report.differs("traefik-service", "Service kube-system/traefik", "", "");
+    assert_eq!(ingress(&report), Ingress::Undecided);
+    report.unchanged("route", "Ingress a/c", "served as written");
+    assert_eq!(ingress(&report), Ingress::Proxy);
+}

@@ -18,6 +18,8 @@ use super::processes::{is_alive, wait_until};
 /// Its state directory, whatever k3s's data directory is.
 pub const STATE: &str = "/run/k3s/containerd";
 pub const SOCKET: &str = "/run/k3s/containerd/containerd.sock";
+/// Below k3s's data directory.
+pub const CURRENT_PROGRAMS: &str = "data/current/bin";
 /// It checks every image before it serves CRI.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,7 +41,7 @@ pub async fn is_running() -> bool {
 /// data directory, and uses programs in the default directory if they are there.
 pub async fn programs(k3s_data_dir: &Path, recorded: Option<PathBuf>) -> PathBuf {
     let running = pid().await.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")));
-    let [own, default] = [k3s_data_dir, DATA_DIR.as_ref()].map(|folder| folder.join("data/current/bin"));
+    let [own, default] = [k3s_data_dir, DATA_DIR.as_ref()].map(|folder| folder.join(CURRENT_PROGRAMS));
     let known = running.ok().map(|program| program.with_file_name("")).into_iter().chain(recorded);
     known.chain([own.clone(), default]).find(|folder| folder.join("containerd").exists()).unwrap_or(own)
 }

@@ -34,12 +34,14 @@ use serde::{Deserialize, Serialize};
 use self::graceful::Order;
 use self::inventory::FoundPod;
 use self::processes::Tasks;
+pub(crate) use self::processes::has_task;
 use crate::installation::Installation;
 use crate::report::Report;
 use crate::switch::applications::pods_on;
 
 const RECORD: &str = "agent/hand-over.json";
 const LOG: &str = "agent/hand-over-containerd.log";
+const FALSE_SUCCESS: &str = "k3s may count the Jobs that the migration has stopped as succeeded";
 
 /// Why the pods were not handed over.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +57,7 @@ pub enum ContainersError {
 }
 
 /// What is no longer available once k3s has stopped.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Record {
     /// The folder from which k3s ran containerd.
     programs: PathBuf,
@@ -150,7 +152,12 @@ pub async fn stop(k3s: &Installation, data_dir: &Path) -> Result<Stopped, Contai
     if !k3s.has_node {
         return Ok(stopped);
     }
-    let mut record: Record = record::load(&path).map_err(failed(&path))?;
+    // k3s has stopped, so failing would leave neither distribution running.
+    let mut record: Record = record::load(&path).unwrap_or_else(|error| {
+        let effect = "containers stop in no order, and interrupted Jobs may count as succeeded";
+        stopped.warnings.push(format!("{effect}: read {}: {error}", path.display()));
+        Record { programs: k3s.data_dir.join(containerd::CURRENT_PROGRAMS), ..Record::default() }
+    });
     if record.is_complete {
         return Ok(stopped);
     }
@@ -182,6 +189,9 @@ async fn end_containers(
         stopped.warnings.push(format!(
             "k3s's containerd did not start, so containers get SIGTERM without hooks, and pods that finished during the migration run again: {error}"
         ));
+        if record.pods.values().any(|order| order.is_finite) {
+            stopped.warnings.push(format!("after a revert, {FALSE_SUCCESS}"));
+        }
     } else {
         let pods = inventory::list().await?;
         tasks.extend(pods.iter().flat_map(FoundPod::ids));
@@ -233,10 +243,12 @@ async fn remove_interrupted(pods: &[FoundPod], record: &Record) -> Vec<String> {
 
 /// Ends a [`stop`] that will not be completed; [`end_logging`] must follow. Returns warnings.
 pub async fn abandon(k3s: &Installation, data_dir: &Path) -> Vec<String> {
-    let Ok(record) = record::load::<Record>(&data_dir.join(RECORD)) else { return Vec::new() };
-    if record.is_complete || record.interrupted.is_empty() {
-        return Vec::new();
-    }
+    let path = data_dir.join(RECORD);
+    let record = match record::load::<Record>(&path) {
+        Ok(record) if !record.is_complete && !record.interrupted.is_empty() => record,
+        Err(error) if k3s.has_node => return vec![format!("{FALSE_SUCCESS}: read {}: {error}", path.display())],
+        _ => return Vec::new(),
+    };
     let listed = match containerd::start(&k3s.data_dir, data_dir).await {
         Ok(()) => inventory::list().await.map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
@@ -251,7 +263,7 @@ pub async fn abandon(k3s: &Installation, data_dir: &Path) -> Vec<String> {
             }
             warnings
         }
-        Err(why) => vec![format!("k3s may count the Jobs that the migration has stopped as succeeded: {why}")],
+        Err(why) => vec![format!("{FALSE_SUCCESS}: {why}")],
     }
 }
 
@@ -276,14 +288,16 @@ pub fn write_back(k3s: &Installation, data_dir: &Path) -> Vec<String> {
 }
 
 /// Makes the kubelet's directory k3s's again, after Coracle and its pods have stopped. Returns warnings.
-pub fn give_back(k3s: &Installation, data_dir: &Path) -> Result<Vec<String>, ContainersError> {
+///
+/// `has_stopped` is whether [`stop`] is known to have succeeded. It stands in for a damaged record, which must not block k3s's start.
+pub fn give_back(k3s: &Installation, data_dir: &Path, has_stopped: bool) -> Result<Vec<String>, ContainersError> {
     let path = data_dir.join(RECORD);
     if !path.exists() {
         return Ok(Vec::new());
     }
     let folders = own_volume_folders(k3s, data_dir);
     // Until the hand-over is complete, the mounts are k3s's, and its containers may still use them.
-    let is_complete = record::load::<Record>(&path).map_err(failed(&path))?.is_complete;
+    let is_complete = record::load::<Record>(&path).map_or(has_stopped, |record| record.is_complete);
     let mut warnings = if is_complete { kubelet_root::unmount(&folders)? } else { Vec::new() };
     // Coracle's mount points are where the emptyDirs return.
     warnings.extend(coracle_volumes::csi::root::purge(&data_dir.join("agent/pods")).iter().map(ToString::to_string));

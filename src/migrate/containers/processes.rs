@@ -49,6 +49,11 @@ fn bundles() -> Vec<PathBuf> {
     entries(&Path::new(STATE).join(BUNDLES))
 }
 
+/// Whether a container or sandbox has started since the boot, and containerd has not cleaned it up.
+pub fn has_task(id: &str) -> bool {
+    Path::new(STATE).join(BUNDLES).join(id).exists()
+}
+
 fn first_process(bundle: &Path) -> Option<i32> {
     fs::read_to_string(bundle.join("init.pid")).ok()?.trim().parse().ok()
 }

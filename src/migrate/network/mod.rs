@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `plugins` | CNI plug-ins that block a migration |
 //! | `sandboxes` | the pods in the cache of CNI results |
+//! | `ports` | connections that depend on k3s's rules |
 //! | `rules` | chains, rules and tables |
 //! | `sets` | the ipsets that those used |
 //! | `ipvs` | kube-proxy's virtual servers |
@@ -12,6 +13,7 @@
 
 mod ipvs;
 mod plugins;
+mod ports;
 mod rules;
 mod sandboxes;
 mod sets;
@@ -29,7 +31,9 @@ use coracle_network::netlink::message::Batch;
 use coracle_network::netlink::{NetlinkError, Socket};
 use ipnet::IpNet;
 
+pub use self::ports::Ingress;
 use self::sandboxes::Sandbox;
+use crate::containers::has_task;
 use crate::report::Report;
 
 /// Where container runtimes cache the results of CNI plug-ins.
@@ -100,6 +104,18 @@ impl Default for K3sNetwork {
 }
 
 impl K3sNetwork {
+    /// Reports the connections to this machine that its listeners or its firewall would take away.
+    ///
+    /// # Errors
+    /// A file is not accessible.
+    pub fn check_ports(&self, ingress: Ingress, report: &mut Report) -> Result<(), Error> {
+        let mut sandboxes = sandboxes::read(&self.cni_dir)?;
+        // The cache keeps those that never got their DEL.
+        sandboxes.retain(|sandbox| has_task(&sandbox.container_id));
+        ports::check(self, &sandboxes, ingress, report);
+        Ok(())
+    }
+
     /// Has flannel's pods get their addresses again under Coracle, because the rules of a stopped kube-proxy still lead there.
     /// Other plug-ins get a DEL for each sandbox. Returns warnings.
     ///

@@ -108,7 +108,7 @@ fn close_localnet() -> Result<(), Error> {
     Ok(())
 }
 
-fn select(network: &K3sNetwork, sandboxes: &[Sandbox], table: &Listing) -> Selection {
+pub(super) fn select(network: &K3sNetwork, sandboxes: &[Sandbox], table: &Listing) -> Selection {
     let owners: [(bool, &[&str]); 4] = [
         (true, &KUBELET),
         (network.has_kube_proxy, &KUBE_PROXY),

@@ -3,10 +3,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use coracle_network::Protocol;
 use coracle_network::cni::Inherited;
 use coracle_network::ipam::Attachment;
 use coracle_network::migration::FormerPod;
 use coracle_network::names::POD_LINK;
+use coracle_network::proxy::machine::Port;
 use ipnet::IpNet;
 use k8s_openapi::ByteString;
 use serde::Deserialize;
@@ -45,7 +47,28 @@ struct Ip {
     address: String,
 }
 
+/// A host port. containerd capitalizes the keys.
+#[derive(Deserialize)]
+pub(super) struct PortMapping {
+    #[serde(rename = "hostPort", alias = "HostPort")]
+    host_port: u16,
+    #[serde(alias = "Protocol")]
+    pub protocol: String,
+    #[serde(default, rename = "hostIP", alias = "HostIP")]
+    pub host_ip: String,
+}
+
+impl PortMapping {
+    pub fn port(&self) -> Option<Port> {
+        Some((Protocol::deserialize(&Value::from(self.protocol.to_uppercase())).ok()?, self.host_port))
+    }
+}
+
 impl Sandbox {
+    pub fn ports(&self) -> Vec<PortMapping> {
+        self.capability_args.get("portMappings").and_then(|all| Vec::deserialize(all).ok()).unwrap_or_default()
+    }
+
     fn argument(&self, name: &str) -> Option<&str> {
         self.cni_args.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }

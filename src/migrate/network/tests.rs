@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::UdpSocket;
+use std::os::fd::AsRawFd;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
@@ -120,6 +121,65 @@ fn only_the_connections_routes_and_bridge_of_the_cluster_go() {
         assert_eq!(ports(), [123]);
         assert!(shell("ip link").contains("cni0"));
         assert!(shell("ip route").contains("10.42.200.0/24"));
+    });
+}
+
+/// The findings for ServiceLB's pod of Traefik, each as its verdict, code and remedy.
+fn port_findings(network: &K3sNetwork, ingress: Ingress) -> Vec<String> {
+    let pod =
+        json!([["K8S_POD_NAMESPACE", "kube-system"], ["K8S_POD_NAME", "svclb-traefik-1-a"], ["K8S_POD_UID", "u"]]);
+    let ports = json!([{"HostPort": 80, "ContainerPort": 80, "Protocol": "tcp", "HostIP": ""}]);
+    let sandbox = json!({"containerId": "c0ffee02", "networkName": "cbr0", "ifName": "eth0", "config": "",
+        "cniArgs": pod, "capabilityArgs": {"portMappings": ports}, "result": {"ips": [{"address": "10.42.0.3/24"}]}});
+    let mut report = Report::default();
+    ports::check(network, &[serde_json::from_value(sandbox).unwrap()], ingress, &mut report);
+    let command = |remedy: &str| remedy.split('`').nth(1).unwrap().replace("-legacy", "");
+    report.items().iter().map(|it| format!("{:?} {}: {}", it.verdict, it.code, command(&it.remedy))).collect()
+}
+
+#[test]
+fn a_firewall_is_judged_without_the_rules_of_k3s() {
+    in_namespace("iptables-legacy nft ipset", |network| {
+        shell(HOST);
+        let port = "host-firewall: iptables -I INPUT -p tcp --dport 80 -j ACCEPT";
+        let pods = "Differs host-firewall: iptables -I INPUT -s 10.42.0.0/16 -j ACCEPT";
+        for tool in ["iptables-nft", "iptables-legacy"] {
+            shell(&format!("t={tool}; $t -P INPUT DROP"));
+            assert_eq!(port_findings(&network, Ingress::Undecided), [format!("Differs {port}")]);
+            let comment = "KUBE-ROUTER rule to explicitly ACCEPT traffic that comply to network policies";
+            shell(&format!("t={tool}; $t -A INPUT -m comment --comment '{comment}' -m mark --mark 0x20000 -j ACCEPT"));
+            assert_eq!(port_findings(&network, Ingress::Proxy), [format!("Blocks {port}"), pods.to_owned()]);
+            assert_eq!(port_findings(&network, Ingress::Traefik), [pods]);
+            shell(&format!("t={tool}; $t -I INPUT -p tcp --dport 80 -j ACCEPT; $t -I INPUT -s 10.42.0.0/16 -j ACCEPT"));
+            assert_eq!(port_findings(&network, Ingress::Proxy), [""; 0]);
+        }
+        shell(
+            "nft 'table inet own { chain pass { type filter hook forward priority 0; policy drop; iifname cni0 accept; }; }'",
+        );
+        let [finding] = port_findings(&network, Ingress::Proxy).try_into().unwrap();
+        shell(finding.strip_prefix("Blocks host-firewall: ").unwrap());
+        assert_eq!(port_findings(&network, Ingress::Proxy), [""; 0]);
+    });
+}
+
+#[test]
+fn a_listener_behind_a_host_port_is_reported() {
+    in_namespace("ip", |network| {
+        shell(
+            "ip link set lo up; ip address add 198.51.100.1 dev lo; ip link add eth0 up type veth peer name lan
+            ip link set lan up; ip address add 192.0.2.1/24 dev eth0; ip route add default via 192.0.2.9",
+        );
+        let (blocks, differs) = (Some("Blocks"), Some("Differs"));
+        for (address, verdict) in
+            [([0; 4], blocks), ([192, 0, 2, 1], blocks), ([198, 51, 100, 1], differs), ([127, 0, 0, 1], None)]
+        {
+            let listener = std::net::TcpListener::bind((Ipv4Addr::from(address), 80)).unwrap();
+            let expected = Vec::from_iter(verdict.map(|verdict| format!("{verdict} host-listener: ss -lntup")));
+            assert_eq!(port_findings(&network, Ingress::Traefik), expected);
+            assert_eq!(port_findings(&network, Ingress::Proxy), ["Blocks host-listener: ss -lntup"]);
+            // A child that another test is starting may hold a copy of the descriptor.
+            nix::sys::socket::shutdown(listener.as_raw_fd(), nix::sys::socket::Shutdown::Both).unwrap();
+        }
     });
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// A failed operation on a file.
@@ -33,6 +34,12 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     // The directory may be one that going back does not remove.
     written.inspect_err(|_| drop(fs::remove_file(format!("{}.tmp", path.display())))).map_err(failed("write", path))?;
     path.parent().map_or(Ok(()), sync_parent)
+}
+
+/// Whether two paths are on one file system, or will be once they are created.
+pub fn share_disk(one: &Path, other: &Path) -> bool {
+    let device = |path: &Path| path.ancestors().find_map(|path| path.metadata().ok()).map(|found| found.dev());
+    device(one) == device(other)
 }
 
 /// Removes a file or a tree. It follows no link, and fails at a mount point.

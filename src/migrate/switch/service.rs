@@ -18,6 +18,7 @@ pub const UNITS: &str = "/etc/systemd/system";
 /// The unit that executes the journal.
 pub const WORKER: &str = "coracle-migrate.service";
 const DROP_IN: &str = "coracle-migration.conf";
+const MOUNT_DROP_IN: &str = "k3s-volumes.conf";
 const K3S_GATE: &str = "start-k3s";
 const CORACLE_GATE: &str = "start-coracle";
 const INSTALLER: &str = include_str!("../../../install.sh");
@@ -46,8 +47,8 @@ impl Unit {
         Unit { name: name.to_owned(), gate: CORACLE_GATE }
     }
 
-    fn drop_ins(&self) -> PathBuf {
-        Path::new(UNITS).join(format!("{}.d", self.name))
+    fn drop_ins(&self, units: &Path) -> PathBuf {
+        units.join(format!("{}.d", self.name))
     }
 
     /// Makes the unit depend on its gate file.
@@ -57,16 +58,37 @@ impl Unit {
              [Unit]\nRequiresMountsFor={DIRECTORY}\nConditionPathExists={DIRECTORY}/{}\n",
             self.gate
         );
-        files::write(&self.drop_ins().join(DROP_IN), text.as_bytes(), 0o644)?;
+        files::write(&self.drop_ins(UNITS.as_ref()).join(DROP_IN), text.as_bytes(), 0o644)?;
         reload()
     }
 
     /// Makes the unit unconditional again.
     pub fn remove_gate(&self) -> Result<(), ServiceError> {
-        files::remove(&self.drop_ins().join(DROP_IN))?;
-        let _ = std::fs::remove_dir(self.drop_ins());
+        self.remove_drop_in(UNITS.as_ref(), DROP_IN)?;
         reload()?;
         self.close_gate()
+    }
+
+    /// Makes the unit wait for the disk of k3s's data directory, if only the volumes stay on it. Without that disk k3s had no pods,
+    /// while Coracle would start them on empty folders.
+    pub fn require_volumes(&self, k3s: &Installation, data_dir: &Path, units: &Path) -> Result<(), FileError> {
+        if !files::share_disk(&k3s.storage_dir, &k3s.data_dir) || files::share_disk(&k3s.storage_dir, data_dir) {
+            return Ok(());
+        }
+        let path = k3s.data_dir.canonicalize().map_err(files::failed("resolve", &k3s.data_dir))?;
+        let text = format!("[Unit]\nRequiresMountsFor=\"{}\"\n", escape(&path.to_string_lossy()).replace('%', "%%"));
+        files::write(&self.drop_ins(units).join(MOUNT_DROP_IN), text.as_bytes(), 0o644)
+    }
+
+    /// Undoes [`Self::require_volumes`].
+    pub fn forget_volumes(&self, units: &Path) -> Result<(), FileError> {
+        self.remove_drop_in(units, MOUNT_DROP_IN)
+    }
+
+    fn remove_drop_in(&self, units: &Path, name: &str) -> Result<(), FileError> {
+        files::remove(&self.drop_ins(units).join(name))?;
+        let _ = std::fs::remove_dir(self.drop_ins(units));
+        Ok(())
     }
 
     /// Lets this unit start, and not the other.
@@ -112,11 +134,15 @@ impl Unit {
             files::sync(&units.join(&self.name))?;
             files::sync(&units.join(self.name.replace('.', "-pods.")))?;
         }
-        let escape = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"");
         let lines: String = environment.iter().map(|(name, value)| format!("{name}=\"{}\"\n", escape(value))).collect();
         files::write(&units.join(format!("{}.env", self.name)), lines.as_bytes(), 0o600)?;
         reload()
     }
+}
+
+/// For use within double quotes.
+fn escape(value: &str) -> String {
+    value.replace('\\', r"\\").replace('"', "\\\"")
 }
 
 /// Runs only the definitions of install.sh, and the function that writes the units.

@@ -11,6 +11,7 @@ use super::machines::{Machine, Offer};
 use super::rendezvous::{self, Decision, Distribution, Rendezvous, Report, Secret};
 use super::step::Step;
 use super::{files, leftovers, scripts, service};
+use crate::containers;
 use crate::installation::{Init, Installation, Role, Service};
 use crate::network::K3sNetwork;
 
@@ -235,4 +236,31 @@ async fn the_rendezvous_ignores_idle_connections_and_other_secrets() {
     };
     let (received, ()) = tokio::join!(server.next(decision), machines);
     assert_eq!(received.unwrap().0, report("s2"));
+}
+
+#[tokio::test]
+async fn a_damaged_record_of_the_containers_is_reported_and_does_not_block_a_revert() {
+    let root = tempfile::tempdir().unwrap();
+    let (k3s, data_dir) = (k3s(root.path()), root.path().join("coracle"));
+    let record = data_dir.join("agent/hand-over.json");
+    files::write(&record, b"{", 0o600).unwrap();
+    let warnings = containers::abandon(&k3s, &data_dir).await.concat();
+    assert!(warnings.contains("as succeeded") && warnings.contains("hand-over.json"), "{warnings}");
+    containers::give_back(&k3s, &data_dir, true).unwrap();
+    assert!(!record.exists());
+}
+
+#[test]
+fn coracle_waits_for_a_disk_that_had_both_k3s_and_the_volumes() {
+    let (root, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap());
+    let (k3s, data_dir, unit) = (k3s(root.path()), root.path().join("coracle"), service::Unit::coracle(Role::Server));
+    let drop_ins = root.path().join("coracle.service.d");
+    unit.require_volumes(&k3s, &data_dir, root.path()).unwrap();
+    assert!(!drop_ins.exists());
+    std::os::unix::fs::symlink(disk.path(), &k3s.data_dir).unwrap();
+    unit.require_volumes(&k3s, &data_dir, root.path()).unwrap();
+    let text = std::fs::read_to_string(drop_ins.join("k3s-volumes.conf")).unwrap();
+    assert_eq!(text, format!("[Unit]\nRequiresMountsFor=\"{}\"\n", disk.path().display()));
+    unit.forget_volumes(root.path()).unwrap();
+    assert!(!drop_ins.exists());
 }

@@ -57,10 +57,25 @@ def finish(trial):
     trial.verify("coracle")
 
 
+def finds_obstacles_of_the_host(host):
+    """The route works under k3s all the same, because its host ports are forwarded."""
+    rule = ["INPUT", "-p", "tcp", "--dport", "443", "-j", "DROP"]
+    host.run("iptables", "-A", *rule)
+    listen = "import signal, socket; server = socket.create_server(('', 80)); signal.pause()"
+    host.run("systemd-run", "--unit=forgotten", "python3", "-c", listen)
+    eventually("the listener has started", lambda: host.run("ss", "-Hlnt", "sport = 80").strip())
+    blocks = Command(host, "--check").wait(succeeds=False).partition("Blocks the migration:")[2]
+    expect_text(re.findall(r"Port (\S+) .*\[(.*)\]", blocks), [("443/tcp", "host-firewall"), ("80/tcp", "host-listener")])
+    host.run("systemctl", "stop", "forgotten")
+    host.run("iptables", "-D", *rule)
+
+
 def one_machine(trial):
     trial.start()
     host, applications = trial.hosts[0], trial.applications
     files, scratch, spare = read_all(host, K3S_FILES), fetch(host, 8081, "/scratch"), create_volume(trial, "spare")
+    with trial.check("a firewall or a listener that would take a port from the routes blocks"):
+        finds_obstacles_of_the_host(host)
     with trial.check("--check finds no obstacle, and neither it nor an unconfirmed migration changes anything"):
         listing = "find /etc /usr/local -type f -exec cksum {} +; ls /var/lib"
         before = host.run("sh", "-c", listing)
