@@ -73,8 +73,8 @@ func main() {
 	nodes, services := factory.Core().V1().Nodes(), factory.Core().V1().Services()
 	counters := metrics.NewControllerManagerMetrics("cloud")
 
-	initializer := must(node.NewCloudNodeController(nodes, client, provider, time.Minute, 1))
-	lifecycle := must(nodelifecycle.NewCloudNodeLifecycleController(nodes, client, provider, time.Second))
+	initializer := must(node.NewCloudNodeController(nodes, client, provider, time.Minute, 1, 1))
+	lifecycle := must(nodelifecycle.NewCloudNodeLifecycleController(nodes, client, provider, time.Second, 1))
 	balancers := must(service.New(provider, client, services, nodes, "test", feature.DefaultFeatureGate))
 	factory.Start(ctx.Done())
 	go initializer.RunWithContext(ctx, counters)
