@@ -73,6 +73,10 @@ fn selects_nothing<'a>(cluster: &Cluster<'a>, service: &'a Service) -> Option<Fa
     }
     let what = format!("has no ready endpoints: its selector {selector} matches no pod");
     let fault = match nearest(cluster, service).and_then(|workload| Some((workload.id(), workload.template()?))) {
+        Some((meant, template)) if template.metadata.labels.get(BUILT_IN_LABEL).is_some() => {
+            let remedy = "delete the Service and its routes, or deploy the application that it is meant for";
+            Fault::new(Code::SelectorMismatch, id, format!("{what}; {meant} is built in and has none"), remedy)
+        }
         Some((meant, template)) => {
             let what = format!("{what}; those of {meant} have {}", labels(&template.metadata.labels));
             Fault::new(Code::SelectorMismatch, id, what, "set spec.selector to labels of those pods").related(meant)

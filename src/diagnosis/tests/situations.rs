@@ -345,3 +345,11 @@ fn the_output_of_a_program_is_quoted_only_on_request() {
         assert!(snapshot.diagnose().findings[0].what.contains("hunter2"));
     }
 }
+
+#[test]
+fn a_service_is_not_referred_to_the_pods_of_a_built_in_component() {
+    let template = json!({"metadata": {"labels": {"app": "other", "coracle.io/built-in": "traefik"}}});
+    check(&["selector-mismatch Service/web"], "is built in and has none", |world| {
+        world.remove(Pod).remove(ReplicaSet).set(Deployment, "web", json!({"spec": {"template": template}}))
+    });
+}

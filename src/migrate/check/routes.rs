@@ -7,7 +7,7 @@ use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::names;
 use coracle_routes::cluster::NAME;
-use coracle_routes::cluster::services::Balancer;
+use coracle_routes::cluster::services::{self, Balancer};
 use coracle_routes::table::{Name, Origin};
 use coracle_routes::{DEFAULT_CLASS_ANNOTATION, Kind, Objects};
 use serde_json::Value;
@@ -109,6 +109,21 @@ impl Routes {
         dormant
     }
 
+    /// Reports the ports of Services that lead to Traefik's pods, but to no entry point of the proxy.
+    fn check_services(&self, report: &mut Report) {
+        for service in services::leading(&self.objects) {
+            let served: BTreeMap<_, _> = services::targets(&self.objects, service).into_iter().collect();
+            for port in items(&service["spec"]["ports"]).filter(|port| !served.contains_key(text(port, "name"))) {
+                report.differs(
+                    "traefik-backend",
+                    format!("{}, port {}", describe(service), port["port"]),
+                    "it and the routes to it lose their backend: the built-in proxy has no such port, as for Traefik's dashboard",
+                    "remove them, or keep Traefik; see docs/migrate-check.md",
+                );
+            }
+        }
+    }
+
     /// The annotations of an Ingress that Traefik does not read.
     fn foreign_annotations(&self, origin: &Origin) -> BTreeSet<&str> {
         let ingress = self.objects.get(origin.kind, &origin.name).filter(|_| origin.kind == Kind::Ingress);
@@ -119,6 +134,7 @@ impl Routes {
     }
 
     pub(super) fn finish(self, options: &Options, report: &mut Report) {
+        self.check_services(report);
         let compiled = coracle_routes::compile(&self.objects, &options.routes);
         let is_route = |kind: Kind| kind.is_ingress() || kind.names().1.ends_with("Route");
         let mut intact: BTreeSet<_> = compiled.reports.keys().filter(|it| is_route(it.kind)).cloned().collect();

@@ -200,6 +200,15 @@ fn annotations_that_traefik_ignores_are_named() {
 }
 
 #[test]
+fn a_port_that_only_the_pod_of_traefik_has_is_reported() {
+    let port = |name, port, target| json!({"name": name, "port": port, "targetPort": target, "protocol": "TCP"});
+    let ports = [port("web", 80, 8000), port("dashboard", 9000, 8080)];
+    let spec = json!({"selector": {"app.kubernetes.io/name": "traefik"}, "ports": ports});
+    let report = check_routes(&[object("v1", "Service", "kube-system/extra", spec)]);
+    assert_findings(&report, &["Differs traefik-backend Service kube-system/extra, port 9000"]);
+}
+
+#[test]
 fn a_udp_route_of_another_traefik_does_not_block() {
     let routes = ["traefik", "external"].map(|class| {
         let mut route = object("traefik.io/v1alpha1", "IngressRouteUDP", &format!("a/{class}"), json!({}));
