@@ -129,7 +129,14 @@ impl Run {
                 result = work() => result,
                 lost = Box::pin(self.keep_workspaces()) => Err(lost),
             };
-
+            // A restarted agent removes its workspaces, which can fail a Job before the lease is missed.
+            let result = match result {
+                Err(Failure::Refused(why)) => Err(match Box::pin(self.lost_workspace()).await {
+                    Some(lost) => Failure::Interrupted(format!("{lost}; {why}")),
+                    None => Failure::Refused(why),
+                }),
+                result => result,
+            };
             Box::pin(self.clean_up()).await;
             match result {
                 Err(failure) if failure.is_transient() && attempt < ATTEMPTS => {
@@ -178,6 +185,12 @@ impl Run {
     pub async fn bounded(&self, node: &str, workspace: &str, action: Action) -> Outcome<Reply> {
         let late = |_| Failure::Interrupted(format!("node {node} does not respond"));
         timeout(LEASE * 2, self.cluster.call(node, workspace, action)).await.map_err(late)?
+    }
+
+    async fn lost_workspace(&self) -> Option<Failure> {
+        let all = self.workspaces.lock().clone();
+        let replies = join_all(all.iter().map(|workspace| self.cluster.work(workspace, Action::Renew))).await;
+        replies.into_iter().filter_map(Result::err).find(Failure::is_transient)
     }
 
     /// Renews the leases, and returns when one is lost.

@@ -68,6 +68,39 @@ fn every_backup_of_postgresql_and_sqlite_opens_and_keeps_its_invariant() {
     assert_eq!(site.kubectl("get pods -ojsonpath={..restartCount}"), "0 0");
 }
 
+/// The new agent removes the folder that restic writes to, and restic fails before the leader misses the lease.
+#[test]
+#[ignore = "tests/run volume-faults"]
+fn a_restore_is_repeated_after_a_quick_restart_of_its_agent() {
+    let mut site = Site::with_folder(1, &[]);
+    site.claim("interrupted", "a1");
+    site.deploy(IDLE, &["interrupted"], &json!({}));
+    site.await_pod("app", None);
+    std::fs::write(site.folder("interrupted").join("file"), "saved").unwrap();
+    site.volume("backup");
+    std::fs::write(site.folder("interrupted").join("file"), "changed").unwrap();
+    let host = &site.cluster.hosts[0];
+    let mut command = host.command(binary());
+    let mut restore = command.args(["volume", "restore", "interrupted", "-d"]).arg(host.data_dir()).spawn().unwrap();
+    let data_dir = site.cluster.hosts[1].data_dir().display().to_string();
+    let is_restic = |pid: &String| {
+        let has = |file, text| std::fs::read_to_string(format!("/proc/{pid}/{file}")).is_ok_and(|it| it.contains(text));
+        has("comm", "restic") && has("cmdline", "--include=/interrupted") && has("mountinfo", &data_dir)
+    };
+    let pids = || std::fs::read_dir("/proc").unwrap().flatten().filter_map(|it| it.file_name().into_string().ok());
+    let restic = assert_eventually!(120, "restic restores", pids().find(is_restic).ok_or(String::new()));
+    run(std::process::Command::new("kill").args(["-STOP", &restic]));
+    site.restart(1);
+    let is_gone = || {
+        std::fs::read_to_string(format!("/proc/{restic}/mountinfo")).map_or(true, |it| it.contains("deleted /target"))
+    };
+    assert_eventually!(120, "its folder is removed", is_gone().then_some(()).ok_or(String::new()));
+    // The leader may have ended it by now.
+    let _ = std::process::Command::new("kill").args(["-CONT", &restic]).status();
+    assert!(restore.wait().unwrap().success());
+    assert_eq!(std::fs::read_to_string(site.folder("interrupted").join("file")).unwrap(), "saved");
+}
+
 /// Each round begins a backup, a restore or a move, and kills something at a random moment of it.
 #[test]
 #[ignore = "takes minutes"]
