@@ -27,7 +27,7 @@ use serde_json::Value;
 
 use crate::convert::{Converted, Reader, controller, describe};
 use crate::network::{Ingress, K3sNetwork};
-use crate::report::{Report, Verdict};
+use crate::report::{Item, Report, Verdict};
 use crate::source::{MINORS, Source, SourceError};
 
 /// Why the check could not be completed.
@@ -108,8 +108,11 @@ pub async fn objects(source: &Source, options: &Options, report: &mut Report) ->
 
 /// What serves Traefik's ports on the nodes' addresses, by the findings of [`objects`].
 pub fn ingress(report: &Report) -> Ingress {
-    let has = |code: &str| report.items().iter().any(|item| item.code == code && item.text != routes::FOREIGN);
-    match ["traefik-service", "route"].map(has) {
+    let is_route = |item: &Item| {
+        let kind = item.subject.split(' ').next().unwrap_or_default();
+        item.code == "route" && item.text != routes::FOREIGN && (kind == "Ingress" || kind.contains("Route"))
+    };
+    match [report.items().iter().any(|item| item.code == "traefik-service"), report.items().iter().any(is_route)] {
         [false, _] => Ingress::Traefik,
         [true, true] => Ingress::Proxy,
         [true, false] => Ingress::Undecided,

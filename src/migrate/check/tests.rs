@@ -302,6 +302,7 @@ fn the_proxy_needs_its_ports_only_for_its_own_routes_in_place_of_traefik() {
     report.unchanged("route", "Ingress a/b", routes::FOREIGN);
     assert_eq!(ingress(&report), Ingress::Traefik);
     report.differs("traefik-service", "Service kube-system/traefik", "", "");
+    report.differs("route", "HelmChartConfig kube-system/traefik", "", "");
     assert_eq!(ingress(&report), Ingress::Undecided);
     report.unchanged("route", "Ingress a/c", "served as written");
     assert_eq!(ingress(&report), Ingress::Proxy);

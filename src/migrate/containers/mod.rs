@@ -67,9 +67,20 @@ struct Record {
     interrupted: BTreeSet<String>,
     /// From then on the mounts in the kubelet's directory are Coracle's.
     is_complete: bool,
+    /// The warning that this replaces a damaged record, which each repetition gives again.
+    loss: Option<String>,
 }
 
 impl Record {
+    fn load_or_replace(k3s: &Installation, data_dir: &Path) -> Record {
+        let path = data_dir.join(RECORD);
+        record::load(&path).unwrap_or_else(|error| {
+            let effect = "containers stop in no order, and interrupted Jobs may count as succeeded";
+            let loss = Some(format!("{effect}: read {}: {error}", path.display()));
+            Record { programs: k3s.data_dir.join(containerd::CURRENT_PROGRAMS), loss, ..Record::default() }
+        })
+    }
+
     fn save(&self, data_dir: &Path) -> Result<(), ContainersError> {
         let path = data_dir.join(RECORD);
         let write = || files::write_durably(&path, &serde_json::to_vec(self)?, 0o600);
@@ -120,7 +131,7 @@ pub async fn prepare(k3s: &Installation, data_dir: &Path, api: &Client) -> Resul
             record::load::<Record>(&data_dir.join(RECORD)).map(|earlier| earlier.pods).unwrap_or_default()
         });
         let programs = containerd::programs(&k3s.data_dir, recorded_programs(data_dir)).await;
-        Record { programs, pods, interrupted: BTreeSet::new(), is_complete: false }.save(data_dir)?;
+        Record { programs, pods, ..Record::default() }.save(data_dir)?;
     }
     Ok(warnings)
 }
@@ -153,11 +164,8 @@ pub async fn stop(k3s: &Installation, data_dir: &Path) -> Result<Stopped, Contai
         return Ok(stopped);
     }
     // k3s has stopped, so failing would leave neither distribution running.
-    let mut record: Record = record::load(&path).unwrap_or_else(|error| {
-        let effect = "containers stop in no order, and interrupted Jobs may count as succeeded";
-        stopped.warnings.push(format!("{effect}: read {}: {error}", path.display()));
-        Record { programs: k3s.data_dir.join(containerd::CURRENT_PROGRAMS), ..Record::default() }
-    });
+    let mut record = Record::load_or_replace(k3s, data_dir);
+    stopped.warnings.extend(record.loss.clone());
     if record.is_complete {
         return Ok(stopped);
     }
@@ -243,12 +251,10 @@ async fn remove_interrupted(pods: &[FoundPod], record: &Record) -> Vec<String> {
 
 /// Ends a [`stop`] that will not be completed; [`end_logging`] must follow. Returns warnings.
 pub async fn abandon(k3s: &Installation, data_dir: &Path) -> Vec<String> {
-    let path = data_dir.join(RECORD);
-    let record = match record::load::<Record>(&path) {
-        Ok(record) if !record.is_complete && !record.interrupted.is_empty() => record,
-        Err(error) if k3s.has_node => return vec![format!("{FALSE_SUCCESS}: read {}: {error}", path.display())],
-        _ => return Vec::new(),
-    };
+    let record = Record::load_or_replace(k3s, data_dir);
+    if record.is_complete || record.interrupted.is_empty() {
+        return Vec::from_iter(record.loss.filter(|_| k3s.has_node));
+    }
     let listed = match containerd::start(&k3s.data_dir, data_dir).await {
         Ok(()) => inventory::list().await.map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),

@@ -58,7 +58,7 @@ pub(super) fn check(network: &K3sNetwork, sandboxes: &[Sandbox], ingress: Ingres
             if is_proxy && let Some(commands) = Firewalls::closed_to_clients(port.1, &[], &cluster, Some(&of_k3s)) {
                 let text =
                     "the host's firewall closes it for the built-in proxy, which unlike Traefik is a host process";
-                let remedy = format!("run `{commands}` and save the rules; to keep it closed, allow one address");
+                let remedy = format!("{}; to keep it closed, allow one address", run(&commands));
                 report.add(verdict, "host-firewall", &subject, &text, &remedy);
             }
         }
@@ -79,8 +79,13 @@ fn check_pods(network: &K3sNetwork, of_k3s: Select<'_>, report: &mut Report) {
         };
         let text =
             format!("the host's firewall admits them only by k3s's rules or on its link {BRIDGE}, which are removed");
-        report.add(verdict, "host-firewall", &subject, &text, &format!("run `{commands}` and save the rules"));
+        report.add(verdict, "host-firewall", &subject, &text, &run(&commands));
     }
+}
+
+/// Saving all rules would include k3s's, which blocks too.
+fn run(commands: &str) -> String {
+    format!("run `{commands}`, and if a file loads your rules at boot, add only these to it")
 }
 
 /// ServiceLB names its pods `svclb-SERVICE-UID-SUFFIX`.

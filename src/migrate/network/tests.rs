@@ -153,12 +153,14 @@ fn a_firewall_is_judged_without_the_rules_of_k3s() {
             shell(&format!("t={tool}; $t -I INPUT -p tcp --dport 80 -j ACCEPT; $t -I INPUT -s 10.42.0.0/16 -j ACCEPT"));
             assert_eq!(port_findings(&network, Ingress::Proxy), [""; 0]);
         }
-        shell(
-            "nft 'table inet own { chain pass { type filter hook forward priority 0; policy drop; iifname cni0 accept; }; }'",
-        );
-        let [finding] = port_findings(&network, Ingress::Proxy).try_into().unwrap();
-        shell(finding.strip_prefix("Blocks host-firewall: ").unwrap());
-        assert_eq!(port_findings(&network, Ingress::Proxy), [""; 0]);
+        shell("ip link add cni0 type bridge");
+        for (hook, rule) in [("forward", "iifname cni0"), ("input", "iif cni0 tcp dport 6443")] {
+            let rules = format!("type filter hook {hook} priority 0; policy drop; {rule} accept;");
+            shell(&format!("nft 'table inet own {{ chain on_{hook} {{ {rules} }}; }}'"));
+            let [finding] = port_findings(&network, Ingress::Traefik).try_into().unwrap();
+            shell(finding.strip_prefix("Blocks host-firewall: ").unwrap());
+            assert_eq!(port_findings(&network, Ingress::Traefik), [""; 0]);
+        }
     });
 }
 

@@ -22,6 +22,7 @@ const INNER_LINKS: [&str; 11] =
     ["docker", "br-", "virbr", "podman", "veth", "cni", "cilium", "lxc", "cali", "flannel", "kube-"];
 /// Stands for any port that no rule names.
 const UNASSIGNED_PORT: u16 = 4;
+const DEFAULT_API_PORT: u16 = 6443;
 
 /// Index and name of a link to other machines, and one of its addresses.
 type Entrance = ((u32, String), IpNet);
@@ -128,25 +129,31 @@ impl Firewalls {
     /// Traffic that a node admits by itself does not count.
     pub fn closing_to_pods(ranges: &[IpNet], former: &str, without: Select<'_>) -> Option<Self> {
         let pod = ranges.first()?.hosts().nth(2)?;
-        let host = entrances(&mut Socket::route().ok()?, Some(pod))?.first()?.1.addr();
+        let mut socket = Socket::route().ok()?;
+        let host = entrances(&mut socket, Some(pod))?.first()?.1.addr();
+        let former = (socket.link(former).ok()?.map_or(0, |link| link.index), former.to_owned());
         let mut found = Vec::new();
-        for (hook, destination) in [(NF_INPUT, host), (NF_FORWARD, pod)] {
-            let packet = |link: String| Packet {
+        for (hook, port) in [(NF_INPUT, UNASSIGNED_PORT), (NF_INPUT, DEFAULT_API_PORT), (NF_FORWARD, UNASSIGNED_PORT)] {
+            let packet = |input: (u32, String)| Packet {
                 hook,
-                output: (hook == NF_FORWARD).then(|| (0, link.clone())),
-                input: (0, link),
+                output: (hook == NF_FORWARD).then(|| input.clone()),
+                input,
                 source: Source::Address(pod),
-                destination,
+                destination: if hook == NF_INPUT { host } else { pod },
                 protocol: libc::IPPROTO_TCP as u8,
-                port: UNASSIGNED_PORT,
-                is_dnat: false,
+                port,
+                is_dnat: port == DEFAULT_API_PORT,
             };
-            if Self::dropping(&[packet(former.to_owned())], None).0.is_empty() {
-                found.extend(Self::dropping(&[packet(names::link("", ""))], Some(without)).0);
+            let stays_closed = |(_, tool): &(u32, Tool)| match tool {
+                Tool::Nftables(..) => true,
+                Tool::Ufw | Tool::Iptables(_) => (hook, port) == (NF_INPUT, UNASSIGNED_PORT),
+                Tool::Firewalld => false,
+            };
+            if Self::dropping(&[packet(former.clone())], None).0.is_empty() {
+                let after = Self::dropping(&[packet((0, names::link("", "")))], Some(without));
+                found.extend(after.0.into_iter().filter(stays_closed));
             }
         }
-        found
-            .retain(|(hook, tool)| matches!(tool, Tool::Nftables(..)) || *hook == NF_INPUT && *tool != Tool::Firewalld);
         Some(Self(found))
     }
 
