@@ -11,6 +11,9 @@ part_conformance-containerd() { # the conformance tests of sig-node, or those th
 	install_packages containerd runc
 	tests/conformance/build test
 	chosen_tests
-	[ -n "${CONFORMANCE_NAMES:-}" ] || sed -i '/\[sig-node\]/!d' "$log/names"
+	if [ -z "${CONFORMANCE_NAMES:-}" ]; then
+		echo "SKIPPED ImageVolume: image volumes need the built-in runtime"
+		sed -i '/\[sig-node\]/!d; /\] ImageVolume /d' "$log/names"
+	fi
 	unshare --mount tests/containerd conformance "$log/$part" "$log/names"
 }
