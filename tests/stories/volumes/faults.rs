@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{BANK, IDLE, IMAGE, Site, UNSCHEDULED, audit, deployment};
 use crate::assert_eventually;
 use crate::cluster::hosts::Role;
-use crate::harness::{binary, container_of, run};
+use crate::harness::{Background, binary, container_of, run};
 use crate::offsite::Storage;
 
 /// A small log and cache, so that checkpoints and evictions happen during copies.
@@ -81,7 +81,8 @@ fn a_restore_is_repeated_after_a_quick_restart_of_its_agent() {
     std::fs::write(site.folder("interrupted").join("file"), "changed").unwrap();
     let host = &site.cluster.hosts[0];
     let mut command = host.command(binary());
-    let mut restore = command.args(["volume", "restore", "interrupted", "-d"]).arg(host.data_dir()).spawn().unwrap();
+    command.args(["volume", "restore", "interrupted", "-d"]).arg(host.data_dir());
+    let mut restore = Background(command.spawn().unwrap());
     let data_dir = site.cluster.hosts[1].data_dir().display().to_string();
     let is_restic = |pid: &String| {
         let has = |file, text| std::fs::read_to_string(format!("/proc/{pid}/{file}")).is_ok_and(|it| it.contains(text));
@@ -97,7 +98,7 @@ fn a_restore_is_repeated_after_a_quick_restart_of_its_agent() {
     assert_eventually!(120, "its folder is removed", is_gone().then_some(()).ok_or(String::new()));
     // The leader may have ended it by now.
     let _ = std::process::Command::new("kill").args(["-CONT", &restic]).status();
-    assert!(restore.wait().unwrap().success());
+    assert!(assert_eventually!(300, "the restore ends", restore.0.try_wait().unwrap().ok_or(String::new())).success());
     assert_eq!(std::fs::read_to_string(site.folder("interrupted").join("file")).unwrap(), "saved");
 }
 
