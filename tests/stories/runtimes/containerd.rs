@@ -133,6 +133,17 @@ fn running_pods_move_to_the_runtimes_own_network_and_back() {
 
 #[test]
 #[ignore = "slow"]
+fn an_image_volume_is_refused_with_its_cause() {
+    let node = Node::start();
+    let mut web = container("web", IMAGE, WEB);
+    web["volumeMounts"] = json!([{"name": "files", "mountPath": "/files"}]);
+    let volumes = [json!({"name": "files", "image": {"reference": IMAGE}})];
+    create_pod(&node.server, "web", json!({"containers": [web], "volumes": volumes}));
+    await_event(&node.server, "web", "image volumes need the built-in runtime");
+}
+
+#[test]
+#[ignore = "slow"]
 fn every_spelling_of_a_capability_counts() {
     let node = Node::start();
     let mut web = container("web", IMAGE, WEB);

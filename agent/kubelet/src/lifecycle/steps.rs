@@ -261,15 +261,25 @@ impl Run {
             self.context.recorder.pod(&self.pod, EventType::Warning, "AlreadyMountedVolume", message);
         }
         for (volume, error) in &failures {
-            let message = format!("MountVolume.SetUp failed for volume {volume:?} : {error}");
-            self.context.recorder.pod(&self.pod, EventType::Warning, "FailedMount", message);
+            self.report_failed_mount(volume, error);
         }
         if failures.is_empty() { Ok(()) } else { Err(NodeFailure) }
+    }
+
+    fn report_failed_mount(&self, volume: &str, cause: &dyn std::fmt::Display) {
+        let message = format!("MountVolume.SetUp failed for volume {volume:?} : {cause}");
+        self.context.recorder.pod(&self.pod, EventType::Warning, "FailedMount", message);
     }
 
     async fn find_images_of_volumes(&self, tools: &mut Tools) -> Result<(), NodeFailure> {
         let has_run = !self.observed.containers.is_empty();
         for (volume, source) in tools.volumes.missing_images(&self.pod) {
+            // A CRI runtime pulls into its own store, whose layers the node cannot mount.
+            if self.context.config.runtime.endpoint.is_some() {
+                let cause = "image volumes need the built-in runtime: use a node without --container-runtime-endpoint";
+                self.report_failed_mount(volume, &cause);
+                return Err(NodeFailure);
+            }
             // Pulled like the image of a container with the volume's name.
             let container = Container {
                 name: volume.to_owned(),
@@ -284,8 +294,7 @@ impl Run {
             match found {
                 Ok(image) => tools.volumes.found_image(volume, image.id),
                 Err(failure) => {
-                    let message = format!("MountVolume.SetUp failed for volume {volume:?} : {}", failure.message);
-                    self.context.recorder.pod(&self.pod, EventType::Warning, "FailedMount", message);
+                    self.report_failed_mount(volume, &failure.message);
                     return Err(NodeFailure);
                 }
             }
