@@ -42,7 +42,9 @@ pub fn footprint(server: &Server) -> BTreeSet<String> {
         // Things go while they are listed.
         let output = command.output().unwrap().stdout;
         let lines = String::from_utf8_lossy(&output).into_owned();
-        found.extend(lines.lines().filter(|line| wanted(line)).map(|line| format!("{what} {}", line.trim())));
+        // As a table's owner, nft may name a child of the server before its exec.
+        let lines = lines.lines().filter_map(|line| line.split(" # progname ").next());
+        found.extend(lines.filter(|line| wanted(line)).map(|line| format!("{what} {}", line.trim())));
     };
     let scope = instance.scoped_name();
     list("cgroup", Command::new("find").args(["/sys/fs/cgroup", "-type", "d"]), &|line| line.contains(&scope));

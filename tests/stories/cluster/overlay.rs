@@ -19,8 +19,8 @@ fn shows(host: &Host, script: &str, expected: &str) -> Result<(), String> {
 #[test]
 #[ignore = "fifty rounds"]
 fn fifty_kills_of_a_neighbour_interrupt_no_traffic_and_leak_nothing() {
-    const STATE: &str =
-        "{ ip route; ip -o -4 addr | cut -d' ' -f2-7; bridge fdb show | grep dst; nft -s list ruleset; } | sort";
+    const STATE: &str = "{ ip route; ip -o -4 addr | cut -d' ' -f2-7; bridge fdb show | grep dst; \
+        nft -s list ruleset | sed 's/ # progname .*//'; } | sort";
     let mut cluster = Cluster::of(1, 0, &[]);
     let agent = cluster.add(Role::Agent, &[]);
     cluster.start(agent);

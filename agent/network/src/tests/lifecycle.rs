@@ -190,7 +190,9 @@ fn a_thousand_services_and_a_hundred_pods_are_programmed() {
     // Only a rewrite of the whole table gives it a new handle.
     let tables = || {
         let rules = world.node.command("nft --handle --terse list ruleset");
-        rules.lines().filter(|line| line.starts_with("table ")).collect::<String>()
+        // nft names any process that has the owner's socket, such as another test's child before its exec.
+        let tables = rules.lines().filter(|line| line.starts_with("table "));
+        tables.filter_map(|line| line.split(" progname ").next()).collect::<String>()
     };
     let before = tables();
     world.service("one", r#""clusterIP":"10.43.99.1","ports":[{"port":80}]"#);
