@@ -1,10 +1,11 @@
-//! What a member does unasked: compaction and the end of leases (as leader, through the log), snapshots when the log has
-//! grown (each for itself). An idle cluster proposes nothing.
+//! What a member does unasked: compaction and, as leader, the end of leases (both through the log), snapshots when the log
+//! has grown (each for itself). An idle cluster proposes nothing.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_store::types::Refusal;
 use coracle_store::{Command, Store};
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, watch};
@@ -12,16 +13,17 @@ use tokio::sync::{Notify, watch};
 use crate::log::Log;
 use crate::machine::Snapshots;
 use crate::node::Engine;
-use crate::propose::Proposer;
+use crate::propose::{ProposeError, Proposer};
 
 /// With leases about, their deadlines are checked this often at least.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Parts of the time between two compactions after which the newest revision is noted.
 const NOTES: u32 = 10;
 
-/// Every `interval`, forgets the history before the revision that was the newest one interval ago. Every member notes how
-/// far the store is, so that whoever comes to lead knows what is old, however short the terms are.
-pub(crate) async fn compact(store: Store, proposer: Proposer, leader: watch::Receiver<bool>, interval: Duration) {
+/// Every `interval`, forgets the history before the revision that was the newest one interval ago. Only a member that has
+/// run for that long knows this revision, and the leader may not have. So every member proposes, unless it has seen a
+/// compaction within the interval.
+pub(crate) async fn compact(store: Store, proposer: Proposer, interval: Duration) {
     let mut notes = VecDeque::from([store.revision()]);
     let (mut last, mut turns) = (store.compacted_revision(), 0);
     loop {
@@ -34,9 +36,11 @@ pub(crate) async fn compact(store: Store, proposer: Proposer, leader: watch::Rec
             continue;
         }
         let Some(due) = notes.pop_front() else { continue };
-        if *leader.borrow() && turns >= NOTES && due > compacted {
+        if turns >= NOTES && due > compacted {
             match proposer.propose(&Command::Compact { revision: due }).await {
                 Ok(_) => tracing::debug!(revision = due, "compacted"),
+                // Another member was first, or the cluster has no leader, which is reported elsewhere.
+                Err(ProposeError::Refused(Refusal::Compacted) | ProposeError::NotLeader { .. }) => {}
                 Err(error) => tracing::warn!(%error, "compaction failed; the next one will cover it"),
             }
         }

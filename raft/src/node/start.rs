@@ -180,11 +180,10 @@ impl Node {
                 upkeep::expire_leases(store, proposer, leads, granted)
             }),
         );
-        let compaction = (store.clone(), proposer.clone(), leads_watch.clone(), options.compaction_interval);
+        let compaction = (store.clone(), proposer.clone(), options.compaction_interval);
         tasks.spawn(
-            task("compaction").run(compaction, |(store, proposer, leads, interval)| {
-                upkeep::compact(store, proposer, leads, interval)
-            }),
+            task("compaction")
+                .run(compaction, |(store, proposer, interval)| upkeep::compact(store, proposer, interval)),
         );
         let parts = (raft.clone(), log.clone(), snapshots.clone(), options.log_kept);
         tasks.spawn(task("snapshots").run(parts, |(raft, log, files, kept)| upkeep::snapshots(raft, log, files, kept)));

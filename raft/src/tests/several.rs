@@ -335,3 +335,21 @@ async fn leases_end_whoever_leads() {
     eventually("the lease ends", async || value(cluster.node(follower), "/leased").is_none()).await;
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_compact_for_a_leader_that_has_not_run_for_an_interval() {
+    let mut cluster = Cluster::of(1).await;
+    cluster.options.compaction_interval = Duration::from_millis(150);
+    for at in 1..3 {
+        cluster.new_member(true);
+        cluster.start(at).await;
+        cluster.node(0).add_member(cluster.members[at].peer()).await.unwrap();
+        cluster.voter(at).await;
+    }
+    cluster.put(0, "/a", "b").await;
+    let revision = cluster.node(0).store().revision();
+    for at in 0..3 {
+        eventually("compaction", async || cluster.node(at).store().compacted_revision() == revision).await;
+    }
+    cluster.end().await;
+}
