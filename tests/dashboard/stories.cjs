@@ -238,7 +238,8 @@ story("a person types into a shell", async (page) => {
   await page.keyboard.type("seq 300; echo started; sleep 999\n");
   await page.sees(/^started$/);
   await page.keyboard.press("Control+c");
-  assert.equal((await page.locator(".terminal .row").allInnerTexts()).filter((row) => /^\d+$/.test(row)).length, 300);
+  // One read of the parent: allInnerTexts selects rows and reads them in two steps, between which the screen can scroll.
+  assert.equal((await page.locator(".terminal").innerText()).match(/^[1-9]\d*$/gm).length, 300);
   await page.setViewportSize({ width: 1000, height: 600 });
   await eventually(async () => {
     await page.keyboard.type("stty size\n");
