@@ -5,8 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_store::types::Refusal;
-use coracle_store::{Command, Store};
+use coracle_store::{Command, Response, Store};
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, watch};
 
@@ -24,26 +23,43 @@ const NOTES: u32 = 10;
 /// run for that long knows this revision, and the leader may not have. So every member proposes, unless it has seen a
 /// compaction within the interval.
 pub(crate) async fn compact(store: Store, proposer: Proposer, interval: Duration) {
-    let mut notes = VecDeque::from([store.revision()]);
-    let (mut last, mut turns) = (store.compacted_revision(), 0);
+    let mut schedule = CompactionSchedule::new(store.revision(), store.compacted_revision());
     loop {
         tokio::time::sleep(interval / NOTES).await;
-        let compacted = store.compacted_revision();
-        turns = if compacted == last { turns + 1 } else { 1 };
-        last = compacted;
-        notes.push_back(store.revision());
-        if notes.len() <= NOTES as usize {
-            continue;
+        let Some(revision) = schedule.tick(store.revision(), store.compacted_revision()) else { continue };
+        match proposer.propose(&Command::Compact { revision }).await {
+            // Another member was first, or the cluster has no leader, which is reported elsewhere.
+            Ok(Response::Refused(_)) | Err(ProposeError::NotLeader { .. }) => {}
+            Ok(_) => tracing::debug!(revision, "compacted"),
+            Err(error) => tracing::warn!(%error, "compaction failed; the next one will cover it"),
         }
-        let Some(due) = notes.pop_front() else { continue };
-        if turns >= NOTES && due > compacted {
-            match proposer.propose(&Command::Compact { revision: due }).await {
-                Ok(_) => tracing::debug!(revision = due, "compacted"),
-                // Another member was first, or the cluster has no leader, which is reported elsewhere.
-                Err(ProposeError::Refused(Refusal::Compacted) | ProposeError::NotLeader { .. }) => {}
-                Err(error) => tracing::warn!(%error, "compaction failed; the next one will cover it"),
-            }
-        }
+    }
+}
+
+struct CompactionSchedule {
+    /// The revision at each tick of the last two intervals, newest first.
+    notes: VecDeque<u64>,
+    compacted: u64,
+    /// Since `compacted` changed.
+    ticks: u32,
+}
+
+impl CompactionSchedule {
+    fn new(revision: u64, compacted: u64) -> Self {
+        Self { notes: VecDeque::from([revision]), compacted, ticks: 0 }
+    }
+
+    /// Returns the revision to compact at, if a compaction is due.
+    fn tick(&mut self, revision: u64, compacted: u64) -> Option<u64> {
+        const KEPT: usize = 2 * NOTES as usize;
+        self.ticks = if compacted == self.compacted { self.ticks + 1 } else { 1 };
+        self.compacted = compacted;
+        self.notes.push_front(revision);
+        self.notes.truncate(KEPT);
+        let due = *self.notes.get(NOTES as usize)?;
+        // A member that was cut off compacts at a stale revision, which must not postpone the rest.
+        let is_overdue = self.notes.get(KEPT - 1).is_some_and(|oldest| *oldest > compacted);
+        ((self.ticks >= NOTES || is_overdue) && due > compacted).then_some(due)
     }
 }
 
@@ -100,5 +116,25 @@ pub(crate) async fn snapshots(raft: Engine, log: Log, snapshots: Arc<Snapshots>,
         {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_compaction_in_each_interval_also_after_a_stale_one() {
+        let (mut schedule, mut compacted, mut proposed) = (CompactionSchedule::new(100, 0), 0, Vec::new());
+        for revision in 101..=140 {
+            if revision == 129 {
+                compacted += 1;
+            }
+            if let Some(due) = schedule.tick(revision, compacted) {
+                compacted = due;
+                proposed.push((revision, due));
+            }
+        }
+        assert_eq!(proposed, [(110, 100), (120, 110), (131, 121)]);
     }
 }
