@@ -186,15 +186,15 @@ story("unusual objects are shown without a false alarm", async (page) => {
 });
 
 story("logs follow, are searched, and cover a workload's pods and a previous run", async (page) => {
-  const counter = shell('i=0; while :; do i=$((i + 1)); printf "\\033[32mline $i\\033[m\\n"; sleep 0.2; done');
+  const counter = shell('i=0; while :; do i=$((i + 1)); printf "\\033[32mline $i.\\033[m\\n"; sleep 0.2; done');
   const once = shell("if [ -e /state/ran ]; then echo second run; sleep 999; fi; echo >/state/ran; echo first run; exit 3", { volumeMounts: [{ name: "state", mountPath: "/state" }] });
   apply("logs", deployment("count", 8, counter), pod("crashed", once, { volumes: [{ name: "state", emptyDir: {} }] }));
   await page.visit("/r/deployments.apps/logs/count?tab=logs");
   // More streams than a browser has connections.
   await eventually(async () => assert.equal(new Set(await page.locator(".log .source").allTextContents()).size, 8));
-  await page.getByLabel("Search the log").fill("LINE 25");
+  await page.getByLabel("Search the log").fill("LINE 25.");
   await eventually(async () => assert.equal(await page.locator(".log mark").count(), 8));
-  assert.ok((await page.locator(".log > div").allInnerTexts()).every((line) => /^count-\S+ line 25$/.test(line)));
+  assert.ok((await page.locator(".log > div").allInnerTexts()).every((line) => /^count-\S+ line 25\.$/.test(line)));
   kubectl("-n", "logs", "delete", "deployment/count", "--wait=false");
   await page.visit("/r/pods/logs/crashed?tab=logs");
   await page.sees("second run");
