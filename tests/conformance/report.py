@@ -1,4 +1,4 @@
-"""Summarizes the results of `run` by feature and lists failures and skips. Writes DIR/passed.txt and DIR/failed.txt.
+"""Summarizes the results of `run` by feature and lists failures, skips and retries. Writes DIR/passed.txt and DIR/failed.txt.
 
 Usage: report.py DIR. A test that was selected by name and did not pass counts as failed, even if it was skipped.
 """
@@ -30,7 +30,8 @@ def read_results(path):
             if state not in ("passed", "skipped", "pending"):
                 yield name if is_test else f"{path.stem} suite: {spec['LeafNodeType']}", "failed", message
             elif is_test and state == "passed":
-                yield name, state, ""
+                # Ginkgo keeps the failures of earlier attempts here.
+                yield name, state, " ".join(entry["Failure"]["Message"] for entry in spec.get("AdditionalFailures") or [])
             # Tests outside the selection are reported as skipped too, but without a message.
             elif is_test and message:
                 yield name, "skipped", message
@@ -62,6 +63,8 @@ def main(out):
         if outcome != "passed":
             first_line = message.strip().partition("\n")[0]
             print(f"{'FAIL' if outcome == 'failed' else 'SKIP'} {name}\n     {first_line[:200]}")
+        elif message:
+            print(f"RETRIED {name}: {' '.join(message.split())[:200]}")
     for outcome in ("passed", "failed"):
         (out / f"{outcome}.txt").write_text("".join(f"{name}\n" for name in outcomes[outcome]))
     if not results:
