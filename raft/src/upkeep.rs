@@ -21,7 +21,7 @@ const NOTES: u32 = 10;
 
 /// Every `interval`, forgets the history before the revision that was the newest one interval ago. Only a member that has
 /// run for that long knows this revision, and the leader may not have. So every member proposes, unless it has seen a
-/// compaction within the interval.
+/// compaction within the interval that left less than two intervals of history.
 pub(crate) async fn compact(store: Store, proposer: Proposer, interval: Duration) {
     let mut schedule = CompactionSchedule::new(store.revision(), store.compacted_revision());
     loop {
