@@ -24,7 +24,8 @@ def judge_attempts(failures: list[str]) -> tuple[str, str]:
     """State and message of a test whose last attempt passed. Only a lost connection excuses an earlier one."""
     # The other entries are failures of an attempt's cleanup.
     messages = [" ".join(text.partition("\n")[2].split()) for text in failures if text.startswith("Failure recorded during attempt")]
-    return "passed" if all(map(LOST_CONNECTION.search, messages)) else "failed", "; ".join(messages)
+    summary = "; ".join(f"before a retry: {message}" for message in messages)
+    return "passed" if all(map(LOST_CONNECTION.search, messages)) else "failed", summary
 
 
 def read_results(path):
