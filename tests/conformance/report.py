@@ -1,31 +1,21 @@
-"""Summarizes the results of `run` by feature and lists failures, skips and retries. Writes DIR/passed.txt and DIR/failed.txt.
+"""Summarizes the results of `run` by feature and lists failures and skips. Writes DIR/passed.txt and DIR/failed.txt.
 
 Usage: report.py DIR. A test that was selected by name and did not pass counts as failed, even if it was skipped.
 """
 
 import json
-import re
 import sys
 from collections import Counter, defaultdict
 from pathlib import Path
 
 STATES = ("passed", "failed", "skipped", "not run")
 OTHER = ("-", "other")
-LOST_CONNECTION = re.compile(r"\bEOF\b|connection (reset|refused|lost)|broken pipe|watch (channel )?closed", re.IGNORECASE)
 
 
 def read_groups():
     """{test name: (rung, feature)}"""
     lines = Path(__file__).with_name("groups.tsv").read_text().splitlines()
     return {name: (rung, feature) for rung, feature, name in (line.split("\t") for line in lines if not line.startswith("#"))}
-
-
-def judge_attempts(failures: list[str]) -> tuple[str, str]:
-    """State and message of a test whose last attempt passed. Only a lost connection excuses an earlier one."""
-    # The other entries are failures of an attempt's cleanup.
-    messages = [" ".join(text.partition("\n")[2].split()) for text in failures if text.startswith("Failure recorded during attempt")]
-    summary = "; ".join(f"before a retry: {message}" for message in messages)
-    return "passed" if all(map(LOST_CONNECTION.search, messages)) else "failed", summary
 
 
 def read_results(path):
@@ -40,7 +30,7 @@ def read_results(path):
             if state not in ("passed", "skipped", "pending"):
                 yield name if is_test else f"{path.stem} suite: {spec['LeafNodeType']}", "failed", message
             elif is_test and state == "passed":
-                yield name, *judge_attempts([entry["Failure"]["Message"] for entry in spec.get("AdditionalFailures") or []])
+                yield name, state, ""
             # Tests outside the selection are reported as skipped too, but without a message.
             elif is_test and message:
                 yield name, "skipped", message
@@ -72,8 +62,6 @@ def main(out):
         if outcome != "passed":
             first_line = message.strip().partition("\n")[0]
             print(f"{'FAIL' if outcome == 'failed' else 'SKIP'} {name}\n     {first_line[:200]}")
-        elif message:
-            print(f"RETRIED {name}: {message[:1000]}")
     for outcome in ("passed", "failed"):
         (out / f"{outcome}.txt").write_text("".join(f"{name}\n" for name in outcomes[outcome]))
     if not results:

@@ -69,8 +69,7 @@ part_conformance-emulated() { # the API tests of the previous release's own kit,
 	timeout 3600 "$kit/tests/conformance/run" "$dir/kubeconfig" --rung 1 --procs "${PROCS:-6}" \
 		--in "$(tests/hosts netns "$dir" s1)" --out "$log/$part-results"
 }
-# A kill closes the server's connections, and some tests do not reopen a watch or an exec. The report lists each retry.
-part_conformance-ha-kills() { chosen_tests; upstream_tests five-with-kills --names "$log/names" --flakes 2; }
+part_conformance-ha-kills() { chosen_tests; upstream_tests five-with-kills --names "$log/names"; }
 part_features-e2e() {
 	local focus
 	tests/conformance/run /dev/null --focus . --dry-run | grep -vE '\[(Conformance|Alpha|Feature:OffByDefault)\]' >"$log/candidates"
