@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::link::NodeLinkListener;
 use coracle_host::events::{EventType, Recorder};
 use coracle_host::field_ref::NodeFacts;
@@ -327,7 +327,7 @@ fn divide_machine(
     pods: String,
 ) -> Ceiling {
     for (number, finding) in coracle_runtime::cgroup_check::missing_at(&pods).into_iter().enumerate() {
-        config.findings.set(&format!("cgroup-controller-missing/{number}"), Some(finding));
+        config.findings.set_for(Code::CgroupControllerMissing, number, Some(finding));
     }
     coracle_runtime::own_process::protect(u64::try_from(config.reserves.kube_memory(machine)).unwrap_or(0));
     Ceiling::enforce(cgroups, pods, config, machine)
@@ -465,13 +465,13 @@ async fn report_settings(
     resolv_conf: PathBuf,
 ) {
     loop {
-        findings.set("registries-invalid", registries.finding());
-        findings.set("node-ip", addresses.problem().map(|(what, remedy)| Finding::new(what, remedy)));
+        findings.set(Code::RegistriesInvalid, registries.finding());
+        findings.set(Code::NodeIp, addresses.problem().map(|(what, remedy)| Finding::new(what, remedy)));
         // A machine without any name server is in order.
         let is_missing = resolv_conf != Path::new("/etc/resolv.conf") && !resolv_conf.exists();
         let what = || format!("--resolv-conf {resolv_conf:?} does not exist: pods cannot resolve external names");
         findings.set(
-            "resolv-conf-missing",
+            Code::ResolvConfMissing,
             is_missing.then(|| Finding::new(what(), "specify an existing file, or omit the option")),
         );
         tokio::time::sleep(std::time::Duration::from_secs(15)).await;

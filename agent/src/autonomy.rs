@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::pod::containers;
 use coracle_kubelet::context::Context;
 use coracle_kubelet::status;
@@ -30,8 +30,8 @@ const PROBE_DELAY: Duration = Duration::from_secs(2);
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 /// How long pods get to start from their cached copies before they are reported.
 const START_DELAY: Duration = Duration::from_secs(20);
-const FINDING: &str = "node-disconnected";
-const PODS_FINDING: &str = "pods-await-server";
+const FINDING: Code = Code::NodeDisconnected;
+const PODS_FINDING: Code = Code::PodsAwaitServer;
 
 /// The inputs and outputs of the task.
 #[derive(Clone)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 use coracle_apimachinery::quarantine::{self, ABORTED, Work};
-use coracle_common::findings::{Finding, Findings, Reference};
+use coracle_common::findings::{Code, Finding, Findings, Reference};
 use coracle_common::instance::Instance;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 
@@ -36,9 +36,13 @@ pub fn open(data_dir: &Path, findings: &Findings) -> Guard {
 
 fn open_in(data_dir: &Path, run_dir: Option<&Path>, findings: &Findings) -> Guard {
     let findings = findings.clone();
-    let report = move |key: &str, found: Option<(Work<'_>, String)>| {
+    let report = move |cause: quarantine::Cause, key: &str, found: Option<(Work<'_>, String)>| {
         let finding = |(work, what)| Finding { object: object(work).map(Box::new), ..Finding::new(what, REMEDY) };
-        findings.set(key, found.map(finding));
+        let code = match cause {
+            quarantine::Cause::Crash => Code::SetAside,
+            quarantine::Cause::Overrun => Code::OverBudget,
+        };
+        findings.set_for(code, key, found.map(finding));
     };
     let folder = data_dir.join(FOLDER);
     let opened = coracle_common::files::private_folder(&folder)

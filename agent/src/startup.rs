@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::{ApiError, Client, PatchKind};
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::{self, Finding};
+use coracle_common::findings::{self, Code, Finding};
 use coracle_kubelet::AgentConfig;
 use coracle_kubelet::lifecycle::observed::api_time;
 use coracle_kubelet::node::{self, Machine};
@@ -20,7 +20,8 @@ use tokio_util::sync::CancellationToken;
 const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// Until the first report has arrived.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-const KEY: &str = "start";
+/// A server replaces this entry with its own finding if its node ends.
+const KEY: Code = Code::Start;
 
 /// The start of one node.
 pub(crate) struct Startup<'a> {
@@ -62,7 +63,7 @@ impl Startup<'_> {
                 }
                 Err(finding) => finding,
             };
-            self.config.findings.set(KEY, Some(Finding { code: "node-start-failed".into(), ..finding }));
+            self.config.findings.set(KEY, Some(Finding { code: Code::NodeStartFailed.into(), ..finding }));
             let report = async {
                 while let Err(error) = Box::pin(self.report()).await {
                     tracing::debug!(%error, "failed to update the node status");

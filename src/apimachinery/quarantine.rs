@@ -52,8 +52,17 @@ const MARKS: &str = "in-progress";
 
 static CURRENT: OnceLock<Quarantine> = OnceLock::new();
 
-/// Shows, or with `None` withdraws, the message about an object under a key of its own.
-pub type Report = Box<dyn Fn(&str, Option<(Work<'_>, String)>) + Send + Sync>;
+/// Why an object is skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// Its work has ended the process.
+    Crash,
+    /// Its work has exceeded its budget.
+    Overrun,
+}
+
+/// Shows, or with `None` withdraws, the message about an object under a cause and a key of its own.
+pub type Report = Box<dyn Fn(Cause, &str, Option<(Work<'_>, String)>) + Send + Sync>;
 
 /// What a component does for one object. Without [`open`] nothing is marked or reported.
 #[derive(Clone, Copy, Debug)]
@@ -98,7 +107,7 @@ impl Record {
     }
 
     fn finding_key(&self) -> String {
-        format!("set-aside/{}/{}", self.component, self.key)
+        format!("{}/{}", self.component, self.key)
     }
 }
 
@@ -194,7 +203,7 @@ impl Drop for Reports {
         let Some(this) = with_records() else { return };
         for record in this.state.lock().records.iter_mut().filter(|record| record.component == self.0) {
             record.is_reported = false;
-            (this.report)(&record.finding_key(), None);
+            (this.report)(Cause::Crash, &record.finding_key(), None);
         }
     }
 }
@@ -320,12 +329,12 @@ impl Work<'_> {
             }
             let Work { component, key } = self;
             let message = format!("{component} has set {key} aside: the process died twice while working on it");
-            (this.report)(&record.finding_key(), Some((self, message.clone())));
+            (this.report)(Cause::Crash, &record.finding_key(), Some((self, message.clone())));
             return Verdict::SetAside(Some(format!("{message}; change or delete it")));
         }
         record.version = version;
         if std::mem::take(&mut record.is_set_aside) {
-            (this.report)(&record.finding_key(), None);
+            (this.report)(Cause::Crash, &record.finding_key(), None);
             this.save(&state);
         }
         Verdict::Admitted

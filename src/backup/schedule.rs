@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::clock;
 use coracle_apimachinery::schedule::Schedule;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tokio::sync::watch;
@@ -24,7 +24,7 @@ const START_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(900));
 /// Work in the directory that takes longer is reported.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-const FINDING: &str = "snapshots";
+const FINDING: Code = Code::Snapshots;
 
 /// Announces each snapshot in `written`, or `None` when one was due and could not be written.
 pub(crate) async fn run(task: &Task, written: &watch::Sender<Option<PathBuf>>) {
@@ -122,7 +122,7 @@ async fn prune(Task { server, settings, findings, .. }: &Task, newest: Option<Pa
         let remedy = "allow deletions in --snapshot-dir, or set snapshot-retention to 0";
         Finding::new(format!("old snapshots cannot be deleted: {error:#}"), remedy)
     });
-    findings.set("snapshot-retention", failure);
+    findings.set(Code::SnapshotRetention, failure);
 }
 
 fn report(task: &Task, failure: Option<Finding>) {

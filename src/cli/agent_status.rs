@@ -9,9 +9,8 @@ use coracle_agent::servers::dial::DialError;
 use coracle_agent::servers::{Dialer, NodeIdentity, ServerList};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::findings::{Finding, Severity};
+use coracle_common::findings::{Code, Finding, Severity};
 use coracle_common::join::credentials::Credentials;
-use coracle_diagnosis::Code;
 use coracle_network::diagnosis::{self, Target};
 use coracle_node::lock::DataDirLock;
 use http::StatusCode;
@@ -116,7 +115,7 @@ pub fn run(data_dir: &Path, output: Output) -> anyhow::Result<ExitCode> {
     if let Some(report) = view.pid.and_then(|pid| coracle_common::findings::read_file(&run_dir, pid)) {
         if report.node_ready == Some(false) && !report.findings.iter().any(|finding| finding.blocking) {
             let remedy = "check the log, and run `coracle status` on a server";
-            let finding = Finding::coded(Code::NodeNotReady.as_str(), "the node is not Ready", remedy);
+            let finding = Finding::coded(Code::NodeNotReady, "the node is not Ready", remedy);
             findings.push(finding.with_severity(Severity::Critical));
         }
         findings.extend(report.findings);
@@ -172,12 +171,12 @@ fn problems(view: &AgentView) -> Vec<Finding> {
     let mut problems = Vec::new();
     if view.pid.is_none() {
         let what = "the agent is not running; its pods keep running";
-        problems.push(Finding::coded("agent-stopped", what, "start the agent").with_severity(Severity::Critical));
+        problems.push(Finding::coded(Code::AgentStopped, what, "start the agent").with_severity(Severity::Critical));
     }
     let mut add = |code, what: &str, remedy: &str| problems.push(Finding::coded(code, what, remedy));
     if view.servers.iter().any(|server| matches!(server.health, ServerHealth::ClocksDiffer(_))) {
         add(
-            "clocks-differ",
+            Code::ClocksDiffer,
             "the clock of this machine or of a server is wrong, so that server's certificate is not valid here",
             "run `coracle clock` on both, and synchronize their clocks with NTP",
         );
@@ -186,24 +185,24 @@ fn problems(view: &AgentView) -> Vec<Finding> {
     let is_refused = view.servers.iter().any(|server| server.health == ServerHealth::Unauthorized);
     match &view.certificate {
         None => add(
-            "node-certificate-missing",
+            Code::NodeCertificateMissing,
             "this machine has no certificate",
             "start the agent with --server and --token",
         ),
         Some(node) if node.state == CertificateState::Expired => add(
-            "node-certificate-expired",
+            Code::NodeCertificateExpired,
             "the node's certificate has expired",
             "a running agent replaces it as soon as it reaches a server",
         ),
         Some(_) if is_refused => add(
-            "node-certificate-refused",
+            Code::NodeCertificateRefused,
             "the servers refuse this node's certificate: the node was revoked, or the clocks differ by days",
             "check the clocks; on a revoked machine, run `coracle uninstall` and join again with a valid --token",
         ),
         Some(_) => {}
     }
     if !is_refused && !view.servers.iter().any(|server| server.ready) {
-        add("no-server-ready", "no server is ready for this node; its pods keep running", &way_to(&view.servers));
+        add(Code::NoServerReady, "no server is ready for this node; its pods keep running", &way_to(&view.servers));
     }
     problems
 }
@@ -299,14 +298,14 @@ mod tests {
     #[test]
     fn the_json_of_an_agent_has_stable_fields() {
         let servers = vec![ServerView { address: "a:1".to_owned(), ready: false, health: ServerHealth::Unauthorized }];
-        let verdict = Verdict::of(vec![Finding::coded("fault", "broken", "repair")]);
+        let verdict = Verdict::of(vec![Finding::coded(Code::AgentStopped, "broken", "repair")]);
         let view = AgentView { data_dir: "/d".into(), pid: Some(7), servers, certificate: None, verdict };
         let expected = serde_json::json!({
             "data_dir": "/d",
             "pid": 7,
             "servers": [{"address": "a:1", "ready": false, "health": "refuses this node's certificate"}],
             "certificate": null,
-            "problems": [{"code": "fault", "severity": "warning", "what": "broken", "remedy": "repair", "blocking": false}],
+            "problems": [{"code": "agent-stopped", "severity": "warning", "what": "broken", "remedy": "repair", "blocking": false}],
             "advice": [],
             "unchecked": [],
         });

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use coracle_auth::pki::files;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_node::lock::DataDirLock;
 use coracle_server::{Settings, reset};
 
@@ -64,5 +64,5 @@ fn ignore(settings: &mut Settings, setting: &Value, why: &str) {
     (settings.cluster_reset, settings.restore_path) = (false, None);
     let remedy = "remove cluster-reset and cluster-reset-restore-path from the configuration and restart";
     let finding = Finding::new(format!("{} is ignored: {why}", setting.place()), remedy);
-    settings.node.findings.set("cluster-reset", Some(finding));
+    settings.node.findings.set(Code::ClusterReset, Some(finding));
 }

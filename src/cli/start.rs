@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use coracle_common::findings::Code;
 use coracle_node::disk::Disk;
 use coracle_node::lock::DataDirLock;
 
@@ -65,7 +66,7 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
         Checked::Server(settings) => &settings.node.findings,
         Checked::Agent(settings) => &settings.node.findings,
     };
-    findings.set("log-file", log_fault);
+    findings.set(Code::LogFile, log_fault);
     configuration.report(findings);
     let runtime = runtime()?;
     runtime.spawn(coracle_runtime::program_pages::lock_those_in_use());

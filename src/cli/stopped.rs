@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use coracle_common::findings::{self, Finding};
+use coracle_common::findings::{self, Code, Finding};
 use coracle_common::instance::Instance;
 use coracle_node::lock::{DataDirLock, pid_file};
 
@@ -31,7 +31,7 @@ pub fn forget(data_dir: &Path) {
 pub fn causes(data_dir: &Path) -> Vec<Finding> {
     let ended = std::fs::read_to_string(last_error(data_dir)).ok().map(|error| {
         let what = format!("the last run ended with an error: {error}");
-        Finding::coded("last-run-failed", what, "correct the cause; a service then starts by itself")
+        Finding::coded(Code::LastRunFailed, what, "correct the cause; a service then starts by itself")
     });
     let clock = coracle_node::clock::finding(coracle_node::clock::load(data_dir).reading());
     coracle_node::disk::finding(data_dir).into_iter().chain(clock).chain(ended).collect()

@@ -1,15 +1,13 @@
 //! One thing that is wrong, in the form that `coracle status`, the dashboard, metrics and alerts share.
 
-use std::borrow::Cow;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::finding_code::{AnyCode, Code};
+
 /// Bytes of a description, a remedy or a command.
 pub(crate) const MAX_TEXT: usize = 1024;
-/// The code of a finding from a release without codes, or with one that is malformed.
-pub const UNCLASSIFIED: &str = "unclassified";
-const MAX_CODE: usize = 48;
 /// Bytes of each part of a [`Reference`].
 const MAX_NAME: usize = 253;
 
@@ -43,9 +41,9 @@ pub struct Reference {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Finding {
-    /// The kind of fault, in lower case with hyphens. A released code keeps its meaning.
-    #[serde(default = "unclassified")]
-    pub code: Cow<'static, str>,
+    /// The kind of fault. It is `unclassified` if it comes from a release without codes, or is malformed.
+    #[serde(default)]
+    pub code: AnyCode,
     #[serde(default)]
     pub severity: Severity,
     /// The object to correct.
@@ -113,7 +111,7 @@ impl fmt::Display for Reference {
 impl Finding {
     /// A fault of this machine beside which pods work. [`Findings::set`](crate::findings::Findings::set) gives it a code.
     pub fn new(what: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self::coded(UNCLASSIFIED, what, remedy)
+        Self::coded(Code::Unclassified, what, remedy)
     }
 
     /// A fault that makes the node NotReady.
@@ -122,11 +120,11 @@ impl Finding {
     }
 
     /// A warning.
-    pub fn coded(code: &'static str, what: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub fn coded(code: Code, what: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self::of_texts(code, what.into(), remedy.into())
     }
 
-    fn of_texts(code: &'static str, what: String, remedy: String) -> Self {
+    fn of_texts(code: Code, what: String, remedy: String) -> Self {
         Self {
             code: code.into(),
             severity: Severity::Warning,
@@ -171,13 +169,11 @@ impl Finding {
     /// A finding from another machine, within the limits of a local one.
     #[must_use]
     pub fn sanitized(self) -> Self {
-        let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        let has_code = (1..=MAX_CODE).contains(&self.code.len()) && self.code.bytes().all(is_valid);
         let limited =
             |one: Box<Reference>| Reference::new(&one.api_version, &one.kind, &one.namespace, &one.name).into();
         let remedy = bounded(self.remedy);
         Self {
-            code: if has_code { self.code } else { unclassified() },
+            code: if self.code.is_well_formed() { self.code } else { AnyCode::default() },
             severity: if self.blocking { Severity::Critical } else { self.severity },
             object: self.object.map(limited),
             related: self.related.map(limited),
@@ -188,10 +184,6 @@ impl Finding {
             blocking: self.blocking,
         }
     }
-}
-
-fn unclassified() -> Cow<'static, str> {
-    UNCLASSIFIED.into()
 }
 
 fn bounded(mut text: String) -> String {
@@ -216,6 +208,14 @@ mod tests {
             let received = serde_json::from_value::<Finding>(sent).unwrap().sanitized();
             assert_eq!(received, Finding::new("broken", "repair"));
         }
+    }
+
+    #[test]
+    fn a_code_that_this_release_lacks_passes_through() {
+        let sent = r#"{"code":"of-a-later-release","severity":"warning","what":"a","remedy":"b","blocking":false}"#;
+        let received = serde_json::from_str::<Finding>(sent).unwrap().sanitized();
+        assert_eq!(received.code.known(), None);
+        assert_eq!(serde_json::to_string(&received).unwrap(), sent);
     }
 
     #[test]

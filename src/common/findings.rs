@@ -1,9 +1,10 @@
 //! Faults of this machine that last until an administrator acts, each with its remedy.
 //!
-//! Any part of the process records them here under a key of its own. They reach `coracle status` on this machine through a
+//! Any part of the process records them here under their code. They reach `coracle status` on this machine through a
 //! file, and on every server through an annotation of the Node. A blocking one also makes the node NotReady.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::Path;
 
 use coracle_apimachinery::client::{ApiError, Client, PatchKind};
@@ -14,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-pub use crate::finding::{Finding, Reference, Severity, UNCLASSIFIED};
+pub use crate::finding::{Finding, Reference, Severity};
+pub use crate::finding_code::{AnyCode, Code};
 use crate::instance::Instance;
 
 /// The annotation of a Node that holds its findings as a JSON list.
@@ -45,12 +47,21 @@ pub struct Report {
 }
 
 impl Findings {
-    /// Records the fault of `key`, or with `None` that it has none. Only a change is logged and published.
-    /// The key is `CODE` or `CODE/DETAIL`, and gives a finding without a code its own.
-    pub fn set(&self, key: &str, finding: Option<Finding>) {
+    /// Records the fault of `code`, or with `None` that there is none. Only a change is logged and published.
+    /// A finding that has a code of its own keeps it, so that faults which exclude each other can share one entry.
+    pub fn set(&self, code: Code, finding: Option<Finding>) {
+        self.record(code, code.as_str(), finding);
+    }
+
+    /// As [`Findings::set`], for a code that has one finding for each `subject`, such as a file.
+    pub fn set_for(&self, code: Code, subject: impl Display, finding: Option<Finding>) {
+        self.record(code, &format!("{code}/{subject}"), finding);
+    }
+
+    fn record(&self, code: Code, key: &str, finding: Option<Finding>) {
         let finding = finding.map(|mut finding| {
-            if finding.code == UNCLASSIFIED {
-                finding.code = key.split('/').next().unwrap_or_default().to_owned().into();
+            if finding.code == Code::Unclassified {
+                finding.code = code.into();
             }
             finding.sanitized()
         });
@@ -92,7 +103,7 @@ impl Findings {
         let mut list: Vec<Finding> = ordered.take(MAX_PUBLISHED).cloned().collect();
         if all.len() > list.len() {
             list.push(Finding::coded(
-                "more-findings",
+                Code::MoreFindings,
                 format!("{} more findings", all.len() - list.len()),
                 "see the log",
             ));
@@ -171,13 +182,13 @@ mod tests {
     fn only_changes_are_signalled() {
         let findings = Findings::default();
         let mut changes = findings.changes();
-        findings.set("a", None);
+        findings.set(Code::Kms, None);
         assert!(!changes.has_changed().unwrap());
-        findings.set("a", Some(Finding::new("broken", "mend")));
+        findings.set(Code::Kms, Some(Finding::new("broken", "mend")));
         assert_eq!(changes.borrow_and_update().all.len(), 1);
-        findings.set("a", Some(Finding::new("broken", "mend")));
+        findings.set(Code::Kms, Some(Finding::new("broken", "mend")));
         assert!(!changes.has_changed().unwrap());
-        findings.set("a", None);
+        findings.set(Code::Kms, None);
         assert!(changes.has_changed().unwrap() && findings.list().is_empty());
     }
 
@@ -185,9 +196,9 @@ mod tests {
     fn the_list_is_bounded_and_keeps_blocking_findings() {
         let findings = Findings::default();
         for n in 0..100 {
-            findings.set(&format!("a{n}"), Some(Finding::new("é".repeat(5000), "")));
+            findings.set_for(Code::Audit, n, Some(Finding::new("é".repeat(5000), "")));
         }
-        findings.set("z", Some(Finding::blocking("no network", "")));
+        findings.set(Code::Start, Some(Finding::blocking("no network", "")));
         let list = findings.list();
         assert_eq!((list.len(), &*list[0].what, &*list[32].what), (33, "no network", "69 more findings"));
         assert!(list[1].what.len() <= crate::finding::MAX_TEXT);

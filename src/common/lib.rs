@@ -8,6 +8,7 @@
 //! | [`exposition`] | the formats in which metrics are served |
 //! | [`files`] | atomic file writes and folder changes |
 //! | `finding` | one thing that is wrong, as `coracle status`, the dashboard, metrics and alerts share it |
+//! | `finding_code` | the codes of findings, declared once |
 //! | [`findings`] | persistent problems of this machine, for the Node's condition and `coracle status` |
 //! | [`grpc`] | gRPC calls and a server, for probes and plug-ins |
 //! | [`hardware`] | a fingerprint of the machine that does not travel with its disk |
@@ -29,6 +30,7 @@ pub mod dns;
 pub mod exposition;
 pub mod files;
 mod finding;
+mod finding_code;
 pub mod findings;
 pub mod grpc;
 pub mod hardware;

@@ -4,10 +4,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
 
 use coracle_apimachinery::ordering::Order;
-use coracle_common::findings::{Finding, Severity};
+use coracle_common::findings::{Code, Finding, Severity};
 
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::kind::Kind;
 use crate::reference::Ref;
 
@@ -39,7 +38,7 @@ pub(crate) struct Faults<'a> {
 impl<'a> Fault<'a> {
     /// A warning that reads `OBJECT WHAT`.
     pub(crate) fn new(code: Code, object: Ref<'a>, what: impl Display, remedy: impl Into<String>) -> Fault<'a> {
-        let finding = Finding::coded(code.as_str(), format!("{object} {what}"), remedy);
+        let finding = Finding::coded(code, format!("{object} {what}"), remedy);
         Fault::published(code, object, finding.about(object.to_reference()))
     }
 

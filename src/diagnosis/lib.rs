@@ -7,7 +7,7 @@
 //! | `kind` | the kinds to list |
 //! | `model`, `snapshot` | the fields that are kept of their objects; all objects |
 //! | `cluster`, `reference` | indexes over a snapshot; names of objects, and commands about them |
-//! | `code`, `rules` | the kinds of faults, and the rules that find them |
+//! | `rules` | the rules that find faults |
 //! | `redact` | messages of nodes without what may be secret |
 //! | `faults` | their results, grouped by cause |
 //! | `report` | the findings of a cluster or namespace |
@@ -15,7 +15,6 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
-mod code;
 mod faults;
 mod kind;
 mod model;
@@ -29,7 +28,6 @@ mod tests;
 mod trace;
 mod url;
 
-pub use code::Code;
 pub use kind::{Kind, KindInfo, Scope};
 pub use redact::without_arguments;
 pub use report::{Report, Unchecked};

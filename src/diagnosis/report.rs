@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use coracle_apimachinery::ordering::Order;
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
@@ -113,7 +113,7 @@ impl Report {
             (count, _) => Some((format!("{count} more problems"), Severity::Warning)),
         };
         self.findings.extend(rest.map(|(what, severity)| {
-            let finding = Finding::coded("more-findings", what, "list those of one namespace or object");
+            let finding = Finding::coded(Code::MoreFindings, what, "list those of one namespace or object");
             finding.with_command("coracle status -n NAMESPACE [KIND/NAME]".to_owned()).with_severity(severity)
         }));
         self

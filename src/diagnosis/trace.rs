@@ -3,11 +3,10 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use coracle_apimachinery::ordering::Order;
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use serde::Serialize;
 
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::Fault;
 use crate::kind::Kind;
 use crate::model::condition;
@@ -137,7 +136,7 @@ fn no_route(cluster: &Cluster<'_>, host: &str, path: &str) -> Result<Trace, Trac
             let place =
                 cluster.all.namespace.as_ref().map(|name| format!(" in the namespace {name}")).unwrap_or_default();
             let what = format!("no Ingress or other route{place} has the host {host}");
-            Finding::coded(Code::NoRoute.as_str(), what, "create an Ingress for it, or correct the host in its rule")
+            Finding::coded(Code::NoRoute, what, "create an Ingress for it, or correct the host in its rule")
         }
     };
     let is_certain = [Kind::HTTPRoute, Kind::IngressRoute].iter().all(|kind| require(cluster, *kind).is_ok());

@@ -6,7 +6,7 @@ use coracle_apimachinery::conditions::{find_json, is_true_json, set_json};
 use coracle_apimachinery::helm::JOB_NAMESPACE;
 use coracle_apimachinery::json::{text, text_at};
 use coracle_apimachinery::time::epoch;
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use serde_json::{Value, json};
 
 use crate::Refusal;
@@ -164,13 +164,13 @@ pub fn problems(snapshot: Snapshot, now: i64) -> Vec<Finding> {
         let kubectl = format!("coracle kubectl -n {}", chart.namespace());
         let finding = match chart.manager(snapshot.has_definition) {
             Manager::Coracle if !snapshot.is_enabled => Finding::coded(
-                "chart-unmanaged",
+                Code::ChartUnmanaged,
                 format!("helmchart {name} is not managed: the Helm controller is disabled"),
                 "remove --disable-helm-controller, or remove the HelmChart's finalizer and delete it",
             ),
             Manager::Coracle if is_true_json(&chart.object, "Failed") => {
                 let message = find_json(&chart.object, "Failed").map_or("", |failed| text(failed, "message"));
-                Finding::coded("chart-failed", format!("helmchart {name} has failed: {message}"), "correct its spec")
+                Finding::coded(Code::ChartFailed, format!("helmchart {name} has failed: {message}"), "correct its spec")
                     .with_severity(Severity::Critical)
                     .with_command(format!("{kubectl} edit helmchart {}", chart.name()))
             }
@@ -180,7 +180,7 @@ pub fn problems(snapshot: Snapshot, now: i64) -> Vec<Finding> {
                 let why = "the cluster has its own CustomResourceDefinition of the kind";
                 let command = format!("{kubectl} annotate helmchart {} {MANAGED_BY}={CONTROLLER}", chart.name());
                 Finding::coded(
-                    "chart-unmanaged",
+                    Code::ChartUnmanaged,
                     format!("helmchart {name} has no controller: {why}"),
                     "start your helm-controller, or",
                 )
@@ -196,14 +196,15 @@ pub fn problems(snapshot: Snapshot, now: i64) -> Vec<Finding> {
         .filter(|config| is_settled(config) && name(config) != INGRESS_CONFIG && !names.contains(&name(config)))
     {
         let (what, remedy) = ORPHANED_CONFIG;
-        let finding = Finding::coded("chart-config-unused", format!("helmchartconfig {} {what}", name(config)), remedy);
+        let finding =
+            Finding::coded(Code::ChartConfigUnused, format!("helmchartconfig {} {what}", name(config)), remedy);
         problems.push(finding.about(reference("HelmChartConfig", config)));
     }
     if problems.len() > SHOWN {
         let more = problems.drain(SHOWN..).count();
         let command = "coracle kubectl get helmcharts,helmchartconfigs -A".to_owned();
         problems.push(
-            Finding::coded("more-findings", format!("{more} more Helm objects have problems"), "")
+            Finding::coded(Code::MoreFindings, format!("{more} more Helm objects have problems"), "")
                 .with_command(command),
         );
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::clock::{self, EARLIEST, Floor, Reading, TOLERANCE, Trust};
 use coracle_common::files;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_tasks::Task;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use tokio::time::Instant;
@@ -82,7 +82,7 @@ pub fn finding(Reading { system, floor, now, trust }: Reading) -> Option<Finding
             (what, if can_be_right { REMEDY } else { "enable NTP (timedatectl set-ntp true) or set the clock" })
         }
     };
-    Some(Finding::coded("clock-wrong", format!("the system clock {what}"), remedy))
+    Some(Finding::coded(Code::ClockWrong, format!("the system clock {what}"), remedy))
 }
 
 async fn run(data_dir: PathBuf, findings: Findings) {
@@ -104,7 +104,7 @@ async fn run(data_dir: PathBuf, findings: Findings) {
             || reading.floor.duration_since(previous.floor).abs() > TOLERANCE;
         // The text contains times, and each change of it is a write to the Node.
         if is_changed {
-            findings.set("clock-wrong", finding(reading).or_else(|| jump(previous, reading)));
+            findings.set(Code::ClockWrong, finding(reading).or_else(|| jump(previous, reading)));
         }
         // A first start that is refused must not bind the next one to its clock.
         let has_state = known.is_some() || STATE.iter().any(|path| data_dir.join(path).exists());

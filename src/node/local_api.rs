@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_agent::servers::Pool;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::overlay::OverlayBackend;
 use coracle_http::listener::Connections;
 use coracle_http::places::{ConnectionLimits, ConnectionSlot};
@@ -22,7 +22,7 @@ const DEFAULT_PORT: u16 = 6444;
 /// The relay never learns who a client is, so all connections keep the lowest rank.
 const CONNECTIONS: ConnectionLimits = ConnectionLimits { handshakes: 256, callers: 0, members: 0 };
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(2);
-const FINDING: &str = "local-api-port-unavailable";
+const FINDING: Code = Code::LocalApiPortUnavailable;
 
 /// Where connections lead.
 #[derive(Clone)]
@@ -38,7 +38,7 @@ pub fn start(port: Option<u16>, config: &AgentConfig, upstream: Upstream, shutdo
     let is_needed = config.backend == OverlayBackend::None || !config.service_proxy;
     let is_free = |port: &u16| *port != 0 && !matches!(&upstream, Upstream::Own(own) if own.port() == *port);
     if let Some(port) = port.or(is_needed.then_some(DEFAULT_PORT)).filter(is_free) {
-        let task = Task::ServerPool.until(shutdown).about(FINDING);
+        let task = Task::ServerPool.until(shutdown).about(FINDING.as_str());
         coracle_tasks::spawn(task.run((port, upstream, config.findings.clone()), serve));
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::lock::DataDirLock;
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const BUSY_DELAY: Duration = Duration::from_millis(200);
 /// Bytes that are kept of a binary's error.
 const MAX_TEXT: usize = 2048;
-const KEY: &str = "restart-blocked";
+const KEY: Code = Code::RestartBlocked;
 
 /// Why a restart would fail.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

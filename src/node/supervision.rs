@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::metrics::Text;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::instance::Instance;
 use coracle_tasks::failures::{self, Failure, FatalHandler};
 use coracle_tasks::{Critical, Task, budget, watchdog};
@@ -84,19 +84,19 @@ async fn report(findings: Findings, marker: PathBuf) {
         let restarted =
             recent_failure(&marker).map(|task| format!("the process restarted because its task {task} failed"));
         let mut has_findings = restarted.is_some();
-        findings.set("task-failed", restarted.map(|what| Finding::new(what, REMEDY)));
+        findings.set(Code::TaskFailed, restarted.map(|what| Finding::new(what, REMEDY)));
         let all = failures.borrow_and_update().clone();
         for failure in &all {
             let finding = finding(failure, Instant::now());
             has_findings |= finding.is_some();
-            findings.set(&format!("task-failed/{}", failure.task.name()), finding);
+            findings.set_for(Code::TaskFailed, failure.task.name(), finding);
         }
         let all = blocked.borrow_and_update().clone();
         for (task, last) in all {
             let is_recent = last.at.elapsed() < RETENTION;
             has_findings |= is_recent;
             let finding = Finding::new(format!("the task {task} blocked an async worker"), BLOCKED_REMEDY);
-            findings.set(&format!("task-blocked/{task}"), is_recent.then_some(finding));
+            findings.set_for(Code::TaskBlocked, task, is_recent.then_some(finding));
         }
         if has_findings {
             tokio::time::sleep(REPORT_INTERVAL).await;

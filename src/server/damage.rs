@@ -12,7 +12,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_auth::pki::record;
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::findings::{Finding, Severity};
+use coracle_common::findings::{Code, Finding, Severity};
 use coracle_kubelet::node::address::ServerAddress;
 use coracle_raft::aside::Reason;
 use coracle_raft::id_text::from_text;
@@ -33,7 +33,7 @@ pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/reseed";
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
-const FINDING: &str = "damaged-store";
+const FINDING: Code = Code::DamagedStore;
 
 /// The start has failed, but [`crate::storeless`] may run the node.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Context;
 use coracle_apimachinery::metrics::{Counter, Text};
 use coracle_apimachinery::status::Status;
-use coracle_common::findings::{Finding, Severity};
+use coracle_common::findings::{Code, Finding, Severity};
 use coracle_raft::Node;
 use coracle_raft::aside::Reason;
 use coracle_raft::id_text::{from_text, to_text};
@@ -158,7 +158,7 @@ pub(crate) fn problem(node: &Node) -> Option<Finding> {
             names.join(", ")
         ),
     };
-    Some(Finding::coded("state-differs", what, remedy).with_severity(Severity::Critical))
+    Some(Finding::coded(Code::StateDiffers, what, remedy).with_severity(Severity::Critical))
 }
 
 pub(crate) fn write_metrics(text: &mut Text, node: &Node) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::metrics::Text;
-use coracle_common::findings::{Finding, UNCLASSIFIED};
+use coracle_common::findings::{Code, Finding};
 use tokio::sync::Mutex;
 
 use crate::admin::Admin;
@@ -17,7 +17,7 @@ const REUSE_TIME: Duration = Duration::from_secs(60);
 const REUSE_PER_COST: u32 = 20;
 /// After this a scrape gets the previous result, and the checks go on for the next one.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Nodes supply codes. Those past this many in one result count as [`UNCLASSIFIED`].
+/// Nodes supply codes. Those past this many in one result count as [`Code::Unclassified`].
 const FOREIGN_CODES_MAX: usize = 128;
 
 /// The latest result. Clones share it.
@@ -94,7 +94,7 @@ fn count<'a>(
         if !is_own && foreign.len() < FOREIGN_CODES_MAX {
             foreign.insert(code);
         }
-        let label = if is_own || foreign.contains(code) { code } else { UNCLASSIFIED };
+        let label = if is_own || foreign.contains(code) { code } else { Code::Unclassified.as_str() };
         *counts.entry((label.to_owned(), finding.severity.as_str())).or_default() += 1;
     }
     counts
@@ -106,12 +106,13 @@ mod tests {
 
     #[test]
     fn nodes_cannot_make_series_without_limit_or_displace_the_codes_of_rules() {
-        let owned = |code: String| Finding { code: code.into(), ..Finding::new("", "") };
+        let owned =
+            |code: String| Finding { code: serde_json::from_value(code.into()).unwrap(), ..Finding::new("", "") };
         let others: Vec<_> =
-            (0..1000).map(|n| owned(format!("c{n}"))).chain([Finding::coded("crash", "", "")]).collect();
+            (0..1000).map(|n| owned(format!("c{n}"))).chain([Finding::coded(Code::CrashLoop, "", "")]).collect();
         let counts = count([owned("node-ip".to_owned())].iter(), others.iter());
         assert_eq!(counts.len(), FOREIGN_CODES_MAX + 3);
         let of = |code: &str| counts[&(code.to_owned(), "warning")];
-        assert_eq!(["node-ip", "crash", "c0", UNCLASSIFIED].map(of), [1, 1, 1, 872]);
+        assert_eq!(["node-ip", "crash-loop", "c0", Code::Unclassified.as_str()].map(of), [1, 1, 1, 872]);
     }
 }

@@ -2,14 +2,15 @@
 
 use std::net::SocketAddr;
 
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_raft::{Holder, HolderState, Node, Refusal};
 
 use crate::Settings;
 
 /// Exists while a refusal forbids pods, for a start that cannot open the store.
 pub(crate) const PODS_REFUSED: &str = "server/pods-refused";
-const FINDING: &str = "holder";
+/// The states exclude each other, so they share this entry.
+const FINDING: Code = Code::ServerRefused;
 const REJOIN: &str = "run `coracle reset-identity` and join it again with --server and --token";
 
 /// Returns once this server may act as its member.
@@ -81,7 +82,7 @@ pub(crate) fn own_problem(node: &Node) -> Option<Finding> {
     let holder = node.holder();
     let checking = || {
         Finding::coded(
-            "server-identity-unconfirmed",
+            Code::ServerIdentityUnconfirmed,
             "this server is verifying that it is not a copy",
             "wait a few seconds",
         )
@@ -113,7 +114,7 @@ fn waiting(holder: &Holder, subject: &str, missing: &str) -> Finding {
     let previous = holder.previous_address.as_ref().filter(|previous| !is_loopback(previous));
     if let Some(previous) = previous.filter(|_| is_loopback(&holder.peer.address)) {
         return Finding::coded(
-            "server-without-address",
+            Code::ServerWithoutAddress,
             format!("{subject} has no usable network address (previously {previous}), so it cannot reach {missing}"),
             "check its network link and the DHCP server; it continues by itself when the address is back",
         )
@@ -125,7 +126,7 @@ fn waiting(holder: &Holder, subject: &str, missing: &str) -> Finding {
         None => "is claiming its identity".to_owned(),
     };
     Finding::coded(
-        "server-identity-unconfirmed",
+        Code::ServerIdentityUnconfirmed,
         format!(
             "{subject} {change}, and has no vote until the other servers confirm that it is not a copy; waiting for {missing}"
         ),
@@ -155,5 +156,6 @@ fn refused(holder: &Holder, subject: &str, refusal: &Refusal) -> Finding {
         Refusal::Outdated if may_run_pods(holder) => format!("{takeover}; it then catches up with them"),
         _ => format!("{REJOIN}, under a name of its own. If the other machine is permanently gone, {takeover} instead"),
     };
-    Finding::coded("server-refused", format!("{subject} is refused: {cause}"), remedy).with_severity(Severity::Critical)
+    Finding::coded(Code::ServerRefused, format!("{subject} is refused: {cause}"), remedy)
+        .with_severity(Severity::Critical)
 }

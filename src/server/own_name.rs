@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use coracle_auth::node_claims::Proof;
 use coracle_auth::pki::files;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 
 use super::cluster::Cluster;
 use super::{Settings, node_secret, revocation};
@@ -14,7 +14,7 @@ use super::{Settings, node_secret, revocation};
 /// Without a leader the claim cannot be checked, and the node starts as before: its pods need none.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-const FINDING: &str = "node-name";
+const FINDING: Code = Code::NodeName;
 
 /// Lists the servers of a restored snapshot until the next claim.
 pub(crate) fn restored_path(data_dir: &Path) -> PathBuf {

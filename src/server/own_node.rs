@@ -16,7 +16,7 @@ use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
 use coracle_auth::pki::{ClusterKeys, LeafRequest, LiveKeys, Usage};
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_host::key_generation::KeyGeneration;
 use coracle_host::secret_file::Seal;
 use coracle_kubelet::AgentConfig;
@@ -94,7 +94,7 @@ pub async fn run(
     };
     if let Err(error) = ended {
         let what = format!("the agent cannot run, so the server has no node: {:#}", anyhow::Error::from(error));
-        findings.set("start", Some(Finding::blocking(what, "correct the cause and restart the server")));
+        findings.set(Code::Start, Some(Finding::blocking(what, "correct the cause and restart the server")));
     }
 }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, PkiError, files, record};
 use coracle_backup::offsite::Offsite;
 use coracle_backup::offsite::source::{Fetched, Staging};
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::join::CaHash;
 use coracle_raft::aside::{self, Reason};
 use coracle_raft::id_text::from_text;
@@ -378,7 +378,7 @@ pub async fn act_on_note(data_dir: &Path, findings: &Findings) -> anyhow::Result
                 Ok(report) => tracing::info!(report, "the snapshot is restored"),
                 Err(error) => {
                     let what = format!("the snapshot was not restored; the server keeps its previous state: {error:#}");
-                    findings.set("restore", Some(Finding::new(what, RESTORE_REMEDY)));
+                    findings.set(Code::Restore, Some(Finding::new(what, RESTORE_REMEDY)));
                 }
             }
         }

@@ -10,7 +10,7 @@ use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
 use coracle_backup::snapshots;
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_system_controllers::{
     aggregation, api_endpoints, finished_pods, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
 };
@@ -287,7 +287,7 @@ impl Running {
         if Task::OwnNode.contain_future(&"", self.start_agent().boxed()).await.is_none() {
             let findings = &self.settings.node.findings;
             let what = "the agent panicked, so the server has no node";
-            findings.set("start", Some(Finding::blocking(what, "restart the server")));
+            findings.set(Code::Start, Some(Finding::blocking(what, "restart the server")));
             findings.set_node_ready(false);
         }
     }

@@ -8,7 +8,7 @@ use coracle_apimachinery::client::resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLU
 use coracle_apimachinery::metrics::Text;
 use coracle_backup::offsite::Offsite;
 use coracle_backup::offsite::options::Options;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_storage::objects::{ObjectError, Objects};
 use coracle_volume_operations::problems::Snapshot;
 use coracle_volume_operations::record::NAMESPACE;
@@ -93,7 +93,7 @@ impl Volumes {
             && let Err(error) = self.offsite.check_volume_repository(folder(&self.settings.destination))
         {
             let what = format!("volumes cannot be backed up: {error:#}").replace("\n  ", " ");
-            all.push(Finding::coded("volume-backup-settings", what, "correct the settings, and restart the server"));
+            all.push(Finding::coded(Code::VolumeBackupSettings, what, "correct the settings, and restart the server"));
         }
         Ok(all)
     }

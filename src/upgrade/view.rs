@@ -1,7 +1,7 @@
 //! An upgrade as commands show it.
 
 use coracle_apimachinery::kubernetes::{self, EMULATED_MINOR, MINOR};
-use coracle_common::findings::{Finding, Reference};
+use coracle_common::findings::{Code, Finding, Reference};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -177,7 +177,7 @@ impl PlanView {
     pub fn problems(&self) -> Vec<Finding> {
         let failed = self.failures.iter().map(|Failure { machine, reason }| {
             Finding::coded(
-                "upgrade-failed",
+                Code::UpgradeFailed,
                 format!("the upgrade to {} or its rollback failed on {machine}: {reason}", self.version),
                 "correct the cause and repeat the command; `coracle upgrade --finalize` dismisses this",
             )
@@ -185,7 +185,7 @@ impl PlanView {
         });
         let stuck = self.stuck.then(|| {
             Finding::coded(
-                "upgrade-stuck",
+                Code::UpgradeStuck,
                 format!("the upgrade is stuck while {}", self.summary()),
                 "start that machine, or remove it from the cluster; `coracle upgrade --rollback` takes the others back",
             )

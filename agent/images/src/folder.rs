@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::ordering::{Gather, Order};
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_schema::text;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::io::unix::AsyncFd;
@@ -68,7 +68,8 @@ pub async fn watch_folder(
         first = false;
         let causes: Vec<_> = damaged.iter().map(|(name, error)| format!("{name}: {error}")).collect();
         let what = format!("archives in {} cannot be imported: {}", folder.display(), causes.join("; "));
-        findings.set("image-import-failed", (!causes.is_empty()).then(|| Finding::new(what, "replace or remove them")));
+        findings
+            .set(Code::ImageImportFailed, (!causes.is_empty()).then(|| Finding::new(what, "replace or remove them")));
         // The next start tries damaged archives again, and so reports them again.
         let imported: BTreeMap<_, _> = known.iter().filter(|(name, _)| !damaged.contains_key(*name)).gather();
         if let Ok(text) = serde_json::to_vec(&imported) {

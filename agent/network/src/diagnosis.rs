@@ -28,7 +28,7 @@ use super::overlay::probe::{self, Answers, Peer};
 use super::proxy::tables::{NF_FORWARD, NF_INPUT};
 use super::{NetworkConfig, NetworkError, names, recall};
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::{Finding, Severity};
+use coracle_common::findings::{AnyCode, Code, Finding, Severity};
 use coracle_common::overlay::OverlayBackend;
 
 /// Where a node's HTTP service runs the probes and responds with a list of [`Failure`]s.
@@ -39,11 +39,6 @@ const LOCK_FILE: &str = "probes.lock";
 /// Below `DATA/agent`: a pid, and the ports on which that process serves routes.
 const INGRESS_FILE: &str = "probes-ingress.json";
 const WEB_PORTS: [u16; 2] = [80, 443];
-/// The code of a failure that the rules of the host explain.
-pub const FIREWALL_BLOCKS: &str = "firewall-blocks";
-const INGRESS_CLOSED: &str = "firewall-blocks-ingress";
-/// The other port is open, so this one may be closed on purpose.
-const INGRESS_PORT_CLOSED: &str = "firewall-blocks-ingress-port";
 /// A probe is retried for so long.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1800);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -80,9 +75,9 @@ pub enum Target {
 /// A probe that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// The code of its finding; empty from an earlier release.
+    /// The code of its finding; `unclassified` from an earlier release.
     #[serde(default)]
-    pub code: String,
+    pub code: AnyCode,
     /// Where it went.
     pub target: Target,
     /// What happened.
@@ -93,12 +88,13 @@ pub struct Failure {
 
 impl From<Failure> for Finding {
     fn from(Failure { code, what, remedy, .. }: Failure) -> Self {
-        let severity = match code.as_str() {
-            INGRESS_PORT_CLOSED => Severity::Advice,
-            INGRESS_CLOSED | "overlay-mtu" | "network-unchecked" => Severity::Warning,
+        let severity = match code.known() {
+            // The other port is open, so this one may be closed on purpose.
+            Some(Code::FirewallBlocksIngressPort) => Severity::Advice,
+            Some(Code::FirewallBlocksIngress | Code::OverlayMtu | Code::NetworkUnchecked) => Severity::Warning,
             _ => Severity::Critical,
         };
-        Self { code: code.into(), severity, ..Self::new(what, remedy) }.sanitized()
+        Self { code, severity, ..Self::new(what, remedy) }.sanitized()
     }
 }
 
@@ -189,7 +185,7 @@ pub fn run(agent_dir: &Path, pid: u32) -> Vec<Failure> {
     outcome.unwrap_or_else(|error| {
         let what = format!("the pod network could not be probed: {}", explain(&error));
         vec![Failure {
-            code: "network-unchecked".into(),
+            code: Code::NetworkUnchecked.into(),
             target: Target::Pod,
             what,
             remedy: "run `coracle check-config` on that machine, as root".into(),
@@ -337,7 +333,8 @@ impl Setup {
         };
         let served: Vec<u16> = WEB_PORTS.into_iter().filter(|port| pid == self.pid && served.contains(port)).collect();
         let (ports, commands): (Vec<_>, Vec<_>) = served.iter().filter_map(closed).unzip();
-        let code = if ports.len() < served.len() { INGRESS_PORT_CLOSED } else { INGRESS_CLOSED };
+        let code =
+            if ports.len() < served.len() { Code::FirewallBlocksIngressPort } else { Code::FirewallBlocksIngress };
         (!ports.is_empty()).then(|| Failure {
             code: code.into(),
             target: Target::Pod,
@@ -388,18 +385,18 @@ impl Setup {
     fn explain(&self, target: Target, to: SocketAddr, error: &io::Error, firewalls: &Firewalls) -> Failure {
         let (code, destination, remedy) = match target {
             Target::Service => (
-                "api-service-unreachable",
+                Code::ApiServiceUnreachable,
                 format!("the Service kubernetes at {to}"),
                 "check that a server runs and listens on the address in `kubectl get endpointslice kubernetes` \
                  (--advertise-address, --bind-address), and run `coracle status` there",
             ),
             Target::Dns => (
-                "dns-unreachable",
+                Code::DnsUnreachable,
                 format!("the cluster's DNS at {}", to.ip()),
                 "check that `lo` has this address (`ip addr show lo`), and read the log",
             ),
             Target::Pod | Target::Node { .. } => (
-                "pod-network-broken",
+                Code::PodNetworkBroken,
                 "another pod on the same node".to_owned(),
                 "check that forwarding is enabled (`sysctl net.ipv4.conf.default.forwarding`) and that no routing \
                  rule or network manager diverts the pod range (`ip rule`, `ip route`)",
@@ -416,7 +413,7 @@ impl Setup {
         let (own, other) = (&self.node_name, &peer.node);
         let is_missing = nodes.iter().any(|node| node.name == *other && node.public_key.is_none());
         (self.backend == OverlayBackend::WireguardNative && is_missing).then(|| Failure {
-            code: "wireguard-key-missing".into(),
+            code: Code::WireguardKeyMissing.into(),
             target: Target::Node { name: other.clone(), is_up: true },
             what: format!("a pod on node {own} cannot reach node {other}, which has published no WireGuard key"),
             remedy: format!("run `coracle status` on {other}, and upgrade Coracle there if it is older than on {own}"),
@@ -448,7 +445,7 @@ impl Setup {
 
 fn blocked(target: Target, what: &str, commands: &str) -> Failure {
     Failure {
-        code: FIREWALL_BLOCKS.into(),
+        code: Code::FirewallBlocks.into(),
         target,
         what: format!("{what}: the firewall of the pod's node drops the packets"),
         remedy: format!("run `{commands}` there and save the rules"),

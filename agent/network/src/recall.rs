@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::client::watch::{Event, RawObject};
 use coracle_apimachinery::defaults::WiderDefault;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_tasks::Task;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -334,7 +334,7 @@ impl CollectionDir {
             let what = format!("the cache in {} is damaged, so this node lacks objects", self.directory.display());
             Finding::new(what, "restore the connection to a majority of the servers; the node then fetches them again")
         });
-        findings.set(&format!("network-cache-damaged/{}", self.collection.folder), finding);
+        findings.set_for(Code::NetworkCacheDamaged, self.collection.folder, finding);
     }
 
     /// All objects, with the changes that are not written yet; `None` if some are unknown.

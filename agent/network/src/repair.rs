@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_tasks::Task;
 use parking_lot::Mutex;
 
@@ -105,7 +105,7 @@ impl Worker {
                     ..Finding::new(what, "run `coracle check-config`; the repair is retried")
                 }
             });
-            self.config.findings.set("network-repair-failed", finding);
+            self.config.findings.set(Code::NetworkRepairFailed, finding);
         }
     }
 
@@ -126,12 +126,12 @@ impl Worker {
         let NetworkConfig { cluster_cidrs, service_cidrs, backend, findings, .. } = &self.config;
         // The plug-in has links and routes in both ranges, and routing rules that ours must not precede.
         if super::cni::is_active(&self.config.agent_dir) {
-            findings.set("network-overlap", None);
+            findings.set(Code::NetworkOverlap, None);
             return routing::protect(&[]);
         }
         let overlap = conflicts::overlap(cluster_cidrs, service_cidrs, *backend)?;
-        findings.set("network-overlap", overlap.map(|found| found.finding()));
-        findings.set("network-manager-conflict", conflicts::managed_link()?);
+        findings.set(Code::NetworkOverlap, overlap.map(|found| found.finding()));
+        findings.set(Code::NetworkManagerConflict, conflicts::managed_link()?);
         routing::protect(&[&cluster_cidrs[..], service_cidrs].concat())
     }
 

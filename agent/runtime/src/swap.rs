@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 
 /// Swap may be turned on at any time, and often is late in the boot.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ pub async fn watch(run_dir: PathBuf, findings: Findings) {
         return;
     }
     loop {
-        findings.set("secrets-swappable", finding(&devices()));
+        findings.set(Code::SecretsSwappable, finding(&devices()));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

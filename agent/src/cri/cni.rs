@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{self, Finding};
 use coracle_common::grpc::{self, Call, Code, GrpcError, Reply};
 use coracle_common::instance::Instance;
 pub(super) use coracle_network::cni::delegate::is_ours;
@@ -71,7 +71,7 @@ impl Remote {
             }
             Err(error) => {
                 let finding = Finding::blocking(format!("cannot listen at {SOCKET}: {error}"), "restart the node");
-                self.options.findings.set("cni-socket-failed", Some(finding));
+                self.options.findings.set(findings::Code::CniSocketFailed, Some(finding));
             }
         }
     }

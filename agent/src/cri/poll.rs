@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_runtime::{ContainerEvent, ContainerEventKind, ContainerState, RuntimeResult, labels};
 
 use super::messages::{self as wire, Map};
@@ -18,7 +18,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// A restart of the runtime that takes less leaves the node Ready.
 const TOLERATED_OUTAGE: Duration = Duration::from_secs(10);
-const FINDING: &str = "runtime-unavailable";
+const FINDING: Code = Code::RuntimeUnavailable;
 
 /// The listed state of a sandbox or container.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::instance::Instance;
 use coracle_common::overlay::OverlayBackend;
 use coracle_images::registry::Registries;
@@ -58,7 +58,7 @@ impl External {
             embedded.remove_pod_sandbox(&sandbox.id).await?;
         }
         RUNTIME_NAME.get_or_init(|| runtime.version.runtime_name.clone());
-        config.findings.set("runtime-ignores-files", ignored_files(config));
+        config.findings.set(Code::RuntimeIgnoresFiles, ignored_files(config));
         let images = RemoteImages::new(runtime.clone(), image_socket, registries.clone(), config.images.collection);
         Ok(Some(Self { runtime, images: Arc::new(images) }))
     }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::hardware::{Fingerprint, Match};
 use coracle_common::instance::Instance;
 use coracle_common::join::credentials::Credentials;
@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 const FILE: &str = "agent/holder.json";
-const FINDING: &str = "node-identity-unconfirmed";
+const FINDING: Code = Code::NodeIdentityUnconfirmed;
 
 /// The content of [`FILE`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,7 +19,7 @@ use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::join::credentials::{ClientCertificate, Credentials, CredentialsError, FreshKey};
 use coracle_common::join::pinned::ConnectError;
 use coracle_common::join::protocol::{AgentRequest, ClusterSettings};
@@ -39,7 +39,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The pause after a new certificate that is due at once, because this clock differs from the servers'. The first applies
 /// while theirs may be the wrong one, since earlier versions refuse a certificate from the future after its correction.
 const SKEWED_RENEWAL_INTERVAL: (Duration, Duration) = (Duration::from_secs(3600), Duration::from_secs(24 * 3600));
-const FINDING: &str = "node-rejoin-failed";
+const FINDING: Code = Code::NodeRejoinFailed;
 /// The shortest time between two checks.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delays between attempts at being admitted.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use super::{CURRENT, Work};
+use super::{CURRENT, Cause, Work};
 use crate::budget::Exceeded;
 
 /// First and longest delay before an unchanged object is retried.
@@ -45,7 +45,7 @@ fn update(component: &str, change: &mut dyn FnMut(&mut ByKey)) {
             };
             (Work { component, key }, message)
         });
-        (quarantine.report)(&format!("over-budget/{component}"), finding);
+        (quarantine.report)(Cause::Overrun, component, finding);
     }
     if own.is_empty() {
         all.remove(component);

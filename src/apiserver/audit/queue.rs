@@ -7,7 +7,7 @@
 //! | `blocking-strict` | likewise | likewise, and requests are refused whose arrival could not be recorded |
 
 use super::event::Event;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -160,7 +160,7 @@ impl DroppedEvents {
 
     fn set_finding(&self, finding: Option<Finding>) {
         if let Some(findings) = self.findings.get() {
-            findings.set(&format!("audit/{}", self.backend), finding);
+            findings.set_for(Code::Audit, self.backend, finding);
         }
     }
 

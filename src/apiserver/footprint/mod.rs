@@ -30,7 +30,7 @@ use coracle_apimachinery::client::ApiError;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_store::{Store, StoreError};
 use coracle_tasks::budget;
 use parking_lot::Mutex;
@@ -74,7 +74,7 @@ impl Footprints {
         let entries = self.0.lock();
         let recent =
             entries.values().filter_map(|entry| entry.refused.as_ref()).filter(|(at, _)| at.elapsed() < FINDING_TTL);
-        recent.take(MAX_FINDINGS).map(|(_, what)| Finding::coded("namespace-limit", what, remedy())).collect()
+        recent.take(MAX_FINDINGS).map(|(_, what)| Finding::coded(Code::NamespaceLimit, what, remedy())).collect()
     }
 
     fn account(&self, key: &Bytes, now: Instant) -> Arc<tokio::sync::Mutex<Account>> {

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::schedule::Schedule;
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
@@ -96,7 +96,7 @@ pub(super) async fn disable(server: &Server, is_explicit: bool) {
     let path = path(server);
     if !is_explicit && let Some(Record { since, last_good: last_good @ Some(_), .. }) = read(&path) {
         let warnings = vec![Finding::coded(
-            "offsite-disabled",
+            Code::OffsiteDisabled,
             "snapshots used to be copied to S3, but no longer are: snapshot-s3 is not set",
             "restore the S3 settings, or set `snapshot-s3: false` if this is intended; then restart",
         )];
@@ -132,14 +132,14 @@ impl Record {
         if let Some((due, _)) = missed {
             let last = self.created().map_or_else(|| "there is none".to_owned(), |at| format!("the last is from {at}"));
             problems.push(Finding::coded(
-                "offsite-stale",
+                Code::OffsiteStale,
                 format!("the off-site snapshot of server {server} is stale: one was due at {due:.0}, and {last}"),
                 "run `coracle snapshot save` on that server; it uploads one or shows the cause",
             ));
         }
         if let Some(failure) = &self.failure {
             problems.push(Finding::coded(
-                "offsite-upload-failed",
+                Code::OffsiteUploadFailed,
                 format!("server {server} cannot upload snapshots: {failure}"),
                 "correct the cause, restart the server if its settings changed, and test with `coracle snapshot save`",
             )
@@ -147,7 +147,7 @@ impl Record {
         }
         if let Some(failure) = &self.prune_failure {
             problems.push(Finding::coded(
-                "offsite-retention-failed",
+                Code::OffsiteRetentionFailed,
                 format!("server {server} cannot delete its old snapshots in S3: {failure}"),
                 "allow the access key to list and delete objects, or set snapshot-s3-retention to 0",
             ));
@@ -155,7 +155,7 @@ impl Record {
         if !self.surplus.is_empty() {
             let names = self.surplus.join(" ");
             problems.push(Finding::coded(
-                "offsite-surplus",
+                Code::OffsiteSurplus,
                 format!(
                     "S3 holds many snapshots of server {server} from before restores or resets, which retention skips"
                 ),

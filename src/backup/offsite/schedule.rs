@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::clock;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use jiff::Timestamp;
 use tokio::sync::watch;
 
@@ -55,14 +55,14 @@ fn warnings(options: &Options) -> Vec<Finding> {
     let mut warnings = Vec::new();
     if !options.has_passphrase() {
         warnings.push(Finding::coded(
-            "offsite-without-key",
+            Code::OffsiteWithoutKey,
             "snapshots go to S3 without the cluster key, which a restore on a new machine needs",
             format!("set snapshot-passphrase-file or {PASSPHRASE}, restart, and keep the passphrase elsewhere"),
         ));
     }
     if options.get(Key::ConfigSecret).is_some() && options.secret_name().is_none() {
         warnings.push(Finding::coded(
-            "offsite-secret-ignored",
+            Code::OffsiteSecretIgnored,
             "snapshot-s3-config-secret is ignored because snapshot-s3-bucket is set",
             "remove one of the two settings and restart",
         ));

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{anyhow, bail};
 use clap::{CommandFactory, FromArgMatches};
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 
 use self::file::Syntax;
 use self::sources::{Environment, find_flag};
@@ -294,12 +294,12 @@ impl Configuration {
             } else {
                 let finding =
                     Finding::new(format!("{place} is not supported: {reason}"), "remove the setting and restart");
-                findings.set(&format!("setting-unsupported/{setting}"), Some(finding));
+                findings.set_for(Code::SettingUnsupported, setting, Some(finding));
             }
         }
         for (index, fault) in self.dropped.iter().enumerate() {
             let finding = Finding::new(format!("a setting is ignored: {fault}"), "correct or remove it and restart");
-            findings.set(&format!("setting-ignored/{index}"), Some(finding));
+            findings.set_for(Code::SettingIgnored, index, Some(finding));
         }
     }
 }

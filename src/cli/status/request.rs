@@ -7,8 +7,8 @@ use std::time::Duration;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::{ResolveError, Resolver};
-use coracle_common::findings::{Finding, Reference, Severity};
-use coracle_diagnosis::{Code, Link, LinkState, Trace, Unchecked};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
+use coracle_diagnosis::{Link, LinkState, Trace, Unchecked};
 use coracle_http::Io;
 use coracle_http::client::{Http1Options, http1_once};
 use coracle_http::tls::{self, HandshakeError, Trust};
@@ -122,7 +122,7 @@ pub fn add_to(trace: &mut Trace, url: &Url, result: &Result<Response, Failure>, 
             LinkState::Broken
         }
         (Ok(_), None) => {
-            for finding in findings.iter_mut().filter(|finding| finding.code == Code::NoRoute.as_str()) {
+            for finding in findings.iter_mut().filter(|finding| finding.code == Code::NoRoute) {
                 finding.severity = Severity::Advice;
                 finding.remedy.insert_str(0, "something else serves the URL; if a route of this cluster should, ");
             }
@@ -138,7 +138,7 @@ pub fn add_to(trace: &mut Trace, url: &Url, result: &Result<Response, Failure>, 
 }
 
 /// The code, the severity and the remedy of a finding.
-type Fault = (&'static str, Severity, String);
+type Fault = (Code, Severity, String);
 
 impl Response {
     fn describe(&self) -> String {
@@ -152,7 +152,7 @@ impl Response {
             404 => {
                 let remedy =
                     "check the path, and that this address is the cluster's; the application may not have the page";
-                return Some(("url-not-found", Severity::Warning, remedy.to_owned()));
+                return Some((Code::UrlNotFound, Severity::Warning, remedy.to_owned()));
             }
             502..=504 if !is_ready => "wait until the pending workloads are ready",
             502..=504 => {
@@ -161,7 +161,7 @@ impl Response {
             500.. => "the application reports an error: read the logs of its pods",
             _ => return None,
         };
-        Some(("url-server-error", Severity::Critical, remedy.to_owned()))
+        Some((Code::UrlServerError, Severity::Critical, remedy.to_owned()))
     }
 }
 
@@ -172,22 +172,22 @@ impl Failure {
         let (code, remedy) = match self {
             Failure::Resolver(_) => return None,
             Failure::NoAddress => {
-                ("url-unresolved", format!("create a DNS record for {host}; to test without one, add --address IP"))
+                (Code::UrlUnresolved, format!("create a DNS record for {host}; to test without one, add --address IP"))
             }
             Failure::Refused(address) => (
-                "url-refused",
+                Code::UrlRefused,
                 format!("check that {} is an address of the route, and that it serves port {port}", address.ip()),
             ),
             // The machine is up and has a route, so something filters this port.
             Failure::Unreachable(address, _) if api == Some(address.ip()) => (
-                "url-filtered",
+                Code::UrlFiltered,
                 format!(
                     "the API responds at that address, so a firewall blocks the port: allow it with `ufw allow {port}/tcp`, \
                      with `firewall-cmd --add-port={port}/tcp` and again with --permanent, or at the provider"
                 ),
             ),
             Failure::Unreachable(address, _) => (
-                "url-unreachable",
+                Code::UrlUnreachable,
                 format!(
                     "check that {} is an address of the route, that its machine is on, and that port {port} is forwarded \
                      to it; to test a node directly, add --address IP",
@@ -195,11 +195,11 @@ impl Failure {
                 ),
             ),
             Failure::Certificate(..) => (
-                "url-certificate-untrusted",
+                Code::UrlCertificateUntrusted,
                 format!("give the route a valid certificate for {host}, or name a private CA in SSL_CERT_FILE"),
             ),
             Failure::Exchange(..) => (
-                "url-no-response",
+                Code::UrlNoResponse,
                 format!("check the scheme and port {port} of the URL, and read the logs of the pods"),
             ),
         };
@@ -221,7 +221,7 @@ mod tests {
         let Ok(Subject::Url(url)) = Subject::parse("shop.example.com", None) else { panic!() };
         let mut trace = Trace { links: Vec::new(), report: Report::default() };
         if is_broken {
-            trace.report.findings.push(Finding::coded("cause", "", ""));
+            trace.report.findings.push(Finding::coded(Code::CrashLoop, "", ""));
         }
         add_to(&mut trace, &url, &result, api);
         let codes = trace.report.findings.iter().map(|finding| &*finding.code);
@@ -234,16 +234,16 @@ mod tests {
         assert_eq!(added(status(401), false, None), "ok");
         assert_eq!(added(status(404), false, None), "broken url-not-found");
         assert_eq!(added(status(502), false, None), "broken url-server-error");
-        assert_eq!(added(status(502), true, None), "affected cause");
-        assert_eq!(added(Err(Failure::NoAddress), true, None), "broken cause url-unresolved");
-        assert_eq!(added(Err(Failure::Resolver(String::new())), true, None), "unchecked cause");
+        assert_eq!(added(status(502), true, None), "affected crash-loop");
+        assert_eq!(added(Err(Failure::NoAddress), true, None), "broken crash-loop url-unresolved");
+        assert_eq!(added(Err(Failure::Resolver(String::new())), true, None), "unchecked crash-loop");
     }
 
     #[test]
     fn a_missing_route_is_advice_if_the_url_works() {
         let Ok(Subject::Url(url)) = Subject::parse("shop.example.com", None) else { panic!() };
         for (status, is_problem) in [(StatusCode::OK, false), (StatusCode::NOT_FOUND, true)] {
-            let findings = vec![Finding::coded(Code::NoRoute.as_str(), "", "")];
+            let findings = vec![Finding::coded(Code::NoRoute, "", "")];
             let mut trace = Trace { links: Vec::new(), report: Report { findings, ..Report::default() } };
             add_to(&mut trace, &url, &Ok(Response { from: ADDRESS, status, location: None }), None);
             assert_eq!(trace.report.findings.iter().map(Finding::is_problem).collect::<Vec<_>>(), [is_problem]);

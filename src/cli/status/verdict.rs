@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use coracle_common::findings::{Finding, Reference};
+use coracle_common::findings::{Code, Finding, Reference};
 use coracle_diagnosis::{Report, Unchecked};
 use serde::Serialize;
 
@@ -85,7 +85,7 @@ impl Verdict {
 
     /// A shortened report ends with a finding that stands for the rest.
     fn count(&self) -> String {
-        let listed = self.problems.iter().filter(|finding| finding.code != "more-findings").count();
+        let listed = self.problems.iter().filter(|finding| finding.code != Code::MoreFindings).count();
         format!("{}{listed} problems need attention.", if listed < self.problems.len() { "More than " } else { "" })
     }
 
@@ -129,7 +129,7 @@ mod tests {
         let mut verdict = Verdict::of(vec![Finding::new("a", "b"); 2]);
         let expected = "Problem  a\n  Fix    b\n\nProblem  a\n  Fix    b\n\n2 problems need attention.";
         assert_eq!(verdict.lines().join("\n"), expected);
-        verdict.problems.push(Finding::coded("more-findings", "7 more problems", ""));
+        verdict.problems.push(Finding::coded(Code::MoreFindings, "7 more problems", ""));
         assert_eq!(verdict.lines().last().unwrap(), "More than 2 problems need attention.");
     }
 

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 
+use coracle_common::findings::Code;
+
 use super::{OVERDUE, SETTLED, detail, list};
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::{Fault, Faults};
 use crate::kind::Kind;
 use crate::model::condition;

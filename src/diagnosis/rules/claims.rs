@@ -2,10 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 
+use coracle_common::findings::Code;
+
 use super::volumes::Volumes;
 use super::{OVERDUE, SETTLED, STUCK, detail, list};
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::{Fault, Faults};
 use crate::kind::Kind;
 use crate::model::condition;

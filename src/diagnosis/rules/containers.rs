@@ -1,10 +1,10 @@
 //! Containers that cannot be created, or keep ending.
 
 use coracle_apimachinery::quantity::Quantity;
+use coracle_common::findings::Code;
 
 use super::pods::{Subject, first_problem};
 use super::{detail, duration};
-use crate::code::Code;
 use crate::faults::Fault;
 use crate::kind::Kind;
 use crate::model::other::Event;

@@ -1,8 +1,9 @@
 //! Webhooks and aggregated APIs that do not respond, and custom resources that report a failure.
 
+use coracle_common::findings::Code;
+
 use super::{OVERDUE, STUCK, detail};
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::{Fault, Faults};
 use crate::kind::Kind;
 use crate::model::condition;

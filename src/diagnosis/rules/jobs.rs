@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use coracle_apimachinery::schedule::Schedule;
 use coracle_apimachinery::time::from_epoch;
 use coracle_apimachinery::timezone;
+use coracle_common::findings::Code;
 use jiff::Timestamp;
 
 use super::pods::Subject;
 use super::{FORGOTTEN, OVERDUE, SETTLED, containers, detail, duration};
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::{Fault, Faults};
 use crate::kind::Kind;
 use crate::model::workload::Workload;

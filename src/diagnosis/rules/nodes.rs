@@ -1,10 +1,9 @@
 //! Nodes that are down or short of resources, and what they report of themselves.
 
-use coracle_common::findings::{self, Finding, UNCLASSIFIED};
+use coracle_common::findings::{self, Code, Finding};
 
 use super::{SETTLED, detail, list};
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::{Fault, Faults};
 use crate::kind::Kind;
 use crate::model::condition;
@@ -83,7 +82,7 @@ fn published(cluster: &Cluster<'_>, node: &Node) -> Vec<Finding> {
         related: found.object.clone().filter(|object| object.kind != "Node"),
         object: Some(node.id().to_reference().into()),
         command: None,
-        code: if Code::ALL.iter().any(|code| code.as_str() == found.code) { UNCLASSIFIED.into() } else { found.code },
+        code: if found.code.known().is_some_and(Code::is_of_rule) { Code::Unclassified.into() } else { found.code },
         ..found
     };
     text.map(findings::parse).unwrap_or_default().into_iter().map(attributed).collect()

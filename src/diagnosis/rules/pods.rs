@@ -1,8 +1,9 @@
 //! Pods that do not run or are not ready. Their faults belong to their owner, so that replicas share one.
 
+use coracle_common::findings::Code;
+
 use super::{FORGOTTEN, OVERDUE, SETTLED, STUCK, containers, detail, duration, scheduling};
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::{Fault, FaultId, Faults};
 use crate::kind::Kind;
 use crate::model::condition;

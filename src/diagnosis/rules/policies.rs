@@ -3,11 +3,11 @@
 use std::collections::HashSet;
 
 use coracle_apimachinery::selector::{self, Labels, Selector};
+use coracle_common::findings::Code;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::{OVERDUE, SETTLED};
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::{Fault, Faults};
 use crate::kind::Kind;
 use crate::model::network::{NetworkPolicy, Peer, PolicyRule};

@@ -6,11 +6,10 @@
 use std::collections::{HashMap, HashSet};
 
 use coracle_apimachinery::ordering::Order;
-use coracle_common::findings::Reference;
+use coracle_common::findings::{Code, Reference};
 
 use super::{OVERDUE, SETTLED, labels, list};
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::{Fault, Faults};
 use crate::model::Port;
 use crate::model::network::{Service, ServicePort};

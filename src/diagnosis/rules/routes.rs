@@ -2,11 +2,10 @@
 
 use std::collections::{HashMap, HashSet};
 
-use coracle_common::findings::{Finding, Reference};
+use coracle_common::findings::{Code, Finding, Reference};
 
 use super::{OVERDUE, SETTLED, detail, list};
 use crate::cluster::Cluster;
-use crate::code::Code;
 use crate::faults::{Fault, Faults};
 use crate::kind::Kind;
 use crate::model::condition;

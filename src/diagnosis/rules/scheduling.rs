@@ -1,9 +1,10 @@
 //! Pods without a node.
 
+use coracle_common::findings::Code;
+
 use super::pods::Subject;
 use super::{OVERDUE, SETTLED, labels, list};
 use crate::cluster::HOST_NAME;
-use crate::code::Code;
 use crate::faults::{Fault, FaultId, Faults};
 use crate::model::condition;
 use crate::model::other::Node;

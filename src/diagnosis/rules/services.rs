@@ -1,10 +1,10 @@
 //! Services without endpoints or without their external address.
 
 use coracle_apimachinery::defaults::BUILT_IN_LABEL;
+use coracle_common::findings::Code;
 
 use super::{OVERDUE, SETTLED, labels};
 use crate::cluster::{Cluster, Selection};
-use crate::code::Code;
 use crate::faults::{Fault, FaultId, Faults};
 use crate::kind::Kind;
 use crate::model::network::Service;

@@ -1,6 +1,6 @@
 //! One cause is one finding, and what was not seen is not called healthy.
 
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use serde_json::json;
 
 use super::{World, condition, summary};
@@ -83,12 +83,12 @@ fn the_leaders_findings_are_shown_once() {
     let mut world = World::shop();
     let annotations = json!({"nginx.ingress.kubernetes.io/auth-secret": "users", "coracle.io/ingress-addresses": ""});
     world.set(Ingress, "web", json!({"metadata": {"annotations": annotations}}));
-    let closed = Finding::coded("route-closed", "closed", "").about(Ingress.named("shop", "web").to_reference());
+    let closed = Finding::coded(Code::RouteClosed, "closed", "").about(Ingress.named("shop", "web").to_reference());
     world.route_findings = Some(vec![closed.clone().related_to(Reference::new("v1", "Secret", "shop", "users"))]);
     assert_eq!(world.found(), ["secret-missing Ingress/web"]);
     world.set(Secret, "users", json!({}));
     assert_eq!(world.found(), ["route-closed Ingress/web"]);
-    let foreign = Finding::coded("route-closed", "", "").about(Ingress.named("other", "web").to_reference());
+    let foreign = Finding::coded(Code::RouteClosed, "", "").about(Ingress.named("other", "web").to_reference());
     world.route_findings = Some(vec![foreign.related_to(Reference::new("v1", "Secret", "shop", "keys"))]);
     assert_eq!(world.snapshot(Some("shop")).diagnose().findings, []);
     world.route_findings = None;
@@ -132,7 +132,7 @@ fn a_tenant_causes_no_finding_about_other_objects_and_hides_none() {
 
 #[test]
 fn a_node_publishes_no_command_and_no_code_of_the_rules() {
-    let forged = Finding::coded("secret-missing", "broken", "run").with_command("reboot".to_owned());
+    let forged = Finding::coded(Code::SecretMissing, "broken", "run").with_command("reboot".to_owned());
     let annotations = json!({"coracle.io/findings": serde_json::to_string(&[forged]).unwrap()});
     let report = World::shop().set(Node, "n2", json!({"metadata": {"annotations": annotations}})).report();
     assert_eq!((summary(&report), &report.findings[0].command), (vec!["unclassified Node/n2".to_owned()], &None));

@@ -9,7 +9,7 @@ use coracle_apimachinery::time::from_epoch;
 use coracle_common::findings::Finding;
 use serde_json::{Value, json};
 
-use crate::{Code, Kind, Outcome, Report, Snapshot};
+use crate::{Kind, Outcome, Report, Snapshot};
 
 const NOW: i64 = 1_800_000_000;
 
@@ -167,11 +167,4 @@ fn summary(report: &Report) -> Vec<String> {
         format!("{}{}{object}", if finding.is_problem() { "" } else { "advice " }, finding.code)
     };
     report.findings.iter().map(line).collect()
-}
-
-#[test]
-fn the_manual_lists_every_code() {
-    let manual = include_str!("../../../docs/findings.md");
-    let missing: Vec<_> = Code::ALL.iter().filter(|code| !manual.contains(&format!("`{}`", code.as_str()))).collect();
-    assert!(missing.is_empty(), "{missing:?}");
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::client::{ApiError, Client};
 use coracle_apimachinery::json::text_at;
-use coracle_common::findings::{self, Finding, Reference};
+use coracle_common::findings::{self, Code, Finding, Reference};
 use coracle_controller_runtime::{EventType, Events};
 use coracle_routes::cluster::services::Balancer;
 use coracle_routes::table::Origin;
@@ -119,8 +119,7 @@ impl Notice {
     fn finding(&self) -> Finding {
         let Self { origin, reason, message, remedy, cause, .. } = self;
         let what = format!("{} {}: {message}", origin.kind.names().1.to_lowercase(), origin.name);
-        let mut finding = Finding::new(what, &remedy.text).about(to_reference(origin));
-        finding.code = code(reason).into();
+        let mut finding = Finding::coded(code(reason), what, &remedy.text).about(to_reference(origin));
         finding.related = cause.as_ref().map(|cause| to_reference(cause).into());
         if CRITICAL.contains(reason) {
             finding.severity = findings::Severity::Critical;
@@ -270,8 +269,8 @@ fn edit(Origin { kind, name }: &Origin) -> String {
     format!("coracle kubectl {namespace}edit {resource} {}", name.name)
 }
 
-/// `TLSOptionConflict` becomes `tls-option-conflict`.
-fn code(reason: &str) -> String {
+/// `TLSOptionConflict` becomes `tls-option-conflict`. Reasons that only cause an event have no code.
+fn code(reason: &str) -> Code {
     let is_lower = |at: usize| reason.as_bytes().get(at).is_some_and(u8::is_ascii_lowercase);
     let mut code = String::new();
     for (at, letter) in reason.char_indices() {
@@ -280,7 +279,7 @@ fn code(reason: &str) -> String {
         }
         code.push(letter.to_ascii_lowercase());
     }
-    code
+    Code::named(&code).unwrap_or(Code::Unclassified)
 }
 
 fn findings<'a>(notices: impl IntoIterator<Item = &'a Notice>) -> Vec<Finding> {
@@ -296,7 +295,7 @@ fn findings<'a>(notices: impl IntoIterator<Item = &'a Notice>) -> Vec<Finding> {
     }
     let rest = |what: String, scope: &str| {
         let command = format!("coracle kubectl get events {scope} --field-selector source={}", crate::NAME);
-        Finding::coded("more-findings", what, "").with_command(command)
+        Finding::coded(Code::MoreFindings, what, "").with_command(command)
     };
     // One for each namespace, so that alerts about the others can end.
     for (name, count) in counts.into_iter().filter(|(_, count)| *count > MAX_PER_NAMESPACE) {
@@ -325,7 +324,7 @@ mod tests {
         let notice = |namespace: &str, severity| Notice {
             origin: Origin { kind: Kind::Ingress, name: Name::new(namespace, "web") },
             severity,
-            reason: "Broken",
+            reason: "NotServed",
             message: "broken".to_owned(),
             remedy: Remedy::default(),
             cause: None,
@@ -333,7 +332,7 @@ mod tests {
         let mut notices = vec![notice("busy", Severity::NotReady); 100];
         notices.extend([notice("fine", Severity::Ignored), notice("quiet", Severity::NotReady)]);
         let findings = findings(&notices);
-        let quiet = Finding::coded("broken", "ingress quiet/web: broken", "")
+        let quiet = Finding::coded(Code::NotServed, "ingress quiet/web: broken", "")
             .about(Reference::new("networking.k8s.io/v1", "Ingress", "quiet", "web"))
             .with_command("coracle kubectl -n quiet edit ingress web".to_owned());
         assert_eq!(findings[8], quiet);
@@ -372,7 +371,7 @@ mod tests {
     fn a_reason_becomes_a_code() {
         assert_eq!(
             ["RouteClosed", "TLSOptionConflict", "NoValidCACertificate"].map(code),
-            ["route-closed", "tls-option-conflict", "no-valid-ca-certificate"]
+            [Code::RouteClosed, Code::TlsOptionConflict, Code::NoValidCaCertificate]
         );
     }
 }

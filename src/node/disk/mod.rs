@@ -17,7 +17,7 @@ mod reserve;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle_common::findings::{Finding, Findings, Severity};
+use coracle_common::findings::{Code, Finding, Findings, Severity};
 use coracle_kubelet::eviction::signals::{self, Shortage, Signal, Thresholds};
 use coracle_tasks::Task;
 use tokio_util::task::AbortOnDropHandle;
@@ -26,7 +26,8 @@ use self::probe::{Fault, MIN_ROOM};
 use self::reserve::Reserve;
 use crate::NodeSettings;
 
-const KEY: &str = "disk";
+/// The conditions exclude each other, so they share this entry.
+const KEY: Code = Code::DiskSpaceLow;
 /// The reserve is allocated after the start, so that they do not compete for the disk.
 const START_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -118,7 +119,7 @@ fn describe(data_dir: &Path, condition: Condition) -> Finding {
     let (state, counts_inodes) = match condition {
         Condition::Unwritable(Fault::ReadOnly) => {
             let finding = Finding::coded(
-                "disk-read-only",
+                Code::DiskReadOnly,
                 format!("the file system of {path} is read-only"),
                 "look for disk errors in `dmesg`, then repair (fsck) or remount it; Coracle continues once it is writable",
             )
@@ -131,7 +132,7 @@ fn describe(data_dir: &Path, condition: Condition) -> Finding {
         Condition::Short(_) => ("is nearly full", false),
     };
     Finding::coded(
-        if severity == Severity::Warning { "disk-space-low" } else { "disk-full" },
+        if severity == Severity::Warning { Code::DiskSpaceLow } else { Code::DiskFull },
         format!("the disk of {path} {state}: {}", consumers::describe(data_dir, counts_inodes)),
         format!("free disk space, but keep {path}/server, or enlarge the disk; Coracle then continues by itself"),
     )

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::instance::Instance;
 use coracle_kubelet::eviction::benefit::least_gain;
 use coracle_kubelet::eviction::pod_files::PodFiles;
@@ -68,7 +68,8 @@ impl Disk {
         tracing::error!(error = text, "failed to write to the disk; restarting");
         // The next start reports only the disk of the data directory, and the error may concern another one.
         let what = format!("Coracle restarts after an error: {text}");
-        self.findings.set(MARKER, Some(Finding::new(what, "correct the cause; Coracle then continues by itself")));
+        self.findings
+            .set(Code::DiskFull, Some(Finding::new(what, "correct the cause; Coracle then continues by itself")));
         let lock = DataDirLock::take(&self.data_dir);
         let _report = self.findings.keep_report(&self.data_dir, false);
         if !restart::wait_unless_signalled(&self.findings, POLL_INTERVAL).await? {

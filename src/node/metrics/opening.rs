@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::defaults::WiderDefault;
 use coracle_auth::pki::LiveKeys;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::link::NodeLink;
 use coracle_kubelet::AgentConfig;
 use coracle_network::scrapers::Consent;
@@ -182,7 +182,7 @@ impl Port {
     }
 
     fn report(&self, is_open: bool, finding: Option<Finding>) {
-        self.findings.set(&format!("metrics-port-unavailable/{}", self.component.port()), finding);
+        self.findings.set_for(Code::MetricsPortUnavailable, self.component.port(), finding);
         if let Some(node) = &self.node {
             let state = match self.component {
                 Component::Dns => &node.dns,

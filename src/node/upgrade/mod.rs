@@ -31,7 +31,7 @@ use std::sync::{Arc, OnceLock};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, stamp};
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_kubelet::server::upgrade::UpgradeEndpoint;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -113,7 +113,7 @@ impl Upgrader {
         let finding =
             |error| Finding::new(format!("{error:#}"), "correct the cause and restart; until then upgrades fail");
         let trial = recovered
-            .map_err(|error| findings.set("upgrade-recovery-failed", Some(finding(error))))
+            .map_err(|error| findings.set(Code::UpgradeRecoveryFailed, Some(finding(error))))
             .unwrap_or_default()
             .trial;
         let installation =

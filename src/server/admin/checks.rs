@@ -3,7 +3,6 @@
 //! Alerts repeat these checks for as long as the server runs, so none may write, sync or walk a directory.
 //! The exception is the network probes, whose results are reused.
 
-use std::borrow::Cow;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,7 @@ use coracle_apimachinery::clock;
 use coracle_auth::pki::rotation::Progress;
 use coracle_backup::offsite::record::OffsiteView;
 use coracle_common::files::block_size;
-use coracle_common::findings::{Finding, Reference, Severity, UNCLASSIFIED};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_diagnosis::{Report, Unchecked};
 use coracle_storage::objects::Objects;
 use coracle_upgrade::plan::Stored;
@@ -28,8 +27,6 @@ use crate::rotation::followers::{self, Kind, RotationView};
 const LITTLE_SPACE: u64 = 1 << 30;
 /// So long before the end of the old keys those who have not followed are a problem.
 const LAST_CALL: jiff::SignedDuration = jiff::SignedDuration::from_hours(24);
-const SERVER_UNREACHABLE: &str = "server-unreachable";
-const NODE_UNREACHABLE: &str = "node-unreachable";
 
 /// The findings, and the state that they were derived from.
 pub(crate) struct Checks {
@@ -127,7 +124,7 @@ impl Checks {
 pub(crate) async fn of_machine(admin: &Admin) -> Vec<Finding> {
     let (cluster, findings) = (&admin.cluster, &admin.settings.node.findings);
     // The node's own record of its address may be seconds old.
-    findings.set("node-ip", cluster.address.machine.problem().map(|(what, remedy)| Finding::new(what, remedy)));
+    findings.set(Code::NodeIp, cluster.address.machine.problem().map(|(what, remedy)| Finding::new(what, remedy)));
     let mut all = findings.list();
     match crate::holder::own_problem(&cluster.node) {
         Some(inactive) => {
@@ -139,7 +136,7 @@ pub(crate) async fn of_machine(admin: &Admin) -> Vec<Finding> {
             all.splice(..0, of_store.into_iter().chain(crate::recovery::reinstalled::problem(admin)));
             all.extend(admin.footprints.findings());
             let ineffective = crate::cluster_settings::without_effect(&admin.settings).into_iter();
-            all.extend(ineffective.map(|(what, remedy)| Finding::coded("setting-without-effect", what, remedy)));
+            all.extend(ineffective.map(|(what, remedy)| Finding::coded(Code::SettingWithoutEffect, what, remedy)));
         }
     }
     let shared = admin.clone();
@@ -157,14 +154,14 @@ pub(crate) fn on_node(mut finding: Finding, node: &str) -> Finding {
     finding.about(Reference::node(node))
 }
 
-/// Whether a check of this process made the finding. Its codes are constants; those that were decoded are owned.
+/// Whether a check of this process made the finding.
 pub(crate) fn is_first_hand(finding: &Finding) -> bool {
-    matches!(finding.code, Cow::Borrowed(code) if code != UNCLASSIFIED)
+    finding.code.raised_here().is_some_and(|code| code != Code::Unclassified)
 }
 
 /// Whether this server has found that the object of the finding, a machine, does not respond.
 pub(crate) fn is_dead_machine(finding: &Finding) -> bool {
-    is_first_hand(finding) && matches!(&*finding.code, SERVER_UNREACHABLE | NODE_UNREACHABLE)
+    matches!(finding.code.raised_here(), Some(Code::ServerUnreachable | Code::NodeUnreachable))
 }
 
 /// Bytes free and bytes in all. Blocks.
@@ -175,8 +172,8 @@ pub(super) fn space(data_dir: &Path) -> (u64, u64) {
 
 /// A dead server is a dead node, too. The server's finding stays, because it comes first and ends last.
 fn merge_dead_machines(servers: &mut [Finding], objects: &mut Vec<Finding>) {
-    for server in servers.iter_mut().filter(|one| one.code == SERVER_UNREACHABLE) {
-        let is_its_node = |one: &Finding| one.code == NODE_UNREACHABLE && one.object == server.object;
+    for server in servers.iter_mut().filter(|one| one.code == Code::ServerUnreachable) {
+        let is_its_node = |one: &Finding| one.code == Code::NodeUnreachable && one.object == server.object;
         if let Some(node) = objects.iter().position(is_its_node).map(|index| objects.remove(index)) {
             server.what = format!("{}; {}", server.what, node.what);
             server.affected = node.affected;
@@ -196,12 +193,12 @@ async fn of_charts(admin: &Admin) -> Option<Vec<Finding>> {
 }
 
 fn store_unreadable(what: impl Into<String>) -> Finding {
-    Finding::coded("store-unreadable", what, "check the log").with_severity(Severity::Critical)
+    Finding::coded(Code::StoreUnreadable, what, "check the log").with_severity(Severity::Critical)
 }
 
 fn of_space(free: u64) -> Option<Finding> {
     let what = format!("only {} MiB are free on the disk of the data directory", free >> 20);
-    (free < LITTLE_SPACE).then(|| Finding::coded("disk-space-low", what, "free disk space"))
+    (free < LITTLE_SPACE).then(|| Finding::coded(Code::DiskSpaceLow, what, "free disk space"))
 }
 
 /// Who has not followed when the old keys end has to join again: that is worth a warning the day before.
@@ -215,7 +212,7 @@ fn of_rotation(rotation: &RotationView, now: jiff::Timestamp) -> Vec<Finding> {
         };
         let name = &one.name;
         Finding::coded(
-            "keys-not-rotated",
+            Code::KeysNotRotated,
             format!("{what} {name} does not have the new keys of the cluster yet; the old keys expire at {ends:.0}"),
             "start it before then, or it must join again; if it is permanently gone",
         )
@@ -228,8 +225,8 @@ fn of_rotation(rotation: &RotationView, now: jiff::Timestamp) -> Vec<Finding> {
 fn of_certificate(certificate: CertificateView) -> Option<Finding> {
     let (code, severity) = match certificate.state {
         CertificateState::Valid => return None,
-        CertificateState::ExpiresSoon => ("server-certificate-expiring", Severity::Warning),
-        CertificateState::Expired => ("server-certificate-expired", Severity::Critical),
+        CertificateState::ExpiresSoon => (Code::ServerCertificateExpiring, Severity::Warning),
+        CertificateState::Expired => (Code::ServerCertificateExpired, Severity::Critical),
     };
     let what = format!("the certificate {:?} {} ({})", certificate.name, certificate.state, certificate.expires);
     Some(Finding::coded(code, what, "").with_severity(severity).with_command("coracle certificate rotate".to_owned()))
@@ -258,17 +255,18 @@ mod tests {
 
     #[test]
     fn a_dead_server_and_its_node_are_one_finding() {
-        assert!(coracle_diagnosis::Code::ALL.iter().any(|code| code.as_str() == NODE_UNREACHABLE));
-        let dead = |code, name: &str| Finding::coded(code, format!("{code} {name}"), "").about(Reference::node(name));
+        let dead =
+            |code: Code, name: &str| Finding::coded(code, format!("{code} {name}"), "").about(Reference::node(name));
         let affected: Box<[_]> = [Reference::new("v1", "Pod", "shop", "web")].into();
-        let node = Finding { affected: affected.clone(), ..dead(NODE_UNREACHABLE, "s2") };
-        let (mut servers, mut objects) = ([dead(SERVER_UNREACHABLE, "s2")], vec![dead(NODE_UNREACHABLE, "a1"), node]);
+        let node = Finding { affected: affected.clone(), ..dead(Code::NodeUnreachable, "s2") };
+        let (mut servers, mut objects) =
+            ([dead(Code::ServerUnreachable, "s2")], vec![dead(Code::NodeUnreachable, "a1"), node]);
         merge_dead_machines(&mut servers, &mut objects);
         assert_eq!(
             (&*servers[0].what, &servers[0].affected),
             ("server-unreachable s2; node-unreachable s2", &affected)
         );
-        assert_eq!(objects, [dead(NODE_UNREACHABLE, "a1")]);
+        assert_eq!(objects, [dead(Code::NodeUnreachable, "a1")]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::body::Body;
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_storage::objects::{Meta, Objects};
 use http::Request;
 use jiff::Timestamp;
@@ -52,8 +52,9 @@ async fn skew(admin: &Admin, node: String) -> Option<Finding> {
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, link.send(request)).await.ok()?.ok()?;
     let ahead = clock_offset(date_of(response.headers())?, sent, Timestamp::now().as_second());
     let what = format!("the clock of node {node} differs from this machine's by {ahead} s");
-    (ahead.abs() > SKEW)
-        .then(|| Finding::coded("clock-skew", what, "synchronize both clocks with NTP").about(Reference::node(&node)))
+    (ahead.abs() > SKEW).then(|| {
+        Finding::coded(Code::ClockSkew, what, "synchronize both clocks with NTP").about(Reference::node(&node))
+    })
 }
 
 /// The CAs of earlier releases are valid only from a week before their creation.
@@ -62,7 +63,7 @@ fn of_authority(admin: &Admin) -> Option<Finding> {
     let date = Timestamp::try_from(not_before).ok().filter(|_| SystemTime::now() < not_before)?;
     Some(
         Finding::coded(
-            "ca-not-yet-valid",
+            Code::CaNotYetValid,
             format!(
                 "the cluster's CA is valid only from {date}, so kubectl and pods reject it by this machine's clock"
             ),

@@ -2,7 +2,7 @@
 
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::ingress_ports::SERVICE;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_storage::objects::{ObjectError, Objects, prefix};
 use serde_json::Value;
 
@@ -36,7 +36,7 @@ pub(super) fn problems(objects: &Objects) -> Result<Vec<Finding>, ObjectError> {
     for (default, what, matters) in DEFAULTS {
         if system["metadata"]["annotations"][default.annotation()].is_null() && matters(objects)? {
             problems.push(Finding::coded(
-                "default-not-set",
+                Code::DefaultNotSet,
                 format!("{what}: the cluster was created by an earlier release"),
                 default.choice(),
             ));

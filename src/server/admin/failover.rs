@@ -10,7 +10,7 @@ use coracle_apimachinery::defaults::NAMESPACE;
 use coracle_apimachinery::failover::{FENCE, FencedPods, LEASE_NAMESPACE, wants_fence};
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
-use coracle_common::findings::{Finding, Reference};
+use coracle_common::findings::{Code, Finding, Reference};
 pub use coracle_controllers::failover::outage::{Affected, Outage};
 use coracle_controllers::failover::outage::{Delays, Forecast};
 use coracle_controllers::failover::{self, Inventory};
@@ -100,7 +100,7 @@ pub(super) fn problems(objects: &Objects) -> Result<Vec<Finding>, ObjectError> {
             Some((_, others)) => others.push(object),
             None => {
                 let what = format!("pod {namespace}/{name} has {FENCE}, but would not leave node {node}: {cause}");
-                let finding = Finding::coded("pod-not-fenced", what, remedy).related_to(Reference::node(&node));
+                let finding = Finding::coded(Code::PodNotFenced, what, remedy).related_to(Reference::node(&node));
                 findings.insert((node, cause), (finding.about(object), Vec::new()));
             }
         }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_raft::MembershipStatus;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
@@ -224,7 +224,7 @@ fn reasons(text: &str) -> String {
 
 fn removed() -> Finding {
     Finding::coded(
-        "server-removed",
+        Code::ServerRemoved,
         "this server was removed from the cluster",
         "run `coracle uninstall`; to join again afterwards, start the server with --server and --token",
     )
@@ -232,8 +232,12 @@ fn removed() -> Finding {
 }
 
 fn not_joined() -> Finding {
-    Finding::coded("server-not-joined", "this server has not joined a cluster yet", format!("{START_OTHERS}; {LOCATE}"))
-        .with_severity(Severity::Critical)
+    Finding::coded(
+        Code::ServerNotJoined,
+        "this server has not joined a cluster yet",
+        format!("{START_OTHERS}; {LOCATE}"),
+    )
+    .with_severity(Severity::Critical)
 }
 
 /// A reset is advised only where no majority is left: otherwise it would make two clusters.
@@ -245,14 +249,14 @@ fn no_leader(reached: usize, voters: usize) -> Finding {
     let needed = voters / 2 + 1;
     if reached >= needed {
         return Finding::coded(
-            "no-leader",
+            Code::NoLeader,
             format!("no leader is confirmed by a majority, although {reached} of {voters} servers are reachable"),
             "check that the servers can reach each other in both directions and that their disks respond; their logs show the cause",
         )
         .with_severity(Severity::Critical);
     }
     Finding::coded(
-        "no-majority",
+        Code::NoMajority,
         format!(
             "there is no majority, so the API is down: {reached} of {voters} servers are reachable, {needed} are needed"
         ),
@@ -283,13 +287,13 @@ pub(super) fn problems(members: &[MemberHealth], own: &str, role: Role) -> Vec<F
         if let Some(ahead) = m.clock_ahead.filter(|ahead| ahead.abs() > SKEW) {
             let what = format!("the clock of server {name} differs from this machine's by {ahead} s");
             problems.push(
-                Finding::coded("clock-skew", what, "synchronize both clocks with NTP").about(Reference::node(name)),
+                Finding::coded(Code::ClockSkew, what, "synchronize both clocks with NTP").about(Reference::node(name)),
             );
         }
         if let Some(lag) = m.member.lag.filter(|lag| *lag > FAR_BEHIND) {
             problems.push(
                 Finding::coded(
-                    "server-behind",
+                    Code::ServerBehind,
                     format!("server {name} is {lag} log entries behind"),
                     "wait, or check its disk",
                 )
@@ -300,7 +304,7 @@ pub(super) fn problems(members: &[MemberHealth], own: &str, role: Role) -> Vec<F
     problems.extend(of_versions(members));
     if voters == 2 && has_leader {
         let what = "the cluster has two servers: it stops when either of them is lost";
-        problems.push(Finding::coded("two-servers", what, "add a third server, which may be a --witness"));
+        problems.push(Finding::coded(Code::TwoServers, what, "add a third server, which may be a --witness"));
     }
     problems
 }
@@ -317,7 +321,7 @@ fn of_health(m: &MemberHealth, own: &str, has_leader: bool) -> Option<Finding> {
     let remove = format!("coracle member remove {name}");
     let finding = match &m.health {
         Health::Unreachable(_) if m.member.id == own => Finding::coded(
-            "server-address",
+            Code::ServerAddress,
             format!("this server cannot reach itself at its advertised address {}", m.member.address),
             "check that --advertise-address and --node-ip are routed to this machine, and that --bind-address includes them",
         ),
@@ -328,18 +332,18 @@ fn of_health(m: &MemberHealth, own: &str, has_leader: bool) -> Option<Finding> {
             );
             let rotated = "if the CAs were rotated while this server was offline, wait until it has the new keys";
             let remedy = if has_leader { rejoin } else { format!("{rotated}; otherwise recover the majority first") };
-            Finding::coded("server-other-ca", format!("server {name} is unreachable: {why}"), remedy)
+            Finding::coded(Code::ServerOtherCa, format!("server {name} is unreachable: {why}"), remedy)
                 .with_severity(Severity::Critical)
         }
         Health::Unreachable(why) if has_leader => Finding::coded(
-            "server-unreachable",
+            Code::ServerUnreachable,
             format!("server {name} is unreachable: {why}"),
             "start it, or remove it if it is permanently gone",
         )
         .with_severity(Severity::Critical)
         .with_command(remove),
         Health::Unreachable(why) => Finding::coded(
-            "server-unreachable",
+            Code::ServerUnreachable,
             format!("server {name} is unreachable: {why}"),
             "start it, or repair the network",
         )
@@ -347,13 +351,13 @@ fn of_health(m: &MemberHealth, own: &str, has_leader: bool) -> Option<Finding> {
         // The missing leader is the cause, and is reported already.
         Health::NotReady(_) if m.member.id == own && !has_leader => return None,
         _ if m.member.learner && has_leader => Finding::coded(
-            "server-catching-up",
+            Code::ServerCatchingUp,
             format!("server {name} has no vote until it has caught up ({})", m.health),
             "wait; if it makes no progress, check its disk and that the leader reaches it, or run",
         )
         .with_command(remove),
         Health::NotReady(why) => {
-            Finding::coded("server-not-ready", format!("server {name} is not ready: {why}"), "check its log")
+            Finding::coded(Code::ServerNotReady, format!("server {name} is not ready: {why}"), "check its log")
         }
         Health::Ready | Health::Other(_) => return None,
     };
@@ -365,7 +369,7 @@ fn of_versions(members: &[MemberHealth]) -> Option<Finding> {
     let differ = known.windows(2).any(|pair| pair[0].1 != pair[1].1);
     let list: Vec<_> = known.iter().map(|(name, version)| format!("{name} {version}")).collect();
     let what = format!("the servers run different versions: {}", list.join(", "));
-    differ.then(|| Finding::coded("version-skew", what, "finish the upgrade, one server at a time"))
+    differ.then(|| Finding::coded(Code::VersionSkew, what, "finish the upgrade, one server at a time"))
 }
 
 #[cfg(test)]

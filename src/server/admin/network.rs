@@ -9,7 +9,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::conditions::find_json;
 use coracle_apimachinery::json::items;
 use coracle_apimachinery::ordering::{Gather, Order};
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_network::diagnosis::{self, Failure, Firewalls, Target};
 use coracle_storage::objects::Objects;
 use http::{Request, StatusCode};
@@ -145,7 +145,7 @@ async fn probe(admin: &Admin, name: &str, ready: &BTreeSet<&str>) -> NodeResult 
         Ok(failures) => shown(failures.unwrap_or_default(), ready).map(attributed).collect(),
         Err(_) => {
             let what = format!("node {name} did not report on its network within {} s", RESPONSE_TIMEOUT.as_secs());
-            let finding = Finding::coded("network-unchecked", what, "run `coracle status` on that node");
+            let finding = Finding::coded(Code::NetworkUnchecked, what, "run `coracle status` on that node");
             vec![finding.about(Reference::node(name))]
         }
     };
@@ -159,7 +159,7 @@ fn closed_api(settings: &Settings, missing: &[(String, Option<IpAddr>)]) -> Opti
         let commands =
             Firewalls::closed_port(port, "tcp", *ip, &[&settings.cluster_cidr[..], &settings.service_cidr].concat())?;
         let what = format!("the firewall of server {own} drops the connections of {name} to port {port}/tcp");
-        let finding = Finding::coded(diagnosis::FIREWALL_BLOCKS, what, "open the port and save the rules");
+        let finding = Finding::coded(Code::FirewallBlocks, what, "open the port and save the rules");
         Some(finding.with_command(commands).with_severity(Severity::Critical).about(Reference::node(own)))
     })
 }
@@ -184,8 +184,12 @@ mod tests {
 
     #[test]
     fn a_node_that_is_not_ready_is_no_fault_of_the_network() {
-        let failure =
-            |target, what: &str| Failure { code: String::new(), target, what: what.into(), remedy: String::new() };
+        let failure = |target, what: &str| Failure {
+            code: Code::Unclassified.into(),
+            target,
+            what: what.into(),
+            remedy: String::new(),
+        };
         let node = |name: &str| failure(Target::Node { name: name.into(), is_up: false }, name);
         let ready = ["on"].into();
         let found = shown(vec![failure(Target::Dns, "dns"), node("off"), node("on")], &ready);

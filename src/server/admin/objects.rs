@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::{Finding, Reference};
+use coracle_common::findings::{Code, Finding, Reference};
 use coracle_diagnosis::{Kind, Outcome, Probe, ROUTE_FINDINGS, Report, Snapshot, Unchecked};
 use coracle_storage::objects::{ObjectError, Objects, prefix};
 use coracle_store::{RangeRequest, prefix_end};
@@ -50,7 +50,7 @@ pub(crate) async fn diagnose(admin: &Admin) -> Report {
 fn failed(reason: &str) -> Report {
     let what = format!("the objects of the cluster cannot be checked: {reason}");
     Report {
-        findings: vec![Finding::coded("objects-unreadable", what, "check the log")],
+        findings: vec![Finding::coded(Code::ObjectsUnreadable, what, "check the log")],
         pending: Vec::new(),
         unchecked: vec![Unchecked::new("objects", reason)],
     }
@@ -99,7 +99,7 @@ fn of_coracle(objects: &Objects, own_node: Option<&str>) -> Result<Vec<Finding>,
         && objects.row("", "nodes", "", name)?.is_none()
     {
         let finding = Finding::coded(
-            "node-not-registered",
+            Code::NodeNotRegistered,
             format!("this server's node {name} is not registered"),
             "check the log",
         );

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::clock;
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_diagnosis::Unchecked;
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;
@@ -181,10 +181,11 @@ fn measure_disk(data_dir: &Path) -> Disk {
 
 fn of_sync(disk: &Disk) -> Option<Finding> {
     let Some(took) = disk.sync_microseconds.map(Duration::from_micros) else {
-        let finding = Finding::coded("disk-unwritable", "the data directory is not writable", "check the disk (dmesg)");
+        let finding =
+            Finding::coded(Code::DiskUnwritable, "the data directory is not writable", "check the disk (dmesg)");
         return Some(finding.with_severity(Severity::Critical));
     };
     let what = format!("a durable write takes {} ms: every write to the API waits for one", took.as_millis());
     let remedy = "use a faster disk for the data directory, or reduce other load on the disk";
-    (took > SLOW_SYNC).then(|| Finding::coded("disk-slow", what, remedy))
+    (took > SLOW_SYNC).then(|| Finding::coded(Code::DiskSlow, what, remedy))
 }

@@ -2,7 +2,7 @@
 
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::json::{items, text, text_at};
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_ingress_controller::CLASS;
 use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
 use serde_json::Value;
@@ -39,7 +39,7 @@ pub(super) fn problems(objects: &Objects, classes: &[Value]) -> Result<Vec<Findi
                 let what = format!("{kind} {namespace}/{name} is not served: {why}");
                 let object = Reference::new(&format!("{group}/v1alpha1"), name_of_kind, namespace, name);
                 problems.push(
-                    Finding::coded("route-not-served", what, remedy).with_severity(Severity::Critical).about(object),
+                    Finding::coded(Code::RouteNotServed, what, remedy).with_severity(Severity::Critical).about(object),
                 );
             }
         }
@@ -56,7 +56,7 @@ fn narrow_guard(objects: &Objects) -> Result<Option<Finding>, ObjectError> {
                 format!("ingress {namespace}/{name} and its Middlewares match fewer requests than under Traefik");
             let object = Reference::new("networking.k8s.io/v1", "Ingress", namespace, name);
             return Ok(Some(
-                Finding::coded("route-matches-less", what, WiderDefault::ClassMatching.choice()).about(object),
+                Finding::coded(Code::RouteMatchesLess, what, WiderDefault::ClassMatching.choice()).about(object),
             ));
         }
     }

@@ -215,7 +215,7 @@ fn slack_text(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use coracle_common::findings::Finding;
+    use coracle_common::findings::{Code, Finding};
     use serde_json::{Value, json};
 
     use super::super::observation::Source;
@@ -239,7 +239,7 @@ mod tests {
     }
 
     fn crash(name: &str, what: &str) -> Finding {
-        Finding::coded("crash", what, "a && b").about(Reference::new("v1", "Pod", "shop", name))
+        Finding::coded(Code::CrashLoop, what, "a && b").about(Reference::new("v1", "Pod", "shop", name))
     }
 
     #[test]

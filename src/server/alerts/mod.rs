@@ -25,7 +25,7 @@ mod tracker;
 
 use coracle_apimachinery::clock;
 use coracle_apimachinery::status::Status;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_tasks::Task;
 use futures::future::{BoxFuture, Either, select};
 use http::StatusCode;
@@ -73,7 +73,7 @@ pub(crate) async fn test(admin: &Admin) -> Result<Tested, Status> {
         return Err(Status::bad_request("this server is a restore drill, which posts no alerts"));
     }
     let (server, now) = (&settings.node.name, clock::timestamp());
-    let finding = Finding::coded("alert-test", format!("this is a test of the alerts of server {server}"), "");
+    let finding = Finding::coded(Code::AlertTest, format!("this is a test of the alerts of server {server}"), "");
     let mut observation = Observation::default();
     observation.add(&Source::Servers, [finding]);
     let begun = observation.problems().map(|(key, source, one)| (key.clone(), Alert::new(source, one, now)));
@@ -82,7 +82,7 @@ pub(crate) async fn test(admin: &Admin) -> Result<Tested, Status> {
     let message = Message { cluster, server, now, changes: &changes, ongoing: Vec::new(), observation: &observation };
     match receiver.post(settings, message.payload(receiver.format, message::TEST_LIFETIME)).await {
         Ok(()) => {
-            settings.node.findings.set(peer::UNDELIVERED, None);
+            settings.node.findings.set(Code::AlertsUndelivered, None);
             Ok(Tested { receiver: receiver.origin() })
         }
         Err(error) => {

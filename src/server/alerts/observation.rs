@@ -2,18 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_common::findings::{Finding, Reference, Severity};
-use coracle_diagnosis::{Code, Report};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
+use coracle_diagnosis::Report;
 use serde::{Deserialize, Serialize};
 
-use super::peer::{PeerReport, UNDELIVERED};
+use super::peer::PeerReport;
 use crate::Settings;
 use crate::admin::checks::{self, Checks};
 
 /// The gap of a source that was not examined at all.
 const EVERYTHING: &str = "*";
-/// The code of the finding that ends a truncated list.
-const MORE_FINDINGS: &str = "more-findings";
 /// The API groups of the objects in the lists that can be truncated.
 const CHART_GROUPS: [&str; 1] = ["helm.cattle.io"];
 const ROUTE_GROUPS: [&str; 4] = ["networking.k8s.io", "gateway.networking.k8s.io", "traefik.io", "traefik.containo.us"];
@@ -42,7 +40,7 @@ impl Source {
 
     /// Of a finding from the check of objects.
     fn of(finding: &Finding) -> Self {
-        let is_of_rule = || Code::ALL.iter().any(|code| code.as_str() == finding.code);
+        let is_of_rule = || finding.code.known().is_some_and(Code::is_of_rule);
         let is_shared = |object: &Reference| object.kind == "Node" || (object.namespace.is_empty() && !is_of_rule());
         let is_bounded = checks::is_first_hand(finding) && finding.object.as_deref().is_none_or(is_shared);
         if is_bounded { Self::Infrastructure } else { Self::Objects }
@@ -101,7 +99,7 @@ impl Observation {
         for (findings, groups) in [(services, &CHART_GROUPS[..]), (report.findings, &ROUTE_GROUPS[..])] {
             for finding in findings {
                 let object = finding.object.as_deref();
-                if finding.code == MORE_FINDINGS && object.is_none_or(|it| it.kind == "Namespace") {
+                if finding.code == Code::MoreFindings && object.is_none_or(|it| it.kind == "Namespace") {
                     self.truncated.extend(groups.iter().map(|group| (*group, object.map(|it| it.name.clone()))));
                 }
                 self.add(&Source::of(&finding), [finding]);
@@ -130,7 +128,7 @@ impl Observation {
     pub(super) fn of_start(settings: &Settings) -> Self {
         let name = &settings.node.name;
         let what = format!("server {name} is running but cannot complete its start");
-        let stuck = Finding::coded("server-not-started", what, "run on that machine")
+        let stuck = Finding::coded(Code::ServerNotStarted, what, "run on that machine")
             .with_severity(Severity::Critical)
             .with_command("coracle status".to_owned());
         let findings = settings.node.findings.list().into_iter().chain([stuck]);
@@ -141,7 +139,7 @@ impl Observation {
 
     /// Of findings with the same key, the first counts. A failing receiver is not told that it fails.
     pub(super) fn add(&mut self, source: &Source, findings: impl IntoIterator<Item = Finding>) {
-        for mut finding in findings.into_iter().filter(|one| one.is_problem() && one.code != UNDELIVERED) {
+        for mut finding in findings.into_iter().filter(|one| one.is_problem() && one.code != Code::AlertsUndelivered) {
             self.undecided.extend(std::mem::take(&mut finding.affected));
             if checks::is_dead_machine(&finding) {
                 self.undecided.extend(finding.object.as_deref().cloned());
@@ -223,12 +221,12 @@ mod tests {
             gap("selectors", Reference::new("v1", "Namespace", "", "storm")),
         ];
         let mut seen = Observation::default();
-        seen.add_objects(vec![Finding::coded(MORE_FINDINGS, "", "")], Report { unchecked, ..Report::default() });
+        seen.add_objects(vec![Finding::coded(Code::MoreFindings, "", "")], Report { unchecked, ..Report::default() });
         let chart = Reference::new("helm.cattle.io/v1", "HelmChart", "shop", "web");
         let route = Reference::new("networking.k8s.io/v1", "Ingress", "shop", "web");
         let objects = [service("shop", "web"), service("storm", "db"), chart, service("shop", "db"), route];
         assert_eq!(objects.map(|object| covers(&seen, &Source::Objects, &object)), [false, false, false, true, true]);
-        let more = Finding::coded(MORE_FINDINGS, "", "").about(Reference::new("v1", "Namespace", "", "busy"));
+        let more = Finding::coded(Code::MoreFindings, "", "").about(Reference::new("v1", "Namespace", "", "busy"));
         seen.add_objects(Vec::new(), Report { findings: vec![more], ..Report::default() });
         let objects = [("Ingress", "busy"), ("NetworkPolicy", "busy"), ("Ingress", "shop")]
             .map(|(kind, namespace)| Reference::new("networking.k8s.io/v1", kind, namespace, "web"));
@@ -238,9 +236,12 @@ mod tests {
     #[test]
     fn a_node_without_probes_keeps_only_its_network_alerts_and_cannot_declare_itself_dead() {
         let (mut seen, node) = (Observation::default(), Reference::node("a1"));
-        let dead = Finding::coded("server-unreachable", "", "").about(node.clone());
+        let dead = Finding::coded(Code::ServerUnreachable, "", "").about(node.clone());
         seen.unprobed.insert(node.clone());
-        seen.add(&Source::Objects, [Finding { code: dead.code.to_string().into(), ..dead.clone() }]);
+        seen.add(
+            &Source::Objects,
+            [Finding { code: serde_json::from_value(dead.code.to_string().into()).unwrap(), ..dead.clone() }],
+        );
         assert!(covers(&seen, &Source::Objects, &node) && !covers(&seen, &Source::Network, &node));
         seen.add(&Source::Servers, [dead]);
         assert!(!covers(&seen, &Source::Objects, &node));

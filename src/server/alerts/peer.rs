@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::UnauthenticatedHandler;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_http::server::respond;
 use coracle_raft::{MemberState, MembershipStatus};
 use futures::future::{FutureExt, join_all};
@@ -18,8 +18,6 @@ use crate::cluster::Cluster;
 
 /// Its row in [`coracle_auth::routes`] admits only servers.
 pub(crate) const PATH: &str = "/coracle/v1/peer/alerts";
-/// The code of the finding that a server cannot post.
-pub(super) const UNDELIVERED: &str = "alerts-undelivered";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -46,9 +44,10 @@ pub(super) struct Candidate {
 impl Candidate {
     pub(super) fn own(admin: &Admin) -> Option<Self> {
         let (receiver, node) = (admin.settings.alerts.as_ref()?, &admin.cluster.node);
+        let findings = admin.settings.node.findings.list();
         Some(Self {
             receiver: receiver.id(),
-            is_failing: admin.settings.node.findings.list().iter().any(|finding| finding.code == UNDELIVERED),
+            is_failing: findings.iter().any(|finding| finding.code == Code::AlertsUndelivered),
             has_majority: node.has_majority(),
             started: receiver.since.as_millisecond(),
             id: node.id(),

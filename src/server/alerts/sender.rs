@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::clock;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 
 use super::message::{LIFETIME, Message};
 use super::observation::Observation;
-use super::peer::{self, Candidate, UNDELIVERED};
+use super::peer::{self, Candidate};
 use super::receiver::{Format, PostError, Receiver};
 use super::record::{Replica, ReplicaFile};
 use super::tracker::Tracker;
@@ -178,13 +178,17 @@ impl Sender {
             return tracing::warn!(%error, receiver = self.receiver.origin(), "failed to post alerts; retrying");
         }
         let what = format!("alerts cannot be posted to {}: {error}", self.receiver.origin());
-        let finding = Finding::coded(UNDELIVERED, what, "check the receiver and alert-url, then run on that server");
-        self.settings.node.findings.set(UNDELIVERED, Some(finding.with_command("coracle alert test".to_owned())));
+        let finding =
+            Finding::coded(Code::AlertsUndelivered, what, "check the receiver and alert-url, then run on that server");
+        self.settings
+            .node
+            .findings
+            .set(Code::AlertsUndelivered, Some(finding.with_command("coracle alert test".to_owned())));
     }
 
     fn forget_failure(&mut self) {
         self.failure = None;
-        self.settings.node.findings.set(UNDELIVERED, None);
+        self.settings.node.findings.set(Code::AlertsUndelivered, None);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use coracle_common::findings::{Finding, Reference};
+use coracle_common::findings::{Code, Finding, Reference};
 use jiff::Timestamp;
 
 use super::observation::{self, Observation, Source};
@@ -68,7 +68,7 @@ impl Tracker {
         let (mut admitted, left_out) = admit(alerts, seen);
         let overflow = (left_out > 0).then(|| {
             let what = format!("{left_out} more problems are not reported one by one");
-            let finding = Finding::coded("more-alerts", what, "").with_command("coracle status".to_owned());
+            let finding = Finding::coded(Code::MoreAlerts, what, "").with_command("coracle status".to_owned());
             (observation::key(&finding), finding)
         });
         admitted.extend(overflow.iter().map(|(key, finding)| (key, &Source::Objects, finding)));
@@ -171,7 +171,7 @@ mod tests {
     const NOTHING: [&str; 0] = [];
 
     fn broken(namespace: &str, name: &str, what: &str) -> Finding {
-        Finding::coded("crash", what, "").about(Reference::new("v1", "Pod", namespace, name))
+        Finding::coded(Code::CrashLoop, what, "").about(Reference::new("v1", "Pod", namespace, name))
     }
 
     fn seen(findings: impl IntoIterator<Item = Finding>) -> Observation {
@@ -186,12 +186,12 @@ mod tests {
         assert_eq!(world.rounds(9, &seen([broken("shop", "web", "").with_severity(Severity::Advice)])), NOTHING);
         assert_eq!([world.rounds(5, &web("brief")), world.rounds(6, &seen([]))], [NOTHING; 2]);
         assert_eq!(world.rounds(5, &web("3 restarts")), NOTHING);
-        assert_eq!(world.rounds(1, &web("4 restarts")), ["+crash pod shop/web"]);
+        assert_eq!(world.rounds(1, &web("4 restarts")), ["+crash-loop pod shop/web"]);
         world.tracker = World::new().tracker;
         assert_eq!(world.rounds(9, &web("5 restarts")), NOTHING);
         world.tracker = World::new().tracker;
         assert_eq!(world.rounds(5, &seen([])), NOTHING);
-        assert_eq!(world.rounds(9, &seen([])), ["-crash pod shop/web"]);
+        assert_eq!(world.rounds(9, &seen([])), ["-crash-loop pod shop/web"]);
     }
 
     #[test]
@@ -200,7 +200,7 @@ mod tests {
         for finding in [web.clone(), web.clone().with_severity(Severity::Critical)] {
             let (first, second) = (seen([finding]), seen([web.clone()]));
             let cycle = |_| [world.rounds(1, &first), world.rounds(1, &second), world.rounds(4, &seen([]))].concat();
-            assert_eq!((0..20).flat_map(cycle).collect::<Vec<_>>(), ["+crash pod shop/web"]);
+            assert_eq!((0..20).flat_map(cycle).collect::<Vec<_>>(), ["+crash-loop pod shop/web"]);
         }
     }
 
@@ -214,9 +214,9 @@ mod tests {
         assert_eq!(world.rounds(6, &without(&["routes"], seen([web.clone()]))).len(), 1);
         assert_eq!(world.rounds(9, &without(&["routes", "pods"], seen([]))), NOTHING);
         assert_eq!(world.rounds(9, &Observation::of_machine("s1", Vec::new())), NOTHING);
-        let cause = Finding { affected: [*web.object.unwrap()].into(), ..Finding::coded("node", "", "") };
-        assert_eq!(world.rounds(9, &without(&["routes"], seen([cause]))), ["+node"]);
-        assert_eq!(world.rounds(9, &without(&["routes"], seen([]))), ["-crash pod shop/web", "-node"]);
+        let cause = Finding { affected: [*web.object.unwrap()].into(), ..Finding::coded(Code::NodeNotReady, "", "") };
+        assert_eq!(world.rounds(9, &without(&["routes"], seen([cause]))), ["+node-not-ready"]);
+        assert_eq!(world.rounds(9, &without(&["routes"], seen([]))), ["-crash-loop pod shop/web", "-node-not-ready"]);
     }
 
     #[test]
@@ -225,13 +225,13 @@ mod tests {
         let storm = || (0..500).map(|n| broken("storm", &n.to_string(), ""));
         assert_eq!(world.rounds(9, &seen(storm())).len(), NAMESPACE_ALERTS_MAX + 1);
         assert_eq!(world.alerts["more-alerts"].summary, "436 more problems are not reported one by one");
-        assert_eq!(world.rounds(9, &seen(storm().chain([broken("shop", "web", "")]))), ["+crash pod shop/web"]);
+        assert_eq!(world.rounds(9, &seen(storm().chain([broken("shop", "web", "")]))), ["+crash-loop pod shop/web"]);
         let mut wide = seen((0..500).map(|n| broken(&n.to_string(), "web", "")));
         world.rounds(20, &wide);
         assert_eq!(world.alerts.len(), ALERTS_MAX);
-        wide.add(&Source::Servers, [Finding::coded("no-majority", "", "")]);
+        wide.add(&Source::Servers, [Finding::coded(Code::NoMajority, "", "")]);
         assert_eq!(world.rounds(9, &wide), ["+no-majority"]);
-        let dead = Finding::coded("node-unreachable", "", "").about(Reference::node("a1"));
+        let dead = Finding::coded(Code::NodeUnreachable, "", "").about(Reference::node("a1"));
         wide.add_objects(Vec::new(), Report { findings: vec![dead], ..Report::default() });
         assert_eq!(world.rounds(9, &wide), ["+node-unreachable node a1"]);
     }
@@ -239,7 +239,8 @@ mod tests {
     #[test]
     fn each_node_has_its_own_limit_for_what_it_publishes() {
         let published = |node: &str, n: usize| {
-            Finding { code: format!("c{n}").into(), ..Finding::new("", "") }.about(Reference::node(node))
+            Finding { code: serde_json::from_value(format!("c{n}").into()).unwrap(), ..Finding::new("", "") }
+                .about(Reference::node(node))
         };
         let findings = (0..100).map(|n| published("a1", n)).chain([published("a2", 0)]).collect();
         let (mut world, mut seen) = (World::new(), Observation::default());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_network::announce::floating::{FloatingAddress, Report};
 use coracle_raft::MemberState;
 use futures::future::join_all;
@@ -36,7 +36,7 @@ pub async fn collect(addresses: &ApiAddresses, cluster: &Cluster) -> (Vec<ApiAdd
         members.iter().filter_map(|member| member.address.parse::<SocketAddr>().ok()).map(|at| at.port()).gather();
     if !views.is_empty() && ports.len() > 1 {
         problems.push(Finding::coded(
-            "api-address-ports",
+            Code::ApiAddressPorts,
             format!("the port of the API address changes with its holder: the servers listen on {ports:?}"),
             "give all servers the same --https-listen-port",
         ));
@@ -92,9 +92,9 @@ fn problem(view: &ApiAddressView, servers: usize) -> Option<Finding> {
         (Some(_), None, _) => return None,
     };
     let (code, severity) = match (holder, used_by) {
-        (_, Some(_)) => ("api-address-conflict", Severity::Critical),
-        (None, None) => ("api-address-down", Severity::Critical),
-        (Some(_), None) => ("api-address-pinned", Severity::Warning),
+        (_, Some(_)) => (Code::ApiAddressConflict, Severity::Critical),
+        (None, None) => (Code::ApiAddressDown, Severity::Critical),
+        (Some(_), None) => (Code::ApiAddressPinned, Severity::Warning),
     };
     // The holder changes or is missing, so the address tells the problems apart.
     let address = Reference::new("networking.k8s.io/v1", "IPAddress", "", &address.to_string());

@@ -8,7 +8,7 @@ use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::kms::{Envelope, current_key_id};
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, PkiError};
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 
 /// How often the plug-in is asked for its key, as upstream does.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -88,6 +88,6 @@ pub async fn follow(key: Arc<ClusterKey>, findings: Findings) {
         let key = key.clone();
         let Ok(result) = coracle_tasks::spawn_blocking(move || rewrap(&key, &wrapped.socket)).await else { continue };
         let remedy = "repair the KMS plug-in before this server restarts: it cannot start unless the plug-in decrypts";
-        findings.set("kms", result.err().map(|error| Finding::new(explain(&error), remedy)));
+        findings.set(Code::Kms, result.err().map(|error| Finding::new(explain(&error), remedy)));
     }
 }

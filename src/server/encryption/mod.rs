@@ -24,7 +24,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_auth::pki::data_keys::key_of;
 use coracle_auth::pki::{ClusterKey, ClusterKeys, LiveKeys, record};
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::join::CaHash;
 use coracle_controller_runtime::Term;
 use coracle_storage::backend::StoreHandle;
@@ -154,7 +154,7 @@ struct TermFinding(Findings);
 
 impl TermFinding {
     fn set(&self, finding: Option<Finding>) {
-        self.0.set("secrets-encryption", finding);
+        self.0.set(Code::SecretsEncryption, finding);
     }
 }
 

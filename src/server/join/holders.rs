@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coracle_apimachinery::clock;
 use coracle_apimachinery::status::Status;
 use coracle_auth::node_claims;
-use coracle_common::findings::{Finding, Reference};
+use coracle_common::findings::{Code, Finding, Reference};
 use coracle_common::hardware::Match;
 use coracle_common::join::holder::{Boot, HolderRequest, HolderResponse, Provenance};
 use coracle_storage::objects::Objects;
@@ -169,7 +169,7 @@ pub(crate) fn problems(store: &Store) -> Vec<Finding> {
             let remedy = format!(
                 "run `coracle reset-identity` on a copy; `coracle status` on {address} shows how it can take over"
             );
-            Finding::coded("node-copied", what, remedy).about(Reference::node(&name))
+            Finding::coded(Code::NodeCopied, what, remedy).about(Reference::node(&name))
         })
     };
     Objects::new(store.clone()).rows(PREFIX).into_iter().flatten().filter_map(problem).collect()

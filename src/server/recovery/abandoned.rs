@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coracle_common::findings::{Finding, Reference};
+use coracle_common::findings::{Code, Finding, Reference};
 use coracle_raft::aside::{self, Kept, Reason};
 use coracle_raft::id_text::to_text;
 use coracle_store::{KeyValue, Op, Txn};
@@ -34,7 +34,7 @@ pub(crate) fn problems(cluster: &Cluster) -> Vec<Finding> {
     let problems = cluster.node.members().into_iter().filter_map(|member| {
         let (file, name) = (recorded(cluster, member.id)?, member.name);
         let finding = Finding::coded(
-            "writes-abandoned",
+            Code::WritesAbandoned,
             format!(
                 "after a restore or reset, the servers ran as separate clusters; {name} gave way, and the writes that \
                  it had accepted meanwhile are missing from the cluster and kept in {file}"

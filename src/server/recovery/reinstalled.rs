@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 
 use super::order::Order;
 use crate::admin::Admin;
@@ -16,7 +16,7 @@ pub(crate) fn problem(Admin { cluster, leaf, .. }: &Admin) -> Option<Finding> {
     leaf.misdirected_at().filter(|at| at.elapsed() < REPORT_DURATION)?;
     (cluster.is_alone() && Order::current(cluster).is_none()).then(|| {
         Finding::coded(
-            "server-reinstalled",
+            Code::ServerReinstalled,
             "this server is a cluster of its own, but other machines expect a server of their cluster at its \
                address, as after a reinstallation without --server",
             "their connections are not authenticated, so change nothing yet: run `coracle status` on your other \

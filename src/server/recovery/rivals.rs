@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -133,8 +133,8 @@ async fn poll(cluster: &Cluster, settings: &Settings, restart: &Restart) {
             missing = stragglers::finding(cluster, &own);
             twin = peers.into_iter().find(|peer| is_separate(&own, peer) && judge(cluster, &own, peer).is_none());
         }
-        settings.node.findings.set("former-servers", missing);
-        settings.node.findings.set("second-cluster", twin.as_ref().map(second_cluster));
+        settings.node.findings.set(Code::FormerServers, missing);
+        settings.node.findings.set(Code::SecondCluster, twin.as_ref().map(second_cluster));
     }
 }
 
@@ -204,7 +204,7 @@ async fn give_way(cluster: &Cluster, own: &Lineage, peers: &[Lineage], restart: 
 }
 
 fn report(cluster: &Cluster, settings: &Settings) {
-    settings.node.findings.set("drill", drill::finding(cluster));
+    settings.node.findings.set(Code::Drill, drill::finding(cluster));
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::{PkiError, record};
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_store::{WatchRequest, prefix_end};
 use tokio_util::sync::CancellationToken;
 
@@ -49,7 +49,7 @@ async fn take_over(admin: &Admin) -> bool {
             "make sure that its data directory is writable",
         )),
     };
-    admin.settings.node.findings.set("cluster-keys", finding);
+    admin.settings.node.findings.set(Code::ClusterKeys, finding);
     match taken {
         Ok(Ok(())) if !cluster.keyring.lacks_sealing_key() => return true,
         Ok(Ok(()) | Err(PkiError::WrongClusterKey(_))) => peering::fetch_sealing_keys(cluster).await,

@@ -15,7 +15,7 @@ use coracle_auth::bootstrap_token::same;
 use coracle_auth::node_claims::hash;
 use coracle_auth::pki::{ClusterKeys, files};
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::join::pinned::{self, ConnectError};
 use coracle_common::join::{CaHash, rejoin};
 use coracle_raft::id_text::to_text;
@@ -29,7 +29,7 @@ use crate::join::grade::refused;
 const SECRET_FILE: &str = "server/rejoin.secret";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-const FINDING: &str = "missed-rotation";
+const FINDING: Code = Code::MissedRotation;
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 struct Registration {

@@ -22,7 +22,7 @@ use coracle_apimachinery::defaults::{NAMESPACE_PATH, WiderDefault};
 use coracle_apimachinery::names;
 use coracle_apiserver::{ApiServer, client};
 use coracle_auth::Identity;
-use coracle_common::findings::{Finding, Findings, Reference};
+use coracle_common::findings::{Code, Finding, Findings, Reference};
 use coracle_controller_runtime::Term;
 use coracle_schema::text;
 use coracle_storage::objects::Objects;
@@ -80,7 +80,7 @@ pub fn unapplied(folder: &Path, objects: &Objects) -> Option<Finding> {
     let files = document::list(folder).into_keys().filter(is_unknown);
     let files: Vec<_> = files.map(|path| path.display().to_string()).collect();
     let what = format!("manifests are not applied, because only the leader's directory is used: {}", files.join(", "));
-    (!files.is_empty()).then(|| Finding::coded("manifest-not-on-leader", what, "give every server the same files"))
+    (!files.is_empty()).then(|| Finding::coded(Code::ManifestNotOnLeader, what, "give every server the same files"))
 }
 
 /// What was done in this term.
@@ -96,7 +96,7 @@ struct Manifests {
 /// The findings end with the term: the next leader has files of its own.
 impl Drop for Manifests {
     fn drop(&mut self) {
-        self.files.keys().for_each(|path| self.findings.set(&finding_key(path), None));
+        self.files.keys().for_each(|path| self.findings.set_for(Code::ManifestFailed, path.display(), None));
     }
 }
 
@@ -128,7 +128,7 @@ impl Manifests {
             Err(error) => return tracing::warn!(%error, folder = %folder.display(), "reading the manifests failed"),
         };
         for (path, _) in self.files.extract_if(.., |path, _| !files.contains_key(path)) {
-            self.findings.set(&finding_key(&path), None);
+            self.findings.set_for(Code::ManifestFailed, path.display(), None);
         }
         let (mut changed, mut owners) = (Vec::new(), BTreeMap::new());
         for (path, mut source) in files {
@@ -307,7 +307,7 @@ impl Manifests {
             let record = Reference::new("v1", "ConfigMap", "kube-system", name);
             Finding::new(format!("manifest {file} is not applied: {error}"), remedy).about(record)
         });
-        self.findings.set(&finding_key(&path), finding);
+        self.findings.set_for(Code::ManifestFailed, path.display(), finding);
         let failure = error.map(|error| (error, Instant::now() + delay.delay()));
         self.files.insert(path, Applied { source, failure, delay, ignored });
     }
@@ -327,10 +327,6 @@ impl Manifests {
             tracing::debug!(%error, "writing an event about a manifest failed");
         }
     }
-}
-
-fn finding_key(path: &Path) -> String {
-    format!("manifest-failed/{}", path.display())
 }
 
 /// Name of the ConfigMap for a file; a digest where the letters of the path do not make one.

@@ -1,7 +1,7 @@
 //! The findings and metrics of backups, from objects alone, so that any server can report them without a leader.
 
 use coracle_apimachinery::metrics::Text;
-use coracle_common::findings::{Finding, Reference, Severity};
+use coracle_common::findings::{Code, Finding, Reference, Severity};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 
@@ -101,7 +101,7 @@ impl Snapshot<'_> {
             let what =
                 format!("volumes were backed up to {}, but this server has no volume-backup setting", state.location);
             all.push(Finding::coded(
-                "volume-backup-unset",
+                Code::VolumeBackupUnset,
                 what,
                 "set it on every server, or set it to false to end the backups",
             ));
@@ -111,24 +111,24 @@ impl Snapshot<'_> {
                 format!("the claim {claim} has begun empty, because there is no repository at {}", state.location);
             let remedy = "if backups should be there, mount the share or correct the settings, and restore the claims; otherwise create it";
             all.push(
-                Finding::coded("volume-repository-missing", what, remedy)
+                Finding::coded(Code::VolumeRepositoryMissing, what, remedy)
                     .with_command("coracle volume backup".to_owned()),
             );
         }
         if let Some(failure) = state.failure.filter(|_| self.settings.is_enabled()) {
             let what = format!("the last check or pruning of the volume backups has failed: {failure}");
-            let finding = Finding::coded("volume-repository-failing", what, "correct the cause, and check again");
+            let finding = Finding::coded(Code::VolumeRepositoryFailing, what, "correct the cause, and check again");
             all.push(finding.with_command("coracle volume check".to_owned()));
         }
     }
 
     fn of_backups(&self, all: &mut Vec<Finding>) {
         // One cause, such as an unreachable bucket, is one finding.
-        let mut causes: Vec<((&'static str, String), Vec<&Volume>)> = Vec::new();
+        let mut causes: Vec<((Code, String), Vec<&Volume>)> = Vec::new();
         for volume in self.wanted() {
             let late = || {
                 (volume.is_overdue(self.settings, self.since(), self.now))
-                    .then(|| ("volume-backup-overdue", "is overdue".to_owned()))
+                    .then(|| (Code::VolumeBackupOverdue, "is overdue".to_owned()))
             };
             if let Some(cause) =
                 flaw(volume).or_else(late).filter(|_| !self.is_lost(volume) || volume.status().stored.is_none())
@@ -143,7 +143,7 @@ impl Snapshot<'_> {
         for volume in self.volumes.iter().filter(|_| self.settings.is_enabled()) {
             if let Some(mistake) = volume.mistake() {
                 let what = format!("an annotation of claim {} is ignored: {mistake}", volume.claim);
-                all.push(about(Finding::coded("volume-backup-annotation", what, "correct it"), &[volume]));
+                all.push(about(Finding::coded(Code::VolumeBackupAnnotation, what, "correct it"), &[volume]));
             }
         }
         for ((code, cause), volumes) in causes {
@@ -176,7 +176,7 @@ impl Snapshot<'_> {
             );
             let remedy = "bring the node back; if it is lost, give up the changes since that backup";
             let command = format!("coracle volume restore {} --node {other}", arguments(&volumes));
-            all.push(about(Finding::coded("volume-node-lost", what, remedy).with_command(command), &volumes));
+            all.push(about(Finding::coded(Code::VolumeNodeLost, what, remedy).with_command(command), &volumes));
         }
         for volume in &self.volumes {
             let mut kept = volume.former_copies();
@@ -184,7 +184,7 @@ impl Snapshot<'_> {
             if let Some(newest) = kept.last().filter(|_| volume.holder().is_none()) {
                 let what =
                     format!("replaced data of {} is kept on node {} in {}", volume.claim, newest.node, newest.aside);
-                let finding = Finding::coded("volume-copy-kept", what, "when it is no longer needed, free its room");
+                let finding = Finding::coded(Code::VolumeCopyKept, what, "when it is no longer needed, free its room");
                 let command = format!("coracle volume release {}", volume.claim);
                 all.push(about(finding.with_severity(Severity::Advice).with_command(command), &[volume]));
             }
@@ -204,7 +204,7 @@ impl Snapshot<'_> {
                     "`coracle volume ls` shows the causes; use `coracle volume restore`, with --empty for a claim without a backup, or \
                      dismiss this with `coracle volume cancel {name}`"
                 );
-                all.push(about(Finding::coded("volume-recovery-failed", what, remedy), &lacking));
+                all.push(about(Finding::coded(Code::VolumeRecoveryFailed, what, remedy), &lacking));
             }
             all.push(match (order, status.phase) {
                 (Order::Recover { .. }, Phase::Running) if status.obstacle.is_some() => {
@@ -212,28 +212,28 @@ impl Snapshot<'_> {
                         "a volume of the restored snapshot is not recovered yet: {}",
                         status.obstacle.unwrap_or_default()
                     );
-                    Finding::coded("volume-recovery-failed", what, "correct the cause; the recovery is retried")
+                    Finding::coded(Code::VolumeRecoveryFailed, what, "correct the cause; the recovery is retried")
                 }
                 (Order::Recover { .. }, Phase::Pending | Phase::Running) => {
                     let what = format!("the volumes of the restored snapshot are being recovered: {message}");
-                    Finding::coded("volume-recovery", what, "wait").with_severity(Severity::Advice)
+                    Finding::coded(Code::VolumeRecovery, what, "wait").with_severity(Severity::Advice)
                 }
                 (Order::Fill { claim, .. }, Phase::Failed) => {
                     let what = format!("the claim {claim} cannot be filled from a backup: {message}");
                     let object = Reference::new("v1", "PersistentVolumeClaim", &claim.namespace, &claim.name);
-                    Finding::coded("volume-fill-failed", what, "correct the cause; it is retried every 2 minutes")
+                    Finding::coded(Code::VolumeFillFailed, what, "correct the cause; it is retried every 2 minutes")
                         .about(object)
                 }
                 (Order::Recover { .. }, Phase::Failed) if status.unrestored.is_empty() => {
                     let finding = Finding::coded(
-                        "volume-recovery-failed",
+                        Code::VolumeRecoveryFailed,
                         message,
                         "restore the volumes that are missing, and dismiss this",
                     );
                     finding.with_command(format!("coracle volume cancel {name}"))
                 }
                 _ if status.is_holding && self.volumes.iter().any(|volume| volume.holder() == Some(&name)) => {
-                    Finding::coded("volume-restore-partial", message, "correct the cause, and repeat the restore")
+                    Finding::coded(Code::VolumeRestorePartial, message, "correct the cause, and repeat the restore")
                         .with_severity(Severity::Critical)
                 }
                 _ => continue,
@@ -243,12 +243,14 @@ impl Snapshot<'_> {
 }
 
 /// The code and the cause.
-fn flaw(volume: &Volume) -> Option<(&'static str, String)> {
+fn flaw(volume: &Volume) -> Option<(Code, String)> {
     let status = volume.status();
     match status.outcome? {
-        Outcome::Failed => Some(("volume-backup-failed", format!("has failed: {}", status.message))),
-        Outcome::Incomplete => Some(("volume-backup-incomplete", format!("lacks files: {}", status.message))),
-        Outcome::Inconsistent => Some(("volume-backup-inconsistent", format!("is not consistent: {}", status.message))),
+        Outcome::Failed => Some((Code::VolumeBackupFailed, format!("has failed: {}", status.message))),
+        Outcome::Incomplete => Some((Code::VolumeBackupIncomplete, format!("lacks files: {}", status.message))),
+        Outcome::Inconsistent => {
+            Some((Code::VolumeBackupInconsistent, format!("is not consistent: {}", status.message)))
+        }
         Outcome::Consistent | Outcome::Empty => None,
     }
 }

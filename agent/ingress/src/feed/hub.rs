@@ -10,7 +10,7 @@ use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
 use coracle_apimachinery::client::watch::{Target, Watcher};
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::findings::Findings;
+use coracle_common::findings::{Code, Findings};
 use coracle_ingress_state::{Source, blocking, service};
 use coracle_routes::Kind;
 use coracle_tasks::Task;
@@ -29,7 +29,7 @@ const BACKLOG: usize = 32;
 /// Changes within this time after a commit share the next one.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
 const CHUNK_BYTES: usize = 32 << 10;
-const FINDING: &str = "ingress-namespace-limit";
+const FINDING: Code = Code::IngressNamespaceLimit;
 
 /// Serves the feed. It watches nothing while no node reads.
 pub struct Hub {

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::instance::Instance;
 use coracle_host::contact::Contact;
 use coracle_host::secret_file::Seal;
@@ -58,9 +58,9 @@ const STABLE_AFTER: Duration = Duration::from_secs(30);
 const EXITS_REPORTED: u32 = 3;
 /// How long connections wait in the sockets for the successor of a process that has died. After that they are refused.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
-const PROCESS_FINDING: &str = "ingress-proxy-failed";
-const ACCESS_LOG_FINDING: &str = "ingress-access-log-failed";
-const CHART_LOG_FINDING: &str = "ingress-chart-log";
+const PROCESS_FINDING: Code = Code::IngressProxyFailed;
+const ACCESS_LOG_FINDING: Code = Code::IngressAccessLogFailed;
+const CHART_LOG_FINDING: Code = Code::IngressChartLog;
 
 /// What the supervisor is given.
 #[derive(Clone)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::{ApiError, Backoff, WaitForServer};
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::ingress::FEED_PATH;
 use coracle_host::secret_file::SecretFile;
 use futures::FutureExt;
@@ -26,7 +26,7 @@ const FEED_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(50), Durat
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Each change rewrites the whole file on every node, so the interval grows by one for each so many bytes.
 const SAVE_BYTES: usize = 32 << 10;
-pub(super) const FEED_FINDING: &str = "ingress-feed-failed";
+pub(super) const FEED_FINDING: Code = Code::IngressFeedFailed;
 
 /// Held while the file is written: a process and its successor each have a relay.
 static WRITING: Mutex<()> = Mutex::new(());

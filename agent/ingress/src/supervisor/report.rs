@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::client::{Backoff, Client, PatchKind};
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_ingress_state::report::{ANNOTATION, NodeReport};
 use coracle_network::ingress::View;
 use serde::de::IgnoredAny;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::ports::{HELD, RECENTLY_HELD, RESERVED};
 
-pub(super) const FINDING: &str = "ingress-port-unavailable";
+pub(super) const FINDING: Code = Code::IngressPortUnavailable;
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 /// Ports that a finding names.
 const NAMED_MAX: usize = 4;

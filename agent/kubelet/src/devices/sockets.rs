@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coracle_common::findings::Finding;
+use coracle_common::findings::{self, Finding};
 use coracle_common::grpc::{self, Call, Code, GrpcError, Reply};
 use coracle_host::events::EventType;
 use tokio::net::UnixListener;
@@ -36,14 +36,15 @@ struct Folder {
 
 /// Serves plug-ins and exporters and follows `--device` until `shutdown`. The sockets exist when this function returns.
 pub fn run(context: Arc<Context>, statuses: PodStatuses, shutdown: CancellationToken) -> impl Future<Output = ()> {
-    let [plugins, exporters] = [PLUGINS, POD_RESOURCES].map(|name| {
+    let folders = [(PLUGINS, findings::Code::DevicePlugins), (POD_RESOURCES, findings::Code::PodResources)];
+    let [plugins, exporters] = folders.map(|(name, code)| {
         let path = context.config.kubelet_root_dir().join(name);
         let report = |error: &io::Error| {
             let what = format!("cannot listen in {path:?}: {error}; device plug-ins and their exporters do not work");
             context
                 .config
                 .findings
-                .set(name, Some(Finding::new(what, "set --kubelet-root-dir to another directory, and restart")));
+                .set(code, Some(Finding::new(what, "set --kubelet-root-dir to another directory, and restart")));
         };
         listen(&path, SOCKET).inspect_err(report).ok()
     });

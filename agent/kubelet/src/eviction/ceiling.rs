@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_runtime::LinuxContainerResources;
 use coracle_runtime::cgroup::Hierarchy;
 use nix::sys::inotify::AddWatchFlags;
@@ -13,7 +13,7 @@ use super::signals::{Observation, Signal};
 use crate::AgentConfig;
 use crate::node::Machine;
 
-const FINDING: &str = "pod-ceiling";
+const FINDING: Code = Code::PodCeiling;
 
 /// The cgroup `kubepods` with its limits.
 pub struct Ceiling {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::resource::PODS;
 use coracle_apimachinery::failover::{FENCE_EXPIRED, RENEWAL_TIMEOUT, wants_fence};
 use coracle_common::files::write_durably;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::pod::containers;
 use coracle_runtime::watchdog::{Watchdog, WatchdogError};
 use coracle_runtime::{PodSandboxFilter, PodSandboxState, record};
@@ -32,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SHARED_FILE_SYSTEMS: [&str; 10] =
     ["nfs", "cifs", "smb", "ceph", "fuse.", "gfs2", "ocfs2", "lustre", "9p", "virtiofs"];
-const FINDING: &str = "watchdog-unusable";
+const FINDING: Code = Code::WatchdogUnusable;
 
 /// Never returns, and sleeps while no pod is fenced.
 pub async fn run(context: Arc<Context>) {

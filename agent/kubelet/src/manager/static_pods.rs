@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::pod::containers;
 use coracle_schema::{text, yaml};
 use k8s_openapi::api::core::v1::Pod;
@@ -34,7 +34,7 @@ pub struct StaticPods {
     known: BTreeMap<PathBuf, String>,
     started: bool,
     findings: Findings,
-    /// Keys of the findings that are set.
+    /// The files that have a finding.
     reported: BTreeSet<String>,
 }
 
@@ -84,7 +84,8 @@ impl StaticPods {
             if hidden || !text::has_extension(&path, &["yaml", "yml", "json"]) || !path.is_file() {
                 continue;
             }
-            let (key, subject) = (format!("static-pod/{}", path.display()), format!("static pod {}", path.display()));
+            let key = path.display().to_string();
+            let subject = format!("static pod {key}");
             let fault = match load(&path, &self.node_name) {
                 Ok((pod, unused)) => {
                     current.insert(path, pod);
@@ -121,8 +122,8 @@ impl StaticPods {
 
     fn report(&mut self, faults: BTreeMap<String, Finding>) {
         let before = std::mem::replace(&mut self.reported, faults.keys().cloned().collect());
-        before.difference(&self.reported).for_each(|key| self.findings.set(key, None));
-        faults.into_iter().for_each(|(key, fault)| self.findings.set(&key, Some(fault)));
+        before.difference(&self.reported).for_each(|key| self.findings.set_for(Code::StaticPod, key, None));
+        faults.into_iter().for_each(|(key, fault)| self.findings.set_for(Code::StaticPod, key, Some(fault)));
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::volume::claim_name;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::pod::containers;
 use coracle_volumes::Usage;
 use k8s_openapi::api::core::v1::Pod;
@@ -46,7 +46,7 @@ pub async fn watch(context: Arc<Context>, statuses: PodStatuses) {
             let names = claims.into_iter().filter(|(_, usage)| is_full(usage)).map(|(claim, _)| claim);
             full.extend(names.map(|claim| format!("{}/{claim}", containers::namespace(&pod))));
         }
-        context.config.findings.set("full-volumes", finding(&full));
+        context.config.findings.set(Code::FullVolumes, finding(&full));
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::metrics::Text;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_runtime::cgroup::Hierarchy;
 use coracle_runtime::memory_qos::Requests;
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::status;
 use crate::worker::PodStatuses;
 
-const FINDING: &str = "memory-qos";
+const FINDING: Code = Code::MemoryQos;
 /// Changes of pods within this time cost one update.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 

@@ -10,7 +10,7 @@ use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::metrics::DNS_METRICS_ANNOTATION;
 use coracle_apimachinery::migration::PENDING;
-use coracle_common::findings::{self, Finding};
+use coracle_common::findings::{self, Code, Finding};
 use coracle_host::events::EventType;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
@@ -139,7 +139,7 @@ impl NodeSync {
                 "correct --node-name, --node-label or --node-taint, or the admission rule named in the message";
             Finding::blocking(format!("the node cannot register: {error}"), remedy)
         });
-        self.context.config.findings.set("node-registration-refused", refusal);
+        self.context.config.findings.set(Code::NodeRegistrationRefused, refusal);
     }
 
     fn path(&self) -> String {
@@ -218,8 +218,8 @@ impl NodeSync {
         let found = &self.context.config.findings;
         let remedy = "correct --node-ip or --node-external-ip, or the admission rule named in the message";
         let finding = |error: &ApiError| Finding::new(format!("the node cannot report its status: {error}"), remedy);
-        found.set("node-status", refusal.as_ref().map(finding));
-        found.set("cloud-provider", cloud::finding(&self.context.config, &held));
+        found.set(Code::NodeStatus, refusal.as_ref().map(finding));
+        found.set(Code::CloudProvider, cloud::finding(&self.context.config, &held));
         found.set_node_ready(is_true(&self.status.conditions, "Ready"));
         findings::publish(&self.context.api, &self.path(), found, Some(&held)).await?;
         let is_open = *self.context.config.metrics_ports.dns.borrow();

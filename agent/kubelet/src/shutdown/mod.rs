@@ -19,7 +19,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::taint::NOT_READY;
 use coracle_apimachinery::volume::claim_name;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::pod::containers;
 use coracle_runtime::{PodSandboxFilter, PodSandboxState};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -134,7 +134,7 @@ pub async fn serve(context: Arc<Context>, statuses: PodStatuses, run_dir: PathBu
             return context
                 .config
                 .findings
-                .set("shutdown-hooks-unavailable", Some(Finding::new(what, "restart Coracle")));
+                .set(Code::ShutdownHooksUnavailable, Some(Finding::new(what, "restart Coracle")));
         }
     };
     loop {
@@ -210,7 +210,7 @@ async fn stop_pods(context: &Context, statuses: &PodStatuses, last: Turn) {
 
 fn report_shutdown(context: &Context) {
     let finding = Finding::blocking("node is shutting down", "its pods start again when Coracle is restarted");
-    context.config.findings.set("node-shutting-down", Some(finding));
+    context.config.findings.set(Code::NodeShuttingDown, Some(finding));
 }
 
 /// Ends the fenced pods for good, so that they are replaced elsewhere and the watchdog stops.

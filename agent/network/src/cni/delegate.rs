@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use coracle_apimachinery::defaults::WiderDefault;
 use coracle_common::files;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use serde_json::json;
 
 use super::config::{self, ConfigError};
@@ -118,7 +118,7 @@ impl Cni {
                 }
             }
         }
-        self.findings.set("cni-ignored", finding);
+        self.findings.set(Code::CniIgnored, finding);
         Ok(self.is_published())
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use futures::{FutureExt, StreamExt};
 
 use super::config::{Chain, ConfigError};
@@ -53,7 +53,7 @@ impl Cni {
             };
             // A file that is being written is broken for a moment.
             if std::mem::replace(&mut had_failed, finding.is_some()) || finding.is_none() {
-                self.findings.set("cni-config-unusable", finding);
+                self.findings.set(Code::CniConfigUnusable, finding);
             }
             let chain = configuration.ok();
             if chain != last {
@@ -63,7 +63,7 @@ impl Cni {
             if polls.is_multiple_of(STATUS_EVERY) {
                 let finding = self.status(last.as_ref()).await;
                 polls = if finding.is_some() { STATUS_EVERY - 3 } else { 0 };
-                self.findings.set("cni-not-ready", finding);
+                self.findings.set(Code::CniNotReady, finding);
             }
             polls += 1;
             let is_idle = self.is_delegate && self.extension_folder().is_none();
@@ -117,7 +117,7 @@ impl Cni {
             let what = format!("{} ended pods may still hold addresses: {}", errors.len(), explain(error));
             Finding::new(what, "repair the plug-in; the call is retried")
         });
-        self.findings.set("cni-teardown-failed", finding);
+        self.findings.set(Code::CniTeardownFailed, finding);
         errors.is_empty()
     }
 
@@ -144,7 +144,7 @@ impl Cni {
         let valid: Vec<String> = valid.into_iter().map(|record| record.id).collect();
         let error = self.caller(&chain).collect_garbage(&valid).await.err();
         let remedy = "repair the plug-in, or set disableGC in its configuration";
-        self.findings.set("cni-gc-failed", error.as_ref().map(|error| Finding::new(explain(error), remedy)));
+        self.findings.set(Code::CniGcFailed, error.as_ref().map(|error| Finding::new(explain(error), remedy)));
         error.is_none()
     }
 }

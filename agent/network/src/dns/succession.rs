@@ -11,7 +11,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_shim::protocol::DISMISS_STANDBY;
 use futures::future::BoxFuture;
 use tokio::net::UnixStream;
@@ -27,7 +27,7 @@ use super::{Loaded, Settings};
 pub(super) const SOCKET: &str = "dns.sock";
 /// The listener's name until its standby runs.
 const NEXT_SOCKET: &str = "dns.new";
-const FINDING: &str = "dns-standby-failed";
+const FINDING: Code = Code::DnsStandbyFailed;
 /// A stand-in that takes longer to offer its sockets is reported.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a standby has died or could not be started. `coracle stop-pods` kills it together with the last shims.

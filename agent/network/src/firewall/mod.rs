@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::overlay::OverlayBackend;
 use tokio_util::sync::CancellationToken;
 
@@ -107,15 +107,15 @@ pub(crate) fn remove(instance_id: &str, agent_dir: &Path) -> Result<(), NetworkE
     apply(&Rules::none(instance_id), true).and(firewalld::remove(agent_dir))
 }
 
-/// Sets or clears the finding of `key`; returns whether it was a failure.
-pub(crate) fn report(findings: &Findings, key: &str, outcome: Result<(), NetworkError>) -> bool {
+/// Sets or clears the finding of `code`; returns whether it was a failure.
+pub(crate) fn report(findings: &Findings, code: Code, outcome: Result<(), NetworkError>) -> bool {
     let finding = outcome.as_ref().err().map(|error| {
         Finding::new(
             format!("the rules for pods in the host's firewall are not up to date: {}", explain(error)),
             "fix the cause, or allow pod traffic yourself (docs/host-firewall.md) and use --disable firewall-rules",
         )
     });
-    findings.set(key, finding);
+    findings.set(code, finding);
     outcome.is_err()
 }
 
@@ -131,13 +131,13 @@ struct Keeper {
 impl Keeper {
     fn check(&mut self, nftables_changed: bool) {
         self.has_failed =
-            report(&self.findings, "firewall-update-failed", apply(&self.rules, nftables_changed || self.has_failed));
+            report(&self.findings, Code::FirewallUpdateFailed, apply(&self.rules, nftables_changed || self.has_failed));
         self.checked = Instant::now();
     }
 
     fn check_firewalld(&mut self) {
         self.firewalld_failed =
-            report(&self.findings, "firewalld-update-failed", self.bindings.apply()).then(Instant::now);
+            report(&self.findings, Code::FirewalldUpdateFailed, self.bindings.apply()).then(Instant::now);
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::error_chain::explain;
+use coracle_common::findings::Code;
 use coracle_host::events::Recorder;
 use coracle_tasks::Task;
 use tokio::sync::watch;
@@ -116,7 +117,7 @@ async fn start_firewall(
         };
         // Most hosts need no such rules, so the node starts without.
         if outcome.is_err() {
-            crate::firewall::report(&config.findings, "firewall-update-failed", outcome);
+            crate::firewall::report(&config.findings, Code::FirewallUpdateFailed, outcome);
         }
         Ok(())
     })

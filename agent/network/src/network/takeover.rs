@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::AsyncWriteExt;
@@ -65,7 +65,7 @@ impl Network {
                     format!("Services and policies miss traffic between pods on one bridge: {}", explain(&error));
                 Finding::new(what, "run `modprobe br_netfilter` and restart Coracle")
             });
-            self.inner.config.findings.set("cni-bridge-unfiltered", finding);
+            self.inner.config.findings.set(Code::CniBridgeUnfiltered, finding);
         });
         once.await;
     }

@@ -45,7 +45,7 @@ use super::nodes::Node;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::overlay::OverlayBackend;
 use coracle_tasks::Task;
 use direct::Neighbours;
@@ -325,7 +325,7 @@ impl Worker {
                     let remedy = if refusal.remedy.is_empty() { "see the log" } else { refusal.remedy };
                     Finding::new(format!("some pods on other nodes are unreachable: cannot {}", refusal.what), remedy)
                 });
-                self.findings.set("overlay-update-failed", finding);
+                self.findings.set(Code::OverlayUpdateFailed, finding);
                 let unreachable = desired.unreachable.into_iter().map(|(node, range, why)| Refusal {
                     what: format!("no route to {range} of node {node}: {why}"),
                     remedy: "",

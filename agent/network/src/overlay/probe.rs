@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use coracle_common::findings::Code;
 use coracle_tasks::Task;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, recv, recvfrom, sendto, setsockopt,
@@ -66,7 +67,7 @@ pub struct Answers {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Problem {
     /// The code of its finding.
-    pub code: &'static str,
+    pub code: Code,
     /// What is seen.
     pub what: &'static str,
     /// What to do about it.
@@ -74,19 +75,19 @@ pub struct Problem {
 }
 
 const BLOCKED: Problem = Problem {
-    code: "overlay-unreachable",
+    code: Code::OverlayUnreachable,
     what: "the machine responds, but no traffic passes through the overlay",
     remedy: "check that UDP port 8472 passes between the nodes (security groups; some hypervisors use that port \
              themselves), or use --flannel-backend=host-gw on one L2 segment",
 };
 const TOO_LARGE: Problem = Problem {
-    code: "overlay-mtu",
+    code: Code::OverlayMtu,
     what: "the overlay carries small packets only",
     remedy: "the path MTU between the machines is below the MTU of their links: lower the link MTU (ip link set LINK \
              mtu N) and restart the agents",
 };
 const CHECKSUMS: Problem = Problem {
-    code: "overlay-udp",
+    code: Code::OverlayUdp,
     what: "the overlay carries echo requests, but UDP probes get no response",
     remedy: "if that node accepts UDP from the pod ranges, a network card computes wrong \
              checksums: ethtool -K LINK tx-checksum-ip-generic off for the link co4-… or co6-…",

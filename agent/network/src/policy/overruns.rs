@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_host::events::{EventType, Recorder};
 use k8s_openapi::api::core::v1::ObjectReference;
 
@@ -24,7 +24,7 @@ impl Overruns {
     /// One finding, and for each new namespace an event on the policy with the most rules.
     pub fn report(&mut self, policies: &BTreeMap<Key, Policy>, findings: &Findings) {
         let finding = self.namespaces.first().map(|namespace| Finding::new(message(namespace), REMEDY));
-        findings.set("network-policy-budget", finding);
+        findings.set(Code::NetworkPolicyBudget, finding);
         let Some(recorder) = &self.recorder else { return };
         for namespace in self.namespaces.difference(&self.recorded) {
             let own = policies.iter().filter(|(key, _)| key.namespace == *namespace);

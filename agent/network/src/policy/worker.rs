@@ -9,7 +9,7 @@ use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::quarantine;
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_host::events::Recorder;
 use coracle_tasks::Task;
 use tokio::sync::mpsc::Sender;
@@ -114,7 +114,7 @@ impl Worker {
         loop {
             let what = "the cached copy of a NetworkPolicy is damaged, so no pod starts until a server responds";
             let damage = self.objects.is_damaged().then(|| Finding::new(what, "restore the connection to the servers"));
-            self.config.findings.set("network-policy-cache-damaged", damage);
+            self.config.findings.set(Code::NetworkPolicyCacheDamaged, damage);
             let mut timeout = None;
             // A list takes effect as a whole, unless a pod waits or the table is damaged.
             let can_wait = self.objects.is_listing && self.is_current && self.barriers.is_empty();
@@ -173,7 +173,7 @@ impl Worker {
             let remedy = format!("{NFTABLES_REMEDY}. To run without policies: --disable network-policy");
             Finding { blocking: !policies.is_empty(), ..Finding::new(what, remedy) }
         });
-        self.config.findings.set("network-policy-rejected", finding);
+        self.config.findings.set(Code::NetworkPolicyRejected, finding);
     }
 
     fn take(&mut self, input: Input) {

@@ -41,7 +41,7 @@ use std::time::{Duration, Instant};
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_host::events::{EventType, Recorder};
 use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -295,7 +295,7 @@ impl Worker {
             let what = format!("the kernel rejected the nftables table {} for Services: {error}", self.kernel.table());
             Finding::blocking(what, super::NFTABLES_REMEDY)
         });
-        self.findings.set("service-rules-rejected", finding);
+        self.findings.set(Code::ServiceRulesRejected, finding);
     }
 
     /// Gives the plan what belongs to the machines now.
@@ -337,12 +337,12 @@ impl Worker {
                 "change that Service; `coracle kubectl get events -A --field-selector reason=NotFullyServed` lists all affected Services";
             Finding::new(format!("service {key}: {notice}{more}"), remedy)
         });
-        self.findings.set("services-withheld", services);
+        self.findings.set(Code::ServicesWithheld, services);
         let host_ports = self.plan.withheld_host_ports().first().map(|(_, port)| {
             let what = format!("host port {port} is not forwarded to its pod: a host process is listening on it");
             Finding::new(what, "choose another hostPort, or stop that process (`ss -tulpn` shows it)")
         });
-        self.findings.set("host-ports-withheld", host_ports);
+        self.findings.set(Code::HostPortsWithheld, host_ports);
     }
 
     fn is_ready(&self) -> bool {

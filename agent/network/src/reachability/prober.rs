@@ -5,7 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_tasks::Task;
 
 use super::health::{Health, Path};
@@ -17,7 +17,7 @@ use crate::overlay::probe::Echo;
 const FINDING_DELAY: u64 = 120_000;
 /// Those for which a node stays lost without its Node, whose endpoints are removed later.
 const DELETED_KEPT: u64 = 300_000;
-const FINDING: &str = "peer-unreachable";
+const FINDING: Code = Code::PeerUnreachable;
 
 struct Peer {
     addresses: Addresses,

@@ -240,7 +240,7 @@ fn probes_name_the_rules_that_a_native_firewall_needs_and_leave_nothing() {
 
     world.slice("api", r#"{"port":8081}"#, &[(NODE, "me")]);
     world.settle();
-    let codes: Vec<_> = world.diagnose(true).into_iter().map(|failure| failure.code).collect();
+    let codes: Vec<_> = world.diagnose(true).into_iter().map(|failure| failure.code.to_string()).collect();
     assert_eq!(codes, ["api-service-unreachable"], "the firewall admits pods");
 }
 
@@ -260,7 +260,7 @@ fn probes_name_the_command_that_opens_the_overlays_port() {
     cluster.hosts[1].node.command("iptables-nft -A INPUT -p udp --dport 8472 -j DROP");
     let failures = host.diagnose(false);
     assert!(
-        matches!(&failures[..], [one] if one.code == "overlay-unreachable" && !format!("{one:?}").contains("firewall")),
+        matches!(&failures[..], [one] if &*one.code == "overlay-unreachable" && !format!("{one:?}").contains("firewall")),
         "{failures:?}"
     );
     cluster.hosts[1].node.command("iptables-nft -F INPUT");

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use coracle_apimachinery::client::{ApiError, Backoff, Client, PatchKind};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::files::write_durably;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::{Code, Finding, Findings};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::sync::watch;
@@ -88,14 +88,14 @@ impl Keeper {
         loop {
             let Some(key) = *self.unpublished.borrow_and_update() else { return };
             let refusal = match annotate(client, &self.node_path, key.to_string(), "").await {
-                Ok(()) => return self.findings.set("wireguard-key-refused", None),
+                Ok(()) => return self.findings.set(Code::WireguardKeyRefused, None),
                 Err(error) => Some(error).filter(|error| matches!(error.code(), Some(400 | 403 | 422))),
             };
             let finding = refusal.map(|error| {
                 let what = format!("other nodes cannot reach this node's pods: its WireGuard key was refused: {error}");
                 Finding::new(what, format!("let the node write the annotation {ANNOTATION} of its Node"))
             });
-            self.findings.set("wireguard-key-refused", finding);
+            self.findings.set(Code::WireguardKeyRefused, finding);
             tokio::time::sleep(retry.delay()).await;
         }
     }
@@ -114,7 +114,7 @@ impl Keeper {
             let what = format!("the WireGuard key cannot be rotated: {}", explain(error));
             Finding::new(what, "make the data directory writable; the old key stays in use")
         });
-        self.findings.set("wireguard-rotation-failed", finding);
+        self.findings.set(Code::WireguardRotationFailed, finding);
         let Ok(key) = created else { return false };
         tracing::info!("rotating the WireGuard key");
         overlay.send(Input::Key(key));
