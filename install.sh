@@ -3,7 +3,7 @@
 #
 # From a release, whose copy of this script contains its URL and its public key:
 #   curl -sfL URL/install.sh | sudo sh -
-# In an unpacked air-gap bundle, or in a checkout, where the binary is built if it is missing:
+# In an unpacked air-gap bundle, or in a checkout, where the binary is built if it is missing or outdated:
 #   sudo ./install.sh                 install and start a server
 #   sudo ./install.sh --quickstart    also deploy an example (examples/web.yaml), with an Ingress on port 80
 # To join a cluster, also set CORACLE_URL=https://SERVER:6443 and CORACLE_TOKEN. End with `sh -s - server` to join as a server.
@@ -511,20 +511,44 @@ check_version() {
 	[ "$found" = "$VERSION" ] || die "the binary has version ${found:-unknown}, but INSTALL_CORACLE_VERSION is $VERSION; nothing was installed"
 }
 
-built() { # prints the release binary of this checkout
-	for f in "$HERE"/target/release/coracle "$HERE"/target/*-unknown-linux-*/release/coracle; do
-		[ -x "$f" ] && { printf '%s\n' "$f"; return; }
+built() { # prints the newest release binary of this checkout for this processor
+	newest=
+	for f in "$HERE"/target/release/coracle "$HERE/target/$(uname -m | sed 's/^armv.*/armv7/')"-unknown-linux-*/release/coracle; do
+		[ -x "$f" ] || continue
+		if [ -z "$newest" ] || [ -n "$(find "$f" -newer "$newest")" ]; then newest=$f; fi
 	done
-	return 1
+	[ -n "$newest" ] && printf '%s\n' "$newest"
+}
+
+# Cargo is not asked, because root may have none, or another one than the user who has built the binary.
+is_built() {
+	binary=$(built) || return 1
+	changed=$(find "$HERE"/Cargo.* "$HERE/.cargo" "$HERE/src" "$HERE/raft" "$HERE/store" "$HERE/agent" -type f -newer "$binary" 2>/dev/null | head -n1)
+	[ -z "$changed" ] || say "$changed is newer than the built binary"
+	[ -z "$changed" ]
+}
+
+# In a new machine's first minutes, cloud-init or unattended upgrades hold apt's locks. apt can wait for only one of the three.
+apt_get() { # arguments
+	apt_tries=0
+	until apt_errors=$(LC_ALL=C DEBIAN_FRONTEND=noninteractive apt-get "$@" 2>&1 >/dev/null); do
+		apt_lock=$(printf '%s\n' "$apt_errors" | sed -n 's/^E: Could not get lock //p' | head -n1)
+		if [ -z "$apt_lock" ] || [ $((apt_tries += 1)) -gt 600 ]; then
+			printf '%s\n' "$apt_errors" >&2
+			return 1
+		fi
+		[ $((apt_tries % 20)) != 1 ] || printf 'waiting up to 30 minutes for the lock %s\n' "$apt_lock" >&2
+		sleep 3
+	done
+	[ -z "$apt_errors" ] || printf '%s\n' "$apt_errors" >&2
 }
 
 install_packages() { # what for, packages
 	have apt-get || die "$1 requires $2: install the missing packages and run this script again"
 	say "installing packages required for $1: $2"
-	apt-get update -qq
+	apt_get update -qq || die "apt-get could not update its lists of packages"
 	# shellcheck disable=SC2086
-	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $2 >/dev/null ||
-		die "apt-get could not install $2"
+	apt_get install -y -qq --no-install-recommends $2 || die "apt-get could not install $2"
 }
 
 build() {
@@ -542,7 +566,7 @@ build() {
 	[ -f /etc/ssl/certs/ca-certificates.crt ] || missing="$missing ca-certificates"
 	[ -z "$missing" ] || install_packages building "${missing# }"
 	have cargo || die "there is still no cargo on this machine"
-	say "building the release binary (10 to 15 minutes on two cores) with $(cargo --version)"
+	say "building the release binary (10 to 30 minutes on two cores, and 2.4 GiB of memory) with $(cargo --version)"
 	(cd "$HERE" && cargo build --release --locked --package coracle) || die "the build failed"
 }
 
@@ -556,7 +580,7 @@ get_binary() {
 		download
 		find_bundled_kubectl
 	elif in_checkout; then
-		built >/dev/null || build
+		is_built || build
 		check_pin "$(built)"
 		stage "$(built)"
 	else

@@ -6,19 +6,24 @@
 
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/coracle-tools
 
+# The installer is one file, so it holds the function `apt_get`, which waits for apt's locks.
+eval "$(sed -n '/^apt_get() {/,/^}/p' "$checkout/install.sh")"
+
 install_packages() { # Debian packages
 	local package missing=() policy=/usr/sbin/policy-rc.d status=0 lock
 	for package; do is_installed "$package" || missing+=("$package"); done
 	[ ${#missing[@]} -gt 0 ] || return 0
 	[ "$(id -u)" = 0 ] && command -v apt-get >/dev/null || fail "missing Debian packages; run as root: apt-get install ${missing[*]}"
-	# tests/run installs tools in the background, and apt fails instead of waiting for another instance.
+	# tests/run also installs tools in the background, and only one installation may own the policy file.
 	exec {lock}</var/lib/dpkg
 	flock "$lock"
 	echo "installing ${missing[*]}" >&2
-	apt-get update -qq >&2
+	apt_get update -qq || fail "failed to update the lists of packages"
+	# Another program's installation must not meet the policy file, so this waits for its end.
+	apt_get check -qq || fail "apt is not usable"
 	# The tests run the programs themselves, so the packages must not start their services.
 	if [ -e "$policy" ]; then policy=; else printf '#!/bin/sh\nexit 101\n' >"$policy"; chmod +x "$policy"; fi
-	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null || status=$?
+	apt_get install -y -qq --no-install-recommends "${missing[@]}" || status=$?
 	[ -z "$policy" ] || rm "$policy"
 	flock --unlock "$lock"
 	exec {lock}<&-
@@ -40,7 +45,7 @@ install_go() { # go.mod
 		fi
 	done
 	install_packages ca-certificates
-	[ "$(id -u)" != 0 ] || apt-get update -qq >&2
+	[ "$(id -u)" != 0 ] || apt_get update -qq
 	debian=$(LC_ALL=C apt-cache policy golang-go | sed -n 's/^ *Candidate: [0-9]*:\([0-9.]*\).*/\1/p')
 	if version_at_least "$debian" "$minimum"; then
 		install_packages golang-go
