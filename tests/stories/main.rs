@@ -29,6 +29,7 @@ mod image;
 mod images;
 mod ingress;
 mod install;
+mod install_checkout;
 mod k3s_habits;
 mod kms;
 mod kubeconfig;
