@@ -1,9 +1,10 @@
-//! Runs the `sh` blocks of `docs/tutorial.md` unchanged, in one shell. A `text` block lists lines that the block before it prints.
+//! Runs the `sh` blocks of the README, the quick start and the tutorial unchanged, each page in one shell. A `text` block lists
+//! lines that the block before it prints.
 //!
 //! The two machines are the ends of a [`Host`]'s link. Variables move their files into temporary folders, and shell
-//! functions replace `ssh` and `scp`.
+//! functions replace `sudo`, `ssh` and `scp`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::harness::{Host, binary, run};
@@ -11,7 +12,7 @@ use crate::harness::{Host, binary, run};
 const CHECKOUT: &str = env!("CARGO_MANIFEST_DIR");
 const SEPARATOR: &str = "--- end of block ---";
 
-/// Precedes the tutorial's commands. `ENTER_SECOND` is the command that enters the second machine's network namespace.
+/// Precedes a page's commands. `ENTER_SECOND` is the command that enters the second machine's network namespace.
 const PRELUDE: &str = r#"
 exec 2>&1
 log_in() {
@@ -25,6 +26,22 @@ log_in() {
 ssh() ( test "$1" = root@192.0.2.2; shift; log_in two; cd; $ENTER_SECOND sh -c "$*" )
 scp() ( log_in two; cp "$1" "$HOME/${2#root@192.0.2.2:}" )
 buildah() { command buildah --root "$HOME/buildah" --runroot "$HOME/buildah-run" --storage-driver vfs "$@"; }
+sudo() {
+    case $* in
+    # The tests would run themselves.
+    tests/run) test -x tests/run ;;
+    # Without the flag, the command could select an installation of the machine that runs the tests.
+    'coracle uninstall') "$@" --data-dir "$CORACLE_DATA_DIR" ;;
+    'coracle dashboard') until_link "$@" ;;
+    *) "$@" ;;
+    esac
+}
+until_link() {
+    "$@" >"$HOME/link" &
+    until grep -s 'http://127.0.0.1:' "$HOME/link"; do kill -0 $!; sleep 0.1; done
+    kill $!
+    wait $! || true
+}
 
 log_in one
 ln -s "$BINARY" "$INSTALL_CORACLE_BIN_DIR/coracle"
@@ -48,6 +65,13 @@ fn steps(page: &str) -> Vec<Step<'_>> {
     steps
 }
 
+/// The words of a line, without those that differ between runs or releases: ages, pod names and versions.
+fn stable_words(line: &str) -> Vec<&str> {
+    let is_age = |word: &str| word.starts_with(|c: char| c.is_ascii_digit()) && word.ends_with(['s', 'm']);
+    let varies = |word: &str| is_age(word) || word.starts_with("web-") || word.starts_with("v1.");
+    line.split_whitespace().map(|word| if varies(word) { "*" } else { word }).collect()
+}
+
 /// Two machines with the tutorial's addresses. Dropping them uninstalls both instances.
 struct Machines {
     host: Host,
@@ -61,6 +85,26 @@ impl Machines {
         run(host.command("sh").args(["-ec", script, "192.0.2.1"]));
         run(host.outside("sh").args(["-ec", script, "192.0.2.2"]));
         Machines { host, dir: tempfile::Builder::new().prefix("coracle-tutorial-").tempdir().unwrap() }
+    }
+
+    fn first_data_dir(&self) -> PathBuf {
+        self.dir.path().join("one/data")
+    }
+
+    /// Runs the steps in order, and checks that each prints its expected lines.
+    fn follow(&self, steps: &[Step<'_>]) {
+        let script: Vec<&str> = steps.iter().map(|step| step.commands).collect();
+        let output = self.run(&script.join(&format!("echo '{SEPARATOR}'\n")));
+
+        println!("{output}");
+        assert_eq!(output.split(SEPARATOR).count(), steps.len());
+        for (step, printed) in steps.iter().zip(output.split(SEPARATOR)) {
+            let mut lines = printed.lines().map(stable_words);
+            for expected in step.expected.lines() {
+                let is_printed = lines.any(|line| line == stable_words(expected));
+                assert!(is_printed, "{}did not print {expected:?}:{printed}", step.commands);
+            }
+        }
     }
 
     /// The output of a script on the first machine, which must succeed.
@@ -87,8 +131,43 @@ impl Drop for Machines {
     }
 }
 
+fn read(path: &str) -> String {
+    std::fs::read_to_string(Path::new(CHECKOUT).join(path)).unwrap()
+}
+
 pub fn page() -> String {
-    std::fs::read_to_string(Path::new(CHECKOUT).join("docs/tutorial.md")).unwrap()
+    read("docs/guide/tutorial.md")
+}
+
+/// Follows a page that begins with an installation and ends with its removal.
+fn follow_to_uninstall(path: &str) {
+    let page = read(path);
+    let steps = steps(&page);
+    assert!(steps[0].commands.contains("install.sh --quickstart"), "{path} must begin with the installation");
+
+    let machines = Machines::new();
+    machines.follow(&steps);
+    assert!(!machines.first_data_dir().exists(), "{path} must end with `coracle uninstall`");
+}
+
+#[test]
+fn the_commands_of_the_readme_work_in_their_order() {
+    follow_to_uninstall("README.md");
+}
+
+#[test]
+fn the_commands_of_the_quick_start_print_what_it_shows() {
+    follow_to_uninstall("docs/guide/quick-start.md");
+}
+
+/// The quick start's Ingress has port 80. A Service gets its address without pods, so the example's images are not needed.
+#[test]
+fn the_larger_example_gets_an_address_after_the_quick_start() {
+    Machines::new().run(
+        "./install.sh --quickstart
+        coracle kubectl apply -f examples/miniflux.yaml
+        coracle kubectl -n news wait service/miniflux --for 'jsonpath={.status.loadBalancer.ingress[0].ip}=192.0.2.1' --timeout 60s",
+    );
 }
 
 /// The last section needs restic, so a story of `volumes` runs the whole page.
@@ -102,18 +181,8 @@ pub fn follow(page: &str, prepare: &dyn Fn(&Path)) {
     run(Command::new("buildah").arg("--version"));
     let steps = steps(page);
     assert!(steps.last().is_some_and(|step| !step.expected.is_empty()), "the tutorial must end with a result");
-    let script: Vec<&str> = steps.iter().map(|step| step.commands).collect();
 
     let machines = Machines::new();
-    prepare(&machines.dir.path().join("one/data"));
-    let output = machines.run(&script.join(&format!("echo '{SEPARATOR}'\n")));
-
-    println!("{output}");
-    assert_eq!(output.split(SEPARATOR).count(), steps.len());
-    for (step, printed) in steps.iter().zip(output.split(SEPARATOR)) {
-        let mut lines = printed.lines();
-        for expected in step.expected.lines() {
-            assert!(lines.any(|line| line == expected), "{}did not print {expected:?}:{printed}", step.commands);
-        }
-    }
+    prepare(&machines.first_data_dir());
+    machines.follow(&steps);
 }
