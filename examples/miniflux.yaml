@@ -1,19 +1,23 @@
-# What a small shop runs, in one file: a web application (the news reader Miniflux), its PostgreSQL database, a backup every
-# night and an address for the browser. Every pod keeps to the strictest Pod Security level.
+# The news reader Miniflux with its PostgreSQL database, a nightly database dump, and an address for the browser.
+# Every pod meets the Pod Security level `restricted`.
 #
 #   kubectl apply -f examples/miniflux.yaml
 #   kubectl -n news create secret generic passwords \
 #     --from-literal=database="$(openssl rand -hex 16)" --from-literal=admin="$(openssl rand -hex 16)"
 #
-# The pods wait for the Secret. Then http://ADDRESS-OF-A-NODE/ answers, to the user `admin` with the password of
+# The pods start when the Secret exists. Open http://ADDRESS-OF-A-NODE:8080/, and sign in as `admin` with this password:
 #
 #   kubectl -n news get secret passwords -o go-template='{{.data.admin | base64decode}}{{"\n"}}'
 #
-# Back to the state of a night (backups are kept for 14 days; `ls /backups` in the same way shows them):
+# Dumps are kept for 14 days. To list them and restore one:
 #
+#   kubectl -n news exec db-0 -- ls /backups
 #   kubectl -n news exec db-0 -- pg_restore -U miniflux -d miniflux --clean --if-exists /backups/2027-01-31.dump
 #
-# Data and backups lie on one node, in its folder of the storage class local-path. Copy the backups elsewhere, too.
+# The database and its dumps are in local-path volumes on the same node, so also copy the dumps to another machine.
+# To remove the example with all its data:
+#
+#   kubectl delete namespace news
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -253,5 +257,5 @@ spec:
     app: miniflux
   ports:
     - name: http
-      port: 80
+      port: 8080 # The ingress proxy has port 80 while any Ingress exists.
       targetPort: http

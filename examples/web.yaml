@@ -1,4 +1,4 @@
-# Three replicas of the built-in image behind a Service that every node answers on a port of its own.
+# Three replicas of the built-in image behind a Service, which every node serves on a node port.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
