@@ -1,0 +1,92 @@
+//! What Coracle needs from the cgroups of systemd's units outlasts `systemctl daemon-reload`.
+
+use std::path::Path;
+use std::process::Command;
+
+use coracle_common::instance::Instance;
+use coracle_runtime::LinuxContainerResources;
+use coracle_runtime::cgroup::{Hierarchy, slices};
+use serde_json::json;
+
+use crate::assert_eventually;
+use crate::cgroups::{file, read, run_pod};
+use crate::harness::{Server, run};
+use crate::storage::import_shell;
+
+const RESERVE: &str = "134217728";
+
+/// A unit that is stopped at the end of the test.
+struct Unit(String);
+
+impl Drop for Unit {
+    fn drop(&mut self) {
+        let _ = Command::new("systemctl").args(["stop", &self.0]).output();
+    }
+}
+
+fn reload() {
+    run(Command::new("systemctl").arg("daemon-reload"));
+    // systemd writes the files after the reload, and before it answers the next request.
+    run(Command::new("systemctl").args(["show", "--property=Version"]));
+}
+
+fn machine_file(cgroup: &str, name: &str) -> String {
+    read(Path::new("/sys/fs/cgroup").join(cgroup).join(name))
+}
+
+#[test]
+#[ignore = "needs systemd with cgroup v2"]
+fn a_reload_keeps_the_protection_of_the_service_and_the_limits_of_pods() {
+    let mut server = Server::start(&[&format!("--kube-reserved=memory={RESERVE}")]);
+    import_shell(&server);
+    server.stop();
+    // The slice keeps this story from changing `system.slice`.
+    let name = format!("story{}", Instance::of(&server.data_dir()).id());
+    let (slice, service) = (Unit(format!("{name}.slice")), Unit(format!("{name}.service")));
+    let (inner, mut start) = (server.command(), Command::new("systemd-run"));
+    start.args(["--unit", &service.0, "--slice", &slice.0]);
+    start.args(["-pKillMode=process", "-pDelegate=yes", "-pMemoryMin=64M"]);
+    run(start.arg(inner.get_program()).args(inner.get_args()));
+    run_pod(&server, "batch", "shell:1", &json!({}));
+    let protection = || [&slice.0, &format!("{}/{}", slice.0, service.0)].map(|at| machine_file(at, "memory.min"));
+    assert_eventually!(60, "the service is protected", {
+        let present = protection();
+        if present == [RESERVE; 2] { Ok(()) } else { Err(format!("{present:?}")) }
+    });
+    let files = [("", "cpu.weight"), ("kubepods", "memory.max"), ("kubepods/besteffort", "cpu.weight")];
+    let limits = || files.map(|(below, name)| read(file(&server, below, name)));
+    let before = limits();
+
+    reload();
+
+    assert_eq!(protection(), [RESERVE; 2]);
+    assert_eq!(limits(), before);
+
+    drop(service);
+    assert!(server.uninstall().status.success());
+    let drop_ins = std::fs::read_dir("/run/systemd/system.control").unwrap().map(|entry| entry.unwrap().file_name());
+    let left: Vec<_> = drop_ins.filter(|entry| entry.to_string_lossy().starts_with(&name)).collect();
+    assert!(left.is_empty(), "{left:?}");
+}
+
+/// This is how pods are limited on a CRI runtime with the systemd driver.
+#[test]
+#[ignore = "needs systemd with cgroup v2"]
+fn a_slice_has_its_limits_at_once_and_after_a_reload() {
+    let (cgroups, path) = (Hierarchy::detect().unwrap(), slices::path(&format!("story-{}", std::process::id())));
+    let resources = LinuxContainerResources {
+        cpu_quota: Some(50_000),
+        memory_limit_in_bytes: Some(64 << 20),
+        pids_limit: Some(50),
+        ..LinuxContainerResources::default()
+    };
+    let shown = || ["cpu.weight", "cpu.max", "memory.max", "pids.max"].map(|name| machine_file(&path, name));
+    cgroups.apply_supported(&path, &resources).unwrap();
+    cgroups.ensure_shares(&path, 512).unwrap();
+    let at_once = shown();
+    reload();
+    let reloaded = shown();
+    slices::stop(&path).unwrap();
+    assert_eq!(at_once, ["20", "50000 100000", "67108864", "50"]);
+    assert_eq!(reloaded, at_once);
+}
