@@ -1,4 +1,4 @@
-//! Runs the `sh` blocks of the manual's recovery procedures line by line. Only placeholders and paths are replaced, and the
+//! Runs the `sh` blocks of the guide's recovery procedures line by line. Only placeholders and paths are replaced, and the
 //! harness stands in for `systemctl` and `ssh`.
 
 use std::path::Path;
@@ -10,9 +10,9 @@ use crate::offsite::Storage;
 
 const CHECKOUT: &str = env!("CARGO_MANIFEST_DIR");
 
-/// The blocks below a heading.
+/// The blocks below a heading on a page of the guide.
 fn blocks(page: &str, heading: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(Path::new(CHECKOUT).join("docs").join(page)).unwrap();
+    let text = std::fs::read_to_string(Path::new(CHECKOUT).join("docs/guide").join(page)).unwrap();
     let (_, rest) = text.split_once(&format!("# {heading}\n")).unwrap_or_else(|| panic!("{page} lacks {heading}"));
     let blocks = rest.split("\n##").next().unwrap().split("```sh\n").skip(1);
     blocks.map(|block| block.split("```").next().unwrap().to_owned()).collect()
@@ -81,7 +81,7 @@ fn a_restore_is_undone_with_its_volumes_and_a_damaged_server_is_restored_in_plac
     let content = data_dir.join(format!("storage/{name}_default_data/content"));
     std::fs::write(&content, "kept").unwrap();
 
-    let printed = follow(&mut cluster, 0, &blocks("backup.md", "Restore an existing cluster")[0], &[("FILE", &file)]);
+    let printed = follow(&mut cluster, 0, &blocks("backup.md", "Restore a snapshot")[0], &[("NAME", &file)]);
     agree(&cluster, &[0], &["early"]);
     crate::assert_eventually!(120, "the later pod is removed", {
         std::fs::read_dir(data_dir.join("agent/pods")).unwrap().next().map_or(Ok(()), |pod| Err(format!("{pod:?}")))
@@ -97,29 +97,29 @@ fn a_restore_is_undone_with_its_volumes_and_a_damaged_server_is_restored_in_plac
     cluster.hosts[0].kill9();
     shell(&cluster.hosts[0], "echo 'tls-san: [' >config.yaml; coracle member list; coracle certificate check");
     let first = listed(&cluster, 0, "on-demand");
-    follow(&mut cluster, 0, &blocks("backup.md", "Backup and restore")[0], &[("NAME", &first)]);
+    follow(&mut cluster, 0, &blocks("backup.md", "List and delete snapshots")[0], &[("NAME", &first)]);
     assert!(!Path::new(&file).exists());
     damage(&cluster.hosts[0], "server/db", "member");
     damage(&cluster.hosts[0], "server/db/wal", "");
     let saved = listed(&cluster, 0, "pre-upgrade-s1");
-    follow(&mut cluster, 0, &blocks("backup.md", "Restore a damaged server")[0], &[("NAME", &saved)]);
+    follow(&mut cluster, 0, &blocks("recovery.md", "Restore a damaged server")[0], &[("NAME", &saved)]);
     agree(&cluster, &[0], &["early", "last"]);
 }
 
 #[test]
 fn a_lost_majority_is_recovered_and_machines_are_removed() {
-    let (mut cluster, page) = (Cluster::of(2, 0, &[]), "high-availability.md");
+    let mut cluster = Cluster::of(2, 0, &[]);
     let agent = cluster.add(Role::Agent, &[]);
     cluster.start(agent);
     write(&cluster, 0, "early");
     for host in [1, agent] {
         crate::cluster::agents::node_is(&mut cluster, 0, host, "True");
     }
-    follow(&mut cluster, 0, &blocks(page, "Remove a node")[0], &[("NAME", "a1")]);
+    follow(&mut cluster, 0, &blocks("add-machines.md", "Remove an agent")[0], &[("NAME", "a1")]);
     cluster.hosts[1].kill9();
     cluster.hosts[0].coracle(&["snapshot", "verify", &save(&cluster, 0)]).unwrap();
     damage(&cluster.hosts[0], "server/db", "member.json");
-    let printed = follow(&mut cluster, 0, &blocks(page, "Recover from a lost majority")[0], &[]);
+    let printed = follow(&mut cluster, 0, &blocks("recovery.md", "Recover from a lost quorum")[0], &[]);
     assert!(printed.contains(&listed(&cluster, 0, "before-reset")), "{printed}");
     write(&cluster, 0, "late");
     assert!(shell(&cluster.hosts[1], "! coracle server --cluster-reset").contains("once is enough"));
@@ -130,7 +130,7 @@ fn a_lost_majority_is_recovered_and_machines_are_removed() {
     let decline = |command: &str| shell(&cluster.hosts[1], &format!("! echo n | script -qec '{command}' /dev/null"));
     assert!(decline("coracle uninstall").contains("no majority (1 of 2 servers)"));
     assert!(decline(&format!("coracle snapshot restore {}", save(&cluster, 1))).contains("[y/N]"));
-    follow(&mut cluster, 0, &blocks(page, "Remove a server")[0], &[("NAME", "s2")]);
+    follow(&mut cluster, 0, &blocks("add-machines.md", "Remove a server")[0], &[("NAME", "s2")]);
     assert!(!shell(&cluster.hosts[1], "coracle uninstall").contains("majority"));
     agree(&cluster, &[0], &["early", "late"]);
 }
@@ -162,7 +162,7 @@ fn a_backup_is_verified_drilled_and_restored_on_a_new_machine() {
         ("AWS_ACCESS_KEY_ID=...", &format!("AWS_ACCESS_KEY_ID={}", setting("access-key"))),
         ("AWS_SECRET_ACCESS_KEY=...", &format!("AWS_SECRET_ACCESS_KEY={}", setting("secret-key"))),
     ];
-    let sources = blocks("backup.md", "Restore on a new machine");
+    let sources = blocks("recovery.md", "Restore on a new machine");
     follow(&mut cluster, new, &format!("{}coracle uninstall", sources[1]), &values);
 
     let config: String = settings.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
@@ -178,7 +178,7 @@ fn a_backup_is_verified_drilled_and_restored_on_a_new_machine() {
         let error = cluster.hosts[old].coracle(&["snapshot", "verify", file, "--cluster-key", key]).unwrap_err();
         assert!(error.contains(why), "{error}");
     }
-    assert!(follow(&mut cluster, new, &blocks("backup.md", "Run a drill")[0], &values).contains("secret/early"));
+    assert!(follow(&mut cluster, new, &blocks("backup.md", "Practise a restore")[0], &values).contains("secret/early"));
 
     cluster.hosts[old].kill9();
     assert!(!follow(&mut cluster, new, &sources[0], &values).contains("drill"));
