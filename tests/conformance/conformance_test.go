@@ -5,8 +5,10 @@ package conformance
 import (
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"reflect"
+	"slices"
 	"testing"
 	"time"
 	"unsafe"
@@ -19,6 +21,7 @@ import (
 	"k8s.io/kubernetes/test/e2e/framework/testfiles"
 	manifests "k8s.io/kubernetes/test/e2e/testing-manifests"
 	"k8s.io/kubernetes/test/fixtures"
+	"k8s.io/kubernetes/test/utils/image"
 
 	// The feature names have to be registered before any suite.
 	_ "k8s.io/kubernetes/test/e2e/feature"
@@ -49,9 +52,28 @@ import (
 	_ "k8s.io/kubernetes/test/utils/ktesting/format"
 )
 
+// builtImages are the images that the scripts in images/ assemble, by the names that they use.
+var builtImages = map[string]image.ImageID{
+	"APIServer":        image.APIServer,
+	"Agnhost":          image.Agnhost,
+	"AgnhostPrev":      image.AgnhostPrev,
+	"BusyBox":          image.BusyBox,
+	"Etcd":             image.Etcd,
+	"GlibcDnsTesting":  image.GlibcDnsTesting,
+	"Kitten":           image.Kitten,
+	"Nautilus":         image.Nautilus,
+	"Nginx":            image.Nginx,
+	"NginxNew":         image.NginxNew,
+	"NonRoot":          image.NonRoot,
+	"Nonewprivs":       image.Nonewprivs,
+	"Pause":            image.Pause,
+	"ResourceConsumer": image.ResourceConsumer,
+}
+
 func TestMain(m *testing.M) {
 	showVersion := flag.Bool("version", false, "print the version and exit")
 	listConformance := flag.Bool("list-conformance-tests", false, "print the embedded conformance.yaml and exit")
+	listImages := flag.Bool("list-images", false, "print the name and reference of each image to build, and exit")
 	podTimeout := flag.Duration("pod-timeout", 0, "maximum time to wait for a pod to start or be deleted (0: upstream's 2 to 15 minutes)")
 	config.CopyFlags(config.Flags, flag.CommandLine)
 	framework.RegisterCommonFlags(flag.CommandLine)
@@ -64,6 +86,12 @@ func TestMain(m *testing.M) {
 	}
 	if *showVersion {
 		fmt.Println(version.Get())
+		return
+	}
+	if *listImages {
+		for _, name := range slices.Sorted(maps.Keys(builtImages)) {
+			fmt.Printf("%s\t%s\n", name, image.GetE2EImage(builtImages[name]))
+		}
 		return
 	}
 

@@ -1,21 +1,19 @@
 """Assembles the images that upstream's tests run, under upstream's names and without a registry. `../build images` runs this.
 
-Usage: images.py CACHE. Reads the programs and manifest.go in CACHE/images, and files of Debian packages; writes CACHE/images/out/all.tar.
+Usage: images.py CACHE. Reads the programs and names.tsv in CACHE/images, and files of Debian packages; writes CACHE/images/out/all.tar.
 """
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 from layer import Layer
-from oci import Image, write_archive
+from oci import REGISTRY, Image, write_archive
 
 FILES = Path(__file__).with_name("files")
-E2E = "e2e-test-images/"
 PASSWD = """root:x:0:0:root:/root:/bin/sh
 daemon:x:1:1:daemon:/usr/sbin:/bin/false
 www-data:x:33:33:www-data:/var/www:/bin/false
@@ -30,9 +28,9 @@ def debian(program):
 
 
 def upstream_names(cache):
-    """REPOSITORY:TAG of each test image, by the name of its constant in upstream's manifest."""
-    rows = re.findall(r'configs\[(\w+)\] = Config\{list\.(\w+), "(.+)", "(.+)"\}', (cache / "images/manifest.go").read_text())
-    return {key: f"{E2E if registry == 'PromoterE2eRegistry' else ''}{name}:{tag}" for key, registry, name, tag in rows}
+    """REPOSITORY:TAG of each test image, by the name of its constant in upstream's tests."""
+    rows = (line.split("\t") for line in (cache / "images/names.tsv").read_text().splitlines())
+    return {key: reference.removeprefix(f"{REGISTRY}/") for key, reference in rows}
 
 
 def compile_c(name, programs):
@@ -112,7 +110,7 @@ def main(cache):
     agnhost = [busybox, tools, agnhost_layer(programs, pause)]
     nonewprivs = Layer().copy(programs / "nnp", "usr/local/bin/nnp", 0o6755)
     apiserver = Layer().copy(programs / "sample-apiserver", "sample-apiserver").directory("tmp", 0o1777)
-    etcd = Layer().copy(cache / "etcd", "usr/local/bin/etcd").directory("tmp", 0o1777)
+    etcd = Layer().copy(programs / "image-etcd", "usr/local/bin/etcd").directory("tmp", 0o1777)
     consumer = Layer().copy(programs / "consumer", "consumer").copy(programs / "consume-cpu", "consume-cpu/consume-cpu")
     consumer.program(debian("stress"), "usr/bin/stress")
     images = [
