@@ -1,7 +1,7 @@
 #!/usr/bin/env -S python3 -B
 """Rewrites the rows of tests/gates.txt for the version in src/apimachinery/kubernetes-version, from upstream's list of feature gates.
 
-    python3 -B tests/generators/gates.py    # fetches k8s.io/kubernetes with `go mod download`
+    KUBERNETES_CHECKOUT=DIR python3 -B tests/generators/gates.py
 
 Verdicts are kept. A gate that is newly on gets the verdict `undecided`, which fails the table's test.
 """

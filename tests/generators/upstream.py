@@ -1,14 +1,16 @@
-"""The Kubernetes version of this checkout, and upstream's sources in Go's module cache."""
+"""The Kubernetes version of this checkout, and upstream's sources from the git checkout that KUBERNETES_CHECKOUT names."""
 
 import functools
-import json
+import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 VERSION_FILE = ROOT / "src/apimachinery/kubernetes-version"
 EMULATED_VERSION_FILE = ROOT / "src/apimachinery/kubernetes-emulated-version"
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "coracle-tools/kubernetes-sources")
 
 
 def current_version() -> str:
@@ -30,20 +32,35 @@ def module_version(module: str, version: str) -> str:
     return version if module == "kubernetes" else "v0" + version.removeprefix("v1")
 
 
+def git(*arguments: str) -> subprocess.CompletedProcess[str]:
+    checkout = os.environ.get("KUBERNETES_CHECKOUT")
+    if not checkout or not Path(checkout).is_dir():
+        sys.exit(f"KUBERNETES_CHECKOUT is {checkout!r}: set it to the folder of a git checkout of kubernetes/kubernetes")
+    return subprocess.run(["git", "-C", checkout, *arguments], capture_output=True, text=True, check=False)
+
+
 @functools.cache
-def download(module: str, version: str) -> Path:
-    """The directory of k8s.io/MODULE. Go checks a download against sum.golang.org."""
-    name = f"k8s.io/{module}@{module_version(module, version)}"
-    result = subprocess.run(["go", "mod", "download", "-json", name], cwd="/", capture_output=True, text=True, check=False)
-    report = json.loads(result.stdout or "{}")
-    # For a module that requires a newer Go, it extracts and checks the files, but reports an error instead of their directory.
-    if "Sum" not in report:
-        sys.exit(f"failed to download {name}: {report.get('Error') or result.stderr.strip()}")
-    cache = report["Zip"].rpartition("/cache/download/")[0]
-    return Path(cache, name)
+def sources(version: str) -> Path:
+    """The files of a tag. They are extracted once, so the checkout's own work tree does not matter and stays as it is."""
+    found = git("rev-parse", "--verify", f"refs/tags/{version}^{{commit}}")
+    if found.returncode != 0:
+        sys.exit(f"KUBERNETES_CHECKOUT has no tag {version}; run there: git fetch --depth 1 origin tag {version}")
+    folder = CACHE / found.stdout.strip()
+    if not folder.exists():
+        CACHE.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
+            archive, files = Path(temporary, "sources.tar"), Path(temporary, "files")
+            archived = git("archive", f"--output={archive}", folder.name, "--", ".", ":!vendor")
+            if archived.returncode != 0:
+                sys.exit(f"failed to read {version} from KUBERNETES_CHECKOUT: {archived.stderr.strip()}")
+            files.mkdir()
+            subprocess.run(["tar", "-xf", archive, "-C", files], check=True)
+            files.rename(folder)
+    return folder
 
 
 def locate(path: str, version: str | None = None) -> Path:
     """A file or directory by its import path below k8s.io, such as `api/core/v1`; by default in the current version."""
+    root = sources(version or current_version())
     module, _, rest = path.partition("/")
-    return download(module, version or current_version()) / rest
+    return root / rest if module == "kubernetes" else root / "staging/src/k8s.io" / path

@@ -4,11 +4,10 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from upstream import ROOT, VERSION_FILE, current_version, download
+from upstream import ROOT, VERSION_FILE, current_version, sources
 
 from . import StepError, api, checkout, code, conformance, modules, run
 
-SOURCES = ("kubernetes", "api", "apimachinery", "apiserver", "apiextensions-apiserver", "kube-aggregator", "pod-security-admission")
 GENERATORS = ("schema/generate.py", "schema/generate_texts.py", "gates.py")
 
 # A step returns the items that it adds to the list, if any.
@@ -20,8 +19,7 @@ def generate(script: str) -> None:
 
 
 def request_table() -> None:
-    # With the settings of tests/conformance/build, so that both use the same compiled packages.
-    table = run("env", "CGO_ENABLED=0", "go", "run", "-C", "tests/conformance", "-trimpath", "../generators/request_table.go")
+    table = run("bash", "-c", ". ./go.sh && go_quick run ../generators/request_table.go", cwd=ROOT / "tests/conformance")
     (ROOT / "src/apiserver/routing/request_table.txt").write_text(table)
 
 
@@ -65,8 +63,7 @@ def main(versions: list[str]) -> int:
     old, new = versions or [current_version()] * 2
     try:
         for version in (old, new):
-            for module in SOURCES:
-                download(module, version)
+            sources(version)
     except SystemExit as error:
         print(error, file=sys.stderr)
         return 2

@@ -5,7 +5,7 @@
 
 A field that differs from the version in src/apimachinery/kubernetes-emulated-version has a line for each of the two that has it.
 
-Inputs, all from the Go module proxy (`go mod download` checks them against sum.golang.org):
+Inputs, all from the tags of the git checkout that KUBERNETES_CHECKOUT names:
 
   k8s.io/kubernetes                api/openapi-spec/v3/*.json: required, list and map types, patch strategies, GVKs, texts
   k8s.io/api, apimachinery,        Go structs of the same types: omitempty, pointers, named types, protobuf tags. They
