@@ -1,7 +1,6 @@
-//! Flannel's own manifest on two hosts. They share one file system, so each gets a copy with paths of its own.
+//! Flannel on two hosts. They share one file system, so each gets a DaemonSet with paths of its own.
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::*;
 use crate::cluster::agents::node_is;
@@ -18,68 +17,82 @@ fn programs() -> PathBuf {
 
 fn import_image(cluster: &Cluster, folder: PathBuf) {
     let image = ImageFiles::shell_in(folder, &["cp"]);
-    image.program("/usr/sbin/nft").open_folder("/opt/bin").open_folder("/tmp");
+    image.program("/usr/sbin/nft").open_folder("/tmp");
     // It removes rules of iptables also when it uses nftables.
     let multi = "/usr/sbin/xtables-nft-multi";
     image.program(multi).copy_to(Path::new(multi), "/bin/iptables").copy_to(Path::new(multi), "/bin/ip6tables");
-    for (name, path) in
-        [("flannel", "/flannel"), ("flanneld", "/opt/bin/flanneld"), ("install-conf", "/opt/bin/install-conf")]
-    {
-        image.copy_to(&programs().join(name), path);
+    for name in ["flannel", "flanneld"] {
+        image.copy_to(&programs().join(name), &format!("/{name}"));
     }
     let nodes: Vec<_> = cluster.hosts.iter().map(|host| host.data_dir()).collect();
     image.import_into(&nodes, IMAGE, json!({"Env": ["PATH=/bin:/usr/sbin"]}));
 }
 
-/// Edits the JSON in a key of the ConfigMap.
-fn edit(text: &mut Value, change: impl FnOnce(&mut Value)) {
-    let mut value = serde_json::from_str(text.as_str().unwrap()).unwrap();
-    change(&mut value);
-    *text = value.to_string().into();
-}
+const ACCOUNT: &str = "
+apiVersion: v1
+kind: List
+items:
+  - {apiVersion: v1, kind: ServiceAccount, metadata: {name: flannel, namespace: kube-system}}
+  - apiVersion: rbac.authorization.k8s.io/v1
+    kind: ClusterRole
+    metadata: {name: flannel}
+    rules: [{apiGroups: [''], resources: [nodes, nodes/status], verbs: [get, list, watch, patch]}]
+  - apiVersion: rbac.authorization.k8s.io/v1
+    kind: ClusterRoleBinding
+    metadata: {name: flannel}
+    roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: flannel}
+    subjects: [{kind: ServiceAccount, name: flannel, namespace: kube-system}]
+";
 
+/// A DaemonSet for one node. Its pod installs the plug-in and its configuration on the node, and then runs flanneld.
 fn manifest(node: &str, plugins: &Plugins) -> String {
-    let text = std::fs::read_to_string(programs().join("kube-flannel.yml")).unwrap();
-    let mut objects: Vec<Value> =
-        serde_yaml::Deserializer::from_str(&text).map(|one| Value::deserialize(one).unwrap()).collect();
-    for object in &mut objects {
-        match object["kind"].as_str().unwrap() {
-            "ConfigMap" => {
-                object["metadata"]["name"] = node.into();
-                edit(&mut object["data"]["net-conf.json"], |net| {
-                    (net["Network"], net["EnableNFTables"]) = ("10.42.0.0/16".into(), true.into());
-                });
-                edit(&mut object["data"]["cni-conf.json"], |list| {
-                    let flannel = &mut list["plugins"][0];
-                    flannel["subnetFile"] = json!(plugins.path("run/subnet.env"));
-                    flannel["dataDir"] = json!(plugins.path("flannel"));
-                    flannel["ipam"] = json!({"dataDir": plugins.path("ipam")});
-                    // This release of the plug-in predates 1.0.0.
-                    list["cniVersion"] = "0.3.1".into();
-                });
-            }
-            "DaemonSet" => {
-                object["metadata"]["name"] = node.into();
-                let spec = &mut object["spec"]["template"]["spec"];
-                spec["nodeSelector"] = json!({"kubernetes.io/hostname": node});
-                for list in ["initContainers", "containers"] {
-                    spec[list].as_array_mut().unwrap().iter_mut().for_each(|one| one["image"] = IMAGE.into());
-                }
-                // The hosts have no default route.
-                spec["containers"][0]["args"].as_array_mut().unwrap().push("--iface=eth0".into());
-                for volume in spec["volumes"].as_array_mut().unwrap() {
-                    match volume["name"].as_str().unwrap().to_owned().as_str() {
-                        "flannel-cfg" => volume["configMap"]["name"] = node.into(),
-                        "cni" => volume["hostPath"]["path"] = json!(plugins.path("net.d")),
-                        "cni-plugin" => volume["hostPath"]["path"] = json!(plugins.path("bin")),
-                        other => volume["hostPath"]["path"] = json!(plugins.path(other)),
-                    }
-                }
-            }
-            _ => {}
-        }
-    }
-    json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
+    let flannel = json!({
+        "type": "flannel",
+        "subnetFile": plugins.path("run/subnet.env"),
+        "dataDir": plugins.path("flannel"),
+        "ipam": {"dataDir": plugins.path("ipam")},
+        "delegate": {"isDefaultGateway": true, "hairpinMode": true},
+    });
+    let ports = json!({"type": "portmap", "capabilities": {"portMappings": true}});
+    // This release of the plug-in predates 1.0.0.
+    let list = json!({"name": "pods", "cniVersion": "0.3.1", "plugins": [flannel, ports]});
+    let network = json!({"Network": "10.42.0.0/16", "EnableNFTables": true, "Backend": {"Type": "vxlan"}});
+    let metadata = json!({"name": node, "namespace": "kube-system"});
+    let files = json!({"10.conflist": list.to_string(), "network.json": network.to_string()});
+    let settings = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": files});
+
+    let mounts =
+        ["settings", "bin", "conf", "run"].map(|name| json!({"name": name, "mountPath": format!("/node/{name}")}));
+    let copy = |name: &str, file: &str| json!({"name": name, "image": IMAGE, "command": ["cp", file, format!("/node/{name}/")], "volumeMounts": mounts});
+    let folder = |name: &str, path: &str| json!({"name": name, "hostPath": {"path": plugins.path(path)}});
+    let daemon = json!({
+        "name": "flanneld",
+        "image": IMAGE,
+        "command": ["/flanneld", "--kube-subnet-mgr", "--ip-masq", "--net-config-path=/node/settings/network.json"],
+        // The hosts have no default route.
+        "args": ["--subnet-file=/node/run/subnet.env", "--iface=eth0"],
+        "env": [{"name": "NODE_NAME", "value": node}],
+        "securityContext": {"capabilities": {"add": ["NET_ADMIN", "NET_RAW"]}},
+        "volumeMounts": mounts,
+    });
+    let pod = json!({
+        "hostNetwork": true,
+        "serviceAccountName": "flannel",
+        "nodeSelector": {"kubernetes.io/hostname": node},
+        "tolerations": [{"operator": "Exists"}],
+        "initContainers": [copy("bin", "/flannel"), copy("conf", "/node/settings/10.conflist")],
+        "containers": [daemon],
+        "volumes": [
+            {"name": "settings", "configMap": {"name": node}},
+            folder("bin", "bin"),
+            folder("conf", "net.d"),
+            folder("run", "run"),
+        ],
+    });
+    let labels = json!({"flannel": node});
+    let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+    let daemon_set = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec});
+    json!({"apiVersion": "v1", "kind": "List", "items": [settings, daemon_set]}).to_string()
 }
 
 const POLICY: &str = "
@@ -110,10 +123,11 @@ fn flannel_takes_over_the_pods_of_two_hosts() {
     shows("NetworkNotReady", || kubectl(&["get", "events"]));
 
     import_image(&cluster, plugins[0].path("image"));
+    cluster.apply(0, ACCOUNT);
     cluster.apply(0, &manifest("s1", &plugins[0]));
     cluster.apply(0, &manifest("a1", &plugins[1]));
     for (node, plugins) in ["s1", "a1"].iter().zip(&plugins) {
-        kubectl(&["rollout", "status", "-n", "kube-flannel", "daemonset", node, "--timeout=180s"]).unwrap();
+        kubectl(&["rollout", "status", "-n", "kube-system", "daemonset", node, "--timeout=180s"]).unwrap();
         shows("Running", || get(&format!("pod/{node}"), ".status.phase"));
         assert_eq!(plugins.leases(), [get(&format!("pod/{node}"), ".status.podIP").unwrap()]);
         let unavailable = r#".status.conditions[?(@.type=="NetworkUnavailable")].reason"#;

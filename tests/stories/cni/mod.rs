@@ -5,7 +5,7 @@
 //! - `delegate`: plug-ins beside the built-in network
 //! - `faulty`: plug-ins that hang, crash or return nonsense, and what every call receives
 //! - `kills`: kill -9 while plug-ins run
-//! - `flannel`: flannel's own manifest on two hosts
+//! - `flannel`: flannel on two hosts
 
 mod delegate;
 mod faulty;

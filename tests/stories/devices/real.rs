@@ -1,43 +1,55 @@
-//! Plug-ins of others, deployed by their own manifests. `tests/run devices` builds them into `DEVICE_PLUGINS`.
+//! Plug-ins of others. `tests/run devices` builds them into `DEVICE_PLUGINS`.
 
 use std::path::PathBuf;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Node;
 use crate::image::ImageFiles;
 
-/// Applies a plug-in's manifest with a local image, and with the test's folders in place of the machine's.
-fn deploy(node: &Node, name: &str, change: impl FnOnce(&mut Value)) {
+const SOCKETS: &str = "/var/lib/kubelet/device-plugins";
+
+/// Runs a plug-in in a privileged DaemonSet, with the test's folders where it expects the kubelet's and those of CDI.
+fn deploy(node: &Node, name: &str, arguments: &[&str], environment: &[(&str, &str)]) {
     let program = PathBuf::from(std::env::var_os("DEVICE_PLUGINS").expect("tests/run devices sets it")).join(name);
     let config = json!({"Entrypoint": [program]});
     let files = ImageFiles::shell(&node.server, name, &[]);
     files.copy(program.to_str().unwrap()).open_folder("/tmp").import(&node.server, "plugin:1", config);
-    let manifest = std::fs::read_to_string(program.with_extension("yaml")).unwrap();
-    let manifest = manifest
-        .replace(" path: /var/lib/kubelet", &format!(" path: {}", node.path("kubelet").display()))
-        .replace(" path: /var/run/cdi", &format!(" path: {}", node.path("cdi").display()));
-    let mut manifest: Value = serde_yaml::from_str(&manifest).unwrap();
-    let container = &mut manifest["spec"]["template"]["spec"]["containers"][0];
-    container["image"] = json!("plugin:1");
-    // The default would be created in the machine's `/dev`, which both mount.
-    container["terminationMessagePath"] = json!("/message");
-    change(container);
-    node.server.apply(&manifest.to_string());
+    let folders = [
+        ("sockets", node.path("kubelet/device-plugins"), SOCKETS),
+        ("cdi", node.path("cdi"), "/var/run/cdi"),
+        ("dev", PathBuf::from("/dev"), "/dev"),
+    ];
+    let volumes = folders.each_ref().map(|(name, path, _)| json!({"name": name, "hostPath": {"path": path}}));
+    let mounts = folders.each_ref().map(|(name, _, path)| json!({"name": name, "mountPath": path}));
+    let variables: Vec<_> = environment.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
+    let container = json!({
+        "name": "plugin",
+        "image": "plugin:1",
+        "args": arguments,
+        "env": variables,
+        "securityContext": {"privileged": true},
+        // The default would be created in the machine's `/dev`.
+        "terminationMessagePath": "/message",
+        "volumeMounts": mounts,
+    });
+    let labels = json!({"app": name});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container], "volumes": volumes}});
+    let daemon_set = json!({
+        "apiVersion": "apps/v1",
+        "kind": "DaemonSet",
+        "metadata": {"name": name, "namespace": "kube-system"},
+        "spec": {"selector": {"matchLabels": labels}, "template": template},
+    });
+    node.server.apply(&daemon_set.to_string());
 }
 
 #[test]
 #[ignore = "needs Go: tests/run devices"]
 fn generic_device_plugin_registers_again_after_a_restart() {
     let mut node = Node::start();
-    deploy(&node, "generic-device-plugin", |container| {
-        let device = "{name: camera, groups: [{count: 2, paths: [{path: /dev/full, mountPath: /dev/camera}]}]}";
-        container["args"].as_array_mut().unwrap().extend([
-            json!("--device"),
-            json!(device),
-            json!("--domain=generic.io"),
-        ]);
-    });
+    let device = "{name: camera, groups: [{count: 2, paths: [{path: /dev/full, mountPath: /dev/camera}]}]}";
+    deploy(&node, "generic-device-plugin", &["--device", device, "--domain=generic.io"], &[]);
     node.offers("generic.io/camera", "2/2");
     node.pod("first", json!({"generic.io/camera": 1}), "`stat -c %t:%T /dev/camera`");
     assert_eq!(node.output("first"), "1:7");
@@ -57,9 +69,7 @@ fn upstreams_sample_plugin_hands_out_cdi_devices() {
     let created: Vec<_> =
         ["/tmp/Dev-1", "/tmp/Dev-2"].into_iter().filter(|path| !PathBuf::from(path).exists()).collect();
     let mut node = Node::start();
-    deploy(&node, "sample-device-plugin", |container| {
-        container["env"].as_array_mut().unwrap().push(json!({"name": "CDI_ENABLED", "value": "1"}));
-    });
+    deploy(&node, "sample-device-plugin", &[], &[("PLUGIN_SOCK_DIR", SOCKETS), ("CDI_ENABLED", "1")]);
     node.offers("example.com/resource", "2/2");
     let output = "$CDI_DEVICE `stat -c %F /tmp/$CDI_DEVICE`";
     node.pod("first", json!({"example.com/resource": 1}), output);
