@@ -30,6 +30,13 @@ def installer(release: Release, programs: dict[str, bytes]) -> bytes:
     return text.encode()
 
 
+def gateway_api(source: str | None) -> bytes:
+    """The published definitions. `run` works in the checkout, so the path of a file is made absolute."""
+    if source and Path(source).is_file():
+        source = str(Path(source).absolute())
+    return run(CHECKOUT / "tests/gateway-conformance/crds", "standard", source or "")
+
+
 def signed(release: Release, name: str, content: bytes) -> dict[str, bytes]:
     return {name: content, f"{name}.sig": release.key.sign(content)}
 
@@ -44,8 +51,8 @@ def mode(name: str) -> int:
     return 0o755 if name == "install.sh" or name.startswith("kubectl-") else 0o644
 
 
-def write(release: Release, builds: list[Build], kubectls: dict[Architecture, bytes], images: list[job_images.Image],
-          output: Path, work: Path) -> None:
+def write(release: Release, builds: list[Build], kubectls: dict[Architecture, bytes], definitions: bytes,
+          images: list[job_images.Image], output: Path, work: Path) -> None:
     """Creates `output`, with temporary files in `work`."""
     output.mkdir()
     sums: dict[str, str] = {}
@@ -62,7 +69,7 @@ def write(release: Release, builds: list[Build], kubectls: dict[Architecture, by
     crates = {build.arch: components.crates(build.arch) for build in builds}
     licences = {"LICENSE": (CHECKOUT / "LICENSE").read_bytes(), NOTICES: notices.text(release, builds, crates)}
     common |= licences | {"install.sh": installer(release, programs), "release.pub": release.key.public.encode()}
-    common[GATEWAY_API] = run(CHECKOUT / "tests/gateway-conformance/crds", "standard")
+    common[GATEWAY_API] = definitions
     save(common)
     for build in builds:
         name, kubectl = build.arch.binary, f"kubectl-linux-{build.arch.name}"

@@ -1,27 +1,27 @@
 """Assembles the images of the Gateway API's tests, under every tag that their manifests name. `build` runs this.
 
-Usage: images.py MODULE CACHE. Reads the manifests in MODULE and the programs in CACHE; writes CACHE/images.tar.
+Usage: images.py CACHE <REFERENCES. Reads the programs in CACHE; writes CACHE/images.tar.
 """
 
-import re
 import sys
 from pathlib import Path
 
 from layer import Layer
-from oci import Image, write_archive
+from oci import REGISTRY, Image, write_archive
 
 
-def main(module, cache):
-    manifests = "".join(path.read_text() for folder in ("base", "tests") for path in (module / folder).glob("*.yaml"))
+def main(cache: Path, references: set[str]) -> None:
     images = []
     for repository, program in ("gateway-api/echo-basic", "echo-basic"), ("coredns/coredns", "coredns"):
         layer = Layer().copy(cache / program, program)
-        names = sorted(set(re.findall(rf"image: registry\.k8s\.io/({repository}:\S+)", manifests)))
+        names = sorted(name.removeprefix(f"{REGISTRY}/") for name in references if name.startswith(f"{REGISTRY}/{repository}:"))
+        if not names:
+            sys.exit(f"images.py: the tests name no image {REGISTRY}/{repository}; they name: {', '.join(sorted(references))}")
         images += [Image(name, [layer], Entrypoint=[f"/{program}"]) for name in names]
     write_archive(images, cache / "images.tar")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3:
+    if len(sys.argv) != 2:
         sys.exit(__doc__)
-    main(Path(sys.argv[1]), Path(sys.argv[2]))
+    main(Path(sys.argv[1]), set(sys.stdin.read().split()))

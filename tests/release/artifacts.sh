@@ -42,10 +42,7 @@ checksums_and_signatures_cover_every_file() {
 the_bundle_has_the_definitions_of_the_gateway_api() {
 	cd "$release" || return
 	tar -xzOf coracle-airgap-arm64.tar.gz coracle-airgap-arm64/gateway-api.yaml | cmp - gateway-api.yaml
-	for plural in gatewayclasses gateways httproutes grpcroutes tlsroutes referencegrants backendtlspolicies; do
-		grep -x "  name: $plural.gateway.networking.k8s.io" gateway-api.yaml
-	done
-	[ "$(sed -n 's#^ *gateway.networking.k8s.io/channel: ##p' gateway-api.yaml | sort -u)" = standard ]
+	cmp gateway-api.yaml "$dir/gateway-api.yaml"
 }
 
 the_images_of_jobs_are_pinned_and_bundled() {
@@ -178,6 +175,8 @@ bad_inputs_leave_no_release() {
 	refused 'too long' small_release 0.2.0 "$dir/bad/out" --url "$WWW/$(printf '%02048d' 0)/{version}"
 	refused 'private P-256 key' small_release 0.2.0 "$dir/bad/out" --key "$release/release.pub"
 	refused '64 lowercase' small_release 0.2.0 "$dir/bad/out" --kubectl-image sha256:abc
+	cp "$dir/gateway-api.yaml" "$dir/www"
+	refused 'which differs from' small_release 0.2.0 "$dir/bad/out" --gateway-api "$WWW/gateway-api.yaml"
 	python3 "$checkout/tests/release/job-image.py" other "$dir/other-image" amd64 arm/v6
 	for flag in --helm-image --restic-image; do
 		refused "$flag oci:$dir/other-image: expected an index with an image for armv7" \

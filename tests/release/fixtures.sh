@@ -20,12 +20,13 @@ prepare_releases() {
 	openssl ecparam -name prime256v1 -genkey -noout -out "$dir/release.key"
 	strip -o "$dir/programs/coracle-linux-amd64" "$bin"
 	cp "$(command -v kubectl)" "$dir/programs/kubectl-linux-amd64"
+	"$checkout/tests/gateway-conformance/definitions" >"$dir/gateway-api.yaml"
 	python3 "$checkout/tests/release/job-image.py" helm "$dir/helm-image" amd64 arm64 arm
 	python3 "$checkout/tests/release/job-image.py" restic "$dir/restic-image" amd64 arm64 arm/v6 arm/v7
 }
 
 make_release() { # checkout, version, output, URL of the server, more options
 	"$1/.ci/release" "$2" --output "$3" --url "$4/v{version}" --key "$dir/release.key" --fast \
-		--binaries "$dir/programs" --kubectl "$dir/programs" --kubectl-image "$KUBECTL_DIGEST" \
+		--binaries "$dir/programs" --kubectl "$dir/programs" --kubectl-image "$KUBECTL_DIGEST" --gateway-api "$dir/gateway-api.yaml" \
 		--helm-image "oci:$dir/helm-image" --restic-image "oci:$dir/restic-image" "${@:5}"
 }

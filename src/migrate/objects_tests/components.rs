@@ -81,14 +81,19 @@ async fn ports_that_would_open_on_more_nodes_are_reported() {
 /// They belong to the release `traefik-crd` up to k3s 1.36, and to a chart of their own since.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_definitions_of_the_gateway_api_pass_the_check_and_move() {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/gateway-conformance/crds");
-    let output = coracle_common::child::command(script).arg("standard").output().unwrap();
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/gateway-conformance/definitions");
+    let output = coracle_common::child::command(script).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let chart = "- {apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: gateway-api-crd, namespace: kube-system}, \
         spec: {chart: 'https://k3s/static/charts/gateway-api-crd-1.tgz', takeOwnership: true, forceConflicts: true, failurePolicy: retry}}";
     let cluster = Cluster::with(&format!("{K3S}{chart}")).await;
     let mut subjects = vec!["HelmChart kube-system/gateway-api-crd".to_owned()];
-    let documents = coracle_schema::yaml::documents(str::from_utf8(&output.stdout).unwrap()).unwrap();
+    // The published definitions come with a policy about their own upgrades.
+    let policy = "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: gateway}, \
+        spec: {validations: [{expression: 'true'}], matchConstraints: {resourceRules: [{operations: [UPDATE], \
+        apiGroups: [apiextensions.k8s.io], apiVersions: [v1], resources: [customresourcedefinitions]}]}}}";
+    let manifest = format!("{}---\n{policy}\n", str::from_utf8(&output.stdout).unwrap());
+    let documents = coracle_schema::yaml::documents(&manifest).unwrap();
     for mut object in documents.iter().map(|document| document.to_value()).filter(Value::is_object) {
         object["metadata"]["annotations"]["meta.helm.sh/release-name"] = "traefik-crd".into();
         object["metadata"]["annotations"]["meta.helm.sh/release-namespace"] = "kube-system".into();

@@ -36,7 +36,7 @@ def run(*command, **options):
 class Cluster:
     def __init__(self, folder):
         self.folder, self.processes, self.kinds = Path(folder), {}, {}
-        self.definitions = run(TESTS / "gateway-conformance/crds", "standard")
+        self.definitions = run(TESTS / "gateway-conformance/definitions")
         key = self.folder / "site.key"
         certificate = run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes",
                           "-keyout", key, "-subj", "/CN=site", "-addext", "subjectAltName=DNS:*.test")
@@ -57,7 +57,7 @@ class Cluster:
         kubectl = "kubectl", "--kubeconfig", self.folder / "kubeconfig", "--cache-dir", self.folder / "cache"
         run(*kubectl, "create", "--validate=false", "-f", "-", input=self.definitions)
         run(*kubectl, "create", "--validate=false", "-f", Path(__file__).with_name("bystander.yaml"))
-        wait_for("the Gateway API", lambda: self.discover() >= self.definitions.count("\nkind: CustomResourceDefinition"))
+        wait_for("the Gateway API", lambda: self.discover() >= self.definitions.count("CustomResourceDefinition"))
         self.serve_bystander("start")
         self.processes["proxy"] = wait_for("the proxy's process", find_proxy)
         meter.settle(self.processes)

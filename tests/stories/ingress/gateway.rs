@@ -1,4 +1,4 @@
-//! The Gateway API on one machine, with the definitions that a release carries. `tests/run gateway-conformance` covers its details.
+//! The Gateway API on one machine. `tests/run gateway-conformance` covers its details.
 
 use std::process::Command;
 
@@ -30,8 +30,8 @@ spec:
 fn a_gateway_serves_once_its_definitions_exist_and_reports_what_it_refuses() {
     let directory = tempfile::tempdir().unwrap();
     let definitions = directory.path().join("gateway-api.yaml");
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gateway-conformance/crds");
-    std::fs::write(&definitions, output(Command::new(script).arg("standard")).unwrap() + "\n").unwrap();
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gateway-conformance/definitions");
+    std::fs::write(&definitions, output(&mut Command::new(script)).unwrap() + "\n").unwrap();
     let server = Server::start(&[]);
     let field = |object: &str, path: &str| server.kubectl_try(&["get", object, "-o", &format!("jsonpath={{{path}}}")]);
     server.kubectl(&["apply", "--server-side", "-f", definitions.to_str().unwrap()]);

@@ -25,8 +25,7 @@ test_in_browser() { # file of node's tests
 
 part_dashboard() { test_in_browser tests/dashboard/stories.cjs; }
 part_diagnosis() {
-	# The hosts cannot download it.
-	tests/gateway-conformance/crds standard >"$log/gateway-api.yaml"
+	tests/gateway-conformance/definitions >"$log/gateway-api.yaml"
 	GATEWAY_API=$log/gateway-api.yaml test_in_browser tests/diagnosis/situations.cjs
 }
 part_dashboard-screenshots() { in_browser tests/dashboard/screenshots.cjs target/dashboard; }
