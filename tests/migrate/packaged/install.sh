@@ -11,37 +11,30 @@ write_unit() { # role, flags
 	cat <<-END
 		[Unit]
 		Description=Stand-in for k3s
-		Wants=network-online.target
 		After=network-online.target
 
-		[Install]
-		WantedBy=multi-user.target
-
 		[Service]
-		Type=notify
-		User=root
+		# As under k3s, containers outlive the service.
 		KillMode=process
 		Delegate=yes
-		Restart=always
-		RestartSec=5s
-		TimeoutStartSec=0
 		TasksMax=infinity
-		LimitCORE=infinity
 		LimitNOFILE=1048576
-		LimitNPROC=infinity
+		Type=notify
+		TimeoutStartSec=infinity
+		Restart=always
+		RestartSec=5
+		# Coracle has to skip a missing file, and to recognize these commands as the installer's.
 		EnvironmentFile=-/etc/default/%N
-		EnvironmentFile=-/etc/sysconfig/%N
 		EnvironmentFile=-$unit.env
-		# Only machines that were installed before September 2025 have the first of these.
-		ExecStartPre=/bin/sh -xc '! /usr/bin/systemctl is-enabled --quiet nm-cloud-setup.service 2>/dev/null'
-		ExecStartPre=-/sbin/modprobe br_netfilter
+		ExecStartPre=-/bin/echo nm-cloud-setup
 		ExecStartPre=-/sbin/modprobe overlay
+		ExecStartPre=-/sbin/modprobe br_netfilter
 	END
 	# k3s's layout, which Coracle has to parse: each flag is quoted on a line of its own, and the last continues into an empty one.
 	printf 'ExecStart=%s \\\n    %s \\\n' "$bin/k3s" "$1"
 	shift
 	for flag; do printf "\t'%s' \\\\\n" "$flag"; done
-	echo
+	printf '\n[Install]\nWantedBy=multi-user.target\n'
 }
 
 # Both scripts do the damage of k3s's, so a scenario fails if a migration leaves them armed.

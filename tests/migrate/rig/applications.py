@@ -81,8 +81,7 @@ class Applications:
 
     def _install_route(self):
         self.cluster.import_images("cert-manager")
-        values = "crds.enabled=true,startupapicheck.enabled=false,imageRegistry=docker.io,webhook.livenessProbe.timeoutSeconds=10"
-        self.helm("install", "cert-manager", PROGRAMS / "cert-manager", "--namespace", "cert-manager", "--set", values)
+        self.helm("install", "cert-manager", FILES / "cert-manager", "--namespace", "cert-manager")
         eventually("cert-manager's webhook responds", self._webhook_is_injected, 600)
         self.apply("route.yaml")
 

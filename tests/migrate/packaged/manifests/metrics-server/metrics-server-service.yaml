@@ -1,9 +1,4 @@
 apiVersion: v1
 kind: Service
-metadata:
-  name: metrics-server
-  namespace: kube-system
-  labels: {kubernetes.io/cluster-service: "true", kubernetes.io/name: Metrics-server}
-spec:
-  selector: {k8s-app: metrics-server}
-  ports: [{name: https, port: 443, targetPort: https}]
+metadata: {name: metrics-server, namespace: kube-system}
+spec: {selector: {k8s-app: metrics-server}, ports: [{port: 443}]}

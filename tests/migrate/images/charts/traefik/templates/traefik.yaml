@@ -27,7 +27,7 @@ kind: Service
 metadata: {name: traefik, labels: {{ $labels }}}
 spec:
   type: LoadBalancer
-  ipFamilyPolicy: {{ .Values.service.ipFamilyPolicy }}
+  ipFamilyPolicy: PreferDualStack
   selector: {{ $labels }}
   ports: [{name: web, port: 80, targetPort: web}, {name: websecure, port: 443, targetPort: websecure}]
 ---
@@ -37,16 +37,15 @@ metadata: {name: traefik, labels: {{ $labels }}}
 spec:
   selector: {matchLabels: {{ $labels }}}
   template:
-    metadata: {labels: {{ $labels }}, annotations: {{ toJson .Values.deployment.podAnnotations }}}
+    metadata: {labels: {{ $labels }}}
     spec:
       serviceAccountName: traefik
-      priorityClassName: {{ .Values.priorityClassName }}
-      tolerations: {{ toJson .Values.tolerations }}
+      priorityClassName: system-cluster-critical
       terminationGracePeriodSeconds: 60
       securityContext: {runAsUser: 65532, runAsGroup: 65532}
       containers:
         - name: traefik
-          image: {{ .Values.image.repository }}:{{ .Values.image.tag }}
+          image: rancher/mirrored-library-traefik:3.6.7
           args:
             - --entryPoints.traefik.address=:8080/tcp
             - --entryPoints.web.address=:8000/tcp

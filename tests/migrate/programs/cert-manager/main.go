@@ -1,11 +1,10 @@
 // Runs cert-manager's webhook, its CA injector, or its controllers for self-signed certificates.
-// The project's own commands are in modules that it does not publish, so ./compile puts this file into its main module.
+// The project's own commands are in modules that it does not publish.
 package main
 
 import (
 	"context"
 	"log"
-	"net/http"
 	"os"
 
 	"github.com/spf13/pflag"
@@ -63,10 +62,6 @@ func runInjector(ctx context.Context) error {
 }
 
 func runControllers(ctx context.Context) error {
-	// The chart's liveness probe.
-	go func() {
-		log.Fatal(http.ListenAndServe(":9403", http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})))
-	}()
 	group, ctx := errgroup.WithContext(ctx)
 	factory := must(controller.NewContextFactory(ctx, controller.ContextOptions{}))
 	for _, construct := range controller.Known() {
