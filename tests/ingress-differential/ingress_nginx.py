@@ -105,8 +105,8 @@ class Translator:
             yield f"limit_req zone=z{len(self.zones)} burst={rate * int(notes.get('limit-burst-multiplier', 5))} nodelay;"
             self.zones.append(f"limit_req_zone $binary_remote_addr zone=z{len(self.zones)}:1m rate={rate}r/m;")
         if "auth-url" in notes:
-            yield f"auth_request /_auth{number}; auth_request_set $auth_cookie $upstream_http_set_cookie;"
-            yield f"add_header Set-Cookie $auth_cookie {'always' if notes.get('auth-always-set-cookie') == 'true' else ''};"
+            yield f"auth_request /_auth{number}; auth_request_set $granted_cookie $upstream_http_set_cookie;"
+            yield f"add_header Set-Cookie $granted_cookie {'always' if notes.get('auth-always-set-cookie') == 'true' else ''};"
             for index, name in enumerate(listed(notes.get("auth-response-headers", ""))):
                 yield f"auth_request_set $auth{index} {quoted('$upstream_http_' + name.lower().replace('-', '_'))};"
                 yield set_headers({name: f"$auth{index}"})
@@ -145,7 +145,7 @@ class Translator:
             "X-Ingress-Name": location.ingress, "X-Service-Name": location.service["name"], "X-Request-ID": "$req_id",
             "X-Service-Port": str(*location.service["port"].values()), "X-Forwarded-For": "$remote_addr", "Host": "$http_host"}
         port = self.default_endpoint(location)
-        return f"{set_headers(headers)} rewrite (.*) / break; proxy_pass http://{BACKEND}:{port};" if port else "return 404;"
+        return f"{set_headers(headers)} rewrite ^ / break; proxy_pass http://{BACKEND}:{port};" if port else "return 404;"
 
     def default_endpoint(self, location: Location) -> int | None:
         endpoints = self.items.get(("EndpointSlice", location.namespace, location.notes.get("default-backend")))
@@ -215,12 +215,12 @@ def auth_locations(notes: dict[str, str], number: int) -> Iterator[str]:
         yield f"proxy_method {quoted(method)};" + set_headers({"X-Original-URI": "$request_uri", "X-Scheme": "$scheme"})
     # Only these directives, because a manifest is not trusted to configure a process of root.
     yield set_headers(dict(re.findall(r'proxy_set_header\s+([\w-]+)\s+"?([^";]*)"?;', notes.get("auth-snippet", ""))))
-    yield f"set $target {quoted(url._replace(netloc=f'{BACKEND}:{url.port}').geturl())}; proxy_pass $target; }}"
+    yield f"set $authority {quoted(url._replace(netloc=f'{BACKEND}:{url.port}').geturl())}; proxy_pass $authority; }}"
     if signin := notes.get("auth-signin"):
         parameter, query = notes.get("auth-signin-redirect-param", "rd"), parse_qs(urlsplit(signin).query)
         if parameter not in query:
             signin += f"{'&' if query else '?'}{parameter}=$scheme://$http_host$escaped_request_uri"
-        yield from [f"location @signin{number} {{ {HSTS} add_header Set-Cookie $auth_cookie;", *cors(notes)]
+        yield from [f"location @signin{number} {{ {HSTS} add_header Set-Cookie $granted_cookie;", *cors(notes)]
         yield f"return 302 {quoted(signin)}; }}"
 
 
