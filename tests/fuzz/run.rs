@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::budget::{Cost, measure};
+use super::budget::{Cost, allocated, measure};
 use super::coverage::Seen;
 use super::mutate::{Pool, Random, vary};
 use super::targets::{Shape, Target};
@@ -15,6 +15,11 @@ use super::targets::{Shape, Target};
 const BRIEFLY: Duration = Duration::from_secs(1);
 /// Other work on the machine makes a call slower, never quicker: what took too long is measured so often.
 const MEASUREMENTS: usize = 5;
+/// A usual run shares the machine with anything, so it uses the budgets of time only to detect a hang.
+const HANG_FACTOR: u32 = 20;
+/// From either size on, the work for a shape's units outweighs the work that every input takes.
+const ENOUGH_INPUT: usize = 16 << 10;
+const ENOUGH_ALLOCATIONS: usize = 10_000;
 
 /// A target with what is known about it.
 struct Session<'a> {
@@ -22,13 +27,15 @@ struct Session<'a> {
     /// The input in hand, for when it ends the process.
     last: File,
     folder: PathBuf,
+    /// How many times its budget of time an input may take.
+    time_factor: u32,
 }
 
 /// The corpus, the worst cases and a second of variations.
 pub fn briefly(target: &Target) {
-    let session = Session::new(target);
+    let session = Session::new(target, HANG_FACTOR);
     let inputs = session.corpus();
-    target.shapes.iter().for_each(|shape| session.grows(shape));
+    target.shapes.iter().for_each(|shape| session.allocations_grow_linearly(shape));
     let pool = Pool { inputs: &inputs, words: target.words };
     let (mut random, begin) = (Random(0), Instant::now());
     while begin.elapsed() < BRIEFLY {
@@ -38,8 +45,9 @@ pub fn briefly(target: &Target) {
 
 /// Variations for so many seconds, other ones each time; what reaches new code is varied further.
 pub fn search(target: &Target, seconds: u64) {
-    let session = Session::new(target);
+    let session = Session::new(target, 1);
     let mut inputs = session.corpus();
+    target.shapes.iter().for_each(|shape| session.time_grows_linearly(shape));
     let mut seen = Seen::default();
     let seed = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64;
     let (mut random, begin, mut tried) = (Random(seed), Instant::now(), 0_u64);
@@ -55,11 +63,11 @@ pub fn search(target: &Target, seconds: u64) {
 }
 
 impl<'a> Session<'a> {
-    fn new(target: &'a Target) -> Session<'a> {
+    fn new(target: &'a Target, time_factor: u32) -> Session<'a> {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("fuzz");
         std::fs::create_dir_all(&folder).unwrap();
         let last = File::create(folder.join(format!("{}.last", target.name))).unwrap();
-        Session { target, last, folder }
+        Session { target, last, folder, time_factor }
     }
 
     /// The known inputs, each tried.
@@ -79,7 +87,8 @@ impl<'a> Session<'a> {
 
     /// What is wrong with the target's work on this input.
     fn fault(&self, input: &[u8]) -> Option<String> {
-        let allowed = self.target.budget.of(input.len());
+        let mut allowed = self.target.budget.of(input.len());
+        allowed.time *= self.time_factor;
         let mut cost: Option<Cost> = None;
         for _ in 0..MEASUREMENTS {
             let Ok(again) = catch_unwind(AssertUnwindSafe(|| self.call(input))) else {
@@ -129,20 +138,50 @@ impl<'a> Session<'a> {
         small
     }
 
-    /// Four times the input may take four times the work, and twice as much for the noise: squares take sixteen times.
-    fn grows(&self, shape: &Shape) {
+    /// Four times the input may take eight times as much, since buffers double: squares take sixteen times.
+    fn allocations_grow_linearly(&self, shape: &Shape) {
         let cost = |count: usize| {
             let input = shape.of(count);
-            (0..MEASUREMENTS).map(|_| self.call(&input)).reduce(Cost::min).unwrap()
+            let before = allocated();
+            let heap = self.call(&input).heap;
+            (heap, allocated().since(before))
         };
+        // The first call also fills the tables that later ones share.
         let mut count = 64;
-        while shape.of(count).len() < 16 << 10 && self.call(&shape.of(count)).time < Duration::from_millis(2) {
+        while cost(count).1.count < ENOUGH_ALLOCATIONS && shape.of(count).len() < ENOUGH_INPUT {
             count *= 2;
         }
-        let (once, four) = (cost(count), cost(4 * count));
+        let (heap, total) = cost(count);
+        let (four_heap, four_total) = cost(4 * count);
+        for (what, once, four, slack) in [
+            ("bytes at once", heap, four_heap, 4096),
+            ("bytes in all", total.bytes, four_total.bytes, 4096),
+            ("allocations", total.count, four_total.count, 64),
+        ] {
+            assert!(
+                four < once * 8 + slack,
+                "{}: {:?} times {count} takes {once} {what}, and four times as many take {four}",
+                self.target.name,
+                shape.unit
+            );
+        }
+    }
+
+    /// Finds the squares that allocate nothing. It needs a quiet machine, so only a search runs it.
+    fn time_grows_linearly(&self, shape: &Shape) {
+        let time = |count: usize| {
+            let input = shape.of(count);
+            (0..MEASUREMENTS).map(|_| self.call(&input).time).min().unwrap()
+        };
+        let mut count = 64;
+        while shape.of(count).len() < ENOUGH_INPUT && time(count) < Duration::from_millis(2) {
+            count *= 2;
+        }
+        let once = time(count);
+        let four = time(4 * count);
         assert!(
-            four.time < once.time * 8 + Duration::from_millis(2) && four.heap < once.heap * 8 + 4096,
-            "{}: {:?} times {count} takes {once:?}, four times as many {four:?}",
+            four < once * 8 + Duration::from_millis(2),
+            "{}: {:?} times {count} takes {once:?}, and four times as many take {four:?}",
             self.target.name,
             shape.unit
         );
