@@ -57,6 +57,7 @@ pub async fn begin(args: &MigrateArgs) -> anyhow::Result<Request> {
     };
     print_lines(&report);
     ensure!(!report.is_blocked(), "the migration is blocked; nothing was changed");
+    print_lines("The migration is experimental: it has never been tried on k3s's own binary. Back up k3s first.");
     confirm(args, "The pods of this machine will restart under Coracle.")?;
     Ok(Request::Begin(Box::new(Journal {
         step: Step::Prepare,
