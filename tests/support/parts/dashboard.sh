@@ -1,11 +1,15 @@
 # shellcheck shell=bash disable=SC2154
-# The parts of tests/run that use the dashboard in a browser. $log and $tools are set there.
+# The parts of tests/run that use the dashboard or the manual in a browser. $log and $tools are set there.
 
-in_browser() { # arguments of node, which runs on the server of two hosts
+install_browser() {
 	install_packages chromium fonts-inter fonts-dejavu-core
-	install_kubectl
 	command -v npm >/dev/null || install_packages npm
 	[ -d "$tools/browser/node_modules/axe-core" ] || npm install --ignore-scripts --prefix "$tools/browser" playwright-core@1.66.1 axe-core@4.14.1
+}
+
+in_browser() { # arguments of node, which runs on the server of two hosts
+	install_browser
+	install_kubectl
 	use_binary
 	tests/hosts up "$log/hosts" 1 1
 	local status=0
@@ -15,9 +19,10 @@ in_browser() { # arguments of node, which runs on the server of two hosts
 	return $status
 }
 
-test_in_browser() { # file of node's tests
+test_in_browser() { count_node_tests in_browser --test-reporter=tap "$1"; } # file of node's tests
+count_node_tests() { # command that prints TAP
 	local status=0
-	in_browser --test-reporter=tap "$1" >"$log/browser.tap" || status=$?
+	"$@" >"$log/browser.tap" || status=$?
 	cat "$log/browser.tap"
 	awk '$2 == "pass" { good = $3 } $2 == "fail" || $2 == "cancelled" { bad += $3 } END { print good + 0 " passed, " bad + 0 " failed" }' "$log/browser.tap"
 	return $status
@@ -30,3 +35,8 @@ part_diagnosis() {
 }
 part_dashboard-screenshots() { in_browser tests/dashboard/screenshots.cjs target/dashboard; }
 part_dashboard-figures() { in_browser tests/dashboard/figures.cjs; }
+
+tools_for_site() { install_browser; docs/site/build; }
+part_site() { # in a network namespace, where a page can load nothing from another host
+	NODE_PATH=$tools/browser/node_modules count_node_tests unshare --net sh -c 'ip link set lo up && exec node --test-reporter=tap tests/site/site.cjs'
+}
