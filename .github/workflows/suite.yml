@@ -66,10 +66,7 @@ jobs:
         with:
           shared-key: tests
           save-if: ${{ inputs.name == 'ci' && github.ref == 'refs/heads/main' }}
-      # A cache is never updated, so each turn of the slow parts needs its own.
-      - id: turn
-        if: inputs.name == 'ci'
-        run: echo "name=$(tests/run --list --ci | tail -n1)" >>"$GITHUB_OUTPUT"
+      # A cache is never updated, so each run saves its own. It also records the commit at which each slow part last passed.
       - uses: actions/cache@v4
         timeout-minutes: 15
         with:
@@ -77,9 +74,12 @@ jobs:
             ~/.cache/coracle-tools
             ~/.cache/conformance
             ~/.cache/reference-node
-          key: tools-${{ inputs.name }}-${{ steps.turn.outputs.name }}-${{ hashFiles('tests/support/**', 'tests/conformance/**', 'tests/**/go.sum') }}
+          key: tools-${{ inputs.name }}-${{ github.run_id }}
+          restore-keys: tools-${{ inputs.name }}-
       - run: ${{ inputs.command }}
         timeout-minutes: ${{ inputs.minutes }}
+        env:
+          CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
       - uses: actions/upload-artifact@v4
         if: ${{ !cancelled() }}
         timeout-minutes: 10

@@ -5,6 +5,7 @@ conformance_names=tests/conformance/names.txt
 
 tools_for_conformance() { tests/conformance/build test; tests/conformance/build images; }
 tools_for_conformance-rotating() { tools_for_conformance; }
+tools_for_conformance-node() { tools_for_conformance; }
 
 kill_leaders() { # folder of the hosts
 	trap 'kill $!; exit 0' TERM
@@ -40,6 +41,10 @@ part_conformance() {
 	sed '/^# Beyond/,$d' "$conformance_names" >"$log/names"
 	upstream_tests one --names "$log/names"
 }
+part_conformance-node() { # the tests of sig-node; those that need a second node are in conformance-ha
+	grep -F '[sig-node]' "$conformance_names" >"$log/names"
+	upstream_tests one --names "$log/names"
+}
 part_conformance-rotating() { # a twentieth of the other tests: the next one each time that this part has its turn
 	local slice=$(($(completed_rotations) % 20))
 	sed '1,/^# Beyond/d; /^#/d' "$conformance_names" | awk -v slice=$slice 'NR % 20 == slice' >"$log/names"
@@ -52,13 +57,13 @@ part_conformance-ha() { # a run of all tests replaces the files for the CNCF
 	upstream_tests five --names "$log/names"
 	[ -n "${CONFORMANCE_NAMES:-}" ] || tests/conformance/submission "$log/$part-results" "$(coracle_binary)" "$submission"
 }
-part_conformance-emulated() { # the API tests of the previous release's own kit, after an upgrade that is not finalized
+part_conformance-emulated() { # the API tests of the emulated release's own kit, after an upgrade that is not finalized
 	local dir=$log/hosts kit=$log/previous-kit
 	use_binary
-	use_previous_binary
+	use_previous_binary "$emulated_release"
 	install_kubectl
 	mkdir -p "$kit"
-	git archive "$previous_release" tests | tar -x -C "$kit"
+	git archive "$emulated_release" tests | tar -x -C "$kit"
 	"$kit/tests/conformance/build" test
 	CORACLE_BIN=$PREVIOUS_BIN tests/hosts up "$dir" 1 1
 	# The agent keeps the previous release.

@@ -1,10 +1,8 @@
 # shellcheck shell=bash disable=SC2154
 # The parts of tests/run for other runtimes than the built-in one. $log is set there.
 
-part_runtimes() {
-	install_packages containerd crun runc runsc
-	stories --test-threads=2 --ignored runtimes::
-}
+tools_for_runtimes() { install_packages containerd crun runc runsc; }
+part_runtimes() { stories --test-threads=2 --ignored runtimes::; }
 part_conformance-containerd() { # the conformance tests of sig-node, or those that CONFORMANCE_NAMES lists
 	use_binary
 	install_kubectl

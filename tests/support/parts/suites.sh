@@ -38,22 +38,23 @@ part_runtime() {
 	# The filter that imitates the old kernel would be visible in the one story that expects no filter.
 	for name in root:: isolation:: streams:: escape::masked; do step runtime --linux-5.10 "$name" --skip _and_filters_; done
 }
+tools_for_stories() { install_packages buildah runc containernetworking-plugins jq sqlite3 openvpn; }
 part_stories() {
-	install_packages buildah runc containernetworking-plugins jq sqlite3
 	step stories --test-threads=3 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}" "${with_restic[@]/#/--skip=}"
 	# Alone: a disk cannot be removed while it is in the mount namespace of another story's server.
 	step stories --test-threads=1 cluster::disk
 }
 pairs() { install_kubectl; install_pyyaml; use_binary; tests/fuzz/pairs/run "$@"; }
+tools_for_security() { install_pyyaml; }
 part_security() {
 	local fuzz
 	fuzz=$(test_program tests/fuzz/main.rs)
 	step "$fuzz" --test-threads=2
-	step pairs --quick
+	step pairs --quick --untimed
 	step runtime escape::
 	step stories --test-threads=2 security::
 }
-part_growth() { pairs --count 500 --seed "$(commit_day)"; }
+part_growth() { step pairs --quick; pairs --count 500 --seed "$(commit_day)"; }
 part_fuzz-long() { tests/fuzz/long 20; }
 
 install_minio() {
@@ -75,7 +76,7 @@ tools_for_clients() {
 	cargo install --locked --debug --path tests/stories/clients/kube-rs --target-dir "$tools/kube-rs" --root "$tools/kube-rs"
 	export PATH=$tools/conda/bin:$tools/minio/bin:$tools/seaweedfs/bin:$tools/go:$tools/kube-rs/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
 }
-part_clients() { tools_for_clients; stories --test-threads=2 --skip=security:: "${with_clients[@]}"; }
+part_clients() { stories --test-threads=2 --skip=security:: "${with_clients[@]}"; }
 
 tools_for_volumes() {
 	install_restic
@@ -83,11 +84,13 @@ tools_for_volumes() {
 	install_packages sqlite3
 	export PATH=$tools/minio/bin:$PATH
 }
-part_volumes() { tools_for_volumes; stories --test-threads=2 "${with_restic[@]}"; }
-part_volume-faults() { tools_for_volumes; stories --test-threads=1 --ignored --nocapture volumes::faults::; }
+part_volumes() { stories --test-threads=2 "${with_restic[@]}"; }
+tools_for_volume-faults() { tools_for_volumes; }
+part_volume-faults() { stories --test-threads=1 --ignored --nocapture volumes::faults::; }
 
 part_quickstart() { # the README's first command, on a machine that is a network namespace
 	local host=cqs$$ dir=$log/$part status=0 name
+	[ -z "$unoptimized" ] || use_binary
 	# Without a URL, install.sh takes the release build of the checkout.
 	if [ -n "${CORACLE_BIN:-}" ]; then
 		name=coracle-linux-$(dpkg --print-architecture)
@@ -113,38 +116,42 @@ part_quickstart() { # the README's first command, on a machine that is a network
 	return $status
 }
 
-part_release() { use_binary; tests/release/run; }
+part_optimized() { (part_build); unoptimized=; part_quickstart; }
+part_release() { use_release_binary; tests/release/run; }
 part_cargo-install() { # the quick start with a binary that was built without .cargo/config.toml, from the last commit
 	(cd "$log" && cargo install --locked --root "$log/cargo" --git "file://$checkout" --rev "$(git -C "$checkout" rev-parse HEAD)" coracle)
 	CORACLE_BIN=$log/cargo/bin/coracle part_quickstart
 }
 
-part_soak() { use_binary; tests/benchmarks/figures soak 5; }
+part_soak() { use_release_binary; tests/benchmarks/figures soak 5; }
 part_api-address-figures() { stories --ignored --nocapture cluster::api_address::figures; }
 part_dead-machine-figures() { stories --test-threads=1 --ignored --nocapture cluster::dead_machine::figures cluster::failover::fence::figures; }
 part_fence-faults() { stories --ignored --nocapture cluster::failover::fence::never_; }
-part_fence-model() { install_packages spin; tests/models/run; }
+tools_for_fence-model() { install_packages spin; }
+part_fence-model() { tests/models/run; }
 part_false-alarms() { stories --test-threads=2 --ignored cluster::dead_machine::loss_ cluster::failover::fence::loss_; }
-part_acme() {
+tools_for_acme() {
 	install_packages bind9 bind9-dnsutils
 	install_go tests/pebble/go.mod
 	CGO_ENABLED=0 GOBIN=$tools/pebble go install -C tests/pebble -trimpath tool
-	PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::
 }
+part_acme() { PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::; }
 part_faults() {
-	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: cluster::failover:: volumes::)
+	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: cluster::failover:: volumes:: modern_linux::)
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
 part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; go_vet tests/cloud; }
-previous_release=bfa8b85b
-use_previous_binary() { # PREVIOUS_BIN saves the build
-	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit $previous_release)}
+previous_release=20c042bf
+# The last release of the Kubernetes version that this one emulates until an upgrade is finalized.
+emulated_release=bfa8b85b
+use_previous_binary() { # commit; PREVIOUS_BIN saves the build
+	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit "$1")}
 	export PREVIOUS_BIN
 }
-part_previous-release() {
-	use_previous_binary
-	stories --test-threads=1 --ignored --nocapture cluster::releases::
-}
+tools_for_previous-release() { use_previous_binary $previous_release; }
+part_previous-release() { stories --test-threads=1 --ignored --nocapture cluster::releases::; }
+tools_for_emulated-release() { use_previous_binary $emulated_release; }
+part_emulated-release() { part_previous-release; }
 part_accidents() { stories --ignored --nocapture cluster::accidents::; }
 part_upgrade() { stories --test-threads=1 --ignored --nocapture cluster::upgrade::; }
 part_vm() { use_binary; tests/vm/run; }

@@ -1,0 +1,18 @@
+# shellcheck shell=bash disable=SC2154
+# Parts of tests/run in user-mode Linux. $log is set there.
+
+# These compile, lint, or start a guest themselves.
+is_host_only() { printf '%s\n' build compile optimized modern-linux site vm advisories "${linters[@]}" | grep -x -- "$1" >/dev/null; }
+
+# The guest has no network and one slow processor, so the host installs and compiles everything first.
+in_guest() { # part, the command that starts the guest
+	local name=$1 programs=$PWD/target/tests/programs.json
+	shift
+	install_tools "$name"
+	install_kubectl
+	use_binary
+	compile_tests
+	cp "$log/programs.json" "$programs"
+	# The counts of the inner run stand twice in its output, and must be summed once.
+	COMPILED_PROGRAMS=$programs "$@" tests/run "$name" | sed -uE '/^== /s/: [0-9]+ passed, .*//'
+}
