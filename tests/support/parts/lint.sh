@@ -53,6 +53,7 @@ go_vet() { CGO_ENABLED=0 go vet -C "$1" -trimpath .; }
 
 part_go() {
 	local module unformatted
+	tests/support/check-go-modules
 	install_go tests/benchmarks/api/go.mod
 	unformatted=$(sources '\.go$' | xargs gofmt -l)
 	[ -z "$unformatted" ] || fail "run gofmt -w on: $unformatted"

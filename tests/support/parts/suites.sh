@@ -140,7 +140,7 @@ part_faults() {
 	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: cluster::failover:: volumes:: modern_linux::)
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
-part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; go_vet tests/cloud; }
+part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; . tests/conformance/go.sh; go_quick vet -C tests/cloud .; }
 previous_release=20c042bf
 # The last release of the Kubernetes version that this one emulates until an upgrade is finalized.
 emulated_release=bfa8b85b
