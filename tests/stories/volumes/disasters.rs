@@ -1,11 +1,18 @@
 //! Machines are lost.
 
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
+
 use serde_json::json;
 
 use super::{BANK, IMAGE, Site, UNSCHEDULED, audit};
 use crate::assert_eventually;
 use crate::cluster::hosts::Role;
+use crate::harness::run;
 use crate::offsite::Storage;
+
+/// The archives in `tests/releases` that hold the backup of a volume.
+const RELEASES_WITH_BACKUPS: [&str; 1] = ["20c042b"];
 
 impl Site {
     /// Ends the machine with its pods and its disk.
@@ -83,6 +90,31 @@ fn a_bucket_and_a_passphrase_bring_an_application_back_on_a_new_machine() {
     site.volume("restore unsaved --empty --node s3");
     assert_eq!(std::fs::read_dir(site.folder("unsaved")).unwrap().count(), 0);
     assert!(site.findings().iter().all(|finding| finding["code"] != "volume-recovery-failed"));
+}
+
+#[test]
+fn the_volume_backup_of_each_release_is_restored_on_a_new_machine() {
+    for release in RELEASES_WITH_BACKUPS {
+        let mut site = Site::empty();
+        let archive = format!("{}/tests/releases/{release}.tar.xz", env!("CARGO_MANIFEST_DIR"));
+        run(Command::new("tar").args(["-xf", &archive, "--strip-components=2", "-C", &site.path(""), "./volumes"]));
+        let flags = site.folder_flags();
+        let server = site.cluster.add(Role::Server, &flags.iter().map(String::as_str).collect::<Vec<_>>());
+        let restore =
+            ["snapshot", "restore", &site.path("cluster.snapshot"), "--cluster-key", &site.path("cluster.key")];
+        site.cluster.hosts[server].coracle(&restore).unwrap();
+        site.start(server, true);
+        assert_eventually!(300, "the volume is on the new machine", {
+            let row = site.row("data");
+            if row["node"] == "s1" { Ok(()) } else { Err(format!("{row} {:?}", site.findings())) }
+        });
+        let file = site.folder("data").join("orders");
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "three paddles\n");
+        let metadata = file.metadata().unwrap();
+        assert_eq!((metadata.uid(), metadata.gid(), metadata.mode() & 0o7777), (70, 71, 0o640));
+        site.volume("backup shop/data");
+        site.volume("check");
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_apimachinery::kubernetes::{EMULATED_MINOR, MINOR};
+use coracle_apimachinery::kubernetes::MINOR;
 use serde_json::{Value, json};
 
 use super::super::hosts::{Cluster, Role};
@@ -25,7 +25,8 @@ fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finali
     stored::create(&fleet.cluster);
     let resources = stored::resources(&fleet.cluster);
     let mut inventory = Inventory::of(&fleet.cluster);
-    check(&fleet.cluster, &resources, &mut inventory, "previous", EMULATED_MINOR);
+    let previous_minor = served::minor(&fleet.cluster);
+    check(&fleet.cluster, &resources, &mut inventory, "previous", previous_minor);
 
     for (stage, argument, phase, version) in [
         ("upgraded", release.as_str(), "upgraded", "0.2.0"),
@@ -34,7 +35,7 @@ fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finali
     ] {
         fleet.run(&[argument]).unwrap();
         fleet.settles(phase, version);
-        check(&fleet.cluster, &resources, &mut inventory, stage, EMULATED_MINOR);
+        check(&fleet.cluster, &resources, &mut inventory, stage, previous_minor);
     }
 
     // The command visits every machine that it knows, but one that joins later keeps its binary.
@@ -50,7 +51,9 @@ fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finali
     assert_eventually!(60, "the upgrade is finalized", upgrade(&fleet.cluster.hosts[0], &["--finalize"]));
     check(&fleet.cluster, &resources, &mut inventory, "finalized", MINOR);
     scaling_adds_no_revision(&fleet.cluster, &inventory);
-    the_old_agent_gets_only_pods_that_it_can_run(&fleet.cluster);
+    if previous_minor < MINOR {
+        the_old_agent_gets_only_pods_that_it_can_run(&fleet.cluster);
+    }
     for host in SERVERS.into_iter().chain(AGENTS).chain([old_agent]) {
         fleet.cluster.hosts[host].assert_alive();
     }
@@ -67,7 +70,9 @@ fn check(cluster: &Cluster, resources: &Resources, inventory: &mut Inventory, st
     assert_eventually!(120, format!("the nodes that declare features are {expected:?}"), {
         let nodes = read(cluster, 0, "/api/v1/nodes")?;
         let declaring = items(&nodes, "items").iter().filter(|node| node["status"]["declaredFeatures"][0].is_string());
-        let found: BTreeSet<&str> = declaring.map(|node| node["metadata"]["name"].as_str().unwrap()).collect();
+        let mut found: BTreeSet<&str> = declaring.map(|node| node["metadata"]["name"].as_str().unwrap()).collect();
+        // Whether it declares any depends on its release.
+        found.remove(OLD_AGENT);
         if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
     });
     assert_eq!(resources - &stored::resources(cluster), Resources::new(), "{stage}: these are not served any more");

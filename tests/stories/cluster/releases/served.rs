@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::super::hosts::Cluster;
 use crate::assert_eventually;
 
-/// Group versions and resources that the previous release lacks.
+/// Group versions and resources that the emulated release lacks.
 const NEW_KINDS: [(&str, &str); 5] = [
     ("admissionregistration.k8s.io/v1", "mutatingadmissionpolicies"),
     ("certificates.k8s.io/v1", "clustertrustbundles"),
@@ -102,6 +102,12 @@ fn differences(cluster: &Cluster, server: usize) -> Result<Vec<(String, bool)>, 
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "1st"}, "spec": {"clusterIP": "None"}});
     found.push(("a Service's name".to_owned(), !create("services", service, Some("DNS-1035"))?.is_null()));
     Ok(found)
+}
+
+/// The minor version of Kubernetes that the first server reports.
+pub fn minor(cluster: &Cluster) -> u32 {
+    let version = assert_eventually!(60, "the version is served", read(cluster, 0, "/version"));
+    version["minor"].as_str().unwrap().parse().unwrap()
 }
 
 /// Every server of an upgraded cluster behaves as this minor version of Kubernetes.
