@@ -228,7 +228,7 @@ fn device(node: &DeviceNode) -> Value {
 
 /// Lines for `devices.allow`: what every container may use, and its own devices.
 pub fn device_rules(devices: &[DeviceNode]) -> Vec<String> {
-    // Making nodes is harmless; null, zero, full, random, urandom, tty, console, ptmx and the terminals may be used.
+    // Making nodes is harmless; null, zero, full, random, urandom, tty, ptmx and the terminals may be used.
     // So may tun, as under runc: creating an interface with it needs NET_ADMIN.
     let mut rules: Vec<String> = [
         "c *:* m",
@@ -239,7 +239,6 @@ pub fn device_rules(devices: &[DeviceNode]) -> Vec<String> {
         "c 1:8 rwm",
         "c 1:9 rwm",
         "c 5:0 rwm",
-        "c 5:1 rwm",
         "c 5:2 rwm",
         "c 10:200 rwm",
         "c 136:* rwm",

@@ -128,3 +128,11 @@ fn words_of_the_command_line() {
     let error = arguments(&ContainerConfig::default(), &ImageConfig::default()).unwrap_err();
     assert!(error.to_string().contains("no command specified"));
 }
+
+/// `CAP_MKNOD` is among the default capabilities, so a container can create the node of any device that its cgroup allows.
+#[test]
+fn a_container_cannot_open_the_machines_console() {
+    let rules = crate::spec::device_rules(&[]);
+    let terminals: Vec<&String> = rules.iter().filter(|rule| rule.starts_with("c 5:")).collect();
+    assert_eq!(terminals, ["c 5:0 rwm", "c 5:2 rwm"]);
+}
