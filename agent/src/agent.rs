@@ -329,7 +329,9 @@ fn divide_machine(
     for (number, finding) in coracle_runtime::cgroup_check::missing_at(&pods).into_iter().enumerate() {
         config.findings.set_for(Code::CgroupControllerMissing, number, Some(finding));
     }
-    coracle_runtime::own_process::protect(u64::try_from(config.reserves.kube_memory(machine)).unwrap_or(0));
+    let reserve = u64::try_from(config.reserves.kube_memory(machine)).unwrap_or(0);
+    let run_dir = coracle_common::instance::Instance::of(&config.data_dir).run_dir();
+    coracle_runtime::own_process::protect(reserve, run_dir, config.findings.clone());
     Ceiling::enforce(cgroups, pods, config, machine)
 }
 

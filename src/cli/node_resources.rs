@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgAction, Args};
 use coracle_apimachinery::quantity::Quantity;
 use coracle_auth::component_config::duration;
 use coracle_kubelet::config::CPU_PERIOD;
 use coracle_kubelet::node::Machine;
-use coracle_kubelet::node::reserves::{MemoryQos, Reserved, Reserves};
+use coracle_kubelet::node::reserves::{MemoryQos, Reserved, Reserves, SwapBehavior};
 use coracle_kubelet::shutdown::GracePeriods;
 
 use super::settings::Faults;
@@ -53,6 +53,13 @@ pub struct NodeResourceArgs {
     /// TieredReservation protects the memory that pods request from reclaim; needs cgroup v2 (default: None)
     #[arg(long, env = "CORACLE_MEMORY_RESERVATION_POLICY", value_name = "POLICY", help_heading = "Node")]
     pub memory_reservation_policy: Option<String>,
+    /// LimitedSwap lets containers of Burstable pods swap in proportion to their memory requests; needs cgroup v2
+    /// (default: NoSwap)
+    #[arg(long, env = "CORACLE_MEMORY_SWAP", value_name = "BEHAVIOR", help_heading = "Node")]
+    pub memory_swap: Option<String>,
+    /// Kill only one process of a container that is out of memory, and not all of them (default: only with cgroup v1)
+    #[arg(long, env = "CORACLE_SINGLE_PROCESS_OOM_KILL", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, help_heading = "Node")]
+    pub single_process_oom_kill: Option<bool>,
     /// Total time allowed for pods to stop when the machine shuts down (default: 30s)
     #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", help_heading = "Node")]
     pub shutdown_grace_period: Option<String>,
@@ -82,7 +89,16 @@ impl NodeResourceArgs {
             .as_ref()
             .and_then(|text| faults.check("namespace-memory-share", text, memory_share(text)));
         let memory_qos = self.memory_qos(faults);
-        let reserves = Reserves { system, kube, pod_max_pids: self.pod_max_pids, namespace_memory_share, memory_qos };
+        let swap = self.memory_swap.as_ref().and_then(|text| faults.check("memory-swap", text, swap_behavior(text)));
+        let reserves = Reserves {
+            system,
+            kube,
+            pod_max_pids: self.pod_max_pids,
+            namespace_memory_share,
+            memory_qos,
+            swap_behavior: swap.unwrap_or_default(),
+            single_process_oom_kill: self.single_process_oom_kill,
+        };
         let existing = data_dir.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."));
         if reserves != Reserves::default()
             && let Err(why) = reserves.check(&Machine::read_capacity(existing))
@@ -132,6 +148,15 @@ impl NodeResourceArgs {
 fn cpu_period(text: &str) -> Result<u64, &'static str> {
     let micros = u64::try_from(duration(text)?.as_micros()).ok();
     micros.filter(|micros| (1_000..=1_000_000).contains(micros)).ok_or("expected a duration from 1ms to 1s")
+}
+
+/// A kubelet's configuration file gives the value as the map `memorySwap`, in which it may be empty.
+fn swap_behavior(text: &str) -> Result<SwapBehavior, &'static str> {
+    match text.strip_prefix("swapBehavior=").unwrap_or(text) {
+        "" | "NoSwap" => Ok(SwapBehavior::NoSwap),
+        "LimitedSwap" => Ok(SwapBehavior::LimitedSwap),
+        _ => Err("expected NoSwap or LimitedSwap"),
+    }
 }
 
 fn memory_share(text: &str) -> Result<usize, &'static str> {

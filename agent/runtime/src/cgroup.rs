@@ -8,17 +8,21 @@
 //! | `delegation` | version 2: enabling controllers, also in a container's cgroup namespace |
 //! | `limits` | limits as files; which ones the kernel cannot enforce |
 //! | [`metrics`] | how long changes take |
-//! | [`slices`] | cgroups that belong to systemd |
+//! | [`slices`] | pods as slices of systemd, for a CRI runtime |
+//! | `systemd` | properties of units, whose files only systemd writes |
 //! | `usage` | statistics |
+//! | [`weight`] | CPU shares as weights of version 2 |
 
 mod delegation;
 mod limits;
 pub mod metrics;
 pub mod slices;
+pub(crate) mod systemd;
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
 pub mod testing;
 mod usage;
+pub mod weight;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

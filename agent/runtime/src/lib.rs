@@ -38,7 +38,7 @@
 //! | [`block_io`] | reads and writes of a cgroup, by device |
 //! | [`project_quota`] | size limits of folders on XFS and ext4 |
 //! | [`cgroup`] | limits, statistics and the end of control groups: version 1, hybrid and 2 |
-//! | [`cgroup_check`], [`swap`] | findings about missing controllers, and about Secrets that can be swapped out |
+//! | [`cgroup_check`], [`swap`] | findings about missing controllers; the size of the swap, and Secrets that can be swapped out |
 //! | [`watchdog`] | the device that resets a machine whose agent hangs |
 //! | [`own_process`] | keeps this process responsive when memory runs out |
 //! | [`program_pages`] | which pages of the binary stay resident |

@@ -22,6 +22,7 @@ pub fn purge(run_dir: &Path, cgroup: &str) -> Vec<std::io::Error> {
         unmount_below(run_dir);
         errors.extend(cgroups.remove(cgroup).err());
         super::cgroup::remove_everywhere(cgroup);
+        errors.extend(super::own_process::release(&cgroups, run_dir).err());
     }
     unmount_below(run_dir);
     match tree::remove(run_dir) {

@@ -9,15 +9,19 @@ use coracle_apimachinery::resource::{PodResources, Requirements, is_huge_pages};
 use coracle_common::pod::containers;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use crate::LinuxContainerResources;
+use crate::{LinuxContainerResources, LinuxPodSandboxConfig};
 
 /// Microseconds of a CPU bandwidth period, by default.
 pub const CPU_PERIOD: u64 = 100_000;
 const MIN_SHARES: i64 = 2;
 const MAX_SHARES: i64 = 262_144;
 const MIN_QUOTA: i64 = 1_000;
-/// On cgroup v2 the kernel kills a container as a whole, and none swaps (upstream's `NoSwap`).
-const UNIFIED: [(&str, &str); 2] = [("memory.oom.group", "1"), ("memory.swap.max", "0")];
+/// With cgroup v2, whether the kernel kills all processes of a container that is out of memory.
+pub const OOM_GROUP: &str = "memory.oom.group";
+/// With cgroup v2, the bytes of swap that a container may use.
+pub const SWAP_MAX: &str = "memory.swap.max";
+/// By default the kernel kills a container as a whole, and none swaps (upstream's `NoSwap`).
+const UNIFIED: [(&str, &str); 2] = [(OOM_GROUP, "1"), (SWAP_MAX, "0")];
 
 /// The pod's class: what the API has written down, and what follows from the specification before that.
 pub fn class(pod: &Pod) -> QosClass {
@@ -45,6 +49,26 @@ pub fn shares(milli: i64) -> u64 {
     let shares =
         if milli == 0 { MIN_SHARES } else { (milli.saturating_mul(1024) / 1000).clamp(MIN_SHARES, MAX_SHARES) };
     u64::try_from(shares).unwrap_or(2)
+}
+
+/// The smallest request in milli-CPU that has these shares.
+pub fn request(shares: u64) -> i64 {
+    shares.saturating_mul(1000).div_ceil(1024).cast_signed()
+}
+
+/// The CPU shares of the cgroups of the classes that have any of these pods: those of the sum of their requests. The cgroups compete
+/// with each other and with the Guaranteed pods, so without them a request would count only within its class.
+pub fn class_shares<'a>(pods: impl Iterator<Item = &'a LinuxPodSandboxConfig>) -> BTreeMap<String, u64> {
+    let mut sums = BTreeMap::<&str, i64>::new();
+    for pod in pods {
+        let Some((class, _)) = pod.cgroup_parent.rsplit_once('/') else { continue };
+        if class.ends_with("/kubepods/burstable") || class.ends_with("/kubepods/besteffort") {
+            // A pod without a request has the minimum, which must not add up.
+            let own = pod.resources.cpu_shares.filter(|own| *own > shares(0));
+            *sums.entry(class).or_default() += own.map_or(0, request);
+        }
+    }
+    sums.into_iter().map(|(class, milli)| (class.to_owned(), shares(milli))).gather()
 }
 
 /// `cpu.cfs_quota_us` for a limit in milli-CPU, and a period in microseconds.
@@ -86,13 +110,16 @@ pub fn container_resources(
 /// `hugepages-2Mi: 4Mi` becomes `2MB` -> 4 MiB.
 fn huge_pages(name: &str, amount: &Quantity) -> Option<(String, u64)> {
     let size = name.strip_prefix("hugepages-").filter(|_| is_huge_pages(name))?;
-    let bytes = Quantity::parse(size).map_or(0, |size| size.value());
-    let (count, unit) = match bytes {
-        _ if bytes >= 1 << 30 => (bytes >> 30, "GB"),
-        _ if bytes >= 1 << 20 => (bytes >> 20, "MB"),
-        _ => (bytes >> 10, "KB"),
-    };
-    Some((format!("{count}{unit}"), u64::try_from(amount.value()).unwrap_or(0)))
+    Some((huge_page_size(size), u64::try_from(amount.value()).unwrap_or(0)))
+}
+
+/// The size `2Mi` is `2MB` in the names of a cgroup's files.
+pub fn huge_page_size(size: &str) -> String {
+    match Quantity::parse(size).map_or(0, |size| size.value()) {
+        bytes if bytes >= 1 << 30 => format!("{}GB", bytes >> 30),
+        bytes if bytes >= 1 << 20 => format!("{}MB", bytes >> 20),
+        bytes => format!("{}KB", bytes >> 10),
+    }
 }
 
 /// Limits of the pod's cgroup: quota and memory only when they hold for all of its containers.
@@ -101,12 +128,14 @@ pub fn pod_resources(pod: &Pod, cpu_period: u64) -> LinuxContainerResources {
         return LinuxContainerResources { cpu_shares: Some(shares(0)), ..LinuxContainerResources::default() };
     }
     let resources = resources(pod);
-    let request = resources.requests().get("cpu").map_or(0, Quantity::milli_value);
+    let requests = resources.requests();
+    let request = requests.get("cpu").map_or(0, Quantity::milli_value);
     LinuxContainerResources {
         cpu_period: Some(cpu_period),
         cpu_quota: resources.enforced_limit("cpu").map(|limit| quota(limit.milli_value(), cpu_period)),
         cpu_shares: Some(shares(request)),
         memory_limit_in_bytes: resources.enforced_limit("memory").map(|limit| limit.value()),
+        hugepage_limits: requests.iter().filter_map(|(name, amount)| huge_pages(name, amount)).gather(),
         ..LinuxContainerResources::default()
     }
 }
@@ -188,6 +217,7 @@ mod tests {
         assert_eq!((of(0).cpu_quota, of(1).cpu_quota), (Some(200_000), Some(100_000)));
         assert_eq!((of(0).memory_limit_in_bytes, of(1).memory_limit_in_bytes), (Some(1 << 30), Some(1 << 30)));
         assert_eq!(of(1).hugepage_limits, BTreeMap::from([("2MB".to_owned(), 4 << 20)]));
+        assert_eq!(pod_resources(&pod, CPU_PERIOD).hugepage_limits, of(1).hugepage_limits);
         // Container b requests one CPU, and so does the pod.
         assert_eq!(
             (class(&pod), pod_resources(&pod, CPU_PERIOD).memory_limit_in_bytes),
@@ -210,6 +240,18 @@ mod tests {
         assert_eq!(scores(json!({"containers": containers, "resources": of("800Mi")})), [700, 500]);
         assert_eq!(scores(json!({"containers": [{"name": "a", "resources": {"requests": {"cpu": "1"}}}]})), [999]);
         assert_eq!(scores(json!({"containers": [{"name": "a"}]})), [1000]);
+    }
+
+    #[test]
+    fn a_class_has_the_shares_of_the_sum_of_its_requests() {
+        let pods = [("burstable/", 100), ("burstable/", 100), ("burstable/", 100), ("burstable/", 0), ("", 900)];
+        let pods = pods.into_iter().chain([("besteffort/", 0); 3]).map(|(class, milli)| LinuxPodSandboxConfig {
+            cgroup_parent: format!("top/kubepods/{class}podu"),
+            resources: LinuxContainerResources { cpu_shares: Some(shares(milli)), ..Default::default() },
+            ..Default::default()
+        });
+        let wanted = [("top/kubepods/besteffort".to_owned(), 2), ("top/kubepods/burstable".to_owned(), 307)];
+        assert_eq!(class_shares(pods.collect::<Vec<_>>().iter()), BTreeMap::from(wanted));
     }
 
     #[test]

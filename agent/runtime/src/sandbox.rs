@@ -104,6 +104,7 @@ impl Embedded {
             let sandbox = Sandbox { record, ready: false, shim: Some(shim.clone()), stopping: false, entrance };
             self.inner.state.lock().sandboxes.insert(id, sandbox);
         }
+        self.weigh_classes();
         coracle_tasks::spawn(Critical::ShimEvents.run(Box::pin(self.clone().follow(record.id.clone(), events))));
         if options.network != NamespaceMode::Node {
             let request = network_request(&record.config, &folder.join("ns/net"));
@@ -185,7 +186,28 @@ impl Embedded {
         if let Some(sandbox) = self.inner.state.lock().sandboxes.get_mut(id) {
             sandbox.record.config.linux.resources = record.config.linux.resources;
         }
+        self.weigh_classes();
         Ok(())
+    }
+
+    /// Gives the cgroups of the QoS classes the CPU shares of their present pods. The lock orders concurrent callers.
+    fn weigh_classes(&self) {
+        let state = self.inner.state.lock();
+        let running = state.sandboxes.values().filter(|sandbox| sandbox.shim.is_some() && !sandbox.stopping);
+        for (cgroup, shares) in crate::qos::class_shares(running.map(|sandbox| &sandbox.record.config.linux)) {
+            if let Err(error) = self.inner.cgroups.ensure_shares(&cgroup, shares) {
+                tracing::warn!(cgroup, %error, "failed to set the CPU weight of a QoS class");
+            }
+        }
+    }
+
+    /// A container that another release has started may have its weight on another scale than its next siblings.
+    fn weigh_container(&self, record: &record::ContainerRecord) {
+        let cpu_shares = record.config.linux.resources.cpu_shares;
+        let resources = LinuxContainerResources { cpu_shares, ..LinuxContainerResources::default() };
+        if let Err(error) = self.inner.cgroups.apply(&record.cgroup, &resources) {
+            tracing::debug!(container = record.id, %error, "failed to set the CPU weight of a container");
+        }
     }
 
     pub(crate) async fn stop_sandbox(&self, id: &str) -> RuntimeResult<()> {
@@ -264,6 +286,7 @@ impl Embedded {
             }
         };
         let _ = coracle_tasks::spawn_blocking(work).await;
+        self.weigh_classes();
     }
 
     /// Removes every trace of a sandbox. Nothing of it may run any more, or it is killed.
@@ -308,6 +331,7 @@ impl Embedded {
                 }
             }
         }
+        self.weigh_classes();
         fs::write(&mark, boot).map_err(step("record the boot id"))?;
         // Writable layers of an earlier boot, and those that no container owns.
         for entry in fs::read_dir(self.inner.options.agent_dir.join("containers")).into_iter().flatten().flatten() {
@@ -383,6 +407,9 @@ impl Embedded {
         let sandbox = self.inner.state.lock().sandboxes.get(&record.sandbox).map(|found| found.record.clone());
         if let Some(sandbox) = sandbox {
             super::history::save_created(&self.writable_dir(&id), &sandbox, &record);
+        }
+        if alive && !known_end {
+            self.weigh_container(&record);
         }
         self.insert(record, report);
         if known_end {

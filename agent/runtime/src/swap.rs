@@ -1,4 +1,4 @@
-//! Whether the Secrets of pods, which lie in the instance's folder in `/run`, can reach a disk through swap.
+//! The machine's swap, and whether the Secrets of pods, which lie in the instance's folder in `/run`, can reach a disk through it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,6 +8,13 @@ use coracle_common::findings::{Code, Finding, Findings};
 
 /// Swap may be turned on at any time, and often is late in the boot.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Bytes of all active swap areas, including zram.
+pub fn capacity() -> i64 {
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("SwapTotal:")?.split_whitespace().next());
+    total.and_then(|kibibytes| kibibytes.parse::<i64>().ok()).unwrap_or(0).saturating_mul(1024)
+}
 
 /// The active swap areas.
 pub(crate) fn devices() -> Vec<String> {

@@ -85,6 +85,8 @@ pub(crate) struct Remote {
     state: Mutex<State>,
     /// Held while the poller releases what a pod holds, and while a pod begins to hold something.
     releasing: tokio::sync::Mutex<()>,
+    /// Held from summing the requests of the pods until their classes have the sums.
+    weighing: tokio::sync::Mutex<()>,
     events: broadcast::Sender<ContainerEvent>,
     /// Whether any pod holds something.
     has_pods: watch::Sender<bool>,
@@ -116,6 +118,7 @@ impl Remote {
             has_pods: watch::Sender::new(!pods.is_empty()),
             state: Mutex::new(State { traits, pods, ..State::default() }),
             releasing: tokio::sync::Mutex::default(),
+            weighing: tokio::sync::Mutex::default(),
             events: broadcast::Sender::new(EVENTS),
             options,
             endpoint,
@@ -123,6 +126,7 @@ impl Remote {
             cgroups,
         };
         remote.configure_network()?;
+        remote.weigh_classes().await;
         tracing::info!(
             name = remote.version.runtime_name,
             version = remote.version.runtime_version,

@@ -12,7 +12,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_common::instance::Instance;
 use coracle_runtime::{
     LinuxContainerResources, NamespaceMode, PodSandboxConfig, PodSandboxFilter, PodSandboxManager, PodSandboxMetadata,
-    PodSandboxState, PodSandboxStatus, RuntimeError, RuntimeResult, cgroup, labels, record,
+    PodSandboxState, PodSandboxStatus, RuntimeError, RuntimeResult, cgroup, labels, qos, record,
 };
 use futures::future::BoxFuture;
 use serde_json::Value;
@@ -125,6 +125,7 @@ impl Remote {
             self.cgroups.create(&cgroup, true).map_err(failed("create the pod's cgroup"))?;
         }
         self.limit(cgroup, config.linux.resources.clone()).await?;
+        self.weigh_classes().await;
         let handler =
             if config.runtime_handler.is_empty() { &self.options.default_handler } else { &config.runtime_handler };
         let request =
@@ -138,6 +139,18 @@ impl Remote {
         applied.unwrap_or_else(|error| Err(error.into())).map_err(failed("set the pod's limits"))
     }
 
+    /// Gives the cgroups of the QoS classes the CPU shares of their present pods.
+    pub(super) async fn weigh_classes(&self) {
+        let _weighing = self.weighing.lock().await;
+        let classes = qos::class_shares(self.state.lock().pods.values().map(|pod| &pod.config.linux));
+        for (class, shares) in classes {
+            let (cgroups, path) = (self.cgroups.clone(), self.cgroup_path(&class));
+            if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || cgroups.ensure_shares(&path, shares)).await {
+                tracing::warn!(cgroup = class, %error, "failed to set the CPU weight of a QoS class");
+            }
+        }
+    }
+
     /// Gives back what is held for a pod, and kills what is left in its cgroup.
     pub(super) async fn release(&self, uid: &str) -> RuntimeResult<()> {
         let cgroup = self.state.lock().pods.get(uid).map(|pod| pod.config.linux.cgroup_parent.clone());
@@ -148,10 +161,13 @@ impl Remote {
         let cgroups = self.cgroups.clone();
         let _ = coracle_tasks::spawn_blocking(move || remove_cgroup(&cgroups, &cgroup)).await;
         let _ = fs::remove_file(self.record_file(uid));
-        let mut state = self.state.lock();
-        state.pods.remove(uid);
-        let now = !state.pods.is_empty();
-        self.has_pods.send_if_modified(|has_pods| std::mem::replace(has_pods, now) != now);
+        {
+            let mut state = self.state.lock();
+            state.pods.remove(uid);
+            let now = !state.pods.is_empty();
+            self.has_pods.send_if_modified(|has_pods| std::mem::replace(has_pods, now) != now);
+        }
+        self.weigh_classes().await;
         Ok(())
     }
 
@@ -288,6 +304,7 @@ impl PodSandboxManager for Remote {
             if let Some(pod) = self.state.lock().pods.get_mut(&config.metadata.uid) {
                 pod.config = config;
             }
+            self.weigh_classes().await;
             Ok(())
         })
     }

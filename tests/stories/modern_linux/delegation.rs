@@ -8,6 +8,7 @@ use coracle_runtime::LinuxContainerResources;
 use coracle_runtime::cgroup::{Hierarchy, slices};
 use serde_json::json;
 
+use super::require_guest;
 use crate::assert_eventually;
 use crate::cgroups::{file, read, run_pod};
 use crate::harness::{Server, run};
@@ -16,7 +17,7 @@ use crate::storage::import_shell;
 const RESERVE: &str = "134217728";
 
 /// A unit that is stopped at the end of the test.
-struct Unit(String);
+pub(super) struct Unit(pub String);
 
 impl Drop for Unit {
     fn drop(&mut self) {
@@ -37,6 +38,7 @@ fn machine_file(cgroup: &str, name: &str) -> String {
 #[test]
 #[ignore = "needs systemd with cgroup v2"]
 fn a_reload_keeps_the_protection_of_the_service_and_the_limits_of_pods() {
+    require_guest();
     let mut server = Server::start(&[&format!("--kube-reserved=memory={RESERVE}")]);
     import_shell(&server);
     server.stop();
@@ -73,6 +75,7 @@ fn a_reload_keeps_the_protection_of_the_service_and_the_limits_of_pods() {
 #[test]
 #[ignore = "needs systemd with cgroup v2"]
 fn a_slice_has_its_limits_at_once_and_after_a_reload() {
+    require_guest();
     let (cgroups, path) = (Hierarchy::detect().unwrap(), slices::path(&format!("story-{}", std::process::id())));
     let resources = LinuxContainerResources {
         cpu_quota: Some(50_000),

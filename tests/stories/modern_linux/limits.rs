@@ -5,6 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use super::require_guest;
 use crate::assert_eventually;
 use crate::cgroups::{file, read, resize, run_pod};
 use crate::harness::{Server, run};
@@ -13,13 +14,13 @@ use crate::storage::import_shell;
 /// Keeps 48 MiB in a buffer, which exceeds the limit of the containers here.
 const FILL: [&str; 6] = ["/bin/busybox", "dd", "if=/dev/zero", "of=/dev/null", "bs=48M", "count=1"];
 
-/// A swap area of 1 GiB in compressed memory.
+/// A swap area of 4 GiB in compressed memory.
 struct Zram(String);
 
 impl Zram {
     fn turn_on() -> Zram {
         run(Command::new("modprobe").arg("zram"));
-        let device = run(Command::new("zramctl").args(["--find", "--size", "1G"])).stdout;
+        let device = run(Command::new("zramctl").args(["--find", "--size", "4G"])).stdout;
         let zram = Zram(String::from_utf8(device).unwrap().trim().to_owned());
         run(Command::new("mkswap").arg(&zram.0));
         run(Command::new("swapon").arg(&zram.0));
@@ -52,7 +53,7 @@ fn container_file(server: &Server, pod: &str, name: &str) -> PathBuf {
 }
 
 fn fill(server: &Server, pod: &str) -> Result<String, String> {
-    server.kubectl_try(&[&["exec", pod, "--"], &FILL[..]].concat())
+    server.kubectl_try(&[&["exec", pod, "--"][..], &FILL[..]].concat())
 }
 
 fn small() -> Value {
@@ -62,6 +63,7 @@ fn small() -> Value {
 #[test]
 #[ignore = "needs cgroup v2"]
 fn only_burstable_containers_swap_and_only_under_limited_swap() {
+    require_guest();
     let mut server = Server::start(&[]);
     import_shell(&server);
     let zram = Zram::turn_on();
@@ -102,6 +104,7 @@ fn only_burstable_containers_swap_and_only_under_limited_swap() {
 #[test]
 #[ignore = "needs cgroup v2"]
 fn a_container_is_killed_as_a_whole_unless_single_processes_are_chosen() {
+    require_guest();
     let mut server = Server::start(&[]);
     import_shell(&server);
     run_pod(&server, "whole", "shell:1", &small());
@@ -121,6 +124,7 @@ fn a_container_is_killed_as_a_whole_unless_single_processes_are_chosen() {
 #[test]
 #[ignore = "needs cgroup v2"]
 fn a_container_has_the_weight_that_runc_gives_also_after_an_upgrade() {
+    require_guest();
     let mut server = Server::start(&[]);
     import_shell(&server);
     run_pod(&server, "web", "shell:1", &json!({"requests": {"cpu": "1"}}));

@@ -56,6 +56,12 @@ fn a_pod_runs_in_containerd_with_the_built_in_network() {
 
 #[test]
 #[ignore = "slow"]
+fn cpu_requests_count_across_classes_in_containerd() {
+    crate::cgroups::classes_follow_their_pods(&mut Node::start().server, IMAGE);
+}
+
+#[test]
+#[ignore = "slow"]
 fn pods_outlive_containerd_and_the_node_reports_the_outage() {
     let mut node = Node::start();
     let containers = [container("web", IMAGE, "trap exit TERM; while :; do busybox sleep 0.2; done")];

@@ -3,9 +3,10 @@
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Code, Finding, Findings};
-use coracle_runtime::LinuxContainerResources;
 use coracle_runtime::cgroup::Hierarchy;
+use coracle_runtime::{LinuxContainerResources, qos};
 use nix::sys::inotify::AddWatchFlags;
 use tokio::io::unix::AsyncFd;
 
@@ -46,7 +47,14 @@ impl Ceiling {
         let (evicts_to_fit, findings) = (config.reserves.names_memory(), config.findings.clone());
         let ceiling =
             Self { cgroups, path, capacity, wanted, enforced: enforced.into(), margin, evicts_to_fit, findings };
-        ceiling.limit(enforced, Some(share.pids));
+        let huge_pages = machine.huge_pages.iter().map(|(size, all)| (qos::huge_page_size(size), bytes(*all)));
+        let others = LinuxContainerResources {
+            cpu_shares: Some(qos::shares(share.milli_cpu)),
+            pids_limit: Some(share.pids),
+            hugepage_limits: huge_pages.gather(),
+            ..Default::default()
+        };
+        ceiling.limit(enforced, others);
         ceiling
     }
 
@@ -55,7 +63,7 @@ impl Ceiling {
         let used = self.cgroups.working_set(&self.path)?;
         let room = if self.evicts_to_fit { self.margin / 2 } else { self.margin };
         if self.enforced.load(Ordering::Relaxed) > self.wanted && used.saturating_add(room) <= self.wanted {
-            self.limit(self.wanted, None);
+            self.limit(self.wanted, LinuxContainerResources::default());
         }
         let limit = if self.evicts_to_fit { self.wanted } else { self.enforced.load(Ordering::Relaxed) };
         Some(Observation { available: limit.saturating_sub(used), capacity: self.capacity })
@@ -66,11 +74,19 @@ impl Ceiling {
         coracle_common::files::watch(&self.cgroups.memory_events(&self.path)?, AddWatchFlags::IN_MODIFY).ok()
     }
 
-    fn limit(&self, memory: u64, pids_limit: Option<i64>) {
+    fn apply(&self, resources: &LinuxContainerResources) -> std::io::Result<()> {
+        self.cgroups.apply_supported(&self.path, resources)?;
+        // It is the instance's cgroup that competes with the machine's services, as upstream's `kubepods` does.
+        match (self.path.rsplit_once('/'), resources.cpu_shares) {
+            (Some((instance, _)), Some(shares)) => self.cgroups.ensure_shares(instance, shares),
+            _ => Ok(()),
+        }
+    }
+
+    fn limit(&self, memory: u64, others: LinuxContainerResources) {
         self.enforced.store(memory, Ordering::Relaxed);
-        let memory_limit_in_bytes = i64::try_from(memory).ok();
-        let resources = LinuxContainerResources { memory_limit_in_bytes, pids_limit, ..Default::default() };
-        let finding = match self.cgroups.apply_supported(&self.path, &resources) {
+        let resources = LinuxContainerResources { memory_limit_in_bytes: i64::try_from(memory).ok(), ..others };
+        let finding = match self.apply(&resources) {
             Err(error) => Some(Finding::new(
                 format!("the overall resource limits for pods are not enforced: {error}"),
                 "check --system-reserved and --kube-reserved, and restart Coracle",
@@ -124,6 +140,19 @@ mod tests {
         tree.write("pods/memory.current", &(750 * MIB).to_string());
         let shortages = config.eviction.met(&[(Signal::PodsMemory, ceiling.observe().unwrap())].into());
         assert_eq!(shortages.iter().map(|one| one.available).collect::<Vec<_>>(), [62 * MIB]);
+    }
+
+    #[test]
+    fn pods_together_weigh_as_much_as_their_processors_and_have_the_huge_pages() {
+        let files = ["top/cpu.weight", "top/pods/cpu.weight", "top/pods/hugetlb.2MB.max"];
+        let tree = FakeTree::v2(&files.map(|file| (file, "")));
+        let mut config = AgentConfig::new("/data".into(), "n".into());
+        config.reserves.system = "cpu=1".parse().unwrap();
+        let mut machine = Machine::default();
+        machine.cpus = 5;
+        machine.huge_pages = vec![("2Mi".to_owned(), 4 << 20)];
+        Ceiling::enforce(tree.cgroups.clone(), "top/pods".to_owned(), &config, &machine);
+        assert_eq!(files.map(|file| tree.read(file)), ["157", "157", "4194304"]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::observed::Observed;
 use super::steps::Run;
+use crate::setup::cgroups;
 
 /// What a running container needs to get the resources of its specification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,6 +124,8 @@ impl Run {
         let (runtime, period) = (self.context.runtime.as_ref(), self.observed.cpu_period());
         let Some(sandbox) = self.observed.ready_sandbox() else { return Ok(()) };
         let (mut wanted, mut refused, mut outcome) = (qos::pod_resources(&self.pod, period), Vec::new(), Ok(()));
+        // Huge pages cannot be resized, and a pod that was started without this limit may hold more.
+        wanted.hugepage_limits.clear();
         // Also while memory QoS is off: the thresholds of an earlier setting must not outlast the limits that they were for.
         let (memory_qos, allocatable) = (self.context.config.reserves.memory_qos, self.context.allocatable_memory());
         wanted.unified.extend(memory_qos.of_pod(&self.pod));
@@ -132,6 +135,7 @@ impl Run {
             let mut resources = qos::container_resources(&self.pod, &found.container, self.context.memory, own);
             resources.oom_score_adj = None;
             resources.unified.extend(memory_qos.of_container(&self.pod, &found.container, allocatable));
+            cgroups::set_swap_and_oom_group(&self.context, &self.pod, &found.container, &mut resources);
             resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
             let stats = self.context.stats.container_stats(id).await;
             let used = stats.map_or(0, |stats| stats.usage.memory_working_set_bytes);

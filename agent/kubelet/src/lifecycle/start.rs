@@ -16,6 +16,7 @@ use super::{hooks, image_pull, stop};
 use crate::devices::Grant;
 use crate::metrics::measured;
 use crate::pod_span;
+use crate::setup::cgroups;
 use crate::setup::config::{self, ContainerInput};
 use crate::setup::env::{self, EnvError, Environment};
 use crate::setup::{files, nested_mounts, pod_logs, propagation, service_env};
@@ -214,11 +215,7 @@ impl Run {
         {
             *path = self.context.config.kubelet_root_dir().join(name);
         }
-        let memory_qos = self.context.config.reserves.memory_qos;
-        if memory_qos.is_enabled() {
-            let files = memory_qos.of_container(pod, container, self.context.allocatable_memory());
-            setup.config.linux.resources.unified.extend(files);
-        }
+        cgroups::complete_container(&self.context, pod, container, &mut setup.config.linux.resources);
         setup.config.cdi_devices.extend(self.context.volumes.dra.cdi_devices(pod, container));
         setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
         for grant in grants {

@@ -24,7 +24,7 @@ use crate::admission::runtime_class;
 use crate::context::Context;
 use crate::metrics::measured;
 use crate::setup::config::{self, SandboxInput};
-use crate::setup::{env, files, pod_logs};
+use crate::setup::{cgroups, env, files, pod_logs};
 
 /// What a worker lends to its steps and gets back.
 #[derive(Default)]
@@ -216,11 +216,7 @@ impl Run {
             cpu_period: if kubernetes::serves(36) { self.context.config.cpu_period } else { qos::CPU_PERIOD },
         };
         let mut wanted = config::sandbox(pod, input);
-        wanted.linux.resources.pids_limit = self.context.config.reserves.pod_max_pids;
-        let memory_qos = self.context.config.reserves.memory_qos;
-        if memory_qos.is_enabled() {
-            wanted.linux.resources.unified.extend(memory_qos.of_pod(pod));
-        }
+        cgroups::complete_pod(&self.context, pod, &mut wanted.linux.resources);
         wanted.runtime_handler = handler;
         let created = measured("run_podsandbox", self.context.runtime.run_pod_sandbox(&wanted)).await;
         if let Err(error @ RuntimeError::NetworkNotReady) = &created {

@@ -9,6 +9,7 @@ use coracle_runtime::cgroup::Hierarchy;
 use coracle_runtime::memory_qos::Requests;
 use parking_lot::Mutex;
 
+use super::reserves::{Reserves, SwapBehavior};
 use crate::context::Context;
 use crate::status;
 use crate::worker::PodStatuses;
@@ -23,11 +24,7 @@ static PROTECTED: Mutex<Requests> = Mutex::new(Requests { guaranteed: 0, burstab
 pub async fn run(context: Arc<Context>, statuses: PodStatuses, cgroups: Hierarchy, kubepods: String) {
     let (settings, findings) = (context.config.reserves.memory_qos, &context.config.findings);
     if !cgroups.is_v2() {
-        let finding = Finding::new(
-            "--memory-throttling-factor and --memory-reservation-policy have no effect with cgroup v1",
-            "boot with systemd.unified_cgroup_hierarchy=1, or remove them",
-        );
-        findings.set(FINDING, settings.is_enabled().then_some(finding));
+        findings.set(FINDING, needs_v2(&context.config.reserves));
         return;
     }
     if !settings.protects_requests {
@@ -47,6 +44,24 @@ pub async fn run(context: Arc<Context>, statuses: PodStatuses, cgroups: Hierarch
             findings.set(FINDING, finding);
         }
     }
+}
+
+/// The finding of a node with cgroup v1.
+fn needs_v2(reserves: &Reserves) -> Option<Finding> {
+    let settings = [
+        ("--memory-throttling-factor", reserves.memory_qos.throttling_factor.is_some()),
+        ("--memory-reservation-policy", reserves.memory_qos.protects_requests),
+        ("--memory-swap", reserves.swap_behavior == SwapBehavior::LimitedSwap),
+        ("--single-process-oom-kill=false", reserves.single_process_oom_kill == Some(false)),
+    ];
+    let given: Vec<&str> = settings.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).collect();
+    if given.is_empty() {
+        return None;
+    }
+    Some(Finding::new(
+        format!("these settings have no effect with cgroup v1: {}", given.join(", ")),
+        "boot with systemd.unified_cgroup_hierarchy=1, or remove them",
+    ))
 }
 
 fn requests(statuses: &PodStatuses) -> Requests {

@@ -36,7 +36,7 @@ use coracle_runtime::cgroup::Hierarchy;
 use coracle_runtime::{RuntimeStatus, RuntimeVersion};
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
-    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSystemInfo,
+    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSwapStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -60,6 +60,8 @@ pub struct Machine {
     pub pids: i64,
     /// Sizes of huge pages (`2Mi`) to bytes set aside.
     pub huge_pages: Vec<(String, i64)>,
+    /// Bytes of swap. Unlike the rest, it is read again for each status.
+    pub swap: i64,
     info: NodeSystemInfo,
 }
 
@@ -114,6 +116,7 @@ impl Machine {
             storage,
             pids: least(signals::pid_capacity(), Hierarchy::pids_limit),
             huge_pages: huge_pages(),
+            swap: coracle_runtime::swap::capacity(),
             info: NodeSystemInfo::default(),
         }
     }
@@ -259,6 +262,7 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
         size_bytes: i64::try_from(image.size).ok(),
     });
     let mut info = input.machine.info.clone();
+    info.swap = (input.machine.swap > 0).then_some(NodeSwapStatus { capacity: Some(input.machine.swap) });
     info.running_in_user_namespace.take_if(|_| !kubernetes::serves(37));
     NodeStatus {
         addresses: Some(addresses),

@@ -51,6 +51,16 @@ impl std::str::FromStr for Reserved {
     }
 }
 
+/// `--memory-swap`, which is the kubelet's `memorySwap.swapBehavior`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SwapBehavior {
+    /// No container swaps.
+    #[default]
+    NoSwap,
+    /// Containers of Burstable pods swap in proportion to their memory requests.
+    LimitedSwap,
+}
+
 /// The settings that divide the machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reserves {
@@ -64,6 +74,10 @@ pub struct Reserves {
     pub namespace_memory_share: Option<usize>,
     /// How the memory of pods is protected and throttled.
     pub memory_qos: MemoryQos,
+    /// Which containers may swap.
+    pub swap_behavior: SwapBehavior,
+    /// Whether the kernel kills only one process of a container that is out of memory. By default it does so only with cgroup v1.
+    pub single_process_oom_kill: Option<bool>,
 }
 
 /// What all pods together may use.
@@ -107,6 +121,12 @@ impl Reserves {
     #[must_use]
     pub fn names_memory(&self) -> bool {
         self.system.memory.or(self.kube.memory).is_some()
+    }
+
+    /// Whether the cgroups of a container depend on its memory request.
+    #[must_use]
+    pub fn follows_memory_requests(&self) -> bool {
+        self.memory_qos.is_enabled() || self.swap_behavior == SwapBehavior::LimitedSwap
     }
 
     /// The limit of one pod. By default it leaves half of the pods' share to the others.

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::reserves::SwapBehavior;
 use super::{Machine, cloud};
 use crate::context::Context;
 use crate::lifecycle::observed::api_time;
@@ -204,6 +205,7 @@ impl NodeSync {
         self.uid = held.metadata.uid.clone().unwrap_or_default();
         self.context.volumes.csi.set_node_uid(&self.uid);
         self.status = held.status.clone().unwrap_or_default();
+        self.read_swap();
         let mut wanted = self.wanted().await.status.unwrap_or_default();
         cloud::leave_addresses(&self.context.config, &held, &mut wanted);
         let due = age(self.written_at).is_none_or(|age| age >= STATUS_PERIOD);
@@ -233,6 +235,20 @@ impl NodeSync {
         refusal.map_or(Ok(()), Err)
     }
 
+    /// Swap can be turned on and off at any time.
+    fn read_swap(&mut self) {
+        self.machine.swap = coracle_runtime::swap::capacity();
+        let config = &self.context.config;
+        let is_missing = config.reserves.swap_behavior == SwapBehavior::LimitedSwap && self.machine.swap == 0;
+        let finding = is_missing.then(|| {
+            Finding::new(
+                "--memory-swap is LimitedSwap, but the machine has no swap",
+                "turn on a swap file or zram and restart the pods that should use it, or remove the setting",
+            )
+        });
+        config.findings.set_for(Code::MemoryQos, "swap", finding);
+    }
+
     async fn write(&mut self, wanted: NodeStatus) -> Result<(), ApiError> {
         let mut body = serde_json::to_value(&wanted).map_err(ApiError::Json)?;
         if let Value::Object(status) = &mut body
@@ -240,6 +256,9 @@ impl NodeSync {
         {
             // Addresses are merged by type, of which there can be several.
             addresses.push(json!({"$patch": "replace"}));
+        }
+        if self.machine.swap == 0 {
+            body["nodeInfo"]["swap"] = Value::Null;
         }
         for name in super::withdrawn(&self.status) {
             body["allocatable"][name] = Value::Null;

@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt;
 
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
 use coracle_runtime::block_io::device_name;
+use coracle_runtime::cgroup::weight::Scale;
 use http::Response;
 use nix::sys::stat::{major, minor};
 
@@ -139,8 +140,8 @@ fn files(series: &mut Series<'_>, cgroup: &Cgroup<'_>) {
         return;
     }
     series.add("spec_cpu_period", &[], limit.split_whitespace().nth(1).and_then(|period| period.parse().ok()));
-    let shares = |weight: f64| (2.0 + (weight - 1.0) * 262_142.0 / 9999.0).floor();
-    series.add("spec_cpu_shares", &[], number(cgroup, "cpu.weight").map(shares));
+    let scale = if cgroup.container.is_some() { Scale::Quadratic } else { Scale::Linear };
+    series.add("spec_cpu_shares", &[], number(cgroup, "cpu.weight").map(|weight| scale.shares(weight)));
     for resource in ["cpu", "memory", "io"] {
         for (line, name) in [("some", "waiting"), ("full", "stalled")] {
             let total = cgroup.pressure(resource, line, "total").and_then(|micros| Some(micros.as_f64()? / 1e6));

@@ -4,6 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`apparmor`] | the AppArmor profile of a container |
+//! | [`cgroups`] | what the node and its settings add to the cgroups of a pod |
 //! | [`config`] | sandbox and container configurations for the runtime, from a pod's specification |
 //! | [`mod@env`] | the environment of a container |
 //! | [`files`] | a pod's files below `DATA/agent/pods/<uid>` |
@@ -15,6 +16,7 @@
 //! | [`service_env`] | environment variables for Services |
 
 pub mod apparmor;
+pub mod cgroups;
 pub mod config;
 pub mod env;
 pub mod files;

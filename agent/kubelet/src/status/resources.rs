@@ -71,7 +71,7 @@ fn show_cgroup(shown: &mut ResourceRequirements, cgroup: &LinuxContainerResource
     // The conversions round, so a cgroup that has what an amount converts to has that amount.
     let cpu = |list: Option<&ApiResourceList>| amount(list, "cpu").map(|cpu| cpu.milli_value());
     let shares = cgroup.cpu_shares.filter(|shares| cpu(shown.requests.as_ref()).map(qos::shares) != Some(*shares));
-    let request = shares.map(|shares| shares.saturating_mul(1000).div_ceil(1024).cast_signed());
+    let request = shares.map(qos::request);
     set(&mut shown.requests, "cpu", request.map(Quantity::from_milli), LEAST_REQUEST);
     let period = cgroup.cpu_period.unwrap_or(qos::CPU_PERIOD);
     let allocated = cpu(shown.limits.as_ref()).map(|milli| qos::quota(milli, period));

@@ -19,31 +19,31 @@ pub(super) struct Resizing {
     pub error: Option<String>,
     /// `ResizeCompleted` has yet to be recorded.
     is_started: bool,
-    has_memory_qos: bool,
-    /// The files of memory QoS follow requests, and not every runtime reports them. So each resize writes them.
+    follows_requests: bool,
+    /// The files of memory QoS and swap follow requests, and not every runtime reports them. So each resize writes them.
     needs_update: bool,
 }
 
 impl Resizing {
     /// Continues what an earlier agent may have begun.
-    pub fn resume(pod: &Pod, has_memory_qos: bool) -> Self {
+    pub fn resume(pod: &Pod, follows_requests: bool) -> Self {
         let is_started = pod.status.as_ref().is_some_and(|status| is_true(&status.conditions, RESIZE_IN_PROGRESS));
         let seen = pod.status.as_ref().and_then(|status| status.observed_generation);
-        let needs_update = has_memory_qos && (is_started || (seen.is_some() && seen < pod.metadata.generation));
-        Self { error: None, is_started, has_memory_qos, needs_update }
+        let needs_update = follows_requests && (is_started || (seen.is_some() && seen < pod.metadata.generation));
+        Self { error: None, is_started, follows_requests, needs_update }
     }
 
     /// Returns the event.
     pub fn start(&mut self, pod: &Pod) -> Action {
-        (self.error, self.is_started, self.needs_update) = (None, true, self.has_memory_qos);
+        (self.error, self.is_started, self.needs_update) = (None, true, self.follows_requests);
         event(pod, "ResizeStarted", "started")
     }
 
     pub fn fail(&mut self, why: String) {
-        (self.error, self.needs_update) = (Some(why), self.has_memory_qos);
+        (self.error, self.needs_update) = (Some(why), self.follows_requests);
     }
 
-    /// The step that writes the files of memory QoS, if it is due. It would hide that a starting sidecar still needs its restart.
+    /// The step that writes the files that follow requests, if it is due. It would hide that a starting sidecar still needs its restart.
     pub fn take_update(&mut self, pod: &Pod, observed: &Observed) -> Option<Step> {
         let stays = |found: &&ContainerStatus| {
             containers::find(pod, &found.metadata.name)

@@ -16,10 +16,11 @@ pub(crate) const LEAF: &str = "init";
 const MOVE_ATTEMPTS: usize = 5;
 
 impl Hierarchy {
-    /// Moves the processes in the root of a cgroup namespace to a leaf. Does nothing at the machine's root.
+    /// Moves the processes in the root of a cgroup namespace to a leaf. Does nothing at the machine's root, or at one that belongs
+    /// to systemd.
     pub fn vacate_root(&self) {
         let Hierarchy::V2(root) = self else { return };
-        if blocking_processes(root).is_empty() {
+        if self.is_managed_by_systemd() || blocking_processes(root).is_empty() {
             return;
         }
         // A threaded controller that was enabled beside processes has made every child unusable.
@@ -91,6 +92,15 @@ mod tests {
         tree.write("cgroup.procs", "");
         tree.cgroups.create("ours", true).unwrap();
         assert_eq!(tree.read("cgroup.subtree_control"), "+memory");
+    }
+
+    #[test]
+    fn the_processes_of_a_container_with_systemd_stay_where_they_are() {
+        let tree = FakeTree::v2(&ROOT);
+        tree.write("cgroup.type", "domain\n");
+        tree.write("init.scope/cgroup.procs", "1\n");
+        tree.cgroups.vacate_root();
+        assert_eq!(tree.read("init/cgroup.procs"), "");
     }
 
     #[test]

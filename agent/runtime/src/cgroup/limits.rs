@@ -2,7 +2,8 @@
 
 use std::io;
 
-use super::{Hierarchy, slices, write_file};
+use super::weight::Scale;
+use super::{Hierarchy, number, slices, write_file};
 use crate::LinuxContainerResources;
 
 /// One file to write.
@@ -23,22 +24,39 @@ impl Hierarchy {
     pub fn apply(&self, path: &str, resources: &LinuxContainerResources) -> io::Result<()> {
         match self.unenforceable(path, resources) {
             Some(reason) => Err(io::Error::new(io::ErrorKind::Unsupported, reason)),
-            None => self.apply_supported(path, resources),
+            None => self.perform_all(path, &plan(self.is_v2(), Scale::Quadratic, resources)),
         }
     }
 
-    /// Writes the limits that the kernel has files for. A [slice](slices) is started with them, which blocks.
+    /// Writes those limits of a pod, or of a cgroup above the pods, that the kernel has files for. A [slice](slices) is started with
+    /// them, which blocks.
     pub fn apply_supported(&self, path: &str, resources: &LinuxContainerResources) -> io::Result<()> {
-        let _timer = super::metrics::time("update");
+        let mut writes = plan(self.is_v2(), Scale::Linear, resources);
         if let Some(unit) = slices::unit(path) {
             slices::start(unit, self.is_v2(), resources)?;
             // systemd manages only some hierarchies of version 1.
             if !self.is_v2() {
                 self.create(path, true)?;
             }
+            // This is the only controller in use for which systemd has no properties, and whose files it leaves alone.
+            writes.retain(|write| write.controller == "hugetlb");
         }
-        let writes = plan(self.is_v2(), resources);
-        for write in &writes {
+        self.perform_all(path, &writes)
+    }
+
+    /// Gives CPU shares to a cgroup above the pods, unless it has them or is gone. Blocks for a slice.
+    pub fn ensure_shares(&self, path: &str, shares: u64) -> io::Result<()> {
+        let Some(folder) = self.folder("cpu", path) else { return Ok(()) };
+        let (file, wanted) = cpu_weight(self.is_v2(), Scale::Linear, shares);
+        if !self.exists(path) || number(&folder.join(file)).is_ok_and(|present| present == wanted) {
+            return Ok(());
+        }
+        self.apply_supported(path, &LinuxContainerResources { cpu_shares: Some(shares), ..Default::default() })
+    }
+
+    fn perform_all(&self, path: &str, writes: &[Write]) -> io::Result<()> {
+        let _timer = super::metrics::time("update");
+        for write in writes {
             let result = self.perform(path, write);
             // Version 1 keeps the limit of memory at or below that of memory and swap, so a larger one follows the latter.
             match writes.iter().find(|other| other.file == V1_MEMORY_AND_SWAP) {
@@ -54,7 +72,7 @@ impl Hierarchy {
 
     /// Why a cgroup with the controllers of the one at `path` cannot have these limits.
     pub fn unenforceable(&self, path: &str, resources: &LinuxContainerResources) -> Option<String> {
-        plan(self.is_v2(), resources).into_iter().find_map(|write| {
+        plan(self.is_v2(), Scale::Quadratic, resources).into_iter().find_map(|write| {
             let (limit, file) = (write.enforces?, &write.file);
             (!self.has_file(write.controller, path, file)).then(|| {
                 format!(
@@ -82,14 +100,14 @@ const V1_MEMORY: &str = "memory.limit_in_bytes";
 const V1_MEMORY_AND_SWAP: &str = "memory.memsw.limit_in_bytes";
 
 /// Which files to write for these limits.
-fn plan(v2: bool, resources: &LinuxContainerResources) -> Vec<Write> {
+fn plan(v2: bool, scale: Scale, resources: &LinuxContainerResources) -> Vec<Write> {
     let mut writes = Vec::new();
     let mut add = |controller, file: &str, value: String, enforces| {
         writes.push(Write { controller, file: file.to_owned(), value, enforces });
     };
     let r = resources;
     if let Some(shares) = r.cpu_shares.filter(|shares| *shares > 0) {
-        let (file, value) = if v2 { ("cpu.weight", weight(shares)) } else { ("cpu.shares", shares) };
+        let (file, value) = cpu_weight(v2, scale, shares);
         add("cpu", file, value.to_string(), None);
     }
     let (quota, period) = (r.cpu_quota.filter(|quota| *quota != 0), r.cpu_period.filter(|period| *period > 0));
@@ -128,8 +146,11 @@ fn plan(v2: bool, resources: &LinuxContainerResources) -> Vec<Write> {
         }
     }
     for (size, limit) in &r.hugepage_limits {
-        let file = if v2 { format!("hugetlb.{size}.max") } else { format!("hugetlb.{size}.limit_in_bytes") };
-        add("hugetlb", &file, limit.to_string(), (*limit > 0).then_some("huge page limit"));
+        let suffix = if v2 { "max" } else { "limit_in_bytes" };
+        let enforces = (*limit > 0).then_some("huge page limit");
+        add("hugetlb", &format!("hugetlb.{size}.{suffix}"), limit.to_string(), enforces);
+        // With a limit on reservations (Linux 5.7), `mmap` fails and programs can fall back. The other one ends them with SIGBUS.
+        add("hugetlb", &format!("hugetlb.{size}.rsvd.{suffix}"), limit.to_string(), None);
     }
     for (file, value) in r.unified.iter().filter(|(file, _)| v2 && !file.contains('/')) {
         add("unified", file, value.clone(), None);
@@ -141,9 +162,9 @@ fn or_max(value: i64) -> String {
     if value < 0 { "max".to_owned() } else { value.to_string() }
 }
 
-/// Shares of version 1 (2..=262144) as a weight of version 2 (1..=10000), the formula of KEP-2254.
-pub(super) fn weight(shares: u64) -> u64 {
-    1 + (shares.clamp(2, 262_144) - 2) * 9_999 / 262_142
+/// The file for CPU shares, and its value.
+fn cpu_weight(v2: bool, scale: Scale, shares: u64) -> (&'static str, u64) {
+    if v2 { ("cpu.weight", scale.weight(shares)) } else { ("cpu.shares", shares) }
 }
 
 #[cfg(test)]
@@ -199,7 +220,9 @@ mod tests {
             unified: [("memory.high".to_owned(), "5".to_owned())].into(),
             ..Default::default()
         };
-        let shown = |v2| plan(v2, &resources).iter().map(|w| format!("{}={}", w.file, w.value)).collect::<Vec<_>>();
+        let shown = |v2| {
+            plan(v2, Scale::Linear, &resources).iter().map(|w| format!("{}={}", w.file, w.value)).collect::<Vec<_>>()
+        };
         assert_eq!(
             shown(true),
             [
@@ -209,6 +232,7 @@ mod tests {
                 "memory.swap.max=0",
                 "pids.max=max",
                 "hugetlb.2MB.max=4194304",
+                "hugetlb.2MB.rsvd.max=4194304",
                 "memory.high=5"
             ]
         );
@@ -221,9 +245,10 @@ mod tests {
                 "memory.limit_in_bytes=1048576",
                 "memory.memsw.limit_in_bytes=1048576",
                 "pids.max=max",
-                "hugetlb.2MB.limit_in_bytes=4194304"
+                "hugetlb.2MB.limit_in_bytes=4194304",
+                "hugetlb.2MB.rsvd.limit_in_bytes=4194304"
             ]
         );
-        assert!(plan(true, &LinuxContainerResources::default()).is_empty());
+        assert!(plan(true, Scale::Linear, &LinuxContainerResources::default()).is_empty());
     }
 }

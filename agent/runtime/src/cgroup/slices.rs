@@ -1,18 +1,14 @@
 //! Cgroups that are slices of systemd, for a CRI runtime with the systemd driver.
-//!
-//! systemd rewrites the files of a slice whenever it reloads or starts a unit nearby, so limits last only as unit properties.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::{fs, io};
 
-use super::limits::weight;
+use super::systemd::{DROP_INS, set_properties, systemctl};
+use super::weight::Scale;
 use crate::LinuxContainerResources;
 use crate::memory_qos::{HIGH, LOW, MIN};
 use crate::qos::CPU_PERIOD;
 
-/// Where `systemctl set-property --runtime` keeps the properties.
-const DROP_INS: &str = "/run/systemd/system.control";
 const SUFFIX: &str = ".slice";
 
 /// The place of the cgroup `a/b` as a slice: `a.slice/a-b.slice`.
@@ -41,11 +37,9 @@ pub(crate) fn child(path: &str, name: &str) -> String {
 pub(super) fn start(unit: &str, is_v2: bool, resources: &LinuxContainerResources) -> io::Result<()> {
     let properties = properties(is_v2, resources);
     if !properties.is_empty() {
-        systemctl(
-            coracle_common::child::command("systemctl").args(["set-property", "--runtime", unit]).args(properties),
-        )?;
+        set_properties(unit, &properties)?;
     }
-    systemctl(coracle_common::child::command("systemctl").args(["start", unit]))
+    systemctl(&["start", unit]).map(drop)
 }
 
 /// Stops a slice with those below it, which systemd keeps after their last process, and removes their limits. Blocks.
@@ -53,7 +47,7 @@ pub(super) fn start(unit: &str, is_v2: bool, resources: &LinuxContainerResources
 /// # Errors
 /// systemd refuses or does not respond.
 pub fn stop(unit: &str) -> io::Result<()> {
-    systemctl(coracle_common::child::command("systemctl").args(["stop", unit]))?;
+    systemctl(&["stop", unit])?;
     // `systemctl revert` would reload all units of the machine.
     remove_drop_ins(Path::new(DROP_INS), unit)
 }
@@ -77,7 +71,9 @@ fn properties(is_v2: bool, resources: &LinuxContainerResources) -> Vec<String> {
         Ok(quota) => format!("CPUQuota={}%", quota.saturating_mul(100).div_ceil(period)),
         Err(_) => "CPUQuota=".to_owned(),
     };
-    let shares = |shares| if is_v2 { format!("CPUWeight={}", weight(shares)) } else { format!("CPUShares={shares}") };
+    let shares = |shares| {
+        if is_v2 { format!("CPUWeight={}", Scale::Linear.weight(shares)) } else { format!("CPUShares={shares}") }
+    };
     let set = |value: Option<i64>| value.filter(|value| *value != 0);
     let unified = |file: &str, property: &str| {
         let value = resources.unified.get(file).filter(|_| is_v2)?;
@@ -96,16 +92,6 @@ fn properties(is_v2: bool, resources: &LinuxContainerResources) -> Vec<String> {
     .into_iter()
     .flatten()
     .collect()
-}
-
-/// `systemctl` itself gives up on a manager that does not respond.
-fn systemctl(command: &mut Command) -> io::Result<()> {
-    let output = command.stdin(Stdio::null()).output();
-    let output = output.map_err(|error| io::Error::new(error.kind(), format!("run systemctl: {error}")))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(io::Error::other(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }
 
 #[cfg(test)]
