@@ -13,7 +13,7 @@ CONTROLLER_RUNTIME = "sigs.k8s.io/controller-runtime"
 # Its v0.N is made for Kubernetes 1.(N+12).
 CONTROLLER_RUNTIME_OFFSET = 12
 # Modules that take all versions from another one, so that both use the same compiled packages. The other one sorts first.
-SAME_VERSIONS = {"tests/controller-runtime/go.mod": "tests/conformance/go.mod"}
+SAME_VERSIONS = dict.fromkeys(("tests/conformance/images/coredns/go.mod", "tests/controller-runtime/go.mod"), "tests/conformance/go.mod")
 
 
 def upstream_manifest(version: str) -> str:
@@ -27,12 +27,13 @@ def own_modules(version: str) -> dict[str, str]:
 
 
 def followers(version: str) -> list[str]:
-    """The go.mod files that name one of these modules other than as an indirect requirement."""
+    """The go.mod files that name one of these modules other than as an indirect requirement, and those of SAME_VERSIONS."""
     own = own_modules(version)
     return [
         path
         for path in run("git", "ls-files", "*/go.mod").split()
-        if any(line["path"] in own and "indirect" not in line["tail"] for line in DEPENDENCY.finditer((ROOT / path).read_text()))
+        if path in SAME_VERSIONS
+        or any(line["path"] in own and "indirect" not in line["tail"] for line in DEPENDENCY.finditer((ROOT / path).read_text()))
     ]
 
 
