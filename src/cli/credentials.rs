@@ -1,10 +1,25 @@
 //! `coracle kubeconfig`: credentials for other machines and people. Only the kubeconfig goes to standard output.
+//!
+//! # Layout
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | `merge` | `--merge`: the choice of the file, and of the credential in it |
+//! | `account` | the user who ran sudo |
+//! | `file` | a user's kubeconfig on disk |
+//! | `document` | its entries and their names |
+
+mod account;
+mod document;
+mod file;
+mod merge;
 
 use std::io::Write;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context, anyhow, bail};
 use clap::{Args, Subcommand};
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_auth::pki::{files, user_tokens};
@@ -12,8 +27,9 @@ use coracle_server::admin::PREFIX;
 use coracle_server::kubeconfigs::{Credential, IssueRequest, Issued, RevokeRequest, Revoked, TLS_SERVER_NAME};
 use http::Method;
 
+use self::merge::{Merged, Target};
 use super::client::{Client, Instance, Output, Refused, age, print_line, print_table};
-use super::terminal::{escape, print_json};
+use super::terminal::{escape, print_json, shell_word};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(90 * 86_400);
 
@@ -35,6 +51,13 @@ pub struct KubeconfigArgs {
     /// Host or URL at which the client reaches the API (default: the API address, or the address of this server)
     #[arg(long, value_name = "URL")]
     pub server: Option<String>,
+    /// Add the kubeconfig to this file instead of printing it; without FILE, to the first file in KUBECONFIG or to ~/.kube/config of the user who ran sudo
+    #[arg(long, value_name = "FILE")]
+    #[allow(clippy::option_option, reason = "clap's type for a flag with an optional value")]
+    pub merge: Option<Option<PathBuf>>,
+    /// Make the merged context the current one, even if the file has another
+    #[arg(long, requires = "merge")]
+    pub use_context: bool,
     /// What to do instead of printing a new kubeconfig.
     #[command(subcommand)]
     pub command: Option<KubeconfigCommand>,
@@ -63,12 +86,16 @@ pub enum KubeconfigCommand {
 
 /// Runs the command.
 pub fn run(args: KubeconfigArgs) -> anyhow::Result<ExitCode> {
-    if args.command.is_some() && (args.user.is_some() || args.ttl.is_some() || args.server.is_some()) {
-        bail!("--user, --group, --ttl and --server describe a new kubeconfig and cannot precede `list` or `revoke`");
+    let describes_new = args.user.is_some() || args.ttl.is_some() || args.server.is_some() || args.merge.is_some();
+    if args.command.is_some() && describes_new {
+        bail!(
+            "--user, --group, --ttl, --server and --merge describe a new kubeconfig and cannot precede `list` or `revoke`"
+        );
     }
     let client = Client::open(&args.instance)?;
     let result = match args.command {
-        None => issue(&client, &issue_request(args)),
+        None if args.merge.is_some() => merge(&client, args),
+        None => print(&client, &issue_request(args)),
         Some(KubeconfigCommand::List { output }) => list(&client, output),
         Some(KubeconfigCommand::Revoke { ids, user }) => {
             let ids = ids.iter().map(|text| id_of(text)).collect::<Result<_, _>>()?;
@@ -91,20 +118,57 @@ fn issue_request(args: KubeconfigArgs) -> IssueRequest {
     IssueRequest { user, groups, ttl_seconds: args.ttl.unwrap_or(DEFAULT_TTL).as_secs(), server: args.server }
 }
 
-fn issue(client: &Client, request: &IssueRequest) -> anyhow::Result<()> {
-    let issued: Issued = client.call(Method::POST, &format!("{PREFIX}kubeconfigs"), request)?;
+fn issue(client: &Client, request: &IssueRequest) -> anyhow::Result<Issued> {
+    client.call(Method::POST, &format!("{PREFIX}kubeconfigs"), request)
+}
+
+fn print(client: &Client, request: &IssueRequest) -> anyhow::Result<()> {
+    let issued = issue(client, request)?;
     let mut stdout = std::io::stdout();
     if let Err(error) = stdout.write_all(issued.kubeconfig.as_bytes()).and_then(|()| stdout.flush()) {
-        let id = issued.credential.id;
-        match send_revocation(client, &RevokeRequest { ids: vec![id.clone()], user: None }) {
-            Ok(_) => bail!("failed to write the kubeconfig: {error}; its credential was revoked"),
-            Err(_) => bail!("failed to write the kubeconfig: {error}; run `coracle kubeconfig revoke {id}`"),
-        }
+        bail!("failed to write the kubeconfig: {error}; {}", withdraw(client, &issued));
     }
-    for note in notes(&issued, request.server.is_none()) {
+    print_notes(&issued, request.server.is_none());
+    Ok(())
+}
+
+/// Only an issued kubeconfig has the server's current address and CAs, so one is issued even if the file keeps its credential.
+fn merge(client: &Client, args: KubeconfigArgs) -> anyhow::Result<()> {
+    let target = Target::open(args.merge.as_ref().and_then(Option::as_deref), &args.instance.data_dir)?;
+    let use_context = args.use_context;
+    let request = issue_request(args);
+    let valid = valid_credentials(client)?;
+    let mut issued = issue(client, &request)?;
+    let Merged { kept, report } = target
+        .merge(&issued, valid, use_context)
+        .map_err(|error| anyhow!("{error:#}; {}", withdraw(client, &issued)))?;
+    report.into_iter().for_each(print_line);
+    if let Some(kept) = kept {
+        let id = &issued.credential.id;
+        revoke_one(client, id).with_context(|| format!("an unused credential remains: revoke {id}"))?;
+        issued.credential = kept;
+    }
+    print_notes(&issued, false);
+    Ok(())
+}
+
+/// Revokes a credential that could not be written, and returns the end of the error message.
+fn withdraw(client: &Client, issued: &Issued) -> String {
+    let id = &issued.credential.id;
+    match revoke_one(client, id) {
+        Ok(_) => "its credential was revoked".to_owned(),
+        Err(_) => format!("run `coracle kubeconfig revoke {id}`"),
+    }
+}
+
+fn revoke_one(client: &Client, id: &str) -> anyhow::Result<Revoked> {
+    send_revocation(client, &RevokeRequest { ids: vec![id.to_owned()], user: None })
+}
+
+fn print_notes(issued: &Issued, is_default_server: bool) {
+    for note in notes(issued, is_default_server) {
         let _ = writeln!(std::io::stderr(), "{}", escape(note));
     }
-    Ok(())
 }
 
 /// What the recipient of a new kubeconfig needs to know.
@@ -117,7 +181,7 @@ fn notes(issued: &Issued, is_default_server: bool) -> Vec<String> {
     if grant.groups.iter().any(|group| group == SYSTEM_MASTERS) {
         notes.push("It has full access to the cluster. Use --user for a kubeconfig with fewer permissions.".to_owned());
     } else {
-        let user = format!("'{}'", grant.user.replace('\'', r"'\''"));
+        let user = shell_word(&grant.user);
         let subject = if grant.groups.is_empty() { "it" } else { "it or to one of its groups" };
         notes.push(format!("The user has no permissions until a role is bound to {subject}, for example:"));
         notes.push(format!(
@@ -136,8 +200,12 @@ fn notes(issued: &Issued, is_default_server: bool) -> Vec<String> {
     notes
 }
 
+fn valid_credentials(client: &Client) -> anyhow::Result<Vec<Credential>> {
+    client.call(Method::GET, &format!("{PREFIX}kubeconfigs"), &())
+}
+
 fn list(client: &Client, output: Output) -> anyhow::Result<()> {
-    let all: Vec<Credential> = client.call(Method::GET, &format!("{PREFIX}kubeconfigs"), &())?;
+    let all = valid_credentials(client)?;
     if output == Output::Json {
         return Ok(print_json(&all)?);
     }
