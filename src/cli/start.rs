@@ -6,6 +6,7 @@ use clap::Args;
 use coracle_common::findings::Code;
 use coracle_node::disk::Disk;
 use coracle_node::lock::DataDirLock;
+use coracle_node::service_watchdog;
 
 use super::client::print_line;
 use super::configuration::{Checked, Configuration, Role, process_environment};
@@ -37,6 +38,8 @@ pub fn run(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
 }
 
 fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
+    // It comes first, because the timeout already runs and everything below may wait for a slow disk.
+    service_watchdog::start()?;
     let mut configuration = Configuration::load(role, arguments, &process_environment)?;
     let node = configuration.node_args()?;
     let log_fault = logging::start(node.verbose, &node.logging);
@@ -69,6 +72,7 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     findings.set(Code::LogFile, log_fault);
     configuration.report(findings);
     let runtime = runtime()?;
+    service_watchdog::watch(runtime.handle());
     runtime.spawn(coracle_runtime::program_pages::lock_those_in_use());
     let disk = match &checked {
         Checked::Server(all) => Disk::new(&all.data_dir, &all.node, true),

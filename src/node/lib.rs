@@ -11,6 +11,7 @@
 //! | [`process`] | resource limits and restart of this process |
 //! | [`programs`] | the embedded shim and the program of the built-in image |
 //! | [`restart`] | whether this process could start again with its current settings |
+//! | [`service_watchdog`] | feeds systemd's watchdog while this process responds |
 //! | [`shutdown`] | whether a signal ends only this process, or the machine or container with it |
 //! | [`state_files`] | repairs the files that identify a node |
 //! | [`supervision`] | reports tasks that failed, and ends the process after a critical one |
@@ -25,6 +26,7 @@ pub mod metrics;
 pub mod process;
 pub mod programs;
 pub mod restart;
+pub mod service_watchdog;
 pub mod shutdown;
 pub mod state_files;
 pub mod supervision;
@@ -91,6 +93,8 @@ pub struct NodeSettings {
     pub eviction: Thresholds,
     /// How long a pressure condition outlasts its shortage.
     pub pressure_transition: std::time::Duration,
+    /// The longest delay before a container is restarted.
+    pub max_restart_delay: std::time::Duration,
     /// What pods leave to the system and to this process.
     pub reserves: Reserves,
     /// `--cpu-cfs-quota-period`, in microseconds.
@@ -156,6 +160,7 @@ impl NodeSettings {
             max_pods: self.max_pods,
             eviction: self.eviction.clone(),
             pressure_transition: self.pressure_transition,
+            max_restart_delay: self.max_restart_delay,
             reserves: self.reserves,
             cpu_period: self.cpu_period,
             shutdown: self.shutdown,

@@ -32,6 +32,7 @@ pub fn replace(program: &Path) -> anyhow::Result<()> {
     let name = args.next().unwrap_or_else(|| "coracle".into());
     tracing::info!("restarting");
     coracle_apimachinery::quarantine::close();
+    let _suspension = crate::service_watchdog::suspend();
     let error = std::process::Command::new(program).arg0(name).args(args).exec();
     Err(error).with_context(|| format!("execute {}", program.display()))
 }

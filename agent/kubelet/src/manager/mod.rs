@@ -5,10 +5,12 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `admit` | the manager's part of `admission` |
+//! | [`liveness`] | whether the manager's loop still turns |
 //! | [`mirror`] | mirror pods: how the API sees static pods |
 //! | [`static_pods`] | pods from files in `DATA/agent/pod-manifests` |
 
 mod admit;
+pub mod liveness;
 pub mod mirror;
 pub mod static_pods;
 
@@ -109,6 +111,7 @@ impl Manager {
         (self.listed, self.synced) = (None, false);
         let (mut changes, _watch) = follow(client, &self.context.config.node_name);
         let mut events = self.context.runtime.events();
+        let mut probes = liveness::subscribe();
         self.wake(None);
         let timeout = tokio::time::sleep(API_TIMEOUT);
         tokio::pin!(timeout);
@@ -142,6 +145,7 @@ impl Manager {
                         self.clean_orphans().await;
                     }
                 }
+                Some(()) = probes.recv() => {}
                 Some(uid) = self.finished.1.recv() => self.forget(uid),
                 () = &mut timeout, if waiting => {
                     waiting = false;
