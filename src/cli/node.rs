@@ -7,12 +7,14 @@ mod runtime;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgAction, Args};
 use coracle_apimachinery::names;
 use coracle_common::dns::resolve;
 use coracle_host::addresses;
 use coracle_kubelet::eviction::signals::{TRANSITION_PERIOD, Thresholds};
+use coracle_kubelet::lifecycle::backoff::MAX_RESTART_DELAY;
 use coracle_node::NodeSettings;
 use coracle_server::cluster_settings::named::NONE;
 use coracle_server::join::agreement::CLUSTER_COMPONENTS;
@@ -100,6 +102,9 @@ pub struct NodeArgs {
     /// Time for which a pressure condition outlasts its shortage; 0s selects the default (default: 5m)
     #[arg(long, env = "CORACLE_EVICTION_PRESSURE_TRANSITION_PERIOD", value_name = "DURATION", help_heading = "Node")]
     pub eviction_pressure_transition_period: Option<String>,
+    /// Longest delay before a container that keeps exiting is restarted, from 1s to 5m
+    #[arg(long, default_value = "5m", value_parser = restart_period, value_name = "TIME", help_heading = "Node")]
+    pub max_container_restart_period: Duration,
     /// Resolver configuration for pods with dnsPolicy Default and for names outside the cluster
     #[arg(
         long,
@@ -263,6 +268,7 @@ impl NodeArgs {
             max_pods: self.max_pods,
             eviction: eviction.unwrap_or_default().with_policy(policy),
             pressure_transition: transition.filter(|period| !period.is_zero()).unwrap_or(TRANSITION_PERIOD),
+            max_restart_delay: self.max_container_restart_period,
             reserves,
             cpu_period,
             shutdown,
@@ -374,6 +380,14 @@ fn taint(text: &str) -> Result<Taint, String> {
     let (key, value) = label(&format!("{key}={value}"))?;
     let value = Some(value).filter(|v| !v.is_empty());
     Ok(Taint { key, value, effect: effect.to_owned(), time_added: None })
+}
+
+/// The range is the kubelet's.
+fn restart_period(text: &str) -> Result<Duration, &'static str> {
+    let period = coracle_auth::component_config::duration(text).ok();
+    period
+        .filter(|period| (Duration::from_secs(1)..=MAX_RESTART_DELAY).contains(period))
+        .ok_or("expected a duration from 1s to 5m")
 }
 
 #[cfg(test)]

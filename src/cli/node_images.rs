@@ -6,6 +6,7 @@ use clap::{ArgAction, Args};
 use coracle_images::collect::Thresholds;
 use coracle_images::registry::RegistryOptions;
 use coracle_images::{ImageOptions, Reference};
+use coracle_kubelet::lifecycle::backoff::go_duration;
 
 use super::settings::Faults;
 
@@ -83,6 +84,9 @@ pub struct NodeImageArgs {
     /// Minimum time to keep an unused image
     #[arg(long, default_value = "2m", value_parser = coracle_auth::component_config::duration, value_name = "TIME", help_heading = "Node")]
     pub minimum_image_ttl_duration: std::time::Duration,
+    /// Remove images that have not been used for this long, even if the disk is not full; 0s never does
+    #[arg(long, default_value = "0s", value_parser = coracle_auth::component_config::duration, value_name = "TIME", help_heading = "Node")]
+    pub image_maximum_gc_age: std::time::Duration,
     /// Registry under which images imported from DATA/agent/images are also tagged
     #[arg(long, value_name = "HOST", help_heading = "Node")]
     pub system_default_registry: Option<String>,
@@ -99,13 +103,22 @@ impl NodeImageArgs {
             let text = "expected at most 100, with the low threshold below the high threshold";
             faults.0.push(format!("--image-gc-high-threshold {high} --image-gc-low-threshold {low}: {text}"));
         }
+        let minimum_age = self.minimum_image_ttl_duration;
+        let maximum_age = Some(self.image_maximum_gc_age).filter(|age| !age.is_zero());
+        if let Some(age) = maximum_age.filter(|age| *age <= minimum_age) {
+            faults.0.push(format!(
+                "--image-maximum-gc-age {:?}: expected 0s, or more than the {} of minimum-image-ttl-duration",
+                go_duration(age),
+                go_duration(minimum_age)
+            ));
+        }
         let default = self.system_default_registry.iter().map(|host| ("system-default-registry", host));
         let hosts = default.chain(self.airgap_extra_registry.iter().map(|host| ("airgap-extra-registry", host)));
         let extra_registries = hosts.filter_map(|(flag, host)| faults.check(flag, host, registry(host))).collect();
         ImageOptions {
             extra_registries,
             registries: self.registries.options(),
-            collection: Thresholds { high, low, minimum_age: self.minimum_image_ttl_duration },
+            collection: Thresholds { high, low, minimum_age, maximum_age },
         }
     }
 }

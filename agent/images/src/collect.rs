@@ -1,10 +1,10 @@
-//! Removes images that nobody uses when the disk fills, by the kubelet's thresholds.
+//! Removes images that nobody uses when the disk fills or they get too old, by the kubelet's thresholds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::files::block_size;
@@ -30,11 +30,13 @@ pub struct Thresholds {
     pub low: u8,
     /// Images that came later stay (`imageMinimumGCAge`).
     pub minimum_age: Duration,
+    /// Images that were not used for longer are removed, however empty the disk is (`imageMaximumGCAge`).
+    pub maximum_age: Option<Duration>,
 }
 
 impl Default for Thresholds {
     fn default() -> Self {
-        Self { high: 85, low: 80, minimum_age: Duration::from_secs(120) }
+        Self { high: 85, low: 80, minimum_age: Duration::from_secs(120), maximum_age: None }
     }
 }
 
@@ -44,6 +46,12 @@ impl Thresholds {
     pub fn excess(&self, (size, used): (u64, u64)) -> u64 {
         if used < percent(size, self.high) { 0 } else { used.saturating_sub(percent(size, self.low)) }
     }
+
+    /// Whether an image has been unused for too long. As in the kubelet, that time begins anew with each process.
+    #[must_use]
+    pub fn is_expired(&self, unused_since: Instant, now: Instant) -> bool {
+        self.maximum_age.is_some_and(|maximum| now.saturating_duration_since(unused_since) > maximum)
+    }
 }
 
 /// An image as the collector has seen it.
@@ -52,6 +60,8 @@ struct Seen {
     first: SystemTime,
     /// By a container; never is the beginning of time.
     last_used: SystemTime,
+    /// Monotonic, because the clock of a board without a battery jumps ahead after it has started.
+    unused_since: Instant,
 }
 
 /// Watches the disk of a store.
@@ -95,7 +105,7 @@ impl Collector {
         }
     }
 
-    /// Frees space if the disk is fuller than the high threshold.
+    /// Removes the images beyond the maximum age, and frees space if the disk is fuller than the high threshold.
     ///
     /// # Errors
     /// The outer one is the store's.
@@ -103,7 +113,12 @@ impl Collector {
         // Also on a large disk nobody may come back for what was interrupted.
         self.store.sweep()?;
         let now = SystemTime::now();
-        let candidates = self.candidates(now)?;
+        let began = Instant::now();
+        let is_expired = |(_, seen): &(String, Seen)| self.thresholds.is_expired(seen.unused_since, began);
+        let (expired, candidates): (Vec<_>, Vec<_>) = self.candidates(now)?.into_iter().partition(is_expired);
+        if !expired.is_empty() {
+            self.remove(expired.into_iter().map(|(id, _)| id), u64::MAX)?;
+        }
         let wanted = self.thresholds.excess(disk(&self.store.folder));
         if wanted == 0 {
             return Ok(Ok(()));
@@ -186,11 +201,13 @@ fn choose(
     seen.retain(|id, _| images.iter().any(|(known, ..)| known == id));
     let mut unused = Vec::new();
     for (id, used, kept) in images {
-        let entry = seen.entry(id.clone()).or_insert(Seen { first: now, last_used: SystemTime::UNIX_EPOCH });
+        let new = Seen { first: now, last_used: SystemTime::UNIX_EPOCH, unused_since: Instant::now() };
+        let entry = seen.entry(id.clone()).or_insert(new);
         // The clock may have been set back.
         (entry.first, entry.last_used) = (entry.first.min(now), entry.last_used.min(now));
         if used {
             entry.last_used = now;
+            entry.unused_since = new.unused_since;
         } else if !kept {
             unused.push((id, *entry));
         }
@@ -238,6 +255,25 @@ mod tests {
     }
 
     #[test]
+    fn the_age_of_an_image_counts_from_its_last_use() {
+        let hour = Duration::from_secs(3600);
+        let thresholds = Thresholds { maximum_age: Some(hour), ..Thresholds::default() };
+        let mut seen = BTreeMap::new();
+        let images = |is_used| vec![("idle".to_owned(), false, false), ("used".to_owned(), is_used, false)];
+        choose(&mut seen, images(false), at(1));
+        let between = Instant::now();
+        choose(&mut seen, images(true), at(1_000_000));
+        let unused = choose(&mut seen, images(false), at(2_000_000));
+        let expired = |thresholds: Thresholds, now| {
+            let old = unused.iter().filter(|(_, seen)| thresholds.is_expired(seen.unused_since, now));
+            old.map(|(id, _)| id.as_str()).collect::<Vec<_>>()
+        };
+        assert_eq!(expired(thresholds, between), [""; 0], "a jump of the system clock is no age");
+        assert_eq!(expired(thresholds, between + hour), ["idle"]);
+        assert_eq!(expired(Thresholds::default(), between + hour * 9000), [""; 0]);
+    }
+
+    #[test]
     fn everything_unused_goes_but_what_is_pinned_or_in_the_images_folder() {
         let folder = tempfile::tempdir().unwrap();
         let store = Arc::new(ImageStore::open(&folder.path().join("store"), true).unwrap());
@@ -246,7 +282,7 @@ mod tests {
         collector.remove_unused().unwrap();
         assert_eq!(store.list().unwrap().len(), 1);
         // Thresholds that every disk exceeds: what is kept cannot be freed, and that is said.
-        let always = Thresholds { high: 0, low: 0, minimum_age: Duration::ZERO };
+        let always = Thresholds { high: 0, low: 0, minimum_age: Duration::ZERO, maximum_age: None };
         let result = Collector::new(store.clone(), always).collect().unwrap();
         assert!(result.unwrap_err().to_string().starts_with("Failed to garbage collect required amount of images."));
         assert_eq!(store.list().unwrap().len(), 1);

@@ -128,6 +128,29 @@ async fn a_namespace_beyond_its_share_loses_its_unused_images_and_pulls_again() 
 }
 
 #[tokio::test]
+async fn an_image_beyond_the_maximum_age_is_removed_from_a_disk_that_is_not_full() {
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let registry = registry(&content, false).await;
+    let node = Node::new();
+    node.store.add_builtin(b"program").unwrap();
+    let collector = |maximum_age| {
+        Collector::new(node.store.clone(), Thresholds { high: 100, low: 100, maximum_age, ..Thresholds::default() })
+    };
+    let left = |collector: &Collector| {
+        collector.collect().unwrap().unwrap();
+        node.store.list().unwrap().len()
+    };
+    let images = crate::LocalImages::new(Arc::new(node.puller), Arc::new(collector(None)));
+    crate::Images::pull(&images, "a", &format!("{}/app:1", registry.host), &[], &Progress::default()).await.unwrap();
+    let unlimited = collector(None);
+    assert_eq!([left(&unlimited), left(&unlimited)], [2, 2]);
+    let limited = collector(Some(std::time::Duration::from_nanos(1)));
+    assert_eq!(left(&limited), 2, "the age begins when the collector first sees the image");
+    assert_eq!(left(&limited), 1, "only the pinned image stays");
+}
+
+#[tokio::test]
 async fn an_image_is_pulled_once_and_found_by_tag_and_digest() {
     let content = Content::default();
     push(&content, "1", &["a", "b", "a"]);

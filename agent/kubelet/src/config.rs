@@ -128,6 +128,8 @@ pub struct AgentConfig {
     pub eviction: Thresholds,
     /// How long a pressure condition outlasts its shortage.
     pub pressure_transition: std::time::Duration,
+    /// The longest delay before a container is restarted (`--max-container-restart-period`).
+    pub max_restart_delay: std::time::Duration,
     /// What pods leave to the system and to this process.
     pub reserves: Reserves,
     /// Microseconds in which CPU limits are measured (`--cpu-cfs-quota-period`).
@@ -209,6 +211,7 @@ impl AgentConfig {
             logs: LogOptions::default(),
             max_pods: 110,
             pressure_transition: crate::eviction::signals::TRANSITION_PERIOD,
+            max_restart_delay: crate::lifecycle::backoff::MAX_RESTART_DELAY,
             eviction: Thresholds::default(),
             reserves: Reserves::default(),
             cpu_period: CPU_PERIOD,

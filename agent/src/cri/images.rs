@@ -85,7 +85,7 @@ impl RemoteImages {
         }
     }
 
-    /// Removes unused images whenever their disk is too full; `report` gets what could not be freed. Never returns.
+    /// Removes unused images that are too old, or whose disk is too full; `report` gets what could not be freed. Never returns.
     pub(crate) async fn collect(self: Arc<Self>, report: impl Fn(String)) {
         loop {
             match self.collect_once().await {
@@ -98,7 +98,10 @@ impl RemoteImages {
     }
 
     async fn collect_once(&self) -> ImageResult<Option<InsufficientSpaceFreed>> {
-        let mut unused = self.unused().await?;
+        let began = Instant::now();
+        let is_expired = |(since, _): &(Instant, Image)| self.thresholds.is_expired(*since, began);
+        let (expired, mut unused): (Vec<_>, Vec<_>) = self.unused().await?.into_iter().partition(is_expired);
+        self.remove_until(expired, u64::MAX).await?;
         let disks: wire::ImageFsInfoResponse = self.endpoint.query("ImageFsInfo", &()).await.map_err(failed)?;
         let folder = disks.image_filesystems.into_iter().find_map(|disk| disk.mountpoint).unwrap_or_default();
         let wanted = self.thresholds.excess(collect::disk(Path::new(&folder.value)));

@@ -7,7 +7,8 @@ use coracle_schema::text::Error;
 use coracle_schema::yaml::{self, Content, Node};
 
 /// Fields whose flag is not their name with hyphens.
-const RENAMED: [(&str, &str); 7] = [
+const RENAMED: [(&str, &str); 8] = [
+    ("crashLoopBackOff.maxContainerRestartPeriod", "max-container-restart-period"),
     ("failCgroupV1", "fail-cgroupv1"),
     ("imageGCHighThresholdPercent", "image-gc-high-threshold"),
     ("imageGCLowThresholdPercent", "image-gc-low-threshold"),
@@ -16,6 +17,9 @@ const RENAMED: [(&str, &str); 7] = [
     ("podPidsLimit", "pod-max-pids"),
     ("staticPodPath", "pod-manifest-path"),
 ];
+
+/// A field whose members are settings of their own.
+const SECTION: &str = "crashLoopBackOff";
 
 /// The fields that the kubelet merges key by key, with their values in k3s's own drop-in.
 const MAPS: [(&str, &str); 6] = [
@@ -61,12 +65,20 @@ pub fn read(path: &Path) -> Result<Vec<Field>, Error> {
     else {
         return Err(Error::new("expected kind: KubeletConfiguration").in_file(path));
     };
-    let set = entries.iter().filter(|entry| !["apiVersion", "kind"].contains(&&*entry.key) && !entry.value.is_null());
-    let fields = set.map(|entry| Field {
-        name: entry.key.clone(),
+    let mut named = Vec::new();
+    for entry in entries.iter().filter(|entry| !["apiVersion", "kind"].contains(&&*entry.key)) {
+        match &entry.value.content {
+            Content::Mapping(members) if entry.key == SECTION => {
+                named.extend(members.iter().map(|member| (format!("{SECTION}.{}", member.key), member)));
+            }
+            _ => named.push((entry.key.clone(), entry)),
+        }
+    }
+    let fields = named.into_iter().filter(|(_, entry)| !entry.value.is_null()).map(|(name, entry)| Field {
         line: entry.line,
-        flag: flag_name(&entry.key),
-        value: flag_value(&entry.key, &entry.value),
+        flag: flag_name(&name),
+        value: flag_value(&name, &entry.value),
+        name,
     });
     Ok(fields.collect())
 }

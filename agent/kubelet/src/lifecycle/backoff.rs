@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 /// First restart delay.
 pub const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(10);
-/// Longest restart delay.
+/// Longest restart delay, unless the node has a shorter one.
 pub const MAX_RESTART_DELAY: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone)]
@@ -15,13 +15,25 @@ struct Entry {
 }
 
 /// Restart delays by container or image: the first restart is immediate, then 10 s doubling to 5 min; a container that
-/// ran for twice the limit starts over.
-#[derive(Debug, Clone, Default)]
+/// ran for 10 min starts over, also under a lower limit.
+#[derive(Debug, Clone)]
 pub struct Backoffs {
     entries: HashMap<String, Entry>,
+    limit: Duration,
+}
+
+impl Default for Backoffs {
+    fn default() -> Self {
+        Self::up_to(MAX_RESTART_DELAY)
+    }
 }
 
 impl Backoffs {
+    /// No delay exceeds `limit`, not even the first.
+    pub fn up_to(limit: Duration) -> Self {
+        Self { entries: HashMap::new(), limit }
+    }
+
     /// The delay under which `key` still is, counted from the failure at `since`; `None` when it may go on.
     pub fn waiting(&self, key: &str, since: SystemTime, now: SystemTime) -> Option<Waiting> {
         let entry = self.entries.get(key)?;
@@ -30,7 +42,7 @@ impl Backoffs {
         }
         let passed = match now.duration_since(since) {
             // The clock was set back since the failure.
-            Err(ahead) if ahead.duration() > MAX_RESTART_DELAY => return None,
+            Err(ahead) if ahead.duration() > self.limit => return None,
             passed => passed.unwrap_or_default(),
         };
         let left = entry.delay.checked_sub(passed).filter(|left| !left.is_zero())?;
@@ -40,10 +52,10 @@ impl Backoffs {
     /// Notes a restart after the failure at `since`: the next one waits longer.
     pub fn escalate(&mut self, key: &str, since: SystemTime, now: SystemTime) {
         let delay = match self.entries.get(key) {
-            Some(entry) if !expired(since, entry.updated) => (entry.delay * 2).min(MAX_RESTART_DELAY),
+            Some(entry) if !expired(since, entry.updated) => entry.delay * 2,
             _ => INITIAL_RESTART_DELAY,
         };
-        self.entries.insert(key.to_owned(), Entry { delay, updated: now });
+        self.entries.insert(key.to_owned(), Entry { delay: delay.min(self.limit), updated: now });
     }
 
     /// Forgets a key: it succeeded.
@@ -97,6 +109,19 @@ mod tests {
             backoffs.escalate("c", at(12), at(12));
         }
         assert_eq!(go_duration(backoffs.waiting("c", at(12), at(12)).unwrap().delay), "5m0s");
+    }
+
+    #[test]
+    fn no_delay_exceeds_the_limit_of_the_node() {
+        let delays = |limit| {
+            let mut backoffs = Backoffs::up_to(Duration::from_secs(limit));
+            [0, 500, 1000, 1500].map(|time| {
+                backoffs.escalate("c", at(time), at(time));
+                backoffs.waiting("c", at(time), at(time)).unwrap().delay.as_secs()
+            })
+        };
+        assert_eq!(delays(30), [10, 20, 30, 30]);
+        assert_eq!(delays(2), [2; 4]);
     }
 
     #[test]
