@@ -9,6 +9,7 @@ lifecycle     the part `objects`, with `mutations`
 pair          sends a request to both servers, each a `server`
 normalize     masks what differs between any two clusters
 compare       classifies the differences of two responses, using `diff`
+known         the list of known differences
 report        counts and prints them
 
 Wherever two values appear together, upstream's comes first.
