@@ -1,8 +1,13 @@
-//! One pod's link: a routed veth pair with host addresses.
+//! One pod's link: a routed veth pair.
 //!
-//! The pod has `<ip>/32` on `eth0` and one route, to everything, by a link-local gateway that is the node's end of the
-//! pair; the node has a route to the pod's address by its end. Both ends know each other's hardware address, so there
-//! is no ARP, no neighbour discovery and no bridge.
+//! The pod sees what it would under Flannel, on which VPN clients rely: the node's range as its subnet, and routes to the cluster
+//! and to everything else through the [gateway](super::gateway). The node has a route to the pod's address by its end.
+//!
+//! There is no bridge. Two more specific routes lead the subnet through the gateway too, and both ends know each other's hardware
+//! address, so no packet waits for ARP or neighbour discovery, and pods cannot fill the kernel's table of neighbours.
+//!
+//! The probes of `coracle status` and sandboxes of previous releases have no subnet, but only a default route through a
+//! link-local gateway. Both kinds look the same to the node.
 //!
 //! Everything here blocks and [`join`] changes the calling thread's namespace for good: it runs on a thread of its own,
 //! which ends with it.
@@ -16,12 +21,12 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use nix::sched::{CloneFlags, setns};
 
-use super::NetworkError;
 use super::bandwidth::{self, Bandwidth};
 use super::names::{POD_GATEWAY_V4, POD_GATEWAY_V6, POD_LINK};
 use super::netlink::message::Batch;
 use super::netlink::route::{Mac, Route, SCOPE_UNIVERSE, Veth};
 use super::netlink::{NetlinkError, Socket};
+use super::{NetworkError, gateway};
 
 /// `IPV4_DEVCONF_RP_FILTER`.
 pub(crate) const RP_FILTER: u16 = 8;
@@ -29,9 +34,12 @@ pub(crate) const RP_FILTER: u16 = 8;
 const ROUTE_LOCALNET: u16 = 26;
 /// `IPV4_DEVCONF_SEND_REDIRECTS`.
 const SEND_REDIRECTS: u16 = 6;
+/// `IPV4_DEVCONF_PROXY_ARP`.
+const PROXY_ARP: u16 = 3;
 /// On the node's end: pods cannot send from foreign addresses; node ports answer on 127.0.0.1; a pod that reaches
-/// another one by the node is not notified of a shorter way.
-const NODE_SIDE: [(u16, u32); 3] = [(RP_FILTER, 1), (ROUTE_LOCALNET, 1), (SEND_REDIRECTS, 0)];
+/// another one by the node is not notified of a shorter way; a pod that copies the route of its subnet to another table
+/// still reaches its neighbours.
+const NODE_SIDE: [(u16, u32); 4] = [(RP_FILTER, 1), (ROUTE_LOCALNET, 1), (SEND_REDIRECTS, 0), (PROXY_ARP, 1)];
 
 /// How long a new pair may take until both sides carry packets, and how often it is checked.
 const CARRIER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,6 +48,8 @@ const CARRIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// What a pod's link looks like.
 #[derive(Debug, Clone, Default)]
 pub struct PodLink {
+    /// The instance whose link this is.
+    pub instance_id: String,
     /// Name on the node's side.
     pub name: String,
     /// Owner, for the eye and for the teardown.
@@ -50,17 +60,30 @@ pub struct PodLink {
     pub pod_mac: Mac,
     /// Addresses of the pod.
     pub ips: Vec<IpAddr>,
+    /// The node's ranges that contain them.
+    pub subnets: Vec<IpNet>,
+    /// The ranges of the pods of all nodes.
+    pub cluster_cidrs: Vec<IpNet>,
     /// MTU of both sides.
     pub mtu: u32,
     /// Its limits.
     pub bandwidth: Bandwidth,
-    /// For a pod that may get further links: the cluster's ranges, which stay on this one, as do responses from its addresses.
+    /// For a pod that may get further links: the ranges of Services, which stay on this one, as do responses from its addresses.
     pub pinned_ranges: Vec<IpNet>,
 }
 
 impl PodLink {
     fn has_ipv6(&self) -> bool {
         self.ips.iter().any(IpAddr::is_ipv6)
+    }
+
+    fn subnet_of(&self, ip: IpAddr) -> Option<IpNet> {
+        self.subnets.iter().copied().find(|subnet| subnet.contains(&ip))
+    }
+
+    /// The addresses that have a subnet, each with it.
+    pub(crate) fn ips_in_subnets(&self) -> impl Iterator<Item = (IpAddr, IpNet)> {
+        self.ips.iter().filter_map(|ip| Some((*ip, self.subnet_of(*ip)?)))
     }
 }
 
@@ -69,20 +92,22 @@ pub fn join(link: &PodLink, netns: &Path) -> Result<(), NetworkError> {
     let namespace = |source: std::io::Error| NetworkError::Namespace { path: netns.to_owned(), source };
     let pod = File::open(netns).map_err(namespace)?;
     let mut node = Socket::route().map_err(NetlinkError::from)?;
+    gateway::assign(&mut node, &link.instance_id, &link.subnets)?;
     create(&mut node, link, &pod)?;
-    node_side(&mut node, link)?;
+    let mut device = node_side(&mut node, link)?;
     setns(&pod, CloneFlags::CLONE_NEWNET).map_err(|errno| namespace(errno.into()))?;
-    match pod_side(link) {
-        Ok(()) => {}
+    let gateways = match pod_side(link) {
+        Ok(gateways) => gateways,
         // The pair exists and its other end is elsewhere: it is a former sandbox's.
         Err(NetlinkError::Answer(_)) => {
             remove(&mut node, &link.name)?;
             create(&mut node, link, &pod)?;
-            node_side(&mut node, link)?;
-            pod_side(link)?;
+            device = node_side(&mut node, link)?;
+            pod_side(link)?
         }
         Err(error) => return Err(error.into()),
-    }
+    };
+    route_to_pod(&mut node, link, device, &gateways)?;
     Ok(await_carrier(&mut node, &link.name)?)
 }
 
@@ -104,8 +129,7 @@ pub fn remove(node: &mut Socket, name: &str) -> Result<(), NetlinkError> {
 }
 
 fn create(node: &mut Socket, link: &PodLink, pod: &File) -> Result<(), NetlinkError> {
-    let mut batch = Batch::new();
-    batch.add_veth(&Veth {
+    node.ensure_veth(&Veth {
         name: &link.name,
         alias: &link.alias,
         mac: link.node_mac,
@@ -113,48 +137,94 @@ fn create(node: &mut Socket, link: &PodLink, pod: &File) -> Result<(), NetlinkEr
         peer_mac: link.pod_mac,
         peer_netns: pod.as_raw_fd(),
         mtu: link.mtu,
-    });
-    match node.apply(&mut batch) {
-        Err(error) if error.errno() == Some(libc::EEXIST) => Ok(()),
-        result => result,
-    }
+    })
 }
 
-fn node_side(node: &mut Socket, link: &PodLink) -> Result<(), NetlinkError> {
+/// Returns the index of the node's end.
+fn node_side(node: &mut Socket, link: &PodLink) -> Result<u32, NetlinkError> {
     let Some(found) = node.link(&link.name)? else { return Err(NetlinkError::Answer("create the veth pair")) };
     let mut batch = Batch::new();
     if found.alias != link.alias {
         batch.set_alias(found.index, &link.alias);
     }
     bandwidth::limit(node, &mut batch, link, found.index)?;
+    batch.clear_proxy_delay(found.index);
     batch.set_up(found.index, &NODE_SIDE, link.has_ipv6());
+    node.apply(&mut batch)?;
+    Ok(found.index)
+}
+
+/// A pod that has a subnet gets the node's packets from its gateway, so that probes work whatever its default route is.
+fn route_to_pod(node: &mut Socket, link: &PodLink, device: u32, gateways: &[IpAddr]) -> Result<(), NetlinkError> {
+    let mut batch = Batch::new();
     for ip in &link.ips {
-        batch.add_neighbour(found.index, *ip, link.pod_mac);
-        batch.add_route(&Route::by(found.index, IpNet::from(*ip)));
+        let source = link.subnet_of(*ip).map(gateway::address).filter(|gateway| gateways.contains(gateway));
+        batch.add_neighbour(device, *ip, link.pod_mac);
+        batch.add_route(&Route { source, ..Route::by(device, IpNet::from(*ip)) });
     }
     node.apply(&mut batch)
 }
 
-/// Runs in the pod's namespace.
-fn pod_side(link: &PodLink) -> Result<(), NetlinkError> {
+/// Runs in the pod's namespace, and returns the addresses that the pod knows as the node's.
+///
+/// A link that is configured belongs to the pod. A restored default route would lead its traffic past its VPN.
+fn pod_side(link: &PodLink) -> Result<Vec<IpAddr>, NetlinkError> {
     let mut pod = Socket::route()?;
     let Some(found) = pod.link(POD_LINK)? else { return Err(NetlinkError::Answer("find the pod's link")) };
-    let Some(loopback) = pod.link("lo")? else { return Err(NetlinkError::Answer("find the loopback link")) };
-    let mut batch = Batch::new();
-    batch.set_up(loopback.index, &[], true);
-    batch.set_up(found.index, &[], link.has_ipv6());
-    for ip in &link.ips {
-        let gateway = if ip.is_ipv4() { POD_GATEWAY_V4 } else { POD_GATEWAY_V6 };
-        let everything = IpNet::new_assert(if ip.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() }, 0);
-        batch.add_address(found.index, IpNet::from(*ip), SCOPE_UNIVERSE);
-        batch.add_neighbour(found.index, gateway, link.node_mac);
-        for to in link.pinned_ranges.iter().filter(|range| everything.contains(*range)).chain([&everything]) {
-            batch.add_route(&Route { via: Some(gateway), source: Some(*ip), ..Route::by(found.index, *to) });
+    let addresses = pod.addresses()?;
+    let is_configured = found.is_up && link.ips.iter().all(|ip| addresses.contains(&(found.index, *ip)));
+    if !is_configured {
+        let Some(loopback) = pod.link("lo")? else { return Err(NetlinkError::Answer("find the loopback link")) };
+        let mut batch = Batch::new();
+        batch.set_up(loopback.index, &[], true);
+        batch.set_up(found.index, &[], link.has_ipv6());
+        for ip in &link.ips {
+            match link.subnet_of(*ip) {
+                Some(subnet) => with_subnet(&mut batch, link, found.index, *ip, subnet),
+                None => without_subnet(&mut batch, link, found.index, *ip),
+            }
         }
-        // Probes come from the node's address, which a macvlan link on the same network cannot reach.
-        if !link.pinned_ranges.is_empty() {
-            batch.route_by_source(*ip, found.index, gateway);
-        }
+        pod.apply(&mut batch)?;
     }
-    pod.apply(&mut batch)
+    Ok(pod.neighbours(found.index)?.into_iter().map(|(ip, _)| ip).collect())
+}
+
+/// The ingress proxy sends from the first address of the subnet, so the pod's kernel must treat that as any other.
+fn with_subnet(batch: &mut Batch, link: &PodLink, device: u32, ip: IpAddr, subnet: IpNet) {
+    let gateway = gateway::address(subnet);
+    if ip.is_ipv4() {
+        batch.add_address(device, IpNet::new_assert(ip, subnet.prefix_len()), SCOPE_UNIVERSE);
+        // It is a broadcast address before Linux 5.14, and proxy ARP does not respond for it.
+        batch.delete_broadcast_route(device, subnet.network());
+        batch.add_neighbour(device, subnet.network(), link.node_mac);
+    } else {
+        // With the subnet's prefix, a pod that forwards would claim it as the anycast address of routers (RFC 4291 section 2.6.1).
+        batch.add_address(device, IpNet::from(ip), SCOPE_UNIVERSE);
+        batch.add_plain_route(device, subnet, None);
+        // IPv6 accepts a next hop only if its most specific route is on the link.
+        batch.add_plain_route(device, IpNet::from(gateway), None);
+    }
+    batch.add_neighbour(device, gateway, link.node_mac);
+    let everything = everything(ip);
+    let halves = subnet.subnets(subnet.prefix_len() + 1).into_iter().flatten();
+    let ranges = link.cluster_cidrs.iter().chain(&link.pinned_ranges).copied();
+    for to in halves.chain(ranges.filter(|range| everything.contains(range))).chain([everything]) {
+        batch.add_plain_route(device, to, Some(gateway));
+    }
+    // Clients of node ports come from the node's network, which a macvlan link also has a route to.
+    if !link.pinned_ranges.is_empty() {
+        batch.route_by_source(ip, device, gateway);
+    }
+}
+
+fn without_subnet(batch: &mut Batch, link: &PodLink, device: u32, ip: IpAddr) {
+    let gateway = if ip.is_ipv4() { POD_GATEWAY_V4 } else { POD_GATEWAY_V6 };
+    batch.add_address(device, IpNet::from(ip), SCOPE_UNIVERSE);
+    batch.add_neighbour(device, gateway, link.node_mac);
+    batch.add_route(&Route { via: Some(gateway), source: Some(ip), ..Route::by(device, everything(ip)) });
+}
+
+/// All addresses of the family of `ip`.
+fn everything(ip: IpAddr) -> IpNet {
+    IpNet::new_assert(ip, 0).trunc()
 }

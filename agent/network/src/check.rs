@@ -142,6 +142,7 @@ fn settings(family: Family, address: &str) -> Settings {
         node_ip: ip,
         has_cni: false,
         overlay_ip: None,
+        gateway: None,
         ingress_source: None,
         translates_ingress: false,
         redirects: None,

@@ -55,11 +55,13 @@ pub fn prepare(config: &NetworkConfig) -> Result<HostFacts, NetworkError> {
         batch.add_address(loopback.index, IpNet::from(*dns), SCOPE_HOST);
     }
     socket.apply(&mut batch)?;
-    let sink = services_link(&mut socket, config, loopback.index)?;
     let mut batch = Batch::new();
     for cidr in &config.service_cidrs {
         let source = services_source(config, &addresses, *cidr);
-        let device = if cidr.addr().is_ipv6() { sink } else { loopback.index };
+        // Packets are rewritten or refused before they get to the device. For IPv6, Linux turns routes to the loopback link into
+        // unreachable ones (`fib6_is_reject`).
+        let device =
+            if cidr.addr().is_ipv6() { services_link(&mut socket, &config.instance_id)? } else { loopback.index };
         batch.add_route(&Route { source, ..Route::by(device, *cidr) });
     }
     socket.apply(&mut batch)?;
@@ -100,38 +102,37 @@ fn services_source(config: &NetworkConfig, addresses: &[(u32, IpAddr)], cidr: Ip
     config.node_ips.iter().copied().find(|ip| same_family(*ip, cidr) && is_local(addresses, *ip))
 }
 
-/// Where routes to IPv6 Services lead: packets are rewritten or refused before they get there. Linux makes routes to
-/// the loopback link unreachable ones for IPv6 (`fib6_is_reject`), so it is a link of its own, of the kind that there is
-/// wherever there are pods.
-fn services_link(socket: &mut Socket, config: &NetworkConfig, loopback: u32) -> Result<u32, NetworkError> {
+/// The index of a link that carries nothing, of the kind that there is wherever there are pods. It is created on first use, in
+/// the namespace of the calling thread.
+pub(crate) fn services_link(socket: &mut Socket, instance_id: &str) -> Result<u32, NetworkError> {
     use std::os::fd::AsRawFd;
-    if !config.service_cidrs.iter().any(|cidr| cidr.addr().is_ipv6()) {
-        return Ok(loopback);
-    }
-    let [name, other] = names::services_links(&config.instance_id);
-    let path = std::path::PathBuf::from("/proc/thread-self/ns/net");
-    let here = std::fs::File::open(&path).map_err(|source| NetworkError::Namespace { path, source })?;
+    let [name, other] = names::services_links(instance_id);
+    let alias = names::link_alias(instance_id, "services");
     if socket.link(&name)?.is_none() {
-        let (mac, peer_mac) = names::macs(&config.instance_id, "services");
-        let mut batch = Batch::new();
-        batch.add_veth(&Veth {
+        let path = std::path::PathBuf::from("/proc/thread-self/ns/net");
+        let here = std::fs::File::open(&path).map_err(|source| NetworkError::Namespace { path, source })?;
+        let (mac, peer_mac) = names::macs(instance_id, "services");
+        let peer_netns = here.as_raw_fd();
+        socket.ensure_veth(&Veth {
             name: &name,
-            alias: &names::link_alias(&config.instance_id, "services"),
+            alias: &alias,
             mac,
             peer_name: &other,
             peer_mac,
-            peer_netns: here.as_raw_fd(),
+            peer_netns,
             mtu: ETHERNET,
-        });
-        socket.apply(&mut batch)?;
+        })?;
     }
     let (Some(link), Some(other)) = (socket.link(&name)?, socket.link(&other)?) else {
         return Err(NetlinkError::Answer("create the link for Services").into());
     };
     let mut batch = Batch::new();
-    batch.set_alias(link.index, &names::link_alias(&config.instance_id, "services"));
-    batch.set_up(link.index, &[], false);
-    batch.set_up(other.index, &[], false);
+    if link.alias != alias {
+        batch.set_alias(link.index, &alias);
+    }
+    for end in [&link, &other].into_iter().filter(|end| !end.is_up) {
+        batch.set_up(end.index, &[], false);
+    }
     socket.apply(&mut batch)?;
     Ok(link.index)
 }

@@ -16,6 +16,9 @@
 //! | [`diagnosis`] | the probes of `coracle status` |
 //! | [`attach`] | one pod's veth pair |
 //! | [`bandwidth`] | the queues that limit it |
+//! | [`gateway`] | the node's address in its pod range |
+//! | `tunnels` | which pods route through a VPN of their own |
+//! | `modules` | kernel modules that pods rely on |
 //! | [`cni`] | pods on the network of CNI plug-ins |
 //! | [`announce`] | ARP and NDP for addresses of load balancers and for the API address |
 //! | [`nodes`] | what is kept of Node objects |
@@ -50,11 +53,13 @@ pub mod diagnosis;
 pub mod dns;
 mod feed;
 mod firewall;
+pub mod gateway;
 pub mod host;
 pub mod ingress;
 pub mod ipam;
 mod mailbox;
 pub mod migration;
+mod modules;
 pub mod names;
 pub mod netlink;
 pub mod network;
@@ -70,6 +75,7 @@ mod routing;
 pub mod scrapers;
 pub mod sysctl;
 pub mod teardown;
+mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -10,7 +10,7 @@ use super::netlink::route::Mac;
 pub const LINK_PREFIX: &str = "cv";
 /// The pod's link in its own namespace.
 pub const POD_LINK: &str = "eth0";
-/// Where pods send everything: answered by the node's end of the link, whatever addresses the node has.
+/// The gateway of a link without a subnet: answered by the node's end of the link, whatever addresses the node has.
 pub const POD_GATEWAY_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
 /// As [`POD_GATEWAY_V4`].
 pub const POD_GATEWAY_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
@@ -28,7 +28,7 @@ pub fn wireguard_link(instance_id: &str) -> String {
     format!("{OVERLAY_PREFIX}w-{instance_id}")
 }
 
-/// The link that IPv6 Services are routed to (`cos-<id>`), and its other end, where nothing ever arrives.
+/// The link that has the gateways of pods and that IPv6 Services are routed to (`cos-<id>`), and its other end, where nothing arrives.
 pub fn services_links(instance_id: &str) -> [String; 2] {
     ["s", "t"].map(|end| format!("{OVERLAY_PREFIX}{end}-{instance_id}"))
 }

@@ -1,6 +1,6 @@
 //! Puts back what others take away of the node's part of the network: forwarding, the cluster DNS address, the routes to Services,
 //! and the links, routes and neighbours of pods. (The overlay and the service proxy do the same for theirs.) Also keeps our
-//! routing rules, and reports what collides with the cluster's network.
+//! routing rules, reports what collides with the cluster's network, and lends its thread to [`Tunnels`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,12 +17,13 @@ use parking_lot::Mutex;
 
 use super::attach::{self, PodLink};
 use super::config::NetworkConfig;
-use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
+use super::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use super::netlink::changes::{self, HOST_GROUPS};
 use super::netlink::route::is_loss;
 use super::netlink::rule::concerns_routing;
 use super::netlink::{NetlinkError, Socket};
-use super::{NetworkError, conflicts, host, names, routing};
+use super::tunnels::Tunnels;
+use super::{NetworkError, cni, conflicts, gateway, host, ipam, names, proxy, routing};
 
 /// A read of the kernel begins when nothing new came for so long …
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
@@ -41,6 +42,8 @@ pub(crate) enum Input {
     Disturbed,
     /// The node has these addresses now.
     NodeIps(Vec<IpAddr>),
+    /// A pod may have changed its routes.
+    PodRouting,
 }
 
 /// The pods that are attached, by uid. Whoever detaches one takes it out first: as long as the lock is held nothing is mended.
@@ -57,24 +60,44 @@ pub(crate) struct AttachedPod {
 ///
 /// # Errors
 /// No netlink socket or no thread.
-pub(crate) fn start(config: &NetworkConfig, pods: Attached) -> io::Result<Mailbox<Input>> {
+pub(crate) fn start(
+    config: &NetworkConfig,
+    pods: Attached,
+    proxy: Option<Informer<proxy::Input>>,
+) -> io::Result<Mailbox<Input>> {
     let (sender, inbox) = mailbox();
     let ranges = [&config.cluster_cidrs[..], &config.service_cidrs].concat();
     let relevant = move |header: &super::netlink::Header, payload: &[u8]| {
         is_loss(header.kind, payload) || concerns_routing(header.kind, payload, &ranges)
     };
     changes::listen("host-changes", Socket::route()?, &HOST_GROUPS, relevant, sender.informer(), Input::Disturbed)?;
-    let mut worker = Worker { config: config.clone(), pods, mended: BTreeMap::new(), retry: None };
+    let tunnels = proxy.and_then(|proxy| {
+        let tunnels = Tunnels::follow(proxy, config.cluster_cidrs.clone(), sender.informer());
+        tunnels.inspect_err(|error| tracing::warn!(%error, "cannot follow the routes of pods with a VPN")).ok()
+    });
+    let mut worker =
+        Worker { config: config.clone(), pods, tunnels, due: Due::default(), mended: BTreeMap::new(), retry: None };
     sender.send(Input::Disturbed);
+    sender.send(Input::PodRouting);
     std::thread::Builder::new()
         .name("host-network".into())
         .spawn(move || Task::HostNetwork.run_blocking("", &mut |_| worker.run(&inbox)))?;
     Ok(sender)
 }
 
+/// What has to be read again.
+#[derive(Default)]
+struct Due {
+    node: bool,
+    pod_routes: bool,
+}
+
 struct Worker {
     config: NetworkConfig,
     pods: Attached,
+    /// `None` without a service proxy.
+    tunnels: Option<Tunnels>,
+    due: Due,
     /// When links of pods were put back.
     mended: BTreeMap<String, Instant>,
     /// When to check again although nothing is new.
@@ -89,8 +112,19 @@ impl Worker {
                 Err(Nothing::Yet) => {}
                 Err(Nothing::Ever) => return,
             }
-            if !inbox.coalesce(DEBOUNCE_DELAY, MAX_DEBOUNCE_DELAY, |input| self.take(input)) {
+            // The longer delay bounds the work that a pod can cause by changing its routes.
+            let quiet = if self.due.node { DEBOUNCE_DELAY } else { MAX_DEBOUNCE_DELAY };
+            if !inbox.coalesce(quiet, MAX_DEBOUNCE_DELAY, |input| self.take(input)) {
                 return;
+            }
+            let due = std::mem::take(&mut self.due);
+            // A pod with a tunnel may have gone, and left its address to another.
+            if let Some(tunnels) = self.tunnels.as_mut().filter(|tunnels| due.pod_routes || !tunnels.is_empty()) {
+                let pods = self.pods.lock().values().cloned().collect();
+                tunnels.update(pods, &self.config.node_ips);
+            }
+            if !due.node && self.retry.is_none() {
+                continue;
             }
             let outcome = self.repair();
             self.retry = match (&outcome, self.retry) {
@@ -110,8 +144,13 @@ impl Worker {
     }
 
     fn take(&mut self, input: Input) {
-        if let Input::NodeIps(ips) = input {
-            self.config.node_ips = ips;
+        match input {
+            Input::Disturbed => self.due.node = true,
+            Input::PodRouting => self.due.pod_routes = true,
+            Input::NodeIps(ips) => {
+                self.config.node_ips = ips;
+                self.due = Due { node: true, pod_routes: true };
+            }
         }
     }
 
@@ -125,7 +164,7 @@ impl Worker {
     fn check_routing(&self) -> Result<(), NetlinkError> {
         let NetworkConfig { cluster_cidrs, service_cidrs, backend, findings, .. } = &self.config;
         // The plug-in has links and routes in both ranges, and routing rules that ours must not precede.
-        if super::cni::is_active(&self.config.agent_dir) {
+        if cni::is_active(&self.config.agent_dir) {
             findings.set(Code::NetworkOverlap, None);
             return routing::protect(&[]);
         }
@@ -147,6 +186,12 @@ impl Worker {
     fn repair_pods(&mut self) -> Result<bool, NetworkError> {
         let mut socket = Socket::route().map_err(NetlinkError::from)?;
         let pods = self.pods.lock();
+        let agent_dir = &self.config.agent_dir;
+        // The current ranges count without pods too, since one may be joining.
+        let mut subnets =
+            if cni::is_active(agent_dir) { Vec::new() } else { ipam::stored_ranges(&agent_dir.join("ipam")) };
+        subnets.extend(pods.values().flat_map(|pod| &pod.link.subnets));
+        gateway::retain(&mut socket, &self.config.instance_id, &subnets)?;
         self.mended.retain(|_, at| at.elapsed() < POD_REPAIR_INTERVAL);
         let mut result = Ok(false);
         for (uid, pod) in incomplete(&mut socket, &pods)? {

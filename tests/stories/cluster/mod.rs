@@ -9,7 +9,7 @@
 //! - `disks`: disks that stall, fail and lose power
 //! - `client`, `load`, `history`: clients, their responses, and whether that can be
 //! - `accidents`: all faults composed at random
-//! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `address`, `api_address`, `agents`, `alerts`, `alone`, `clocks`, `dead_machine`, `failover`, `watch`, `witness`, `families`, `load_balancer`, `network_policy`, `node_identity`, `overlay`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
+//! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `address`, `api_address`, `agents`, `alerts`, `alone`, `clocks`, `dead_machine`, `failover`, `watch`, `witness`, `families`, `load_balancer`, `network_policy`, `node_identity`, `overlay`, `pod_routes`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
 
 mod client;
 mod disks;
@@ -42,6 +42,7 @@ mod operations;
 mod overlay;
 mod partition;
 mod pod_certificates;
+mod pod_routes;
 mod recovery;
 mod releases;
 mod server_copies;

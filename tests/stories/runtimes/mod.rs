@@ -151,7 +151,7 @@ fn await_no_remains(server: &Server) {
             folder.to_str()?.starts_with(&pods).then(|| process.path().display().to_string())
         });
         let mut left: Vec<String> = shims.collect();
-        let links = links.lines().filter(|link| !link.starts_with("eth0@"));
+        let links = links.lines().filter(|link| !["eth0@", "cos-", "cot-"].iter().any(|own| link.starts_with(own)));
         let mounts = mounts.lines().filter(|mount| mount.contains(&pods));
         left.extend(cgroups.lines().chain(files.lines()).chain(links).chain(mounts).map(str::to_owned));
         if left.is_empty() { Ok(()) } else { Err(left.join("\n")) }

@@ -189,6 +189,11 @@ impl Socket {
         set_value(&self.fd, libc::NETLINK_ADD_MEMBERSHIP, group)
     }
 
+    /// Also receive the notifications of the namespaces that links of this one lead to.
+    pub fn subscribe_to_peers(&self) -> io::Result<()> {
+        set_option(&self.fd, libc::NETLINK_LISTEN_ALL_NSID)
+    }
+
     /// The socket's own address; the kernel names it in the notifications of what this socket changed.
     pub fn port(&self) -> io::Result<u32> {
         let address: NetlinkAddr = getsockname(self.fd.as_raw_fd())?;

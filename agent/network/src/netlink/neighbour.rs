@@ -9,6 +9,11 @@ use super::{NetlinkError, Socket};
 const RTM_NEWNEIGH: u16 = 28;
 pub(super) const RTM_DELNEIGH: u16 = 29;
 const RTM_GETNEIGH: u16 = 30;
+const RTM_SETNEIGHTBL: u16 = 67;
+const NDTA_NAME: u16 = 1;
+const NDTA_PARMS: u16 = 6;
+const NDTPA_IFINDEX: u16 = 1;
+const NDTPA_PROXY_DELAY: u16 = 13;
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
 const NUD_PERMANENT: u16 = 0x80;
@@ -30,6 +35,18 @@ impl Batch {
             header(message, family(ip), device, 0);
             message.attr(NDA_DST, &octets(ip));
             message.attr(NDA_LLADDR, &mac);
+        });
+    }
+
+    /// Has a link respond at once to ARP requests for other machines. By default it waits up to 800 ms.
+    pub fn clear_proxy_delay(&mut self, device: u32) {
+        self.push("turn off the delay of proxy ARP", &[], RTM_SETNEIGHTBL, ACK, |message| {
+            message.raw(&[libc::AF_INET as u8, 0, 0, 0]);
+            message.attr_str(NDTA_NAME, "arp_cache");
+            message.nest(NDTA_PARMS, |parameters| {
+                parameters.attr_u32(NDTPA_IFINDEX, device);
+                parameters.attr(NDTPA_PROXY_DELAY, &0_u64.to_ne_bytes());
+            });
         });
     }
 

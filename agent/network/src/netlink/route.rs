@@ -46,12 +46,17 @@ const NETCONFA_FORWARDING: u16 = 2;
 const NETCONFA_IFINDEX_ALL: u32 = u32::MAX;
 
 const RTA_DST: u16 = 1;
+const RTA_SRC: u16 = 2;
 const RTA_OIF: u16 = 4;
 const RTA_GATEWAY: u16 = 5;
 const RTA_PREFSRC: u16 = 7;
 const RTNH_F_ONLINK: u32 = 4;
 const RT_TABLE_MAIN: u8 = 254;
+const RT_TABLE_LOCAL: u8 = 255;
+/// What `ip route add` and CNI plug-ins set, and `ip route` does not print.
+const RTPROT_BOOT: u8 = 3;
 const RTN_UNICAST: u8 = 1;
+const RTN_BROADCAST: u8 = 3;
 const RTN_UNREACHABLE: u8 = 7;
 /// `rtm_protocol` of our routes: an unassigned number, so that `ip route` shows whose they are.
 pub const ROUTE_PROTOCOL: u8 = 0xc0;
@@ -295,6 +300,30 @@ impl Batch {
         });
     }
 
+    /// Adds a route as `ip route add` does, so that programs which parse the output of `ip route` find nothing unusual. A route
+    /// that exists for the destination stays.
+    pub fn add_plain_route(&mut self, device: u32, to: IpNet, via: Option<IpAddr>) {
+        self.push("add the route", &[libc::EEXIST], RTM_NEWROUTE, CREATE | EXCL | ACK, |message| {
+            let scope = if via.is_some() { SCOPE_UNIVERSE } else { SCOPE_LINK };
+            message.raw(&[family(to.addr()), to.prefix_len(), 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, scope, RTN_UNICAST]);
+            message.raw(&[0; 4]);
+            message.attr(RTA_DST, &octets(to.network()));
+            message.attr_u32(RTA_OIF, device);
+            if let Some(via) = via {
+                message.attr(RTA_GATEWAY, &octets(via));
+            }
+        });
+    }
+
+    /// Makes an IPv4 address an ordinary one if the kernel takes it for a broadcast address.
+    pub fn delete_broadcast_route(&mut self, device: u32, ip: IpAddr) {
+        self.push("remove the broadcast route", &[libc::ESRCH], RTM_DELROUTE, ACK, |message| {
+            message.raw(&[family(ip), 32, 0, 0, RT_TABLE_LOCAL, 0, SCOPE_LINK, RTN_BROADCAST, 0, 0, 0, 0]);
+            message.attr(RTA_DST, &octets(ip));
+            message.attr_u32(RTA_OIF, device);
+        });
+    }
+
     /// Removes a route of ours; one that is gone already is fine.
     pub fn delete_route(&mut self, route: &Route) {
         self.push("remove the route", &[libc::ESRCH], RTM_DELROUTE, ACK, |message| route_header(message, route));
@@ -356,6 +385,34 @@ pub(super) fn link(payload: &[u8]) -> Option<Link> {
 }
 
 impl Socket {
+    /// Makes a veth pair, unless a link of that name exists.
+    pub fn ensure_veth(&mut self, veth: &Veth<'_>) -> Result<(), NetlinkError> {
+        let mut batch = Batch::new();
+        batch.add_veth(veth);
+        match self.apply(&mut batch) {
+            Err(error) if error.errno() == Some(libc::EEXIST) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// The device by which a packet from a local address would leave, after all routing rules. `None` if it would be refused.
+    pub fn device_of_route(&mut self, from: IpAddr, to: IpAddr) -> Result<Option<u32>, NetlinkError> {
+        // No route, and the routes `unreachable`, `prohibit` and `blackhole`.
+        let refusals = &[libc::ENETUNREACH, libc::EHOSTUNREACH, libc::EACCES, libc::EINVAL];
+        let mut batch = Batch::new();
+        batch.push("look up the route", refusals, RTM_GETROUTE, ACK, |message| {
+            let bits = IpNet::from(to).prefix_len();
+            message.raw(&[family(to), bits, bits, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+            message.attr(RTA_DST, &octets(to));
+            message.attr(RTA_SRC, &octets(from));
+        });
+        let mut device = None;
+        self.dump(&mut batch, |_, payload| {
+            device = attribute(payload.get(12..).unwrap_or_default(), RTA_OIF).map(|value| u32_at(value, 0));
+        })?;
+        Ok(device)
+    }
+
     /// The link of that name.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>, NetlinkError> {
         let mut batch = Batch::new();

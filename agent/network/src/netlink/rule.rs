@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::message::{ACK, Batch, CREATE, DUMP, EXCL, Writer, attribute, text, u32_at};
+use super::message::{ACK, Batch, CREATE, DUMP, EXCL, REPLACE, Writer, attribute, text, u32_at};
 use super::route::{
     IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINKINFO, ROUTE_PROTOCOL, RTM_GETLINK, address, ip, link_header, octets,
 };
-use super::{NetlinkError, Socket};
+use super::{Header, NetlinkError, Socket};
 
 const RTM_NEWADDR: u16 = 20;
 const RTM_NEWROUTE: u16 = 24;
@@ -31,6 +31,7 @@ const RTA_GATEWAY: u16 = 5;
 const RTNH_F_ONLINK: u32 = 4;
 const IFLA_MASTER: u16 = 10;
 const RTN_UNICAST: u8 = 1;
+const RTPROT_KERNEL: u8 = 2;
 const RT_TABLE_MAIN: u8 = 254;
 const RT_TABLE_LOCAL: u8 = 255;
 /// Of the kernel's own rule that looks up the main table.
@@ -206,6 +207,27 @@ pub fn concerns_routing(kind: u16, payload: &[u8], ranges: &[IpNet]) -> bool {
             .is_some_and(|(_, new)| new.addr().is_ipv4() || ranges.iter().any(|range| range.contains(&new.addr()))),
         RTM_NEWROUTE | RTM_DELROUTE => {
             foreign_route(payload).is_some_and(|route| ranges.iter().any(|range| route.touches(*range)))
+        }
+        _ => false,
+    }
+}
+
+/// Whether a notification is about a rule or a route that can change how a pod reaches other networks than `pod_ranges`. The
+/// routes with which every sandbox begins are none of those.
+pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet]) -> bool {
+    match header.kind {
+        RTM_NEWRULE | RTM_DELRULE => true,
+        RTM_NEWROUTE | RTM_DELROUTE => {
+            let is_automatic =
+                payload.get(5).is_some_and(|protocol| [RTPROT_KERNEL, ROUTE_PROTOCOL].contains(protocol));
+            let is_added = header.kind == RTM_NEWROUTE && header.flags & REPLACE == 0;
+            let is_initial = foreign_route(payload).is_some_and(|route| {
+                let is_default = route.to.prefix_len() == 0;
+                pod_ranges
+                    .iter()
+                    .any(|range| range.contains(&route.to) || is_default && is_added && route.touches(*range))
+            });
+            !is_automatic && !is_initial
         }
         _ => false,
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use coracle_apimachinery::ordering::Gather;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use ipnet::IpNet;
 use parking_lot::Mutex;
 
 use super::{Network, on_thread};
@@ -50,9 +51,9 @@ impl Network {
         let attachment = self.reserve(request)?;
         let ips = attachment.ips.clone();
         let config = &self.inner.config;
-        let mut link = pod_link(config, self.inner.facts, &attachment);
+        let mut link = pod_link(config, self.inner.facts, self.inner.ipam.lock().ranges(), &attachment);
         if has_more_links {
-            link.pinned_ranges = [&config.cluster_cidrs[..], &config.service_cidrs].concat();
+            link.pinned_ranges.clone_from(&config.service_cidrs);
         }
         let (pod, attached, uid) =
             (AttachedPod { link, netns: request.netns.clone() }, self.inner.attached.clone(), request.uid.clone());
@@ -199,15 +200,18 @@ pub(super) fn attachments(ipam: &Ipam, cni: Option<&Cni>) -> Vec<Attachment> {
     ipam.attachments().cloned().chain(cni.into_iter().flat_map(Cni::attachments)).collect()
 }
 
-fn pod_link(config: &NetworkConfig, facts: HostFacts, pod: &Attachment) -> PodLink {
+fn pod_link(config: &NetworkConfig, facts: HostFacts, ranges: &[IpNet], pod: &Attachment) -> PodLink {
     let (instance, uid) = (&config.instance_id, &pod.uid);
     let (node_mac, pod_mac) = names::macs(instance, uid);
     PodLink {
+        instance_id: instance.clone(),
         name: names::link(instance, uid),
         alias: names::link_alias(instance, uid),
         node_mac,
         pod_mac,
         ips: pod.ips.clone(),
+        subnets: ranges.iter().copied().filter(|range| pod.ips.iter().any(|ip| range.contains(ip))).collect(),
+        cluster_cidrs: config.cluster_cidrs.clone(),
         mtu: facts.mtu,
         bandwidth: pod.bandwidth,
         pinned_ranges: Vec::new(),
@@ -217,7 +221,7 @@ fn pod_link(config: &NetworkConfig, facts: HostFacts, pod: &Attachment) -> PodLi
 /// The pods that an earlier start has attached.
 pub(crate) fn attached(config: &NetworkConfig, facts: HostFacts, ipam: &Ipam) -> Attached {
     let pods = ipam.attachments().map(|known| {
-        let link = pod_link(config, facts, known);
+        let link = pod_link(config, facts, ipam.ranges(), known);
         (known.uid.clone(), AttachedPod { link, netns: known.netns.clone() })
     });
     Arc::new(Mutex::new(pods.collect()))

@@ -34,6 +34,7 @@ impl Network {
             config.cluster_dns.clear();
         }
         cni::mark_awaited(&config, &cni)?;
+        crate::modules::load_for_pods(&config.cluster_cidrs);
         let (config, facts, ipam) = on_thread(move || {
             conflicts::check_new_node(&config.agent_dir, &config.cluster_cidrs, &config.service_cidrs, config.backend)?;
             if config.backend == coracle_common::overlay::OverlayBackend::WireguardNative {
@@ -72,7 +73,8 @@ impl Network {
         let overlay = overlay::launch(&config, parts.firewall_rules, &client, relist.clone(), shutdown).await?;
         let attached = attached(&config, facts, &ipam);
         let (ours, pods) = (config.clone(), attached.clone());
-        let repair = on_thread(move || Ok(repair::start(&ours, pods))).await?;
+        let informer = proxy.as_ref().map(crate::mailbox::Mailbox::informer);
+        let repair = on_thread(move || Ok(repair::start(&ours, pods, informer))).await?;
         let repair = repair.map_err(|source| failed("start the thread that repairs the network", source))?;
         let threads = Threads { proxy, policy, overlay: Some(overlay.clone()), repair: Some(repair), cni };
         let network = Self::assemble(config, facts, ipam, attached, threads);

@@ -1,7 +1,6 @@
 //! The node's network when [CNI plug-ins](crate::cni) attach its pods: what the built-in parts give up, and what they keep doing.
 
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::watch::Event;
@@ -160,7 +159,7 @@ async fn uninterrupted<T: Send + 'static>(work: impl Future<Output = T> + Send +
 fn filter_bridges(config: &NetworkConfig) -> Result<(), NetworkError> {
     if !Path::new(BRIDGE_SETTINGS).exists() {
         // A failure shows below.
-        let _ = coracle_common::child::command("modprobe").arg("br_netfilter").stdin(Stdio::null()).output();
+        crate::modules::load("br_netfilter");
     }
     let sysctls = Sysctls::new(config.agent_dir.join(host::SYSCTL_FILE));
     config.cluster_cidrs.iter().try_for_each(|range| {

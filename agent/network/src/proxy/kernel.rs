@@ -182,6 +182,7 @@ impl Kernel {
             let ip = range.filter(|_| routes_can_move).map(crate::overlay::plan::overlay_address);
             changed |= std::mem::replace(&mut settings.ingress_source, source) != source;
             changed |= std::mem::replace(&mut settings.overlay_ip, ip) != ip;
+            settings.gateway = range.map(crate::gateway::address);
         }
         changed
     }

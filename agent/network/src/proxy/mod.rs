@@ -79,6 +79,8 @@ pub(crate) enum Input {
     Slice(Event),
     /// A pod was attached or (`None`) detached.
     Pod(String, Option<LocalPod>),
+    /// The addresses of the pods that route through a tunnel of their own.
+    Tunnelled(BTreeSet<IpAddr>),
     /// The zone that this node is in.
     Zone(Option<String>),
     /// API servers that this node cannot reach.
@@ -186,6 +188,7 @@ fn settings(config: &NetworkConfig) -> Vec<Settings> {
             node_ip: ip(&config.node_ips),
             has_cni: super::cni::is_active(&config.agent_dir),
             overlay_ip: None,
+            gateway: None,
             ingress_source: None,
             translates_ingress: false,
             redirects: None,
@@ -358,6 +361,7 @@ impl Worker {
             Input::Service(event) => self.service(event),
             Input::Slice(event) => self.slice(event),
             Input::Pod(uid, pod) => self.plan.set_pod(&uid, pod),
+            Input::Tunnelled(addresses) => self.plan.set_tunnelled(addresses),
             Input::Zone(zone) => self.plan.set_zone(zone),
             Input::Lost(lost) => {
                 self.lost = lost;

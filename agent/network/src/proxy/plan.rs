@@ -39,6 +39,7 @@ pub struct Plan {
     /// Which Service a slice was filed under.
     slice_owner: HashMap<Key, Key>,
     pods: BTreeMap<String, LocalPod>,
+    tunnelled: BTreeSet<IpAddr>,
     machine: Machine,
     grants: Grants,
     /// Services in the [`quarantine`], which have nothing in the kernel.
@@ -73,8 +74,8 @@ impl Plan {
 
     /// What was received, without anything that was concluded from it.
     pub fn renewed(self) -> Self {
-        let Self { node, services, slices, slice_owner, pods, machine, .. } = self;
-        let mut fresh = Self { node, slices, slice_owner, pods, machine, ..Self::default() };
+        let Self { node, services, slices, slice_owner, pods, tunnelled, machine, .. } = self;
+        let mut fresh = Self { node, slices, slice_owner, pods, tunnelled, machine, ..Self::default() };
         // Claims are made anew by the first check.
         services.into_iter().for_each(|(key, service)| fresh.set_service(&key, Some(service)));
         fresh
@@ -149,6 +150,12 @@ impl Plan {
             Some(pod) => self.pods.insert(uid.to_owned(), pod),
             None => self.pods.remove(uid),
         };
+    }
+
+    /// The addresses of the pods that respond to clients outside of the pod ranges through a tunnel.
+    pub fn set_tunnelled(&mut self, addresses: BTreeSet<IpAddr>) {
+        self.touch_pods();
+        self.tunnelled = addresses;
     }
 
     /// All known Services.
@@ -424,6 +431,9 @@ impl Plan {
         let ips = self.pods.values().flat_map(|pod| &pod.ips);
         for ip in ips.filter(|ip| self.node.families.contains(&Family::of(**ip))) {
             elements.insert((Family::of(*ip), Map::Hairpin, octets(*ip).repeat(2)), ElementData::None);
+            if self.tunnelled.contains(ip) {
+                elements.insert((Family::of(*ip), Map::Tunnelled, octets(*ip)), ElementData::None);
+            }
         }
         elements
     }

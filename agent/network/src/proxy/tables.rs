@@ -41,6 +41,8 @@ pub enum Map {
     HostPortsByAddress,
     /// Pods of this node, paired with themselves: a pod that reaches itself through a Service.
     Hairpin,
+    /// Pods of this node that route through a tunnel of their own.
+    Tunnelled,
     /// Frontends with an address outside of the service range and no endpoint.
     NoEndpoints,
     /// Node ports without endpoint.
@@ -53,7 +55,7 @@ use KeyType::{Address as Addr, Index, Port, Protocol as Proto};
 
 impl Map {
     /// All of them.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Services,
         Self::Endpoints,
         Self::NodePorts,
@@ -65,6 +67,7 @@ impl Map {
         Self::HostPorts,
         Self::HostPortsByAddress,
         Self::Hairpin,
+        Self::Tunnelled,
         Self::NoEndpoints,
         Self::NoEndpointNodePorts,
         Self::Firewall,
@@ -84,6 +87,7 @@ impl Map {
             Self::HostPorts => "hostports",
             Self::HostPortsByAddress => "hostports-by-address",
             Self::Hairpin => "hairpin",
+            Self::Tunnelled => "tunnelled",
             Self::NoEndpoints => "no-endpoints",
             Self::NoEndpointNodePorts => "no-endpoint-nodeports",
             Self::Firewall => "firewall",
@@ -100,12 +104,13 @@ impl Map {
             Self::NodePorts | Self::LocalNodePorts | Self::NoEndpointNodePorts | Self::HostPorts => &[Proto, Port],
             Self::NodePortEndpoints | Self::LocalNodePortEndpoints => &[Proto, Port, Index],
             Self::Hairpin => &[Addr, Addr],
+            Self::Tunnelled => &[Addr],
         };
         let data = match self {
             Self::Services | Self::LocalServices | Self::NodePorts | Self::LocalNodePorts | Self::Firewall => {
                 SetData::Verdict
             }
-            Self::NoEndpoints | Self::NoEndpointNodePorts | Self::Hairpin => SetData::None,
+            Self::NoEndpoints | Self::NoEndpointNodePorts | Self::Hairpin | Self::Tunnelled => SetData::None,
             _ => SetData::Value(&[Addr, Port]),
         };
         SetSpec { key, data }
@@ -187,6 +192,11 @@ pub fn mark_for_masquerade() -> Vec<Expr> {
     vec![Expr::Mark(0), Expr::Bitwise(0, keep, MASQUERADE_MARK.to_ne_bytes().to_vec()), Expr::SetMark(0)]
 }
 
+fn marked_for_masquerade() -> Vec<Expr> {
+    let bit = MASQUERADE_MARK.to_ne_bytes().to_vec();
+    vec![Expr::Mark(0), Expr::Bitwise(0, bit.clone(), vec![0; 4]), Expr::Equal(0, bit)]
+}
+
 /// Matches the packets of the ingress proxy.
 pub(crate) fn from_ingress() -> Vec<Expr> {
     vec![Expr::SocketUser(0), Expr::Equal(0, coracle_common::ingress::USER_ID.to_ne_bytes().to_vec())]
@@ -248,6 +258,8 @@ pub struct Settings {
     pub has_cni: bool,
     /// The node's address on the overlay, where routes to other nodes can move between links.
     pub overlay_ip: Option<IpAddr>,
+    /// The gateway of this node's pods.
+    pub gateway: Option<IpAddr>,
     /// What backends see as the ingress proxy. Applications that ran behind a pod trust only the pod range.
     pub ingress_source: Option<IpAddr>,
     /// Whether it applies. The backends of an older cluster may trust only the node's address.
@@ -285,7 +297,7 @@ impl Settings {
         ] {
             transaction.add_chain(family, name, Some(Hook { kind, number, priority }));
         }
-        for name in ["services", "local-policy", CLAMP, REFUSE] {
+        for name in ["services", "local-policy", TO_TUNNELLED, CLAMP, REFUSE] {
             transaction.add_chain(family, name, None);
         }
         for (chain, rules) in self.rules() {
@@ -314,6 +326,7 @@ impl Settings {
             ("output", vec![vec![Expr::Jump("services".into())]]),
             ("services", self.services()),
             ("postrouting", self.postrouting()),
+            (TO_TUNNELLED, self.hide_clients()),
             (CLAMP, self.clamp()),
             (REFUSE, refuse()),
             ("forward-filter", self.forward_filter()),
@@ -393,21 +406,42 @@ impl Settings {
         exprs
     }
 
+    /// Matches the packets whose source a pod could not respond to: its own address, and a loopback address.
+    fn useless_sources(&self) -> Vec<Vec<Expr>> {
+        let mut matches = vec![vec![
+            Expr::Address(Address::Source, 0),
+            Expr::Address(Address::Destination, address_registers(self.family)),
+            Expr::InSet(0, Map::Hairpin.name().into()),
+        ]];
+        if self.family == Family::Ip {
+            matches.push([to_pod(true), within(Address::Source, LOOPBACK, true)].concat());
+        }
+        matches
+    }
+
+    /// As under Flannel, a pod with a tunnel sees its gateway in place of the node and of outside clients. Those of host ports and
+    /// of `externalTrafficPolicy: Local` keep their addresses.
+    fn hide_clients(&self) -> Vec<Vec<Expr>> {
+        let Some((gateway, pods)) = self.gateway.zip(self.cluster_cidr) else { return Vec::new() };
+        let mut matches = self.useless_sources();
+        matches.extend(self.node_ip.into_iter().chain([gateway]).map(|ip| within(Address::Source, ip.into(), true)));
+        matches.push([within(Address::Source, pods, false), marked_for_masquerade()].concat());
+        let rewrite = vec![Expr::Immediate(0, crate::netlink::route::octets(gateway)), Expr::Snat(0)];
+        matches.into_iter().map(|rule| [rule, rewrite.clone()].concat()).collect()
+    }
+
     fn postrouting(&self) -> Vec<Vec<Expr>> {
         let family = self.family;
-        let stand_in = || [Expr::Immediate(0, self.stand_in()), Expr::Snat(0)];
-        let mut hairpin = vec![
-            Expr::Address(Address::Source, 0),
-            Expr::Address(Address::Destination, address_registers(family)),
-            Expr::InSet(0, Map::Hairpin.name().into()),
-        ];
-        hairpin.extend(stand_in());
-        let mut rules = vec![hairpin];
-        if family == Family::Ip {
-            let mut loopback = to_pod(true);
-            loopback.extend(within(Address::Source, LOOPBACK, true));
-            loopback.extend(stand_in());
-            rules.push(loopback);
+        let stand_in = || vec![Expr::Immediate(0, self.stand_in()), Expr::Snat(0)];
+        let mut rules = vec![vec![
+            Expr::Address(Address::Destination, 0),
+            Expr::InSet(0, Map::Tunnelled.name().into()),
+            Expr::Jump(TO_TUNNELLED.into()),
+        ]];
+        rules.extend(self.useless_sources().into_iter().map(|rule| [rule, stand_in()].concat()));
+        // The route to a pod would give the ingress proxy the gateway's address.
+        if !self.translates_ingress && self.node_ip.is_some_and(|ip| !ip.is_loopback()) {
+            rules.push([to_pod(true), from_ingress(), stand_in()].concat());
         }
         if let Some((pods, source)) =
             self.cluster_cidr.zip(self.ingress_source).filter(|_| self.translates_ingress && !self.has_cni)
@@ -453,13 +487,7 @@ impl Settings {
             leaving.push(Expr::Masquerade);
             rules.push(leaving);
         }
-        let bit = MASQUERADE_MARK.to_ne_bytes().to_vec();
-        rules.push(vec![
-            Expr::Mark(0),
-            Expr::Bitwise(0, bit.clone(), vec![0; 4]),
-            Expr::Equal(0, bit),
-            Expr::Masquerade,
-        ]);
+        rules.push([marked_for_masquerade(), vec![Expr::Masquerade]].concat());
         rules
     }
 
@@ -532,6 +560,7 @@ pub fn within(which: Address, range: IpNet, inside: bool) -> Vec<Expr> {
     vec![Expr::Address(which, 0), Expr::Bitwise(0, mask, flip), test]
 }
 
+const TO_TUNNELLED: &str = "to-tunnelled";
 const CLAMP: &str = "clamp";
 const REFUSE: &str = "refuse";
 

@@ -7,6 +7,7 @@
 //! | `node` | a node |
 //! | `services`, `dns`, `lifecycle` | stories of one node |
 //! | `cluster` | stories of several nodes |
+//! | `pod_routes` | pods that read and change their routes |
 //! | `direct` | direct routes beside VXLAN |
 //! | `announce`, `floating` | addresses of load balancers; the API address |
 //! | `policy_cluster`, `policy`, `cyclonus` | NetworkPolicies: the harness, our stories, the cases of cyclonus |
@@ -28,6 +29,7 @@ mod floating;
 mod hosts;
 mod lifecycle;
 mod node;
+mod pod_routes;
 mod policy;
 mod policy_cluster;
 mod saved_ruleset;

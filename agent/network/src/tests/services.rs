@@ -23,7 +23,7 @@ fn pods_and_services_answer_everybody_without_a_default_route() {
     assert!(world.nft().contains("10.43.0.50 . 6 . 80 : goto lb-1"));
 
     let node_ip = NODE.to_owned();
-    assert_eq!(world.node.ask(&format!("{a_ip}:8080")), Ok(("a".into(), node_ip.clone())), "node to pod");
+    assert_eq!(world.node.ask(&format!("{a_ip}:8080")), Ok(("a".into(), "10.42.0.1".into())), "node to pod");
     assert_eq!(a.ask(&format!("{b_ip}:8080")), Ok(("b".into(), a_ip.to_string())), "pod to pod");
     assert_eq!(a.ask("10.43.0.50:80"), Ok(("b".into(), a_ip.to_string())), "pod to ClusterIP keeps the source");
     assert_eq!(world.node.ask("10.43.0.50:80"), Ok(("b".into(), node_ip.clone())), "node to ClusterIP");

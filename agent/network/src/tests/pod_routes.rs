@@ -1,0 +1,189 @@
+//! Pods that read and change their own routes, as VPN clients do.
+
+use super::cluster::{Cluster, Families, at, can_vxlan};
+use super::*;
+
+const OUTSIDE: [&str; 2] = ["192.0.2.200", "2001:db8::200"];
+const NODE_IPS: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
+const GATEWAYS: [&str; 2] = ["10.42.1.1", "fd42:0:0:1::1"];
+
+/// The commands after `ip -4` or `ip -6` by which clients make `tun0` the default route, and those that undo them.
+const TUNNELS: [(&str, &[&str], &[&str]); 3] = [
+    (
+        "OpenVPN with def1",
+        &["route add LOWER dev tun0", "route add UPPER dev tun0"],
+        &["route delete LOWER", "route delete UPPER"],
+    ),
+    ("OpenVPN without def1", &["route replace default dev tun0"], &["route replace default via GATEWAY"]),
+    (
+        "wg-quick",
+        &[
+            "route add default dev tun0 table 51820",
+            "rule add not fwmark 51820 table 51820",
+            "rule add table main suppress_prefixlength 0",
+        ],
+        &["rule delete table 51820", "rule delete table main suppress_prefixlength 0", "route flush table 51820"],
+    ),
+];
+
+fn in_both_families(pod: &Space, commands: &[&str]) {
+    for (family, lower, upper, gateway) in
+        [("-4", "0.0.0.0/1", "128.0.0.0/1", GATEWAYS[0]), ("-6", "::/1", "8000::/1", GATEWAYS[1])]
+    {
+        for command in commands {
+            let command = command.replace("LOWER", lower).replace("UPPER", upper).replace("GATEWAY", gateway);
+            pod.command(&format!("ip {family} {command}"));
+        }
+    }
+}
+
+fn add_tunnel_link(pod: &Space) {
+    pod.command("ip tuntap add tun0 mode tun");
+    pod.command("ip link set tun0 up");
+}
+
+fn lines(space: &Space, command: &str) -> Vec<String> {
+    space.command(command).lines().map(|line| line.trim().to_owned()).collect()
+}
+
+fn sees(client: &Space, server: &str, source: &str) {
+    until(&format!("{server} sees {source}"), || client.probe(server).is_ok_and(|(_, seen)| seen == source));
+}
+
+#[test]
+fn a_pod_has_the_routes_of_flannel_and_resolves_no_neighbour() {
+    if !is_root() {
+        return;
+    }
+    let cluster = Cluster::new("0000f01", OverlayBackend::HostGw, Families::Both, 1);
+    cluster.tell_all();
+    let host = &cluster.hosts[0];
+    let (a, _) = host.pod_of_all_families("a", Vec::new());
+    let (_b, b_ips) = host.pod_of_all_families("b", Vec::new());
+    assert!(a.command("ip -4 -o address show dev eth0").contains("inet 10.42.1.2/24 "));
+    let ipv4 = [
+        "default via 10.42.1.1 dev eth0",
+        "10.42.0.0/16 via 10.42.1.1 dev eth0",
+        "10.42.1.0/25 via 10.42.1.1 dev eth0",
+        "10.42.1.0/24 dev eth0 proto kernel scope link src 10.42.1.2",
+        "10.42.1.128/25 via 10.42.1.1 dev eth0",
+    ];
+    assert_eq!(lines(&a, "ip -4 route"), ipv4);
+    let ipv6 = a.command("ip -6 route");
+    for route in ["fd42:0:0:1::/64 dev eth0 ", "fd42::/56 via fd42:0:0:1::1 ", "default via fd42:0:0:1::1 "] {
+        assert!(ipv6.contains(route), "{route} in {ipv6}");
+    }
+    for ip in &b_ips {
+        assert_eq!(a.ask(&at(ip, 8080)).unwrap().0, "b");
+    }
+    let resolved = a.command("ip neighbour show nud reachable nud stale nud incomplete");
+    assert_eq!(resolved.lines().find(|line| !line.starts_with("fe80:")), None);
+
+    in_both_families(&a, &["route add default via GATEWAY dev eth0 table 200"]);
+    a.command("ip route add 198.51.100.7 via 10.42.1.1");
+    a.command("ip route add 2001:db8:7::7 via fd42:0:0:1::1");
+    // Kill switches copy the subnet into a table of their own.
+    a.command("ip route add 10.42.1.0/24 dev eth0 table 128");
+    a.command("ip rule add table 128");
+    assert_eq!(a.ask(&at(b_ips[0], 8080)).unwrap().0, "b");
+    let delay = format!("/proc/sys/net/ipv4/neigh/{}/proxy_delay", names::link("0000f011", "uid-a"));
+    assert_eq!(host.node.run(|| std::fs::read_to_string(delay).unwrap()), "0\n");
+}
+
+#[test]
+fn all_clients_reach_a_pod_whose_default_route_is_a_tunnel() {
+    if !can_vxlan() {
+        return;
+    }
+    for (instance, backend) in [("0000f02", OverlayBackend::Vxlan), ("0000f03", OverlayBackend::HostGw)] {
+        let cluster = Cluster::new(instance, backend, Families::Both, 2);
+        cluster.tell_all();
+        let node = &cluster.hosts[0].node;
+        let (vpn, ips) = cluster.hosts[0].pod_of_all_families("vpn", Vec::new());
+        let others = [0, 1].map(|host| cluster.hosts[host].pod_of_all_families("other", Vec::new()));
+        let spec = r#""type":"NodePort","clusterIP":"10.43.0.50","clusterIPs":["10.43.0.50","fd43::50"]"#;
+        cluster.service("vpn", &format!("{spec},{TCP_80}"));
+        add_tunnel_link(&vpn);
+        for (family, service) in ["10.43.0.50:80", "[fd43::50]:80"].into_iter().enumerate() {
+            cluster.slice("vpn", TO_8080, &[(&ips[family].to_string(), "n1")]);
+            cluster.settle();
+            let (pod, node_port) = (at(ips[family], 8080), at(NODE_IPS[family], 30080));
+            for (name, up, down) in TUNNELS {
+                println!("{backend}, {name}, {pod}");
+                in_both_families(&vpn, up);
+                assert_eq!(node.ask(&pod), Ok(("vpn".into(), GATEWAYS[family].into())), "a probe");
+                for (other, from) in &others {
+                    assert_eq!(other.ask(&pod), Ok(("vpn".into(), from[family].to_string())));
+                    assert_eq!(other.ask(service), Ok(("vpn".into(), from[family].to_string())));
+                }
+                sees(node, service, GATEWAYS[family]);
+                sees(&cluster.outside, &node_port, GATEWAYS[family]);
+                in_both_families(&vpn, down);
+                sees(&cluster.outside, &node_port, OUTSIDE[family]);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_pod_with_a_tunnel_reaches_itself_and_keeps_its_routes_through_a_repair_and_a_restart() {
+    if !is_root() {
+        return;
+    }
+    let mut world = World::new("0000f004");
+    let (vpn, ip) = world.pod("vpn", Vec::new());
+    let notify = |world: &Host| {
+        world.service("vpn", &format!(r#""type":"NodePort","clusterIP":"10.43.0.50",{TCP_80}"#));
+        world.slice("vpn", TO_8080, &[(&ip.to_string(), "me")]);
+    };
+    notify(&world);
+    add_tunnel_link(&vpn);
+    vpn.command("ip route replace default dev tun0");
+    vpn.command("ip route add 10.43.0.0/16 via 10.42.0.1");
+    let routes = vpn.command("ip route");
+    sees(&vpn, "10.43.0.50:80", "10.42.0.1");
+    sees(&world.node, "127.0.0.1:30080", "10.42.0.1");
+
+    world.node.command("ip link delete cos-0000f004");
+    sees(&world.node, &at(ip, 8080), "10.42.0.1");
+    assert_eq!(vpn.command("ip route"), routes);
+
+    world.restart(notify);
+    sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
+
+    // With these, gluetun sends responses past its tunnel, so nothing needs to be hidden.
+    vpn.command("ip route add default via 10.42.0.1 dev eth0 table 200");
+    vpn.command(&format!("ip rule add from {ip} table 200 priority 100"));
+    sees(&world.client, "192.0.2.1:30080", CLIENT);
+}
+
+#[test]
+fn the_gateway_goes_with_the_last_pod_of_a_former_range() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f005");
+    let (_old, old_ip) = world.pod("old", Vec::new());
+    world.network.set_pod_cidrs(&["10.42.7.0/24".parse().unwrap()]).unwrap();
+    let (_new, new_ip) = world.pod("new", Vec::new());
+    sees(&world.node, &at(old_ip, 8080), "10.42.0.1");
+    world.detach("old");
+    until("another node can have the range", || !world.node.command("ip address").contains("10.42.0.1/"));
+    sees(&world.node, &at(new_ip, 8080), "10.42.7.1");
+}
+
+#[test]
+fn the_ingress_proxy_keeps_its_address_with_and_without_translation() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f006");
+    let (_pod, ip) = world.pod("web", Vec::new());
+    let user = coracle_common::ingress::USER_ID;
+    for (is_translated, source) in [(false, NODE), (true, "10.42.0.0")] {
+        world.proxy.send(Input::IngressTranslation(is_translated));
+        world.settle();
+        let seen = world.node.command(&format!("setpriv --reuid={user} busybox nc -w 60 {ip} 8080"));
+        assert_eq!(seen, format!("web {source}"));
+    }
+}
