@@ -1,6 +1,6 @@
 // Broken situations, and the first finding that each must give. situations.cjs describes the fields.
 //
-// Sources name an analyzer of k8sgpt (pkg/analyzer), a code of Popeye (docs/codes.md) or a thread on GitHub.
+// Sources name an analyzer of k8sgpt (pkg/analyzer), a code of Popeye (codes.md) or a thread on GitHub.
 // "common" marks a well-known mistake without a particular thread.
 
 const { deployment, hello, hosts, object, pod, service, shell } = require("../dashboard/cluster.cjs");
