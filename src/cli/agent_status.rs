@@ -20,6 +20,7 @@ use serde::Serialize;
 
 use super::certificate;
 use super::client::{Output, age, print_line, print_table};
+use super::status::Detail;
 use super::status::verdict::Verdict;
 use coracle_server::admin::certificates::{CertificateState, CertificateView};
 
@@ -101,7 +102,7 @@ pub fn is_agent(data_dir: &Path) -> bool {
 }
 
 /// Prints it; fails when something is wrong.
-pub fn run(data_dir: &Path, output: Output) -> anyhow::Result<ExitCode> {
+pub fn run(data_dir: &Path, output: Output, detail: Detail) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut view = AgentView {
         data_dir: data_dir.to_owned(),
@@ -127,7 +128,7 @@ pub fn run(data_dir: &Path, output: Output) -> anyhow::Result<ExitCode> {
     view.verdict = Verdict::of(findings);
     match output {
         Output::Json => super::terminal::print_json(&view)?,
-        Output::Table => print(&view),
+        Output::Table => print(&view, detail),
     }
     Ok(view.verdict.exit_code())
 }
@@ -236,18 +237,20 @@ fn network_problems(view: &AgentView) -> Vec<Finding> {
     counted.map(Finding::from).collect()
 }
 
-fn print(view: &AgentView) {
-    let state = view.pid.map_or_else(|| "not running".to_owned(), |pid| format!("running with pid {pid}"));
-    print_line(format_args!("Agent    {}, {state}", view.data_dir.display()));
-    if let Some(node) = &view.certificate {
-        print_line(format_args!("Certs    node certificate expiry: {} ({})", age(node.seconds_left), node.state));
-    }
+fn print(view: &AgentView, detail: Detail) {
+    view.verdict.print();
     print_line("");
     let rows: Vec<_> =
         view.servers.iter().map(|server| [server.address.clone(), String::from(server.health.clone())]).collect();
     print_table(["SERVER", "HEALTH"], &rows);
     print_line("");
-    view.verdict.print();
+    let state = view.pid.map_or_else(|| "not running".to_owned(), |pid| format!("running with pid {pid}"));
+    print_line(format_args!("Agent    {}, {state}", view.data_dir.display()));
+    if detail == Detail::Verbose
+        && let Some(node) = &view.certificate
+    {
+        print_line(format_args!("Certs    node certificate expiry: {} ({})", age(node.seconds_left), node.state));
+    }
 }
 
 #[cfg(test)]

@@ -95,7 +95,7 @@ pub(super) fn kubeconfigs(named: Option<&Path>, data_dir: &Path) -> anyhow::Resu
     if let Some(path) = named {
         return Ok(vec![path.to_owned()]);
     }
-    if let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
+    if let Some(list) = kubectl::variable() {
         // kubectl skips missing files in the list.
         let paths: Vec<PathBuf> = std::env::split_paths(&list).filter(|path| path.exists()).collect();
         if paths.is_empty() {

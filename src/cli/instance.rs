@@ -148,6 +148,8 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
         path_of(chosen, id).filter(|_| is_typed(id))
     };
     let lookup = Lookup::new(typed("config"), typed("data-dir"));
+    let is_status = matches.subcommand_name() == Some("status");
+    let falls_back_to_variable = is_status && super::kubectl::variable().is_some() && !nix::unistd::geteuid().is_root();
     let mut added: Vec<OsString> = Vec::new();
     // `uninstall` must know what was named and what was found.
     for flag in shared().filter(|flag| !is_typed(flag.get_id().as_str()) && command.get_name() != "uninstall") {
@@ -155,6 +157,7 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
             Some("config") => {}
             // The configuration of this machine may be closed to a user who names a cluster.
             Some("data-dir") if path_of(chosen, "kubeconfig").is_some() => {}
+            Some("data-dir") if falls_back_to_variable && lookup.data_dir().is_err() => {}
             Some("data-dir") => added.extend(["--data-dir".into(), lookup.data_dir()?.into()]),
             _ => {
                 let values =

@@ -5,6 +5,8 @@
 //! | file | what it holds |
 //! | --- | --- |
 //! | `server` | the status that a server reports |
+//! | `overview` | the tables of nodes and namespaces |
+//! | `variable` | what `KUBECONFIG` means here |
 //! | `subject` | the object or URL of the arguments |
 //! | `api` | the diagnosis with the rights of a kubeconfig, and its chain |
 //! | `request` | a request for the URL from this machine |
@@ -13,16 +15,18 @@
 
 mod api;
 mod outage;
+mod overview;
 mod request;
 mod server;
 mod subject;
+mod variable;
 pub mod verdict;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::anyhow;
+use anyhow::{Context, anyhow};
 use clap::Args;
 
 use super::agent_status;
@@ -52,6 +56,9 @@ pub struct StatusArgs {
     /// Instead, show what would stop if this machine died, or without a name each one; run it on a server
     #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["target", "namespace", "kubeconfig", "context"])]
     pub if_lost: Option<String>,
+    /// Also show the servers' roles, the disk, the clock and the certificates, and all rows of long tables
+    #[arg(long, short, conflicts_with = "if_lost")]
+    pub verbose: bool,
     /// Which instance.
     #[command(flatten)]
     pub instance: Instance,
@@ -60,17 +67,40 @@ pub struct StatusArgs {
     pub output: Output,
 }
 
+/// How much the text shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Detail {
+    Summary,
+    Verbose,
+}
+
 impl StatusArgs {
     fn names_cluster(&self) -> bool {
         self.kubeconfig.is_some() || self.context.is_some()
     }
+
+    fn detail(&self) -> Detail {
+        if self.verbose { Detail::Verbose } else { Detail::Summary }
+    }
 }
 
 /// Runs the command; fails when something is wrong.
-pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
+    let data_dir = &args.instance.data_dir;
     if args.names_cluster() || args.target.is_some() || args.namespace.is_some() {
-        return api::run(&args);
+        return api::run(args);
     }
+    if args.if_lost.is_none() && variable::replaces_instance(data_dir) {
+        return api::run(args).context("check the cluster of KUBECONFIG");
+    }
+    let outcome = run_locally(args);
+    if args.if_lost.is_none() {
+        variable::note_other_cluster(args);
+    }
+    outcome
+}
+
+fn run_locally(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     let data_dir = &args.instance.data_dir;
     require_access(data_dir).map_err(|error| anyhow!("{error}, or name a cluster with --kubeconfig"))?;
     if let Some(node) = &args.if_lost {
@@ -78,7 +108,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
         return outage::run(&args.instance, node, args.output);
     }
     if agent_status::is_agent(data_dir) {
-        return agent_status::run(data_dir, args.output);
+        return agent_status::run(data_dir, args.output, args.detail());
     }
-    server::run(&args.instance, args.output)
+    server::run(args)
 }

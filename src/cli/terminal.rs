@@ -34,6 +34,15 @@ pub fn escape(text: impl Display) -> String {
     escape_up_to(text.to_string().chars(), LINE_MAX)
 }
 
+/// The text as one word of a command line that the user copies into a shell.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |character: char| character.is_ascii_alphanumeric() || "%+,-./:=@_".contains(character);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 /// Like [`escape`], but short, and with one blank for each run of them: padding would let wrapped text pass for a line of its own.
 pub fn excerpt(text: &str) -> String {
     single_spaced(text, EXCERPT_MAX)

@@ -11,6 +11,7 @@
 //! | `redact` | messages of nodes without what may be secret |
 //! | `faults` | their results, grouped by cause |
 //! | `report` | the findings of a cluster or namespace |
+//! | `overview` | counts of what runs on each node and in each namespace |
 //! | `trace`, `url` | the chain from a route to its nodes; the route of a URL |
 #![forbid(unsafe_code)]
 
@@ -18,6 +19,7 @@ mod cluster;
 mod faults;
 mod kind;
 mod model;
+mod overview;
 mod redact;
 mod reference;
 mod report;
@@ -29,6 +31,7 @@ mod trace;
 mod url;
 
 pub use kind::{Kind, KindInfo, Scope};
+pub use overview::{NamespaceSummary, NodeSummary, Overview, Readiness};
 pub use redact::without_arguments;
 pub use report::{Report, Unchecked};
 pub use snapshot::{Log, Outcome, Probe, ROUTE_FINDINGS, Snapshot};

@@ -43,7 +43,7 @@ fn the_chain_of_a_url_names_its_first_broken_link_also_to_a_tenant_on_another_ma
     }
     // The probe of a port may time out, and is then reported as not checked.
     for args in ["deployment/shop", "deploy shop -n default", "-n default", "namespace/default"] {
-        let (is_success, text) = wait_for("\nNothing is wrong.\n", || status(&server, args));
+        let (is_success, text) = wait_for("Nothing is wrong.\n", || status(&server, args));
         assert!(is_success && text.contains(", namespace default\n"), "{args}: {text}");
     }
     for (args, expected) in [

@@ -68,7 +68,7 @@ pub(super) fn parts(instance: &Instance, invocation: Invocation) -> Vec<Part> {
     };
     let mut parts = vec![
         own("version.txt", "coracle version", &["version"]),
-        own("status.txt", "coracle status", &["status"]),
+        own("status.txt", "coracle status --verbose", &["status", "--verbose"]),
         own("status.json", "coracle status -o json", &["status", "-o", "json"]),
         own("check-config.txt", "coracle check-config", &["check-config"]),
         Part::new("settings.txt", "the settings and their sources", move |sink| {

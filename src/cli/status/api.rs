@@ -9,13 +9,12 @@ use coracle_auth::pki::files::ADMIN;
 use coracle_common::findings::Reference;
 use coracle_dashboard::cluster::{Caller, Cluster};
 use coracle_dashboard::gather::gather;
-use coracle_diagnosis::{Kind, Link, LinkState, Report, Scope, Snapshot, Target, Trace};
-use coracle_server::admin::PREFIX;
+use coracle_diagnosis::{Kind, Link, LinkState, Overview, Report, Scope, Snapshot, Target, Trace};
 use serde::Serialize;
 
 use super::subject::{Subject, Url};
 use super::verdict::Verdict;
-use super::{StatusArgs, request, server};
+use super::{StatusArgs, overview, request, server, variable};
 use crate::cli::args::DATA_DIR;
 use crate::cli::client::{MAX_RESPONSE, Output, print_line, print_table};
 use crate::cli::dashboard::kubeconfigs;
@@ -54,7 +53,7 @@ pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
     let (cluster, is_local) = open(args)?;
     let api = Api { args, namespace, cluster, caller: Caller::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(Box::pin(async {
+    let outcome = runtime.block_on(Box::pin(async {
         api.cluster.prepare().await.context("the kubeconfig cannot be used")?;
         if is_local && let Err(error) = api.get("/version").await {
             return server::fail(&args.instance, args.output, error);
@@ -66,10 +65,14 @@ pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
                 let namespace = api.namespace.as_deref().unwrap_or(api.own_namespace());
                 let within = Some(namespace).filter(|_| !matches!(kind.info().scope, Scope::Cluster));
                 let target = Target::Object { kind, namespace: within.unwrap_or_default().to_owned(), name };
-                api.show(api.gather(within, Some(&target)).await?.trace(&target)?, within)
+                api.show(api.gather(within, Some(&target)).await?.trace(&target)?, None, within)
             }
         }
-    }))
+    }));
+    if is_local {
+        variable::note_other_cluster(args);
+    }
+    outcome
 }
 
 /// Without `--kubeconfig` and `--context`, the server on this machine comes before `KUBECONFIG`, as in a plain `coracle status`.
@@ -138,14 +141,14 @@ impl Api<'_> {
 
     async fn overview(&self) -> anyhow::Result<ExitCode> {
         if self.namespace.is_none()
-            && let Ok(status) = self.get(&format!("{PREFIX}status")).await?
+            && let Ok(status) = self.get(&server::path(self.args.output)).await?
         {
             let status = serde_json::from_slice(&status).context("parse the server's response")?;
-            return server::show(status, self.args.output);
+            return server::show(&status, self.args);
         }
         let namespace = self.widest_namespace().await?;
-        let report = self.gather(namespace, None).await?.diagnose();
-        self.show(Trace { links: Vec::new(), report }, namespace)
+        let snapshot = self.gather(namespace, None).await?;
+        self.show(Trace { links: Vec::new(), report: snapshot.diagnose() }, snapshot.overview().as_ref(), namespace)
     }
 
     async fn url(&self, url: &Url) -> anyhow::Result<ExitCode> {
@@ -156,7 +159,7 @@ impl Api<'_> {
         let (snapshot, result) = tokio::join!(self.gather(namespace, Some(&target)), sent);
         let mut trace = snapshot?.trace(&target)?;
         request::add_to(&mut trace, url, &result, self.address());
-        self.show(trace, namespace)
+        self.show(trace, None, namespace)
     }
 
     /// That of the API server, if the kubeconfig has no name for it.
@@ -164,21 +167,30 @@ impl Api<'_> {
         self.cluster.server().parse::<http::Uri>().ok()?.host()?.trim_matches(['[', ']']).parse().ok()
     }
 
-    fn show(&self, Trace { links, report }: Trace, namespace: Option<&str>) -> anyhow::Result<ExitCode> {
+    fn show(
+        &self,
+        Trace { links, report }: Trace,
+        overview: Option<&Overview>,
+        namespace: Option<&str>,
+    ) -> anyhow::Result<ExitCode> {
         if self.args.output == Output::Json {
             let verdict = Verdict::from(report);
             terminal::print_json(&View { verdict: &verdict, pending: &verdict.pending, links: &links })?;
             return Ok(verdict.exit_code());
         }
-        let scope = namespace.map_or_else(|| "all namespaces".to_owned(), |name| format!("namespace {name}"));
-        print_line(format_args!("Cluster  {}, {scope}", self.cluster.server()));
-        print_line("");
-        if !links.is_empty() {
-            print_table(["", "CHAIN", "STATE", "DETAIL"], &rows(&links, &report));
-            print_line("");
-        }
+        let chain = rows(&links, &report);
         let verdict = Verdict::from(report.shortened());
         verdict.print();
+        print_line("");
+        if !chain.is_empty() {
+            print_table(["", "CHAIN", "STATE", "DETAIL"], &chain);
+            print_line("");
+        }
+        if let Some(overview) = overview {
+            overview::print(overview, self.args.detail());
+        }
+        let scope = namespace.map_or_else(|| "all namespaces".to_owned(), |name| format!("namespace {name}"));
+        print_line(format_args!("Cluster  {}, {scope}", self.cluster.server()));
         Ok(verdict.exit_code())
     }
 }

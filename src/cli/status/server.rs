@@ -6,17 +6,27 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use coracle_node::lock::DataDirLock;
 use coracle_server::admin::PREFIX;
-use coracle_server::admin::member_health::MemberHealth;
-use coracle_server::admin::status::StatusView;
+use coracle_server::admin::member_health::{Health, MemberHealth};
+use coracle_server::admin::status::{OVERVIEW, StatusView};
 use http::Method;
 
 use super::verdict::Verdict;
+use super::{Detail, StatusArgs, overview};
 use crate::cli::client::{Client, Instance, Output, age, print_line, print_table, require_access};
 use crate::cli::{rotate_ca, stopped, terminal};
 
 /// For the server on this machine.
-pub fn run(instance: &Instance, output: Output) -> anyhow::Result<ExitCode> {
-    show(request(instance).or_else(|error| stopped::print(&instance.data_dir, output).and(Err(error)))?, output)
+pub fn run(args: &StatusArgs) -> anyhow::Result<ExitCode> {
+    let print_causes = |error| stopped::print(&args.instance.data_dir, args.output).and(Err(error));
+    show(&request(&args.instance, args.output).or_else(print_causes)?, args)
+}
+
+/// The path of the request. Only the text shows nodes and workloads.
+pub fn path(output: Output) -> String {
+    match output {
+        Output::Json => format!("{PREFIX}status"),
+        Output::Table => format!("{PREFIX}status?{OVERVIEW}=true"),
+    }
 }
 
 /// Prints the known causes of a failed request to the server on this machine, and returns the most specific error.
@@ -33,34 +43,52 @@ fn require_running(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub fn show(status: StatusView, output: Output) -> anyhow::Result<ExitCode> {
-    match output {
-        Output::Json => terminal::print_json(&status)?,
-        Output::Table => print(&status),
-    }
-    let StatusView { problems, advice, pending, unchecked, .. } = status;
+pub fn show(status: &StatusView, args: &StatusArgs) -> anyhow::Result<ExitCode> {
+    let StatusView { problems, advice, pending, unchecked, .. } = status.clone();
     let verdict = Verdict { problems, advice, unchecked, pending };
-    if output == Output::Table {
-        verdict.print();
+    match args.output {
+        Output::Json => terminal::print_json(status)?,
+        Output::Table => {
+            verdict.print();
+            print_line("");
+            print(status, args.detail());
+        }
     }
     Ok(verdict.exit_code())
 }
 
-fn request(instance: &Instance) -> anyhow::Result<StatusView> {
+fn request(instance: &Instance, output: Output) -> anyhow::Result<StatusView> {
     // A stopped server writes its kubeconfig again when it starts, so a damaged one is not the cause.
     let client = Client::open(instance);
     let is_server = client.is_ok() || coracle_auth::pki::record::cache_path(&instance.data_dir).exists();
     if is_server {
         require_running(&instance.data_dir)?;
     }
-    client?.call(Method::GET, &format!("{PREFIX}status"), &())
+    client?.call(Method::GET, &path(output), &())
 }
 
-fn print(status: &StatusView) {
+fn print(status: &StatusView, detail: Detail) {
+    if let Some(overview) = &status.overview {
+        overview::print(overview, detail);
+    }
+    if detail == Detail::Verbose || status.members.iter().any(|member| member.health != Health::Ready) {
+        print_members(status);
+        print_line("");
+    }
+    print_summary(status);
+    match detail {
+        Detail::Summary => print_line("Add --verbose to see the servers, the disk, the clock and the certificates."),
+        Detail::Verbose => print_internals(status),
+    }
+}
+
+/// This server, and what the administrator has set up or started.
+fn print_summary(status: &StatusView) {
     print_line(format_args!("Server   {} ({}), Coracle {}", status.name, status.address, status.version));
-    match status.leader.as_deref() {
-        Some(leader) if leader == status.name => print_line(format_args!("Role     {}", status.role)),
-        leader => print_line(format_args!("Role     {}, leader: {}", status.role, leader.unwrap_or("unknown"))),
+    if status.members.len() > 1 {
+        let ready = status.members.iter().filter(|member| member.health == Health::Ready).count();
+        let leader = status.leader.as_deref().unwrap_or("unknown");
+        print_line(format_args!("Servers  {ready} of {} ready, leader: {leader}", status.members.len()));
     }
     for view in &status.api_addresses {
         let holder = view.holder.as_deref().unwrap_or("no server");
@@ -68,16 +96,6 @@ fn print(status: &StatusView) {
         for (server, reason) in &view.ineligible {
             print_line(format_args!("         {server} cannot announce it: {reason}"));
         }
-    }
-    let sync = status.disk.sync_microseconds.map_or_else(
-        || "not writable".to_owned(),
-        |took| format!("a durable write takes {}.{} ms", took / 1000, took % 1000 / 100),
-    );
-    print_line(format_args!("Disk     {} of {} MiB free, {sync}", status.disk.free >> 20, status.disk.size >> 20));
-    print_line(format_args!("Clock    {}", status.clock));
-    let next = status.certificates.iter().min_by_key(|certificate| certificate.seconds_left);
-    if let Some(next) = next {
-        print_line(format_args!("Certs    next expiry: {} ({})", age(next.seconds_left), next.name));
     }
     let copies = status.offsite.iter().filter_map(|view| Some((view.age_seconds?, view.last_good.as_ref()?)));
     match copies.min_by_key(|(seconds, _)| *seconds) {
@@ -97,7 +115,9 @@ fn print(status: &StatusView) {
         let ends = rotation.ends.map(|ends| format!("; the old keys expire at {ends:.0}")).unwrap_or_default();
         print_line(format_args!("Keys     rotating: {}{ends}", rotate_ca::summary(rotation)));
     }
-    print_line("");
+}
+
+fn print_members(status: &StatusView) {
     let row = |m: &MemberHealth| {
         let role = m.member.role();
         let lag = m.member.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string());
@@ -106,10 +126,26 @@ fn print(status: &StatusView) {
     };
     let rows: Vec<_> = status.members.iter().map(row).collect();
     print_table(["SERVER", "ADDRESS", "ROLE", "LAG", "CLOCK", "HEALTH"], &rows);
+}
+
+fn print_internals(status: &StatusView) {
+    match status.leader.as_deref() {
+        Some(leader) if leader == status.name => print_line(format_args!("Role     {}", status.role)),
+        leader => print_line(format_args!("Role     {}, leader: {}", status.role, leader.unwrap_or("unknown"))),
+    }
+    let sync = status.disk.sync_microseconds.map_or_else(
+        || "not writable".to_owned(),
+        |took| format!("a durable write takes {}.{} ms", took / 1000, took % 1000 / 100),
+    );
+    print_line(format_args!("Disk     {} of {} MiB free, {sync}", status.disk.free >> 20, status.disk.size >> 20));
+    print_line(format_args!("Clock    {}", status.clock));
+    let next = status.certificates.iter().min_by_key(|certificate| certificate.seconds_left);
+    if let Some(next) = next {
+        print_line(format_args!("Certs    next expiry: {} ({})", age(next.seconds_left), next.name));
+    }
     print_line("");
     let parts = status.disk_usage.iter().cloned();
     let rows: Vec<_> =
         parts.map(|part| [part.name, format!("{} MiB", part.used.div_ceil(1 << 20)), part.bound]).collect();
     print_table(["ON DISK", "USED", "LIMIT"], &rows);
-    print_line("");
 }

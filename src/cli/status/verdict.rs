@@ -1,4 +1,4 @@
-//! The last lines of `coracle status`: problems, advice, and what is neither known to be healthy nor broken.
+//! The first lines of `coracle status`: the verdict, problems, advice, and what is neither known to be healthy nor broken.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -46,12 +46,10 @@ impl Verdict {
 
     /// Scripts match `Problem  `, `  Fix    ` and `Nothing is wrong.`.
     fn lines(&self) -> Vec<String> {
-        let mut lines = Vec::new();
+        let mut lines = vec![self.conclusion()];
         for (label, findings) in [("Problem", &self.problems), ("Advice ", &self.advice)] {
             for finding in findings {
-                if !lines.is_empty() {
-                    lines.push(String::new());
-                }
+                lines.push(String::new());
                 lines.push(format!("{label}  {}", excerpt(&finding.what)));
                 if !finding.affected.is_empty() {
                     lines.push(format!("  Affects {}", named(&finding.affected)));
@@ -71,29 +69,23 @@ impl Verdict {
         for (reason, subjects) in subjects {
             rest.push(format!("Not checked: {} ({})", excerpt(&subjects.join(", ")), excerpt(reason)));
         }
-        match self.problems.len() {
-            0 => rest.push(self.conclusion().to_owned()),
-            1 => {}
-            _ => rest.push(self.count()),
-        }
-        if !lines.is_empty() && !rest.is_empty() {
+        if !rest.is_empty() {
             lines.push(String::new());
         }
         lines.append(&mut rest);
         lines
     }
 
-    /// A shortened report ends with a finding that stands for the rest.
-    fn count(&self) -> String {
+    fn conclusion(&self) -> String {
+        // A shortened report ends with a finding that stands for the rest.
         let listed = self.problems.iter().filter(|finding| finding.code != Code::MoreFindings).count();
-        format!("{}{listed} problems need attention.", if listed < self.problems.len() { "More than " } else { "" })
-    }
-
-    fn conclusion(&self) -> &'static str {
-        match (self.pending.is_empty(), self.unchecked.is_empty()) {
-            (true, true) => "Nothing is wrong.",
-            (true, false) => "No problem was found in what could be checked.",
-            (false, _) => "No problem was found, but not everything is ready yet.",
+        match self.problems.len() {
+            0 if !self.pending.is_empty() => "No problem was found, but not everything is ready yet.".to_owned(),
+            0 if !self.unchecked.is_empty() => "No problem was found in what could be checked.".to_owned(),
+            0 => "Nothing is wrong.".to_owned(),
+            1 => "1 problem needs attention.".to_owned(),
+            all if listed < all => format!("More than {listed} problems need attention."),
+            all => format!("{all} problems need attention."),
         }
     }
 }
@@ -113,24 +105,24 @@ mod tests {
     #[test]
     fn only_what_was_checked_and_is_ready_is_called_healthy() {
         let mut verdict = Verdict::of(vec![Finding::new("odd", "look").with_severity(Severity::Advice)]);
-        assert_eq!(verdict.lines(), ["Advice   odd", "  Fix    look", "", "Nothing is wrong."]);
+        assert_eq!(verdict.lines(), ["Nothing is wrong.", "", "Advice   odd", "  Fix    look"]);
         let forbidden = |subject: &str| Unchecked::new(subject, "forbidden");
         verdict.unchecked = vec![forbidden("nodes"), forbidden("secrets")];
-        let expected = ["Not checked: nodes, secrets (forbidden)", "No problem was found in what could be checked."];
-        assert_eq!(verdict.lines()[3..], expected);
+        assert_eq!(verdict.lines()[0], "No problem was found in what could be checked.");
+        assert_eq!(verdict.lines()[4..], ["", "Not checked: nodes, secrets (forbidden)"]);
         let pending = Verdict { pending: vec![Reference::new("v1", "Pod", "shop", "a")], ..Verdict::default() };
-        assert!(pending.lines()[0].starts_with("Pending  pod shop/a: not ready yet"));
-        assert_eq!(pending.lines()[1..], ["No problem was found, but not everything is ready yet."]);
+        assert!(pending.lines()[2].starts_with("Pending  pod shop/a: not ready yet"));
+        assert_eq!(pending.lines()[0], "No problem was found, but not everything is ready yet.");
         assert_eq!([verdict.exit_code(), pending.exit_code()], [ExitCode::SUCCESS; 2]);
     }
 
     #[test]
     fn several_problems_are_separated_and_counted() {
         let mut verdict = Verdict::of(vec![Finding::new("a", "b"); 2]);
-        let expected = "Problem  a\n  Fix    b\n\nProblem  a\n  Fix    b\n\n2 problems need attention.";
+        let expected = "2 problems need attention.\n\nProblem  a\n  Fix    b\n\nProblem  a\n  Fix    b";
         assert_eq!(verdict.lines().join("\n"), expected);
         verdict.problems.push(Finding::coded(Code::MoreFindings, "7 more problems", ""));
-        assert_eq!(verdict.lines().last().unwrap(), "More than 2 problems need attention.");
+        assert_eq!(verdict.lines()[0], "More than 2 problems need attention.");
     }
 
     #[test]
@@ -138,6 +130,8 @@ mod tests {
         let forged = "a\x1b[2J\n      Problem  b";
         let affected = vec![Reference::node(forged); NAMED_MAX + 1].into();
         let lines = Verdict::of(vec![Finding { affected, ..Finding::new(forged, forged) }]).lines();
+        assert_eq!(lines[..2], ["1 problem needs attention.", ""]);
+        let lines = &lines[2..];
         assert_eq!(lines.len(), 3);
         assert!(lines.iter().all(|line| line.contains(r"a\u{1b}[2J\n Problem b")), "{lines:?}");
         assert!(lines[1].starts_with("  Affects node a") && lines[1].ends_with(" and more"), "{lines:?}");

@@ -2,6 +2,7 @@
 
 mod causes;
 mod grouping;
+mod overview;
 mod situations;
 mod traces;
 

@@ -11,7 +11,7 @@ use coracle_auth::pki::rotation::Progress;
 use coracle_backup::offsite::record::OffsiteView;
 use coracle_common::files::block_size;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
-use coracle_diagnosis::{Report, Unchecked};
+use coracle_diagnosis::{Overview, Report, Unchecked};
 use coracle_storage::objects::Objects;
 use coracle_upgrade::plan::Stored;
 use coracle_upgrade::view::{PlanView, UpgradeView};
@@ -45,6 +45,7 @@ pub(crate) struct Checks {
     pub(crate) services: Vec<Finding>,
     /// About nodes and applications.
     pub(crate) objects: Report,
+    pub(super) overview: Option<Overview>,
     /// How long the check of the objects took. It alone grows with the cluster, so it sets the pace of repetitions.
     pub(crate) cost: Duration,
 }
@@ -74,6 +75,7 @@ impl Checks {
             network: Network::default(),
             services: Vec::new(),
             objects: Report::default(),
+            overview: None,
             cost: Duration::ZERO,
         };
         // Its store is outdated, and the remedy for a lost majority would turn a copy into a second cluster.
@@ -95,7 +97,7 @@ impl Checks {
         servers.extend(checks.upgrade.iter().flat_map(PlanView::problems));
 
         let begin = Instant::now();
-        checks.objects = Box::pin(objects::diagnose(admin)).await;
+        (checks.objects, checks.overview) = Box::pin(objects::diagnose(admin)).await;
         let (charts, volumes) = (of_charts(admin).await, of_volumes(admin).await);
         checks.cost = begin.elapsed();
         // No node connects to a witness.

@@ -49,6 +49,7 @@ use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_auth::pki::{ServerLeaf, record};
 use coracle_backup::{retention, snapshots};
+use coracle_common::query::Query;
 use coracle_http::server::respond;
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
@@ -148,7 +149,9 @@ impl Admin {
                 parse::<next_start::NextStart>(&body.collect(MAX_REQUEST).await?)?.check(self)?;
                 json(&serde_json::json!({}))
             }
-            (&Method::GET, ["status"]) => json(&status::collect(self).await),
+            (&Method::GET, ["status"]) => {
+                json(&status::collect(self, &Query::parse(parts.uri.query().unwrap_or_default())).await)
+            }
             (&Method::GET, ["outages", name @ ..]) => {
                 json(&Box::pin(failover::outages(self, name.first().copied())).await?)
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Code, Finding, Reference};
-use coracle_diagnosis::{Kind, Outcome, Probe, ROUTE_FINDINGS, Report, Snapshot, Unchecked};
+use coracle_diagnosis::{Kind, Outcome, Overview, Probe, ROUTE_FINDINGS, Report, Snapshot, Unchecked};
 use coracle_storage::objects::{ObjectError, Objects, prefix};
 use coracle_store::{RangeRequest, prefix_end};
 use coracle_webhook::{Pod, PodNetwork};
@@ -18,8 +18,9 @@ use super::Admin;
 const PAGE: usize = 1 << 20;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Everything that is wrong with the cluster's objects. The findings of this server's own node are left to the caller.
-pub(crate) async fn diagnose(admin: &Admin) -> Report {
+/// Everything that is wrong with the cluster's objects, and their counts. The findings of this server's own node are left to the
+/// caller.
+pub(crate) async fn diagnose(admin: &Admin) -> (Report, Option<Overview>) {
     let objects = Objects::new(admin.cluster.node.store().clone());
     let own_node = admin.settings.agent.then(|| admin.settings.node.name.clone());
     let read = coracle_tasks::spawn_blocking(move || {
@@ -28,8 +29,8 @@ pub(crate) async fn diagnose(admin: &Admin) -> Report {
     });
     let (probes, mut snapshot, own) = match read.await {
         Ok(Ok(read)) => read,
-        Ok(Err(error)) => return failed(&explain(&error)),
-        Err(error) => return failed(&error.to_string()),
+        Ok(Err(error)) => return (failed(&explain(&error)), None),
+        Err(error) => return (failed(&error.to_string()), None),
     };
     let outcomes = futures::future::join_all(probes.iter().map(|probe| connect(admin, probe))).await;
     for (probe, outcome) in probes.into_iter().zip(outcomes) {
@@ -37,13 +38,13 @@ pub(crate) async fn diagnose(admin: &Admin) -> Report {
             snapshot.observe(probe, outcome);
         }
     }
-    match coracle_tasks::spawn_blocking(move || snapshot.diagnose()).await {
-        Ok(mut report) => {
+    match coracle_tasks::spawn_blocking(move || (snapshot.diagnose(), snapshot.overview())).await {
+        Ok((mut report, overview)) => {
             let end = report.findings.partition_point(Finding::is_problem);
             report.findings.splice(end..end, own);
-            report
+            (report, overview)
         }
-        Err(error) => failed(&error.to_string()),
+        Err(error) => (failed(&error.to_string()), None),
     }
 }
 

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::clock;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
-use coracle_diagnosis::Unchecked;
+use coracle_common::query::Query;
+use coracle_diagnosis::{Overview, Unchecked};
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;
 use coracle_upgrade::plan::Stored;
@@ -24,6 +25,9 @@ use crate::rotation::followers::RotationView;
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 /// Affected objects that are shown for a dead server, as many as in a shortened report.
 const AFFECTED_MAX: usize = 20;
+
+/// The query parameter that requests [`StatusView::overview`]. Earlier releases ignore it.
+pub const OVERVIEW: &str = "overview";
 
 /// What there is to say.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -81,6 +85,9 @@ pub struct StatusView {
     /// What could not be examined.
     #[serde(default)]
     pub unchecked: Vec<Unchecked>,
+    /// The nodes and workloads, if the query has [`OVERVIEW`]. Without a majority they may be outdated, and are left out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overview: Option<Overview>,
 }
 
 /// The disk under the data folder.
@@ -96,8 +103,10 @@ pub struct Disk {
 }
 
 /// Checks everything, including what is too costly to repeat for alerts.
-pub async fn collect(admin: &Admin) -> StatusView {
+pub async fn collect(admin: &Admin, query: &Query) -> StatusView {
     let (cluster, settings) = (&admin.cluster, &admin.settings);
+    let found = Box::pin(Checks::run(admin, super::network::Probes::Fresh)).await;
+    let shows_overview = query.is_set(OVERVIEW) && found.has_majority();
     let Checks {
         members,
         role,
@@ -110,8 +119,9 @@ pub async fn collect(admin: &Admin) -> StatusView {
         network,
         services,
         objects,
+        overview,
         ..
-    } = Box::pin(Checks::run(admin, super::network::Probes::Fresh)).await;
+    } = found;
     let services: Vec<Finding> = network.findings.into_iter().chain(services).collect();
     let data_dir = settings.data_dir.clone();
     let disk = coracle_tasks::spawn_blocking(move || measure_disk(&data_dir)).await;
@@ -150,6 +160,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
         advice,
         pending: report.pending,
         unchecked: report.unchecked,
+        overview: if shows_overview { overview } else { None },
         members,
     }
 }

@@ -42,7 +42,7 @@ example_responds() {
 		sleep 4
 	done
 	cat /var/log/pods/default_client_*/c/0.log
-	coracle status
+	coracle status --verbose
 	grep -E 'VmSize|VmRSS|RssAnon' "/proc/$(cat /var/lib/coracle/server/coracle.pid)/status"
 	client_has_finished && curl -sf --max-time 20 http://192.0.2.2:30080/ && return
 	tail -n 40 /var/lib/coracle/server/coracle.log

@@ -90,7 +90,7 @@ fn is_ok(host: &Host, path: &str) {
 
 fn reports_no_wrong_clock(host: &Host) {
     assert_eventually!(TIMEOUT, "status reports no wrong clock", {
-        let text = coracle(host, "status");
+        let text = coracle(host, "status --verbose");
         (text.contains("plausible") && !text.contains(" clock ")).then_some(()).ok_or(text)
     });
 }
