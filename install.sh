@@ -17,6 +17,7 @@
 #   INSTALL_CORACLE_URL               URL or absolute path of the directory with coracle-linux-<amd64|arm64|armv7>, its .sha256
 #                                     and, if signed, its .sig; {version} stands for the version. The binary may be
 #                                     compressed (.xz, .gz); checksum and signature cover the uncompressed file
+#   INSTALL_CORACLE_BINARY            file to install instead of a download or a build; `coracle install` sets it to itself
 #   INSTALL_CORACLE_SHA256            required SHA-256 of the binary, whether downloaded, built or already installed
 #   INSTALL_CORACLE_PUBLIC_KEY        public key that verifies the download: a PEM file or its contents
 #   INSTALL_CORACLE_EXEC              command and arguments, placed before the script's own arguments
@@ -134,7 +135,10 @@ choose_release() {
 	'' | [0-9]*.[0-9]*.[0-9]*) ;;
 	*) false ;;
 	esac || die "INSTALL_CORACLE_VERSION is '$INSTALL_CORACLE_VERSION', expected a version such as 0.2.0"
-	if [ -z "$SOURCE" ] && ! uses_binary_in_place; then
+	if [ -n "${INSTALL_CORACLE_BINARY:-}" ]; then
+		[ -z "$SOURCE" ] || die "INSTALL_CORACLE_URL is set, but the binary $INSTALL_CORACLE_BINARY is to be installed: unset one of them"
+		[ -f "$INSTALL_CORACLE_BINARY" ] || die "INSTALL_CORACLE_BINARY is '$INSTALL_CORACLE_BINARY', expected the path of a Coracle binary"
+	elif [ -z "$SOURCE" ] && ! uses_binary_in_place; then
 		SOURCE=$RELEASE_URL VERSION=${VERSION:-$RELEASE_VERSION}
 		# When the script is piped, HERE is merely the working directory.
 		if [ -f "$0" ] && [ "$VERSION" = "${RELEASE_VERSION:-$VERSION}" ]; then
@@ -498,7 +502,7 @@ is_newer() { # version, than version; a pre-release precedes its release
 
 # After `coracle upgrade`, repeating the command of the installation must not bring the old binary back.
 refuse_downgrade() {
-	[ -n "$RELEASE_VERSION" ] && [ -z "${INSTALL_CORACLE_VERSION:-}" ] && [ -n "$STAGED" ] && [ -x "$BIN" ] || return 0
+	[ -n "$RELEASE_VERSION${INSTALL_CORACLE_BINARY:-}" ] && [ -z "${INSTALL_CORACLE_VERSION:-}" ] && [ -n "$STAGED" ] && [ -x "$BIN" ] || return 0
 	installed=$(version_of "$BIN") offered=$(version_of "$CANDIDATE")
 	is_newer "$installed" "$offered" || return 0
 	die "$BIN has version $installed, which is newer than $offered: set INSTALL_CORACLE_SKIP_DOWNLOAD=true to keep it, or INSTALL_CORACLE_VERSION=$offered to go back; nothing was installed"
@@ -576,6 +580,9 @@ get_binary() {
 	if uses_binary_in_place; then
 		[ -x "$BIN" ] || die "there is no binary at $BIN, but INSTALL_CORACLE_SKIP_DOWNLOAD or INSTALL_CORACLE_BIN_DIR_READ_ONLY is set"
 		check_pin "$BIN"
+	elif [ -n "${INSTALL_CORACLE_BINARY:-}" ]; then
+		check_pin "$INSTALL_CORACLE_BINARY"
+		stage "$INSTALL_CORACLE_BINARY"
 	elif [ -n "$SOURCE" ]; then
 		download
 		find_bundled_kubectl

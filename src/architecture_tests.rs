@@ -89,6 +89,7 @@ fn only_coracle_itself_inherits_the_whole_environment() {
     }
     found.sort();
     let expected = [
+        "src/cli/install.rs",
         "src/common/child.rs",
         "src/init.rs",
         "src/node/process.rs",

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, Args, Parser, Subcommand};
 
+use super::groups::GroupByTask;
+
 /// Where an instance keeps everything unless configured otherwise.
 pub const DATA_DIR: &str = "/var/lib/coracle";
 /// Where the configuration file is looked for.
@@ -16,7 +18,7 @@ pub const KUBECONFIG: &str = "/etc/coracle/coracle.yaml";
 /// Kubernetes you can carry: one static binary that is a whole cluster.
 #[derive(Debug, Parser)]
 #[command(name = "coracle", version = coracle_server::version(), propagate_version = true, arg_required_else_help = true, args_override_self = true)]
-#[command(mut_subcommands = super::examples::add)]
+#[command(mut_subcommands = super::examples::add, group_by_task())]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -36,7 +38,7 @@ pub enum Command {
     Images(ImagesArgs),
     /// Run kubectl against the server on this machine; kubectl is fetched if it is not installed
     Kubectl(KubectlArgs),
-    /// Print a revocable kubeconfig for another machine or person, or list and revoke those
+    /// Print a revocable kubeconfig or merge it into ~/.kube/config; list and revoke those
     Kubeconfig(super::credentials::KubeconfigArgs),
     /// Show the health of this machine and its cluster, with a fix for each problem
     Status(super::status::StatusArgs),
@@ -78,6 +80,8 @@ pub enum Command {
     ShowConfig(super::start::ShowConfigArgs),
     /// Remove the keys and cluster state, to prepare a disk image or to make a copy a machine of its own
     ResetIdentity(super::reset_identity::ResetIdentityArgs),
+    /// Install this binary, and start it as a service
+    Install(super::install::InstallArgs),
     /// Stop an instance and remove everything it created
     Uninstall(UninstallArgs),
     /// Print the versions of Coracle and of the Kubernetes API that it implements

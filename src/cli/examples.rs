@@ -13,10 +13,12 @@ agent --server https://192.0.2.1:6443 --token-file agent-token
 images import app.tar
 images pull nginx:1.29
 kubectl get pods --all-namespaces
+kubeconfig --merge
 kubeconfig > laptop.yaml
 kubeconfig --user jane --group dev --ttl 30d > jane.yaml
 kubeconfig revoke --user jane
 status
+status --verbose
 status -o json
 status -n shop
 status deployment/web -n shop
@@ -33,7 +35,7 @@ member remove server-3
 member takeover
 member locate 192.0.2.11 192.0.2.12
 node revoke edge-7
-token create --ttl 1h --print-join-command
+token create --ttl 1h --print-join-command --install
 token rotate
 snapshot save --name before-change
 snapshot ls
@@ -65,6 +67,8 @@ stop-pods && systemctl stop coracle
 show-config server
 show-config agent --config new-config.yaml
 reset-identity --backup /media/usb/identity.tar.gz
+install
+install agent --server https://192.0.2.1:6443 --token-file /etc/coracle/token
 uninstall --keep-data
 version -o json
 completion bash > /etc/bash_completion.d/coracle";

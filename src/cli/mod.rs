@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | [`args`] | every command and flag, once: help, completion and configuration keys follow from it |
 //! | [`help`] | which flags `-h` shows |
+//! | `groups` | the list of commands in `--help` |
 //! | `examples` | the examples in the help of each command |
 //! | `duration` | the durations of commands, which may lack a unit |
 //! | [`access`] | flags of authentication and authorization |
@@ -56,6 +57,7 @@
 //! | [`stop_pods`] | `coracle stop-pods` |
 //! | [`reset_identity`] | `coracle reset-identity` |
 //! | [`migrate`] | `coracle migrate` |
+//! | [`install`] | `coracle install` |
 //! | [`uninstall`] | `coracle uninstall` |
 //! | [`upgrade`] | `coracle upgrade` |
 //! | [`version`] | `coracle version` |
@@ -80,9 +82,11 @@ pub mod credentials;
 pub mod dashboard;
 mod duration;
 mod examples;
+mod groups;
 pub mod helm;
 pub mod help;
 pub mod images;
+pub mod install;
 pub mod instance;
 mod invocation;
 pub mod k3s;
@@ -181,6 +185,9 @@ fn run() -> anyhow::Result<ExitCode> {
             |argument: &std::ffi::OsString| argument.to_str().map(str::to_owned).context("an argument is not UTF-8");
         return start::run(role, &argv[2..].iter().map(text).collect::<Result<Vec<_>, _>>()?);
     }
+    if let Some(error) = kubectl::misdirected(&argv) {
+        return Err(error.into());
+    }
     let command = instance::parse(k3s::commands::rewrite(argv))?.command;
     required_instance(&command).map(|instance| client::require_access(&instance.data_dir)).transpose()?;
     match command {
@@ -189,12 +196,13 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Images(args) => return images::run(args),
         Command::StopPods(args) => return stop_pods::run(&args),
         Command::ResetIdentity(args) => return reset_identity::run(&args),
+        Command::Install(args) => return install::run(&args),
         Command::Uninstall(args) => return uninstall::run(args),
         Command::Kubectl(args) => return kubectl::run(args),
         Command::Kubeconfig(args) => return credentials::run(args),
         Command::Upgrade(args) => return upgrade::run(&args),
         Command::Migrate(args) => return migrate::run(&args),
-        Command::Status(args) => return status::run(args),
+        Command::Status(args) => return status::run(&args),
         Command::Alert(args) => return alert::run(&args),
         Command::Report(args) => return report::run(&args),
         Command::Dashboard(args) => return dashboard::run(&args),

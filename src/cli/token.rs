@@ -1,12 +1,14 @@
 //! `coracle token`: short-lived tokens that let agents join, kept as upstream keeps bootstrap tokens; and new secrets for the
 //! permanent ones.
 
+use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use clap::{Args, Subcommand};
+use coracle_apimachinery::release::stamp;
 use coracle_common::join::{Login, Token};
 use coracle_server::admin::PREFIX;
 use http::Method;
@@ -15,6 +17,7 @@ use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::client::{Client, Instance, Output, Refused, age, print_line, print_table};
+use super::terminal::{escape, shell_word};
 
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const TYPE: &str = "bootstrap.kubernetes.io/token";
@@ -53,6 +56,9 @@ pub enum TokenCommand {
         /// Print the command that joins an agent, with the API address if the cluster has one, instead of only the token
         #[arg(long)]
         print_join_command: bool,
+        /// Make the printed command install Coracle and run the agent as a service
+        #[arg(long, requires = "print_join_command")]
+        install: bool,
     },
     /// List the tokens created with `coracle token create`
     #[command(visible_alias = "ls")]
@@ -81,17 +87,13 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
         _ => {}
     }
     match args.command {
-        TokenCommand::Create { ttl, description, usages, groups, print_join_command } => {
+        TokenCommand::Create { ttl, description, usages, groups, print_join_command, install } => {
             // Before the token exists, so that a failure leaves none behind.
             let url = print_join_command.then(|| client.call::<Value>(Method::GET, &format!("{PREFIX}url"), &()));
             let url = url.transpose()?;
             let token = create(&client, ttl, &description, &usages, &groups)?;
             match url.as_ref().and_then(|response| response["url"].as_str()) {
-                // Shells expand the brackets of an IPv6 address.
-                Some(url) if url.contains('[') => {
-                    print_line(format_args!("coracle agent --server '{url}' --token {token}"))
-                }
-                Some(url) => print_line(format_args!("coracle agent --server {url} --token {token}")),
+                Some(url) => print_join(url, &token, install),
                 None => print_line(token),
             }
         }
@@ -118,6 +120,31 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Only the command goes to standard output.
+fn print_join(url: &str, token: &str, installs: bool) {
+    let arguments = format!("agent --server {} --token {token}", shell_word(url));
+    let mut note = None;
+    if installs && stamp().url.is_none() {
+        let binary = std::env::current_exe().unwrap_or_else(|_| "this binary".into());
+        note = Some(format!(
+            "This build has no release URL. Copy {} to the new machine ({}), and run this in its directory:",
+            binary.display(),
+            std::env::consts::ARCH
+        ));
+    } else if !installs && std::io::stdout().is_terminal() {
+        note =
+            Some("This command runs the agent in the foreground. Add --install for one that sets up a service.".into());
+    }
+    if let Some(note) = note {
+        let _ = writeln!(std::io::stderr(), "{}", escape(note));
+    }
+    if installs {
+        print_line(super::install::command_line(stamp(), &arguments));
+    } else {
+        print_line(format_args!("coracle {arguments}"));
+    }
 }
 
 /// Random lower-case letters and digits.

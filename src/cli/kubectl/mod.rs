@@ -4,6 +4,7 @@
 
 mod elf;
 pub mod fetch;
+mod verbs;
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -18,6 +19,7 @@ use anyhow::{Context, bail, ensure};
 use coracle_server::admin_kubeconfig;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
+pub use self::verbs::misdirected;
 use super::args::{DATA_DIR, KUBECONFIG, KubectlArgs};
 use super::instance::Lookup;
 
@@ -34,9 +36,7 @@ const MEMFD_EXECUTABLE: MFdFlags = MFdFlags::from_bits_retain(0x10);
 
 /// Replaces this process with kubectl.
 pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
-    // kubectl treats an empty variable as unset, and the one of k3s then connects to k3s's cluster.
-    let is_named =
-        std::env::var_os("KUBECONFIG").is_some_and(|value| !value.is_empty()) || names_kubeconfig(&args.args);
+    let is_named = variable().is_some() || names_kubeconfig(&args.args);
     let kubeconfig = if is_named { None } else { Some(kubeconfig_of(&data_dir()?)?) };
     let exec = |program: &Path| {
         let variables = kubeconfig.iter().map(|path| ("KUBECONFIG", path));
@@ -64,6 +64,11 @@ pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
     }
     let program = program.display();
     bail!("failed to start {program}: {error}; install it with `sudo install -m 0755 {program} /usr/local/bin/kubectl`")
+}
+
+/// The value of `KUBECONFIG`. kubectl treats an empty one as unset, and the one of k3s then connects to k3s's cluster.
+pub(super) fn variable() -> Option<OsString> {
+    std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty())
 }
 
 /// Whether kubectl's arguments include `--kubeconfig`.

@@ -21,7 +21,8 @@ const DROP_IN: &str = "coracle-migration.conf";
 const MOUNT_DROP_IN: &str = "k3s-volumes.conf";
 const K3S_GATE: &str = "start-k3s";
 const CORACLE_GATE: &str = "start-coracle";
-const INSTALLER: &str = include_str!("../../../install.sh");
+/// The text of install.sh.
+pub static INSTALLER: &str = include_str!("../../../install.sh");
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
