@@ -300,6 +300,58 @@ fn the_kubelets_configuration_files_yield_to_its_flags() {
 }
 
 #[test]
+fn swap_and_single_process_kills_are_set_as_for_the_kubelet() {
+    use coracle_kubelet::node::reserves::SwapBehavior::{LimitedSwap, NoSwap};
+    let settings = |fields: &str, flags: &[&str]| {
+        let machine = Machine::with("");
+        machine.write("data/agent/etc/kubelet.conf.d/1.conf", &format!("kind: KubeletConfiguration\n{fields}"));
+        let reserves = machine.server(flags, &[]).map(|settings| settings.node.reserves);
+        reserves.map(|reserves| (reserves.swap_behavior, reserves.single_process_oom_kill))
+    };
+    assert_eq!(settings("memorySwap: {}", &[]).unwrap(), (NoSwap, None));
+    let fields = "memorySwap: {swapBehavior: LimitedSwap}\nsingleProcessOOMKill: true";
+    assert_eq!(settings(fields, &[]).unwrap(), (LimitedSwap, Some(true)));
+    let flags = ["--memory-swap=NoSwap", "--kubelet-arg=single-process-oom-kill=false"];
+    assert_eq!(settings(fields, &flags).unwrap(), (NoSwap, Some(false)));
+    let refusal = settings("memorySwap: {swapBehavior: UnlimitedSwap}", &[]).unwrap_err();
+    assert!(refusal.contains("expected NoSwap or LimitedSwap"), "{refusal}");
+}
+
+#[test]
+fn the_age_of_images_and_the_restart_delay_are_set_as_for_the_kubelet() {
+    let seconds = |fields: &str, flags: &[&str]| {
+        let machine = Machine::with("");
+        machine.write("data/agent/etc/kubelet.conf.d/1.conf", &format!("kind: KubeletConfiguration\n{fields}"));
+        let node = machine.server(flags, &[])?.node;
+        assert_eq!(machine.findings(Role::Server).unwrap(), [""; 0]);
+        Ok::<_, String>((node.images.collection.maximum_age.map(|age| age.as_secs()), node.max_restart_delay.as_secs()))
+    };
+    assert_eq!(seconds("crashLoopBackOff: {}\nimageMaximumGCAge: 0s", &[]).unwrap(), (None, 300));
+    let fields = "imageMaximumGCAge: 1h\ncrashLoopBackOff: {maxContainerRestartPeriod: 1s}\n\
+                  featureGates: {ImageMaximumGCAge: true, KubeletCrashLoopBackOffMax: true, SystemdWatchdog: true}";
+    assert_eq!(seconds(fields, &[]).unwrap(), (Some(3600), 1));
+    let flags = ["--kubelet-arg=image-maximum-gc-age=3m", "--max-container-restart-period=30s"];
+    assert_eq!(seconds(fields, &flags).unwrap(), (Some(180), 30));
+    for (fields, expected) in [
+        ("crashLoopBackOff: {maxContainerRestartPeriod: 301s}", "from 1s to 5m"),
+        ("crashLoopBackOff: {maxContainerRestartPeriod: 999ms}", "from 1s to 5m"),
+        ("imageMaximumGCAge: 2m", "more than the 2m0s"),
+        ("imageMaximumGCAge: -1h", "expected a duration"),
+    ] {
+        let refusal = seconds(fields, &[]).unwrap_err();
+        assert!(refusal.contains(expected), "{fields}: {refusal}");
+    }
+}
+
+#[test]
+fn a_member_starts_with_an_image_age_that_an_earlier_release_ignored() {
+    let machine = Machine::with("kubelet-arg: [image-maximum-gc-age=1m, max-container-restart-period=1h]");
+    machine.write("data/server/db/wal/1", "");
+    assert_eq!(machine.findings(Role::Server).unwrap().len(), 2);
+    assert_eq!(machine.server(&[], &[]).unwrap().node.images.collection.maximum_age, None);
+}
+
+#[test]
 fn a_member_starts_without_bad_fields_of_the_kubelets_configuration() {
     let machine = Machine::with("supervisor-port: 6443\ndatastore-endpoint: sqlite:///db\n");
     assert_eq!(machine.findings(Role::Server).unwrap(), [""; 0]);

@@ -30,6 +30,7 @@ const COMMON: &[Row] = &[
          +DRAPartitionableDevices +DevicePluginCDIDevices +DevicePlugins +DynamicResourceAllocation +EnvFiles \
          +EphemeralContainers +ExecProbeTimeout +GRPCContainerProbe +GracefulNodeShutdown +HPAConfigurableTolerance \
          +HPAContainerMetrics +HPAScaleToZero +HostnameOverride +IPv6DualStack +ImageVolume \
+         +ImageMaximumGCAge +KubeletCrashLoopBackOffMax +SystemdWatchdog \
          +InPlacePodLevelResourcesVerticalScaling +InPlacePodVerticalScaling +InPlacePodVerticalScalingInitContainers \
          +JobBackoffLimitPerIndex +JobPodFailurePolicy +JobPodReplacementPolicy +JobSuccessPolicy \
          +KubeletCredentialProviders +KubeletPodResources +ManifestBasedAdmissionControlConfig \
@@ -78,8 +79,6 @@ const KUBELET: &[Row] = &[
     moot("volume-plugin-dir", "there are no FlexVolume drivers"),
     unsupported("fail-swap-on fail-cgroupv1", "Coracle starts on such machines").unless("false"),
     unsupported("merge-default-eviction-settings", "list every signal to monitor in eviction-hard").unless("false"),
-    unsupported("memory-swap", "containers do not swap").unless("swapBehavior=NoSwap"),
-    unsupported("image-maximum-gc-age", "unused images are removed when the disk fills").unless("0 0s"),
     unsupported("enforce-node-allocatable", "only the total of all pods is limited").unless("pods"),
     unsupported("cgroups-per-qos cpu-cfs-quota register-node enable-controller-attach-detach", "it is always on")
         .unless("true"),

@@ -2,7 +2,11 @@
 //! user-mode Linux: `tests/uml/run --systemd PROGRAM --ignored --test-threads=1 modern_linux::`.
 
 mod apparmor;
+mod delegation;
+mod limits;
 mod nested_cgroups;
+mod quickstart;
+mod watchdog;
 
 use std::path::Path;
 

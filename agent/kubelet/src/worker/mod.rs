@@ -280,8 +280,9 @@ impl Worker {
         let is_running = |status: &PodStatus| status.phase.as_deref() == Some("Running");
         let mut starting_since = (!wanted.pod.status.as_ref().is_some_and(is_running)).then(Instant::now);
         let mut state = PodState::new(wanted, refused);
+        state.limit_restart_delay(self.context.config.max_restart_delay);
         let replaced = replaced::load(&self.context.pod_dir(state.pod()));
-        state.resume_updates(replaced, self.context.config.reserves.memory_qos.is_enabled());
+        state.resume_updates(replaced, self.context.config.reserves.follows_memory_requests());
         if restart_all::is_possible(state.pod())
             && let Some(saved) = pod_copy::load_copy(&self.context.pod_dir(state.pod())).and_then(|copy| copy.status)
         {

@@ -152,6 +152,11 @@ impl PodState {
         }
     }
 
+    /// Sets the longest delay before a container is restarted.
+    pub fn limit_restart_delay(&mut self, limit: Duration) {
+        self.backoffs = Backoffs::up_to(limit);
+    }
+
     /// Continues a restart of all containers that the durable copy shows. The API may not know of it, and the containers that
     /// it has killed would then end the pod.
     pub fn resume(&mut self, saved: PodStatus) {
@@ -161,8 +166,8 @@ impl PodState {
     }
 
     /// Continues the replacements of containers and the resize that an earlier agent may have begun.
-    pub fn resume_updates(&mut self, replaced: Vec<String>, has_memory_qos: bool) {
-        (self.replaced, self.resizing) = (replaced, Resizing::resume(&self.pod, has_memory_qos));
+    pub fn resume_updates(&mut self, replaced: Vec<String>, follows_requests: bool) {
+        (self.replaced, self.resizing) = (replaced, Resizing::resume(&self.pod, follows_requests));
     }
 
     fn restarts_all(&self) -> bool {
