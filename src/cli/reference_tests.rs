@@ -6,13 +6,17 @@ use clap::{Arg, Command, CommandFactory};
 use super::args::Cli;
 use super::configuration::sources::{find_flag, variable, variable_of};
 use super::configuration::value::{is_count, is_switch};
+use super::groups::GROUPS;
 
 const INTRODUCTION: &str = "\
 # Command and settings reference
 
-This page is generated from the definitions in `src/cli`. To update it, run `CORACLE_GOLDEN=write cargo test -p coracle --lib`.
+<!-- Generated from the definitions in src/cli by `CORACLE_GOLDEN=write cargo test -p coracle --lib`. -->
 
-`DATA` stands for the data directory, `--data-dir`.
+This page lists every [command](#commands), the [settings](#settings) of servers and agents, and the [options of the other commands](#options-of-the-other-commands).
+It has the same texts as `coracle COMMAND --help`. `DATA` stands for the data directory, which `--data-dir` sets.
+
+Other lists have pages of their own: [findings](findings.md), [switches of a cluster](switches.md), [limits](limits.md) and the [variables of the installer](install.md).
 ";
 
 const SETTINGS: &str = "
@@ -73,40 +77,42 @@ fn describe(flag: &Arg) -> (String, String) {
     (code(&defaults.join(",")), help)
 }
 
-fn row(prefix: &str, flag: &Arg, note: &str) -> String {
+fn row(flag: &Arg, note: &str) -> String {
     let (default, description) = describe(flag);
-    format!("| {prefix}{}{note} | {default} | {description} |\n", names(flag))
+    format!("| {}{note} | {default} | {description} |\n", names(flag))
 }
 
 fn setting_row(flag: &Arg) -> String {
     match variable(flag) {
-        Some(name) if name == variable_of(flag.get_long().unwrap()) => row("", flag, ""),
-        Some(name) => row("", flag, &format!(", `${name}`")),
-        None => row("", flag, " (no variable)"),
+        Some(name) if name == variable_of(flag.get_long().unwrap()) => row(flag, ""),
+        Some(name) => row(flag, &format!(", `${name}`")),
+        None => row(flag, " (no variable)"),
     }
 }
 
 /// The row of a flag of any command but `server` and `agent`, which alone derive variables from the names of flags.
-fn option_row(prefix: &str, flag: &Arg) -> String {
-    row(prefix, flag, &flag.get_env().map(|name| format!(", `${}`", name.display())).unwrap_or_default())
+fn option_row(flag: &Arg) -> String {
+    row(flag, &flag.get_env().map(|name| format!(", `${}`", name.display())).unwrap_or_default())
 }
 
-/// Adds the commands without subcommands, each with its full name.
-fn collect_leaves<'a>(parent: &'a Command, prefix: &str, leaves: &mut Vec<(String, &'a Command)>) {
-    for command in parent.get_subcommands() {
-        let path = format!("{prefix}{}", command.get_name());
-        if !command.is_subcommand_required_set() {
-            leaves.push((path.clone(), command));
+fn is_role(command: &Command) -> bool {
+    matches!(command.get_name(), "server" | "agent")
+}
+
+/// The commands of one group of `--help`. `help` is not among them until clap builds the command.
+fn members<'a>(cli: &'a Command, names: &[&str]) -> Vec<&'a Command> {
+    names.iter().filter_map(|name| cli.find_subcommand(name)).collect()
+}
+
+fn commands(cli: &Command) -> String {
+    let mut text = String::from("\n## Commands\n");
+    for (heading, names) in GROUPS {
+        text.push_str(&format!("\n| {heading} | Description |\n| --- | --- |\n"));
+        for command in members(cli, names) {
+            let name = command.get_name();
+            let anchor = if is_role(command) { "settings".to_owned() } else { format!("coracle-{name}") };
+            text.push_str(&format!("| [`coracle {name}`](#{anchor}) | {} |\n", cell(command.get_about())));
         }
-        collect_leaves(command, &format!("{path} "), leaves);
-    }
-}
-
-fn commands(leaves: &[(String, &Command)]) -> String {
-    let mut text = String::from("\n## Commands\n\n| Command | Description |\n| --- | --- |\n");
-    for (path, command) in leaves {
-        let aliases: Vec<String> = command.get_visible_aliases().map(|alias| format!(" (alias `{alias}`)")).collect();
-        text.push_str(&format!("| `coracle {path}`{} | {} |\n", aliases.concat(), cell(command.get_about())));
     }
     text
 }
@@ -129,43 +135,57 @@ fn settings(audience: &str, flags: &[&Arg]) -> String {
     text
 }
 
-fn options(cli: &Command, leaves: &[(String, &Command)]) -> String {
+/// The summary, the examples and the options of a command, and then those of its subcommands.
+fn section(path: &str, command: &Command) -> String {
+    let level = if path.contains(' ') { "####" } else { "###" };
+    let summary = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let mut text = format!("\n{level} coracle {path}\n\n{}.\n", summary.trim_end_matches('.'));
+    for alias in command.get_visible_aliases() {
+        text.push_str(&format!("It also has the name `{alias}`.\n"));
+    }
+    if let Some(examples) = command.get_before_help().map(ToString::to_string) {
+        let lines: Vec<&str> = examples.lines().skip(1).map(str::trim).collect();
+        text.push_str(&format!("\n```sh\n{}\n```\n", lines.join("\n")));
+    }
+    let rows: String = command.get_arguments().filter(|flag| !flag.is_global_set()).map(option_row).collect();
+    if !rows.is_empty() {
+        text.push_str(&format!("\n| Option {COLUMNS}{rows}"));
+    }
+    for subcommand in command.get_subcommands() {
+        text.push_str(&section(&format!("{path} {}", subcommand.get_name()), subcommand));
+    }
+    text
+}
+
+fn options(cli: &Command) -> String {
     let has_instance = |command: &&Command| command.get_arguments().any(Arg::is_global_set);
     let users: Vec<String> = cli.get_subcommands().filter(has_instance).map(|one| code(one.get_name())).collect();
     let mut text = format!(
         "\n## Options of the other commands\n\nThese options select the instance for {}.\n\n| Option {COLUMNS}",
         users.join(", ")
     );
-    for flag in cli.find_subcommand("status").unwrap().get_arguments().filter(|flag| flag.is_global_set()) {
-        text.push_str(&option_row("", flag));
-    }
-    text.push_str(&format!(
-        "\nThe remaining options and arguments belong to one command.\n\n| Command and option {COLUMNS}"
-    ));
-    for (path, command) in leaves.iter().filter(|(path, _)| !matches!(path.as_str(), "server" | "agent")) {
-        for flag in command.get_arguments().filter(|flag| !flag.is_global_set()) {
-            text.push_str(&option_row(&format!("**{path}** "), flag));
-        }
-    }
+    text.extend(
+        cli.find_subcommand("status").unwrap().get_arguments().filter(|flag| flag.is_global_set()).map(option_row),
+    );
+    let all = GROUPS.into_iter().flat_map(|(_, names)| members(cli, names));
+    text.extend(all.filter(|command| !is_role(command)).map(|command| section(command.get_name(), command)));
     text
 }
 
 #[test]
 fn the_reference_page_is_current() {
     let cli = Cli::command();
-    let mut leaves = Vec::new();
-    collect_leaves(&cli, "", &mut leaves);
     let (server, agent) = (cli.find_subcommand("server").unwrap(), cli.find_subcommand("agent").unwrap());
     let shared: Vec<&Arg> = agent.get_arguments().collect();
     let server_only: Vec<&Arg> =
         server.get_arguments().filter(|flag| find_flag(agent, flag.get_long().unwrap()).is_none()).collect();
     let parts = [
         INTRODUCTION.to_owned(),
-        commands(&leaves),
+        commands(&cli),
         SETTINGS.to_owned(),
         settings("server and agent", &shared),
         settings("server only", &server_only),
-        options(&cli, &leaves),
+        options(&cli),
     ];
     coracle_golden::check("docs/reference.md", &parts.concat());
 }
