@@ -38,6 +38,8 @@ pub struct Host {
     pub flags: Vec<String>,
     /// What its next start runs instead of the binary under test.
     pub program: Option<PathBuf>,
+    /// A command that executes that program.
+    pub launcher: Vec<String>,
     /// Seconds by which the clock of its next start is ahead. With `Some(0)` it is right, and can be stepped.
     pub clock: Option<i64>,
     pub config: PathBuf,
@@ -89,7 +91,14 @@ impl Host {
         let log = File::options().create(true).append(true).open(self.dir.join("log")).unwrap();
         let program = self.program.clone().unwrap_or_else(binary);
         let mut command = match &self.boot_id {
-            None => self.command(&program),
+            None => match self.launcher.split_first() {
+                None => self.command(&program),
+                Some((launcher, arguments)) => {
+                    let mut command = self.command(launcher);
+                    command.args(arguments).arg(&program);
+                    command
+                }
+            },
             Some(file) => {
                 let mut command = self.command("unshare");
                 let script = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#;
@@ -234,6 +243,7 @@ impl Cluster {
             address,
             flags,
             program: None,
+            launcher: Vec::new(),
             clock: None,
             config: "/dev/null".into(),
             namespace: namespace.clone(),

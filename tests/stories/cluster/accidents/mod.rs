@@ -1,11 +1,13 @@
 //! Accidents composed at random, under a client that writes and calls an application.
 //!
-//! A seed determines a site of one, two or three servers with an agent, and the steps of its rounds. Their timing is not
-//! reproducible. `SEEDS=7` or `SEEDS=1-100` selects the sites of `tests/run accidents`, of which `PROCS` run at once.
+//! A seed determines a site of one, two or three servers with an agent, its traits, and the steps of its rounds. Their timing is
+//! not reproducible. `SEEDS=7` or `SEEDS=1-100` selects the sites of `tests/run accidents`, of which `PROCS` run at once. `SITE`
+//! gives all of them the same traits, as it does for `tests/hosts`.
 //!
 //! # Layout
 //! - `plan`: the steps that a seed stands for
 //! - `site`: machines, their disks and their supervisor
+//! - `traits`: what makes a site bad, such as slow disks and thin links
 //! - `user`: the client, and its record of acknowledged writes
 //! - `round`: carries out steps, and ends the faults that last
 //! - `checks`: what must hold during the faults and after them
@@ -14,19 +16,22 @@ mod checks;
 mod plan;
 mod round;
 mod site;
+mod traits;
 mod user;
 
 use std::sync::Mutex;
 
-use self::plan::Plan;
+use self::plan::{Plan, Pool};
 use self::round::Round;
 use self::site::Site;
+use self::traits::Traits;
 
 const ROUNDS: usize = 5;
 
-fn run_site(seed: u64, rounds: usize) {
+fn run_site(seed: u64, rounds: usize, traits: Traits) {
+    println!("seed {seed}: {traits:?}");
     let mut plan = Plan::new(seed);
-    let mut site = Site::start(seed, plan.servers);
+    let mut site = Site::start(seed, plan.servers, traits);
     checks::recovers(&mut site, &[]);
     for number in 1..=rounds {
         let steps = plan.next_round();
@@ -46,13 +51,14 @@ fn run_site(seed: u64, rounds: usize) {
 }
 
 /// A site that fails does not stop the others.
-fn run_sites(seeds: std::ops::RangeInclusive<u64>, rounds: usize, at_once: u64) {
+fn run_sites(seeds: std::ops::RangeInclusive<u64>, rounds: usize, at_once: u64, traits: impl Fn(u64) -> Traits + Sync) {
     assert!(!seeds.is_empty() && at_once > 0, "SEEDS is {seeds:?} and PROCS is {at_once}: nothing would run");
     let (seeds, failed) = (Mutex::new(seeds), Mutex::new(Vec::new()));
     let work = || {
         for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
             let thread = std::thread::Builder::new().name(format!("seed {seed}"));
-            if thread.spawn(move || run_site(seed, rounds)).unwrap().join().is_err() {
+            let traits = traits(seed);
+            if thread.spawn(move || run_site(seed, rounds, traits)).unwrap().join().is_err() {
                 failed.lock().unwrap().push(seed);
             }
         }
@@ -68,7 +74,7 @@ fn run_sites(seeds: std::ops::RangeInclusive<u64>, rounds: usize, at_once: u64) 
 
 #[test]
 fn a_few_rounds_lose_nothing() {
-    run_sites(1..=3, 2, 3);
+    run_sites(1..=3, 2, 3, |seed| plan::traits(seed, Pool::Quick));
 }
 
 #[test]
@@ -78,5 +84,6 @@ fn many_rounds_lose_nothing() {
     let number = |text: &str| text.parse().unwrap_or_else(|_| panic!("SEEDS or PROCS: {text:?} is not a number"));
     let seeds = setting("SEEDS", "1-100");
     let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
-    run_sites(number(first)..=number(last), ROUNDS, number(&setting("PROCS", "6")));
+    let traits = |seed| std::env::var("SITE").map_or_else(|_| plan::traits(seed, Pool::Supported), Traits);
+    run_sites(number(first)..=number(last), ROUNDS, number(&setting("PROCS", "6")), traits);
 }

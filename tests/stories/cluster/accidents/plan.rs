@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use rand::prelude::*;
 
+use super::traits::Traits;
+
 /// Machines are numbered from 0; the agent follows the servers.
 pub type Machine = usize;
 
@@ -72,6 +74,35 @@ impl Step {
 const COMMANDS: [&str; 4] =
     ["certificate rotate-ca", "certificate rotate", "token rotate", "secrets-encrypt rotate-keys"];
 const CLOCKS: [Clock; 4] = [Clock::Epoch, Clock::Days(-30), Clock::Days(2), Clock::Days(400)];
+
+/// Which traits a site may get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pool {
+    /// Those that cost no time.
+    Quick,
+    /// All that Coracle copes with.
+    Supported,
+}
+
+/// With these, a machine has a further address.
+const FURTHER_LINKS: [&str; 2] = ["docker0", "second-uplink"];
+
+/// Each trait of the pool applies to half of the sites. The steps of a seed do not depend on them.
+pub fn traits(seed: u64, pool: Pool) -> Traits {
+    let mut random = StdRng::seed_from_u64(!seed);
+    let mut names = Traits::all_names();
+    names.retain(|_| random.random_bool(0.5));
+    if pool == Pool::Quick {
+        names.retain(|name| FURTHER_LINKS.contains(&name.as_str()));
+    }
+    // VXLAN does not cross NAT, and the checks call each machine by its address.
+    names.retain(|name| name != "nat");
+    // A node that boots without its lease adopts any other address.
+    if names.iter().any(|name| FURTHER_LINKS.contains(&name.as_str())) {
+        names.retain(|name| name != "late-lease");
+    }
+    Traits(names.join(" "))
+}
 
 pub struct Plan {
     pub servers: usize,

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use coracle_common::instance::Instance;
 
 use super::plan::Machine;
+use super::traits::Traits;
 use super::user::{NODE_PORT, User};
 use crate::cluster::disks::Disk;
 use crate::cluster::hosts::{Cluster, Role, moved};
@@ -33,12 +34,16 @@ pub struct Site {
     pub spare: Machine,
     /// When each machine that has power last started its process.
     started: Vec<Option<Instant>>,
+    /// The spare machine has none.
+    traits: Traits,
+    /// The machines whose next start follows a loss of power.
+    cold: Vec<Machine>,
     serial: u8,
     journal: String,
 }
 
 impl Site {
-    pub fn start(seed: u64, servers: usize) -> Site {
+    pub fn start(seed: u64, servers: usize, traits: Traits) -> Site {
         let mut site = Site {
             user: User::default(),
             disks: Vec::new(),
@@ -48,8 +53,10 @@ impl Site {
             machines: 0..servers + 1,
             spare: servers + 1,
             started: vec![None; servers + 2],
+            cold: Vec::new(),
             serial: 1,
-            journal: format!("seed {seed}: {servers} servers and an agent\n"),
+            journal: format!("seed {seed}: {servers} servers and an agent, {traits:?}\n"),
+            traits,
         };
         for machine in site.machines.clone() {
             let role = if machine < servers { Role::Server } else { Role::Agent };
@@ -60,6 +67,7 @@ impl Site {
             host.config = host.kubeconfig().with_file_name("config.yaml");
             std::fs::write(&host.config, "").unwrap();
             host.clock = crate::clock::IS_SUPPORTED.then_some(0);
+            site.traits.equip(host);
             site.boot(machine);
             if machine < servers {
                 site.cluster.wait_ready(machine);
@@ -91,6 +99,11 @@ impl Site {
     }
 
     pub fn boot(&mut self, machine: Machine) {
+        if self.cold.contains(&machine) {
+            self.cold.retain(|other| *other != machine);
+            self.traits.equip(&mut self.cluster.hosts[machine]);
+            self.traits.boot(&self.cluster.hosts[machine]);
+        }
         self.started[machine] = Some(Instant::now());
         if !self.cluster.hosts[machine].runs() {
             self.cluster.start(machine);
@@ -127,6 +140,7 @@ impl Site {
         self.clear(machine);
         self.disks[machine].power_up();
         outdate_boot_id(&self.disks[machine].at);
+        self.cold.push(machine);
     }
 
     /// An archive of the disk at one instant, without the files that only take space.
@@ -148,6 +162,7 @@ impl Site {
     }
 
     pub fn readdress(&mut self, machine: Machine) {
+        self.traits.await_lease(&self.cluster.hosts[machine]);
         let address = moved(self.serial().into());
         self.cluster.readdress(machine, address);
         self.user.follow(&self.cluster);
@@ -235,6 +250,7 @@ impl Drop for Site {
         }
         for machine in 0..self.cluster.hosts.len().min(self.spare + 1) {
             self.clear(machine);
+            self.traits.remove(&self.cluster.hosts[machine]);
         }
     }
 }
