@@ -66,7 +66,7 @@ jobs:
         with:
           shared-key: tests
           save-if: ${{ inputs.name == 'ci' && github.ref == 'refs/heads/main' }}
-      # A cache is never updated, so each run saves its own. It also records the commit at which each slow part last passed.
+      # A cache is never updated, so each run saves its own. It also records which slow parts are still due.
       - uses: actions/cache@v4
         timeout-minutes: 15
         with:

@@ -14,7 +14,7 @@ install_packages() { # Debian packages
 	for package; do is_installed "$package" || missing+=("$package"); done
 	[ ${#missing[@]} -gt 0 ] || return 0
 	[ "$(id -u)" = 0 ] && command -v apt-get >/dev/null || fail "missing Debian packages; run as root: apt-get install ${missing[*]}"
-	# tests/run also installs tools in the background, and only one installation may own the policy file.
+	# Several suites may run at once, and only one installation may own the policy file.
 	exec {lock}</var/lib/dpkg
 	flock "$lock"
 	echo "installing ${missing[*]}" >&2

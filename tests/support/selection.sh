@@ -6,8 +6,10 @@ slow_parts=tests/support/slow-parts.txt
 ci_minutes=${CI_MINUTES:-70}
 # Whatever has changed, the commit's date adds one of these.
 turns=(conformance modern-linux clients conformance-rotating volumes 'doc site optimized' 'dashboard flannel')
-# For each part, the commit at which it last passed in CI on this machine. A record also shows that the part's tools are built.
-passes=$tools/passed
+# For each part, the commit since which its files have not been tested in CI on this machine.
+untested_since=$tools/untested-since
+# The parts that have passed on this machine, whose tools are therefore built.
+with_tools=$tools/built
 
 # In UTC. Unlike the clock, the commit selects the same tests when a run is repeated.
 commit_time() { git log -1 --no-show-signature --format=%ct 2>/dev/null || date +%s; }
@@ -16,6 +18,7 @@ completed_rotations() { echo $(($(commit_day) / ${#turns[@]})); }
 
 slow_rows() { sed '/^#/d; /^$/d' "$slow_parts"; }
 is_ancestor() { [ -n "$1" ] && git merge-base --is-ancestor "$1" HEAD 2>/dev/null; }
+recorded_commit() { is_ancestor "$(cat "$untested_since/$1" 2>/dev/null)" && cat "$untested_since/$1"; } # part
 
 # The commit before the change: CI_BASE, or else the last one that is twelve hours older than the newest.
 change_base() {
@@ -23,16 +26,14 @@ change_base() {
 	git rev-list -1 --before="@$(($(commit_time) - 12 * 3600))" HEAD | grep . || git hash-object -t tree /dev/null
 }
 
-# Prints the parts whose files have changed, and then today's turn. A part that has passed here is compared with that commit, so it
-# stays due until it has had time to run. The more of a part's files have changed, the earlier it comes.
+# Prints the parts whose files have changed, and then today's turn. The more of a part's files have changed, the earlier it comes.
 due_parts() {
 	local base name paths since changed
 	base=$(change_base)
 	{
 		slow_rows | while read -r name _ _ paths; do
 			read -ra paths <<<"$paths"
-			since=$(cat "$passes/$name" 2>/dev/null || true)
-			is_ancestor "$since" || since=$base
+			since=$(recorded_commit "$name" || echo "$base")
 			changed=$(git diff --name-only "$since" -- "${paths[@]}" ':!tests/*.md' | wc -l)
 			[ "$changed" = 0 ] || echo "$((changed * 10000 / $(git ls-files -- "${paths[@]}" | wc -l))) $name"
 		done | sort --stable --numeric-sort --reverse | cut -d' ' -f2
@@ -43,14 +44,22 @@ due_parts() {
 fits_budget() { # part
 	local minutes first_build
 	read -r _ minutes first_build _ < <(slow_rows | grep "^$1 ")
-	[ -e "$passes/$1" ] || minutes=$((minutes + first_build))
+	[ -e "$with_tools/$1" ] || minutes=$((minutes + first_build))
 	[ $((SECONDS / 60 + minutes)) -lt "$ci_minutes" ]
 }
 
 record_pass() { # part
 	slow_rows | grep "^$1 " >/dev/null || return 0
-	mkdir -p "$passes"
-	git rev-parse HEAD >"$passes/$1"
+	mkdir -p "$untested_since" "$with_tools"
+	touch "$with_tools/$1"
+	# Outside CI, the caller may have selected another binary or fewer tests.
+	[ -z "$ci" ] || git rev-parse HEAD >"$untested_since/$1"
+}
+
+# A part stays due until it has passed, also when later commits do not concern it.
+keep_due() { # part
+	mkdir -p "$untested_since"
+	recorded_commit "$1" >/dev/null || change_base >"$untested_since/$1"
 }
 
 # A linter: every part is in the table or has a reason to be absent, and every path in the table exists.

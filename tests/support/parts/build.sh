@@ -54,19 +54,15 @@ for message in map(json.loads, sys.stdin):
 use_binary() {
 	if [ -z "${CORACLE_BIN:-}" ] && [ -n "$unoptimized" ]; then
 		CORACLE_BIN=$(executable src/main.rs False) || return
-		export CORACLE_BIN
-	else
-		use_release_binary
-	fi
-}
-use_release_binary() {
-	if [ -z "${CORACLE_BIN:-}" ] && [ ! -e "$log/built" ]; then
+	elif [ -z "${CORACLE_BIN:-}" ] && [ ! -e "$log/built" ]; then
 		cargo build --locked --release --package coracle || return
 		touch "$log/built"
 	fi
 	CORACLE_BIN=$(coracle_binary)
 	export CORACLE_BIN
+	echo "$CORACLE_BIN" >"$log/binary"
 }
+use_release_binary() { unoptimized='' use_binary; }
 
 part_build() {
 	use_release_binary
