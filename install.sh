@@ -527,7 +527,9 @@ built() { # prints the newest release binary of this checkout for this processor
 # Cargo is not asked, because root may have none, or another one than the user who has built the binary.
 is_built() {
 	binary=$(built) || return 1
-	changed=$(find "$HERE"/Cargo.* "$HERE/.cargo" "$HERE/src" "$HERE/raft" "$HERE/store" "$HERE/agent" -type f -newer "$binary" 2>/dev/null | head -n1)
+	set -- "$HERE"/Cargo.* "$HERE/.cargo" "$HERE/install.sh" "$HERE/src" "$HERE/raft" "$HERE/store" "$HERE/agent"
+	# Tests are not part of the binary, so cargo would leave it older than they are.
+	changed=$(find "$@" \( -name golden -o -name '*tests' -o -name '*tests.rs' \) -prune -o -type f -newer "$binary" -print 2>/dev/null | head -n1)
 	[ -z "$changed" ] || say "$changed is newer than the built binary"
 	[ -z "$changed" ]
 }
@@ -572,6 +574,8 @@ build() {
 	have cargo || die "there is still no cargo on this machine"
 	say "building the release binary (10 to 30 minutes on two cores, and 2.4 GiB of memory) with $(cargo --version)"
 	(cd "$HERE" && cargo build --release --locked --package coracle) || die "the build failed"
+	# If the newer files were no sources, cargo has left the binary as it was.
+	touch -c "$(built)"
 }
 
 # Sets CANDIDATE, the binary that is to run.
