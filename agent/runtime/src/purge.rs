@@ -19,10 +19,11 @@ pub fn purge(run_dir: &Path, cgroup: &str) -> Vec<std::io::Error> {
         if !cgroups.kill(cgroup, Duration::from_secs(20)) {
             errors.push(std::io::Error::other(format!("processes of {cgroup} did not exit")));
         }
+        // Its record is on the file system that is unmounted next.
+        errors.extend(super::own_process::release(&cgroups, run_dir).err());
         unmount_below(run_dir);
         errors.extend(cgroups.remove(cgroup).err());
         super::cgroup::remove_everywhere(cgroup);
-        errors.extend(super::own_process::release(&cgroups, run_dir).err());
     }
     unmount_below(run_dir);
     match tree::remove(run_dir) {
