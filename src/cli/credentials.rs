@@ -27,7 +27,7 @@ use coracle_server::admin::PREFIX;
 use coracle_server::kubeconfigs::{Credential, IssueRequest, Issued, RevokeRequest, Revoked, TLS_SERVER_NAME};
 use http::Method;
 
-use self::merge::{Merged, Target};
+use self::merge::{Destination, Merged, Target};
 use super::client::{Client, Instance, Output, Refused, age, print_line, print_table};
 use super::terminal::{escape, print_json, shell_word};
 
@@ -35,6 +35,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(90 * 86_400);
 
 /// `coracle kubeconfig`.
 #[derive(Debug, Args)]
+#[command(subcommand_precedence_over_arg = true)]
 pub struct KubeconfigArgs {
     /// Which instance.
     #[command(flatten)]
@@ -134,13 +135,15 @@ fn print(client: &Client, request: &IssueRequest) -> anyhow::Result<()> {
 
 /// Only an issued kubeconfig has the server's current address and CAs, so one is issued even if the file keeps its credential.
 fn merge(client: &Client, args: KubeconfigArgs) -> anyhow::Result<()> {
-    let target = Target::open(args.merge.as_ref().and_then(Option::as_deref), &args.instance.data_dir)?;
+    let destination = Destination::choose(args.merge.as_ref().and_then(Option::as_deref), &args.instance.data_dir)?;
+    // No credential is issued for a file that cannot take it.
+    drop(Target::open(&destination)?);
     let use_context = args.use_context;
     let request = issue_request(args);
     let valid = valid_credentials(client)?;
     let mut issued = issue(client, &request)?;
-    let Merged { kept, report } = target
-        .merge(&issued, valid, use_context)
+    let Merged { kept, report } = Target::open(&destination)
+        .and_then(|target| target.merge(&issued, valid, use_context))
         .map_err(|error| anyhow!("{error:#}; {}", withdraw(client, &issued)))?;
     report.into_iter().for_each(print_line);
     if let Some(kept) = kept {
@@ -261,6 +264,14 @@ mod tests {
         assert!(request("coracle kubeconfig --user jane").unwrap().groups.is_empty());
         assert_eq!(request("coracle kubeconfig --user jane --group a --group b").unwrap().groups, ["a", "b"]);
         assert!(request("coracle kubeconfig --group dev").is_none(), "a group must not be added to the administrator");
+    }
+
+    #[test]
+    fn a_subcommand_after_merge_is_not_the_name_of_a_file() {
+        let parsed = Cli::try_parse_from(["coracle", "kubeconfig", "--merge", "list"]).unwrap();
+        let Command::Kubeconfig(args) = parsed.command else { panic!("another command was parsed") };
+        assert_eq!(args.merge, Some(None));
+        assert!(run(args).unwrap_err().to_string().contains("cannot precede"));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use coracle_apimachinery::release::Stamp;
 use coracle_migrate::switch::service::INSTALLER;
@@ -22,6 +22,13 @@ pub struct InstallArgs {
 /// Replaces this process with the script, which saves the settings of the environment for the service.
 pub fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     let binary = std::env::current_exe().context("find this binary")?;
+    let has = |flag: &str| args.args.iter().any(|argument| argument == flag);
+    // The script would take its example from the working directory.
+    ensure!(!has("--quickstart"), "--quickstart needs the example of a checkout or a release: run its install.sh");
+    if has("--help") || has("-h") {
+        let command = if args.args[0] == "agent" { "agent" } else { "server" };
+        return Err(Command::new(binary).args([command, "--help"]).exec()).context("print the help");
+    }
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", INSTALLER, "coracle install"]).args(&args.args).env("INSTALL_CORACLE_BINARY", binary);
     Err(shell.exec()).context("start /bin/sh")

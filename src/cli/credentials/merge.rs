@@ -14,7 +14,14 @@ use crate::cli::invocation::Invocation;
 use crate::cli::kubectl;
 use crate::cli::terminal::shell_word;
 
-/// The user's kubeconfig, read and locked before a credential is issued for it.
+/// Which kubeconfig the user means.
+pub struct Destination {
+    path: PathBuf,
+    /// The files in `KUBECONFIG`.
+    listed: Vec<PathBuf>,
+}
+
+/// The user's kubeconfig, read and locked. A signal would leave the lock behind, so it is never held during a request.
 pub struct Target {
     path: PathBuf,
     file: LockedFile,
@@ -31,9 +38,9 @@ pub struct Merged {
     pub report: Vec<String>,
 }
 
-impl Target {
+impl Destination {
     /// Under sudo this process then has only the rights of the invoking user, unless the file is root's own.
-    pub fn open(named: Option<&Path>, data_dir: &Path) -> anyhow::Result<Target> {
+    pub fn choose(named: Option<&Path>, data_dir: &Path) -> anyhow::Result<Destination> {
         let variable = kubectl::variable().unwrap_or_default();
         let listed: Vec<PathBuf> =
             std::env::split_paths(&variable).filter_map(|path| std::path::absolute(path).ok()).collect();
@@ -48,16 +55,22 @@ impl Target {
         if !stays_root && let Some(account) = account {
             account.assume().with_context(|| format!("change to the user with ID {}", account.uid))?;
         }
-        let file = LockedFile::open(&path)?;
+        Ok(Destination { path, listed })
+    }
+}
+
+impl Target {
+    pub fn open(Destination { path, listed }: &Destination) -> anyhow::Result<Target> {
+        let file = LockedFile::open(path)?;
         let document = Document::parse(file.content())
-            .map_err(|error| anyhow!("{}; repair the file, or name another one", error.in_file(&path)))?;
+            .map_err(|error| anyhow!("{}; repair the file, or name another one", error.in_file(path)))?;
         let mut others = Vec::new();
-        if listed.iter().any(|other| is_same_file(other, &path)) {
+        if listed.iter().any(|other| is_same_file(other, path)) {
             let contents =
-                listed.iter().filter(|other| !is_same_file(other, &path)).filter_map(|other| std::fs::read(other).ok());
+                listed.iter().filter(|other| !is_same_file(other, path)).filter_map(|other| std::fs::read(other).ok());
             others.extend(contents.filter_map(|content| Document::parse(&content).ok()));
         }
-        Ok(Target { path, file, document, others })
+        Ok(Target { path: path.clone(), file, document, others })
     }
 
     /// Adds the issued kubeconfig. `valid` are the credentials that the cluster accepts. The file is unchanged after an error.
