@@ -1,9 +1,12 @@
 //! AppArmor: whether the node enforces it, the default profile, and which profile a container gets.
 
 use std::fs;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::Path;
 
+use coracle_shim::protocol::CapabilitySets;
+
+use super::record::ExecTemplate;
 use super::{AppArmorProfile, RuntimeError, RuntimeResult};
 
 /// The kernel's interface, in a file system that systemd mounts.
@@ -14,6 +17,9 @@ pub const DEFAULT_PROFILE: &str = "coracle-default";
 
 /// [`DEFAULT_PROFILE`] as the kernel reads it, compiled from `apparmor/default.profile`.
 const DEFAULT_POLICY: &[u8] = include_bytes!("apparmor/default.bin");
+
+/// `CAP_MAC_OVERRIDE` as a mask.
+const MAC_OVERRIDE: u64 = 1 << 32;
 
 /// What the node can enforce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,12 +37,7 @@ impl AppArmor {
         if !is_enabled() {
             return Self::Disabled;
         }
-        // One write is one profile.
-        let loaded = fs::File::options()
-            .write(true)
-            .open(Path::new(INTERFACE).join(".replace"))
-            .and_then(|mut file| file.write_all(DEFAULT_POLICY));
-        match loaded {
+        match load_default() {
             Ok(()) => Self::Enabled,
             Err(error) => {
                 tracing::warn!(
@@ -63,40 +64,80 @@ impl AppArmor {
                 refuse(format!("apparmor profile {DEFAULT_PROFILE} could not be loaded"))
             }
             (None | Some(AppArmorProfile::RuntimeDefault), Self::Enabled) => Ok(Some(DEFAULT_PROFILE.to_owned())),
-            (Some(AppArmorProfile::Localhost(name)), _) => {
-                let loaded = fs::read_to_string(Path::new(INTERFACE).join("profiles"));
-                match loaded.map(|list| lists(&list, name)) {
-                    Ok(true) => Ok(Some(name.clone())),
-                    Ok(false) => refuse(format!("apparmor profile not found {name}")),
-                    Err(error) => refuse(format!("read the loaded apparmor profiles: {error}")),
-                }
-            }
+            (Some(AppArmorProfile::Localhost(name)), _) => match is_loaded(name) {
+                Ok(true) => Ok(Some(name.clone())),
+                Ok(false) => refuse(format!("apparmor profile not found {name}")),
+                Err(error) => refuse(format!("read the loaded apparmor profiles: {error}")),
+            },
         }
     }
+}
+
+/// Loads the default profile again if a process is about to start under it and the kernel no longer has it.
+/// `aa-remove-unknown` unloads every profile that has no file in `/etc/apparmor.d`.
+///
+/// # Errors
+/// The kernel's error.
+pub(crate) fn restore_default(process: &ExecTemplate) -> io::Result<()> {
+    if process.apparmor.as_deref() != Some(DEFAULT_PROFILE) || is_loaded(DEFAULT_PROFILE)? {
+        return Ok(());
+    }
+    tracing::warn!(
+        profile = DEFAULT_PROFILE,
+        "loading the AppArmor profile again because it was removed: containers that ran under it are unconfined until they restart"
+    );
+    load_default()
+}
+
+/// The capabilities that a process of the container holds until it executes its program.
+///
+/// With `kernel.apparmor_restrict_unprivileged_unconfined`, a process that executes without `CAP_MAC_OVERRIDE` gets the
+/// label `PROFILE//&unconfined`, which rules with `peer=PROFILE` do not match. The program does not inherit the capability:
+/// execve(2) computes its sets from the bounding, inheritable and ambient ones.
+pub(crate) fn capabilities_until_exec(process: &ExecTemplate) -> CapabilitySets {
+    let mut sets = process.capabilities;
+    if process.apparmor.is_some() {
+        sets.effective |= MAC_OVERRIDE;
+        sets.permitted |= MAC_OVERRIDE;
+    }
+    sets
 }
 
 /// Unloads the default profile, unless a process still runs under it: that one would become unconfined.
 ///
 /// # Errors
 /// The kernel's error.
-pub fn unload_default() -> std::io::Result<()> {
-    let interface = Path::new(INTERFACE);
-    if !fs::read_to_string(interface.join("profiles")).is_ok_and(|list| lists(&list, DEFAULT_PROFILE)) {
+pub fn unload_default() -> io::Result<()> {
+    if !is_loaded(DEFAULT_PROFILE).unwrap_or(false) {
         return Ok(());
     }
     let is_confined = |process: fs::DirEntry| {
-        fs::read_to_string(process.path().join("attr/current")).is_ok_and(|label| lists(&label, DEFAULT_PROFILE))
+        fs::read_to_string(process.path().join("attr/current")).is_ok_and(|label| includes(&label, DEFAULT_PROFILE))
     };
     if fs::read_dir("/proc")?.flatten().any(is_confined) {
         return Ok(());
     }
-    fs::File::options().write(true).open(interface.join(".remove"))?.write_all(DEFAULT_PROFILE.as_bytes())
+    fs::File::options().write(true).open(Path::new(INTERFACE).join(".remove"))?.write_all(DEFAULT_PROFILE.as_bytes())
 }
 
 /// Whether the kernel enforces profiles, by the signs that upstream's kubelet goes by.
 pub fn is_enabled() -> bool {
     let is_on = |text: Vec<u8>| text.starts_with(b"Y");
     Path::new(INTERFACE).exists() && fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(is_on)
+}
+
+fn load_default() -> io::Result<()> {
+    // One write is one profile.
+    fs::File::options().write(true).open(Path::new(INTERFACE).join(".replace"))?.write_all(DEFAULT_POLICY)
+}
+
+fn is_loaded(name: &str) -> io::Result<bool> {
+    Ok(lists(&fs::read_to_string(Path::new(INTERFACE).join("profiles"))?, name))
+}
+
+/// Whether the label of a process, such as `one//&other (enforce)`, includes the profile.
+fn includes(label: &str, profile: &str) -> bool {
+    label.rsplit_once(" (").is_some_and(|(stack, _)| stack.split("//&").any(|name| name == profile))
 }
 
 /// Whether `list`, with lines such as `name (enforce)`, has this very name.
@@ -116,6 +157,16 @@ mod tests {
         assert!(lists(list, "my profile"));
         for name in ["unconfined", "", "my", "coracle-default//&unconfined", "coracle-default (enforce)"] {
             assert!(!lists(list, name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_process_with_a_stacked_label_uses_each_of_its_profiles() {
+        for label in ["coracle-default (enforce)\n", "coracle-default//&unconfined (mixed)\n"] {
+            assert!(includes(label, DEFAULT_PROFILE), "{label}");
+        }
+        for label in ["unconfined\n", "coracle-default-2 (enforce)\n"] {
+            assert!(!includes(label, DEFAULT_PROFILE), "{label}");
         }
     }
 

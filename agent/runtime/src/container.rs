@@ -328,6 +328,7 @@ impl Embedded {
         cgroups
             .allow_devices(&record.cgroup, &spec::device_rules(&devices), all)
             .map_err(step("set up the container's devices"))?;
+        super::apparmor::restore_default(&record.exec).map_err(step("load the default AppArmor profile"))?;
         let log = (!config.log_path.as_os_str().is_empty()).then(|| LogSpec {
             path: log.to_owned(),
             max_bytes: self.inner.options.log_max_bytes,

@@ -22,6 +22,7 @@ use libcontainer::syscall::syscall::SyscallType;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
 use nix::mount::{MsFlags, mount};
 
+use super::apparmor;
 use super::cdi::{Hook, Stage, hooks};
 use super::embedded::unmount;
 use super::oci;
@@ -232,7 +233,8 @@ impl Process {
             // Needs CAP_SYS_ADMIN, so it comes before the capabilities go.
             privileges::load_filter(filter)?;
         }
-        privileges::take(self.user.uid, self.user.gid, &self.user.groups, &self.rights.capabilities)
+        let capabilities = apparmor::capabilities_until_exec(&self.rights);
+        privileges::take(self.user.uid, self.user.gid, &self.user.groups, &capabilities)
     }
 
     fn program(&self, spec: &Spec) -> Result<Program, String> {

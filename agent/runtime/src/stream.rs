@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
 
+use super::apparmor;
 use super::embedded::{Embedded, no_sandbox, step};
 use super::record::{self, ContainerRecord};
 use super::shim::Shim;
@@ -65,6 +66,13 @@ fn gone() -> RuntimeError {
     RuntimeError::Shim(io::ErrorKind::ConnectionReset.into())
 }
 
+/// The version 2 cgroup in the text of `/proc/PID/cgroup`, if it lies below `container`.
+fn nested_cgroup<'a>(membership: &'a str, container: &str) -> Option<&'a str> {
+    let path = membership.lines().find_map(|line| line.strip_prefix("0::"))?;
+    // The mounted hierarchy may begin below the root of this process's cgroup namespace.
+    path.find(&format!("{container}/")).map(|start| &path[start..])
+}
+
 impl Embedded {
     /// Starts a command. The future has its exit code; dropping it kills the command.
     async fn execute_command(
@@ -76,6 +84,7 @@ impl Embedded {
         is_timed: bool,
     ) -> RuntimeResult<BoxFuture<'static, RuntimeResult<i32>>> {
         let (record, shim) = self.shim_of(id)?;
+        apparmor::restore_default(&record.exec).map_err(step("load the default AppArmor profile"))?;
         let request = self.exec_request(&record, command, tty);
         if let Some(runtime) = self.oci_runtime(&record.sandbox) {
             return Box::pin(self.oci_exec(runtime, &record, &request, fds, is_timed)).await;
@@ -110,16 +119,29 @@ impl Embedded {
             gid: record.user.gid,
             groups: record.user.groups.clone(),
             tty,
-            capabilities: template.capabilities,
+            capabilities: apparmor::capabilities_until_exec(template),
             no_new_privileges: template.no_new_privileges,
             rlimits: template.rlimits.clone(),
             seccomp: template.seccomp.then(|| self.container_dir(record).join("seccomp.bpf")),
             oom_score_adj: record.config.linux.resources.oom_score_adj.and_then(|value| i32::try_from(value).ok()),
-            cgroup_procs: self.inner.cgroups.procs(&record.cgroup),
+            cgroup_procs: self.inner.cgroups.procs(&self.cgroup_for_commands(record)),
             stream_owner: Some(self.host_uid(record).unwrap_or(record.user.uid)),
             apparmor: template.apparmor.clone(),
             selinux: template.selinux.clone(),
         }
+    }
+
+    /// The cgroup of the container's first process, as long as that lies within the container's.
+    ///
+    /// systemd, BuildKit and the like move to a child and enable controllers in the container's cgroup. In version 2 that
+    /// cgroup then takes no process, and a command that is already in it makes the enabling fail.
+    fn cgroup_for_commands(&self, record: &ContainerRecord) -> String {
+        let first = self.inner.state.lock().containers.get(&record.id).and_then(|container| container.pid);
+        let membership = match first {
+            Some(pid) if self.inner.cgroups.is_v2() => std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok(),
+            _ => None,
+        };
+        membership.as_deref().and_then(|text| nested_cgroup(text, &record.cgroup)).unwrap_or(&record.cgroup).to_owned()
     }
 
     pub(crate) async fn run_command(

@@ -11,10 +11,12 @@ profile coracle-default flags=(attach_disconnected, mediate_deleted) {
   deny mount,
 
   # The node's processes may end and look at containers; containers may do so among themselves.
-  signal (receive) peer=unconfined,
-  signal (send, receive) peer=coracle-default,
-  ptrace (tracedby, readby) peer=unconfined,
-  ptrace (trace, read, tracedby, readby) peer=coracle-default,
+  # AppArmor 4 gives runc and crun profiles of their own. The kernel may stack the starter's label on a container's,
+  # as in `coracle-default//&unconfined`, and such a peer does not match the plain name.
+  signal (receive) peer={unconfined,runc,crun},
+  signal (send, receive) peer=coracle-default{,//&*},
+  ptrace (tracedby, readby) peer={unconfined,runc,crun},
+  ptrace (trace, read, tracedby, readby) peer=coracle-default{,//&*},
 
   # Of /proc, processes and the settings of System V IPC may be written.
   deny /proc/[^0-9s]** wlkx,
