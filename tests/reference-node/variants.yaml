@@ -10,6 +10,9 @@
 #   probe    sections of the file `probe` to run as the command
 #   run      a shell script to run as the command
 # Containers are named c0, c1 ... with init containers first.
+#
+# The variant cgroup-tree runs first and alone. Its `pods` run together, and their cgroups are compared with those above them:
+# once when all are ready, and again after the patches of `resize` and the deletions of `delete`.
 
 images:
   base: {}
@@ -754,3 +757,25 @@ variants:
     volumes: [{name: empty, emptyDir: {sizeLimit: 1Mi}}]
     until: Running
     containers: [{run: "head -c 500000 /dev/zero >/v/file; exec sleep 600", volumeMounts: *at-v}]
+  cgroup-tree:
+    pods:
+      tree-best-effort: {containers: [{run: exec sleep 900}]}
+      tree-guaranteed: {containers: [{run: exec sleep 900, resources: {limits: {cpu: 200m, memory: 50Mi}}}]}
+      tree-memory-only: {containers: [{run: exec sleep 900, resources: {requests: {memory: 20Mi}}}]}
+      tree-partly-limited:
+        containers:
+          - {run: exec sleep 900, resources: {requests: {cpu: 100m, memory: 20Mi}, limits: {cpu: 500m, memory: 40Mi}}}
+          - {run: exec sleep 900, resources: {requests: {cpu: 30m}}}
+      tree-sidecar:
+        initContainers:
+          - {run: exec sleep 900, restartPolicy: Always, resources: {requests: {cpu: 20m}, limits: {cpu: 100m, memory: 20Mi}}}
+          - {run: "true", resources: {requests: {cpu: 150m}, limits: {cpu: 300m, memory: 60Mi}}}
+        containers: [{run: exec sleep 900, resources: {requests: {cpu: 50m}, limits: {cpu: 100m, memory: 30Mi}}}]
+      tree-pod-level:
+        resources: {requests: {cpu: 100m, memory: 30Mi}, limits: {cpu: 400m, memory: 80Mi}}
+        containers: [{run: exec sleep 900}, {run: exec sleep 900, resources: {requests: {cpu: 10m}, limits: {memory: 20Mi}}}]
+      tree-resized: {containers: [{run: exec sleep 900, resources: {requests: {cpu: 100m, memory: 20Mi}, limits: {cpu: 200m, memory: 40Mi}}}]}
+      tree-deleted: {containers: [{run: exec sleep 900, resources: {requests: {cpu: 70m}}}]}
+    resize:
+      tree-resized: '{"spec": {"containers": [{"name": "c0", "resources": {"requests": {"cpu": "250m"}, "limits": {"cpu": "1", "memory": "60Mi"}}}]}}'
+    delete: [tree-deleted]

@@ -11,10 +11,10 @@ import tempfile
 
 import yaml
 
-from . import images
+from . import images, known
 from .cluster import Cluster
-from .report import differences, report, share
-from .variant import run_all
+from .report import differences, report, share, summarize
+from .session import run_all
 
 SUITE = pathlib.Path(__file__).resolve().parents[1]
 
@@ -41,6 +41,7 @@ def parse_arguments():
     parser.add_argument("--ignore", metavar="REGEX", type=regex, help='Omit differences whose "CLASS KEY" matches')
     parser.add_argument("--variants", metavar="FILE", type=argparse.FileType(), default=str(SUITE / "variants.yaml"),
                         help="Table of variants (default: variants.yaml)")
+    parser.add_argument("--all", action="store_true", help="Also print the differences that known.yaml lists")
     parser.add_argument("--jobs", type=int, default=6, help="Concurrent pods in each cluster (default: 6)")
     parser.add_argument("--width", type=int, default=200, help="Characters shown of each value (default: 200)")
     parser.add_argument("--log", metavar="FILE", type=pathlib.Path, help="File that receives all observations of both clusters as JSON")
@@ -52,6 +53,7 @@ def parse_arguments():
     parser.add_argument("--check-arguments", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     args.table = yaml.safe_load(args.variants)
+    args.known = known.load(SUITE / "known.yaml")
     args.selected = {name: variant for name, variant in args.table["variants"].items() if args.only.search(name)}
     if not args.selected:
         parser.error(f"no variant matches {args.only.pattern!r}")
@@ -82,8 +84,10 @@ def main():
                         for side, pods in results.items()}
         args.log.write_text(json.dumps(observations, indent=1, sort_keys=True))
     found = differences(results["reference"], results["coracle"], args.ignore)
-    report(found, share(results["reference"], results["coracle"], args.ignore), len(args.selected), args.width)
-    return 1 if found else 0
+    unknown = known.unknown(found, args.known)
+    report(found if args.all else unknown, args.width)
+    summarize(found, unknown, share(results["reference"], results["coracle"], args.ignore), len(args.selected))
+    return 1 if unknown else 0
 
 
 sys.exit(main())

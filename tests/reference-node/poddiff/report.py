@@ -2,6 +2,8 @@
 import collections
 import re
 
+from .known import Differences
+
 WORDING = {"status message", "event message", "error message"}
 
 
@@ -35,7 +37,7 @@ def share(reference, ours, ignored):
     return f"{len(unequal)} values, {count} differ ({100 * count / max(len(unequal), 1):.2f} %), of which {wording} are messages"
 
 
-def report(found, values_line, total, width):
+def report(found: Differences, width: int) -> None:
     classes = collections.defaultdict(lambda: collections.defaultdict(list))
     for (kind, key, *values), places in found.items():
         classes[kind][tuple(values), tuple(places)].append(key)
@@ -45,9 +47,14 @@ def report(found, values_line, total, width):
             print(f"{first_few(keys)}  [{first_few(['/'.join(filter(None, place)) for place in places])}]")
             for side, value in zip(("reference", "coracle"), values, strict=True):
                 print(f"    {side:9}  {'(absent)' if value is None else repr(value)[:width]}")
-    pods = {name for places in found.values() for name, _ in places}
-    beyond_wording = {name for (kind, *_), places in found.items() if kind not in WORDING for name, _ in places}
-    distinct = sum(map(len, classes.values()))
-    print(f"\n{distinct} distinct differences; {len(beyond_wording)} pods differ in more than the wording of a message")
+
+
+def pods_of(found: Differences) -> set[str]:
+    return {name for places in found.values() for name, _ in places}
+
+
+def summarize(found: Differences, unknown: Differences, values_line: str, total: int) -> None:
+    beyond_wording = pods_of({difference: places for difference, places in found.items() if difference[0] not in WORDING})
+    print(f"\n{len(beyond_wording)} pods differ in more than the wording of a message")
     print(values_line)
-    print(f"{total} pods, {len(pods)} differ")
+    print(f"{total} pods, {len(pods_of(found))} differ, {len(pods_of(unknown))} in ways that known.yaml does not list")

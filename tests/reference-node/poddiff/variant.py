@@ -1,10 +1,6 @@
 """Runs variants, whose format is described in variants.yaml."""
-import concurrent.futures
 import copy
-import http.client
 import shlex
-import subprocess
-import sys
 import time
 
 from . import images
@@ -12,6 +8,8 @@ from .observe import mask, observe_events, observe_output, observe_status
 from .status import states
 
 DEFAULT_SETTLE = 4
+# A class, a container or command, and a key; then the value.
+Observations = dict[tuple[str, str, str], str]
 
 
 def manifest(name, variant):
@@ -48,25 +46,3 @@ def run(cluster, name, variant):
     seen += [*observe_status(pod), *observe_events(cluster, name)]
     cluster.request("DELETE", f"pods/{name}")
     return {(kind, part, mask(key, pod)): mask(value, pod) for kind, part, key, value in seen}
-
-
-def attempt(cluster, name, variant):
-    """A variant that cannot be observed must not lose the others. Its outcome names the cluster, so it always differs."""
-    try:
-        return run(cluster, name, variant)
-    except (RuntimeError, OSError, IndexError, http.client.HTTPException, subprocess.TimeoutExpired) as error:
-        print(f"failed to observe {name}: {error!r}", file=sys.stderr)
-        return {("outcome", "", "not observed"): f"{error!r} from {cluster.prefix[0]}"}
-
-
-def run_all(cluster, archive, objects, variants, jobs):
-    try:
-        cluster.set_up(archive, objects)
-        with concurrent.futures.ThreadPoolExecutor(jobs) as pool:
-            return dict(zip(variants, pool.map(lambda name: attempt(cluster, name, variants[name]), variants), strict=True))
-    except Exception as error:
-        # The traceback appears only when the other cluster has finished.
-        print(f"{cluster.prefix[0]} failed: {error!r}", file=sys.stderr)
-        raise
-    finally:
-        cluster.tear_down()
