@@ -84,6 +84,13 @@ impl Client {
         if !path.exists() && coracle_server::settings::db(&data_dir).join("wal").exists() {
             bail!("{} holds a cluster whose server has not been started yet: start it", data_dir.display());
         }
+        // The pid file shows that this is the right directory.
+        if !path.exists() && pid_file(&data_dir).exists() {
+            bail!(
+                "the server or agent in {} has not created or joined a cluster yet; its log shows why",
+                data_dir.display()
+            );
+        }
         let damaged = || anyhow!("{} is damaged: restart the server to regenerate it", path.display());
         // `coracle kubectl config use-context` changes this file, and must not redirect commands to another cluster.
         let (cluster, user) = first_entries(&path).map_err(|error| match error {
@@ -284,5 +291,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let text = Client::open(&Instance { data_dir: dir.path().to_owned(), config: None }).err().unwrap().to_string();
         assert!(text.contains("no server was ever started in") && text.contains("--data-dir"), "{text}");
+    }
+
+    #[test]
+    fn a_machine_whose_join_was_refused_is_not_sent_to_another_folder() {
+        let dir = tempfile::tempdir().unwrap();
+        let pid = pid_file(dir.path());
+        std::fs::create_dir_all(pid.parent().unwrap()).unwrap();
+        std::fs::write(pid, "").unwrap();
+        let text = Client::open(&Instance { data_dir: dir.path().to_owned(), config: None }).err().unwrap().to_string();
+        assert!(text.contains("has not created or joined a cluster yet"), "{text}");
+        assert!(!text.contains("--data-dir"), "{text}");
     }
 }

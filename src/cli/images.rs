@@ -165,10 +165,17 @@ fn prune(store: &Arc<ImageStore>, pods: &Path) -> anyhow::Result<ExitCode> {
     }
     let before = store.list()?;
     Collector::new(store.clone(), Thresholds::default()).remove_unused()?;
+    let mut removed = Vec::new();
     for image in before {
         if store.find(&image.id)?.is_none() {
-            println!("removed {}", escape(image.repo_tags.first().unwrap_or(&image.id)));
+            removed.extend(if image.repo_tags.is_empty() { vec![image.id] } else { image.repo_tags });
         }
+    }
+    if removed.is_empty() {
+        eprintln!("there are no unused images to remove");
+    }
+    for name in removed {
+        println!("removed {}", escape(name));
     }
     Ok(ExitCode::SUCCESS)
 }

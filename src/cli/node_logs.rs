@@ -65,11 +65,8 @@ impl NodeLogArgs {
 }
 
 fn bytes(text: &str) -> Result<u64, String> {
-    let quantity = Quantity::parse(text).map_err(|error| error.to_string())?;
-    u64::try_from(quantity.value())
-        .ok()
-        .filter(|bytes| *bytes > 0)
-        .ok_or("expected more than 0, such as 10Mi".to_owned())
+    let bytes = Quantity::parse(text).ok().and_then(|quantity| u64::try_from(quantity.value()).ok());
+    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| "expected a size of more than 0, such as 10Mi".to_owned())
 }
 
 #[cfg(test)]
@@ -94,5 +91,12 @@ mod tests {
         assert!(faults.0.is_empty(), "{:?}", faults.0);
         args(Some("logs"), "0", 1).check(Path::new(DATA_DIR), &mut faults);
         assert_eq!(faults.0.len(), 3, "{:?}", faults.0);
+    }
+
+    #[test]
+    fn an_invalid_size_gets_an_example() {
+        for size in ["1MB", "ten", "0", "-1Mi"] {
+            assert_eq!(bytes(size).unwrap_err(), "expected a size of more than 0, such as 10Mi", "{size}");
+        }
     }
 }
