@@ -38,5 +38,5 @@ part_dashboard-figures() { in_browser tests/dashboard/figures.cjs; }
 
 tools_for_site() { install_browser; docs/site/build; }
 part_site() { # in a network namespace, where a page can load nothing from another host
-	NODE_PATH=$tools/browser/node_modules count_node_tests unshare --net sh -c 'ip link set lo up && exec node --test-reporter=tap tests/site/site.cjs'
+	NODE_PATH=$tools/browser/node_modules count_node_tests unshare --net sh -c 'ip link set lo up && exec node --test-reporter=tap tests/manual/site.cjs'
 }
