@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use super::netlink::message::Batch;
 use super::netlink::route::SCOPE_UNIVERSE;
 use super::netlink::{NetlinkError, Socket};
-use super::overlay::plan::overlay_address;
+use super::overlay::plan::{is_pod_route, overlay_address};
 use super::{NetworkError, host, names};
 
 /// The gateway of the pods in `subnet`.
@@ -34,15 +34,24 @@ pub(crate) fn assign(node: &mut Socket, instance_id: &str, subnets: &[IpNet]) ->
     Ok(node.apply(&mut batch)?)
 }
 
-/// Removes the gateways of all other subnets, which another node or a CNI plug-in may use by now.
+/// Removes the gateways of all other subnets, which another node or a CNI plug-in may use by now. One stays while it is the source
+/// of a route to a pod, even if the node has lost its record of that pod.
 pub(crate) fn retain(node: &mut Socket, instance_id: &str, subnets: &[IpNet]) -> Result<(), NetlinkError> {
     let [name, _] = names::services_links(instance_id);
     let Some(link) = node.link(&name)? else { return Ok(()) };
-    let mut batch = Batch::new();
-    for (device, found) in node.networks()? {
+    let mut stale = node.networks()?;
+    stale.retain(|(device, found)| {
         let is_single = found.prefix_len() == found.max_prefix_len();
         let is_wanted = subnets.iter().any(|subnet| address(*subnet) == found.addr());
-        if device == link.index && is_single && !is_wanted {
+        *device == link.index && is_single && !is_wanted
+    });
+    if stale.is_empty() {
+        return Ok(());
+    }
+    let routes = node.own_routes()?;
+    let mut batch = Batch::new();
+    for (device, found) in stale {
+        if !routes.iter().any(|route| is_pod_route(route) && route.source == Some(found.addr())) {
             batch.delete_address(device, found);
         }
     }

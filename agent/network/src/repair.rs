@@ -188,9 +188,7 @@ impl Worker {
         let pods = self.pods.lock();
         let agent_dir = &self.config.agent_dir;
         // The current ranges count without pods too, since one may be joining.
-        let mut subnets =
-            if cni::is_active(agent_dir) { Vec::new() } else { ipam::stored_ranges(&agent_dir.join("ipam")) };
-        subnets.extend(pods.values().flat_map(|pod| &pod.link.subnets));
+        let subnets = if cni::is_active(agent_dir) { Vec::new() } else { ipam::stored_ranges(&agent_dir.join("ipam")) };
         gateway::retain(&mut socket, &self.config.instance_id, &subnets)?;
         self.mended.retain(|_, at| at.elapsed() < POD_REPAIR_INTERVAL);
         let mut result = Ok(false);
