@@ -8,5 +8,5 @@ go_optimized() { # arguments of go
 
 # For programs whose speed nothing measures. Inlining is a large part of the compiler's work on generated code.
 go_quick() { # arguments of go
-	CGO_ENABLED=${WITH_CGO:-0} GOGC=400 GOFLAGS="-trimpath -buildvcs=false '-gcflags=all=-l -dwarf=false' -gcflags=std=-dwarf=false" nice go "$@"
+	CGO_ENABLED=0 GOGC=400 GOFLAGS="-trimpath -buildvcs=false '-gcflags=all=-l -dwarf=false' -gcflags=std=-dwarf=false" nice go "$@"
 }

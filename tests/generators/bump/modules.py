@@ -13,7 +13,9 @@ CONTROLLER_RUNTIME = "sigs.k8s.io/controller-runtime"
 # Its v0.N is made for Kubernetes 1.(N+12).
 CONTROLLER_RUNTIME_OFFSET = 12
 # Modules that take all versions from another one, so that both use the same compiled packages. The other one sorts first.
-SAME_VERSIONS = dict.fromkeys(("tests/conformance/images/coredns/go.mod", "tests/controller-runtime/go.mod"), "tests/conformance/go.mod")
+SAME_VERSIONS = {
+    f"tests/{folder}/go.mod": "tests/conformance/go.mod" for folder in ("conformance/images/coredns", "controller-runtime", "flanneld")
+}
 
 
 def upstream_manifest(version: str) -> str:

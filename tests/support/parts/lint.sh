@@ -58,7 +58,7 @@ part_go() {
 	unformatted=$(sources '\.go$' | xargs gofmt -l)
 	[ -z "$unformatted" ] || fail "run gofmt -w on: $unformatted"
 	# Vetting these would compile much of Kubernetes for a few short files. The part `cloud` vets its program after the build.
-	for module in $(sources '\.go$' | grep -vE '^tests/((gateway-)?conformance|controller-runtime|cloud|migrate)/' | xargs -n1 dirname | sort -u); do go_vet "$module"; done
+	for module in $(sources '\.go$' | grep -vE '^tests/((gateway-)?conformance|controller-runtime|cloud|flanneld|migrate)/' | xargs -n1 dirname | sort -u); do go_vet "$module"; done
 }
 
 part_javascript() {
