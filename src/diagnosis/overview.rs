@@ -97,8 +97,8 @@ impl Snapshot {
     }
 }
 
-/// A Deployment stands for its `ReplicaSet`s.
+/// A Deployment stands for its `ReplicaSet`s. A workload that is scaled to zero would count as ready while nothing runs.
 fn is_counted(workload: &Workload) -> bool {
     let is_revision = workload.metadata.controller().is_some_and(|owner| owner.is(Kind::Deployment));
-    !is_revision && !workload.is(Kind::Job) && !workload.is(Kind::CronJob)
+    !is_revision && workload.wanted() > 0 && !workload.is(Kind::Job) && !workload.is(Kind::CronJob)
 }

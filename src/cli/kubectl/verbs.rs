@@ -15,10 +15,29 @@ const VERBS: &str = "annotate api-resources api-versions apply attach auth autos
 pub fn misdirected(argv: &[OsString]) -> Option<clap::Error> {
     let words: Vec<&str> = argv.iter().skip(1).map(|word| word.to_str().unwrap_or_default()).collect();
     let verb = verb_of(&words)?;
-    let line: Vec<String> = words.iter().map(|word| escape(shell_word(word))).collect();
-    let text =
-        format!("`{verb}` is a command of kubectl. Run it through Coracle:\n\n  coracle kubectl {}\n", line.join(" "));
+    let text = format!("`{verb}` is a command of kubectl. Run it through Coracle:\n\n  {}\n", command_line(&words));
     Some(clap::Error::raw(ErrorKind::InvalidSubcommand, text))
+}
+
+/// `coracle kubectl` passes all arguments on, so it takes the data directory from the environment.
+fn command_line(words: &[&str]) -> String {
+    let quote = |word: &str| escape(shell_word(word));
+    let mut line = vec!["coracle kubectl".to_owned()];
+    let mut is_own = true;
+    let mut rest = words.iter().copied();
+    while let Some(word) = rest.next() {
+        is_own &= word != "--";
+        let data_dir = match word {
+            _ if !is_own => None,
+            "--data-dir" => rest.next(),
+            _ => word.strip_prefix("--data-dir="),
+        };
+        match data_dir {
+            Some(path) => line.insert(0, format!("CORACLE_DATA_DIR={}", quote(path))),
+            None => line.push(quote(word)),
+        }
+    }
+    line.join(" ")
 }
 
 fn verb_of(words: &[&str]) -> Option<String> {
@@ -47,6 +66,8 @@ mod tests {
     fn the_suggestion_is_the_same_line_for_kubectl() {
         for (line, expected) in [
             ("coracle get pods -A", "coracle kubectl get pods -A"),
+            ("coracle get pods --data-dir /d -A", "CORACLE_DATA_DIR=/d coracle kubectl get pods -A"),
+            ("coracle exec db -- run --data-dir=/d", "coracle kubectl exec db -- run --data-dir=/d"),
             ("coracle -n shop logs web", "coracle kubectl -n shop logs web"),
             ("coracle certificate approve csr-1", "coracle kubectl certificate approve csr-1"),
             ("coracle get pod -o jsonpath={.items[*]}", "coracle kubectl get pod -o 'jsonpath={.items[*]}'"),

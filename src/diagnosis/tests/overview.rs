@@ -8,6 +8,7 @@ fn a_deployment_counts_once_and_what_has_ended_does_not_count() {
     let mut world = World::shop();
     world.application("api", 2).crash("api-1").set(Kind::Deployment, "api", json!({"status": {"readyReplicas": 1}}));
     world.set(Kind::Job, "once", json!({})).set(Kind::Pod, "once-0", json!({"status": {"phase": "Succeeded"}}));
+    world.set(Kind::Deployment, "stopped", json!({"spec": {"replicas": 0}}));
     world.set(Kind::Node, "n1", json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": "true"}}}));
     world.set(Kind::Node, "n2", json!({"status": {"conditions": [condition("Ready", "Unknown", "", "")]}}));
     let overview = world.snapshot(None).overview().unwrap();
