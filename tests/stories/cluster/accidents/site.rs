@@ -19,6 +19,8 @@ use crate::web::WEB;
 
 /// Detects a hang.
 const DEADLINE: Duration = Duration::from_secs(180);
+/// An upgrade copies the binary to each machine, which takes minutes on a thin link.
+const SLOW_LINK_DEADLINE: Duration = Duration::from_secs(1800);
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 const POLICY: &str = "---
 {apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web}, spec: {podSelector: {}, ingress: [{ports: [{port: 8080}]}]}}";
@@ -192,11 +194,12 @@ impl Site {
     }
 
     pub fn until<T>(&mut self, what: &str, mut attempt: impl FnMut(&mut Site) -> Result<T, String>) -> T {
+        let deadline = if self.traits.slows_links() { SLOW_LINK_DEADLINE } else { DEADLINE };
         let begin = Instant::now();
         loop {
             match attempt(self) {
                 Ok(value) => return value,
-                Err(why) => assert!(begin.elapsed() < DEADLINE, "{what}: {why}"),
+                Err(why) => assert!(begin.elapsed() < deadline, "{what}: {why}"),
             }
             self.pause((begin.elapsed() / 4).clamp(Duration::from_millis(300), Duration::from_secs(3)));
         }

@@ -22,6 +22,11 @@ impl Traits {
         table.lines().map(|line| line.split([' ', '=']).next().unwrap().to_owned()).collect()
     }
 
+    /// Whether a trait may limit the rate of a link.
+    pub fn slows_links(&self) -> bool {
+        self.0.split_whitespace().any(|item| item == "bad" || item.contains("-link"))
+    }
+
     fn run(&self, verb: &str, host: &Host, arguments: &[&str]) {
         if !self.0.is_empty() {
             run(Command::new(SCRIPT).args([verb, &self.0, &host.name, &host.namespace]).args(arguments));
