@@ -3,9 +3,11 @@
 //! # Layout
 //! - here: the archives, and an upgrade by hand
 //! - `command`: `coracle upgrade` from the previous release
+//! - `sandboxes`: the networks of pods of both releases, side by side
 //! - `served`, `stored`, `workloads`: checks of the API's version, of what it has stored, and that nothing rolls out
 
 mod command;
+mod sandboxes;
 mod served;
 mod stored;
 mod workloads;
@@ -34,7 +36,7 @@ const WITH_STATUS: [&str; 5] = ["pods", "deployments", "replicasets", "statefuls
 /// These releases could not seal snapshots.
 const WITHOUT_SEALED_COPY: [&str; 2] = ["34bb4f3.tar.xz", "a0c8229.tar.xz"];
 /// The release whose version of Kubernetes this one emulates.
-const PREVIOUS_ARCHIVE: &str = "bfa8b85.tar.xz";
+const EMULATED_ARCHIVE: &str = "bfa8b85.tar.xz";
 
 fn archive_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases")
@@ -182,8 +184,8 @@ fn finalize(cluster: &Cluster) {
 }
 
 #[test]
-fn the_data_directory_of_the_previous_release_gets_the_newer_api_when_it_is_finalized() {
-    let (mut cluster, _) = open(&archive_directory().join(PREVIOUS_ARCHIVE), "stopped", &copy_data_directory);
+fn the_data_directory_of_the_emulated_release_gets_the_newer_api_when_it_is_finalized() {
+    let (mut cluster, _) = open(&archive_directory().join(EMULATED_ARCHIVE), "stopped", &copy_data_directory);
     served::assert_serves(&cluster, kubernetes::EMULATED_MINOR);
     stored::create(&cluster);
     finalize(&cluster);
@@ -195,7 +197,7 @@ fn the_data_directory_of_the_previous_release_gets_the_newer_api_when_it_is_fina
 
 #[test]
 fn a_snapshot_from_before_finalizing_brings_back_the_older_api() {
-    let (mut cluster, _) = open(&archive_directory().join(PREVIOUS_ARCHIVE), "stopped", &copy_data_directory);
+    let (mut cluster, _) = open(&archive_directory().join(EMULATED_ARCHIVE), "stopped", &copy_data_directory);
     let saved = cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
     finalize(&cluster);
     cluster.hosts[0].coracle(&["snapshot", "restore", saved.split_whitespace().next().unwrap()]).unwrap();
@@ -295,6 +297,7 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
         probes.add(*pod, format!("call from {node}"), move |_| call(service));
     }
     let version = cluster_version(&cluster);
+    let previous_minor = served::minor(&cluster);
     let kubeconfig = cluster.hosts[0].coracle(&["kubeconfig", "--user=colleague"]).unwrap();
     let token = kubeconfig.lines().find_map(|line| line.trim().strip_prefix("token: ")).unwrap();
     let load = Load::start(&cluster, 2, &[client]);
@@ -340,7 +343,7 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
     assert_eq!(cluster_version(&cluster), version, "the version must not rise within the rollback window");
     assert_eq!(user_of(&cluster, token), "colleague");
 
-    served::assert_serves(&cluster, kubernetes::EMULATED_MINOR);
+    served::assert_serves(&cluster, previous_minor);
     finalize(&cluster);
     assert_eq!(containers(&cluster), before);
     scale(&cluster, 12);
