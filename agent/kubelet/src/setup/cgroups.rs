@@ -1,7 +1,6 @@
 //! What the node and its settings add to the cgroups of a pod: huge pages that were not requested, swap, and memory QoS.
 
-use std::sync::LazyLock;
-
+use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::qos::QosClass;
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::resource::Requirements;
@@ -14,8 +13,8 @@ use crate::eviction::rank::is_critical;
 use crate::node::reserves::SwapBehavior;
 
 /// The kernel fixes them when it boots.
-static HUGE_PAGE_SIZES: LazyLock<Vec<String>> =
-    LazyLock::new(|| huge_pages().iter().map(|(size, _)| qos::huge_page_size(size)).collect());
+static HUGE_PAGE_SIZES: Lazy<Vec<String>> =
+    Lazy::new(|| huge_pages().iter().map(|(size, _)| qos::huge_page_size(size)).collect());
 
 /// Completes the limits of a new sandbox.
 pub fn complete_pod(context: &Context, pod: &Pod, resources: &mut LinuxContainerResources) {
