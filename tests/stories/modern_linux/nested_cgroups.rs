@@ -14,7 +14,7 @@ use crate::storage::import_shell;
 const NEST: &str = r#"set -e
 cd "/sys/fs/cgroup$(busybox cut -d: -f3 /proc/self/cgroup)"
 busybox mkdir -p init jobs/one
-echo $$ >init/cgroup.procs
+echo 1 >init/cgroup.procs
 until echo +memory >cgroup.subtree_control; do sleep 1; done
 sleep 1000000 &
 echo $! >jobs/one/cgroup.procs
