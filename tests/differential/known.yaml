@@ -32,7 +32,8 @@
   upstream: '\[("kube-system [^"]+"(, )?)+\]'
 - {reason: *new, class: ConfigMap missing on an empty cluster, upstream: '\["kube-system [a-z-]+-token-tracking"\]'}
 - {reason: *new, class: '(Cluster)?Role(Binding)? extra on an empty cluster', ours: '\[("(kube-system )?(system:|coracle)[^"]+"(, )?)+\]'}
-- {reason: *new, class: 'ClusterRole\.rules\[\]', request: ".* (admin|edit|view|system:.*)"}
+- {reason: *new, class: 'ClusterRole\.rules\[\]', request: ".* system:(controller:.*|kube-controller-manager|kube-scheduler)"}
+- {reason: *built-in, class: 'ClusterRole\.rules\[\]', request: ".* (admin|edit|view)", ours: *groups}
 - reason: "A new cluster: kube-system records Coracle's defaults."
   class: Namespace\.(managedFields|metadata\.annotations)
   ours: .*coracle\.io/.*

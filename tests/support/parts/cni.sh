@@ -3,9 +3,11 @@
 
 tools_for_flannel() {
 	local folder
+	install_packages containernetworking-plugins
 	folder=$(tests/support/flannel)
 	PATH=$folder:$PATH
 }
 
-part_flannel() { install_packages containernetworking-plugins; tools_for_flannel; stories --ignored --nocapture cni::flannel::; }
-part_cni-kills() { install_packages containernetworking-plugins; stories --ignored --nocapture cni::kills::; }
+part_flannel() { stories --ignored --nocapture cni::flannel::; }
+tools_for_cni-kills() { install_packages containernetworking-plugins; }
+part_cni-kills() { stories --ignored --nocapture cni::kills::; }

@@ -28,6 +28,8 @@ count_node_tests() { # command that prints TAP
 	return $status
 }
 
+tools_for_dashboard() { install_browser; }
+tools_for_diagnosis() { install_browser; }
 part_dashboard() { test_in_browser tests/dashboard/stories.cjs; }
 part_diagnosis() {
 	tests/gateway-conformance/definitions >"$log/gateway-api.yaml"

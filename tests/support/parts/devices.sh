@@ -5,10 +5,10 @@ build_device_plugin() { # folder of a go.mod, package
 	install_go "$1/go.mod"
 	go_quick build -C "$1" -ldflags '-s -w' -o "$DEVICE_PLUGINS/${2##*/}" "$2"
 }
-build_device_plugins() {
+tools_for_devices() {
 	. tests/conformance/go.sh
 	export DEVICE_PLUGINS=$tools/device-plugins
 	build_device_plugin tests/device-plugins github.com/squat/generic-device-plugin
 	build_device_plugin tests/conformance k8s.io/kubernetes/test/images/sample-device-plugin
 }
-part_devices() { build_device_plugins; stories --test-threads=1 --ignored --nocapture devices::; }
+part_devices() { stories --test-threads=1 --ignored --nocapture devices::; }

@@ -1,6 +1,9 @@
 # shellcheck shell=bash disable=SC2154
 # The parts of tests/run for dynamic resource allocation. $log is set there.
 
+tools_for_dra() { tests/conformance/build dra; }
+tools_for_dra-e2e() { tools_for_dra; }
+
 part_dra() {
 	local cache
 	cache=$(tests/conformance/build dra | tail -n1)

@@ -16,3 +16,15 @@ in_guest() { # part, the command that starts the guest
 	# The counts of the inner run stand twice in its output, and must be summed once.
 	COMPILED_PROGRAMS=$programs "$@" tests/run "$name" | sed -uE '/^== /s/: [0-9]+ passed, .*//'
 }
+
+tools_for_modern-linux() { tests/uml/run --prepare; tools_for_stories; }
+part_modern-linux() { # what depends on cgroup v2, AppArmor or systemd, and the stories of pods and volumes with them
+	local runtime stories guest=(tests/uml/run --systemd)
+	install_kubectl
+	use_binary
+	runtime=$(test_program agent/tests/runtime/main.rs)
+	stories=$(test_program tests/stories/main.rs)
+	step "${guest[@]}" "$stories" --ignored --test-threads=1 modern_linux::
+	step "${guest[@]}" env --chdir=agent "$runtime"
+	step "${guest[@]}" "$stories" --test-threads=2 pods:: storage:: --skip=cluster:: --skip=security::
+}

@@ -1,9 +1,14 @@
 # shellcheck shell=bash disable=SC2154
 # The parts of tests/run that migrate a cluster in k3s's layout. $log is set there.
 
+tools_for_migrate() { tests/migrate/build >/dev/null; }
+tools_for_migrate-machines() { tools_for_migrate; }
+tools_for_migrate-network() { tools_for_migrate; }
+tools_for_migrate-interruptions() { tools_for_migrate; }
+tools_for_migrate-figures() { tools_for_migrate; }
+
 migration() { # scenario
 	use_binary
-	tests/migrate/build >/dev/null
 	tests/migrate/run "$1" "$log/migrate-$1"
 }
 
@@ -11,7 +16,6 @@ part_migrate() { step migration hand-over; migration one-machine; }
 part_migrate-machines() { step migration agents; migration servers; }
 part_migrate-network() {
 	use_binary
-	tests/migrate/build >/dev/null
 	in_package src/migrate lib.rs --ignored --nocapture network::tests::machines_move
 }
 part_migrate-interruptions() { step migration failures; migration interruptions; }

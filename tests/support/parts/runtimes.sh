@@ -3,11 +3,10 @@
 
 tools_for_runtimes() { install_packages containerd crun runc runsc; }
 part_runtimes() { stories --test-threads=2 --ignored runtimes::; }
+tools_for_conformance-containerd() { install_packages containerd runc; tools_for_conformance; }
 part_conformance-containerd() { # the conformance tests of sig-node, or those that CONFORMANCE_NAMES lists
 	use_binary
 	install_kubectl
-	install_packages containerd runc
-	tests/conformance/build test
 	chosen_tests
 	if [ -z "${CONFORMANCE_NAMES:-}" ]; then
 		echo "SKIPPED ImageVolume: image volumes need the built-in runtime"

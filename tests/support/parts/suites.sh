@@ -152,6 +152,7 @@ tools_for_previous-release() { use_previous_binary $previous_release; }
 part_previous-release() { stories --test-threads=1 --ignored --nocapture cluster::releases::; }
 tools_for_emulated-release() { use_previous_binary $emulated_release; }
 part_emulated-release() { part_previous-release; }
+tools_for_accidents() { install_packages vde-switch vde-wirefilter; }
 part_accidents() { stories --ignored --nocapture cluster::accidents::; }
 part_upgrade() { stories --test-threads=1 --ignored --nocapture cluster::upgrade::; }
 part_vm() { use_binary; tests/vm/run; }
