@@ -6,8 +6,10 @@ use coracle_common::findings::Finding;
 use coracle_common::overlay::OverlayBackend;
 use ipnet::IpNet;
 
+use super::firewall::legacy;
 use super::netlink::route::Link;
 use super::netlink::{NetlinkError, Socket};
+use super::nft::Family;
 use super::{NetworkError, names};
 
 /// A network of the machine within a range of the cluster.
@@ -143,6 +145,5 @@ pub(crate) fn forwarding_user() -> Result<Option<String>, NetlinkError> {
             }
         }
     }
-    let legacy = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
-    Ok(legacy.lines().any(|name| name == "nat").then(|| "the table nat of iptables-legacy".to_owned()))
+    Ok(legacy::is_in_use(Family::Ip, "nat").then(|| "the table nat of iptables-legacy".to_owned()))
 }

@@ -52,7 +52,7 @@ impl Firewalls {
                 found.push((hook, tool));
             }
         });
-        for (_, program) in LEGACY.into_iter().filter(|(family, _)| legacy::is_in_use(*family)) {
+        for (_, program) in LEGACY.into_iter().filter(|(family, _)| legacy::is_in_use(*family, "filter")) {
             found.extend([NF_INPUT, NF_FORWARD].map(|hook| (hook, legacy_tool(program))));
         }
         Self(found)

@@ -37,7 +37,7 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Brings the table in line with `rules`, if the host uses it.
 pub fn apply(rules: &Rules, family: Family) -> io::Result<()> {
-    if !is_in_use(family) {
+    if !exists(family, NAME) {
         return Ok(());
     }
     let kernel = Kernel::open(family, NAME)?;
@@ -62,9 +62,11 @@ pub fn purge(family: Family, name: &str, select: Select<'_>) -> io::Result<()> {
     old.without(select)?.map_or(Ok(()), |(new, origins)| kernel.replace(&old, &new, &origins))
 }
 
-/// Whether the host uses the table `filter`.
-pub fn is_in_use(family: Family) -> bool {
-    exists(family, NAME)
+/// Whether the host has put anything into the table. One that cannot be read counts as used.
+///
+/// That the table exists proves nothing: before Linux 5.15, [loading its module](crate::modules) creates it in the host's namespace.
+pub fn is_in_use(family: Family, name: &str) -> bool {
+    exists(family, name) && !Kernel::open(family, name).and_then(|kernel| kernel.read()?.is_empty()).unwrap_or(false)
 }
 
 /// Requesting a table that nobody uses would load its module and put it in the way of every packet.
@@ -76,7 +78,7 @@ fn exists(family: Family, table: &str) -> bool {
 
 /// The table, if the host uses it and it can be read.
 pub fn read(family: Family) -> Option<Table> {
-    is_in_use(family).then(|| Kernel::open(family, NAME).and_then(|kernel| kernel.read()).ok())?
+    exists(family, NAME).then(|| Kernel::open(family, NAME).and_then(|kernel| kernel.read()).ok())?
 }
 
 fn lock() -> io::Result<Flock<File>> {

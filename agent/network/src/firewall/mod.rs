@@ -17,7 +17,7 @@
 pub mod advice;
 mod expressions;
 mod firewalld;
-mod legacy;
+pub(crate) mod legacy;
 mod nft;
 pub mod purge;
 mod rules;

@@ -61,6 +61,13 @@ fn malformed() -> io::Error {
 }
 
 impl Table {
+    /// Whether the table is as the kernel creates it: a policy for each hook that accepts, and the final entry.
+    pub fn is_empty(&self) -> io::Result<bool> {
+        let accepts = |entry: &[u8]| self.verdict(entry).is_some_and(|(_, code)| code == ACCEPT);
+        let has_only_policies = self.count == self.valid_hooks.count_ones() + 1;
+        Ok(has_only_policies && self.split()?.iter().rev().skip(1).all(|(_, entry)| accepts(entry)))
+    }
+
     /// The table with the instance's rules as `rules` has them; none when it has them already.
     pub fn with(&self, rules: &Rules) -> io::Result<Option<(Table, Origins)>> {
         let entries = self.split()?;

@@ -111,13 +111,32 @@ fn a_teardown_leaves_forwarding_on_for_docker() {
     if !is_root() {
         return;
     }
-    for trace in ["ip link add docker0 type bridge", "iptables-nft -t nat -A POSTROUTING -j MASQUERADE"] {
+    for (trace, forwarding) in [
+        ("ip link add docker0 type bridge", "1\n"),
+        ("iptables-nft -t nat -A POSTROUTING -j MASQUERADE", "1\n"),
+        ("iptables-legacy -w -t nat -A POSTROUTING -j MASQUERADE", "1\n"),
+        // This leaves an empty table, as loading `iptable_nat` does before Linux 5.15.
+        ("iptables-legacy -w -t nat -S", "0\n"),
+    ] {
         let (node, directory) = (Space::new(), tempfile::tempdir().unwrap());
         let config = config("0000e003", "me", directory.path());
         node.run(move || host::prepare(&config).and_then(|_| teardown::remember(&config)).unwrap());
         node.command(trace);
         assert!(teardown("0000e003", directory.path()).is_empty());
-        assert_eq!(node.command("cat /proc/sys/net/ipv4/ip_forward"), "1\n", "{trace}");
+        assert_eq!(node.command("cat /proc/sys/net/ipv4/ip_forward"), forwarding, "{trace}");
+    }
+}
+
+#[test]
+fn a_legacy_table_is_a_firewall_only_with_a_rule_or_a_policy() {
+    if !is_root() {
+        return;
+    }
+    for (arguments, is_firewall) in [("-S", false), ("-P INPUT DROP", true), ("-A INPUT -j DROP", true)] {
+        let node = Space::new();
+        node.command(&format!("iptables-legacy -w {arguments}"));
+        let found = node.run(|| format!("{:?}", crate::firewall::advice::Firewalls::detect()));
+        assert_eq!(found.contains("iptables-legacy"), is_firewall, "{arguments}");
     }
 }
 
