@@ -111,6 +111,16 @@ pub fn join(link: &PodLink, netns: &Path) -> Result<(), NetworkError> {
     Ok(await_carrier(&mut node, &link.name)?)
 }
 
+/// Whether the pod knows the gateways of its subnets as the node's addresses. Leaves the calling thread in the pod's namespace.
+pub(crate) fn knows_gateways(link: &PodLink, netns: &Path) -> Result<bool, NetworkError> {
+    let namespace = |source: std::io::Error| NetworkError::Namespace { path: netns.to_owned(), source };
+    setns(File::open(netns).map_err(namespace)?, CloneFlags::CLONE_NEWNET).map_err(|errno| namespace(errno.into()))?;
+    let mut pod = Socket::route().map_err(NetlinkError::from)?;
+    let Some(found) = pod.link(POD_LINK)? else { return Ok(false) };
+    let known = pod.neighbours(found.index)?;
+    Ok(link.ips_in_subnets().all(|(_, subnet)| known.iter().any(|(ip, _)| *ip == gateway::address(subnet))))
+}
+
 /// The kernel reports the side that was up first by a task of its own; what is sent there before is lost without a word. (To
 /// ask for the link makes newer kernels deal with the news at once.) One that takes long is not waited for.
 fn await_carrier(node: &mut Socket, name: &str) -> Result<(), NetlinkError> {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -75,8 +75,15 @@ pub(crate) fn start(
         let tunnels = Tunnels::follow(proxy, config.cluster_cidrs.clone(), sender.informer());
         tunnels.inspect_err(|error| tracing::warn!(%error, "cannot follow the routes of pods with a VPN")).ok()
     });
-    let mut worker =
-        Worker { config: config.clone(), pods, tunnels, due: Due::default(), mended: BTreeMap::new(), retry: None };
+    let mut worker = Worker {
+        config: config.clone(),
+        pods,
+        tunnels,
+        due: Due::default(),
+        mended: BTreeMap::new(),
+        without_gateway: BTreeSet::new(),
+        retry: None,
+    };
     sender.send(Input::Disturbed);
     sender.send(Input::PodRouting);
     std::thread::Builder::new()
@@ -100,6 +107,8 @@ struct Worker {
     due: Due,
     /// When links of pods were put back.
     mended: BTreeMap<String, Instant>,
+    /// The namespaces of sandboxes that do not know their gateway, such as those of previous releases. Routes to them have no source.
+    without_gateway: BTreeSet<PathBuf>,
     /// When to check again although nothing is new.
     retry: Option<Duration>,
 }
@@ -107,23 +116,21 @@ struct Worker {
 impl Worker {
     fn run(&mut self, inbox: &Inbox<Input>) {
         loop {
-            match inbox.receive(self.retry) {
+            let scan_delay =
+                if self.due.pod_routes { self.tunnels.as_ref().map(Tunnels::remaining_pause) } else { None };
+            match inbox.receive(self.retry.into_iter().chain(scan_delay).min()) {
                 Ok(input) => self.take(input),
                 Err(Nothing::Yet) => {}
                 Err(Nothing::Ever) => return,
             }
-            // The longer delay bounds the work that a pod can cause by changing its routes.
+            // A VPN client changes several routes in a row, and the longer delay lets one scan see them all.
             let quiet = if self.due.node { DEBOUNCE_DELAY } else { MAX_DEBOUNCE_DELAY };
             if !inbox.coalesce(quiet, MAX_DEBOUNCE_DELAY, |input| self.take(input)) {
                 return;
             }
-            let due = std::mem::take(&mut self.due);
-            // A pod with a tunnel may have gone, and left its address to another.
-            if let Some(tunnels) = self.tunnels.as_mut().filter(|tunnels| due.pod_routes || !tunnels.is_empty()) {
-                let pods = self.pods.lock().values().cloned().collect();
-                tunnels.update(pods, &self.config.node_ips);
-            }
-            if !due.node && self.retry.is_none() {
+            self.update_tunnels();
+            let is_due = std::mem::take(&mut self.due.node);
+            if !is_due && self.retry.is_none() {
                 continue;
             }
             let outcome = self.repair();
@@ -151,6 +158,16 @@ impl Worker {
                 self.config.node_ips = ips;
                 self.due = Due { node: true, pod_routes: true };
             }
+        }
+    }
+
+    fn update_tunnels(&mut self) {
+        let Some(tunnels) = &mut self.tunnels else { return };
+        if self.due.pod_routes && tunnels.remaining_pause().is_zero() {
+            self.due.pod_routes = false;
+            tunnels.scan(&self.pods, &self.config.node_ips);
+        } else {
+            tunnels.forget_detached(&self.pods);
         }
     }
 
@@ -191,10 +208,18 @@ impl Worker {
         let subnets = if cni::is_active(agent_dir) { Vec::new() } else { ipam::stored_ranges(&agent_dir.join("ipam")) };
         gateway::retain(&mut socket, &self.config.instance_id, &subnets)?;
         self.mended.retain(|_, at| at.elapsed() < POD_REPAIR_INTERVAL);
+        self.without_gateway.retain(|netns| pods.values().any(|pod| pod.netns == *netns));
         let mut result = Ok(false);
-        for (uid, pod) in incomplete(&mut socket, &pods)? {
+        for (uid, pod, loss) in incomplete(&mut socket, &pods)? {
             // Its end takes the link with it, and is dealt with elsewhere.
             if !pod.netns.exists() {
+                continue;
+            }
+            if loss == Loss::Gateway && self.without_gateway.contains(&pod.netns) {
+                continue;
+            }
+            if loss == Loss::Gateway && matches!(on_own_thread(pod, attach::knows_gateways), Ok(false)) {
+                self.without_gateway.insert(pod.netns.clone());
                 continue;
             }
             if self.mended.contains_key(uid) {
@@ -202,7 +227,10 @@ impl Worker {
                 continue;
             }
             self.mended.insert(uid.clone(), Instant::now());
-            match rejoin(pod) {
+            // A new link comes with new routes in the pod.
+            self.without_gateway.remove(&pod.netns);
+            self.due.pod_routes = true;
+            match on_own_thread(pod, attach::join) {
                 Ok(()) => tracing::warn!(uid, "restored a pod's link or routes that had been removed"),
                 Err(error) => result = Err(error),
             }
@@ -211,34 +239,55 @@ impl Worker {
     }
 }
 
-/// The pods of whose links, routes or neighbours something is missing.
+/// What is missing of the node's side of a pod.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    /// A link, a route or a neighbour.
+    Link,
+    /// Only the gateway's address, or the source of a route. IPv6 loses both with a link that goes down, but keeps the route.
+    Gateway,
+}
+
+/// The pods of which something is missing.
 fn incomplete<'a>(
     socket: &mut Socket,
     pods: &'a BTreeMap<String, AttachedPod>,
-) -> Result<Vec<(&'a String, &'a AttachedPod)>, NetworkError> {
+) -> Result<Vec<(&'a String, &'a AttachedPod, Loss)>, NetworkError> {
     if pods.is_empty() {
         return Ok(Vec::new());
     }
     let links: BTreeMap<String, u32> =
         socket.links()?.into_iter().filter(|link| link.is_up).map(|link| (link.name, link.index)).gather();
-    let routes: BTreeSet<(u32, IpAddr)> =
-        socket.own_routes()?.into_iter().map(|route| (route.device, route.to.addr())).gather();
+    let sources: BTreeMap<(u32, IpAddr), Option<IpAddr>> =
+        socket.own_routes()?.into_iter().map(|route| ((route.device, route.to.addr()), route.source)).gather();
+    let addresses: BTreeSet<(u32, IpAddr)> = socket.addresses()?.into_iter().gather();
     let neighbours: BTreeSet<(u32, IpAddr)> =
         socket.permanent_neighbours()?.into_iter().map(|(device, ip, _)| (device, ip)).gather();
-    let is_whole = |pod: &AttachedPod| {
-        let Some(device) = links.get(&pod.link.name) else { return false };
+    let loss = |pod: &AttachedPod| {
+        let Some(&device) = links.get(&pod.link.name) else { return Some(Loss::Link) };
         let has_queue = pod.link.bandwidth.egress.is_none() || links.contains_key(&names::egress_link(&pod.link.name));
-        has_queue
-            && pod.link.ips.iter().all(|ip| routes.contains(&(*device, *ip)) && neighbours.contains(&(*device, *ip)))
+        let is_routed = |ip: &IpAddr| sources.contains_key(&(device, *ip)) && neighbours.contains(&(device, *ip));
+        if !has_queue || !pod.link.ips.iter().all(is_routed) {
+            return Some(Loss::Link);
+        }
+        let [services_link, _] = names::services_links(&pod.link.instance_id);
+        let has_gateways = pod.link.ips_in_subnets().all(|(ip, subnet)| {
+            let gateway = gateway::address(subnet);
+            let is_assigned = links.get(&services_link).is_some_and(|link| addresses.contains(&(*link, gateway)));
+            is_assigned && sources.get(&(device, ip)) == Some(&Some(gateway))
+        });
+        (!has_gateways).then_some(Loss::Gateway)
     };
-    Ok(pods.iter().filter(|(_, pod)| !is_whole(pod)).collect())
+    Ok(pods.iter().filter_map(|(uid, pod)| Some((uid, pod, loss(pod)?))).collect())
 }
 
-/// On a thread of its own, which enters the pod's namespace.
-fn rejoin(pod: &AttachedPod) -> Result<(), NetworkError> {
+/// Runs `work` on a thread that may stay in the pod's namespace.
+fn on_own_thread<T: Send + 'static>(
+    pod: &AttachedPod,
+    work: fn(&PodLink, &Path) -> Result<T, NetworkError>,
+) -> Result<T, NetworkError> {
     let pod = pod.clone();
     let failed = |source| NetworkError::Kernel { step: "start a thread".into(), source };
-    let thread =
-        std::thread::Builder::new().name("pod-network".into()).spawn(move || attach::join(&pod.link, &pod.netns));
+    let thread = std::thread::Builder::new().name("pod-network".into()).spawn(move || work(&pod.link, &pod.netns));
     thread.map_err(failed)?.join().map_err(|_| failed(io::Error::other("the thread ended early")))?
 }

@@ -28,8 +28,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, getsockname, recv, send, setsockopt,
-    socket, sockopt,
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, getsockname, recvmsg, send,
+    setsockopt, socket, sockopt,
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
@@ -289,26 +289,29 @@ impl Socket {
 
     /// Waits for one datagram and walks its messages.
     pub fn receive(&mut self, each: impl FnMut(&Header, &[u8])) -> io::Result<()> {
-        let length = loop {
-            match recv(self.fd.as_raw_fd(), &mut self.buffer, MsgFlags::empty()) {
-                Ok(length) => break length,
+        let (length, flags) = loop {
+            let mut buffers = [io::IoSliceMut::new(&mut self.buffer)];
+            match recvmsg::<NetlinkAddr>(self.fd.as_raw_fd(), &mut buffers, None, MsgFlags::empty()) {
+                Ok(received) => break (received.bytes, received.flags),
                 Err(nix::errno::Errno::EINTR) => {}
                 Err(errno) => return Err(errno.into()),
             }
         };
-        walk(self.buffer.get(..length).unwrap_or_default(), each);
+        // The only control message on these sockets is the id of another namespace, and there is no room for it.
+        let is_from_peer = flags.contains(MsgFlags::MSG_CTRUNC);
+        walk(self.buffer.get(..length).unwrap_or_default(), is_from_peer, each);
         Ok(())
     }
 }
 
 /// The messages of a datagram, ending at the first that is malformed.
-fn walk(mut rest: &[u8], mut each: impl FnMut(&Header, &[u8])) {
+fn walk(mut rest: &[u8], is_from_peer: bool, mut each: impl FnMut(&Header, &[u8])) {
     while rest.len() >= HEADER {
         let size = u32_at(rest, 0) as usize;
         let Some(message) = rest.get(..size).filter(|message| message.len() >= HEADER) else { break };
         let kind = u16::from_ne_bytes([message[4], message[5]]);
         let flags = u16::from_ne_bytes([message[6], message[7]]);
-        let header = Header { kind, flags, sequence: u32_at(message, 8), port: u32_at(message, 12) };
+        let header = Header { kind, flags, sequence: u32_at(message, 8), port: u32_at(message, 12), is_from_peer };
         each(&header, &message[HEADER..]);
         rest = rest.get(size.next_multiple_of(4)..).unwrap_or_default();
     }
@@ -317,7 +320,7 @@ fn walk(mut rest: &[u8], mut each: impl FnMut(&Header, &[u8])) {
 /// Reads a datagram in every way that this module has, for tests that feed it anything.
 #[doc(hidden)]
 pub fn read_all_ways(datagram: &[u8]) {
-    walk(datagram, |header, payload| {
+    walk(datagram, false, |header, payload| {
         let _ = explanation(header.flags, payload);
         let _ = route::notice(header.kind, payload);
         let _ = (route::link(payload), route::address(payload), route::route(payload));
@@ -339,6 +342,8 @@ pub struct Header {
     pub sequence: u32,
     /// `nlmsg_pid`: in a notification, the socket that caused the change.
     pub port: u32,
+    /// Whether the notification comes from another namespace; see [`Socket::subscribe_to_peers`].
+    pub is_from_peer: bool,
 }
 
 impl Header {

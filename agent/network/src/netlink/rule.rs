@@ -6,9 +6,11 @@ use ipnet::IpNet;
 
 use super::message::{ACK, Batch, CREATE, DUMP, EXCL, REPLACE, Writer, attribute, text, u32_at};
 use super::route::{
-    IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINKINFO, ROUTE_PROTOCOL, RTM_GETLINK, address, ip, link_header, octets,
+    IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINKINFO, ROUTE_PROTOCOL, RTM_DELADDR, RTM_DELLINK, RTM_GETLINK, RTM_NEWLINK,
+    address, ip, link, link_header, octets,
 };
 use super::{Header, NetlinkError, Socket};
+use crate::names::POD_LINK;
 
 const RTM_NEWADDR: u16 = 20;
 const RTM_NEWROUTE: u16 = 24;
@@ -212,10 +214,18 @@ pub fn concerns_routing(kind: u16, payload: &[u8], ranges: &[IpNet]) -> bool {
     }
 }
 
-/// Whether a notification is about a rule or a route that can change how a pod reaches other networks than `pod_ranges`. The
-/// routes with which every sandbox begins are none of those.
+/// Whether a notification is about a change in how a pod reaches other networks than `pod_ranges`. The link, addresses and routes
+/// with which every sandbox begins are no such change.
 pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet]) -> bool {
+    if !header.is_from_peer {
+        return false;
+    }
     match header.kind {
+        // The kernel deletes the IPv4 routes of a lost link or address without a notification. A link is down before it is deleted.
+        RTM_NEWLINK | RTM_DELLINK => link(payload).is_some_and(|link| !link.is_up && link.name != POD_LINK),
+        RTM_DELADDR => {
+            address(payload).is_some_and(|(_, lost)| !pod_ranges.iter().any(|range| range.contains(&lost.addr())))
+        }
         RTM_NEWRULE | RTM_DELRULE => true,
         RTM_NEWROUTE | RTM_DELROUTE => {
             let is_automatic =

@@ -2,6 +2,9 @@
 
 use super::cluster::{Cluster, Families, at, can_vxlan};
 use super::*;
+use crate::netlink::changes::ROUTING_GROUPS;
+use crate::netlink::rule::may_divert;
+use crate::netlink::{Header, Socket};
 
 const OUTSIDE: [&str; 2] = ["192.0.2.200", "2001:db8::200"];
 const NODE_IPS: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
@@ -155,6 +158,75 @@ fn a_pod_with_a_tunnel_reaches_itself_and_keeps_its_routes_through_a_repair_and_
     vpn.command("ip route add default via 10.42.0.1 dev eth0 table 200");
     vpn.command(&format!("ip rule add from {ip} table 200 priority 100"));
     sees(&world.client, "192.0.2.1:30080", CLIENT);
+}
+
+#[test]
+fn a_pod_whose_tunnel_has_ended_sees_its_clients_again() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f007");
+    let (vpn, ip) = world.pod("vpn", Vec::new());
+    world.service("vpn", &format!(r#""type":"NodePort","clusterIP":"10.43.0.50",{TCP_80}"#));
+    world.slice("vpn", TO_8080, &[(&ip.to_string(), "me")]);
+    vpn.command("ip tuntap add tun0 mode tun");
+    // The kernel reports none of the IPv4 routes that it deletes in these cases.
+    vpn.command("sysctl -w net.ipv6.conf.tun0.disable_ipv6=1");
+    for end in ["ip link set tun0 down", "ip address flush dev tun0", "ip link delete tun0"] {
+        println!("{end}");
+        vpn.command("ip link set tun0 up");
+        vpn.command("ip address replace 10.8.0.2/24 dev tun0");
+        vpn.command("ip route add 128.0.0.0/1 via 10.8.0.1");
+        sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
+        vpn.command(end);
+        sees(&world.client, "192.0.2.1:30080", CLIENT);
+    }
+}
+
+#[test]
+fn only_the_notifications_of_pods_ask_for_a_scan() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f009");
+    let (pod, _) = world.pod("a", Vec::new());
+    let mut socket = world.node.run(|| Socket::route().unwrap());
+    socket.subscribe_to_peers().unwrap();
+    for group in ROUTING_GROUPS {
+        socket.subscribe(group).unwrap();
+    }
+    let marker = [198, 51, 100, 7];
+    for (space, asks) in [(&world.node, false), (&pod, true)] {
+        space.command("ip route add blackhole 198.51.100.7");
+        let mut verdict = None;
+        while verdict.is_none() {
+            let each = |header: &Header, payload: &[u8]| {
+                if payload.windows(marker.len()).any(|bytes| bytes == marker) {
+                    verdict = Some(may_divert(header, payload, &[]));
+                }
+            };
+            socket.receive(each).unwrap();
+        }
+        assert_eq!(verdict, Some(asks));
+    }
+}
+
+#[test]
+fn a_lost_gateway_is_restored_as_the_source_of_the_routes_to_pods() {
+    if !is_root() {
+        return;
+    }
+    let cluster = Cluster::new("0000f08", OverlayBackend::HostGw, Families::Both, 1);
+    cluster.tell_all();
+    let node = &cluster.hosts[0].node;
+    let (_pod, ips) = cluster.hosts[0].pod_of_all_families("a", Vec::new());
+    node.command("ip link set cos-0000f081 down");
+    until("the address is back", || node.command("ip address show dev cos-0000f081").contains("fd42:0:0:1::1/128"));
+    for (ip, gateway) in ips.iter().zip(GATEWAYS) {
+        let route = format!("ip -{} route show {ip}", if ip.is_ipv4() { 4 } else { 6 });
+        until("the route has its source", || node.command(&route).contains(&format!("src {gateway} ")));
+        sees(node, &at(*ip, 8080), gateway);
+    }
 }
 
 #[test]
