@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_images::access::Access;
 use coracle_images::collect::{self, InsufficientSpaceFreed, Thresholds};
@@ -65,6 +66,30 @@ fn auth(Credentials { username, secret }: Credentials) -> wire::AuthConfig {
     } else {
         wire::AuthConfig { username, password: secret, ..wire::AuthConfig::default() }
     }
+}
+
+/// Removes images until `wanted` bytes are free, and skips those that cannot be removed. Returns the bytes that became free, and
+/// the repositories of the removed images.
+async fn remove_each<F: Future<Output = ImageResult<()>>>(
+    images: Vec<(Instant, Image)>,
+    wanted: u64,
+    remove: impl Fn(String) -> F,
+) -> (u64, BTreeSet<String>) {
+    let mut freed = 0_u64;
+    let mut gone = BTreeSet::new();
+    for (_, image) in images {
+        if freed >= wanted {
+            break;
+        }
+        if let Err(error) = remove(image.id.clone()).await {
+            tracing::warn!(image = image.id, error = explain(&error), "failed to remove an unused image");
+            continue;
+        }
+        tracing::info!(image = image.id, "unused image removed");
+        freed = freed.saturating_add(image.size);
+        gone.extend(repositories(&image));
+    }
+    (freed, gone)
 }
 
 impl RemoteImages {
@@ -138,16 +163,7 @@ impl RemoteImages {
 
     /// Returns the bytes that became free.
     async fn remove_until(&self, images: Vec<(Instant, Image)>, wanted: u64) -> ImageResult<u64> {
-        let (mut freed, mut gone) = (0_u64, BTreeSet::new());
-        for (_, image) in images {
-            if freed >= wanted {
-                break;
-            }
-            self.remove(&image.id).await?;
-            tracing::info!(image = image.id, "unused image removed");
-            freed = freed.saturating_add(image.size);
-            gone.extend(repositories(&image));
-        }
+        let (freed, gone) = remove_each(images, wanted, |id| async move { self.remove(&id).await }).await;
         if !gone.is_empty() {
             let left: BTreeSet<String> = self.list().await?.iter().flat_map(repositories).gather();
             self.change_access(|access| access.retain(|name, _| left.contains(name) || !gone.contains(name)))?;
@@ -279,5 +295,25 @@ impl Images for RemoteImages {
 
     fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>> {
         Box::pin(async move { self.remove_until(self.unused().await?, u64::MAX).await })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn collection_continues_after_an_image_that_cannot_be_removed() {
+        let unused = ["stuck", "old", "new"].map(|id| {
+            let repo_tags = vec![format!("example.com/{id}:1")];
+            (Instant::now(), image(wire::Image { id: id.to_owned(), repo_tags, size: 10, ..wire::Image::default() }))
+        });
+        let remove = |id: String| {
+            std::future::ready(if id == "stuck" { Err(failed(io::Error::other("image is in use"))) } else { Ok(()) })
+        };
+        let outcome = remove_each(unused.into(), 10, remove).now_or_never();
+        assert_eq!(outcome, Some((10, BTreeSet::from(["example.com/old".to_owned()]))));
     }
 }
