@@ -262,7 +262,10 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
         size_bytes: i64::try_from(image.size).ok(),
     });
     let mut info = input.machine.info.clone();
-    info.swap = (input.machine.swap > 0).then_some(NodeSwapStatus { capacity: Some(input.machine.swap) });
+    // After a rollback, a release that does not know the field takes it for a change and rewrites the status without end.
+    if input.config.reserves.swap_behavior == reserves::SwapBehavior::LimitedSwap && input.machine.swap > 0 {
+        info.swap = Some(NodeSwapStatus { capacity: Some(input.machine.swap) });
+    }
     info.running_in_user_namespace.take_if(|_| !kubernetes::serves(37));
     NodeStatus {
         addresses: Some(addresses),
@@ -420,6 +423,29 @@ mod tests {
         assert_eq!(after(&config), ["k3s", "linux", "coracle"]);
         config.node_labels.push((keys[0].to_owned(), "large".to_owned()));
         assert_eq!(after(&config), ["large", "linux", "coracle"]);
+    }
+
+    #[test]
+    fn the_node_shows_its_swap_only_if_pods_can_use_it() {
+        use reserves::SwapBehavior::{LimitedSwap, NoSwap};
+        for (behavior, swap, expected) in
+            [(NoSwap, 4096, None), (LimitedSwap, 0, None), (LimitedSwap, 4096, Some(4096))]
+        {
+            let mut config = AgentConfig::new("/data".into(), "n1".into());
+            config.reserves.swap_behavior = behavior;
+            let status = status(&Input {
+                config: &config,
+                machine: &Machine { swap, ..Machine::default() },
+                ips: &[],
+                runtime: Ok(RuntimeStatus::default()),
+                pressure: Pressure::default(),
+                images: &[],
+                old: None,
+                now: api_time(SystemTime::UNIX_EPOCH),
+            });
+            let shown = status.node_info.unwrap().swap.map(|swap| swap.capacity.unwrap());
+            assert_eq!(shown, expected, "{behavior:?} with {swap} bytes");
+        }
     }
 
     #[test]

@@ -257,7 +257,7 @@ impl NodeSync {
             // Addresses are merged by type, of which there can be several.
             addresses.push(json!({"$patch": "replace"}));
         }
-        if self.machine.swap == 0 {
+        if wanted.node_info.as_ref().is_some_and(|info| info.swap.is_none()) {
             body["nodeInfo"]["swap"] = Value::Null;
         }
         for name in super::withdrawn(&self.status) {
