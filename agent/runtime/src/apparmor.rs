@@ -21,6 +21,9 @@ const DEFAULT_POLICY: &[u8] = include_bytes!("apparmor/default.bin");
 /// `CAP_MAC_OVERRIDE` as a mask.
 const MAC_OVERRIDE: u64 = 1 << 32;
 
+/// Ubuntu sets this to 1; see [`capabilities_until_exec`].
+const RESTRICT_UNCONFINED: &str = "/proc/sys/kernel/apparmor_restrict_unprivileged_unconfined";
+
 /// What the node can enforce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AppArmor {
@@ -89,14 +92,31 @@ pub(crate) fn restore_default(process: &ExecTemplate) -> io::Result<()> {
     load_default()
 }
 
-/// The capabilities that a process of the container holds until it executes its program.
+/// The profile of a command in the container whose first process has the folder `first` in `/proc`.
+///
+/// A container that has lost the default profile is unconfined, and a confined command could not signal its processes. In any
+/// doubt the command is confined.
+pub(crate) fn profile_for_command(process: &ExecTemplate, first: Option<&Path>) -> Option<String> {
+    let has_lost_it = process.apparmor.as_deref() == Some(DEFAULT_PROFILE) && first.is_some_and(is_unconfined);
+    if has_lost_it { None } else { process.apparmor.clone() }
+}
+
+/// A first process that has yet to execute its program is unconfined too, but has a pending label. That is read first, because
+/// the kernel clears it only after the new label applies.
+fn is_unconfined(process: &Path) -> bool {
+    let is_pending = fs::read(process.join("attr/exec")).is_ok_and(|label| !label.is_empty());
+    !is_pending && fs::read_to_string(process.join("attr/current")).is_ok_and(|label| label.trim_end() == "unconfined")
+}
+
+/// The capabilities that a process of the container holds until it executes its program. The caller must see the node's `/proc`.
 ///
 /// With `kernel.apparmor_restrict_unprivileged_unconfined`, a process that executes without `CAP_MAC_OVERRIDE` gets the
-/// label `PROFILE//&unconfined`, which rules with `peer=PROFILE` do not match. The program does not inherit the capability:
-/// execve(2) computes its sets from the bounding, inheritable and ambient ones.
+/// label `PROFILE//&unconfined`, which rules with `peer=PROFILE` do not match. execve(2) grants only what the bounding,
+/// inheritable and ambient sets hold, so the program can get the capability only if its pod has added it. In that case
+/// `no_new_privs` no longer withholds it from a file that has it.
 pub(crate) fn capabilities_until_exec(process: &ExecTemplate) -> CapabilitySets {
     let mut sets = process.capabilities;
-    if process.apparmor.is_some() {
+    if process.apparmor.is_some() && fs::read(RESTRICT_UNCONFINED).is_ok_and(|value| value.starts_with(b"1")) {
         sets.effective |= MAC_OVERRIDE;
         sets.permitted |= MAC_OVERRIDE;
     }
@@ -184,6 +204,29 @@ mod tests {
         assert!(on(AppArmor::WithoutDefault, Some(&explicit), false).is_err());
         assert_eq!(on(AppArmor::Disabled, None, false), Ok(None));
         assert!(on(AppArmor::Disabled, Some(&explicit), false).is_err());
+    }
+
+    #[test]
+    fn a_command_is_unconfined_only_if_its_container_has_lost_the_default_profile() {
+        let first = tempfile::tempdir().unwrap();
+        let under = |profile: &str| {
+            let process = ExecTemplate { apparmor: Some(profile.to_owned()), ..ExecTemplate::default() };
+            profile_for_command(&process, Some(first.path()))
+        };
+        assert_eq!(under(DEFAULT_PROFILE).as_deref(), Some(DEFAULT_PROFILE), "the label cannot be read");
+
+        fs::create_dir(first.path().join("attr")).unwrap();
+        for (profile, current, pending, is_confined) in [
+            (DEFAULT_PROFILE, "unconfined\n", "", false),
+            (DEFAULT_PROFILE, "unconfined\n", "coracle-default (enforce)\n", true),
+            (DEFAULT_PROFILE, "coracle-default (enforce)\n", "", true),
+            (DEFAULT_PROFILE, "coracle-default//&unconfined (mixed)\n", "", true),
+            ("own", "unconfined\n", "", true),
+        ] {
+            fs::write(first.path().join("attr/current"), current).unwrap();
+            fs::write(first.path().join("attr/exec"), pending).unwrap();
+            assert_eq!(under(profile).as_deref(), is_confined.then_some(profile), "{current:?}, {pending:?}");
+        }
     }
 
     #[test]

@@ -15,7 +15,9 @@ use std::rc::Rc;
 use coracle_apimachinery::error_chain::explain;
 use coracle_shim::privileges;
 use coracle_shim::program::{self, Program};
-use coracle_shim::protocol::{HELPER_NAME, HELPER_STATUS_FD, HELPER_STDERR_FD, HELPER_STDIN_FD, HELPER_STDOUT_FD};
+use coracle_shim::protocol::{
+    CapabilitySets, HELPER_NAME, HELPER_STATUS_FD, HELPER_STDERR_FD, HELPER_STDIN_FD, HELPER_STDOUT_FD,
+};
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::oci_spec::runtime::Spec;
 use libcontainer::syscall::syscall::SyscallType;
@@ -192,6 +194,8 @@ impl tracing::Subscriber for ErrorLog {
 struct Process {
     user: User,
     rights: ExecTemplate,
+    /// These apply until the program executes.
+    capabilities: CapabilitySets,
     filter: Option<Vec<u8>>,
     hooks: Vec<Hook>,
     /// The input of `startContainer` hooks.
@@ -208,7 +212,8 @@ impl Process {
         let filter = record.exec.seccomp.then(|| fs::read(bundle.join("seccomp.bpf"))).transpose().map_err(failed)?;
         let root = Rc::new(RefCell::new(Some(RootSetup::open(bundle)?)));
         let state = hooks::state(&record.id, "created", None, bundle);
-        Ok(Self { user: record.user, rights: record.exec, filter, hooks: record.hooks, state, root })
+        let capabilities = apparmor::capabilities_until_exec(&record.exec);
+        Ok(Self { user: record.user, rights: record.exec, capabilities, filter, hooks: record.hooks, state, root })
     }
 
     fn confine(&self) -> Result<(), String> {
@@ -233,8 +238,7 @@ impl Process {
             // Needs CAP_SYS_ADMIN, so it comes before the capabilities go.
             privileges::load_filter(filter)?;
         }
-        let capabilities = apparmor::capabilities_until_exec(&self.rights);
-        privileges::take(self.user.uid, self.user.gid, &self.user.groups, &capabilities)
+        privileges::take(self.user.uid, self.user.gid, &self.user.groups, &self.capabilities)
     }
 
     fn program(&self, spec: &Spec) -> Result<Program, String> {

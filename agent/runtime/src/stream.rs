@@ -109,6 +109,8 @@ impl Embedded {
         if tty && !env.iter().any(|variable| variable.starts_with("TERM=")) {
             env.push("TERM=xterm".to_owned());
         }
+        let pid = self.inner.state.lock().containers.get(&record.id).and_then(|container| container.pid);
+        let first = pid.map(|pid| std::path::PathBuf::from(format!("/proc/{pid}")));
         Exec {
             exec: record::new_id(),
             container: record.id.clone(),
@@ -124,9 +126,9 @@ impl Embedded {
             rlimits: template.rlimits.clone(),
             seccomp: template.seccomp.then(|| self.container_dir(record).join("seccomp.bpf")),
             oom_score_adj: record.config.linux.resources.oom_score_adj.and_then(|value| i32::try_from(value).ok()),
-            cgroup_procs: self.inner.cgroups.procs(&self.cgroup_for_commands(record)),
+            cgroup_procs: self.inner.cgroups.procs(&self.cgroup_for_commands(record, first.as_deref())),
             stream_owner: Some(self.host_uid(record).unwrap_or(record.user.uid)),
-            apparmor: template.apparmor.clone(),
+            apparmor: apparmor::profile_for_command(template, first.as_deref()),
             selinux: template.selinux.clone(),
         }
     }
@@ -135,10 +137,9 @@ impl Embedded {
     ///
     /// systemd, BuildKit and the like move to a child and enable controllers in the container's cgroup. In version 2 that
     /// cgroup then takes no process, and a command that is already in it makes the enabling fail.
-    fn cgroup_for_commands(&self, record: &ContainerRecord) -> String {
-        let first = self.inner.state.lock().containers.get(&record.id).and_then(|container| container.pid);
+    fn cgroup_for_commands(&self, record: &ContainerRecord, first: Option<&std::path::Path>) -> String {
         let membership = match first {
-            Some(pid) if self.inner.cgroups.is_v2() => std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok(),
+            Some(process) if self.inner.cgroups.is_v2() => std::fs::read_to_string(process.join("cgroup")).ok(),
             _ => None,
         };
         membership.as_deref().and_then(|text| nested_cgroup(text, &record.cgroup)).unwrap_or(&record.cgroup).to_owned()

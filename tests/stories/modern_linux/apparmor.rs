@@ -123,7 +123,8 @@ fn containers_and_commands_start_after_the_default_profile_was_removed() {
     assert_eq!(label_of(&server, "later", "1"), DEFAULT_LABEL);
 
     remove_profile("coracle-default");
-    assert_eq!(label_of(&server, "later", "self"), DEFAULT_LABEL);
+    assert_eq!(label_of(&server, "later", "self"), "unconfined");
+    shell(&server, "later", "kill -CONT 1").unwrap();
     assert!(server.log().contains("unconfined until they restart"), "{}", server.log());
 }
 
