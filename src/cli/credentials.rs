@@ -35,7 +35,6 @@ const DEFAULT_TTL: Duration = Duration::from_secs(90 * 86_400);
 
 /// `coracle kubeconfig`.
 #[derive(Debug, Args)]
-#[command(subcommand_precedence_over_arg = true)]
 pub struct KubeconfigArgs {
     /// Which instance.
     #[command(flatten)]
@@ -92,6 +91,11 @@ pub fn run(args: KubeconfigArgs) -> anyhow::Result<ExitCode> {
         bail!(
             "--user, --group, --ttl, --server and --merge describe a new kubeconfig and cannot precede `list` or `revoke`"
         );
+    }
+    // clap takes a subcommand after `--merge` for its value, and the credential would land in a file of that name.
+    let file = args.merge.as_ref().and_then(Option::as_deref).and_then(|path| path.to_str());
+    if let Some(word @ ("list" | "ls" | "revoke" | "help")) = file {
+        bail!("--merge cannot precede `{word}`; for a file of that name, write ./{word}");
     }
     let client = Client::open(&args.instance)?;
     let result = match args.command {
@@ -270,8 +274,8 @@ mod tests {
     fn a_subcommand_after_merge_is_not_the_name_of_a_file() {
         let parsed = Cli::try_parse_from(["coracle", "kubeconfig", "--merge", "list"]).unwrap();
         let Command::Kubeconfig(args) = parsed.command else { panic!("another command was parsed") };
-        assert_eq!(args.merge, Some(None));
-        assert!(run(args).unwrap_err().to_string().contains("cannot precede"));
+        assert!(run(args).unwrap_err().to_string().contains("write ./list"));
+        assert_eq!(request("coracle kubeconfig --user ls").unwrap().user, "ls");
     }
 
     #[test]
