@@ -77,7 +77,8 @@ fn open_namespaces(init: Pid) -> Result<Vec<(&'static str, OwnedFd)>, String> {
 /// makes the second child, which it does see. An empty answer is success.
 ///
 /// So a process of the container finds nothing there that it doesn't have itself, even if it may trace: the root is the
-/// container's, no descriptor but the command's own is open, and no capability is left that the container lacks.
+/// container's, no descriptor but the command's own is open, and no capability is left that the container lacks. The one
+/// exception is `CAP_MAC_OVERRIDE`, which a kernel that stacks AppArmor labels requires until the command executes.
 fn enter(
     request: &Exec,
     namespaces: Vec<(&'static str, OwnedFd)>,
