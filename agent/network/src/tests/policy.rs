@@ -47,7 +47,8 @@ fn golden_table_of_every_kind_of_rule() {
     let table = host.policy_table("-y");
     coracle_golden::check("src/policy/golden/table.txt", &table[table.find("\tset ").unwrap()..]);
     cluster.list(Source::Policies, Vec::new());
-    assert!(!host.nft().contains("table inet"));
+    // The guard table ends with its socket, of which a child of another test may hold a copy until it executes.
+    until("the tables are deleted", || !host.nft().contains("table inet"));
 }
 
 #[test]
