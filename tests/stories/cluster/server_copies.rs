@@ -88,7 +88,7 @@ fn a_reinstalled_first_server_reports_that_its_former_peers_dial_it() {
     std::fs::remove_dir_all(cluster.hosts[0].data_dir()).unwrap();
     cluster.start(0);
     cluster.wait_ready(0);
-    let status = super::state_files::output(&cluster.hosts[0], &["status"]);
+    let status = super::state_files::output(&cluster.hosts[0], &["status", "--verbose"]);
     assert!(status.contains("leader") && !status.contains(REPORT), "{status}");
     cluster.start(1);
     wait_for_status(&cluster, 0, REPORT);
