@@ -2,8 +2,8 @@
 # Which slow parts `tests/run --ci` runs. $tools is set in tests/run.
 
 slow_parts=tests/support/slow-parts.txt
-# No slow part starts unless its estimate ends within this time. CI is cut off at 90 minutes.
-ci_minutes=${CI_MINUTES:-70}
+# No slow part starts unless its estimate ends within this time, which leaves a margin below the budget of 70 minutes.
+ci_minutes=${CI_MINUTES:-65}
 # Whatever has changed, the commit's date adds one of these.
 turns=(conformance modern-linux clients conformance-rotating volumes 'doc site optimized' 'dashboard flannel')
 # For each part, the commit since which its files have not been tested in CI on this machine.
