@@ -1,7 +1,7 @@
 //! Feeds systemd's watchdog (`WatchdogSec=`, `sd_notify(3)`) while this process responds.
 //!
 //! A thread of its own sends the notifications, so they depend neither on the disk nor on the API. It withholds them only after
-//! the async runtime or the pod manager has ignored its probes for [`STALL_LIMIT`]. Time in which a thread waits for a disk does
+//! the async runtime or the pod manager has ignored its probes for `STALL_LIMIT`. Time in which a thread waits for a disk does
 //! not count: a restart would only wait for the same disk.
 //!
 //! The watchdog is suspended across an exec, because the next binary may be a release that sends no notifications. One that does
