@@ -1,7 +1,7 @@
 //! One pod's link: a routed veth pair.
 //!
 //! The pod sees what it would under Flannel, on which VPN clients rely: the node's range as its subnet, and routes to the cluster
-//! and to everything else through the [gateway](super::gateway). The node has a route to the pod's address by its end.
+//! and to everything else through the [gateway]. The node has a route to the pod's address by its end.
 //!
 //! There is no bridge. Two more specific routes lead the subnet through the gateway too, and both ends know each other's hardware
 //! address, so no packet waits for ARP or neighbour discovery, and pods cannot fill the kernel's table of neighbours.
