@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_shim::protocol::CapabilitySets;
 
@@ -82,14 +83,26 @@ impl AppArmor {
 /// # Errors
 /// The kernel's error.
 pub(crate) fn restore_default(process: &ExecTemplate) -> io::Result<()> {
+    static HAS_FAILED: AtomicBool = AtomicBool::new(false);
     if process.apparmor.as_deref() != Some(DEFAULT_PROFILE) || is_loaded(DEFAULT_PROFILE)? {
         return Ok(());
     }
-    tracing::warn!(
-        profile = DEFAULT_PROFILE,
-        "loading the AppArmor profile again because it was removed: containers that ran under it are unconfined until they restart"
-    );
-    load_default()
+    let loaded = load_default();
+    // Every probe repeats a load that fails, so only the first failure in a row is logged.
+    let has_failed_before = HAS_FAILED.swap(loaded.is_err(), Ordering::Relaxed);
+    match &loaded {
+        Ok(()) => tracing::warn!(
+            profile = DEFAULT_PROFILE,
+            "loaded the AppArmor profile again because it was removed: containers that ran under it are unconfined until they restart"
+        ),
+        Err(_) if has_failed_before => {}
+        Err(error) => tracing::warn!(
+            %error,
+            profile = DEFAULT_PROFILE,
+            "failed to load the AppArmor profile that was removed: containers that ran under it are unconfined, and new ones cannot start"
+        ),
+    }
+    loaded
 }
 
 /// The profile of a command in the container whose first process has the folder `first` in `/proc`.

@@ -494,6 +494,7 @@ impl ContainerManager for FakeRuntime {
     }
 
     /// `sleep N` takes so long; what [`FakeRuntime::fail`] names exits with 1 and that text; the rest succeeds.
+    /// If it names `exec CONTAINER`, the runtime cannot start any command there.
     fn exec_sync<'a>(
         &'a self,
         container_id: &'a str,
@@ -502,7 +503,12 @@ impl ContainerManager for FakeRuntime {
     ) -> BoxFuture<'a, RuntimeResult<ExecSyncResponse>> {
         Box::pin(async move {
             self.pass(CrashPoint::Before).await;
-            let call = format!("exec {} {}", self.name_of(container_id)?, command.join(" "));
+            let any_command = format!("exec {}", self.name_of(container_id)?);
+            let refusal = self.machine.state.lock().failures.get(&any_command).cloned();
+            if let Some(why) = refusal {
+                return Err(RuntimeError::Io { what: any_command, source: std::io::Error::other(why) });
+            }
+            let call = format!("{any_command} {}", command.join(" "));
             let failure = {
                 let mut state = self.machine.state.lock();
                 let failure = state.failures.get(&call).cloned();

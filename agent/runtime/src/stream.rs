@@ -84,9 +84,15 @@ impl Embedded {
         is_timed: bool,
     ) -> RuntimeResult<BoxFuture<'static, RuntimeResult<i32>>> {
         let (record, shim) = self.shim_of(id)?;
-        apparmor::restore_default(&record.exec).map_err(step("load the default AppArmor profile"))?;
+        let restored = apparmor::restore_default(&record.exec).map_err(step("load the default AppArmor profile"));
         let request = self.exec_request(&record, command, tty);
-        if let Some(runtime) = self.oci_runtime(&record.sandbox) {
+        let oci_runtime = self.oci_runtime(&record.sandbox);
+        // A command that runs without the profile, as its container does, must not fail for the lack of it. An OCI runtime
+        // always applies the profile of the bundle.
+        if request.apparmor.is_some() || oci_runtime.is_some() {
+            restored?;
+        }
+        if let Some(runtime) = oci_runtime {
             return Box::pin(self.oci_exec(runtime, &record, &request, fds, is_timed)).await;
         }
         let exec = request.exec.clone();

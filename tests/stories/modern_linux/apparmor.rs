@@ -15,6 +15,22 @@ const DEFAULT_LABEL: &str = "coracle-default (enforce)";
 const STACKED_LABEL: &str = "coracle-default//&unconfined";
 const SIGNAL_CHILD: &str = "sleep 1000 >/dev/null 2>&1 & kill $! 2>&1 && echo sent";
 
+/// Loading a profile fails until this is dropped.
+struct LoadRefusal;
+
+impl LoadRefusal {
+    fn start() -> Self {
+        run(Command::new("mount").args(["--bind", "/dev/full", &format!("{INTERFACE}/.replace")]));
+        Self
+    }
+}
+
+impl Drop for LoadRefusal {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg(format!("{INTERFACE}/.replace")).status();
+    }
+}
+
 fn start() -> Server {
     require_guest();
     fs::write("/proc/sys/kernel/apparmor_restrict_unprivileged_unconfined", "1").unwrap();
@@ -126,6 +142,23 @@ fn containers_and_commands_start_after_the_default_profile_was_removed() {
     assert_eq!(label_of(&server, "later", "self"), "unconfined");
     shell(&server, "later", "kill -CONT 1").unwrap();
     assert!(server.log().contains("unconfined until they restart"), "{}", server.log());
+}
+
+#[test]
+#[ignore = "needs AppArmor: run it with tests/uml/run"]
+fn commands_run_in_a_container_whose_lost_profile_cannot_be_loaded_again() {
+    let server = start();
+    run_pod(&server, "web", json!({}));
+    let refusal = LoadRefusal::start();
+    remove_profile("coracle-default");
+    for process in ["1", "self"] {
+        assert_eq!(label_of(&server, "web", process), "unconfined");
+    }
+    assert_eq!(server.log().matches("failed to load the AppArmor profile").count(), 1, "{}", server.log());
+
+    drop(refusal);
+    run_pod(&server, "later", json!({}));
+    assert_eq!(label_of(&server, "later", "self"), DEFAULT_LABEL);
 }
 
 #[test]

@@ -50,6 +50,18 @@ async fn a_probe_that_cannot_run_is_reported_and_decides_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failure_of_the_runtime_leaves_a_probed_container_running_and_ready() {
+    let node = TestNode::new();
+    start(&node, json!({"livenessProbe": exec("true"), "readinessProbe": exec("true")}));
+    node.until("ready", is_ready).await;
+    node.runtime.fail("exec a", Some("the profile cannot be loaded"));
+    sleep(Duration::from_secs(100)).await;
+    assert!(has_event(&node, "Unhealthy: Liveness probe errored and resulted in unknown state"));
+    assert_eq!(count(&node, "start a"), 1);
+    assert!(is_ready(&node));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_probe_keeps_its_times_and_thresholds() {
     let node = TestNode::new();
     let liveness = json!({"exec": {"command": ["sleep", "5"]}, "initialDelaySeconds": 50, "periodSeconds": 20,
