@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::files::block_size;
 use parking_lot::Mutex;
@@ -159,15 +160,20 @@ impl Collector {
         self.remove(own.into_iter().chain(others), wanted)
     }
 
+    /// Skips an image that cannot be removed: it comes first in every round, and would keep all others on the disk.
     fn remove(&self, ids: impl Iterator<Item = String>, wanted: u64) -> ImageResult<u64> {
         let mut freed = self.store.sweep_abandoned(UNFINISHED_PULL_TTL)?;
         for id in ids {
             if freed >= wanted {
                 break;
             }
-            let bytes = self.store.remove(&id)?;
-            tracing::info!(image = id, freed = format_size(bytes), "unused image removed");
-            freed = freed.saturating_add(bytes);
+            match self.store.remove(&id) {
+                Ok(bytes) => {
+                    tracing::info!(image = id, freed = format_size(bytes), "unused image removed");
+                    freed = freed.saturating_add(bytes);
+                }
+                Err(error) => tracing::warn!(image = id, error = explain(&error), "failed to remove an unused image"),
+            }
         }
         Ok(freed)
     }
@@ -271,6 +277,24 @@ mod tests {
         assert_eq!(expired(thresholds, between), [""; 0], "a jump of the system clock is no age");
         assert_eq!(expired(thresholds, between + hour), ["idle"]);
         assert_eq!(expired(Thresholds::default(), between + hour * 9000), [""; 0]);
+    }
+
+    #[test]
+    fn collection_continues_after_an_image_that_cannot_be_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Arc::new(ImageStore::open(&folder.path().join("store"), true).unwrap());
+        store.add_builtin(b"program").unwrap();
+        let unused = store.list().unwrap()[0].id.clone();
+        let unpinned = store.change(|index| {
+            index.images.get_mut(&unused).unwrap().image.pinned = false;
+            Ok(())
+        });
+        unpinned.unwrap();
+        let vanished = format!("sha256:{}", "0".repeat(64));
+        let collector = Collector::new(store.clone(), Thresholds::default());
+        let freed = collector.remove([vanished, unused].into_iter(), u64::MAX).unwrap();
+        assert_ne!(freed, 0);
+        assert_eq!(store.list().unwrap().len(), 0);
     }
 
     #[test]
