@@ -57,7 +57,7 @@ pub struct StatusArgs {
     #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["target", "namespace", "kubeconfig", "context"])]
     pub if_lost: Option<String>,
     /// Also show the servers' roles, the disk, the clock and the certificates, and all rows of long tables
-    #[arg(long, short, conflicts_with = "if_lost")]
+    #[arg(long, short, conflicts_with_all = ["target", "namespace", "if_lost"])]
     pub verbose: bool,
     /// Which instance.
     #[command(flatten)]

@@ -42,6 +42,18 @@ fn a_command_of_kubectl_is_a_usage_error_that_names_the_right_line() {
 }
 
 #[test]
+fn status_refuses_verbose_where_it_has_nothing_to_add() {
+    let empty = tempfile::tempdir().unwrap();
+    for subject in ["deployment/web", "--namespace=default", "--if-lost"] {
+        let mut status = Command::new(binary());
+        let output = status.args(["status", subject, "--verbose", "--data-dir"]).arg(empty.path()).output().unwrap();
+        let text = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{subject}: {text}");
+        assert!(text.contains("cannot be used with '--verbose'"), "{subject}: {text}");
+    }
+}
+
+#[test]
 fn status_shows_the_verdict_then_problems_then_nodes_and_workloads_and_internals_on_request() {
     let server = Server::start(&[]);
     server.kubectl(&["create", "deployment", "web", "--image=coracle.local/hello", "--replicas=2"]);
@@ -69,7 +81,6 @@ fn status_shows_the_verdict_then_problems_then_nodes_and_workloads_and_internals
 
 #[test]
 fn status_uses_kubeconfig_on_a_machine_without_an_instance_and_names_it_on_another() {
-    assert!(!PathBuf::from("/var/lib/coracle/server").exists(), "this machine must have no installed instance");
     let [near, far] = [(); 2].map(|()| Server::start(&["--disable-agent"]));
     let laptop = far.dir.path().join("laptop");
     let issued = run(far.host.command(binary()).arg("kubeconfig").arg("--data-dir").arg(far.data_dir()));
@@ -78,7 +89,11 @@ fn status_uses_kubeconfig_on_a_machine_without_an_instance_and_names_it_on_anoth
         command.env("KUBECONFIG", kubeconfig).env("CORACLE_CONFIG_FILE", "/dev/null").arg("status");
         command
     };
-    let [text, notes] = streams(&mut status(far.host.outside(binary()), &laptop));
+    // The machine that runs the tests may have an instance of its own.
+    let hide_instance = r#"[ ! -d /var/lib/coracle ] || mount -t tmpfs empty /var/lib/coracle && exec "$0" "$@""#;
+    let mut on_laptop = far.host.outside("unshare");
+    on_laptop.args(["--mount", "sh", "-c", hide_instance]).arg(binary());
+    let [text, notes] = streams(&mut status(on_laptop, &laptop));
     assert!(text.contains(&format!("Server   n1 (https://{}:6443)", far.host.address)), "{text}{notes}");
 
     let on_server = |kubeconfig: &PathBuf, format: &str| {
@@ -98,13 +113,13 @@ fn the_join_command_of_a_build_without_a_release_url_installs_an_agent() {
     create.args(["token", "create", "--print-join-command", "--install", "--data-dir"]).arg(server.data_dir());
     let [line, note] = streams(&mut create);
     assert!(note.contains("no release URL"), "{note}");
-    let line = line.strip_prefix("sudo ./coracle install agent --server https://").map(|_| &line["sudo ".len()..]);
+    assert!(line.starts_with("sudo ./coracle install agent --server https://"), "{line}");
 
     let machine = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(binary().canonicalize().unwrap(), machine.path().join("coracle")).unwrap();
     let installed = Installed(machine.path().join("data"));
     let mut shell = server.host.outside("sh");
-    shell.args(["-c", line.unwrap()]).current_dir(machine.path()).env("CORACLE_DATA_DIR", &installed.0);
+    shell.args(["-c", &line["sudo ".len()..]]).current_dir(machine.path()).env("CORACLE_DATA_DIR", &installed.0);
     shell.env("INSTALL_CORACLE_BIN_DIR", machine.path().join("bin")).env("INSTALL_CORACLE_SYSTEMD_DIR", machine.path());
     shell.env("INSTALL_CORACLE_SKIP_SYSTEMD", "true").env("CORACLE_CONFIG_FILE", "/dev/null");
     shell
