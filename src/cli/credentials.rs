@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use clap::{Args, Subcommand};
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_auth::pki::{files, user_tokens};
@@ -27,7 +27,7 @@ use coracle_server::admin::PREFIX;
 use coracle_server::kubeconfigs::{Credential, IssueRequest, Issued, RevokeRequest, Revoked, TLS_SERVER_NAME};
 use http::Method;
 
-use self::merge::{Destination, Merged, Target};
+use self::merge::{Before, Destination, Merged, Target};
 use super::client::{Client, Instance, Output, Refused, age, print_line, print_table};
 use super::terminal::{escape, print_json, shell_word};
 
@@ -92,10 +92,8 @@ pub fn run(args: KubeconfigArgs) -> anyhow::Result<ExitCode> {
             "--user, --group, --ttl, --server and --merge describe a new kubeconfig and cannot precede `list` or `revoke`"
         );
     }
-    // clap takes a subcommand after `--merge` for its value, and the credential would land in a file of that name.
-    let file = args.merge.as_ref().and_then(Option::as_deref).and_then(|path| path.to_str());
-    if let Some(word @ ("list" | "ls" | "revoke" | "help")) = file {
-        bail!("--merge cannot precede `{word}`; for a file of that name, write ./{word}");
+    if let Some(Some(file)) = &args.merge {
+        refuse_unintended_file(&file.to_string_lossy())?;
     }
     let client = Client::open(&args.instance)?;
     let result = match args.command {
@@ -113,6 +111,21 @@ pub fn run(args: KubeconfigArgs) -> anyhow::Result<ExitCode> {
         }
         _ => error,
     })
+}
+
+/// With these values of `--merge`, the credential would land in the working directory, where nobody expects it.
+fn refuse_unintended_file(file: &str) -> anyhow::Result<()> {
+    // clap takes a subcommand after `--merge` for its value.
+    let commands = KubeconfigCommand::augment_subcommands(clap::Command::new("kubeconfig"));
+    if file == "help" || commands.find_subcommand(file).is_some() {
+        bail!("--merge cannot precede `{file}`; for a file of that name, write ./{file}");
+    }
+    ensure!(file != "-", "--merge is \"-\", expected a file; omit --merge to print the kubeconfig");
+    ensure!(
+        !file.starts_with('~'),
+        "--merge is {file:?}, whose ~ the shell has not expanded; write it without = and quotes, or give the full path"
+    );
+    Ok(())
 }
 
 fn issue_request(args: KubeconfigArgs) -> IssueRequest {
@@ -141,13 +154,13 @@ fn print(client: &Client, request: &IssueRequest) -> anyhow::Result<()> {
 fn merge(client: &Client, args: KubeconfigArgs) -> anyhow::Result<()> {
     let destination = Destination::choose(args.merge.as_ref().and_then(Option::as_deref), &args.instance.data_dir)?;
     // No credential is issued for a file that cannot take it.
-    drop(Target::open(&destination)?);
+    let document = Target::open(&destination)?.into_document();
     let use_context = args.use_context;
     let request = issue_request(args);
-    let valid = valid_credentials(client)?;
+    let before = Before { document, valid: valid_credentials(client)? };
     let mut issued = issue(client, &request)?;
     let Merged { kept, report } = Target::open(&destination)
-        .and_then(|target| target.merge(&issued, valid, use_context))
+        .and_then(|target| target.merge(&issued, before, use_context))
         .map_err(|error| anyhow!("{error:#}; {}", withdraw(client, &issued)))?;
     report.into_iter().for_each(print_line);
     if let Some(kept) = kept {
@@ -271,10 +284,23 @@ mod tests {
     }
 
     #[test]
-    fn a_subcommand_after_merge_is_not_the_name_of_a_file() {
-        let parsed = Cli::try_parse_from(["coracle", "kubeconfig", "--merge", "list"]).unwrap();
-        let Command::Kubeconfig(args) = parsed.command else { panic!("another command was parsed") };
-        assert!(run(args).unwrap_err().to_string().contains("write ./list"));
+    fn a_subcommand_a_dash_or_a_tilde_after_merge_is_not_the_name_of_a_file() {
+        // Without a server in the directory, a value that passes cannot get a credential.
+        let empty = tempfile::tempdir().unwrap();
+        for (file, expected) in [
+            ("list", "write ./list"),
+            ("ls", "write ./ls"),
+            ("help", "write ./help"),
+            ("-", "omit --merge"),
+            ("~/.kube/config", "has not expanded"),
+            ("./list", "no server was ever started"),
+        ] {
+            let line = ["coracle", "kubeconfig", "--data-dir", empty.path().to_str().unwrap(), "--merge", file];
+            let parsed = Cli::try_parse_from(line).unwrap();
+            let Command::Kubeconfig(args) = parsed.command else { panic!("another command was parsed") };
+            let message = run(args).unwrap_err().to_string();
+            assert!(message.contains(expected), "{file}: {message}");
+        }
         assert_eq!(request("coracle kubeconfig --user ls").unwrap().user, "ls");
     }
 

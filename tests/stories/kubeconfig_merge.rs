@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
@@ -58,8 +58,11 @@ impl Machine {
         printed(&mut kubectl)
     }
 
-    fn credentials(&self) -> usize {
-        serde_json::from_str::<Vec<Value>>(&self.server.coracle(&["kubeconfig", "list", "-o", "json"])).unwrap().len()
+    /// The IDs of the valid credentials.
+    fn credentials(&self) -> Vec<String> {
+        let all: Vec<Value> =
+            serde_json::from_str(&self.server.coracle(&["kubeconfig", "list", "-o", "json"])).unwrap();
+        all.iter().map(|one| one["id"].as_str().unwrap().to_owned()).collect()
     }
 }
 
@@ -90,9 +93,10 @@ fn a_merge_under_sudo_belongs_to_the_user_keeps_other_clusters_and_can_be_repeat
     let first = fs::read(&config).unwrap();
     assert!(printed(&mut machine.with_sudo()).contains("is up to date"));
     assert_eq!(fs::read(&config).unwrap(), first);
-    assert_eq!(machine.credentials(), 1);
+    assert_eq!(machine.credentials().len(), 1);
+    let replaced = format!("is still valid. To revoke it: coracle kubeconfig revoke {}", machine.credentials()[0]);
     let renewed = printed(machine.with_sudo().arg("--ttl=1h"));
-    assert!(renewed.contains("The replaced credential is still valid"), "{renewed}");
+    assert!(renewed.contains(&replaced), "{renewed}");
     assert_eq!(machine.kubectl(&config, "config get-contexts -o name"), "system:admin@coracle\n");
 
     fs::write(&config, WORK).unwrap();
@@ -138,5 +142,26 @@ fn a_merge_that_could_do_harm_changes_no_file_and_leaves_no_credential() {
     assert_refused(machine.as_root().arg(machine.path("protected")), "its credential was revoked");
     assert_eq!(fs::read_to_string(machine.path("protected")).unwrap(), WORK);
     assert!(!machine.path("protected.lock").exists());
-    assert_eq!(machine.credentials(), 0);
+    assert_eq!(machine.credentials(), [""; 0]);
+}
+
+#[test]
+fn after_overlapping_merges_each_valid_credential_is_in_a_file_or_was_reported_as_replaced() {
+    let machine = Machine::new();
+    let mut accounted = String::new();
+    for round in 0..5 {
+        let config = machine.path(&format!("config-{round}"));
+        let start = |()| machine.as_root().arg(&config).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        for merge in [(); 4].map(start) {
+            let output = merge.wait_with_output().unwrap();
+            let notes = String::from_utf8(output.stderr).unwrap();
+            assert!(output.status.success() || notes.contains("another program is changing"), "{notes}");
+            accounted += &String::from_utf8(output.stdout).unwrap();
+        }
+        accounted += &fs::read_to_string(&config).unwrap();
+    }
+    let valid = machine.credentials();
+    assert!(valid.len() >= 5, "each file needs a valid credential: {valid:?}");
+    let lost = Vec::from_iter(valid.iter().filter(|id| !accounted.contains(id.as_str())));
+    assert!(lost.is_empty(), "{lost:?} are in no file and in no report");
 }

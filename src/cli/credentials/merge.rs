@@ -30,6 +30,13 @@ pub struct Target {
     others: Vec<Document>,
 }
 
+/// What was known before the credential was issued. Another run of the command may have changed the file since.
+pub struct Before {
+    pub document: Document,
+    /// The credentials that the cluster accepted after `document` was read.
+    pub valid: Vec<Credential>,
+}
+
 /// The result of a merge.
 pub struct Merged {
     /// The earlier credential, if it stays in the file instead of the issued one.
@@ -73,15 +80,22 @@ impl Target {
         Ok(Target { path: path.clone(), file, document, others })
     }
 
-    /// Adds the issued kubeconfig. `valid` are the credentials that the cluster accepts. The file is unchanged after an error.
-    pub fn merge(self, issued: &Issued, valid: Vec<Credential>, use_context: bool) -> anyhow::Result<Merged> {
+    /// Releases the lock.
+    pub fn into_document(self) -> Document {
+        self.document
+    }
+
+    /// Adds the issued kubeconfig. The file is unchanged after an error.
+    pub fn merge(self, issued: &Issued, before: Before, use_context: bool) -> anyhow::Result<Merged> {
         let grant = &issued.credential.grant;
         let new = Document::parse(issued.kubeconfig.as_bytes()).ok().and_then(|it| Addition::of(&it, &grant.user));
         let new = new.context("the server has sent an incomplete kubeconfig")?;
         let names = self.document.choose_names(&new, &self.others);
         let earlier_id = self.document.credential_id(&names);
-        let mut replaced = valid.into_iter().find(|one| Some(one.id.as_str()) == earlier_id);
-        let kept = replaced.take_if(|earlier| still_serves(&earlier.grant, grant));
+        let listed = before.valid.into_iter().find(|one| Some(one.id.as_str()) == earlier_id);
+        // A credential that has entered the file meanwhile may be newer than the list.
+        let is_valid = listed.is_some() || earlier_id != before.document.credential_id(&names);
+        let kept = listed.filter(|earlier| still_serves(&earlier.grant, grant));
 
         let mut document = self.document.clone();
         document.set_context(&names, &new);
@@ -103,9 +117,13 @@ impl Target {
             _ => "It is the current context.".to_owned(),
         });
         // It may have been copied to another machine, so it is not revoked unasked.
-        report.extend(replaced.map(|Credential { id, .. }| {
-            format!("The replaced credential is still valid. To revoke it: coracle kubeconfig revoke {id}")
-        }));
+        if let Some(id) = earlier_id
+            && is_valid
+            && kept.is_none()
+        {
+            report
+                .push(format!("The replaced credential is still valid. To revoke it: coracle kubeconfig revoke {id}"));
+        }
         Ok(Merged { kept, report })
     }
 
@@ -160,13 +178,45 @@ fn still_serves(earlier: &Grant, new: &Grant) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use base64::prelude::{BASE64_STANDARD, Engine};
+    use coracle_auth::pki::user_tokens::NewToken;
     use jiff::Timestamp;
+    use serde_json::json;
 
     use super::*;
 
     fn grant(created: i64, expires: i64, group: &str) -> Grant {
         let [created, expires] = [created, expires].map(|second| Timestamp::from_second(second).unwrap());
         Grant { user: "jane".to_owned(), groups: vec![group.to_owned()], created, expires }
+    }
+
+    fn issued() -> Issued {
+        let token = NewToken::generate().unwrap();
+        let authority = BASE64_STANDARD.encode("-----BEGIN CERTIFICATE-----\nYQ==\n-----END CERTIFICATE-----\n");
+        let kubeconfig = json!({
+            "clusters": [{"name": "coracle", "cluster": {"certificate-authority-data": authority}}],
+            "users": [{"name": "jane", "user": {"token": token.text}}],
+        });
+        let credential = Credential { id: token.id, grant: grant(0, 100, "dev") };
+        Issued { credential, kubeconfig: kubeconfig.to_string(), server: String::new(), uncovered_host: None }
+    }
+
+    #[test]
+    fn the_credential_of_an_overlapping_run_is_reported_but_a_revoked_one_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let destination = Destination { path: dir.path().join("config"), listed: Vec::new() };
+        let open = || Target::open(&destination).unwrap();
+        let begin = || Before { document: open().into_document(), valid: Vec::new() };
+        let finish = |before: Before, issued: &Issued| open().merge(issued, before, false).unwrap().report.join("\n");
+
+        let slow = begin();
+        let overtaking = issued();
+        finish(begin(), &overtaking);
+        let report = finish(slow, &issued());
+        assert!(report.ends_with(&format!("coracle kubeconfig revoke {}", overtaking.credential.id)), "{report}");
+
+        let report = finish(begin(), &issued());
+        assert!(!report.contains("still valid"), "{report}");
     }
 
     #[test]
