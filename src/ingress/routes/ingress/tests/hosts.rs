@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::incremental::unit::HOOK;
+use crate::limits::NAMES_MAX;
 use crate::owners::{self, HOSTS_MAX, SHARE_ANNOTATION};
 use crate::sites::INHERITED_MAX;
 
@@ -207,6 +208,28 @@ fn tls_hosts_without_rules_are_bounded() {
     let served = cluster.certificate("a/key", "h.test").compile();
     served.expect(&[("h.test/3", "web"), ("h.test/4", "503")]);
     served.expect_problem("a/4", &["at most 4000 TLS hosts"]);
+}
+
+#[test]
+fn the_ports_of_the_gateways_of_a_namespace_are_bounded() {
+    let mut cluster = Cluster::default();
+    cluster.open_gateway("a", "HTTP", &Vec::from_iter(8000..8064)).open_gateway("b", "HTTP", &[8065]);
+    let spec = json!({"gatewayClassName": "coracle", "listeners": [{"name": "l", "port": 8064, "protocol": "HTTP"}]});
+    let served = cluster.put(Kind::Gateway, "a/further", json!({"spec": spec})).compile();
+    assert_eq!([8063, 8064, 8065].map(|port| served.0.table.ports.contains_key(&port)), [true, false, true]);
+    let (_, report) = served.0.reports.iter().find(|(origin, _)| origin.name.name == "further").unwrap();
+    assert!(format!("{report:?}").contains("at most 64 ports"), "{report:?}");
+}
+
+#[test]
+fn too_many_mentions_close_all_routes_of_their_namespace() {
+    let hosts: Vec<_> = (0..NAMES_MAX).map(|host| format!("{host}.test")).collect();
+    let hosts: Vec<_> = hosts.iter().map(String::as_str).collect();
+    let mut cluster = Cluster::default();
+    cluster.ingress("a/web", rule("a.test/=web")).ingress("b/web", rule("b.test/=web"));
+    let served = cluster.ingress("a/large", rule("a.test/large=web").tls("key", &hosts)).compile();
+    served.expect_problem("a/large", &["LimitExceeded", "at most 200000 mentions"]);
+    served.expect(&[("a.test/", "503"), ("b.test/", "web")]);
 }
 
 #[test]
