@@ -73,7 +73,7 @@ var builtImages = map[string]image.ImageID{
 func TestMain(m *testing.M) {
 	showVersion := flag.Bool("version", false, "print the version and exit")
 	listConformance := flag.Bool("list-conformance-tests", false, "print the embedded conformance.yaml and exit")
-	listImages := flag.Bool("list-images", false, "print the name and reference of each image to build, and exit")
+	listImages := flag.Bool("list-built-images", false, "print the name and reference of each image to build, and exit")
 	podTimeout := flag.Duration("pod-timeout", 0, "maximum time to wait for a pod to start or be deleted (0: upstream's 2 to 15 minutes)")
 	config.CopyFlags(config.Flags, flag.CommandLine)
 	framework.RegisterCommonFlags(flag.CommandLine)
