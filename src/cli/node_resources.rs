@@ -150,7 +150,7 @@ fn cpu_period(text: &str) -> Result<u64, &'static str> {
     micros.filter(|micros| (1_000..=1_000_000).contains(micros)).ok_or("expected a duration from 1ms to 1s")
 }
 
-/// A kubelet's configuration file gives the value as the map `memorySwap`, in which it may be empty.
+/// `kubelet-arg` may spell the value as a member of the kubelet's map `memorySwap`, in which it may be empty.
 fn swap_behavior(text: &str) -> Result<SwapBehavior, &'static str> {
     match text.strip_prefix("swapBehavior=").unwrap_or(text) {
         "" | "NoSwap" => Ok(SwapBehavior::NoSwap),

@@ -317,6 +317,57 @@ fn swap_and_single_process_kills_are_set_as_for_the_kubelet() {
     assert!(refusal.contains("expected NoSwap or LimitedSwap"), "{refusal}");
 }
 
+/// A machine with one drop-in of the kubelet for each text.
+fn with_drop_ins(texts: &[&str]) -> Machine {
+    let machine = Machine::with("");
+    for (index, fields) in texts.iter().enumerate() {
+        let name = format!("data/agent/etc/kubelet.conf.d/{index}.conf");
+        machine.write(&name, &format!("kind: KubeletConfiguration\n{fields}"));
+    }
+    machine
+}
+
+#[test]
+fn a_drop_in_of_the_kubelet_is_a_merge_patch() {
+    use coracle_kubelet::node::reserves::SwapBehavior::{LimitedSwap, NoSwap};
+    let first = "memorySwap: {swapBehavior: LimitedSwap}\ncrashLoopBackOff: {maxContainerRestartPeriod: 20s}\nmaxPods: 5\n\
+                 evictionHard: {memory.available: 1Mi, pid.available: 5%}";
+    let after = |second: &str| with_drop_ins(&[first, second]).server(&[], &[]).unwrap().node;
+    for (second, expected) in [
+        ("memorySwap: {}\ncrashLoopBackOff: {}", (LimitedSwap, 20, 5)),
+        ("memorySwap: null\ncrashLoopBackOff: null\nmaxPods: null", (NoSwap, 300, 110)),
+        ("memorySwap: {swapBehavior: null}\ncrashLoopBackOff: {maxContainerRestartPeriod: null}", (NoSwap, 300, 5)),
+        ("memorySwap: {swapBehavior: ''}", (NoSwap, 20, 5)),
+    ] {
+        let node = after(second);
+        let found = (node.reserves.swap_behavior, node.max_restart_delay.as_secs(), node.max_pods);
+        assert_eq!(found, expected, "{second}");
+    }
+    for (second, expected) in [
+        ("evictionHard: {}", "memory.available<1Mi,pid.available<5%"),
+        ("evictionHard: {nodefs.available: 1Gi, pid.available: null}", "memory.available<1Mi,nodefs.available<1Gi"),
+    ] {
+        assert_eq!(after(second).eviction, expected.parse().unwrap(), "{second}");
+    }
+    let flag = "--kubelet-arg=memory-swap=swapBehavior=NoSwap";
+    assert_eq!(with_drop_ins(&[first]).server(&[flag], &[]).unwrap().node.reserves.swap_behavior, NoSwap);
+}
+
+#[test]
+fn a_zero_in_the_kubelets_configuration_selects_the_default_where_it_does_upstream() {
+    let zeros = "imageMinimumGCAge: 0s\nmaxPods: 0\nimageGCLowThresholdPercent: 0\nnodeLeaseDurationSeconds: 0\n\
+                 cpuManagerPolicy: ''\naddress: ''\ncontainerLogMaxSize: ''\ncontainerRuntimeEndpoint: ''\npodLogsDir: ''";
+    let machine = with_drop_ins(&["imageMinimumGCAge: 1h\nmaxPods: 5", zeros]);
+    let node = machine.server(&[], &[]).unwrap().node;
+    assert_eq!(node.images.collection.minimum_age, Duration::from_secs(120));
+    assert_eq!(node.max_pods, 110);
+    assert_eq!(node.images.collection.low, 0);
+    assert_eq!(machine.findings(Role::Server).unwrap(), [""; 0]);
+    for flag in ["--minimum-image-ttl-duration=0s", "--kubelet-arg=minimum-image-ttl-duration=0s"] {
+        assert_eq!(machine.server(&[flag], &[]).unwrap().node.images.collection.minimum_age, Duration::ZERO);
+    }
+}
+
 #[test]
 fn the_age_of_images_and_the_restart_delay_are_set_as_for_the_kubelet() {
     let seconds = |fields: &str, flags: &[&str]| {

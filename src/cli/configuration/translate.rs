@@ -14,7 +14,8 @@ use super::value::{Layer, Origin, Value, is_list};
 use super::{Note, Role};
 use crate::cli::k3s::components::{self, Component};
 use crate::cli::k3s::keys::{self, Key, SERVERS_ONLY};
-use crate::cli::k3s::{Class, Meaning, containerd, defaults, kubelet_config};
+use crate::cli::k3s::kubelet_config::Merged;
+use crate::cli::k3s::{Class, Meaning, containerd, defaults};
 use crate::cli::node::{ABSENT, MACHINE_COMPONENTS, TRAEFIK};
 
 /// Flags that take a list as one text with commas.
@@ -331,23 +332,17 @@ impl<'a> Translation<'a> {
         let own = data_dir.join(KUBELET_DROP_INS);
         paths.extend(if self.is_migration { drop_ins_of_k3s(&own) } else { files_in(&own, &["conf"]) });
         paths.retain(|path| !(self.is_migration && path.ends_with("00-k3s-defaults.conf")));
-        let mut fields = BTreeMap::<String, Value>::new();
+        let mut merged = if self.is_migration { Merged::of_k3s() } else { Merged::default() };
         for path in paths {
-            match kubelet_config::read(&path) {
-                Ok(read) => {
-                    for mut field in read {
-                        if self.is_migration {
-                            field.inherit(fields.get(&field.flag).map(|earlier| earlier.text.as_str()));
-                        }
-                        let origin = Origin::File { path: path.clone(), line: field.line };
-                        let value = Value { is_dispensable: true, ..Value::new(&field.name, &field.value, origin) };
-                        fields.insert(field.flag, value);
-                    }
-                }
-                Err(error) => self.faults.push(Fault { flag: None, text: format!("kubelet configuration {error}") }),
+            if let Err(error) = merged.apply(&path) {
+                self.faults.push(Fault { flag: None, text: format!("kubelet configuration {error}") });
             }
         }
-        fields.into_iter().chain(flags).collect()
+        let fields = merged.into_fields().map(|field| {
+            let origin = Origin::File { path: field.path, line: field.line };
+            (field.flag, Value { is_dispensable: true, ..Value::new(&field.name, &field.value, origin) })
+        });
+        fields.chain(flags).collect()
     }
 }
 

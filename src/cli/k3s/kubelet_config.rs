@@ -1,41 +1,36 @@
 //! A `KubeletConfiguration` as flags of the kubelet, so that one table decides about both.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use coracle_auth::component_config::duration;
 use coracle_schema::text::Error;
-use coracle_schema::yaml::{self, Content, Node};
+use coracle_schema::yaml::{self, Content, Entry, Node};
+use serde_json::json;
 
 /// Fields whose flag is not their name with hyphens.
-const RENAMED: [(&str, &str); 8] = [
+const RENAMED: [(&str, &str); 9] = [
     ("crashLoopBackOff.maxContainerRestartPeriod", "max-container-restart-period"),
     ("failCgroupV1", "fail-cgroupv1"),
     ("imageGCHighThresholdPercent", "image-gc-high-threshold"),
     ("imageGCLowThresholdPercent", "image-gc-low-threshold"),
     ("imageMinimumGCAge", "minimum-image-ttl-duration"),
     ("makeIPTablesUtilChains", "make-iptables-util-chains"),
+    ("memorySwap.swapBehavior", "memory-swap"),
     ("podPidsLimit", "pod-max-pids"),
     ("staticPodPath", "pod-manifest-path"),
 ];
 
-/// A field whose members are settings of their own.
-const SECTION: &str = "crashLoopBackOff";
-
-/// The fields that the kubelet merges key by key, with their values in k3s's own drop-in.
-const MAPS: [(&str, &str); 6] = [
-    ("evictionHard", "imagefs.available<5%,nodefs.available<5%"),
-    ("evictionMinimumReclaim", "imagefs.available=10%,nodefs.available=10%"),
-    ("evictionSoft", ""),
-    ("evictionSoftGracePeriod", ""),
-    ("kubeReserved", ""),
-    ("systemReserved", ""),
-];
+/// Fields whose members are settings of their own.
+const SECTIONS: [&str; 2] = ["crashLoopBackOff", "memorySwap"];
 
 /// One field.
 #[derive(Debug)]
 pub struct Field {
     /// Its name in the file.
     pub name: String,
+    /// The last file that names it.
+    pub path: PathBuf,
     pub line: usize,
     /// The kubelet's flag for it.
     pub flag: String,
@@ -43,44 +38,103 @@ pub struct Field {
     pub value: String,
 }
 
-impl Field {
-    /// Adds the keys of a map that an earlier file of k3s's kubelet has set and this one does not.
-    pub fn inherit(&mut self, earlier: Option<&str>) {
-        let Some((_, default)) = MAPS.iter().find(|(name, _)| *name == self.name) else { return };
-        let items = earlier.unwrap_or(default).split(',').chain(self.value.split(',')).filter(|item| !item.is_empty());
-        let mut by_key = BTreeMap::new();
-        by_key.extend(items.map(|item| (item.split(['<', '=']).next(), item)));
-        self.value = Vec::from_iter(by_key.into_values()).join(",");
+/// The files read so far. As in the kubelet, each is a JSON merge patch (RFC 7386) on the earlier ones.
+#[derive(Debug, Default)]
+pub struct Merged {
+    /// Each field by its flag, with the last file that names it. A default of k3s has no file.
+    by_flag: BTreeMap<String, (Entry, Option<PathBuf>)>,
+}
+
+impl Merged {
+    /// Starts with the maps of k3s's own drop-in. They count only if a file extends them.
+    pub fn of_k3s() -> Merged {
+        let mut merged = Merged::default();
+        for (name, amount) in [("evictionHard", "5%"), ("evictionMinimumReclaim", "10%")] {
+            let value = Node::from_value(1, json!({"imagefs.available": amount, "nodefs.available": amount}));
+            merged.by_flag.insert(flag_name(name), (Entry { key: name.to_owned(), line: 1, value }, None));
+        }
+        merged
+    }
+
+    /// Applies the next file.
+    ///
+    /// # Errors
+    /// It cannot be read, or is no `KubeletConfiguration`.
+    pub fn apply(&mut self, path: &Path) -> Result<(), Error> {
+        let document = yaml::read(path)?;
+        let (Content::Mapping(entries), Some("KubeletConfiguration")) =
+            (&document.content, document.get("kind").and_then(Node::text))
+        else {
+            return Err(Error::new("expected kind: KubeletConfiguration").in_file(path));
+        };
+        for entry in entries.iter().filter(|entry| !["apiVersion", "kind"].contains(&&*entry.key)) {
+            match &entry.value.content {
+                Content::Mapping(members) if SECTIONS.contains(&&*entry.key) => {
+                    for member in members {
+                        self.set(format!("{}.{}", entry.key, member.key), member, path);
+                    }
+                }
+                _ => self.set(entry.key.clone(), entry, path),
+            }
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, name: String, patch: &Entry, path: &Path) {
+        let flag = flag_name(&name);
+        let earlier = self.by_flag.remove(&flag).map(|(entry, _)| entry.value);
+        if patch.value.is_null() {
+            let section = format!("{name}.");
+            self.by_flag.retain(|_, (entry, _)| !entry.key.starts_with(&section));
+            return;
+        }
+        let entry = Entry { key: name, line: patch.line, value: patched(earlier, &patch.value) };
+        self.by_flag.insert(flag, (entry, Some(path.to_owned())));
+    }
+
+    /// The fields that are set.
+    pub fn into_fields(self) -> impl Iterator<Item = Field> {
+        let fields = self.by_flag.into_iter().filter_map(|(flag, (entry, path))| {
+            let value = flag_value(&entry.key, &entry.value);
+            Some(Field { name: entry.key, path: path?, line: entry.line, flag, value })
+        });
+        fields.filter(|field| !selects_default(&field.name, &field.value))
     }
 }
 
-/// The fields of a file that are set.
-///
-/// # Errors
-/// It cannot be read, or is no `KubeletConfiguration`.
-pub fn read(path: &Path) -> Result<Vec<Field>, Error> {
-    let document = yaml::read(path)?;
-    let (Content::Mapping(entries), Some("KubeletConfiguration")) =
-        (&document.content, document.get("kind").and_then(Node::text))
-    else {
-        return Err(Error::new("expected kind: KubeletConfiguration").in_file(path));
-    };
-    let mut named = Vec::new();
-    for entry in entries.iter().filter(|entry| !["apiVersion", "kind"].contains(&&*entry.key)) {
-        match &entry.value.content {
-            Content::Mapping(members) if entry.key == SECTION => {
-                named.extend(members.iter().map(|member| (format!("{SECTION}.{}", member.key), member)));
-            }
-            _ => named.push((entry.key.clone(), entry)),
+/// A mapping is merged key by key, where null removes a key. Any other value replaces the earlier one.
+fn patched(earlier: Option<Node>, patch: &Node) -> Node {
+    let Content::Mapping(changes) = &patch.content else { return patch.clone() };
+    let mut by_key = BTreeMap::new();
+    if let Some(Content::Mapping(entries)) = earlier.map(|node| node.content) {
+        by_key.extend(entries.into_iter().map(|entry| (entry.key.clone(), entry)));
+    }
+    for Entry { key, line, value } in changes {
+        let earlier = by_key.remove(key).map(|entry| entry.value);
+        if !value.is_null() {
+            by_key.insert(key.clone(), Entry { key: key.clone(), line: *line, value: patched(earlier, value) });
         }
     }
-    let fields = named.into_iter().filter(|(_, entry)| !entry.value.is_null()).map(|(name, entry)| Field {
-        line: entry.line,
-        flag: flag_name(&name),
-        value: flag_value(&name, &entry.value),
-        name,
-    });
-    Ok(fields.collect())
+    Node { line: patch.line, content: Content::Mapping(by_key.into_values().collect()) }
+}
+
+/// Whether this is a zero value that upstream's `SetDefaults_KubeletConfiguration` replaces; kubeadm writes such zeros.
+///
+/// A field is listed only if its zero would have an effect or cause a finding. The flags for `address`, `containerLogMaxSize`,
+/// `containerRuntimeEndpoint`, `evictionPressureTransitionPeriod` and `podLogsDir` already take it as their default.
+fn selects_default(field: &str, value: &str) -> bool {
+    match field {
+        "imageMinimumGCAge" => duration(value).is_ok_and(|age| age.is_zero()),
+        "maxPods" | "nodeLeaseDurationSeconds" => value == "0",
+        "configMapAndSecretChangeDetectionStrategy"
+        | "contentType"
+        | "cpuManagerPolicy"
+        | "imagePullCredentialsVerificationPolicy"
+        | "memoryManagerPolicy"
+        | "topologyManagerPolicy"
+        | "topologyManagerScope" => value.is_empty(),
+        _ => false,
+    }
 }
 
 /// `clusterDNS` is `cluster-dns`, `cpuCFSQuota` is `cpu-cfs-quota`.
