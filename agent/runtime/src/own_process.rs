@@ -64,6 +64,7 @@ fn protect_service(path: &str, bytes: u64, run_dir: &Path) -> io::Result<()> {
     {
         return Ok(());
     }
+    let mut outdated = Vec::new();
     for cgroup in Path::new(path).ancestors().filter_map(Path::to_str).filter(|cgroup| !cgroup.is_empty()) {
         // The file is no evidence: it may hold a value that the next reload removes. No number stands for `infinity`.
         let present = systemd::property(unit(cgroup), PROPERTY)?.parse::<u64>().unwrap_or(u64::MAX);
@@ -73,7 +74,18 @@ fn protect_service(path: &str, bytes: u64, run_dir: &Path) -> io::Result<()> {
         if !systemd::drop_in(unit(cgroup), PROPERTY).exists() {
             writeln!(fs::File::options().create(true).append(true).open(run_dir.join(RECORD))?, "{cgroup}")?;
         }
+        let was_outdated = systemd::needs_reload(unit(cgroup));
         systemd::set_properties(unit(cgroup), &[format!("{PROPERTY}={bytes}")])?;
+        if !was_outdated && systemd::needs_reload(unit(cgroup)) {
+            outdated.push(unit(cgroup));
+        }
+    }
+    // systemd appends the property's file to the unit's drop-ins, and compares that list with the sorted one on disk. If another
+    // drop-in sorts later, as `override.conf` does, only a reload ends the false warning that the unit has changed.
+    if !outdated.is_empty()
+        && let Err(error) = systemd::reload_for(&outdated)
+    {
+        tracing::info!(%error, "systemd was not reloaded, so systemctl may warn that the service has changed on disk");
     }
     Ok(())
 }

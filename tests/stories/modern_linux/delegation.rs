@@ -31,6 +31,18 @@ fn reload() {
     run(Command::new("systemctl").args(["show", "--property=Version"]));
 }
 
+fn needs_reload(unit: &Unit) -> bool {
+    let shown = run(Command::new("systemctl").args(["show", "--value", "--property=NeedDaemonReload", &unit.0]));
+    shown.stdout.starts_with(b"yes")
+}
+
+/// Writes the file of a unit, or a drop-in. The guest discards them.
+fn write_unit(name: &str, text: &str) {
+    let path = Path::new("/run/systemd/system").join(name);
+    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    std::fs::write(path, text).unwrap();
+}
+
 fn machine_file(cgroup: &str, name: &str) -> String {
     read(Path::new("/sys/fs/cgroup").join(cgroup).join(name))
 }
@@ -45,15 +57,23 @@ fn a_reload_keeps_the_protection_of_the_service_and_the_limits_of_pods() {
     // The slice keeps this story from changing `system.slice`.
     let name = format!("story{}", Instance::of(&server.data_dir()).id());
     let (slice, service) = (Unit(format!("{name}.slice")), Unit(format!("{name}.service")));
-    let (inner, mut start) = (server.command(), Command::new("systemd-run"));
-    start.args(["--unit", &service.0, "--slice", &slice.0]);
-    start.args(["-pKillMode=process", "-pDelegate=yes", "-pMemoryMin=64M"]);
-    run(start.arg(inner.get_program()).args(inner.get_args()));
+    let inner = server.command();
+    let words = std::iter::once(inner.get_program()).chain(inner.get_args());
+    let command = words.map(|word| format!("'{}'", word.display())).collect::<Vec<_>>().join(" ");
+    let settings = format!("Slice={}\nKillMode=process\nDelegate=yes\nMemoryMin=64M", slice.0);
+    write_unit(&service.0, &format!("[Service]\nExecStart={command}\n{settings}\n"));
+    // This is the file of `systemctl edit`. It sorts after the one in which systemd keeps the protection.
+    write_unit(&format!("{}.d/override.conf", service.0), "[Service]\nTasksMax=infinity\n");
+    reload();
+    run(Command::new("systemctl").args(["start", &service.0]));
     run_pod(&server, "batch", "shell:1", &json!({}));
     let protection = || [&slice.0, &format!("{}/{}", slice.0, service.0)].map(|at| machine_file(at, "memory.min"));
     assert_eventually!(60, "the service is protected", {
         let present = protection();
         if present == [RESERVE; 2] { Ok(()) } else { Err(format!("{present:?}")) }
+    });
+    assert_eventually!(60, "systemctl does not warn about the service", {
+        if needs_reload(&service) { Err("it needs a reload".to_owned()) } else { Ok(()) }
     });
     let files = [("", "cpu.weight"), ("kubepods", "memory.max"), ("kubepods/besteffort", "cpu.weight")];
     let limits = || files.map(|(below, name)| read(file(&server, below, name)));
@@ -63,6 +83,19 @@ fn a_reload_keeps_the_protection_of_the_service_and_the_limits_of_pods() {
 
     assert_eq!(protection(), [RESERVE; 2]);
     assert_eq!(limits(), before);
+
+    // A boot removes the protection. The next start must not activate an administrator's edit of another unit.
+    run(Command::new("systemctl").args(["stop", &service.0]));
+    std::fs::remove_dir_all(format!("/run/systemd/system.control/{}.d", service.0)).unwrap();
+    reload();
+    write_unit(&format!("{}.d/edit.conf", slice.0), "[Unit]\nDescription=unfinished\n");
+    run(Command::new("systemctl").args(["start", &service.0]));
+    assert_eventually!(60, "the reload is left to the administrator", {
+        let journal = run(Command::new("journalctl").args(["--output=cat", "--unit", &service.0]));
+        let log = String::from_utf8_lossy(&journal.stdout).into_owned();
+        if log.contains(&format!("{} has changed on disk", slice.0)) { Ok(()) } else { Err(log) }
+    });
+    assert!(needs_reload(&slice));
 
     drop(service);
     assert!(server.uninstall().status.success());

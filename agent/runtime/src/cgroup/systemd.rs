@@ -9,6 +9,8 @@ use std::process::Stdio;
 
 use super::Hierarchy;
 
+/// The property that is `yes` while the files of a unit differ from those that systemd has loaded.
+const NEEDS_RELOAD: &str = "NeedDaemonReload";
 /// Where `systemctl set-property --runtime` keeps the properties.
 pub(super) const DROP_INS: &str = "/run/systemd/system.control";
 
@@ -34,6 +36,26 @@ pub(crate) fn set_properties(unit: &str, properties: &[String]) -> io::Result<()
 /// The file in which [`set_properties`] leaves one property.
 pub(crate) fn drop_in(unit: &str, name: &str) -> PathBuf {
     Path::new(DROP_INS).join(format!("{unit}.d/50-{name}.conf"))
+}
+
+/// Whether `systemctl` warns that this unit has changed on disk.
+pub(crate) fn needs_reload(unit: &str) -> bool {
+    property(unit, NEEDS_RELOAD).is_ok_and(|value| value == "yes")
+}
+
+/// Reloads systemd for the sake of `units`, unless that would also activate somebody's changes to another unit.
+pub(crate) fn reload_for(units: &[&str]) -> io::Result<()> {
+    let listing = systemctl(&["show", "--all", "--property=Id", "--property", NEEDS_RELOAD, "--", "*"])?;
+    if let Some(unit) = outdated(&listing).find(|unit| !units.contains(unit)) {
+        return Err(io::Error::other(format!("{unit} has changed on disk")));
+    }
+    systemctl(&["daemon-reload"]).map(drop)
+}
+
+/// The units that need a reload in the output of `systemctl show`, which has a paragraph for each unit.
+fn outdated(listing: &str) -> impl Iterator<Item = &str> {
+    let is_outdated = |unit: &&str| unit.lines().any(|line| line.strip_prefix(NEEDS_RELOAD) == Some("=yes"));
+    listing.split("\n\n").filter(is_outdated).filter_map(|unit| unit.lines().find_map(|line| line.strip_prefix("Id=")))
 }
 
 /// Returns the output.
