@@ -64,8 +64,23 @@ fn not_created<'a>(subject: &Subject<'_, 'a>, container: &Container, waiting: &W
                 format!("does not start: the postStart hook of container {name} fails{}", subject.output(message));
             Some(subject.to_edit(Code::ContainerCannotStart, what, "correct that hook"))
         }
+        _ if let Some(remedy) = profile_remedy(message, &subject.pod.spec.node_name) => {
+            Some(subject.fault(Code::ContainerCannotStart, what, remedy))
+        }
         _ => Some(subject.to_edit(Code::ContainerCannotStart, what, "correct its command, image or mounts")),
     }
+}
+
+/// The remedy if the node lacks a profile of type Localhost. The built-in runtime and containerd use the same words for that.
+fn profile_remedy(message: &str, node: &str) -> Option<String> {
+    let action = if message.contains("apparmor profile not found") {
+        format!("load that AppArmor profile on the node {node} (`apparmor_parser -r FILE`)")
+    } else if message.contains("cannot load seccomp profile") {
+        format!("put a valid seccomp profile at that path on the node {node}")
+    } else {
+        return None;
+    };
+    Some(format!("{action}, and the container starts by itself; if the name is wrong, correct localhostProfile"))
 }
 
 fn image<'a>(subject: &Subject<'_, 'a>, container: &Container, waiting: &Waiting) -> Fault<'a> {

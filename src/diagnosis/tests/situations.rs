@@ -326,6 +326,22 @@ fn a_sidecar_keeps_a_job_from_finishing() {
 }
 
 #[test]
+fn a_missing_security_profile_is_provided_on_the_node() {
+    for (cause, remedy) in [
+        ("apparmor profile not found web", "load that AppArmor profile on the node n1"),
+        ("cannot load seccomp profile \"/p/web.json\": No such file", "seccomp profile at that path on the node n1"),
+        ("mount /data: not a directory", "correct its command, image or mounts"),
+    ] {
+        let message = format!("failed to create container: {cause}");
+        let status = json!({"state": {"waiting": {"reason": "CreateContainerError", "message": message}}});
+        let report = World::shop().container("web-0", "Pending", status).report();
+        let finding = &report.findings[0];
+        assert!(finding.what.contains(cause), "{finding:?}");
+        assert!(finding.remedy.contains(remedy), "{finding:?}");
+    }
+}
+
+#[test]
 fn the_output_of_a_program_is_quoted_only_on_request() {
     let end = json!({"exitCode": 1, "message": "password=hunter2"});
     let hook = json!({"state": {"waiting": {"reason": "PostStartHookError", "message": "mysql -phunter2"}}});
