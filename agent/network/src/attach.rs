@@ -3,8 +3,9 @@
 //! The pod sees what it would under Flannel, on which VPN clients rely: the node's range as its subnet, and routes to the cluster
 //! and to everything else through the [gateway]. The node has a route to the pod's address by its end.
 //!
-//! There is no bridge. Two more specific routes lead the subnet through the gateway too, and both ends know each other's hardware
-//! address, so no packet waits for ARP or neighbour discovery, and pods cannot fill the kernel's table of neighbours.
+//! There is no bridge, so the node forwards between the pods of a subnet too. With IPv4 it responds to ARP for every address that it
+//! has a route to. IPv6 has no such proxy, so two more specific routes lead the subnet through the gateway. Both ends know each
+//! other's hardware address from the start.
 //!
 //! The probes of `coracle status` and sandboxes of previous releases have no subnet, but only a default route through a
 //! link-local gateway. Both kinds look the same to the node.
@@ -26,7 +27,7 @@ use super::names::{POD_GATEWAY_V4, POD_GATEWAY_V6, POD_LINK};
 use super::netlink::message::Batch;
 use super::netlink::route::{Mac, Route, SCOPE_UNIVERSE, Veth};
 use super::netlink::{NetlinkError, Socket};
-use super::{NetworkError, gateway};
+use super::{NetworkError, gateway, sysctl};
 
 /// `IPV4_DEVCONF_RP_FILTER`.
 pub(crate) const RP_FILTER: u16 = 8;
@@ -37,8 +38,7 @@ const SEND_REDIRECTS: u16 = 6;
 /// `IPV4_DEVCONF_PROXY_ARP`.
 const PROXY_ARP: u16 = 3;
 /// On the node's end: pods cannot send from foreign addresses; node ports answer on 127.0.0.1; a pod that reaches
-/// another one by the node is not notified of a shorter way; a pod that copies the route of its subnet to another table
-/// still reaches its neighbours.
+/// another one by the node is not notified of a shorter way; the node responds to ARP for the other pods of the subnet.
 const NODE_SIDE: [(u16, u32); 4] = [(RP_FILTER, 1), (ROUTE_LOCALNET, 1), (SEND_REDIRECTS, 0), (PROXY_ARP, 1)];
 
 /// How long a new pair may take until both sides carry packets, and how often it is checked.
@@ -158,10 +158,25 @@ fn node_side(node: &mut Socket, link: &PodLink) -> Result<u32, NetlinkError> {
         batch.set_alias(found.index, &link.alias);
     }
     bandwidth::limit(node, &mut batch, link, found.index)?;
-    batch.clear_proxy_delay(found.index);
+    batch.clear_proxy_delay(found.index, false);
     batch.set_up(found.index, &NODE_SIDE, link.has_ipv6());
+    // Unlike ARP, neighbour discovery ignores the addresses of other links. A pod needs it once it has flushed its neighbours.
+    if let Some(gateway) = link.subnets.iter().copied().map(gateway::address).find(IpAddr::is_ipv6) {
+        batch.clear_proxy_delay(found.index, true);
+        batch.add_proxy_neighbour(found.index, gateway);
+        // Netlink cannot change this setting, and a node must start pods with a read-only /proc/sys too.
+        if let Err(error) = sysctl::write(&format!("net/ipv6/conf/{}/proxy_ndp", link.name), "1") {
+            tracing::warn!(%error, link = link.name, "failed to enable proxy_ndp on the link of a pod");
+        }
+    }
     node.apply(&mut batch)?;
     Ok(found.index)
+}
+
+/// Whether the node responds to ARP for the pod's neighbours, or need not. The calling thread must be in the node's namespace.
+pub(crate) fn has_proxy_arp(link: &PodLink) -> bool {
+    let is_needed = link.subnets.iter().any(|subnet| subnet.addr().is_ipv4());
+    !is_needed || !sysctl::has(&format!("net/ipv4/conf/{}/proxy_arp", link.name), "0")
 }
 
 /// A pod that has a subnet gets the node's packets from its gateway, so that probes work whatever its default route is.
@@ -203,22 +218,24 @@ fn pod_side(link: &PodLink) -> Result<Vec<IpAddr>, NetlinkError> {
 fn with_subnet(batch: &mut Batch, link: &PodLink, device: u32, ip: IpAddr, subnet: IpNet) {
     let gateway = gateway::address(subnet);
     if ip.is_ipv4() {
-        batch.add_address(device, IpNet::new_assert(ip, subnet.prefix_len()), SCOPE_UNIVERSE);
+        batch.add_address_with_broadcast(device, IpNet::new_assert(ip, subnet.prefix_len()));
         // It is a broadcast address before Linux 5.14, and proxy ARP does not respond for it.
         batch.delete_broadcast_route(device, subnet.network());
-        batch.add_neighbour(device, subnet.network(), link.node_mac);
+        batch.add_unlisted_route(device, subnet.network(), gateway);
     } else {
         // With the subnet's prefix, a pod that forwards would claim it as the anycast address of routers (RFC 4291 section 2.6.1).
         batch.add_address(device, IpNet::from(ip), SCOPE_UNIVERSE);
         batch.add_plain_route(device, subnet, None);
         // IPv6 accepts a next hop only if its most specific route is on the link.
         batch.add_plain_route(device, IpNet::from(gateway), None);
+        for half in subnet.subnets(subnet.prefix_len() + 1).into_iter().flatten() {
+            batch.add_plain_route(device, half, Some(gateway));
+        }
     }
     batch.add_neighbour(device, gateway, link.node_mac);
     let everything = everything(ip);
-    let halves = subnet.subnets(subnet.prefix_len() + 1).into_iter().flatten();
     let ranges = link.cluster_cidrs.iter().chain(&link.pinned_ranges).copied();
-    for to in halves.chain(ranges.filter(|range| everything.contains(range))).chain([everything]) {
+    for to in ranges.filter(|range| everything.contains(range)).chain([everything]) {
         batch.add_plain_route(device, to, Some(gateway));
     }
     // Clients of node ports come from the node's network, which a macvlan link also has a route to.

@@ -17,7 +17,7 @@
 //! | [`attach`] | one pod's veth pair |
 //! | [`bandwidth`] | the queues that limit it |
 //! | [`gateway`] | the node's address in its pod range |
-//! | `tunnels` | which pods route through a VPN of their own |
+//! | `tunnels` | which pods route through a VPN of their own, or through another pod |
 //! | `modules` | kernel modules that pods rely on |
 //! | [`cni`] | pods on the network of CNI plug-ins |
 //! | [`announce`] | ARP and NDP for addresses of load balancers and for the API address |

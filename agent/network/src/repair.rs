@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Code, Finding};
+use coracle_host::events::Recorder;
 use coracle_tasks::Task;
+use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
 
 use super::attach::{self, PodLink};
@@ -54,6 +56,8 @@ pub(crate) type Attached = Arc<Mutex<BTreeMap<String, AttachedPod>>>;
 pub(crate) struct AttachedPod {
     pub(crate) link: PodLink,
     pub(crate) netns: PathBuf,
+    /// The subject of its events.
+    pub(crate) object: ObjectReference,
 }
 
 /// Starts the thread, in the namespace of the calling one; it ends when the mailbox is gone.
@@ -64,6 +68,7 @@ pub(crate) fn start(
     config: &NetworkConfig,
     pods: Attached,
     proxy: Option<Informer<proxy::Input>>,
+    recorder: Option<Recorder>,
 ) -> io::Result<Mailbox<Input>> {
     let (sender, inbox) = mailbox();
     let ranges = [&config.cluster_cidrs[..], &config.service_cidrs].concat();
@@ -72,7 +77,7 @@ pub(crate) fn start(
     };
     changes::listen("host-changes", Socket::route()?, &HOST_GROUPS, relevant, sender.informer(), Input::Disturbed)?;
     let tunnels = proxy.and_then(|proxy| {
-        let tunnels = Tunnels::follow(proxy, config.cluster_cidrs.clone(), sender.informer());
+        let tunnels = Tunnels::follow(proxy, recorder, config.cluster_cidrs.clone(), sender.informer());
         tunnels.inspect_err(|error| tracing::warn!(%error, "cannot follow the routes of pods with a VPN")).ok()
     });
     let mut worker = Worker {
@@ -244,7 +249,8 @@ impl Worker {
 enum Loss {
     /// A link, a route or a neighbour.
     Link,
-    /// Only the gateway's address, or the source of a route. IPv6 loses both with a link that goes down, but keeps the route.
+    /// Only what sandboxes with a subnet need: proxy ARP, the gateway's address, or the source of a route. IPv6 loses the last two
+    /// with a link that goes down, but keeps the route.
     Gateway,
 }
 
@@ -276,7 +282,7 @@ fn incomplete<'a>(
             let is_assigned = links.get(&services_link).is_some_and(|link| addresses.contains(&(*link, gateway)));
             is_assigned && sources.get(&(device, ip)) == Some(&Some(gateway))
         });
-        (!has_gateways).then_some(Loss::Gateway)
+        (!has_gateways || !attach::has_proxy_arp(&pod.link)).then_some(Loss::Gateway)
     };
     Ok(pods.iter().filter_map(|(uid, pod)| Some((uid, pod, loss(pod)?))).collect())
 }

@@ -24,6 +24,11 @@ pub fn has(name: &str, value: &str) -> bool {
     std::fs::read_to_string(Path::new(ROOT).join(name)).is_ok_and(|now| now.trim() == value)
 }
 
+/// Changes a setting that ends with its link, and so needs no record.
+pub fn write(name: &str, value: &str) -> io::Result<()> {
+    std::fs::write(Path::new(ROOT).join(name), value)
+}
+
 impl Sysctls {
     /// `file` need not exist.
     pub fn new(file: PathBuf) -> Self {

@@ -3,6 +3,10 @@
 //! Such a pod would respond through its tunnel to every client outside of the pod ranges. Under Flannel a Service hides those
 //! clients behind the pod's gateway. The service proxy does that only for the pods found here, so all others keep seeing the
 //! addresses of their clients.
+//!
+//! The same scan finds the pods that route through another pod. Proxy ARP gives their packets to the node, which forwards them by
+//! destination, past the VPN that the other pod may have. Such a pod gets a warning, and if that route is its way to the world, the
+//! service proxy confines it to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -15,14 +19,18 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
+use coracle_host::events::{EventType, Recorder};
 use ipnet::IpNet;
 use nix::sched::{CloneFlags, setns};
+use parking_lot::Mutex;
 
 use super::mailbox::Informer;
 use super::names::POD_LINK;
 use super::netlink::changes::{self, ROUTING_GROUPS};
+use super::netlink::route::NextHop;
 use super::netlink::rule::may_divert;
 use super::netlink::{Header, NetlinkError, Socket};
+use super::proxy::tables::Map;
 use super::repair::{self, Attached, AttachedPod};
 use super::{gateway, proxy};
 
@@ -35,12 +43,26 @@ const PAUSE_FACTOR: u32 = 100;
 /// … within these limits.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 
-/// The diverted addresses of each sandbox that has some, by the path of its namespace.
-type Diverted = BTreeMap<PathBuf, Vec<IpAddr>>;
+/// How the routes of a pod differ from those that it began with.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Diversion {
+    /// Its addresses from which its gateway is reached directly, but some client is not.
+    tunnelled: Vec<IpAddr>,
+    /// Its IPv4 address, if it routes the world through another pod.
+    confined: Option<IpAddr>,
+    /// Another pod that one of its routes has as the next hop.
+    via_pod: Option<IpAddr>,
+}
+
+/// The diversion of each sandbox that has one, by the path of its namespace.
+type Diverted = BTreeMap<PathBuf, Diversion>;
 
 /// The pods with tunnels, and when to scan for them.
 pub(crate) struct Tunnels {
     proxy: Informer<proxy::Input>,
+    recorder: Option<Recorder>,
+    /// The gateways of the pods at the last scan. A new route through any other address causes a scan.
+    gateways: Arc<Mutex<BTreeSet<IpAddr>>>,
     /// What the service proxy was last sent.
     diverted: Diverted,
     /// Set from a notification until the next scan, so that further notifications do not wake the owner.
@@ -52,12 +74,16 @@ impl Tunnels {
     /// From now on, `owner` is notified of changes to the routes of pods. The calling thread must be in the node's namespace.
     pub(crate) fn follow(
         proxy: Informer<proxy::Input>,
+        recorder: Option<Recorder>,
         cluster_cidrs: Vec<IpNet>,
         owner: Informer<repair::Input>,
     ) -> io::Result<Self> {
         let socket = Socket::route()?;
         socket.subscribe_to_peers()?;
-        let relevant = move |header: &Header, payload: &[u8]| may_divert(header, payload, &cluster_cidrs);
+        let gateways = Arc::new(Mutex::new(BTreeSet::new()));
+        let known = Arc::clone(&gateways);
+        let relevant =
+            move |header: &Header, payload: &[u8]| may_divert(header, payload, &cluster_cidrs, &known.lock());
         let is_reported = Arc::new(AtomicBool::new(false));
         let shared = Arc::clone(&is_reported);
         let notify = move |is_relevant: bool| {
@@ -68,7 +94,7 @@ impl Tunnels {
             }
         };
         changes::watch("pod-changes", socket, &ROUTING_GROUPS, relevant, notify)?;
-        Ok(Self { proxy, diverted: Diverted::new(), is_reported, paused_until: Instant::now() })
+        Ok(Self { proxy, recorder, gateways, diverted: Diverted::new(), is_reported, paused_until: Instant::now() })
     }
 
     /// How long the next scan has to wait.
@@ -87,14 +113,15 @@ impl Tunnels {
     pub(crate) fn scan(&mut self, pods: &Attached, node_ips: &[IpAddr]) {
         self.is_reported.store(false, Ordering::SeqCst);
         let pods: Vec<AttachedPod> = pods.lock().values().cloned().collect();
+        *self.gateways.lock() = pods.iter().flat_map(|pod| &pod.link.subnets).copied().map(gateway::address).gather();
         let began = Instant::now();
         let clients = [node_ips, &REMOTE_CLIENTS].concat();
         let read = move || {
-            let mut found = Diverted::new();
+            let mut found = Vec::new();
             for pod in pods {
-                match diverted_addresses(&pod, &clients) {
-                    Ok(addresses) if addresses.is_empty() => {}
-                    Ok(addresses) => drop(found.insert(pod.netns, addresses)),
+                match Diversion::read(&pod, &clients) {
+                    Ok(diversion) if diversion == Diversion::default() => {}
+                    Ok(diversion) => found.push((pod, diversion)),
                     // A sandbox can end at any time.
                     Err(error) => tracing::debug!(error = explain(&error), "failed to read the routes of a pod"),
                 }
@@ -103,38 +130,84 @@ impl Tunnels {
         };
         let thread = std::thread::Builder::new().name("pod-network".into()).spawn(read);
         if let Ok(Ok(found)) = thread.map(std::thread::JoinHandle::join) {
-            self.publish(found);
+            for (pod, diversion) in &found {
+                self.report(pod, diversion);
+            }
+            self.publish(found.into_iter().map(|(pod, diversion)| (pod.netns, diversion)).gather());
         } else {
             tracing::warn!("failed to run the thread that reads the routes of pods");
         }
         self.paused_until = Instant::now() + (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE.0, PAUSE.1);
     }
 
+    /// Records a warning that is new since the last scan.
+    fn report(&self, pod: &AttachedPod, diversion: &Diversion) {
+        let Some(warning) = diversion.warning() else { return };
+        let last = self.diverted.get(&pod.netns).and_then(Diversion::warning);
+        if last.as_ref() != Some(&warning)
+            && let Some(recorder) = &self.recorder
+        {
+            recorder.record(pod.object.clone(), EventType::Warning, "RouteThroughPod", warning);
+        }
+    }
+
     fn publish(&mut self, diverted: Diverted) {
         if diverted != self.diverted {
-            let addresses: BTreeSet<IpAddr> = diverted.values().flatten().copied().gather();
-            self.proxy.send(proxy::Input::Tunnelled(addresses));
+            let tunnelled = diverted.values().flat_map(|pod| &pod.tunnelled).map(|ip| (*ip, Map::Tunnelled));
+            let confined = diverted.values().filter_map(|pod| pod.confined).map(|ip| (ip, Map::Confined));
+            self.proxy.send(proxy::Input::Diverted(tunnelled.chain(confined).gather()));
             self.diverted = diverted;
         }
     }
 }
 
-/// The pod's addresses from which its gateway is reached through its link, but one of `clients` is not. Leaves the calling thread
-/// in the pod's namespace.
-fn diverted_addresses(pod: &AttachedPod, clients: &[IpAddr]) -> Result<Vec<IpAddr>, NetlinkError> {
-    setns(File::open(&pod.netns)?, CloneFlags::CLONE_NEWNET).map_err(io::Error::from)?;
-    let mut socket = Socket::route()?;
-    let Some(link) = socket.link(POD_LINK)? else { return Ok(Vec::new()) };
-    let mut diverted = Vec::new();
-    for (ip, subnet) in pod.link.ips_in_subnets() {
-        let mut responds_to = |client| socket.device_of_route(ip, client).map(|device| device == Some(link.index));
-        let mut responds_to_all = true;
-        for client in clients.iter().filter(|client| client.is_ipv4() == ip.is_ipv4() && !client.is_loopback()) {
-            responds_to_all &= responds_to(*client)?;
+impl Diversion {
+    /// Leaves the calling thread in the pod's namespace.
+    fn read(pod: &AttachedPod, clients: &[IpAddr]) -> Result<Self, NetlinkError> {
+        setns(File::open(&pod.netns)?, CloneFlags::CLONE_NEWNET).map_err(io::Error::from)?;
+        let mut socket = Socket::route()?;
+        let mut found = Self::default();
+        let Some(link) = socket.link(POD_LINK)? else { return Ok(found) };
+        let leads_to_pod =
+            |hop: &NextHop| hop.device == link.index && hop.via.is_some_and(|via| is_other_pod(pod, via));
+        let is_direct = |hop: Option<NextHop>| hop.is_some_and(|hop| hop.device == link.index && !leads_to_pod(&hop));
+        found.via_pod = socket.find_next_hop(leads_to_pod)?.and_then(|hop| hop.via);
+        for (ip, subnet) in pod.link.ips_in_subnets() {
+            let mut responds_to_all = true;
+            for client in clients.iter().filter(|client| client.is_ipv4() == ip.is_ipv4() && !client.is_loopback()) {
+                responds_to_all &= is_direct(socket.next_hop(ip, *client)?);
+            }
+            if !responds_to_all && is_direct(socket.next_hop(ip, gateway::address(subnet))?) {
+                found.tunnelled.push(ip);
+            }
+            let [world, _] = REMOTE_CLIENTS;
+            if ip.is_ipv4()
+                && let Some(hop) = socket.next_hop(ip, world)?.filter(leads_to_pod)
+            {
+                found.confined = Some(ip);
+                found.via_pod = hop.via;
+            }
         }
-        if !responds_to_all && responds_to(gateway::address(subnet))? {
-            diverted.push(ip);
-        }
+        Ok(found)
     }
-    Ok(diverted)
+
+    fn warning(&self) -> Option<String> {
+        let via = self.via_pod?;
+        let effect = if self.confined.is_some() {
+            "so the node drops what this pod sends to other addresses than those of pods and Services"
+        } else {
+            "so the packets of that route do not pass through it"
+        };
+        Some(format!(
+            "a route on {POD_LINK} has the next hop {via}, but only the node can be a next hop, {effect}; \
+             route through a tunnel to {via} instead, such as a VXLAN link"
+        ))
+    }
+}
+
+/// Whether `ip` is in the ranges of pods, and neither this pod's address nor its gateway.
+fn is_other_pod(pod: &AttachedPod, ip: IpAddr) -> bool {
+    let is_gateway = pod.link.subnets.iter().any(|subnet| gateway::address(*subnet) == ip);
+    let is_in_cluster = pod.link.cluster_cidrs.iter().any(|range| range.contains(&ip));
+    is_in_cluster && !is_gateway && !pod.link.ips.contains(&ip)
 }

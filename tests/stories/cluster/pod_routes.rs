@@ -112,9 +112,8 @@ fn a_pod_routes_through_its_gateway_and_keeps_its_clients_and_policies_with_a_tu
         [(0, "vpn"), (0, "near"), (agent, "far")].map(|(host, name)| WebPod::start(&cluster, host, name));
     let routes = vpn.ip_command("route");
     let subnet = format!("10.42.0.0/24 dev eth0 proto kernel scope link src {}", vpn.ip);
-    for route in ["default via 10.42.0.1 dev eth0", "10.42.0.0/16 via 10.42.0.1 dev eth0", subnet.as_str()] {
-        assert!(routes.lines().any(|line| line.trim() == route), "{route} in {routes}");
-    }
+    let of_flannel = ["default via 10.42.0.1 dev eth0", "10.42.0.0/16 via 10.42.0.1 dev eth0", subnet.as_str()];
+    assert_eq!(routes.lines().map(str::trim).collect::<Vec<_>>(), of_flannel);
     vpn.ip_command("route add 10.43.0.0/16 via 10.42.0.1");
     vpn.ip_command("route add default via 10.42.0.1 dev eth0 table 200");
 
@@ -140,6 +139,22 @@ fn a_pod_routes_through_its_gateway_and_keeps_its_clients_and_policies_with_a_tu
     assert!(cluster.fetch(client, &node_port).is_err(), "the gateway's address gets a client past the policy");
     far.reaches(&service);
     machine_reaches(&cluster, 0, &vpn.url());
+}
+
+#[test]
+fn a_pod_that_routes_through_another_pod_gets_a_warning() {
+    let cluster = Cluster::of(1, 0, &[]);
+    let [client, router] = ["client", "router"].map(|name| WebPod::start(&cluster, 0, name));
+    let warns = |effect: &str| {
+        let events = cluster.kubectl(0, &["events", "--for=pod/client", "--types=Warning"]).unwrap_or_default();
+        let parts = ["RouteThroughPod", router.ip.as_str(), effect, "VXLAN"];
+        if events.lines().any(|line| parts.iter().all(|part| line.contains(part))) { Ok(()) } else { Err(events) }
+    };
+    client.ip_command(&format!("route add 198.51.100.0/24 via {} table 7", router.ip));
+    assert_eventually!(60, "the route is reported", warns("do not pass through it"));
+    client.ip_command(&format!("route replace default via {}", router.ip));
+    assert_eventually!(60, "the default route is reported", warns("the node drops"));
+    client.reaches(&router.url());
 }
 
 /// Starts an OpenVPN server that pushes itself as the default route, and behind it a web server that responds with its client's

@@ -468,13 +468,17 @@ impl Cni {
 
 /// Records an event of a pod.
 pub(crate) fn warn(recorder: &Recorder, pod: &Attachment, reason: &'static str, message: String) {
-    let object = ObjectReference {
+    recorder.record(reference(pod), EventType::Warning, reason, message);
+}
+
+/// The pod as the subject of events.
+pub(crate) fn reference(pod: &Attachment) -> ObjectReference {
+    ObjectReference {
         api_version: Some("v1".into()),
         kind: Some("Pod".into()),
         namespace: Some(pod.namespace.clone()),
         name: Some(pod.name.clone()),
         uid: Some(pod.uid.clone()),
         ..ObjectReference::default()
-    };
-    recorder.record(object, EventType::Warning, reason, message);
+    }
 }

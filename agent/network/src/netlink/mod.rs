@@ -323,7 +323,7 @@ pub fn read_all_ways(datagram: &[u8]) {
     walk(datagram, false, |header, payload| {
         let _ = explanation(header.flags, payload);
         let _ = route::notice(header.kind, payload);
-        let _ = (route::link(payload), route::address(payload), route::route(payload));
+        let _ = (route::link(payload), route::address(payload), route::route(payload), route::next_hop(payload));
         let _ = (neighbour::entry(payload), vxlan::found(payload), conntrack::flow(payload));
         let _ = (rule::foreign_route(payload), super::nft::elements(payload));
         rule::Rules::default().take(payload);

@@ -19,6 +19,8 @@ const NDA_LLADDR: u16 = 2;
 const NUD_PERMANENT: u16 = 0x80;
 /// The entry is the link's own, not one of a bridge that the link is in.
 const NTF_SELF: u8 = 2;
+const NTF_PROXY: u8 = 8;
+const NTF_ROUTER: u8 = 0x80;
 const AF_BRIDGE: u8 = libc::AF_BRIDGE as u8;
 
 fn header(message: &mut Writer<'_>, family: u8, device: u32, flags: u8) {
@@ -38,11 +40,20 @@ impl Batch {
         });
     }
 
-    /// Has a link respond at once to ARP requests for other machines. By default it waits up to 800 ms.
-    pub fn clear_proxy_delay(&mut self, device: u32) {
-        self.push("turn off the delay of proxy ARP", &[], RTM_SETNEIGHTBL, ACK, |message| {
-            message.raw(&[libc::AF_INET as u8, 0, 0, 0]);
-            message.attr_str(NDTA_NAME, "arp_cache");
+    /// Has a link with `proxy_ndp` respond to neighbour solicitations for a router's address that is not its own.
+    pub fn add_proxy_neighbour(&mut self, device: u32, ip: IpAddr) {
+        self.push("add the proxy entry", &[], RTM_NEWNEIGH, CREATE | REPLACE | ACK, |message| {
+            header(message, family(ip), device, NTF_PROXY | NTF_ROUTER);
+            message.attr(NDA_DST, &octets(ip));
+        });
+    }
+
+    /// Has a link respond at once as a proxy for ARP or for neighbour discovery. By default it waits up to 800 ms.
+    pub fn clear_proxy_delay(&mut self, device: u32, ipv6: bool) {
+        let (family, table) = if ipv6 { (libc::AF_INET6, "ndisc_cache") } else { (libc::AF_INET, "arp_cache") };
+        self.push("turn off the delay of proxy responses", &[], RTM_SETNEIGHTBL, ACK, |message| {
+            message.raw(&[family as u8, 0, 0, 0]);
+            message.attr_str(NDTA_NAME, table);
             message.nest(NDTA_PARMS, |parameters| {
                 parameters.attr_u32(NDTPA_IFINDEX, device);
                 parameters.attr(NDTPA_PROXY_DELAY, &0_u64.to_ne_bytes());

@@ -39,10 +39,12 @@ const IN6_ADDR_GEN_MODE_NONE: u8 = 1;
 
 const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
+const IFA_BROADCAST: u16 = 4;
 const IFA_F_NODAD: u8 = 2;
 
 const NETCONFA_IFINDEX: u16 = 1;
 const NETCONFA_FORWARDING: u16 = 2;
+const NETCONFA_PROXY_NEIGH: u16 = 5;
 const NETCONFA_IFINDEX_ALL: u32 = u32::MAX;
 
 const RTA_DST: u16 = 1;
@@ -141,6 +143,15 @@ impl Route {
     pub fn nowhere(to: IpNet) -> Self {
         Self { unreachable: true, ..Self::by(0, to) }
     }
+}
+
+/// Where a route leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NextHop {
+    /// The outgoing device.
+    pub device: u32,
+    /// The router, unless the destination is on the link.
+    pub via: Option<IpAddr>,
 }
 
 /// `AF_INET` or `AF_INET6`.
@@ -280,6 +291,14 @@ impl Batch {
         });
     }
 
+    /// Adds or replaces an IPv4 address, with the last address of its subnet for broadcasts.
+    pub fn add_address_with_broadcast(&mut self, device: u32, address: IpNet) {
+        self.push("add the address", &[libc::EEXIST], RTM_NEWADDR, CREATE | REPLACE | ACK, |message| {
+            address_header(message, device, address, SCOPE_UNIVERSE);
+            message.attr(IFA_BROADCAST, &octets(address.broadcast()));
+        });
+    }
+
     /// Removes an address; one that is gone already is fine.
     pub fn delete_address(&mut self, device: u32, address: IpNet) {
         self.push("remove the address", &[libc::EADDRNOTAVAIL], RTM_DELADDR, ACK, |message| {
@@ -312,6 +331,17 @@ impl Batch {
             if let Some(via) = via {
                 message.attr(RTA_GATEWAY, &octets(via));
             }
+        });
+    }
+
+    /// Adds a route to one IPv4 address to the local table, which precedes all others and which `ip route` does not print.
+    pub fn add_unlisted_route(&mut self, device: u32, to: IpAddr, via: IpAddr) {
+        self.push("add the route", &[], RTM_NEWROUTE, CREATE | REPLACE | ACK, |message| {
+            message.raw(&[family(to), 32, 0, 0, RT_TABLE_LOCAL, ROUTE_PROTOCOL, SCOPE_UNIVERSE, RTN_UNICAST]);
+            message.raw(&RTNH_F_ONLINK.to_ne_bytes());
+            message.attr(RTA_DST, &octets(to));
+            message.attr_u32(RTA_OIF, device);
+            message.attr(RTA_GATEWAY, &octets(via));
         });
     }
 
@@ -355,7 +385,7 @@ pub fn notice(kind: u16, payload: &[u8]) -> Option<Notice> {
 }
 
 /// Whether a notification says that something may be missing now which was there: a link, an address, a route of ours, a neighbour,
-/// or forwarding.
+/// forwarding, or proxy ARP.
 pub fn is_loss(kind: u16, payload: &[u8]) -> bool {
     match kind {
         RTM_DELLINK | RTM_DELADDR | super::neighbour::RTM_DELNEIGH => true,
@@ -364,7 +394,11 @@ pub fn is_loss(kind: u16, payload: &[u8]) -> bool {
         RTM_NEWNETCONF => {
             let attributes = payload.get(4..).unwrap_or_default();
             let of = |kind| attribute(attributes, kind).map(|value| u32_at(value, 0));
-            (of(NETCONFA_IFINDEX), of(NETCONFA_FORWARDING)) == (Some(NETCONFA_IFINDEX_ALL), Some(0))
+            match of(NETCONFA_FORWARDING) {
+                Some(forwarding) => forwarding == 0 && of(NETCONFA_IFINDEX) == Some(NETCONFA_IFINDEX_ALL),
+                // A change reports only its own setting, whereas a new link reports all of them.
+                None => of(NETCONFA_PROXY_NEIGH) == Some(0),
+            }
         }
         _ => false,
     }
@@ -395,8 +429,8 @@ impl Socket {
         }
     }
 
-    /// The device by which a packet from a local address would leave, after all routing rules. `None` if it would be refused.
-    pub fn device_of_route(&mut self, from: IpAddr, to: IpAddr) -> Result<Option<u32>, NetlinkError> {
+    /// Where a packet from a local address would go, after all routing rules. `None` if it would be refused.
+    pub fn next_hop(&mut self, from: IpAddr, to: IpAddr) -> Result<Option<NextHop>, NetlinkError> {
         // No route, and the routes `unreachable`, `prohibit` and `blackhole`.
         let refusals = &[libc::ENETUNREACH, libc::EHOSTUNREACH, libc::EACCES, libc::EINVAL];
         let mut batch = Batch::new();
@@ -406,11 +440,18 @@ impl Socket {
             message.attr(RTA_DST, &octets(to));
             message.attr(RTA_SRC, &octets(from));
         });
-        let mut device = None;
-        self.dump(&mut batch, |_, payload| {
-            device = attribute(payload.get(12..).unwrap_or_default(), RTA_OIF).map(|value| u32_at(value, 0));
-        })?;
-        Ok(device)
+        let mut found = None;
+        self.dump(&mut batch, |_, payload| found = next_hop(payload))?;
+        Ok(found)
+    }
+
+    /// The first next hop that is `wanted`, among the routes of all tables.
+    pub fn find_next_hop(&mut self, wanted: impl Fn(&NextHop) -> bool) -> Result<Option<NextHop>, NetlinkError> {
+        let mut batch = Batch::new();
+        batch.push("list the routes", &[], RTM_GETROUTE, DUMP, |message| message.raw(&[0; 12]));
+        let mut found = None;
+        self.dump(&mut batch, |_, payload| found = found.or_else(|| next_hop(payload).filter(&wanted)))?;
+        Ok(found)
     }
 
     /// The link of that name.
@@ -461,6 +502,12 @@ impl Socket {
         }
         Ok(found)
     }
+}
+
+pub(super) fn next_hop(payload: &[u8]) -> Option<NextHop> {
+    let attributes = payload.get(12..)?;
+    let device = u32_at(attribute(attributes, RTA_OIF)?, 0);
+    Some(NextHop { device, via: attribute(attributes, RTA_GATEWAY).and_then(ip) })
 }
 
 pub(super) fn address(payload: &[u8]) -> Option<(u32, IpNet)> {

@@ -1,5 +1,6 @@
 //! Policy routing rules (ip-rule(8)), and the routes and links of other programs.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -215,8 +216,8 @@ pub fn concerns_routing(kind: u16, payload: &[u8], ranges: &[IpNet]) -> bool {
 }
 
 /// Whether a notification is about a change in how a pod reaches other networks than `pod_ranges`. The link, addresses and routes
-/// with which every sandbox begins are no such change.
-pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet]) -> bool {
+/// with which every sandbox begins are no such change. Those routes have no other next hops than `gateways`.
+pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet], gateways: &BTreeSet<IpAddr>) -> bool {
     if !header.is_from_peer {
         return false;
     }
@@ -232,10 +233,12 @@ pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet]) -> bool
                 payload.get(5).is_some_and(|protocol| [RTPROT_KERNEL, ROUTE_PROTOCOL].contains(protocol));
             let is_added = header.kind == RTM_NEWROUTE && header.flags & REPLACE == 0;
             let is_initial = foreign_route(payload).is_some_and(|route| {
-                let is_default = route.to.prefix_len() == 0;
-                pod_ranges
-                    .iter()
-                    .any(|range| range.contains(&route.to) || is_default && is_added && route.touches(*range))
+                let is_within_cluster = pod_ranges.iter().any(|range| range.contains(&route.to));
+                let is_new_default = is_added && route.to.prefix_len() == 0;
+                match route.via {
+                    Some(via) => gateways.contains(&via) && (is_within_cluster || is_new_default),
+                    None => is_within_cluster,
+                }
             });
             !is_automatic && !is_initial
         }

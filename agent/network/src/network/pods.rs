@@ -55,8 +55,8 @@ impl Network {
         if has_more_links {
             link.pinned_ranges.clone_from(&config.service_cidrs);
         }
-        let (pod, attached, uid) =
-            (AttachedPod { link, netns: request.netns.clone() }, self.inner.attached.clone(), request.uid.clone());
+        let pod = AttachedPod { link, netns: request.netns.clone(), object: cni::reference(&attachment) };
+        let (attached, uid) = (self.inner.attached.clone(), request.uid.clone());
         let join = move || {
             // A new sandbox of the pod: its link is not to be put back into the old one meanwhile.
             attached.lock().remove(&uid);
@@ -222,7 +222,7 @@ fn pod_link(config: &NetworkConfig, facts: HostFacts, ranges: &[IpNet], pod: &At
 pub(crate) fn attached(config: &NetworkConfig, facts: HostFacts, ipam: &Ipam) -> Attached {
     let pods = ipam.attachments().map(|known| {
         let link = pod_link(config, facts, ipam.ranges(), known);
-        (known.uid.clone(), AttachedPod { link, netns: known.netns.clone() })
+        (known.uid.clone(), AttachedPod { link, netns: known.netns.clone(), object: cni::reference(known) })
     });
     Arc::new(Mutex::new(pods.collect()))
 }

@@ -74,7 +74,8 @@ impl Network {
         let attached = attached(&config, facts, &ipam);
         let (ours, pods) = (config.clone(), attached.clone());
         let informer = proxy.as_ref().map(crate::mailbox::Mailbox::informer);
-        let repair = on_thread(move || Ok(repair::start(&ours, pods, informer))).await?;
+        let events = Some(recorder.clone());
+        let repair = on_thread(move || Ok(repair::start(&ours, pods, informer, events))).await?;
         let repair = repair.map_err(|source| failed("start the thread that repairs the network", source))?;
         let threads = Threads { proxy, policy, overlay: Some(overlay.clone()), repair: Some(repair), cni };
         let network = Self::assemble(config, facts, ipam, attached, threads);

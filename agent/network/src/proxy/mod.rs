@@ -79,8 +79,8 @@ pub(crate) enum Input {
     Slice(Event),
     /// A pod was attached or (`None`) detached.
     Pod(String, Option<LocalPod>),
-    /// The addresses of the pods that route through a tunnel of their own.
-    Tunnelled(BTreeSet<IpAddr>),
+    /// The addresses of the pods that have diverted their default routes, each with a set that it belongs in.
+    Diverted(BTreeSet<(IpAddr, tables::Map)>),
     /// The zone that this node is in.
     Zone(Option<String>),
     /// API servers that this node cannot reach.
@@ -361,7 +361,7 @@ impl Worker {
             Input::Service(event) => self.service(event),
             Input::Slice(event) => self.slice(event),
             Input::Pod(uid, pod) => self.plan.set_pod(&uid, pod),
-            Input::Tunnelled(addresses) => self.plan.set_tunnelled(addresses),
+            Input::Diverted(addresses) => self.plan.set_diverted(addresses),
             Input::Zone(zone) => self.plan.set_zone(zone),
             Input::Lost(lost) => {
                 self.lost = lost;

@@ -39,7 +39,7 @@ pub struct Plan {
     /// Which Service a slice was filed under.
     slice_owner: HashMap<Key, Key>,
     pods: BTreeMap<String, LocalPod>,
-    tunnelled: BTreeSet<IpAddr>,
+    diverted: BTreeSet<(IpAddr, Map)>,
     machine: Machine,
     grants: Grants,
     /// Services in the [`quarantine`], which have nothing in the kernel.
@@ -74,8 +74,8 @@ impl Plan {
 
     /// What was received, without anything that was concluded from it.
     pub fn renewed(self) -> Self {
-        let Self { node, services, slices, slice_owner, pods, tunnelled, machine, .. } = self;
-        let mut fresh = Self { node, slices, slice_owner, pods, tunnelled, machine, ..Self::default() };
+        let Self { node, services, slices, slice_owner, pods, diverted, machine, .. } = self;
+        let mut fresh = Self { node, slices, slice_owner, pods, diverted, machine, ..Self::default() };
         // Claims are made anew by the first check.
         services.into_iter().for_each(|(key, service)| fresh.set_service(&key, Some(service)));
         fresh
@@ -152,10 +152,10 @@ impl Plan {
         };
     }
 
-    /// The addresses of the pods that respond to clients outside of the pod ranges through a tunnel.
-    pub fn set_tunnelled(&mut self, addresses: BTreeSet<IpAddr>) {
+    /// The addresses of the pods that belong in [`Map::Tunnelled`] and in [`Map::Confined`].
+    pub fn set_diverted(&mut self, addresses: BTreeSet<(IpAddr, Map)>) {
         self.touch_pods();
-        self.tunnelled = addresses;
+        self.diverted = addresses;
     }
 
     /// All known Services.
@@ -431,8 +431,8 @@ impl Plan {
         let ips = self.pods.values().flat_map(|pod| &pod.ips);
         for ip in ips.filter(|ip| self.node.families.contains(&Family::of(**ip))) {
             elements.insert((Family::of(*ip), Map::Hairpin, octets(*ip).repeat(2)), ElementData::None);
-            if self.tunnelled.contains(ip) {
-                elements.insert((Family::of(*ip), Map::Tunnelled, octets(*ip)), ElementData::None);
+            for map in [Map::Tunnelled, Map::Confined].into_iter().filter(|map| self.diverted.contains(&(*ip, *map))) {
+                elements.insert((Family::of(*ip), map, octets(*ip)), ElementData::None);
             }
         }
         elements

@@ -43,6 +43,8 @@ pub enum Map {
     Hairpin,
     /// Pods of this node that route through a tunnel of their own.
     Tunnelled,
+    /// Pods of this node that route the world through another pod, which their packets would bypass.
+    Confined,
     /// Frontends with an address outside of the service range and no endpoint.
     NoEndpoints,
     /// Node ports without endpoint.
@@ -55,7 +57,7 @@ use KeyType::{Address as Addr, Index, Port, Protocol as Proto};
 
 impl Map {
     /// All of them.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Services,
         Self::Endpoints,
         Self::NodePorts,
@@ -68,6 +70,7 @@ impl Map {
         Self::HostPortsByAddress,
         Self::Hairpin,
         Self::Tunnelled,
+        Self::Confined,
         Self::NoEndpoints,
         Self::NoEndpointNodePorts,
         Self::Firewall,
@@ -88,6 +91,7 @@ impl Map {
             Self::HostPortsByAddress => "hostports-by-address",
             Self::Hairpin => "hairpin",
             Self::Tunnelled => "tunnelled",
+            Self::Confined => "confined",
             Self::NoEndpoints => "no-endpoints",
             Self::NoEndpointNodePorts => "no-endpoint-nodeports",
             Self::Firewall => "firewall",
@@ -104,13 +108,15 @@ impl Map {
             Self::NodePorts | Self::LocalNodePorts | Self::NoEndpointNodePorts | Self::HostPorts => &[Proto, Port],
             Self::NodePortEndpoints | Self::LocalNodePortEndpoints => &[Proto, Port, Index],
             Self::Hairpin => &[Addr, Addr],
-            Self::Tunnelled => &[Addr],
+            Self::Tunnelled | Self::Confined => &[Addr],
         };
         let data = match self {
             Self::Services | Self::LocalServices | Self::NodePorts | Self::LocalNodePorts | Self::Firewall => {
                 SetData::Verdict
             }
-            Self::NoEndpoints | Self::NoEndpointNodePorts | Self::Hairpin | Self::Tunnelled => SetData::None,
+            Self::NoEndpoints | Self::NoEndpointNodePorts | Self::Hairpin | Self::Tunnelled | Self::Confined => {
+                SetData::None
+            }
             _ => SetData::Value(&[Addr, Port]),
         };
         SetSpec { key, data }
@@ -335,12 +341,20 @@ impl Settings {
         ]
     }
 
-    /// Pod links accept loopback destinations (for node ports on 127.0.0.1), but no pod may send there.
+    /// Pod links accept loopback destinations (for node ports on 127.0.0.1), but no pod may send there. A confined pod may send only
+    /// to pods and Services. IPv6 needs neither rule, since the node responds to neighbour discovery for no pod.
     fn guard(&self) -> Vec<Vec<Expr>> {
         if self.family == Family::Ip6 {
             return Vec::new();
         }
-        vec![[within(Address::Destination, LOOPBACK, true), from_pod(true), vec![Expr::Drop]].concat()]
+        let to_loopback = [within(Address::Destination, LOOPBACK, true), from_pod(true), vec![Expr::Drop]].concat();
+        let mut leaving = from_pod(true);
+        leaving.extend([Expr::Address(Address::Source, 0), Expr::InSet(0, Map::Confined.name().into())]);
+        for range in self.cluster_cidr.into_iter().chain(self.service_cidr) {
+            leaving.extend(within(Address::Destination, range, false));
+        }
+        leaving.push(Expr::Drop);
+        vec![to_loopback, leaving]
     }
 
     /// Before the destination is rewritten: `loadBalancerSourceRanges`.

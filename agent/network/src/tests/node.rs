@@ -85,7 +85,7 @@ impl Host {
                 cni: None,
                 proxy: Some(sender.clone()),
                 overlay: Some(overlay.clone()),
-                repair: Some(repair::start(&config, attached.clone(), Some(sender.informer())).unwrap()),
+                repair: Some(repair::start(&config, attached.clone(), Some(sender.informer()), None).unwrap()),
             };
             (Network::assemble(config, facts, ipam, attached, threads), sender, overlay)
         })

@@ -54,7 +54,7 @@ fn sees(client: &Space, server: &str, source: &str) {
 }
 
 #[test]
-fn a_pod_has_the_routes_of_flannel_and_resolves_no_neighbour() {
+fn a_pod_has_the_routes_of_flannel() {
     if !is_root() {
         return;
     }
@@ -63,13 +63,11 @@ fn a_pod_has_the_routes_of_flannel_and_resolves_no_neighbour() {
     let host = &cluster.hosts[0];
     let (a, _) = host.pod_of_all_families("a", Vec::new());
     let (_b, b_ips) = host.pod_of_all_families("b", Vec::new());
-    assert!(a.command("ip -4 -o address show dev eth0").contains("inet 10.42.1.2/24 "));
+    assert!(a.command("ip -4 -o address show dev eth0").contains("inet 10.42.1.2/24 brd 10.42.1.255 "));
     let ipv4 = [
         "default via 10.42.1.1 dev eth0",
         "10.42.0.0/16 via 10.42.1.1 dev eth0",
-        "10.42.1.0/25 via 10.42.1.1 dev eth0",
         "10.42.1.0/24 dev eth0 proto kernel scope link src 10.42.1.2",
-        "10.42.1.128/25 via 10.42.1.1 dev eth0",
     ];
     assert_eq!(lines(&a, "ip -4 route"), ipv4);
     let ipv6 = a.command("ip -6 route");
@@ -79,8 +77,6 @@ fn a_pod_has_the_routes_of_flannel_and_resolves_no_neighbour() {
     for ip in &b_ips {
         assert_eq!(a.ask(&at(ip, 8080)).unwrap().0, "b");
     }
-    let resolved = a.command("ip neighbour show nud reachable nud stale nud incomplete");
-    assert_eq!(resolved.lines().find(|line| !line.starts_with("fe80:")), None);
 
     in_both_families(&a, &["route add default via GATEWAY dev eth0 table 200"]);
     a.command("ip route add 198.51.100.7 via 10.42.1.1");
@@ -91,6 +87,68 @@ fn a_pod_has_the_routes_of_flannel_and_resolves_no_neighbour() {
     assert_eq!(a.ask(&at(b_ips[0], 8080)).unwrap().0, "b");
     let delay = format!("/proc/sys/net/ipv4/neigh/{}/proxy_delay", names::link("0000f011", "uid-a"));
     assert_eq!(host.node.run(|| std::fs::read_to_string(delay).unwrap()), "0\n");
+}
+
+#[test]
+fn a_pod_that_has_flushed_its_neighbours_finds_them_again() {
+    if !is_root() {
+        return;
+    }
+    let cluster = Cluster::new("0000f10", OverlayBackend::HostGw, Families::Both, 1);
+    cluster.tell_all();
+    let host = &cluster.hosts[0];
+    let (a, a_ips) = host.pod_of_all_families("a", Vec::new());
+    let (_b, b_ips) = host.pod_of_all_families("b", Vec::new());
+    a.command("ip neighbour flush nud all");
+    for (from, to) in a_ips.iter().zip(&b_ips) {
+        sees(&a, &at(to, 8080), &from.to_string());
+    }
+}
+
+#[test]
+fn proxy_arp_is_turned_on_again() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f011");
+    let (a, a_ip) = world.pod("a", Vec::new());
+    let (_b, b_ip) = world.pod("b", Vec::new());
+    world.node.command(&format!("sysctl -w net.ipv4.conf.{}.proxy_arp=0", names::link("0000f011", "uid-a")));
+    sees(&a, &at(b_ip, 8080), &a_ip.to_string());
+}
+
+#[test]
+fn a_pod_whose_default_route_is_another_pod_cannot_leave_the_cluster() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f012");
+    let (pod, ip) = world.pod("a", Vec::new());
+    let (_router, router) = world.pod("router", Vec::new());
+    world.service("a", &format!(r#""type":"NodePort","clusterIP":"10.43.0.50",{TCP_80}"#));
+    world.slice("a", TO_8080, &[(&ip.to_string(), "me")]);
+    let outside = at(CLIENT, 8080);
+    world.client.serve(outside.parse().unwrap(), "outside");
+
+    // A narrower route confines nothing. The hidden client shows that the node has read it.
+    pod.command(&format!("ip route add 192.0.2.0/24 via {router}"));
+    sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
+    sees(&pod, &outside, NODE);
+    pod.command("ip route delete 192.0.2.0/24");
+    sees(&world.client, "192.0.2.1:30080", CLIENT);
+
+    pod.command("ip route delete default");
+    sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
+    pod.command(&format!("ip route add default via {router}"));
+    let list = "nft list set ip coracle-0000f012 confined";
+    until("the pod is confined", || world.node.command(list).contains(&ip.to_string()));
+    assert_eq!(pod.probe(&outside), Err(std::io::ErrorKind::TimedOut));
+    sees(&pod, &at(router, 8080), &ip.to_string());
+    sees(&pod, "10.43.0.50:80", "10.42.0.1");
+    sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
+
+    pod.command("ip route replace default via 10.42.0.1");
+    sees(&pod, &outside, NODE);
 }
 
 #[test]
@@ -202,7 +260,7 @@ fn only_the_notifications_of_pods_ask_for_a_scan() {
         while verdict.is_none() {
             let each = |header: &Header, payload: &[u8]| {
                 if payload.windows(marker.len()).any(|bytes| bytes == marker) {
-                    verdict = Some(may_divert(header, payload, &[]));
+                    verdict = Some(may_divert(header, payload, &[], &BTreeSet::new()));
                 }
             };
             socket.receive(each).unwrap();
@@ -250,7 +308,8 @@ fn the_ingress_proxy_keeps_its_address_with_and_without_translation() {
         return;
     }
     let world = World::new("0000f006");
-    let (_pod, ip) = world.pod("web", Vec::new());
+    let (pod, ip) = world.pod("web", Vec::new());
+    pod.command("ip neighbour flush nud all");
     let user = coracle_common::ingress::USER_ID;
     for (is_translated, source) in [(false, NODE), (true, "10.42.0.0")] {
         world.proxy.send(Input::IngressTranslation(is_translated));
