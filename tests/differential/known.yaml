@@ -55,6 +55,9 @@
 - reason: &timing Controllers lack upstream's rate limit, so their writes can appear sooner or later.
   class: "kubectl describe (pod p|deployment web|hpa web|job once): output differs"
 - {reason: *timing, class: code 40(3|4) .* → 40(3|4) .*, kind: /api/v1/namespaces/short/configmaps}
+- reason: *timing
+  class: metadata\.finalizers (extra|missing)
+  kind: PersistentVolumeClaim
 - reason: "ValidatingAdmissionPolicy: the response to the write already has the status."
   class: status\.(observedGeneration|typeChecking) extra
   kind: ValidatingAdmissionPolicy
@@ -76,3 +79,11 @@
   class: "(message:|cause) .*"
   upstream: '.*(Key: /registry/|in scheme "pkg/).*'
 - {reason: *wording, class: causes in another order}
+- reason: &causes "Wording of errors: both refuse the object, but with a different number of causes."
+  class: 'cause spec\.template\.spec\.containers\[\]\.volumeMounts\[\]\.name: Not found: .* → none'
+  kind: StatefulSet
+  request: PUT \S+ \(spec\.volumeClaimTemplates.*
+- reason: *causes
+  class: 'cause extra metadata\.labels: Invalid value: .*'
+  kind: Job
+  request: POST \S+ \(metadata\.name bad value\).*
