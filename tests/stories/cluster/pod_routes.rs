@@ -112,7 +112,7 @@ fn a_pod_routes_through_its_gateway_and_keeps_its_clients_and_policies_with_a_tu
         [(0, "vpn"), (0, "near"), (agent, "far")].map(|(host, name)| WebPod::start(&cluster, host, name));
     let routes = vpn.ip_command("route");
     let subnet = format!("10.42.0.0/24 dev eth0 proto kernel scope link src {}", vpn.ip);
-    let of_flannel = ["default via 10.42.0.1 dev eth0", "10.42.0.0/16 via 10.42.0.1 dev eth0", subnet.as_str()];
+    let of_flannel = ["default via 10.42.0.1 dev eth0", subnet.as_str(), "10.42.0.0/16 via 10.42.0.1 dev eth0"];
     assert_eq!(routes.lines().map(str::trim).collect::<Vec<_>>(), of_flannel);
     vpn.ip_command("route add 10.43.0.0/16 via 10.42.0.1");
     vpn.ip_command("route add default via 10.42.0.1 dev eth0 table 200");
