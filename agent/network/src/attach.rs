@@ -3,9 +3,11 @@
 //! The pod sees what it would under Flannel, on which VPN clients rely: the node's range as its subnet, and routes to the cluster
 //! and to everything else through the [gateway]. The node has a route to the pod's address by its end.
 //!
-//! There is no bridge, so the node forwards between the pods of a subnet too. With IPv4 it responds to ARP for every address that it
-//! has a route to. IPv6 has no such proxy, so two more specific routes lead the subnet through the gateway. Both ends know each
-//! other's hardware address from the start.
+//! There is no bridge. Two more specific routes lead the subnet through the gateway too, and both ends know each other's hardware
+//! address, so no packet waits for ARP or neighbour discovery, and pods cannot fill the kernel's table of neighbours.
+//!
+//! With IPv4 those two routes are in the local table, because scripts take the first route of the main table for the subnet. A
+//! runtime that copies only the main table, such as gVisor, relies on the node's proxy ARP instead.
 //!
 //! The probes of `coracle status` and sandboxes of previous releases have no subnet, but only a default route through a
 //! link-local gateway. Both kinds look the same to the node.
@@ -217,18 +219,21 @@ fn pod_side(link: &PodLink) -> Result<Vec<IpAddr>, NetlinkError> {
 /// The ingress proxy sends from the first address of the subnet, so the pod's kernel must treat that as any other.
 fn with_subnet(batch: &mut Batch, link: &PodLink, device: u32, ip: IpAddr, subnet: IpNet) {
     let gateway = gateway::address(subnet);
+    let halves = subnet.subnets(subnet.prefix_len() + 1).into_iter().flatten();
     if ip.is_ipv4() {
         batch.add_address_with_broadcast(device, IpNet::new_assert(ip, subnet.prefix_len()));
         // It is a broadcast address before Linux 5.14, and proxy ARP does not respond for it.
         batch.delete_broadcast_route(device, subnet.network());
-        batch.add_unlisted_route(device, subnet.network(), gateway);
+        for half in halves {
+            batch.add_unlisted_route(device, half, gateway);
+        }
     } else {
         // With the subnet's prefix, a pod that forwards would claim it as the anycast address of routers (RFC 4291 section 2.6.1).
         batch.add_address(device, IpNet::from(ip), SCOPE_UNIVERSE);
         batch.add_plain_route(device, subnet, None);
         // IPv6 accepts a next hop only if its most specific route is on the link.
         batch.add_plain_route(device, IpNet::from(gateway), None);
-        for half in subnet.subnets(subnet.prefix_len() + 1).into_iter().flatten() {
+        for half in halves {
             batch.add_plain_route(device, half, Some(gateway));
         }
     }

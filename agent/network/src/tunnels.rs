@@ -38,6 +38,9 @@ use super::{gateway, proxy};
 const REMOTE_CLIENTS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1))];
 
+/// A pod can have any number of routes. Only so many are searched for one through another pod.
+const SEARCHED_ROUTES: usize = 1000;
+
 /// A pod can change its routes without end. The pause after a scan is so many times as long as the scan …
 const PAUSE_FACTOR: u32 = 100;
 /// … within these limits.
@@ -62,6 +65,7 @@ pub(crate) struct Tunnels {
     proxy: Informer<proxy::Input>,
     recorder: Option<Recorder>,
     /// The gateways of the pods at the last scan. A new route through any other address causes a scan.
+    /// The set is empty while a pod is confined, because a new default route through the gateway releases it.
     gateways: Arc<Mutex<BTreeSet<IpAddr>>>,
     /// What the service proxy was last sent.
     diverted: Diverted,
@@ -134,6 +138,9 @@ impl Tunnels {
                 self.report(pod, diversion);
             }
             self.publish(found.into_iter().map(|(pod, diversion)| (pod.netns, diversion)).gather());
+            if self.diverted.values().any(|pod| pod.confined.is_some()) {
+                self.gateways.lock().clear();
+            }
         } else {
             tracing::warn!("failed to run the thread that reads the routes of pods");
         }
@@ -171,7 +178,6 @@ impl Diversion {
         let leads_to_pod =
             |hop: &NextHop| hop.device == link.index && hop.via.is_some_and(|via| is_other_pod(pod, via));
         let is_direct = |hop: Option<NextHop>| hop.is_some_and(|hop| hop.device == link.index && !leads_to_pod(&hop));
-        found.via_pod = socket.find_next_hop(leads_to_pod)?.and_then(|hop| hop.via);
         for (ip, subnet) in pod.link.ips_in_subnets() {
             let mut responds_to_all = true;
             for client in clients.iter().filter(|client| client.is_ipv4() == ip.is_ipv4() && !client.is_loopback()) {
@@ -187,6 +193,9 @@ impl Diversion {
                 found.confined = Some(ip);
                 found.via_pod = hop.via;
             }
+        }
+        if found.via_pod.is_none() {
+            found.via_pod = socket.find_next_hop(SEARCHED_ROUTES, leads_to_pod)?.and_then(|hop| hop.via);
         }
         Ok(found)
     }
@@ -205,9 +214,10 @@ impl Diversion {
     }
 }
 
-/// Whether `ip` is in the ranges of pods, and neither this pod's address nor its gateway.
+/// Whether `ip` is in the ranges of pods, and neither this pod's address nor its gateway. A pod of a former range has no
+/// subnet, so its gateway is unknown.
 fn is_other_pod(pod: &AttachedPod, ip: IpAddr) -> bool {
     let is_gateway = pod.link.subnets.iter().any(|subnet| gateway::address(*subnet) == ip);
     let is_in_cluster = pod.link.cluster_cidrs.iter().any(|range| range.contains(&ip));
-    is_in_cluster && !is_gateway && !pod.link.ips.contains(&ip)
+    is_in_cluster && !pod.link.subnets.is_empty() && !is_gateway && !pod.link.ips.contains(&ip)
 }

@@ -250,10 +250,20 @@ impl Socket {
 
     /// Sends one request and hands every answer (type, payload after the netlink header) to `each`. Ends with the
     /// dump's end, or with the one answer when `request` is no dump. Returns false when the state changed meanwhile.
-    pub fn dump(&mut self, request: &mut Batch, mut each: impl FnMut(u16, &[u8])) -> Result<bool, NetlinkError> {
+    pub fn dump(&mut self, request: &mut Batch, each: impl FnMut(u16, &[u8])) -> Result<bool, NetlinkError> {
+        self.dump_at_most(usize::MAX, request, each)
+    }
+
+    /// As [`Self::dump`], but it ends after `left` answers. The socket cannot be used again if the kernel has more.
+    fn dump_at_most(
+        &mut self,
+        mut left: usize,
+        request: &mut Batch,
+        mut each: impl FnMut(u16, &[u8]),
+    ) -> Result<bool, NetlinkError> {
         let first = self.send(request)?;
         let (mut done, mut consistent, mut refusal) = (false, true, None);
-        while !done {
+        while !done && left > 0 {
             self.receive(|header, payload| {
                 if header.answers(first, 0).is_none() {
                     return;
@@ -269,7 +279,11 @@ impl Socket {
                             refusal = Some(Refusal { index: 0, step: request.step(0), errno, text });
                         }
                     }
-                    kind => each(kind, payload),
+                    _ if left == 0 => {}
+                    kind => {
+                        left -= 1;
+                        each(kind, payload);
+                    }
                 }
             })?;
         }

@@ -334,12 +334,13 @@ impl Batch {
         });
     }
 
-    /// Adds a route to one IPv4 address to the local table, which precedes all others and which `ip route` does not print.
-    pub fn add_unlisted_route(&mut self, device: u32, to: IpAddr, via: IpAddr) {
+    /// Adds an IPv4 route to the local table, which precedes all others and which `ip route` does not print.
+    pub fn add_unlisted_route(&mut self, device: u32, to: IpNet, via: IpAddr) {
+        let (address, bits) = (to.network(), to.prefix_len());
         self.push("add the route", &[], RTM_NEWROUTE, CREATE | REPLACE | ACK, |message| {
-            message.raw(&[family(to), 32, 0, 0, RT_TABLE_LOCAL, ROUTE_PROTOCOL, SCOPE_UNIVERSE, RTN_UNICAST]);
+            message.raw(&[family(address), bits, 0, 0, RT_TABLE_LOCAL, ROUTE_PROTOCOL, SCOPE_UNIVERSE, RTN_UNICAST]);
             message.raw(&RTNH_F_ONLINK.to_ne_bytes());
-            message.attr(RTA_DST, &octets(to));
+            message.attr(RTA_DST, &octets(address));
             message.attr_u32(RTA_OIF, device);
             message.attr(RTA_GATEWAY, &octets(via));
         });
@@ -445,12 +446,16 @@ impl Socket {
         Ok(found)
     }
 
-    /// The first next hop that is `wanted`, among the routes of all tables.
-    pub fn find_next_hop(&mut self, wanted: impl Fn(&NextHop) -> bool) -> Result<Option<NextHop>, NetlinkError> {
+    /// The first next hop that is `wanted`, among the first `limit` routes of all tables.
+    pub fn find_next_hop(
+        mut self,
+        limit: usize,
+        wanted: impl Fn(&NextHop) -> bool,
+    ) -> Result<Option<NextHop>, NetlinkError> {
         let mut batch = Batch::new();
         batch.push("list the routes", &[], RTM_GETROUTE, DUMP, |message| message.raw(&[0; 12]));
         let mut found = None;
-        self.dump(&mut batch, |_, payload| found = found.or_else(|| next_hop(payload).filter(&wanted)))?;
+        self.dump_at_most(limit, &mut batch, |_, payload| found = found.or_else(|| next_hop(payload).filter(&wanted)))?;
         Ok(found)
     }
 

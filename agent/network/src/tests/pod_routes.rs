@@ -3,6 +3,7 @@
 use super::cluster::{Cluster, Families, at, can_vxlan};
 use super::*;
 use crate::netlink::changes::ROUTING_GROUPS;
+use crate::netlink::route::NextHop;
 use crate::netlink::rule::may_divert;
 use crate::netlink::{Header, Socket};
 
@@ -54,7 +55,7 @@ fn sees(client: &Space, server: &str, source: &str) {
 }
 
 #[test]
-fn a_pod_has_the_routes_of_flannel() {
+fn a_pod_has_the_routes_of_flannel_and_resolves_no_neighbour() {
     if !is_root() {
         return;
     }
@@ -77,6 +78,8 @@ fn a_pod_has_the_routes_of_flannel() {
     for ip in &b_ips {
         assert_eq!(a.ask(&at(ip, 8080)).unwrap().0, "b");
     }
+    let resolved = a.command("ip neighbour show nud reachable nud stale nud incomplete");
+    assert_eq!(resolved.lines().find(|line| !line.starts_with("fe80:")), None);
 
     in_both_families(&a, &["route add default via GATEWAY dev eth0 table 200"]);
     a.command("ip route add 198.51.100.7 via 10.42.1.1");
@@ -113,6 +116,7 @@ fn proxy_arp_is_turned_on_again() {
     let world = World::new("0000f011");
     let (a, a_ip) = world.pod("a", Vec::new());
     let (_b, b_ip) = world.pod("b", Vec::new());
+    a.command("ip route flush table local via 10.42.0.1");
     world.node.command(&format!("sysctl -w net.ipv4.conf.{}.proxy_arp=0", names::link("0000f011", "uid-a")));
     sees(&a, &at(b_ip, 8080), &a_ip.to_string());
 }
@@ -139,7 +143,7 @@ fn a_pod_whose_default_route_is_another_pod_cannot_leave_the_cluster() {
 
     pod.command("ip route delete default");
     sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
-    pod.command(&format!("ip route add default via {router}"));
+    pod.command(&format!("ip route add default via {router} metric 10"));
     let list = "nft list set ip coracle-0000f012 confined";
     until("the pod is confined", || world.node.command(list).contains(&ip.to_string()));
     assert_eq!(pod.probe(&outside), Err(std::io::ErrorKind::TimedOut));
@@ -147,8 +151,27 @@ fn a_pod_whose_default_route_is_another_pod_cannot_leave_the_cluster() {
     sees(&pod, "10.43.0.50:80", "10.42.0.1");
     sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
 
-    pod.command("ip route replace default via 10.42.0.1");
+    pod.command("ip route add default via 10.42.0.1");
     sees(&pod, &outside, NODE);
+}
+
+#[test]
+fn the_search_for_a_next_hop_reads_a_limited_number_of_routes() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f013");
+    let (pod, _) = world.pod("a", Vec::new());
+    let read = pod.run(|| {
+        let read = std::cell::Cell::new(0);
+        let count = |_: &NextHop| {
+            read.set(read.get() + 1);
+            false
+        };
+        assert_eq!(Socket::route().unwrap().find_next_hop(2, count).unwrap(), None);
+        read.get()
+    });
+    assert_eq!(read, 2);
 }
 
 #[test]
