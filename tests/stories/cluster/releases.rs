@@ -298,6 +298,7 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
     }
     let version = cluster_version(&cluster);
     let previous_minor = served::minor(&cluster);
+    served::forget_strict_validation(&cluster);
     let kubeconfig = cluster.hosts[0].coracle(&["kubeconfig", "--user=colleague"]).unwrap();
     let token = kubeconfig.lines().find_map(|line| line.trim().strip_prefix("token: ")).unwrap();
     let load = Load::start(&cluster, 2, &[client]);

@@ -22,6 +22,7 @@ const OLD_AGENT: &str = "a3";
 fn a_cluster_of_the_previous_release_is_upgraded_rolled_back_upgraded_and_finalized() {
     let mut fleet = Fleet::published_by(Publisher::after(super::previous_binary()));
     let release = fleet.publisher.release("0.2.0");
+    served::forget_strict_validation(&fleet.cluster);
     stored::create(&fleet.cluster);
     let resources = stored::resources(&fleet.cluster);
     let mut inventory = Inventory::of(&fleet.cluster);

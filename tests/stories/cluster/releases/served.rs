@@ -110,11 +110,24 @@ pub fn minor(cluster: &Cluster) -> u32 {
     version["minor"].as_str().unwrap().parse().unwrap()
 }
 
+/// Creates a pod with leading zeros in an address, as a dry run.
+fn try_leading_zeros(cluster: &Cluster, server: usize, flags: &[&str]) -> Result<String, String> {
+    let overrides = format!(r#"--overrides={{"spec": {LEADING_ZEROS}}}"#);
+    let legacy = ["run", "legacy", "--image=coracle.local/hello", "--dry-run=server", overrides.as_str()];
+    cluster.kubectl(server, &[&legacy[..], flags].concat())
+}
+
+/// Makes a new cluster accept what one that began with the emulated release may have stored.
+pub fn forget_strict_validation(cluster: &Cluster) {
+    cluster.kubectl(0, &["annotate", "namespace", "kube-system", "defaults.coracle.io/strict-validation-"]).unwrap();
+    for server in cluster.servers() {
+        assert_eventually!(60, "validation is lenient", try_leading_zeros(cluster, server, &[]));
+    }
+}
+
 /// Every server of an upgraded cluster behaves as this minor version of Kubernetes.
 pub fn assert_serves(cluster: &Cluster, minor: u32) {
     let is_new = minor == kubernetes::MINOR;
-    let overrides = format!(r#"--overrides={{"spec": {LEADING_ZEROS}}}"#);
-    let legacy = ["run", "legacy", "--image=coracle.local/hello", "--dry-run=server", overrides.as_str()];
     for server in cluster.servers() {
         assert_eventually!(60, format!("{} serves 1.{minor}", cluster.hosts[server].name), {
             let version = read(cluster, server, "/version")?;
@@ -126,9 +139,9 @@ pub fn assert_serves(cluster: &Cluster, minor: u32) {
             wrong.retain(|(_, is_shown)| *is_shown != is_new);
             if wrong.is_empty() { Ok(()) } else { Err(format!("{wrong:?}")) }
         });
-        cluster.kubectl(server, &legacy).expect("an address with leading zeros is accepted");
+        try_leading_zeros(cluster, server, &[]).expect("an address with leading zeros is accepted");
         if is_new {
-            let warnings = cluster.kubectl(server, &[&legacy[..], &["--warnings-as-errors"]].concat()).unwrap_err();
+            let warnings = try_leading_zeros(cluster, server, &["--warnings-as-errors"]).unwrap_err();
             assert!(warnings.contains("must not have leading 0s"), "{warnings}");
         }
     }
