@@ -36,6 +36,11 @@
   pods: volume-image
   keys: outcome state
   coracle: terminated Completed 0
+- reason: The compared containerd ignores the subPath of an image volume, and shows the whole image.
+  pods: volume-image
+  keys: output text
+  reference: .*\|bin\|etc\|.*
+  coracle: .*\|seed
 - reason: containerd can miss an out-of-memory kill with cgroup v1.
   pods: out-of-memory(-child)?|volume-memory-full
   keys: outcome state
@@ -75,6 +80,11 @@
   keys: (status|event|error) message .*
   reference: .*(containerd (task|container)|OCI runtime|failed to generate container|failed to pull and unpack image).*
   coracle: (?!\(absent\)).*
+- reason: Timing decides whether the server closes the connection before the probe's timeout.
+  pods: probe-request
+  keys: event message Warning Unhealthy
+  reference: .*(EOF|deadline exceeded).*
+  coracle: .*(EOF|deadline exceeded).*
 - reason: A gRPC probe that is refused fails at once.
   pods: probe-grpc-closed
   keys: event message Warning Unhealthy

@@ -18,6 +18,8 @@ def differences(reference, ours, ignored):
             # A different outcome explains the rest of that container and of the pod, and a missing event its text.
             follows = diverged and part in diverged | {""} and kind != "outcome" and not (part and kind == "status message")
             follows = follows or kind == "event message" and None in values
+            if kind == "events":
+                values = tuple(side[name].get(("event message", part, key)) for side in (reference, ours))
             if not follows and not (ignored and re.search(ignored, f"{kind} {key}")):
                 found[kind, key, *values].append((name, part))
     return found
