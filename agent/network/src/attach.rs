@@ -4,10 +4,10 @@
 //! and to everything else through the [gateway]. The node has a route to the pod's address by its end.
 //!
 //! There is no bridge. Two more specific routes lead the subnet through the gateway too, and both ends know each other's hardware
-//! address, so no packet waits for ARP or neighbour discovery, and pods cannot fill the kernel's table of neighbours.
+//! address, so ordinary traffic neither waits for ARP or neighbour discovery nor fills the kernel's table of neighbours.
 //!
-//! With IPv4 those two routes are in the local table, because scripts take the first route of the main table for the subnet. A
-//! runtime that copies only the main table, such as gVisor, relies on the node's proxy ARP instead.
+//! With IPv4 those two routes have a table of their own, because scripts take the first route of the main table for the subnet.
+//! Whatever uses only the main table, as gVisor and wg-quick do, relies on the node's proxy ARP instead.
 //!
 //! The probes of `coracle status` and sandboxes of previous releases have no subnet, but only a default route through a
 //! link-local gateway. Both kinds look the same to the node.
@@ -224,9 +224,8 @@ fn with_subnet(batch: &mut Batch, link: &PodLink, device: u32, ip: IpAddr, subne
         batch.add_address_with_broadcast(device, IpNet::new_assert(ip, subnet.prefix_len()));
         // It is a broadcast address before Linux 5.14, and proxy ARP does not respond for it.
         batch.delete_broadcast_route(device, subnet.network());
-        for half in halves {
-            batch.add_unlisted_route(device, half, gateway);
-        }
+        batch.add_neighbour(device, subnet.network(), link.node_mac);
+        batch.route_unlisted(halves, device, gateway);
     } else {
         // With the subnet's prefix, a pod that forwards would claim it as the anycast address of routers (RFC 4291 section 2.6.1).
         batch.add_address(device, IpNet::from(ip), SCOPE_UNIVERSE);

@@ -115,9 +115,26 @@ impl Tunnels {
 
     /// Reads the routes of `pods`, and notifies the service proxy of a change.
     pub(crate) fn scan(&mut self, pods: &Attached, node_ips: &[IpAddr]) {
+        let had_confined_pod = self.has_confined_pod();
+        self.scan_once(pods, node_ips);
+        if self.has_confined_pod() && !had_confined_pod {
+            self.gateways.lock().clear();
+            // Until now, a default route that releases the pod has counted as an initial one.
+            self.scan_once(pods, node_ips);
+        }
+    }
+
+    fn has_confined_pod(&self) -> bool {
+        self.diverted.values().any(|pod| pod.confined.is_some())
+    }
+
+    fn scan_once(&mut self, pods: &Attached, node_ips: &[IpAddr]) {
         self.is_reported.store(false, Ordering::SeqCst);
         let pods: Vec<AttachedPod> = pods.lock().values().cloned().collect();
-        *self.gateways.lock() = pods.iter().flat_map(|pod| &pod.link.subnets).copied().map(gateway::address).gather();
+        if !self.has_confined_pod() {
+            let subnets = pods.iter().flat_map(|pod| &pod.link.subnets);
+            *self.gateways.lock() = subnets.copied().map(gateway::address).gather();
+        }
         let began = Instant::now();
         let clients = [node_ips, &REMOTE_CLIENTS].concat();
         let read = move || {
@@ -138,9 +155,6 @@ impl Tunnels {
                 self.report(pod, diversion);
             }
             self.publish(found.into_iter().map(|(pod, diversion)| (pod.netns, diversion)).gather());
-            if self.diverted.values().any(|pod| pod.confined.is_some()) {
-                self.gateways.lock().clear();
-            }
         } else {
             tracing::warn!("failed to run the thread that reads the routes of pods");
         }

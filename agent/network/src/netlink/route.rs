@@ -334,18 +334,6 @@ impl Batch {
         });
     }
 
-    /// Adds an IPv4 route to the local table, which precedes all others and which `ip route` does not print.
-    pub fn add_unlisted_route(&mut self, device: u32, to: IpNet, via: IpAddr) {
-        let (address, bits) = (to.network(), to.prefix_len());
-        self.push("add the route", &[], RTM_NEWROUTE, CREATE | REPLACE | ACK, |message| {
-            message.raw(&[family(address), bits, 0, 0, RT_TABLE_LOCAL, ROUTE_PROTOCOL, SCOPE_UNIVERSE, RTN_UNICAST]);
-            message.raw(&RTNH_F_ONLINK.to_ne_bytes());
-            message.attr(RTA_DST, &octets(address));
-            message.attr_u32(RTA_OIF, device);
-            message.attr(RTA_GATEWAY, &octets(via));
-        });
-    }
-
     /// Makes an IPv4 address an ordinary one if the kernel takes it for a broadcast address.
     pub fn delete_broadcast_route(&mut self, device: u32, ip: IpAddr) {
         self.push("remove the broadcast route", &[libc::ESRCH], RTM_DELROUTE, ACK, |message| {

@@ -37,6 +37,8 @@ const RTN_UNICAST: u8 = 1;
 const RTPROT_KERNEL: u8 = 2;
 const RT_TABLE_MAIN: u8 = 254;
 const RT_TABLE_LOCAL: u8 = 255;
+/// Holds the routes of [`Batch::route_unlisted`].
+const UNLISTED_TABLE: u8 = ROUTE_PROTOCOL + 1;
 /// Of the kernel's own rule that looks up the main table.
 const MAIN_PRIORITY: u32 = 32_766;
 
@@ -108,6 +110,26 @@ impl Batch {
         self.push("add the routing rule", tolerate, RTM_NEWRULE, CREATE | EXCL | ACK, |message| {
             message.raw(&[family, 0, bits, 0, TABLE, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
             message.attr(FRA_SRC, &octets(source));
+            message.attr_u32(FRA_PRIORITY, MAIN_PRIORITY - 1);
+        });
+    }
+
+    /// Sends IPv4 `ranges` to `gateway` through a table that `ip route` does not print, if the kernel has policy routing. The table
+    /// comes just before the main one, so the rules of other programs, such as transparent proxies, take precedence.
+    pub fn route_unlisted(&mut self, ranges: impl Iterator<Item = IpNet>, device: u32, gateway: IpAddr) {
+        let family = super::route::family(gateway);
+        let tolerate = &[libc::EEXIST, libc::EOPNOTSUPP, libc::EAFNOSUPPORT];
+        for to in ranges {
+            self.push("add the route", tolerate, RTM_NEWROUTE, CREATE | EXCL | ACK, |message| {
+                message.raw(&[family, to.prefix_len(), 0, 0, UNLISTED_TABLE, ROUTE_PROTOCOL, 0, RTN_UNICAST]);
+                message.raw(&RTNH_F_ONLINK.to_ne_bytes());
+                message.attr(RTA_DST, &octets(to.network()));
+                message.attr_u32(RTA_OIF, device);
+                message.attr(RTA_GATEWAY, &octets(gateway));
+            });
+        }
+        self.push("add the routing rule", tolerate, RTM_NEWRULE, CREATE | EXCL | ACK, |message| {
+            message.raw(&[family, 0, 0, 0, UNLISTED_TABLE, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
             message.attr_u32(FRA_PRIORITY, MAIN_PRIORITY - 1);
         });
     }
@@ -227,7 +249,7 @@ pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet], gateway
         RTM_DELADDR => {
             address(payload).is_some_and(|(_, lost)| !pod_ranges.iter().any(|range| range.contains(&lost.addr())))
         }
-        RTM_NEWRULE | RTM_DELRULE => true,
+        RTM_NEWRULE | RTM_DELRULE => payload.get(4) != Some(&UNLISTED_TABLE),
         RTM_NEWROUTE | RTM_DELROUTE => {
             let is_automatic =
                 payload.get(5).is_some_and(|protocol| [RTPROT_KERNEL, ROUTE_PROTOCOL].contains(protocol));

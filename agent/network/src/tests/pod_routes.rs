@@ -109,6 +109,21 @@ fn a_pod_that_has_flushed_its_neighbours_finds_them_again() {
 }
 
 #[test]
+fn the_rules_of_a_transparent_proxy_apply_to_clients_on_the_same_node() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f014");
+    let (pod, _) = world.pod("a", Vec::new());
+    pod.command("ip rule add fwmark 1337 table 133");
+    pod.command("ip route add local default dev lo table 133");
+    for client in ["10.42.0.0", "10.42.0.1", "10.42.0.200"] {
+        let route = pod.command(&format!("ip route get {client} mark 1337"));
+        assert!(route.starts_with(&format!("local {client} dev lo")), "{route}");
+    }
+}
+
+#[test]
 fn proxy_arp_is_turned_on_again() {
     if !is_root() {
         return;
@@ -116,7 +131,7 @@ fn proxy_arp_is_turned_on_again() {
     let world = World::new("0000f011");
     let (a, a_ip) = world.pod("a", Vec::new());
     let (_b, b_ip) = world.pod("b", Vec::new());
-    a.command("ip route flush table local via 10.42.0.1");
+    a.command("ip rule delete priority 32765");
     world.node.command(&format!("sysctl -w net.ipv4.conf.{}.proxy_arp=0", names::link("0000f011", "uid-a")));
     sees(&a, &at(b_ip, 8080), &a_ip.to_string());
 }
