@@ -27,8 +27,10 @@ def stage(disabled):
 def apply(api, item, owner_kind, owner_namespace, owner_name):
     owner = {"id": "", "owner-gvk": owner_kind, "owner-name": owner_name, "owner-namespace": owner_namespace}
     metadata = item["metadata"]
-    metadata.setdefault("labels", {})[f"{MARK}/hash"] = hashlib.sha1("".join(owner.values()).encode()).hexdigest()
-    metadata.setdefault("annotations", {}).update({f"{MARK}/{key}": value for key, value in owner.items()})
+    # The maps are replaced, because a YAML alias may share them with a selector or a template.
+    digest = hashlib.sha1("".join(owner.values()).encode()).hexdigest()
+    metadata["labels"] = metadata.get("labels", {}) | {f"{MARK}/hash": digest}
+    metadata["annotations"] = metadata.get("annotations", {}) | {f"{MARK}/{key}": value for key, value in owner.items()}
     applied = base64.b64encode(gzip.compress(compact(item).encode(), mtime=0)).decode().rstrip("=")
     metadata["annotations"][f"{MARK}/applied"] = applied
     collection = api.collection(item)
