@@ -264,6 +264,22 @@ mod tests {
     }
 
     #[test]
+    fn a_range_is_given_while_another_instance_is_purged() {
+        let dir = tempfile::tempdir().unwrap();
+        let ranges = HostIdRanges::beside(&dir.path().join("instance"));
+        std::thread::scope(|scope| {
+            let taking = scope.spawn(|| {
+                for _ in 0..2000 {
+                    ranges.take(&dir.path().join("ended-pod")).unwrap();
+                }
+            });
+            while !taking.is_finished() {
+                ranges.tidy();
+            }
+        });
+    }
+
+    #[test]
     fn the_next_free_range_is_found_around_the_end_and_none_beyond_the_bound() {
         let mut taken: BTreeSet<u32> = [RANGES - 1, 0].into();
         assert_eq!(free(&taken, RANGES - 1), Some(1));

@@ -124,6 +124,39 @@ fn the_rules_of_a_transparent_proxy_apply_to_clients_on_the_same_node() {
 }
 
 #[test]
+fn a_narrower_route_of_the_pod_applies_within_its_subnet() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f015");
+    let (pod, _) = world.pod("a", Vec::new());
+    add_tunnel_link(&pod);
+    pod.command("ip route add 10.42.0.9/32 dev tun0");
+    assert!(pod.command("ip route get 10.42.0.9").contains("dev tun0"));
+    assert!(pod.command("ip route get 10.42.0.10").contains("via 10.42.0.1 "));
+}
+
+#[test]
+fn only_the_nodes_side_is_repaired_for_a_pod_with_its_own_network_stack() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f016");
+    let [(first, ip), (second, _)] = ["a", "b"].map(|name| world.pod(name, Vec::new()));
+    // This is how gVisor takes a link over.
+    first.command("ip address flush dev eth0");
+    second.command("ip address flush dev eth0");
+
+    world.node.command(&format!("ip route delete {ip}"));
+    until("the route is back", || world.node.command(&format!("ip route show {ip}")).contains("src 10.42.0.1"));
+    assert!(!first.command("ip address show dev eth0").contains("inet "));
+
+    let setting = format!("net.ipv4.conf.{}.proxy_arp", names::link("0000f016", "uid-b"));
+    world.node.command(&format!("sysctl -w {setting}=0"));
+    until("proxy ARP is back", || world.node.command(&format!("sysctl -n {setting}")).trim() == "1");
+}
+
+#[test]
 fn proxy_arp_is_turned_on_again() {
     if !is_root() {
         return;

@@ -18,6 +18,26 @@ fn shims(node: &Node) -> Vec<i32> {
     found
 }
 
+pub async fn stopping_a_sandbox_does_not_disturb_the_start_of_another_in_its_class() {
+    let node = Node::new().await;
+    let stopped = node.runtime.run_pod_sandbox(&node.pod()).await.unwrap();
+    node.runtime.stop_pod_sandbox(&stopped).await.unwrap();
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(3);
+    let runtime = node.runtime.clone();
+    let stopping = tokio::spawn(async move {
+        while std::time::Instant::now() < deadline {
+            runtime.stop_pod_sandbox(&stopped).await.unwrap();
+        }
+    });
+    // The fake network has few addresses.
+    for _ in (0..200).take_while(|_| !stopping.is_finished()) {
+        let sandbox = node.runtime.run_pod_sandbox(&node.pod()).await.unwrap();
+        node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
+    }
+    stopping.await.unwrap();
+    assert!(node.cgroups().iter().any(|path| path.ends_with("kubepods/burstable")), "the class is gone");
+}
+
 pub async fn what_cannot_start_says_why() {
     let node = Node::new().await;
     let sandbox = node.runtime.run_pod_sandbox(&node.pod()).await.unwrap();

@@ -49,6 +49,7 @@ stories![
     streams::commands_have_streams,
     streams::logs_rotate_and_long_lines_are_cut,
     faults::what_cannot_start_says_why,
+    faults::stopping_a_sandbox_does_not_disturb_the_start_of_another_in_its_class,
     faults::out_of_memory_is_told,
     faults::a_new_agent_finds_running_pods,
     faults::what_a_killed_agent_had_mounted_is_not_emptied,
