@@ -61,6 +61,10 @@
 - reason: "ValidatingAdmissionPolicy: the response to the write already has the status."
   class: status\.(observedGeneration|typeChecking) extra
   kind: ValidatingAdmissionPolicy
+- reason: "A new CustomResourceDefinition: its conditions are an empty list."
+  class: status\.conditions (extra|differs)
+  kind: CustomResourceDefinition|.*/customresourcedefinitions.*
+  ours: '\[\]'
 
 # Other responses
 - reason: &program It is a different program.

@@ -77,6 +77,16 @@ pub(super) async fn define(h: &Harness, definition: Value) {
 }
 
 #[tokio::test]
+async fn a_new_definition_has_a_list_of_conditions_for_kubectl_to_wait_on() {
+    let h = Harness::new();
+    let (_, created) = h.post(DEFINITIONS, definition()).await;
+    assert_eq!(created["status"]["conditions"], json!([]));
+    let labels = json!({"metadata": {"labels": {"a": "b"}}});
+    let (_, patched) = h.send("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), &MERGE, labels).await;
+    assert_eq!(patched["status"]["conditions"], json!([]));
+}
+
+#[tokio::test]
 async fn observed_generations_are_kept_from_1_36_on() {
     let conditions = json!([{"type": "Checked", "status": "True", "observedGeneration": 1}]);
     let patch = json!({"status": {"observedGeneration": 1, "conditions": conditions}});

@@ -26,7 +26,8 @@ pub static DEFINITION: Strategy = Strategy {
     gated: &[Gated::new("status", &["observedGeneration", "conditions[].observedGeneration"]).until(36)],
     prepare_create: |_, new| {
         let stored = storage_version(new).map(|version| [version]);
-        new["status"] = json!({ "storedVersions": stored });
+        // With null, as upstream has it, `kubectl wait` fails if it comes before the first condition.
+        new["status"] = json!({ "conditions": [], "storedVersions": stored });
     },
     prepare_update: |context, new, _| {
         approval::set_condition(new);

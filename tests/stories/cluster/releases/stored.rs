@@ -23,7 +23,9 @@ pub fn create(cluster: &Cluster) {
     let manifests = std::fs::read_to_string(OBJECTS).unwrap();
     let (builtin, custom) = manifests.rsplit_once("---\n").unwrap();
     cluster.apply(0, builtin);
-    cluster.kubectl(0, &["wait", "--for=condition=Established", "crd/gauges.example.test", "--timeout=120s"]).unwrap();
+    // In earlier releases the conditions of a new definition are null, on which kubectl fails instead of waiting.
+    let wait = ["wait", "--for=condition=Established", "crd/gauges.example.test"];
+    assert_eventually!(120, "the definition is established", cluster.kubectl(0, &wait));
     cluster.apply(0, custom);
 }
 
