@@ -208,17 +208,6 @@ impl Hierarchy {
         result
     }
 
-    /// Removes the cgroups between `path` and `top` as far as they are empty.
-    pub fn remove_empty_above(&self, path: &str, top: &str) {
-        let mut path = Path::new(path);
-        while let Some(above) = path.parent().filter(|above| above.starts_with(top) && *above != Path::new(top)) {
-            for folder in self.folders(&above.to_string_lossy()) {
-                let _ = fs::remove_dir(folder);
-            }
-            path = above;
-        }
-    }
-
     /// How often the kernel killed a process in this cgroup because its memory limit was reached.
     pub fn oom_kills(&self, path: &str) -> u64 {
         let Some(folder) = self.folder("memory", path) else { return 0 };

@@ -91,7 +91,7 @@ impl Requests {
         for (path, min) in above.map(|path| (path, all)).chain([(burstable.as_str(), 0)]) {
             let mut resources = LinuxContainerResources::default();
             for (file, bytes) in [(MIN, whole_pages(min)), (LOW, whole_pages(self.burstable))] {
-                // The cgroup of a class exists only while it has pods.
+                // The cgroup of a class is created with its first pod.
                 if number(&root.join(path).join(file)).is_ok_and(|present| present.cast_signed() != bytes) {
                     resources.unified.insert(file.to_owned(), bytes.to_string());
                 }

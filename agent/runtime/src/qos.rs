@@ -56,19 +56,19 @@ pub fn request(shares: u64) -> i64 {
     shares.saturating_mul(1000).div_ceil(1024).cast_signed()
 }
 
-/// The CPU shares of the cgroups of the classes that have any of these pods: those of the sum of their requests. The cgroups compete
+/// The CPU shares of the cgroups of the classes below `root`: those of the sum of their pods' requests. The cgroups compete
 /// with each other and with the Guaranteed pods, so without them a request would count only within its class.
-pub fn class_shares<'a>(pods: impl Iterator<Item = &'a LinuxPodSandboxConfig>) -> BTreeMap<String, u64> {
-    let mut sums = BTreeMap::<&str, i64>::new();
+pub fn class_shares<'a>(root: &str, pods: impl Iterator<Item = &'a LinuxPodSandboxConfig>) -> BTreeMap<String, u64> {
+    let mut sums = ["burstable", "besteffort"].map(|class| (format!("{root}/kubepods/{class}"), 0_i64));
     for pod in pods {
         let Some((class, _)) = pod.cgroup_parent.rsplit_once('/') else { continue };
-        if class.ends_with("/kubepods/burstable") || class.ends_with("/kubepods/besteffort") {
+        if let Some((_, sum)) = sums.iter_mut().find(|(name, _)| name == class) {
             // A pod without a request has the minimum, which must not add up.
             let own = pod.resources.cpu_shares.filter(|own| *own > shares(0));
-            *sums.entry(class).or_default() += own.map_or(0, request);
+            *sum += own.map_or(0, request);
         }
     }
-    sums.into_iter().map(|(class, milli)| (class.to_owned(), shares(milli))).gather()
+    sums.into_iter().map(|(class, milli)| (class, shares(milli))).gather()
 }
 
 /// `cpu.cfs_quota_us` for a limit in milli-CPU, and a period in microseconds.
@@ -251,7 +251,8 @@ mod tests {
             ..Default::default()
         });
         let wanted = [("top/kubepods/besteffort".to_owned(), 2), ("top/kubepods/burstable".to_owned(), 307)];
-        assert_eq!(class_shares(pods.collect::<Vec<_>>().iter()), BTreeMap::from(wanted));
+        assert_eq!(class_shares("top", pods.collect::<Vec<_>>().iter()), BTreeMap::from(wanted));
+        assert_eq!(class_shares("top", std::iter::empty())["top/kubepods/burstable"], 2);
     }
 
     #[test]

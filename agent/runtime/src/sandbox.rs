@@ -194,7 +194,8 @@ impl Embedded {
     fn weigh_classes(&self) {
         let state = self.inner.state.lock();
         let running = state.sandboxes.values().filter(|sandbox| sandbox.shim.is_some() && !sandbox.stopping);
-        for (cgroup, shares) in crate::qos::class_shares(running.map(|sandbox| &sandbox.record.config.linux)) {
+        let pods = running.map(|sandbox| &sandbox.record.config.linux);
+        for (cgroup, shares) in crate::qos::class_shares(&self.inner.options.cgroup, pods) {
             if let Err(error) = self.inner.cgroups.ensure_shares(&cgroup, shares) {
                 tracing::warn!(cgroup, %error, "failed to set the CPU weight of a QoS class");
             }
@@ -282,7 +283,6 @@ impl Embedded {
                 if is_external {
                     super::cgroup::remove_everywhere(&cgroup);
                 }
-                inner.cgroups.remove_empty_above(&cgroup, &format!("{}/kubepods", inner.options.cgroup));
             }
         };
         let _ = coracle_tasks::spawn_blocking(work).await;

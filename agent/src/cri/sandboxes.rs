@@ -142,7 +142,8 @@ impl Remote {
     /// Gives the cgroups of the QoS classes the CPU shares of their present pods.
     pub(super) async fn weigh_classes(&self) {
         let _weighing = self.weighing.lock().await;
-        let classes = qos::class_shares(self.state.lock().pods.values().map(|pod| &pod.config.linux));
+        let root = self.options.instance.scoped_name();
+        let classes = qos::class_shares(&root, self.state.lock().pods.values().map(|pod| &pod.config.linux));
         for (class, shares) in classes {
             let (cgroups, path) = (self.cgroups.clone(), self.cgroup_path(&class));
             if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || cgroups.ensure_shares(&path, shares)).await {

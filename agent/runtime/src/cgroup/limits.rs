@@ -48,7 +48,7 @@ impl Hierarchy {
     pub fn ensure_shares(&self, path: &str, shares: u64) -> io::Result<()> {
         let Some(folder) = self.folder("cpu", path) else { return Ok(()) };
         let (file, wanted) = cpu_weight(self.is_v2(), Scale::Linear, shares);
-        if !self.exists(path) || number(&folder.join(file)).is_ok_and(|present| present == wanted) {
+        if !folder.is_dir() || number(&folder.join(file)).is_ok_and(|present| present == wanted) {
             return Ok(());
         }
         self.apply_supported(path, &LinuxContainerResources { cpu_shares: Some(shares), ..Default::default() })

@@ -109,7 +109,7 @@ async fn a_container_runs_logs_and_is_gone() {
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
     assert!(node.runtime.list_pod_sandboxes(&Default::default()).await.unwrap().is_empty());
     assert_eq!(node.mounts(), 0);
-    assert!(node.cgroups().iter().all(|path| !path.to_string_lossy().contains("kubepods/")), "{:?}", node.cgroups());
+    assert!(node.cgroups().iter().all(|path| !path.to_string_lossy().contains("/pod")), "{:?}", node.cgroups());
     assert!(node.network.attached.lock().is_empty());
     assert_eq!(std::fs::read_dir(node.run_dir().join("pods")).unwrap().count(), 0);
 }
