@@ -96,8 +96,7 @@ impl Embedded {
                 .map_err(step("set the limits of the pod's cgroup"))?;
         }
         self.show_kubelet_process(config);
-        self.inner.program.start(&self.pod_spec(&record)?).await?;
-        let (shim, events) = connect(&folder).await?;
+        let (shim, events) = self.inner.program.start(&self.pod_spec(&record)?).await?;
         {
             let (record, entrance) = (record.clone(), Arc::default());
             let id = record.id.clone();

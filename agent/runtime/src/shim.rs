@@ -15,6 +15,8 @@ use coracle_shim::protocol::{
 };
 use coracle_shim::wire::{Receiver, send_with_fds};
 use coracle_tasks::Critical;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use parking_lot::Mutex;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
@@ -22,8 +24,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::RuntimeError;
 
-/// A shim that says nothing for this long while starting is given up.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// A shim that says nothing for this long while starting is given up. This is upstream's `runtimeRequestTimeout`.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The shim's program in a sealed memory file: every shim of an agent shares its pages, and replacing the agent's
 /// binary on disk does not touch those that run.
@@ -55,8 +57,24 @@ impl ShimProgram {
         command
     }
 
-    /// Starts a shim for the pod; it has made the pod's namespaces and listens when this returns.
-    pub async fn start(&self, spec: &PodSpec) -> Result<(), RuntimeError> {
+    /// Starts a shim, which makes the pod's namespaces, and connects to it.
+    pub async fn start(&self, spec: &PodSpec) -> Result<(Arc<Shim>, mpsc::UnboundedReceiver<ShimEvent>), RuntimeError> {
+        let pid = self.spawn(spec).await?;
+        let (sender, events) = mpsc::unbounded_channel();
+        match Shim::connect(&spec.dir, sender).await {
+            Ok(shim) => Ok((shim, events)),
+            Err(error) => {
+                // A shim that refuses has exited already. The pod's init ends with the pod's cgroup.
+                if error.kind() != io::ErrorKind::ConnectionRefused {
+                    let _ = kill(pid, Signal::SIGKILL);
+                }
+                Err(RuntimeError::Shim(error))
+            }
+        }
+    }
+
+    /// Returns when the shim listens. After a timeout, the shim finds its output closed and exits.
+    async fn spawn(&self, spec: &PodSpec) -> Result<Pid, RuntimeError> {
         let failed = |source| RuntimeError::Io { what: "start the pod's shim".to_owned(), source };
         let text = serde_json::to_vec(spec).map_err(|error| failed(error.into()))?;
         coracle_common::files::write(&spec.dir.join(POD_FILE), &text, 0o600).map_err(failed)?;
@@ -68,7 +86,9 @@ impl ShimProgram {
             .map_err(failed)?;
         let said = String::from_utf8_lossy(&output.stdout);
         match said.trim().split_once(' ') {
-            Some(("ready", _)) => Ok(()),
+            Some(("ready", pid)) => {
+                pid.parse::<i32>().map(Pid::from_raw).map_err(|error| failed(io::Error::other(error)))
+            }
             Some(("error", why)) => Err(failed(io::Error::other(why.to_owned()))),
             _ => Err(failed(io::Error::other("it exited without a message"))),
         }

@@ -216,8 +216,7 @@ async fn attempt(trial: &UserNamespaceProbe<'_>, folder: &Path, writable: &Path)
         cgroup_procs: trial.cgroup_procs.clone(),
         ..PodSpec::default()
     };
-    trial.program.start(&spec).await.map_err(|error| error.to_string())?;
-    let (shim, _events) = connect(folder).await.map_err(|error| error.to_string())?;
+    let (shim, _events) = trial.program.start(&spec).await.map_err(|error| error.to_string())?;
     let _ = shim.call(Request::Shutdown, Vec::new()).await;
     let user = UserNamespace::open(&folder.join("ns/user"), ids).map_err(failed("open the user namespace"))?;
     trial

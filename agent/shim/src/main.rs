@@ -49,7 +49,7 @@ fn main() {
         // The agent waits for what the child says; orphaned at once, the child belongs to nobody but itself.
         Ok(ForkResult::Parent { .. }) => {}
         Ok(ForkResult::Child) => run(folder),
-        Err(errno) => say(&format!("error fork: {}\n", errno.desc())),
+        Err(errno) => report_error(&format!("fork: {}", errno.desc())),
     }
 }
 
@@ -64,11 +64,15 @@ fn idle() {
 fn run(folder: PathBuf) {
     match start(folder) {
         Ok(server) => {
-            say(&format!("ready {}\n", std::process::id()));
+            // The agent has given up or ended, so nothing would ever shut this shim down.
+            if say(&format!("ready {}\n", std::process::id())).is_err() {
+                server.kill_init();
+                return;
+            }
             release_streams();
             server.run();
         }
-        Err(message) => say(&format!("error {message}\n")),
+        Err(message) => report_error(&message),
     }
 }
 
@@ -91,10 +95,14 @@ fn start(folder: PathBuf) -> Result<server::Server, String> {
     server::Server::new(init).map_err(|error| format!("listen: {error}"))
 }
 
-fn say(text: &str) {
+fn say(text: &str) -> std::io::Result<()> {
     let mut out = std::io::stdout();
-    let _ = out.write_all(text.as_bytes());
-    let _ = out.flush();
+    out.write_all(text.as_bytes())?;
+    out.flush()
+}
+
+fn report_error(message: &str) {
+    let _ = say(&format!("error {message}\n"));
 }
 
 /// The agent's pipes must not stay open here.

@@ -104,6 +104,12 @@ impl Server {
         }
     }
 
+    pub fn kill_init(&self) {
+        if let Some(init) = self.init {
+            let _ = kill(init, Signal::SIGKILL);
+        }
+    }
+
     /// Waits for something to do. Descriptors are handled from last to first, so that indexes stay valid when one of
     /// several attached clients is removed.
     fn wait(&self) -> nix::Result<Vec<(Source, PollFlags)>> {
@@ -307,9 +313,7 @@ impl Server {
                 if self.containers.iter().any(|container| !matches!(container.state, State::Exited(_))) {
                     Err(failure(FailureKind::WrongState, "a container is still running"))
                 } else {
-                    if let Some(init) = self.init {
-                        let _ = kill(init, Signal::SIGKILL);
-                    }
+                    self.kill_init();
                     self.shutdown = true;
                     Ok(Answer::default())
                 }
