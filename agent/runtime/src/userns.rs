@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use coracle_host::idmap::{self, UserNamespace};
@@ -47,8 +47,7 @@ impl HostIdRanges {
     /// # Errors
     /// When all ranges are taken, or what the file system says.
     pub fn take(&self, sandbox: &Path) -> io::Result<HostIds> {
-        fs::create_dir_all(&self.folder)?;
-        let _lock = self.lock()?;
+        let _lock = self.create_and_lock()?;
         let mut taken = self.held()?;
         for accounts in ["/etc/passwd", "/etc/group", "/etc/subuid", "/etc/subgid"] {
             taken.extend(ranges_of_accounts(&fs::read_to_string(accounts).unwrap_or_default()));
@@ -69,8 +68,32 @@ impl HostIdRanges {
         }
     }
 
+    /// Another instance may remove the folder until it is locked.
+    fn create_and_lock(&self) -> io::Result<Flock<File>> {
+        if let Some(parent) = self.folder.parent() {
+            fs::create_dir_all(parent)?;
+        }
+        loop {
+            if let Err(error) = fs::create_dir(&self.folder)
+                && error.kind() != io::ErrorKind::AlreadyExists
+            {
+                return Err(error);
+            }
+            match self.lock() {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && !self.folder.is_symlink() => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Fails with `NotFound` also if the previous holder of the lock has removed the folder.
     fn lock(&self) -> io::Result<Flock<File>> {
-        Flock::lock(File::open(&self.folder)?, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
+        let lock = Flock::lock(File::open(&self.folder)?, FlockArg::LockExclusive)
+            .map_err(|(_, errno)| io::Error::from(errno))?;
+        if lock.metadata()?.ino() != fs::metadata(&self.folder)?.ino() {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        Ok(lock)
     }
 
     /// Numbers of the ranges whose sandboxes exist. Removes the links of the others.
