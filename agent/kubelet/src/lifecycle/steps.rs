@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::{device_claim, kubernetes};
 use coracle_common::pod::containers::ContainerKind;
 use coracle_common::pod::limits::{self, Budget, Exceeded};
@@ -225,8 +226,8 @@ impl Run {
             return Err(NodeFailure);
         }
         let made = async {
-            let id = created.map_err(|error| error.to_string())?;
-            let status = self.context.runtime.pod_sandbox_status(&id).await.map_err(|error| error.to_string())?;
+            let id = created.map_err(|error| explain(&error))?;
+            let status = self.context.runtime.pod_sandbox_status(&id).await.map_err(|error| explain(&error))?;
             files::write(&self.context, pod, &names, &dns, &status.ips).map_err(|error| error.to_string())
         };
         made.await.map_err(failed)
