@@ -27,7 +27,7 @@ use nix::sched::{CloneFlags, setns};
 use super::bandwidth::{self, Bandwidth};
 use super::names::{POD_GATEWAY_V4, POD_GATEWAY_V6, POD_LINK};
 use super::netlink::message::Batch;
-use super::netlink::route::{Mac, Route, SCOPE_UNIVERSE, Veth};
+use super::netlink::route::{Link, Mac, Route, SCOPE_UNIVERSE, Veth};
 use super::netlink::{NetlinkError, Socket};
 use super::{NetworkError, gateway, sysctl};
 
@@ -119,8 +119,17 @@ pub(crate) fn knows_gateways(link: &PodLink, netns: &Path) -> Result<bool, Netwo
     setns(File::open(netns).map_err(namespace)?, CloneFlags::CLONE_NEWNET).map_err(|errno| namespace(errno.into()))?;
     let mut pod = Socket::route().map_err(NetlinkError::from)?;
     let Some(found) = pod.link(POD_LINK)? else { return Ok(false) };
+    if is_taken_over(link, &found, &pod.addresses()?) {
+        return Ok(true);
+    }
     let known = pod.neighbours(found.index)?;
     Ok(link.ips_in_subnets().all(|(_, subnet)| known.iter().any(|(ip, _)| *ip == gateway::address(subnet))))
+}
+
+/// Whether a network stack in user space has the link. gVisor removes the addresses from the kernel, which then drops the
+/// neighbours too. Such a pod reaches the gateway's address by its subnet or its default route, whichever release attached it.
+fn is_taken_over(link: &PodLink, found: &Link, addresses: &[(u32, IpAddr)]) -> bool {
+    found.is_up && !link.ips.iter().any(|ip| addresses.contains(&(found.index, *ip)))
 }
 
 /// The kernel reports the side that was up first by a task of its own; what is sent there before is lost without a word. (To
@@ -199,6 +208,9 @@ fn pod_side(link: &PodLink) -> Result<Vec<IpAddr>, NetlinkError> {
     let mut pod = Socket::route()?;
     let Some(found) = pod.link(POD_LINK)? else { return Err(NetlinkError::Answer("find the pod's link")) };
     let addresses = pod.addresses()?;
+    if is_taken_over(link, &found, &addresses) {
+        return Ok(link.subnets.iter().copied().map(gateway::address).collect());
+    }
     let is_configured = found.is_up && link.ips.iter().all(|ip| addresses.contains(&(found.index, *ip)));
     if !is_configured {
         let Some(loopback) = pod.link("lo")? else { return Err(NetlinkError::Answer("find the loopback link")) };
