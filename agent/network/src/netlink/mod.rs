@@ -59,6 +59,8 @@ const NLM_F_ACK_TLVS: u16 = 0x200;
 /// Flag of a dump part: the state changed under the dump.
 const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLMSGERR_ATTR_MSG: u16 = 1;
+/// How often a dump is requested while changes interrupt it.
+const DUMP_ATTEMPTS: usize = 10;
 
 /// A request that the kernel refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -252,6 +254,18 @@ impl Socket {
     /// dump's end, or with the one answer when `request` is no dump. Returns false when the state changed meanwhile.
     pub fn dump(&mut self, request: &mut Batch, each: impl FnMut(u16, &[u8])) -> Result<bool, NetlinkError> {
         self.dump_at_most(usize::MAX, request, each)
+    }
+
+    /// The entries of a dump. An interrupted one may lack entries and is repeated; under constant change, the last one counts.
+    fn list<T>(&mut self, request: &mut Batch, parse: fn(&[u8]) -> Option<T>) -> Result<Vec<T>, NetlinkError> {
+        let mut found = Vec::new();
+        for _ in 0..DUMP_ATTEMPTS {
+            found.clear();
+            if self.dump(request, |_, payload| found.extend(parse(payload)))? {
+                break;
+            }
+        }
+        Ok(found)
     }
 
     /// As [`Self::dump`], but it ends after `left` answers. The socket cannot be used again if the kernel has more.

@@ -463,9 +463,7 @@ impl Socket {
     pub fn links(&mut self) -> Result<Vec<Link>, NetlinkError> {
         let mut batch = Batch::new();
         batch.push("list the links", &[], RTM_GETLINK, DUMP, |message| link_header(message, 0, 0, 0));
-        let mut found = Vec::new();
-        self.dump(&mut batch, |_, payload| found.extend(link(payload)))?;
-        Ok(found)
+        self.list(&mut batch, link)
     }
 
     /// All addresses of the namespace with their devices.
@@ -477,9 +475,7 @@ impl Socket {
     pub fn networks(&mut self) -> Result<Vec<(u32, IpNet)>, NetlinkError> {
         let mut batch = Batch::new();
         batch.push("list the addresses", &[], RTM_GETADDR, DUMP, |message| message.raw(&[0; 8]));
-        let mut found = Vec::new();
-        self.dump(&mut batch, |_, payload| found.extend(address(payload)))?;
-        Ok(found)
+        self.list(&mut batch, address)
     }
 
     /// Our routes in the main table, of both families.
@@ -491,7 +487,7 @@ impl Socket {
             batch.push("list the routes", &[libc::EOPNOTSUPP], RTM_GETROUTE, DUMP, |message| {
                 message.raw(&[family as u8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
             });
-            self.dump(&mut batch, |_, payload| found.extend(route(payload)))?;
+            found.extend(self.list(&mut batch, route)?);
         }
         Ok(found)
     }
