@@ -115,7 +115,8 @@ impl Batch {
     }
 
     /// Sends IPv4 `ranges` to `gateway` through a table that `ip route` does not print, if the kernel has policy routing. The table
-    /// comes just before the main one, so the rules of other programs, such as transparent proxies, take precedence.
+    /// comes just before the main one, so the rules of other programs, such as transparent proxies, take precedence. So do
+    /// the main table's routes within `ranges`.
     pub fn route_unlisted(&mut self, ranges: impl Iterator<Item = IpNet>, device: u32, gateway: IpAddr) {
         let family = super::route::family(gateway);
         let tolerate = &[libc::EEXIST, libc::EOPNOTSUPP, libc::EAFNOSUPPORT];
@@ -127,6 +128,9 @@ impl Batch {
                 message.attr_u32(RTA_OIF, device);
                 message.attr(RTA_GATEWAY, &octets(gateway));
             });
+            let narrower =
+                Rule { ipv6: false, priority: MAIN_PRIORITY - 2, to: Some(to), from_link: None, drops: false };
+            self.push("add the routing rule", tolerate, RTM_NEWRULE, CREATE | EXCL | ACK, |out| write(out, &narrower));
         }
         self.push("add the routing rule", tolerate, RTM_NEWRULE, CREATE | EXCL | ACK, |message| {
             message.raw(&[family, 0, 0, 0, UNLISTED_TABLE, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0]);
@@ -249,7 +253,10 @@ pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet], gateway
         RTM_DELADDR => {
             address(payload).is_some_and(|(_, lost)| !pod_ranges.iter().any(|range| range.contains(&lost.addr())))
         }
-        RTM_NEWRULE | RTM_DELRULE => payload.get(4) != Some(&UNLISTED_TABLE),
+        RTM_NEWRULE | RTM_DELRULE => {
+            let protocol = attribute(payload.get(12..).unwrap_or_default(), FRA_PROTOCOL);
+            payload.get(4) != Some(&UNLISTED_TABLE) && protocol != Some(&[ROUTE_PROTOCOL][..])
+        }
         RTM_NEWROUTE | RTM_DELROUTE => {
             let is_automatic =
                 payload.get(5).is_some_and(|protocol| [RTPROT_KERNEL, ROUTE_PROTOCOL].contains(protocol));
