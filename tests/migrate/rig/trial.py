@@ -21,7 +21,7 @@ COPY_LIFETIME = 86400
 def prepared_copy(cluster, servers, agents, has_route=True):
     """Installs k3s and the applications, unless there is a recent copy from the same sources."""
     # keys/sources covers ../packaged and the charts, in the state in which hosts see them.
-    stand_in = [HERE / "k3s" / name for name in ("k3s", "addons.py", "certificates.py")]
+    stand_in = [path for path in HERE.glob("k3s/*") if path.is_file()]
     sources = [*HERE.glob("applications/**/*.*"), *stand_in, *PROGRAMS.glob("keys/*")]
     key = hashlib.sha256(b"".join(path.read_bytes() for path in sorted(sources))).hexdigest()[:12]
     copy = PROGRAMS.with_name("migrate-copies") / f"{servers}-{agents}{'' if has_route else '-small'}" / key
