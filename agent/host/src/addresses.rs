@@ -62,9 +62,11 @@ fn address(link: nix::ifaddrs::InterfaceAddress) -> Option<IpAddr> {
     four.or_else(|| address.as_sockaddr_in6().map(|six| IpAddr::V6(six.ip())))
 }
 
+/// The source address of the default route of IPv6 or IPv4.
+///
 /// A connected datagram socket has the source address that packets would have; none is sent. The destinations are for
 /// documentation only (RFC 5737, RFC 3849).
-fn routed(six: bool) -> Option<IpAddr> {
+pub fn routed(six: bool) -> Option<IpAddr> {
     let (own, to): (IpAddr, IpAddr) = if six {
         (Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into())
     } else {

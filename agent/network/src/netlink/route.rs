@@ -118,6 +118,21 @@ pub struct Link {
     pub works: bool,
 }
 
+/// An address of a link.
+#[derive(Debug, Clone, Copy)]
+pub struct LinkAddress {
+    /// The index of the link.
+    pub device: u32,
+    /// The address.
+    pub ip: IpAddr,
+    /// It is a privacy address (RFC 8981).
+    pub is_temporary: bool,
+    /// Its preferred lifetime has ended.
+    pub is_deprecated: bool,
+    /// Duplicate address detection is running or has failed.
+    pub is_tentative: bool,
+}
+
 /// A route of ours in the main table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
@@ -478,6 +493,15 @@ impl Socket {
         self.list(&mut batch, address)
     }
 
+    /// All addresses of the namespace with their states.
+    pub fn link_addresses(&mut self) -> Result<Vec<LinkAddress>, NetlinkError> {
+        let mut batch = Batch::new();
+        batch.push("list the addresses", &[], RTM_GETADDR, DUMP, |message| message.raw(&[0; 8]));
+        let mut found = Vec::new();
+        self.dump(&mut batch, |_, payload| found.extend(link_address(payload)))?;
+        Ok(found)
+    }
+
     /// Our routes in the main table, of both families.
     pub fn own_routes(&mut self) -> Result<Vec<Route>, NetlinkError> {
         let mut found = Vec::new();
@@ -503,6 +527,19 @@ pub(super) fn address(payload: &[u8]) -> Option<(u32, IpNet)> {
     let attributes = payload.get(8..)?;
     let bytes = attribute(attributes, IFA_LOCAL).or_else(|| attribute(attributes, IFA_ADDRESS))?;
     Some((u32_at(payload, 4), IpNet::new(ip(bytes)?, *payload.get(1)?).ok()?))
+}
+
+fn link_address(payload: &[u8]) -> Option<LinkAddress> {
+    let (device, network) = address(payload)?;
+    let flags = u32::from(*payload.get(2)?);
+    Some(LinkAddress {
+        device,
+        ip: network.addr(),
+        // For IPv4, this bit marks a secondary address.
+        is_temporary: network.addr().is_ipv6() && flags & libc::IFA_F_TEMPORARY != 0,
+        is_deprecated: flags & libc::IFA_F_DEPRECATED != 0,
+        is_tentative: flags & (libc::IFA_F_TENTATIVE | libc::IFA_F_DADFAILED) != 0,
+    })
 }
 
 /// An address from its bytes in network order.
