@@ -203,6 +203,7 @@ impl Connection {
         if !matches!(spoke, Some(Ok(Ok(1)))) {
             return tracing::debug!(address = %self.address, "closing a connection that sent no data");
         }
+        let Ok(local) = stream.local_addr() else { return };
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls::accept(self.tls.clone(), Box::new(stream)));
         let mut tls = tokio::select! {
             () = self.shutdown.cancelled() => return,
@@ -214,7 +215,7 @@ impl Connection {
         };
         if let Some(alpn) = tls.session().alpn_protocol().filter(|alpn| protocols::ALL.contains(alpn)) {
             let alpn = alpn.to_vec();
-            return self.hand_over(&alpn, tls).await;
+            return self.hand_over(&alpn, tls, local).await;
         }
         tls.set_buffer_limit(MAX_ENCRYPTED);
         let changes = self.shared.authenticator.key_changes();
@@ -222,6 +223,7 @@ impl Connection {
         if !self.shared.protocols.accepts(&peer) {
             return tracing::debug!(address = %self.address, "refused the connection of a server or an agent");
         }
+        self.shared.protocols.report(&peer, local, self.address);
         let distrusted = self.distrusted(changes.clone(), &peer, &tls);
         let token_nodes = Arc::new(TokenNodes::default());
         self.place.promote(rank(&peer, self.address));
@@ -337,12 +339,13 @@ impl Connection {
     }
 
     /// Gives a connection that is no HTTP to its handler, if the peer's certificate is good.
-    async fn hand_over(self, alpn: &[u8], tls: ServerStream) {
+    async fn hand_over(self, alpn: &[u8], tls: ServerStream, local: SocketAddr) {
         let changes = self.shared.authenticator.key_changes();
         let (peer, address) = (self.judge(&tls), self.address);
         if !self.shared.protocols.accepts(&peer) {
             return tracing::debug!(address = %self.address, "refused the connection of a server or an agent");
         }
+        self.shared.protocols.report(&peer, local, self.address);
         let distrusted = self.distrusted(changes, &peer, &tls);
         let Some(identity) = protocols::identity(peer) else {
             return tracing::debug!(%address, "a connection did not present the required valid client certificate");

@@ -58,6 +58,9 @@ pub type UnauthenticatedHandler =
 /// Whether a server or an agent may connect.
 pub type MemberFilter = Arc<dyn Fn(&PeerIdentity) -> bool + Send + Sync>;
 
+/// Receives the local and the remote address of a connection from a server or an agent.
+pub type MemberObserver = Arc<dyn Fn(SocketAddr, SocketAddr) + Send + Sync>;
+
 type Registry<K, V> = Arc<RwLock<Vec<(&'static K, V)>>>;
 
 /// The handlers by protocol and path. Cheap to clone; all clones are one registry.
@@ -66,6 +69,7 @@ pub struct Protocols {
     handlers: Registry<[u8], Handler>,
     unauthenticated: Registry<str, UnauthenticatedHandler>,
     member_filter: Arc<RwLock<Option<MemberFilter>>>,
+    member_observer: Arc<RwLock<Option<MemberObserver>>>,
 }
 
 impl Protocols {
@@ -94,6 +98,19 @@ impl Protocols {
     /// Closes new connections of the servers and agents that `filter` rejects, whatever their protocol.
     pub fn filter_members(&self, filter: MemberFilter) {
         *self.member_filter.write() = Some(filter);
+    }
+
+    /// Reports each accepted connection of a server or an agent to `observer`, whatever its protocol.
+    pub fn observe_members(&self, observer: MemberObserver) {
+        *self.member_observer.write() = Some(observer);
+    }
+
+    /// Reports an accepted connection if its peer is a server or an agent.
+    pub(super) fn report(&self, peer: &PeerCertificate, local: SocketAddr, remote: SocketAddr) {
+        let is_member = identity(peer.clone()).is_some_and(|it| it.server_id().is_some() || it.node_name().is_some());
+        if is_member && let Some(observer) = self.member_observer.read().as_ref() {
+            observer(local, remote);
+        }
     }
 
     /// Whether the connection of this peer stays open.
