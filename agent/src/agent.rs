@@ -105,9 +105,13 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     // From here on every name derives from the directory that now exists.
     let instance = coracle_common::instance::Instance::of(&config.data_dir);
     instance.prepare_run_dir().map_err(|source| AgentError::CreateDir { path: instance.run_dir(), source })?;
-    let follow = || NodeAddresses::follow(&config.node_ips, &config.cluster_cidr, &config.service_cidr);
+    let follow =
+        || NodeAddresses::follow(&config.node_ips, &config.cluster_cidr, &config.service_cidr, &config.data_dir);
     let addresses = config.node_addresses.clone().unwrap_or_else(follow);
     config.node_ips = addresses.now();
+    if let Some(servers) = &servers {
+        servers.dialer.report_to(addresses.clone());
+    }
     let tasks = TaskTracker::new();
 
     let startup = Startup { config: &config, client: &client, shutdown: &shutdown };

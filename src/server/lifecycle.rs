@@ -102,6 +102,8 @@ impl Server {
         readiness.register(api.health(), &cluster);
         let protocols = Protocols::default();
         protocols.filter_members(crate::recovery::drill::filter(cluster.clone()));
+        let addresses = cluster.address.machine.clone();
+        protocols.observe_members(Arc::new(move |local, remote| addresses.confirm(local, remote)));
         protocols.on(protocols::PEER, serve_peers(&cluster));
         protocols.on(protocols::LINK, api.links().handler());
         protocols.on_path(coracle_common::join::protocol::PREFIX, join::handler::handler(cluster.clone()));

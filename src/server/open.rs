@@ -57,6 +57,7 @@ pub async fn open(
     }
     let keys = keys.map(Arc::new);
     let peers = Peers::new(id);
+    peers.report_to(own.machine.clone());
     if let Some(keys) = &keys {
         peers.set_keys(keys)?;
     }

@@ -188,6 +188,7 @@ pub async fn stay_known(
         tokio::time::sleep(ANNOUNCE_DELAY).await;
         loop {
             cluster::remember(&cluster, &data_dir);
+            cluster.address.machine.set_only_server(cluster.is_alone());
             if is_known(&cluster) {
                 retry.reset();
                 tokio::select! {

@@ -14,6 +14,7 @@ use coracle_auth::pki::{LeafRequest, LiveKeys, PkiError, Usage, server_name};
 use coracle_http::Io;
 use coracle_http::client::{self, Http1Options};
 use coracle_http::tls::{self, ClientStream};
+use coracle_kubelet::node::address::NodeAddresses;
 use coracle_raft::{Dial, Peer};
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -37,6 +38,7 @@ const ANY_SERVER: &str = "kubernetes";
 pub struct Peers {
     id: u64,
     tls: RwLock<Option<Tls>>,
+    addresses: RwLock<Option<NodeAddresses>>,
 }
 
 /// What a connection is to carry.
@@ -65,7 +67,12 @@ impl std::fmt::Debug for Tls {
 impl Peers {
     /// A dialer without keys: every dial fails until [`Peers::set_keys`].
     pub fn new(id: u64) -> Arc<Peers> {
-        Arc::new(Peers { id, tls: RwLock::default() })
+        Arc::new(Peers { id, tls: RwLock::default(), addresses: RwLock::default() })
+    }
+
+    /// From now on each new connection confirms its local address.
+    pub fn report_to(&self, addresses: NodeAddresses) {
+        *self.addresses.write() = Some(addresses);
     }
 
     /// From now on dials show a certificate by these keys.
@@ -161,9 +168,13 @@ impl Peers {
         let work = async {
             let stream = TcpStream::connect(address).await?;
             coracle_http::minimize_latency(&stream)?;
+            let local = stream.local_addr()?;
             let stream = tls::connect(config.clone(), name, Box::new(stream)).await.map_err(name_other_ca)?;
             if stream.session().alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
                 return Err(io::Error::other("it does not support the peer protocol"));
+            }
+            if let Some(addresses) = self.addresses.read().as_ref() {
+                addresses.confirm(local, address);
             }
             Ok(stream)
         };

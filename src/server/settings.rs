@@ -151,7 +151,7 @@ impl Settings {
 
     /// Begins to follow the address of this machine.
     pub fn follow_address(&self) -> ServerAddress {
-        let machine = NodeAddresses::follow(&self.node.ips, &self.cluster_cidr, &self.service_cidr);
+        let machine = NodeAddresses::follow(&self.node.ips, &self.cluster_cidr, &self.service_cidr, &self.data_dir);
         ServerAddress { advertised: self.advertise_address, bound: self.bind_address, machine, port: self.port }
     }
 

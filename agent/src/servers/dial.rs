@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_common::dns::resolve::{ResolveError, Resolver};
 use coracle_common::join::protocol::SERVER_NAME;
 use coracle_http::tls::{self, ClientStream};
+use coracle_kubelet::node::address::NodeAddresses;
 use parking_lot::RwLock;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -65,6 +66,7 @@ pub struct Dialer {
     tls: Arc<RwLock<Tls>>,
     identity: NodeIdentity,
     resolver: Resolver,
+    addresses: Arc<RwLock<Option<NodeAddresses>>>,
 }
 
 struct Tls {
@@ -83,7 +85,12 @@ impl Dialer {
         resolver: Resolver,
     ) -> Result<Dialer, rustls::Error> {
         let tls = Arc::new(RwLock::new(Tls::new(roots, &identity)?));
-        Ok(Dialer { tls, identity, resolver })
+        Ok(Dialer { tls, identity, resolver, addresses: Arc::default() })
+    }
+
+    /// From now on each new connection confirms its local address.
+    pub fn report_to(&self, addresses: NodeAddresses) {
+        *self.addresses.write() = Some(addresses);
     }
 
     /// From now on new connections trust these roots instead.
@@ -127,7 +134,12 @@ impl Dialer {
             let mut failed = ResolveError::Unknown(address.to_owned()).into();
             for ip in self.resolver.resolve(address).await? {
                 match connect(&config, ip).await {
-                    Ok(stream) => return Ok(stream),
+                    Ok((stream, local)) => {
+                        if let Some(addresses) = self.addresses.read().as_ref() {
+                            addresses.confirm(local, ip);
+                        }
+                        return Ok(stream);
+                    }
                     Err(error) => failed = error,
                 }
             }
@@ -158,10 +170,12 @@ impl Tls {
     }
 }
 
-async fn connect(config: &Arc<ClientConfig>, address: SocketAddr) -> Result<ClientStream, DialError> {
+/// Returns the stream and its local address.
+async fn connect(config: &Arc<ClientConfig>, address: SocketAddr) -> Result<(ClientStream, SocketAddr), DialError> {
     let failed = |source| DialError::Connect { address, source };
     let stream = TcpStream::connect(address).await.map_err(failed)?;
     coracle_http::minimize_latency(&stream).map_err(failed)?;
+    let local = stream.local_addr().map_err(failed)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|error| failed(std::io::Error::other(error)))?;
     let stream = tls::connect(config.clone(), name, Box::new(stream)).await;
     if let Some(cause) = stream.as_ref().err().and_then(tls::ClocksDiffer::of) {
@@ -173,7 +187,7 @@ async fn connect(config: &Arc<ClientConfig>, address: SocketAddr) -> Result<Clie
     if agreed != config.alpn_protocols.first().map(Vec::as_slice) {
         return Err(DialError::Protocol(address));
     }
-    Ok(stream)
+    Ok((stream, local))
 }
 
 fn is_of_other_ca(error: &std::io::Error) -> bool {

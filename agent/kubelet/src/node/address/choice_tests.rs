@@ -1,0 +1,140 @@
+//! Sequences of decisions. An address is written as its link, its IP and its properties.
+
+use std::time::{Duration, Instant};
+
+use super::choice::{Candidate, Choice, Evidence, Lifetime, Observed};
+
+const DOCKER: &str = "docker0 172.17.0.1";
+const UPLINK: &str = "eth1 172.31.0.2 default";
+const LAN: &str = "eth0 192.0.2.7";
+
+struct Node {
+    choice: Choice,
+    is_only_server: bool,
+    start: Instant,
+}
+
+impl Node {
+    fn new() -> Node {
+        Node { choice: Choice::default(), is_only_server: false, start: Instant::now() }
+    }
+
+    fn in_cluster() -> Node {
+        let mut node = Node::new();
+        assert_eq!(node.at(0, &[DOCKER, "eth0 192.0.2.7 default reached=0"]), "192.0.2.7");
+        node
+    }
+
+    fn restart(&mut self) {
+        self.choice = serde_json::from_slice(&serde_json::to_vec(&self.choice).unwrap()).unwrap();
+    }
+
+    fn at(&mut self, second: u64, machine: &[&str]) -> String {
+        let machine: Vec<Candidate> = machine.iter().map(|text| self.candidate(text)).collect();
+        let now = self.start + Duration::from_secs(second);
+        let observed =
+            Observed { machine: &machine, families: &[false, true], is_only_server: self.is_only_server, now };
+        self.choice = self.choice.next(&observed);
+        let published = self.choice.published();
+        assert_eq!(self.choice.next(&observed).published(), published, "the decision is stable");
+        published.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    }
+
+    fn candidate(&self, text: &str) -> Candidate {
+        let words: Vec<&str> = text.split(' ').collect();
+        let reached = text.split_once("reached=").map(|(_, at)| self.start + Duration::from_secs(at.parse().unwrap()));
+        Candidate {
+            link: words[0].to_owned(),
+            ip: words[1].parse().unwrap(),
+            lifetime: match words.get(2).copied() {
+                Some("temporary") => Lifetime::Temporary,
+                Some("deprecated") => Lifetime::Deprecated,
+                _ => Lifetime::Stable,
+            },
+            has_carrier: !words.contains(&"unplugged"),
+            is_tunnel: words[0] == "tun0",
+            is_default: words.contains(&"default"),
+            evidence: reached.map(|at| Evidence { first: at, last: at }),
+        }
+    }
+}
+
+#[test]
+fn another_link_is_not_adopted_without_new_evidence() {
+    let mut node = Node::in_cluster();
+    for second in [5, 50, 5000] {
+        assert_eq!(node.at(second, &[DOCKER, UPLINK, "tun0 100.64.0.1 reached=1"]), "192.0.2.7");
+    }
+    assert_eq!(node.at(5001, &[DOCKER, UPLINK, "eth0 198.51.100.9"]), "198.51.100.9");
+}
+
+#[test]
+fn a_boot_waits_for_the_lease_or_for_evidence() {
+    for (late, expected) in [(LAN, "192.0.2.7"), ("eth2 198.51.100.9 reached=2", "198.51.100.9")] {
+        let mut node = Node::in_cluster();
+        node.restart();
+        assert_eq!(node.at(1, &[DOCKER, UPLINK]), "");
+        assert_eq!(node.at(2, &[DOCKER, UPLINK, late]), expected);
+    }
+}
+
+#[test]
+fn a_node_moves_on_evidence_and_returns_even_after_a_restart() {
+    let wireless = "wlan0 198.51.100.9 default reached=1";
+    for (back, expected) in [(LAN, "192.0.2.7"), ("eth0 192.0.2.8 reached=99", "192.0.2.8")] {
+        let mut node = Node::in_cluster();
+        assert_eq!(node.at(1, &["eth0 192.0.2.7 unplugged", wireless]), "192.0.2.7");
+        assert_eq!(node.at(11, &["eth0 192.0.2.7 unplugged", wireless]), "198.51.100.9");
+        node.restart();
+        assert_eq!(node.at(99, &[back, wireless]), expected);
+    }
+}
+
+#[test]
+fn evidence_corrects_a_guess() {
+    for (guess, second) in [(DOCKER, 1), (UPLINK, 11)] {
+        let mut node = Node::new();
+        node.at(0, &[guess]);
+        assert_eq!(node.at(second, &[guess, "eth0 192.0.2.7 reached=1"]), "192.0.2.7");
+    }
+}
+
+#[test]
+fn a_vpn_does_not_replace_an_address_that_is_reached() {
+    let mut node = Node::in_cluster();
+    assert_eq!(node.at(99, &[LAN, "tun0 100.64.0.1 default reached=1"]), "192.0.2.7");
+    node.restart();
+    let vpn = "tun0 100.64.0.1 default reached=100";
+    assert_eq!(node.at(140, &[LAN, vpn]), "192.0.2.7");
+    assert_eq!(node.at(160, &[LAN, vpn]), "100.64.0.1");
+    assert_eq!(node.at(170, &["eth0 192.0.2.7 reached=170", vpn]), "192.0.2.7");
+}
+
+#[test]
+fn a_lone_machine_uses_what_it_has_and_returns() {
+    let mut node = Node::new();
+    assert_eq!(node.at(0, &[DOCKER, UPLINK]), "172.31.0.2");
+    assert_eq!(node.at(1, &["eth1 172.31.0.2", "eth0 192.0.2.7 default"]), "192.0.2.7");
+    assert_eq!(node.at(2, &[LAN, "tun0 100.64.0.1 default"]), "192.0.2.7");
+    assert_eq!(node.at(3, &[DOCKER]), "192.0.2.7");
+    assert_eq!(node.at(13, &[DOCKER]), "172.17.0.1");
+    assert_eq!(node.at(14, &[DOCKER, LAN]), "192.0.2.7");
+}
+
+#[test]
+fn the_only_server_takes_the_default_route_in_the_end() {
+    let mut node = Node { is_only_server: true, ..Node::in_cluster() };
+    assert_eq!(node.at(1, &[UPLINK]), "192.0.2.7");
+    assert_eq!(node.at(180, &[UPLINK]), "192.0.2.7");
+    assert_eq!(node.at(181, &[UPLINK]), "172.31.0.2");
+    assert_eq!(node.at(182, &[UPLINK, LAN]), "192.0.2.7");
+}
+
+#[test]
+fn a_late_ipv6_family_gets_the_stable_address_of_its_prefix() {
+    let mut node = Node::in_cluster();
+    let private = "eth0 2001:db8::abcd temporary default reached=1";
+    let machine = [LAN, private, "eth0 2001:db8::abcc deprecated", "eth0 fd00::7", "eth0 2001:db8::7"];
+    assert_eq!(node.at(1, &machine), "192.0.2.7 2001:db8::7");
+    assert_eq!(node.at(99, &[LAN, "eth0 fd00::7", "eth0 2001:db8::7 deprecated"]), "192.0.2.7 2001:db8::7");
+}
