@@ -4,6 +4,7 @@ use super::hosts::{Cluster, Role, moved};
 use super::load::Load;
 use super::server_copies::wait_for_status;
 use crate::assert_eventually;
+use crate::harness::run;
 
 fn addresses_are_known(cluster: &Cluster) {
     for server in cluster.servers() {
@@ -18,6 +19,31 @@ fn addresses_are_known(cluster: &Cluster) {
             if known { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
+}
+
+#[test]
+fn a_server_ignores_a_dead_uplink_at_boot_and_moves_to_the_link_that_reaches_its_peer() {
+    let mut cluster = Cluster::of(2, 0, &["--disable-agent"]);
+    assert_eventually!(30, "the address is remembered", {
+        let text = std::fs::read_to_string(cluster.hosts[1].data_dir().join("agent/address.json")).unwrap_or_default();
+        if text.contains(r#""isConfirmed":true"#) { Ok(()) } else { Err(text) }
+    });
+    cluster.hosts[1].kill9();
+    let dead_uplink = "ip -4 address flush dev eth0
+        ip link add eth1 type veth peer name modem
+        ip link set modem up arp off
+        ip link set eth1 up
+        ip address add 172.31.0.2/24 dev eth1
+        ip route add default via 172.31.0.1";
+    run(cluster.hosts[1].command("sh").args(["-ec", dead_uplink]));
+    cluster.start(1);
+    wait_for_status(&cluster, 1, "the cluster has reached it at no other");
+
+    let other_link = "ip link add br0 up type bridge; ip link set eth0 master br0; ip address add $0/24 dev br0";
+    run(cluster.hosts[1].command("sh").args(["-ec", other_link]).arg(moved(1).to_string()));
+    cluster.hosts[1].address = moved(1);
+    cluster.wait_ready(1);
+    addresses_are_known(&cluster);
 }
 
 #[test]

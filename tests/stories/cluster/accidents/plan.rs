@@ -97,10 +97,6 @@ pub fn traits(seed: u64, pool: Pool) -> Traits {
     }
     // VXLAN does not cross NAT, and the checks call each machine by its address.
     names.retain(|name| name != "nat");
-    // A node that boots without its lease adopts any other address.
-    if names.iter().any(|name| FURTHER_LINKS.contains(&name.as_str())) {
-        names.retain(|name| name != "late-lease");
-    }
     Traits(names.join(" "))
 }
 
