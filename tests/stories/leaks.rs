@@ -56,8 +56,8 @@ pub fn footprint(server: &Server) -> BTreeSet<String> {
     let agent = [data.join("agent"), data.join("storage"), instance.run_dir()];
     let mut files = Command::new("find");
     files.args(agent).args(["-path", "*/agent/store/*/*", "-prune", "-o", "-print"]);
-    // What was being written under a name that stays is replaced by the next write.
-    list("file", &mut files, &|line| !line.ends_with("index.json.tmp"));
+    // What was being written under a name that stays is replaced by the next write. The address is saved seconds after the start.
+    list("file", &mut files, &|line| !line.ends_with("index.json.tmp") && !line.contains("agent/address.json"));
     found
 }
 
