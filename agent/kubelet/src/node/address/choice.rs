@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// How long an address may be lost, or lack the evidence that another one has, before that one replaces it.
+/// How long an address may be lost before one of another link replaces it.
 const GRACE: Duration = Duration::from_secs(10);
 /// How long an address that was confirmed before a restart may lack new evidence. It exceeds the longest retry delay of agents.
 const RECONNECT_GRACE: Duration = Duration::from_secs(60);
@@ -196,13 +196,18 @@ impl Family<'_> {
         })
     }
 
-    /// A former address that is back, or an address of a former link at which the cluster reaches the node.
+    /// A former address that is back, or a new one of its link. A mere guess, such as that of a bridge, is not returned to.
     fn returned(&self, chosen: &Chosen) -> Option<&Candidate> {
+        let default = self.default_route().filter(|own| own.has_carrier);
+        let is_isolated = !self.has_peers && default.is_none();
         chosen.former.iter().find_map(|old| {
-            let has_worked = old.was_lost && (old.is_confirmed || !self.has_peers);
+            let regained_route =
+                old.was_lost && old.link != chosen.link && default.is_some_and(|own| own.link == old.link);
+            let has_worked = regained_route || (old.was_lost && (old.is_confirmed || is_isolated));
             match self.find(old.ip) {
                 Some(own) if has_worked && own.has_carrier && own.lifetime == Lifetime::Stable => Some(own),
-                _ if old.link == chosen.link => None,
+                _ if regained_route && !chosen.is_confirmed => default,
+                _ if old.link == chosen.link || !(old.is_confirmed || regained_route) => None,
                 _ => self.reached().map(|(own, _)| own).find(|own| own.link == old.link),
             }
         })
@@ -229,15 +234,13 @@ impl Family<'_> {
         }
     }
 
+    /// An address without evidence may still carry the traffic of pods, so only that of the default route replaces it.
     fn instead_of_unreached(&self, chosen: &Chosen) -> Option<&Candidate> {
-        let grace = match self.default_route() {
-            _ if chosen.is_confirmed => RECONNECT_GRACE,
-            Some(own) if own.ip == chosen.ip => GRACE,
-            _ => Duration::ZERO,
-        };
-        let due = self.reached().filter(|(_, evidence)| self.has_passed(evidence.first, grace));
-        // A further address of the same link may be a virtual one, which moves between machines.
-        due.map(|(own, _)| own).find(|own| own.link != chosen.link || own.is_default)
+        let grace = if chosen.is_confirmed { RECONNECT_GRACE } else { Duration::ZERO };
+        let default = self.default_route().filter(|own| !own.is_tunnel)?;
+        let is_due =
+            self.reached().any(|(own, evidence)| own.ip == default.ip && self.has_passed(evidence.first, grace));
+        is_due.then_some(default)
     }
 
     /// The addresses with evidence. That of a temporary address, or of the other family, counts for the best one of its link.

@@ -91,23 +91,36 @@ fn a_node_moves_on_evidence_and_returns_even_after_a_restart() {
 }
 
 #[test]
-fn evidence_corrects_a_guess() {
-    for (guess, second) in [(DOCKER, 1), (UPLINK, 11)] {
-        let mut node = Node::new();
-        node.at(0, &[guess]);
-        assert_eq!(node.at(second, &[guess, "eth0 192.0.2.7 reached=1"]), "192.0.2.7");
-    }
+fn the_default_route_corrects_a_guess_for_good() {
+    let mut node = Node::new();
+    node.at(0, &[DOCKER]);
+    let lan = "eth0 192.0.2.7 default reached=1";
+    assert_eq!(node.at(1, &[DOCKER, lan]), "192.0.2.7");
+    assert_eq!(node.at(2, &["docker0 172.17.0.1 reached=2", lan]), "192.0.2.7");
 }
 
 #[test]
-fn a_vpn_does_not_replace_an_address_that_is_reached() {
-    let mut node = Node::in_cluster();
-    assert_eq!(node.at(99, &[LAN, "tun0 100.64.0.1 default reached=1"]), "192.0.2.7");
-    node.restart();
-    let vpn = "tun0 100.64.0.1 default reached=100";
-    assert_eq!(node.at(140, &[LAN, vpn]), "192.0.2.7");
-    assert_eq!(node.at(160, &[LAN, vpn]), "100.64.0.1");
-    assert_eq!(node.at(170, &["eth0 192.0.2.7 reached=170", vpn]), "192.0.2.7");
+fn connections_over_another_link_replace_an_address_only_while_it_is_lost() {
+    let mut node = Node::new();
+    let machine = ["eth0 192.0.2.7 default", "virbr0 192.168.122.1 reached=0"];
+    assert_eq!(node.at(0, &machine), "192.0.2.7");
+    assert_eq!(node.at(500, &machine), "192.0.2.7");
+    let outage = ["virbr0 192.168.122.1 reached=501"];
+    node.at(501, &outage);
+    assert_eq!(node.at(511, &outage), "192.168.122.1");
+    assert_eq!(node.at(512, &machine), "192.0.2.7");
+}
+
+#[test]
+fn a_restart_follows_a_confirmed_default_route_except_into_a_tunnel() {
+    for (link, expected) in [("tun0", "192.0.2.7"), ("eth1", "100.64.0.1")] {
+        let mut node = Node::in_cluster();
+        let other = format!("{link} 100.64.0.1 default reached=100");
+        node.restart();
+        assert_eq!(node.at(140, &[LAN, &other]), "192.0.2.7");
+        assert_eq!(node.at(160, &[LAN, &other]), expected);
+        assert_eq!(node.at(170, &["eth0 192.0.2.7 reached=170", &other]), "192.0.2.7");
+    }
 }
 
 #[test]
