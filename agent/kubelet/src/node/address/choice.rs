@@ -78,6 +78,9 @@ pub(super) struct Chosen {
     /// It needs no further evidence in this process.
     #[serde(skip)]
     is_settled: bool,
+    /// Its link has had the default route during this process.
+    #[serde(skip)]
+    was_default: bool,
     /// The machine has had it during this process. Otherwise it may belong to the machine that this disk was copied from.
     #[serde(skip)]
     is_published: bool,
@@ -129,6 +132,7 @@ impl Chosen {
             is_confirmed: false,
             former,
             is_settled: false,
+            was_default: false,
             is_published: true,
             lost: None,
         }
@@ -166,6 +170,7 @@ impl Family<'_> {
         if let Some(own) = own {
             chosen.link.clone_from(&own.link);
             chosen.is_published = true;
+            chosen.was_default |= self.default_route().is_some_and(|default| default.link == own.link);
             chosen.is_settled |= self.reached().any(|(reached, _)| reached.ip == own.ip);
             chosen.is_confirmed |= chosen.is_settled;
         }
@@ -177,7 +182,10 @@ impl Family<'_> {
     /// No other machine depends on the address, but pods need one that exists to reach the API.
     fn better_alone(&self, chosen: &Chosen) -> Option<&Candidate> {
         let is_missing = self.find(chosen.ip).is_none();
-        let may_leave = chosen.lost.is_none_or(|lost| !chosen.is_published || self.has_passed(lost, GRACE));
+        let may_leave = match chosen.lost {
+            Some(lost) => !chosen.is_published || self.has_passed(lost, GRACE),
+            None => !chosen.was_default,
+        };
         match self.default_route() {
             Some(own) if own.link == chosen.link => self.successor(chosen),
             Some(own) if may_leave && own.has_carrier && !own.is_tunnel => Some(own),

@@ -126,8 +126,9 @@ fn a_restart_follows_a_confirmed_default_route_except_into_a_tunnel() {
 #[test]
 fn a_lone_machine_uses_what_it_has_and_returns() {
     let mut node = Node::new();
-    assert_eq!(node.at(0, &[DOCKER, UPLINK]), "172.31.0.2");
-    assert_eq!(node.at(1, &["eth1 172.31.0.2", "eth0 192.0.2.7 default"]), "192.0.2.7");
+    assert_eq!(node.at(0, &["virbr0 192.168.122.1"]), "192.168.122.1");
+    assert_eq!(node.at(1, &["virbr0 192.168.122.1", "eth0 192.0.2.7 default"]), "192.0.2.7");
+    assert_eq!(node.at(2, &[LAN, UPLINK]), "192.0.2.7");
     assert_eq!(node.at(2, &[LAN, "tun0 100.64.0.1 default"]), "192.0.2.7");
     assert_eq!(node.at(3, &[DOCKER]), "192.0.2.7");
     assert_eq!(node.at(13, &[DOCKER]), "172.17.0.1");
