@@ -2,7 +2,8 @@
 //!
 //! The evidence for an address is an authenticated connection with another machine of the cluster that has it as its local
 //! address. A node that has ever had such a connection changes to another link only on evidence. A new address of the same link
-//! needs none, because nobody connects to the only server at an address that it does not publish.
+//! needs none, because nobody connects to the only server at an address that it does not publish. For the same
+//! reason, the only server may guess, and returns when its address is back.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -62,6 +63,8 @@ pub(super) struct Observed<'a> {
 pub(super) struct Choice {
     /// The node has had a connection with another machine.
     pub has_peers: bool,
+    /// It is saved because the first decision precedes the opening of the store.
+    pub is_only_server: bool,
     pub addresses: Vec<Chosen>,
 }
 
@@ -115,7 +118,11 @@ impl Choice {
             let before = before.or_else(|| family.guess().map(|own| Chosen::new(own, Vec::new())))?;
             Some(family.step(before))
         };
-        Choice { has_peers, addresses: observed.families.iter().filter_map(choose).collect() }
+        Choice {
+            has_peers,
+            is_only_server: observed.is_only_server,
+            addresses: observed.families.iter().filter_map(choose).collect(),
+        }
     }
 
     /// The addresses of the node.
@@ -159,6 +166,9 @@ impl Family<'_> {
     fn step(&self, before: Chosen) -> Chosen {
         let chosen = self.refresh(before);
         let better = if self.has_peers { self.better_in_cluster(&chosen) } else { self.better_alone(&chosen) };
+        // The pods of the only server need an address for the API even if no agent ever confirms one.
+        let may_guess = self.observed.is_only_server && !(chosen.is_published && chosen.is_confirmed);
+        let better = if better.is_none() && may_guess { self.better_alone(&chosen) } else { better };
         match better {
             Some(own) if own.ip != chosen.ip => self.refresh(chosen.move_to(own)),
             _ => chosen,

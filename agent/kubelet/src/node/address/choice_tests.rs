@@ -145,6 +145,18 @@ fn the_only_server_takes_the_default_route_in_the_end() {
 }
 
 #[test]
+fn the_only_server_boots_with_any_address_and_returns() {
+    for (guess, ip) in [(DOCKER, "172.17.0.1"), (UPLINK, "172.31.0.2")] {
+        for (lease, expected) in [(LAN, "192.0.2.7"), ("eth0 192.0.2.8 default", "192.0.2.8")] {
+            let mut node = Node { is_only_server: true, ..Node::in_cluster() };
+            node.restart();
+            assert_eq!(node.at(1, &[guess]), ip);
+            assert_eq!(node.at(2, &[lease, guess]), expected);
+        }
+    }
+}
+
+#[test]
 fn a_late_ipv6_family_gets_the_stable_address_of_its_prefix() {
     let mut node = Node::in_cluster();
     let private = "eth0 2001:db8::abcd temporary default reached=1";

@@ -72,6 +72,11 @@ impl Follower {
         self.choice.published()
     }
 
+    /// Whether this machine was the only server at the last decision.
+    pub fn is_only_server(&self) -> bool {
+        self.choice.is_only_server
+    }
+
     /// The addresses that have evidence.
     pub fn reached(&self) -> Vec<IpAddr> {
         self.machine.iter().filter(|own| own.evidence.is_some()).map(|own| own.ip).collect()

@@ -60,12 +60,13 @@ impl NodeAddresses {
     /// cluster's ranges: their families are wanted, their addresses are none of the machine.
     pub fn follow(given: &[IpAddr], pods: &[IpNet], services: &[IpNet], data_dir: &Path) -> Self {
         let mut follower = Follower::open(given, pods, services, data_dir);
-        let mut first = follower.poll(&[], false);
+        let is_only_server = follower.is_only_server();
+        let mut first = follower.poll(&[], is_only_server);
         if first.is_empty() {
             first.push(Ipv4Addr::LOCALHOST.into());
         }
         let (sender, current) = watch::channel(first);
-        let state = Mutex::new(State { awaited: follower.awaited(), ..State::default() });
+        let state = Mutex::new(State { is_only_server, awaited: follower.awaited(), ..State::default() });
         let shared = Arc::new(Shared { follower: Mutex::new(follower), state, sender });
         let polled = shared.clone();
         // Also when nothing has changed for a while: an address may have been away long enough.
