@@ -19,8 +19,8 @@ use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteResponse};
 
+use crate::elections::Contacts;
 use crate::entry::{RaftVote, TypeConfig, from_raft_vote};
-use crate::leadership::Contacts;
 use crate::node::Engine;
 use crate::peers::{Peers, wire};
 

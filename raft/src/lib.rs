@@ -15,7 +15,8 @@
 //! | `entry` | what a log entry carries, its byte form, openraft's types |
 //! | `membership` | who is in the cluster, its byte form |
 //! | `members` | changes of the membership |
-//! | `leadership` | who leads, elections, a leader with a dead disk |
+//! | `leadership` | who leads, heartbeats, a leader with a slow disk |
+//! | `elections` | when a member calls an election |
 //! | `failover` | an early election when the leader's process is gone |
 //! | `majority` | whether this member is part of a majority with a leader |
 //! | `peers` | connections to the other members and what is said on them |
@@ -56,6 +57,7 @@
 
 mod applied;
 pub mod aside;
+mod elections;
 mod entry;
 mod export;
 mod failover;

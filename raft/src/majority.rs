@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::leadership::Contacts;
+use crate::elections::Contacts;
 use crate::read::Rounds;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -18,12 +18,13 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 use super::{Engine, Inner, Node, Options, StartError};
+use crate::elections::{Contacts, WITNESS_DELAY, elections};
 use crate::entry::TypeConfig;
 use crate::failover::Failover;
 use crate::files;
 use crate::forward::Forwards;
 use crate::holder::{self, Holders};
-use crate::leadership::{Contacts, Follower, LEASE, Leader, WITNESS_DELAY, Watches, elections};
+use crate::leadership::{Follower, LEASE, Leader, Watches};
 use crate::log::{Growth, Log, WeakLog};
 use crate::machine::{ApplyThread, Snapshots, StateMachine};
 use crate::majority::Majority;

@@ -18,11 +18,11 @@ use tokio::sync::watch;
 
 use super::wire::{self, Forwarded, answer_frame, append_request, frames};
 use super::{Hello, NOT_A_MEMBER, Peers, RefusalBody, SUPERSEDED, transfer};
+use crate::elections::Contacts;
 use crate::failover;
 use crate::forward::Forwards;
 use crate::holder::gate::{Fenced, Summary};
 use crate::holder::{self, claim};
-use crate::leadership::Contacts;
 use crate::members::{Change, Members};
 use crate::node::Engine;
 use crate::read::read_index;
