@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::entry::from_raft_vote;
-use crate::leadership::LEASE;
+use crate::lease::{self, LEASE};
 use crate::node::Engine;
 use crate::peers::Peers;
 
@@ -85,6 +85,20 @@ impl Contacts {
         state.last_contact = Instant::now();
         state.lost = false;
         state.attempts = 0;
+    }
+
+    /// A part of an entry has arrived from a peer. On a thin link, the leader's heartbeats can be lost beside its own data.
+    pub fn record_data(&self, peer: u64) {
+        let mut state = self.state.lock();
+        if state.leader == Some(peer) {
+            state.last_contact = Instant::now();
+        }
+    }
+
+    /// Whether this leader of this term was in contact within the lease. Its heartbeats are at least a round trip apart.
+    pub fn has_lease(&self, leader: u64, term: u64, round_trip: Duration) -> bool {
+        let state = self.state.lock();
+        state.leader == Some(leader) && state.term == term && state.last_contact.elapsed() < LEASE.max(2 * round_trip)
     }
 
     pub fn connected(&self, peer: u64) {
@@ -178,7 +192,7 @@ impl Contacts {
     }
 }
 
-/// Calls elections. openraft would too, but after twice the lease, whatever the network.
+/// Calls elections. openraft's own timer is off, because it would not follow the network or the disk.
 pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<Peers>, delay: Duration) {
     let mut metrics = raft.server_metrics();
     let mut stood = false;
@@ -186,10 +200,10 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
     loop {
         let stands = {
             let now = metrics.borrow_watched();
-            let voters = now.membership_config.voter_ids().collect::<Vec<_>>();
-            now.state != ServerState::Leader && voters.len() > 1 && voters.contains(&now.id)
+            // A voter whose removal is not committed may have the only log that can commit it.
+            let mut voters = now.membership_config.voter_ids().chain(now.committed_membership_config.voter_ids());
+            now.state != ServerState::Leader && voters.any(|id| id == now.id)
         };
-        raft.runtime_config().elect(!stands);
         if !stands {
             stood = false;
             if metrics.changed().await.is_err() {
@@ -220,9 +234,9 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
             continue;
         }
         contacts.called(vote.leader_id.term, slack);
-        if !peers.muted.load(Ordering::Relaxed) {
+        if !peers.muted.load(Ordering::Relaxed) && !peers.disk.is_election_pending() {
             tracing::debug!("no contact with a leader; starting an election");
-            if raft.trigger().elect(true).await.is_err() {
+            if lease::campaign(&raft, vote, peers.identity.id).await.is_err() {
                 return;
             }
         }

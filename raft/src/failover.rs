@@ -36,9 +36,9 @@ pub(crate) type Report = VoteResponse<TypeConfig>;
 
 /// This member's report.
 pub(crate) fn report(raft: &Engine, contacts: &Contacts) -> Report {
-    let vote = raft.server_metrics().borrow_watched().vote;
-    let last_log = raft.data_metrics().borrow_watched().last_log;
-    Report::new(vote, last_log, contacts.suspects(from_raft_vote(&vote).member))
+    let mut report = crate::lease::refusal(raft);
+    report.vote_granted = contacts.suspects(from_raft_vote(&report.vote).member);
+    report
 }
 
 /// The task that reacts to closed connections.

@@ -16,9 +16,9 @@ use tokio::sync::watch;
 use crate::entry::{Proposal, Ticket};
 use crate::leadership::Leader;
 use crate::node::Engine;
-use crate::peers::Peers;
 use crate::peers::link::CallError;
 use crate::peers::wire::Forwarded;
+use crate::peers::{Lane, Peers};
 use crate::propose::{Submitted, submit};
 
 /// Tickets that a leader remembers: many times what its peers can have under way.
@@ -40,7 +40,7 @@ pub(crate) async fn forward(peers: Arc<Peers>, request: Forward, mut leader: wat
     let body = Forwarded::encode(request.term, request.ticket, &request.commands);
     let mut sent = false;
     loop {
-        match peers.call(request.leader, "/propose", body.clone()).await {
+        match peers.call_on(request.leader, Lane::Log, "/propose", body.clone()).await {
             Ok(_) => return true,
             Err(CallError::Refused { status, .. }) if status == StatusCode::INTERNAL_SERVER_ERROR => return true,
             Err(error) => {
@@ -138,7 +138,13 @@ impl Seen {
 
 impl Forwards {
     /// Proposes commands of another member; returns when they are committed and applied.
-    pub async fn propose(&self, raft: &Engine, origin: u64, forwarded: Forwarded) -> Result<(), ForwardError> {
+    pub async fn propose(
+        &self,
+        raft: &Engine,
+        peers: Arc<Peers>,
+        origin: u64,
+        forwarded: Forwarded,
+    ) -> Result<(), ForwardError> {
         let Forwarded { term, ticket, commands } = forwarded;
         let ticket = Ticket { origin, number: ticket };
         let proposal = Proposal::decode(Some(ticket), commands).map_err(|_| ForwardError::NotDone)?;
@@ -153,7 +159,7 @@ impl Forwards {
         let raft = raft.clone();
         // Goes on when the connection of the caller breaks: its fate must be reported to whoever asks again.
         let submitting = coracle_tasks::spawn(async move {
-            let submitted = submit(&raft, term, proposal).await;
+            let submitted = submit(&raft, &peers, term, proposal).await;
             sender.send_replace(if matches!(submitted, Submitted::NotDone) {
                 ForwardState::NotDone
             } else {

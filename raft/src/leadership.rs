@@ -5,18 +5,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_store::Store;
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Instant as _, ServerState};
 use tokio::sync::watch;
 
+use crate::lease::{self, LEASE, OwnLease};
 use crate::log::Log;
 use crate::node::Engine;
 use crate::peers::Peers;
 use crate::pending::Pending;
+use crate::wal::LogId;
 
-/// For this time after its last contact with a leader, a member votes for no other; and a leader that reached no majority for this
-/// time doesn't act as one. On a slow network, members wait for [`Peers::slack`] longer before they act on its end.
-pub(crate) const LEASE: Duration = Duration::from_millis(1100);
 /// A leader checks its disk and its lease this often; one that is about to act as such, more often.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const NEW_LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -24,8 +23,12 @@ const NEW_LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
 /// For this long, a leader that gets no responses withholds its heartbeats, and then sends them again. It suffices for an election.
 const WITHHOLDING: Duration = Duration::from_millis(2700);
-/// A disk that takes longer for one write stalls.
+/// It does the same when no part of its entries has reached a peer for this long, as when its link drops only large packets.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// A leader whose write takes longer yields to peers whose disks are faster by [`FASTER_BY`].
 const DISK_STALL_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Equal disks differ by less, also when one write needs two syncs.
+const FASTER_BY: u32 = 4;
 /// From the attempt to hand leadership over because of a stall until nothing is said as leader any more.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -68,19 +71,36 @@ pub(crate) struct Seen {
     term: u64,
 }
 
+/// A value, and since when it has stayed the same.
+struct LastChange<T>(Option<(T, Instant)>);
+
+impl<T: PartialEq> LastChange<T> {
+    /// For how long the value has been this one. None always counts as a change.
+    fn age(&mut self, value: Option<T>) -> Duration {
+        if self.0.as_ref().map(|(known, _)| known) != value.as_ref() {
+            self.0 = value.map(|value| (value, Instant::now()));
+        }
+        self.0.as_ref().map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
+}
+
 impl Follower {
     pub async fn run(self) {
         let mut metrics = self.raft.server_metrics();
         let mut applied = self.pending.applied();
         let mut stalled_since = None;
         let mut beaten: Option<Instant> = None;
-        let (mut elected, mut slack) = (None, Duration::ZERO);
+        let mut responses = LastChange(None);
+        let mut replication = LastChange(None);
+        let mut slack = Duration::ZERO;
         loop {
             let seen = self.observe();
-            elected = elected.filter(|(term, _)| *term == seen.term);
             let age = (seen.leading && !seen.alone).then(|| {
-                let (_, since) = elected.get_or_insert((seen.term, Instant::now()));
-                self.acknowledged().unwrap_or_else(|| since.elapsed())
+                // The engine records when an acknowledged request was sent. What counts here is when the response arrived.
+                let silent_for =
+                    responses.age(Some((seen.term, self.raft.metrics().borrow_watched().last_quorum_acked)));
+                let stuck_for = replication.age(self.replication().map(|progress| (seen.term, progress)));
+                silent_for.max(stuck_for.saturating_sub(REPLICATION_TIMEOUT + self.peers.slack_with_writes(3)))
             });
             // Silent peers lose their measurements here, but keep their own.
             if age.is_some_and(|age| age < LEASE) {
@@ -133,32 +153,54 @@ impl Follower {
         self.watches.voter.send_if_modified(|known| std::mem::replace(known, voter) != voter);
         self.peers.update(membership, now.membership_config.log_id().map_or(0, |id| id.index));
         self.watches.sole.store(leading && alone, Ordering::Release);
-        // A sole leader has nobody to send heartbeats to, and nobody who could take its place.
-        self.raft.runtime_config().tick(!(leading && alone && !with_others));
         Seen { leading, alone, with_others, term }
     }
 
-    /// The time since a majority was last in contact with this leader.
-    fn acknowledged(&self) -> Option<Duration> {
-        self.raft.metrics().borrow_watched().last_quorum_acked.as_ref().map(|at| at.elapsed())
+    /// The commit index and the peers' progress, while an entry waits to be committed.
+    fn replication(&self) -> Option<(Option<LogId>, u64)> {
+        let committed = self.log.wal().committed();
+        if committed == self.log.wal().last() {
+            return None;
+        }
+        Some((committed, self.peers.progress()?))
     }
 
     /// As the leader of `term`: whether a majority was in contact lately and the state is up to date.
     fn has_majority(&self, term: u64) -> bool {
         let applied = *self.pending.applied().borrow();
-        self.acknowledged().is_some_and(|age| age < LEASE + self.peers.slack())
+        lease::own(&self.raft, &self.peers) == OwnLease::Valid
             && applied.is_some_and(|id| id.term == term)
             && !self.peers.muted.load(Ordering::Relaxed)
     }
 
-    /// A leader whose disk doesn't answer hands over, and then falls silent: heartbeats must not hide a dead disk.
+    /// The peers that have synced what this leader's disk has been writing for `stall`, and whose writes take much less time.
+    /// They are returned only if they are a majority, because any other leader would have to wait for a slow disk too.
+    fn faster_majority(&self, stall: Duration) -> Option<Vec<u64>> {
+        let now = self.raft.metrics().borrow_watched().clone();
+        let wal = self.log.wal();
+        let (first, end) = wal.bounds();
+        let is_ahead = |index: u64| index + 1 >= end || (index >= first && !wal.is_placed(index));
+        let ahead = now.replication?.into_iter().filter(|(_, matched)| matched.is_some_and(|id| is_ahead(id.index)));
+        let is_faster = |id: &u64| self.peers.latency(*id).is_some_and(|latency| FASTER_BY * latency.disk < stall);
+        let faster: Vec<u64> = ahead.map(|(id, _)| id).filter(|id| *id != now.id).filter(is_faster).collect();
+        let mut voter_sets = now.membership_config.membership().get_joint_config().iter();
+        let is_majority = voter_sets.all(|set| 2 * faster.iter().filter(|id| set.contains(id)).count() > set.len());
+        is_majority.then_some(faster)
+    }
+
+    /// A leader whose disk is dead or much slower than its peers' hands over, and then falls silent in case that has failed.
     async fn watch_disk(&self, stalled_since: &mut Option<Instant>, leading: bool) {
-        let stalled = self.log.wal().stalled() > DISK_STALL_TIMEOUT;
-        match (stalled, *stalled_since) {
+        let stall = self.peers.disk.stalled();
+        match (stall > DISK_STALL_TIMEOUT, *stalled_since) {
             (true, None) if leading => {
+                let faster = self.faster_majority(stall);
+                if faster.is_none() && !self.peers.disk.is_dead() {
+                    return;
+                }
                 tracing::warn!("the log disk is unresponsive; giving up leadership");
                 *stalled_since = Some(Instant::now());
-                if let Some(to) = successor(&self.raft, &self.peers, &|_| true) {
+                let is_eligible = |id: u64| faster.as_ref().is_none_or(|faster| faster.contains(&id));
+                if let Some(to) = successor(&self.raft, &self.peers, &is_eligible) {
                     // An error means that the engine has stopped, which shows by itself.
                     let _ = self.raft.trigger().transfer_leader(to).await;
                 }

@@ -17,6 +17,7 @@
 //! | `members` | changes of the membership |
 //! | `leadership` | who leads, heartbeats, a leader with a slow disk |
 //! | `elections` | when a member calls an election |
+//! | `lease` | when a member refuses a candidate, and a leader a write |
 //! | `failover` | an early election when the leader's process is gone |
 //! | `majority` | whether this member is part of a majority with a leader |
 //! | `peers` | connections to the other members and what is said on them |
@@ -68,6 +69,7 @@ mod forward;
 mod holder;
 pub mod id_text;
 mod leadership;
+mod lease;
 mod log;
 mod machine;
 mod majority;
@@ -101,7 +103,7 @@ pub use offline::{
     LastIdentity, OfflineError, Restored, SnapshotHead, check_snapshot, export, forget, identity, read_snapshot, reset,
     restore, resume, revision_after, set_aside, snapshot_head,
 };
-pub use peers::{Dial, MembershipStatus};
+pub use peers::{Dial, Latency, MembershipStatus};
 pub use propose::ProposeError;
 pub use repair::{LostIdentity, salvage};
 pub use snapshot::SnapshotError;

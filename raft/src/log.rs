@@ -319,7 +319,10 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
-        durable(|done| self.shared.wal.save_vote(from_raft_vote(vote), done)).await
+        self.wal().times().begin_vote();
+        durable(|done| self.shared.wal.save_vote(from_raft_vote(vote), done)).await?;
+        self.wal().times().end_vote();
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
@@ -358,7 +361,14 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn purge(&mut self, upto: RaftLogId) -> Result<(), io::Error> {
         self.shared.cache.lock().purge(upto.index);
-        durable(|done| self.shared.wal.purge(from_raft_id(upto), done)).await
+        let upto = from_raft_id(upto);
+        if !self.wal().has_synced(upto) {
+            return durable(|done| self.shared.wal.purge(upto, done)).await;
+        }
+        // The engine sends no heartbeat while it waits here. If this record is lost, the log only keeps some old entries, and
+        // if the write fails, so does the next one.
+        self.wal().purge(upto, Box::new(drop));
+        Ok(())
     }
 }
 

@@ -37,6 +37,12 @@ impl Majority {
         self.lost_for().is_none()
     }
 
+    /// Whether a committed entry can be expected to arrive and be applied here. A member that has stopped knows no leader.
+    pub fn can_apply(&self) -> bool {
+        let has_leader = self.rounds.leader.borrow().id.is_some();
+        has_leader && self.holds() && !self.rounds.peers.disk.is_dead()
+    }
+
     /// For how long [`Majority::holds`] has been false.
     pub fn lost_for(&self) -> Option<Duration> {
         let since = *self.lost.lock();

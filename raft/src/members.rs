@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::entry::{Membership, from_raft_id};
 use crate::leadership::{Leader, successor};
+use crate::lease::{self, OwnLease};
 use crate::membership::{Contact, Peer};
 use crate::node::Engine;
 use crate::peers::Peers;
@@ -27,8 +28,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const CATCH_UP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CLOSE: u64 = 64;
 const STEADY: u32 = 3;
-/// A member that was lost is noticed within this time.
-const FAILURE_DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the transfer of leadership may take.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -158,7 +157,9 @@ impl Members {
 
     /// Has a change made by whoever leads.
     pub async fn change(&self, change: Change) -> Result<(), MembershipError> {
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        // A change has two entries, and each may wait for an earlier write.
+        let slack = self.peers.slack_with_writes(4);
+        let deadline = Instant::now() + CHANGE_TIMEOUT + slack;
         let mut repeated = false;
         loop {
             let now = *self.leader.borrow();
@@ -169,7 +170,8 @@ impl Members {
                     Some(id) => self.request_change(id, &change).await,
                 }
             };
-            match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await.unwrap_or(Err(MembershipError::TimedOut)) {
+            match tokio::time::timeout(ATTEMPT_TIMEOUT + slack, attempt).await.unwrap_or(Err(MembershipError::TimedOut))
+            {
                 // An attempt without an answer may have done it.
                 Err(MembershipError::NotAMember { .. }) if repeated => return Ok(()),
                 Err(MembershipError::NoLeader | MembershipError::TimedOut) if Instant::now() < deadline => {
@@ -230,10 +232,12 @@ impl Members {
         membership: &Membership,
         peer: &Peer,
     ) -> Result<Option<ChangeMembers<u64, Contact>>, MembershipError> {
-        let deadline = Instant::now() + FAILURE_DETECTION_TIMEOUT;
+        let begun = Instant::now();
         loop {
             match plan_add(membership, peer, |id| self.is_alive(id)) {
-                Err(MembershipError::Taken { .. }) if Instant::now() < deadline => {
+                Err(MembershipError::Taken { id, .. })
+                    if begun.elapsed() < self.peers.timeout(id) + CATCH_UP_CHECK_INTERVAL =>
+                {
                     tokio::time::sleep(CATCH_UP_CHECK_INTERVAL).await
                 }
                 planned => return planned,
@@ -247,6 +251,9 @@ impl Members {
 
     async fn apply(&self, changes: ChangeMembers<u64, Contact>) -> Result<(), MembershipError> {
         loop {
+            if lease::own(&self.raft, &self.peers) == OwnLease::Expired {
+                return Err(MembershipError::NoLeader);
+            }
             match self.raft.change_membership(changes.clone(), false).await {
                 Ok(_) => return Ok(()),
                 Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
@@ -398,7 +405,7 @@ pub(crate) async fn transfer(
     is_eligible: &crate::leadership::Eligibility<'_>,
 ) -> bool {
     let own = peers.identity.id;
-    let deadline = Instant::now() + TRANSFER_TIMEOUT + peers.slack();
+    let deadline = Instant::now() + TRANSFER_TIMEOUT + peers.slack_with_writes(5);
     while leader.borrow().id == Some(own) {
         let Some(to) = successor(raft, peers, is_eligible) else { return false };
         tracing::info!(to = format_args!("{to:016x}"), "transferring leadership");

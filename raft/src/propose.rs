@@ -14,7 +14,7 @@ use coracle_store::types::Refusal;
 use coracle_store::{Command, Response};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use openraft::errors::{ClientWriteError, ForwardReason};
+use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::vote::leader_id_std::CommittedLeaderId;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -22,7 +22,9 @@ use tokio::time::Instant;
 
 use crate::entry::{Proposal, Ticket, TypeConfig, frame_command};
 use crate::forward::{Forward, forward};
-use crate::leadership::{LEASE, Leader};
+use crate::leadership::Leader;
+use crate::lease::{self, LEASE, OwnLease};
+use crate::majority::Majority;
 use crate::node::Engine;
 use crate::peers::Peers;
 use crate::pending::{Answered, Pending, Reply};
@@ -42,6 +44,8 @@ const DEPTH: usize = 3;
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Without a leader that takes it, or without an end in sight, a command is given up after this time.
 pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// While a majority is in contact, an entry may take this long. The largest object needs about 200 s at 64 kbit/s.
+const MAX_IN_FLIGHT: Duration = Duration::from_secs(300);
 /// Before a command is offered again after it was refused for lack of a leader.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -173,24 +177,39 @@ pub(crate) enum Submitted {
 }
 
 /// Proposes an entry as the leader of `term`, and of no other.
-pub(crate) async fn submit(raft: &Engine, term: u64, proposal: Proposal) -> Submitted {
-    let (leader, begun) = (CommittedLeaderId::new(term), Instant::now());
-    loop {
-        let (responder, done) = ProgressResponder::<TypeConfig, _>::complete_only();
-        if let Err(fatal) = raft.write(proposal.clone()).with_leader(leader).responder(responder).await {
-            return Submitted::Stopped(fatal.to_string());
+pub(crate) async fn submit(raft: &Engine, peers: &Peers, term: u64, proposal: Proposal) -> Submitted {
+    let begun = Instant::now();
+    // A lost packet ends the lease for a moment. A follower's retry would cost it another round trip.
+    while lease::own(raft, peers) == OwnLease::Expired {
+        if begun.elapsed() >= LEASE {
+            return Submitted::NotDone;
         }
-        match done.await {
-            Ok(Ok(_)) => return Submitted::Applied,
-            Ok(Err(ClientWriteError::LogEntryDiscarded(_))) | Err(_) => return Submitted::Unknown,
-            // A lost packet ends the lease for a moment. A follower's retry would cost it another round trip.
-            Ok(Err(ClientWriteError::ForwardToLeader(refusal)))
-                if refusal.reason == ForwardReason::LeaseExpired && begun.elapsed() < LEASE =>
-            {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            Ok(Err(_)) => return Submitted::NotDone,
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    let (responder, done) = ProgressResponder::<TypeConfig, _>::complete_only();
+    if let Err(fatal) = raft.write(proposal).with_leader(CommittedLeaderId::new(term)).responder(responder).await {
+        return Submitted::Stopped(fatal.to_string());
+    }
+    match done.await {
+        Ok(Ok(_)) => Submitted::Applied,
+        Ok(Err(ClientWriteError::LogEntryDiscarded(_))) | Err(_) => Submitted::Unknown,
+        Ok(Err(_)) => Submitted::NotDone,
+    }
+}
+
+/// Awaits an entry that is in flight, and returns None if it is given up. A slow disk or link is no reason to give up: the client
+/// would send the entry again, behind the first copy.
+async fn in_flight<T>(majority: Arc<Majority>, deadline: Instant, entry: impl Future<Output = T>) -> Option<T> {
+    let expired = async {
+        tokio::time::sleep_until(deadline).await;
+        while majority.can_apply() && deadline.elapsed() < MAX_IN_FLIGHT {
+            tokio::time::sleep(LEASE).await;
         }
+    };
+    tokio::select! {
+        biased;
+        result = entry => Some(result),
+        () = expired => None,
     }
 }
 
@@ -199,6 +218,7 @@ pub(crate) struct Carrier {
     pub raft: Engine,
     pub peers: Arc<Peers>,
     pub pending: Arc<Pending>,
+    pub majority: Arc<Majority>,
     pub leader: watch::Receiver<Leader>,
     /// True while this member leads and is the only voter.
     pub sole: Arc<AtomicBool>,
@@ -256,35 +276,35 @@ impl Carrier {
     ) -> Attempt {
         let (ticket, mut answered) = self.pending.register(replies);
         if leader == self.peers.identity.id {
-            let submitting = submit(&self.raft, term, Proposal { ticket: Some(ticket), commands });
+            let submitting = submit(&self.raft, &self.peers, term, Proposal { ticket: Some(ticket), commands });
             // A sole member waits for its disk however long that takes: nobody else could do better.
             let submitted = if self.sole.load(Ordering::Relaxed) {
-                Ok(submitting.await)
+                Some(submitting.await)
             } else {
-                tokio::time::timeout_at(deadline, submitting).await
+                in_flight(self.majority.clone(), deadline, submitting).await
             };
             match submitted {
-                Ok(Submitted::Applied) => {}
-                Ok(Submitted::NotDone) => return self.take_back(ticket),
-                Ok(Submitted::Unknown) => {}
-                Ok(Submitted::Stopped(reason)) => return self.give_up(ticket, ProposeError::Stopped { reason }),
-                Err(_) => return self.give_up(ticket, ProposeError::OutcomeUnknown),
+                Some(Submitted::Applied) => {}
+                Some(Submitted::NotDone) => return self.take_back(ticket),
+                Some(Submitted::Unknown) => {}
+                Some(Submitted::Stopped(reason)) => return self.give_up(ticket, ProposeError::Stopped { reason }),
+                None => return self.give_up(ticket, ProposeError::OutcomeUnknown),
             }
         } else {
             let request = Forward { term, leader, ticket: ticket.number, commands };
             let forwarding = forward(self.peers.clone(), request, self.leader.clone());
             // A task of its own, because the entry is often applied here before the leader's answer comes: a request
             // dropped then would reset its stream, and HTTP/2 ends a connection after so many answers to nobody.
-            let forwarding = coracle_tasks::spawn(tokio::time::timeout_at(deadline, forwarding));
+            let forwarding = coracle_tasks::spawn(in_flight(self.majority.clone(), deadline, forwarding));
             let mut applied = self.pending.applied();
             tokio::select! {
                 _ = &mut answered => return Attempt::Answered,
                 // A connection to a dead leader takes seconds to fail, and the log shows the outcome before.
                 _ = async { applied.wait_for(|id| id.is_some_and(|id| id.term > term)).await.map(drop) } => {}
                 forwarded = forwarding => match forwarded {
-                    Ok(Ok(true)) => {}
-                    Ok(Ok(false)) => return self.take_back(ticket),
-                    Ok(Err(_)) | Err(_) => return self.give_up(ticket, ProposeError::OutcomeUnknown),
+                    Ok(Some(true)) => {}
+                    Ok(Some(false)) => return self.take_back(ticket),
+                    Ok(None) | Err(_) => return self.give_up(ticket, ProposeError::OutcomeUnknown),
                 }
             }
         }
@@ -294,13 +314,15 @@ impl Carrier {
     /// Waits for the entry to be applied here, or for proof that it never will be.
     async fn settle(&self, ticket: Ticket, term: u64, answered: Answered, deadline: Instant) -> Attempt {
         let mut applied = self.pending.applied();
+        let expired = in_flight(self.majority.clone(), deadline, std::future::pending::<()>());
         tokio::select! {
+            biased;
             _ = answered => Attempt::Answered,
             later = applied.wait_for(|id| id.is_some_and(|id| id.term > term)) => match later {
                 Ok(_) => self.take_back(ticket),
                 Err(_) => self.give_up(ticket, ProposeError::OutcomeUnknown),
             },
-            () = tokio::time::sleep_until(deadline) => self.give_up(ticket, ProposeError::OutcomeUnknown),
+            _ = expired => self.give_up(ticket, ProposeError::OutcomeUnknown),
         }
     }
 

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_store::Store;
-use openraft::ReadPolicy;
 use openraft::errors::RaftError;
+use openraft::{LinearizerOption, ReadPolicy};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::entry::{RaftLogId, from_raft_id};
 use crate::leadership::Leader;
+use crate::lease::LEASE;
 use crate::node::Engine;
 use crate::peers::Peers;
 use crate::peers::wire;
@@ -84,7 +85,8 @@ impl Rounds {
                 Ok(position) => {
                     let index = from_raft_id(position).index;
                     let applied = self.pending.applied_at_least(index);
-                    return match tokio::time::timeout_at(deadline + READ_TIMEOUT, applied).await {
+                    let deadline = deadline + READ_TIMEOUT + self.peers.slack_with_writes(2);
+                    return match tokio::time::timeout_at(deadline, applied).await {
                         Ok(true) => Ok(self.store.revision()),
                         Ok(false) => Err(ProposeError::Stopped { reason: "it was shut down".to_owned() }),
                         Err(_) => Err(ProposeError::NotLeader { leader: None }),
@@ -104,7 +106,7 @@ impl Rounds {
         let requested = async {
             match leader.id {
                 None => Err(ProposeError::NotLeader { leader: None }),
-                Some(id) if id == self.peers.identity.id => read_index(&self.raft).await,
+                Some(id) if id == self.peers.identity.id => read_index(&self.raft, &self.peers).await,
                 Some(id) => self.request_position(id).await,
             }
         };
@@ -125,8 +127,9 @@ impl Rounds {
 
 /// As the leader: a position that includes everything acknowledged before this call. A majority confirms it every time: a lease
 /// read would be unsafe, because [`crate::failover`] elects a new leader while the lease of the old one lasts.
-pub(crate) async fn read_index(raft: &Engine) -> Result<RaftLogId, ProposeError> {
-    match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+pub(crate) async fn read_index(raft: &Engine, peers: &Peers) -> Result<RaftLogId, ProposeError> {
+    let policy = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(LEASE + peers.slack());
+    match raft.get_read_log_id(policy).await {
         Ok((position, _)) => Ok(*position.log_id()),
         Err(RaftError::APIError(_)) => Err(ProposeError::NotLeader { leader: None }),
         Err(RaftError::Fatal(fatal)) => Err(ProposeError::Stopped { reason: fatal.to_string() }),

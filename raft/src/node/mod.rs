@@ -31,7 +31,7 @@ use crate::member::Hold;
 use crate::members::{Change, MemberState, Members, MembershipError, transfer};
 use crate::membership::Peer;
 use crate::peers::server::{Serving, serve};
-use crate::peers::{MembershipStatus, Peers};
+use crate::peers::{Latency, MembershipStatus, Peers};
 use crate::propose::{ProposeError, Proposer};
 use crate::read::Reads;
 use crate::snapshot::{self, SnapshotError};
@@ -272,7 +272,12 @@ impl Node {
         self.inner.peers.note_barred();
     }
 
-    /// What a slow network adds to the timeouts of consensus: nothing up to a round trip of 110 ms, and at most 3.9 s.
+    /// What this member has measured of another one, if that is reachable.
+    pub fn latency(&self, id: u64) -> Option<Latency> {
+        self.inner.peers.latency(id)
+    }
+
+    /// What a slow network adds to the timeouts of consensus. It is zero up to a round trip of 110 ms.
     pub fn network_slack(&self) -> Duration {
         self.inner.peers.slack()
     }

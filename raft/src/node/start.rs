@@ -24,7 +24,8 @@ use crate::failover::Failover;
 use crate::files;
 use crate::forward::Forwards;
 use crate::holder::{self, Holders};
-use crate::leadership::{Follower, LEASE, Leader, Watches};
+use crate::leadership::{Follower, Leader, Watches};
+use crate::lease::ENGINE_TIMEOUT;
 use crate::log::{Growth, Log, WeakLog};
 use crate::machine::{ApplyThread, Snapshots, StateMachine};
 use crate::majority::Majority;
@@ -46,8 +47,6 @@ use crate::wal::{self, SyncFile, Wal, WalOptions};
 
 /// The next segment of the log is not prepared earlier than this after the start.
 const PREALLOCATION_DELAY: Duration = Duration::from_secs(5);
-/// An election of one takes a sync or two.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two attempts to notify the others of a new address.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -96,7 +95,8 @@ impl Node {
         let machine = StateMachine::new(apply.clone(), snapshots.clone(), pending.clone(), identity.clone(), applied);
         let own = Contact { name: options.name.clone(), address: options.address.clone() };
         let holders = Holders::new(identity.clone(), WeakLog::new(&log), &options);
-        let peers = Arc::new(Peers::new(identity.clone(), holders, own, options.dial.clone()));
+        let peers =
+            Arc::new(Peers::new(identity.clone(), holders, own, options.dial.clone(), log.wal().times().clone()));
         let config = Arc::new(config().map_err(engine)?);
         let factory = Factory { peers: peers.clone(), log: WeakLog::new(&log) };
         let raft = Engine::new(identity.id, config, factory, log.clone(), machine).await.map_err(engine)?;
@@ -145,20 +145,11 @@ impl Node {
         spawn(Box::pin(members.clone().promote()));
         spawn(Box::pin(announce(raft.clone(), peers.clone(), members.clone())));
 
-        let carrier = Carrier {
-            raft: raft.clone(),
-            peers: peers.clone(),
-            pending: pending.clone(),
-            leader: leader_watch.clone(),
-            sole: sole.clone(),
-        };
-        let (proposer, gather) = Proposer::new(carrier);
-        spawn(Box::pin(gather));
         let state_hashes = StateHashes::new(peers.clone(), pending.markers.clone());
         let rounds = Rounds {
             raft: raft.clone(),
             peers: peers.clone(),
-            pending,
+            pending: pending.clone(),
             store: store.clone(),
             leader: leader_watch.clone(),
         };
@@ -172,6 +163,16 @@ impl Node {
         spawn(Box::pin(majority.clone().run()));
         let (reads, read) = Reads::new(rounds);
         spawn(Box::pin(read));
+        let carrier = Carrier {
+            raft: raft.clone(),
+            peers: peers.clone(),
+            pending,
+            majority: majority.clone(),
+            leader: leader_watch.clone(),
+            sole: sole.clone(),
+        };
+        let (proposer, gather) = Proposer::new(carrier);
+        spawn(Box::pin(gather));
 
         let lease_granted = Arc::new(Notify::new());
         let task = |subject| Task::StoreUpkeep.owned().about(subject);
@@ -188,6 +189,7 @@ impl Node {
         );
         let parts = (raft.clone(), log.clone(), snapshots.clone(), options.log_kept);
         tasks.spawn(task("snapshots").run(parts, |(raft, log, files, kept)| upkeep::snapshots(raft, log, files, kept)));
+        let weak_log = WeakLog::new(&log);
         tasks.spawn(coracle_tasks::boxed(async move {
             tokio::time::sleep(PREALLOCATION_DELAY).await;
             log.wal().allow_spares();
@@ -196,6 +198,7 @@ impl Node {
         let serving = Serving {
             raft: raft.clone(),
             peers: peers.clone(),
+            log: weak_log,
             forwards: Forwards::default(),
             contacts,
             members: members.clone(),
@@ -283,18 +286,18 @@ fn open(options: &Options, sync: SyncFile) -> Result<Opened, StartError> {
     Ok(Opened { lock, identity: Identity::new(dir.clone(), member), wal, snapshots, state })
 }
 
-/// Elections are called by [`elections`], except those of a sole or removed voter; the engine's lease is ours.
+/// Elections are called by [`elections`] and heartbeats are triggered by [`Follower`], so the engine needs no timer.
 /// Snapshots are triggered, and the log is purged, by [`upkeep::snapshots`].
 fn config() -> Result<Config, openraft::ConfigError> {
-    let lease = LEASE.as_millis() as u64;
+    let timeout = ENGINE_TIMEOUT.as_millis() as u64;
     Config {
         cluster_name: "coracle".to_owned(),
-        // For the engine mostly the time that an answer to a heartbeat may take: more than a slow network needs there
-        // and back. Heartbeats are triggered by [`Follower`].
-        heartbeat_interval: 900,
+        enable_tick: false,
+        // The engine requires that these three rise.
+        heartbeat_interval: timeout,
+        election_timeout_min: timeout + 1,
+        election_timeout_max: timeout + 2,
         heartbeat_min_interval: None,
-        election_timeout_min: lease - 100,
-        election_timeout_max: lease,
         install_snapshot_timeout: 60_000,
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
@@ -361,7 +364,7 @@ async fn lead(raft: &Engine) -> Result<(), StartError> {
             }
         };
         // Another election would only cost more syncs; the disk may be slow.
-        let _ = tokio::time::timeout(ELECTION_TIMEOUT, elected).await;
+        let _ = tokio::time::timeout(ENGINE_TIMEOUT, elected).await;
     }
 }
 

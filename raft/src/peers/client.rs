@@ -19,7 +19,7 @@ use openraft::raft::{
 use super::link::{CallError, read_all};
 use super::shortcut::Shortcut;
 use super::wire::{self, append_answer, append_frame, frames};
-use super::{Lane, Peers, transfer};
+use super::{Lane, Peers, heartbeat, transfer};
 use crate::entry::{RaftVote, TypeConfig};
 use crate::holder::gate::Fenced;
 use crate::log::WeakLog;
@@ -127,7 +127,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
             let peers = self.peers.clone();
             let input = input.take_while(move |_| futures::future::ready(!peers.muted.load(Ordering::Relaxed)));
             let body = Body::stream(input.map(|request| Ok(append_frame(&request))));
-            let answer = self.peers.send(self.target, Lane::Log, "/raft/append", body).await.map_err(failed)?;
+            let (lane, path) =
+                if self.is_for_heartbeats { (Lane::Control, heartbeat::PATH) } else { (Lane::Log, "/raft/append") };
+            let answer = self.peers.send(self.target, lane, path, body).await.map_err(failed)?;
             if has_entries {
                 self.shortcut.sent(is_guess);
             }

@@ -11,18 +11,13 @@ use coracle_http::{Executor, Io};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
-use tokio::task::AbortHandle;
+use tokio_util::sync::CancellationToken;
 
-use super::{Peers, Refused};
+use super::{Peers, Refused, heartbeat, keep_alive, latency};
 use crate::Peer;
 use crate::holder::gate::{Fenced, Summary};
 use crate::holder::task::SUMMARY_PATH;
 
-/// Time for a connection to be made, greeting included.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// A silent peer is asked for a sign of life this often, and given so long to send one.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a failed attempt the next one waits a random part of this, doubled each time up to the last.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(800);
@@ -32,7 +27,7 @@ const CONNECTION_WINDOW: u32 = 4 << 20;
 /// Longest answer that is read whole.
 const MAX_ANSWER: usize = 1 << 20;
 /// The responses to these requests wait for no disk and no other member.
-const IMMEDIATE: [&str; 4] = ["/raft/append", "/raft/pre-vote", "/peers", SUMMARY_PATH];
+const IMMEDIATE: [&str; 4] = [heartbeat::PATH, "/raft/pre-vote", "/peers", SUMMARY_PATH];
 
 /// A request to a peer failed.
 #[derive(Debug, thiserror::Error)]
@@ -65,14 +60,15 @@ struct State {
 
 struct Connection {
     requests: Http2Sender,
-    driver: AbortHandle,
+    /// Ends all tasks of the connection. Its open streams would otherwise keep it alive.
+    scope: CancellationToken,
     /// See [`crate::holder::Holders::epoch`].
     epoch: u64,
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.driver.abort();
+        self.scope.cancel();
     }
 }
 
@@ -111,6 +107,7 @@ impl Link {
             peers.record_round_trip(self.peer, sent.elapsed());
         }
         if answer.status().is_success() {
+            peers.read_report(self.peer, answer.headers());
             return Ok(answer);
         }
         let refused = Refused::read(answer).await;
@@ -124,7 +121,8 @@ impl Link {
         read_all(answer.into_body()).await.map_err(|error| CallError::Lost(error.to_string()))
     }
 
-    async fn requests(&self, peers: &Arc<Peers>) -> Result<Http2Sender, CallError> {
+    /// Connects unless the connection is open.
+    pub async fn requests(&self, peers: &Arc<Peers>) -> Result<Http2Sender, CallError> {
         let mut state = self.state.clone().lock_owned().await;
         if let Some(connection) = &state.connection
             && !connection.requests.is_closed()
@@ -140,8 +138,7 @@ impl Link {
         }
         let (peer, peers) = (self.peer, peers.clone());
         let attempt = coracle_tasks::spawn(async move {
-            let connected = tokio::time::timeout(DIAL_TIMEOUT, connect(peer, &peers)).await;
-            let connected = connected.unwrap_or_else(|_| Err(CallError::NotSent("timed out".to_owned())));
+            let connected = connect(peer, &peers).await;
             state.note(peer, connected)
         });
         attempt.await.unwrap_or_else(|error| Err(CallError::NotSent(error.to_string())))
@@ -176,11 +173,24 @@ fn not_sent(error: &dyn std::fmt::Display) -> CallError {
     CallError::NotSent(error.to_string())
 }
 
-async fn connect(peer: u64, peers: &Peers) -> Result<Connection, CallError> {
+async fn connect(peer: u64, peers: &Arc<Peers>) -> Result<Connection, CallError> {
     if !peers.holders.is_active() {
         return Err(not_sent(&Fenced::Inactive));
     }
+    let begun = Instant::now();
     let stream = peers.dial(peer).await.map_err(|e| not_sent(&e))?;
+    let greeted = tokio::time::timeout(latency::timeout(begun.elapsed()), greet(peer, peers, stream)).await;
+    let connection = greeted.map_err(|_| not_sent(&"timed out"))??;
+    let failed = keep_alive::watch(connection.requests.clone(), Arc::downgrade(peers), peer);
+    let scope = connection.scope.clone();
+    coracle_tasks::spawn(async move {
+        failed.await;
+        scope.cancel();
+    });
+    Ok(connection)
+}
+
+async fn greet(peer: u64, peers: &Peers, stream: Io) -> Result<Connection, CallError> {
     // Before the summary, which must contain every tenure of this epoch.
     let epoch = peers.holders.epoch();
     let cluster = peers.identity.cluster();
@@ -217,18 +227,13 @@ async fn open(
     path: &str,
     body: Vec<u8>,
 ) -> Result<(Connection, Response<Incoming>), CallError> {
-    let mut options = client::http2_options(Executor::default());
-    options
-        .keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW);
+    let scope = CancellationToken::new();
+    let mut options = client::http2_options(Executor::scoped(scope.clone()));
+    options.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
     let (mut requests, driver) = client::http2(options, stream).await.map_err(|e| not_sent(&describe(&e)))?;
-    let driver = coracle_tasks::spawn(async move {
-        // Its end shows at the requests.
-        let _ = driver.await;
-    });
-    let connection = Connection { requests: requests.clone(), driver: driver.abort_handle(), epoch };
+    // Its end shows at the requests.
+    coracle_tasks::spawn(scope.clone().run_until_cancelled_owned(driver));
+    let connection = Connection { requests: requests.clone(), scope, epoch };
     let request = Request::post(format!("http://peer{path}")).body(Body::full(body));
     let request = request.map_err(|e| not_sent(&e))?;
     let answer = requests.send_request(request).await.map_err(|e| not_sent(&describe(&e)))?;

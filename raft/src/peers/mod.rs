@@ -1,20 +1,23 @@
 //! The other members: how they are reached, and what is said on the connections.
 //!
 //! A connection is a byte stream that somebody else made and authenticated ([`Dial`], [`crate::Node::serve_peer`]);
-//! HTTP/2 runs on it. Each member keeps two to every peer: one for the log and everything small, one for snapshots, so
-//! that a heartbeat never waits behind one.
+//! HTTP/2 runs on it. Each member has up to three to every peer, one for each [`Lane`], so that a heartbeat never waits behind data.
 //!
 //! | file | what |
 //! | --- | --- |
 //! | [`wire`] | requests and answers in bytes |
 //! | [`link`] | one outgoing connection |
+//! | [`keep_alive`] | whether that connection is alive |
 //! | [`latency`] | longer timeouts on a slow network |
 //! | [`client`] | openraft's calls to a peer |
 //! | [`shortcut`] | the first of those calls after an election |
 //! | [`server`] | what peers ask of this member |
+//! | [`heartbeat`] | the response to a heartbeat |
 //! | [`transfer`] | snapshots on their way |
 
 pub(crate) mod client;
+mod heartbeat;
+mod keep_alive;
 mod latency;
 pub(crate) mod link;
 pub(crate) mod server;
@@ -31,13 +34,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_http::Io;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use hyper::body::Incoming;
-use hyper::{Response, StatusCode};
+use hyper::{HeaderMap, Response, StatusCode};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
+pub use self::latency::Latency;
 use self::latency::RoundTrips;
 use self::link::{CallError, Link, read_all};
 use self::transfer::Transfer;
@@ -46,6 +51,7 @@ use crate::holder::gate::Summary;
 use crate::holder::{Holder, Holders};
 use crate::member::Identity;
 use crate::membership::{Contact, Peer};
+use crate::wal::{MAX_WRITE_TIME, WriteTimes};
 
 /// Makes connections to peers.
 pub trait Dial: Send + Sync {
@@ -53,7 +59,7 @@ pub trait Dial: Send + Sync {
     /// address.
     ///
     /// # Errors
-    /// It can't be reached, or somebody else answers.
+    /// It can't be reached, or somebody else answers. The caller sets no deadline, so the implementation must.
     fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Io>>;
 }
 
@@ -71,15 +77,23 @@ pub enum MembershipStatus {
     Superseded,
 }
 
-/// A peer that was in contact within this time is reachable.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(4);
-/// One that was silent for this time is asked for a sign of life.
+/// A successful response reports how many milliseconds a write of the log takes.
+const DISK_HEADER: &str = "log-write-ms";
+/// It also reports [`Peers::received`].
+const RECEIVED_HEADER: &str = "log-frames";
+/// In one of so many rounds all peers are pinged, so that a follower measures the link to its leader too.
+const FULL_ROUND: u64 = 10;
+/// A peer that was silent for this time is asked for a sign of life.
 const PING_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// Which of the connections to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
+    /// Carries heartbeats, votes and all other small requests.
+    Control,
+    /// Carries entries and forwarded commands.
     Log,
+    /// Carries snapshots.
     Bulk,
 }
 
@@ -87,6 +101,11 @@ pub(crate) enum Lane {
 pub(crate) struct Peers {
     pub identity: Arc<Identity>,
     pub holders: Holders,
+    /// The times of this member's own disk.
+    pub disk: Arc<WriteTimes>,
+    voters: Mutex<Vec<u64>>,
+    /// Counts the HTTP/2 frames of entries that have arrived, which shows the leader that a long transfer makes progress.
+    received: AtomicU64,
     dial: Option<Arc<dyn Dial>>,
     own: watch::Sender<Contact>,
     known: Mutex<HashMap<u64, Arc<Known>>>,
@@ -104,11 +123,13 @@ struct Known {
     peer: Mutex<Peer>,
     /// The address that the peer itself announced since.
     announced: Mutex<Option<String>>,
-    log: Link,
-    bulk: Link,
+    /// The index is the [`Lane`].
+    links: [Link; 3],
     /// Milliseconds from the start to its last sign of life, plus one; 0 is never.
     last_contact: AtomicU64,
     round_trips: Mutex<RoundTrips>,
+    disk: Mutex<Duration>,
+    received: AtomicU64,
     transfer: Mutex<Option<Transfer>>,
 }
 
@@ -166,10 +187,19 @@ pub(crate) const SUPERSEDED: StatusCode = StatusCode::GONE;
 pub(crate) const NOT_A_MEMBER: StatusCode = StatusCode::FORBIDDEN;
 
 impl Peers {
-    pub fn new(identity: Arc<Identity>, holders: Holders, own: Contact, dial: Option<Arc<dyn Dial>>) -> Peers {
+    pub fn new(
+        identity: Arc<Identity>,
+        holders: Holders,
+        own: Contact,
+        dial: Option<Arc<dyn Dial>>,
+        disk: Arc<WriteTimes>,
+    ) -> Peers {
         Peers {
             identity,
             holders,
+            disk,
+            voters: Mutex::default(),
+            received: AtomicU64::new(0),
             dial,
             own: watch::Sender::new(own),
             known: Mutex::default(),
@@ -211,8 +241,9 @@ impl Peers {
             Arc::new(Known {
                 peer: Mutex::new(Peer { id, ..Peer::default() }),
                 announced: Mutex::default(),
-                log: Link::new(id),
-                bulk: Link::new(id),
+                links: std::array::from_fn(|_| Link::new(id)),
+                disk: Mutex::default(),
+                received: AtomicU64::new(0),
                 last_contact: AtomicU64::new(0),
                 round_trips: Mutex::default(),
                 transfer: Mutex::default(),
@@ -232,6 +263,7 @@ impl Peers {
     /// Follows the membership: new addresses are used from the next connection on, former members are forgotten.
     pub fn update(&self, membership: &Membership, index: u64) {
         self.membership.store(index, Ordering::Relaxed);
+        *self.voters.lock() = membership.voter_ids().collect();
         for (id, contact) in membership.nodes().filter(|(id, _)| **id != self.identity.id) {
             self.known(*id, Some(contact));
         }
@@ -301,17 +333,67 @@ impl Peers {
         self.known(id, None).round_trips.lock().record(duration);
     }
 
-    /// What a slow network adds to the lease and the timeouts that depend on it. The closest peer decides, so that one remote
-    /// member does not slow down the elections of the others.
+    fn write_report(&self, headers: &mut HeaderMap) {
+        headers.insert(DISK_HEADER, u32::try_from(self.disk.latency().as_millis()).unwrap_or(u32::MAX).into());
+        headers.insert(RECEIVED_HEADER, self.received.load(Ordering::Relaxed).into());
+    }
+
+    fn read_report(&self, id: u64, headers: &HeaderMap) {
+        let number = |name: &str| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
+        let known = self.known(id, None);
+        *known.disk.lock() = Duration::from_millis(number(DISK_HEADER).unwrap_or(0));
+        known.received.store(number(RECEIVED_HEADER).unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// A number that changes while entries reach any peer. It is None while a snapshot is sent, which may take any time to install.
+    pub fn progress(&self) -> Option<u64> {
+        self.known.lock().values().try_fold(0, |sum: u64, known| {
+            known.transfer.lock().is_none().then(|| sum.wrapping_add(known.received.load(Ordering::Relaxed)))
+        })
+    }
+
+    /// The measurements of a peer, if it is reachable.
+    pub fn latency(&self, id: u64) -> Option<Latency> {
+        if !self.is_reachable(id) {
+            return None;
+        }
+        let known = self.known(id, None);
+        let round_trip = known.round_trips.lock().shortest().unwrap_or_default();
+        Some(Latency { round_trip, disk: *known.disk.lock() })
+    }
+
+    /// What a slow network adds to the lease and the timeouts that depend on it.
     pub fn slack(&self) -> Duration {
+        self.of_majority(|known| known.round_trips.lock().slack())
+    }
+
+    /// The slack for an operation that also waits for so many writes, here and on a majority.
+    pub fn slack_with_writes(&self, writes: u32) -> Duration {
+        let slowest = self.of_majority(|known| Some(*known.disk.lock())).max(self.disk.latency());
+        self.slack() + (writes * slowest).min(MAX_WRITE_TIME)
+    }
+
+    fn of_majority(&self, measure: fn(&Known) -> Option<Duration>) -> Duration {
+        let voters = self.voters.lock();
         let known = self.known.lock();
-        let is_recent = |known: &&Arc<Known>| self.silence_of(known).is_some_and(|it| it < latency::MAX_SILENCE);
-        known.values().filter(is_recent).filter_map(|known| known.round_trips.lock().slack()).min().unwrap_or_default()
+        let is_recent = |known: &&Arc<Known>| {
+            let round_trips = known.round_trips.lock();
+            let limit = round_trips.timeout() + round_trips.slack().unwrap_or_default();
+            self.silence_of(known).is_some_and(|silence| silence < limit)
+        };
+        let recent = voters.iter().filter_map(|id| known.get(id)).filter(is_recent);
+        latency::of_majority(recent.filter_map(|known| measure(known)).collect(), voters.len() / 2)
+    }
+
+    /// How long a peer or one of its connections may be silent.
+    pub fn timeout(&self, id: u64) -> Duration {
+        let measured = self.known.lock().get(&id).map(|known| known.round_trips.lock().timeout());
+        measured.unwrap_or(latency::timeout(Duration::ZERO))
     }
 
     /// Whether a peer gave a sign of life lately.
     pub fn is_reachable(&self, id: u64) -> bool {
-        self.silence(id).is_some_and(|silence| silence < CONTACT_TIMEOUT)
+        self.silence(id).is_some_and(|silence| silence < self.timeout(id))
     }
 
     /// Time since the last sign of life of a peer; None when there was none.
@@ -348,7 +430,18 @@ impl Peers {
 
     /// Sends a short request, reads all of the answer.
     pub async fn call(self: &Arc<Self>, id: u64, path: &'static str, body: Bytes) -> Result<Bytes, CallError> {
-        self.known(id, None).log.call(self, path, body).await
+        self.call_on(id, Lane::Control, path, body).await
+    }
+
+    /// Does the same on any of the connections.
+    pub async fn call_on(
+        self: &Arc<Self>,
+        id: u64,
+        lane: Lane,
+        path: &'static str,
+        body: Bytes,
+    ) -> Result<Bytes, CallError> {
+        self.known(id, None).links[lane as usize].call(self, path, body).await
     }
 
     /// Sends a request on one of the connections.
@@ -359,9 +452,7 @@ impl Peers {
         path: &'static str,
         body: Body,
     ) -> Result<Response<Incoming>, CallError> {
-        let known = self.known(id, None);
-        let link = if lane == Lane::Log { &known.log } else { &known.bulk };
-        link.send(self, path, body).await
+        self.known(id, None).links[lane as usize].send(self, path, body).await
     }
 
     /// The snapshot that is on its way to the peer: bytes done, and of how many.
@@ -386,35 +477,49 @@ impl Peers {
     /// reached it asks all: members may have moved while this one was away, and what is received is believed of those who
     /// can't be reached. Runs until it is dropped.
     pub async fn keep_in_touch(self: Arc<Self>) {
-        loop {
+        // Each peer has at most one request, which ends with its connection. A slow peer thus delays no other, and is measured.
+        let mut requests = JoinSet::new();
+        let mut pending: Vec<u64> = Vec::new();
+        for round in 0_u64.. {
             tokio::time::sleep(PING_INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
             let ids: Vec<u64> = self.known.lock().keys().copied().collect();
             if ids.is_empty() {
                 tokio::time::sleep(3 * PING_INTERVAL).await;
             }
             let missed = ids.iter().any(|id| !self.is_reachable(*id));
-            let silent = |id: &&u64| self.silence(**id).is_none_or(|silence| silence > PING_INTERVAL);
-            let asked = ids
-                .iter()
-                .filter(|id| missed || silent(id))
-                .map(|id| tokio::time::timeout(PING_INTERVAL, self.call(*id, "/peers", Bytes::new())));
-            for answer in futures::future::join_all(asked).await.into_iter().flatten().flatten() {
-                let received: HashMap<u64, String> = serde_json::from_slice(&answer).unwrap_or_default();
-                for (id, address) in received {
-                    if ids.contains(&id) && !self.is_reachable(id) {
-                        self.announce(id, &address);
-                    }
+            while let Some(Ok(finished)) = requests.try_join_next() {
+                pending.retain(|id| *id != finished);
+            }
+            for id in ids {
+                let is_silent = self.silence(id).is_none_or(|silence| silence > PING_INTERVAL);
+                if (missed || is_silent || round.is_multiple_of(FULL_ROUND)) && !pending.contains(&id) {
+                    pending.push(id);
+                    requests.spawn(self.clone().ping(id).map(move |()| id));
                 }
             }
         }
+    }
+
+    async fn ping(self: Arc<Self>, from: u64) {
+        let Ok(response) = self.call(from, "/peers", Bytes::new()).await else { return };
+        let received: HashMap<u64, String> = serde_json::from_slice(&response).unwrap_or_default();
+        for (id, address) in received {
+            let is_known = self.known.lock().contains_key(&id);
+            if is_known {
+                self.suggest(id, &address);
+            }
+        }
+        // Either member may be the next leader, whose first entry should not wait for a handshake. The link logs a failure.
+        let _ = self.known(from, None).links[Lane::Log as usize].requests(&self).await;
     }
 
     /// Closes every connection.
     pub async fn close(&self) {
         let all: Vec<_> = self.known.lock().values().cloned().collect();
         for known in all {
-            known.log.reset().await;
-            known.bulk.reset().await;
+            for link in &known.links {
+                link.reset().await;
+            }
         }
     }
 }

@@ -3,35 +3,41 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_http::Io;
 use coracle_http::server::{self, Service};
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::{Request, Response, StatusCode};
 use openraft::async_runtime::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 
 use super::wire::{self, Forwarded, answer_frame, append_request, frames};
-use super::{Hello, NOT_A_MEMBER, Peers, RefusalBody, SUPERSEDED, transfer};
+use super::{Hello, NOT_A_MEMBER, Peers, RefusalBody, SUPERSEDED, heartbeat, keep_alive, transfer};
 use crate::elections::Contacts;
+use crate::entry::TypeConfig;
 use crate::failover;
 use crate::forward::Forwards;
 use crate::holder::gate::{Fenced, Summary};
 use crate::holder::{self, claim};
+use crate::lease::Voter;
+use crate::log::WeakLog;
 use crate::members::{Change, Members};
 use crate::node::Engine;
 use crate::read::read_index;
 use crate::snapshot::IncomingSnapshot;
 use crate::state_hash::{self, StateHashes};
 
-/// A silent peer is asked for a sign of life this often, and given so long to send one.
+/// A silent peer is asked for a sign of life this often, and given so long to send one. This only frees the connections that
+/// the peer has abandoned, and its response may wait behind its data.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 4 << 20;
 /// Longest request that is read whole: a batch of commands.
@@ -41,6 +47,7 @@ const MAX_REQUEST: usize = 16 << 20;
 pub(crate) struct Serving {
     pub raft: Engine,
     pub peers: Arc<Peers>,
+    pub log: WeakLog,
     pub forwards: Forwards,
     pub contacts: Arc<Contacts>,
     pub members: Arc<Members>,
@@ -116,7 +123,7 @@ async fn answer(serving: &Serving, peer: u64, greeted: &Greeted, request: Reques
     let holders = &serving.peers.holders;
     let epoch = holders.epoch();
     let is_greeted = *greeted.borrow() == Some(epoch);
-    let path = request.uri().path().to_owned();
+    let path = request.uri().path_and_query().map(|target| target.as_str().to_owned()).unwrap_or_default();
     let handled = match path.as_str() {
         "/hello" => serving.hello(peer, greeted, request.into_body()).await,
         claim::PATH => serving.claim(peer, request.into_body()).await,
@@ -124,7 +131,11 @@ async fn answer(serving: &Serving, peer: u64, greeted: &Greeted, request: Reques
         path => serving.handle(peer, epoch, path, request.into_body()).await,
     };
     match handled {
-        Ok(body) => Response::new(body),
+        Ok(body) => {
+            let mut response = Response::new(body);
+            serving.peers.write_report(response.headers_mut());
+            response
+        }
         Err(refusal) => {
             tracing::debug!(peer, path, status = refusal.status.as_u16(), reason = refusal.message, "refused a peer");
             let membership = serving.membership_index();
@@ -210,12 +221,14 @@ impl Serving {
         match path {
             // A leader that this member does not know may be legitimate: members were replaced while this one was
             // away. As long as another one leads it isn't.
-            "/raft/append" | "/raft/snapshot"
+            "/raft/append" | heartbeat::PATH | "/raft/snapshot"
                 if !self.is_member(peer) && self.contacts.has_leader_besides(peer, Duration::ZERO) =>
             {
                 return Err(refuse(NOT_A_MEMBER, "the caller is not a member of this cluster"));
             }
             "/raft/append" => return Ok(self.append(peer, epoch, body)),
+            heartbeat::PATH => return Ok(self.heartbeat(peer, epoch, body)),
+            keep_alive::PATH => return Ok(keep_alive::response()),
             "/raft/snapshot" => return self.snapshot(peer, epoch, body).await,
             _ => {}
         }
@@ -223,16 +236,17 @@ impl Serving {
             return Err(refuse(NOT_A_MEMBER, "the caller is not a member of this cluster"));
         }
         let body = whole(body).await?;
+        let voter = Voter { raft: &self.raft, peers: &self.peers, contacts: &self.contacts };
         let answer = match path {
             "/raft/vote" => {
                 let request = wire::decode_vote_request(body).map_err(malformed)?;
                 self.peers.holders.check_vote(&request, false).map_err(unavailable)?;
-                wire::encode_vote_response(&self.raft.vote(request).await.map_err(unavailable)?)
+                wire::encode_vote_response(&voter.vote(request).await.map_err(unavailable)?)
             }
             "/raft/pre-vote" => {
                 let request = wire::decode_vote_request(body).map_err(malformed)?;
                 self.peers.holders.check_vote(&request, true).map_err(unavailable)?;
-                wire::encode_vote_response(&self.raft.pre_vote(request).await.map_err(unavailable)?)
+                wire::encode_vote_response(&voter.pre_vote(&request))
             }
             "/raft/transfer" => {
                 let request = wire::decode_transfer(body).map_err(malformed)?;
@@ -243,11 +257,14 @@ impl Serving {
             failover::POLL_PATH => wire::encode_vote_response(&failover::report(&self.raft, &self.contacts)),
             "/propose" => {
                 let forwarded = Forwarded::decode(body).map_err(malformed)?;
-                self.forwards.propose(&self.raft, peer, forwarded).await.map_err(|e| refuse(e.status(), e))?;
+                self.forwards
+                    .propose(&self.raft, self.peers.clone(), peer, forwarded)
+                    .await
+                    .map_err(|e| refuse(e.status(), e))?;
                 Bytes::new()
             }
             "/read" => {
-                let position = read_index(&self.raft).await.map_err(unavailable)?;
+                let position = read_index(&self.raft, &self.peers).await.map_err(unavailable)?;
                 let mut out = bytes::BytesMut::new();
                 wire::put_position(&mut out, Some(position));
                 out.freeze()
@@ -280,8 +297,13 @@ impl Serving {
         membership.membership().get_node(&peer).is_some()
     }
 
-    /// A stream of requests, answered in order.
-    fn append(&self, peer: u64, epoch: u64, body: Incoming) -> Body {
+    /// The requests in the body, for as long as this member may follow their sender.
+    fn requests(
+        &self,
+        peer: u64,
+        epoch: u64,
+        body: Body,
+    ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + use<> {
         let (contacts, peers) = (self.contacts.clone(), self.peers.clone());
         let requests = frames(body).map(|frame| frame.and_then(append_request));
         let requests = requests.take_while(move |request| {
@@ -294,8 +316,27 @@ impl Serving {
             }
             futures::future::ready(request.is_ok())
         });
-        let requests = requests.filter_map(|request| futures::future::ready(request.ok()));
-        let answers = self.raft.stream_append(requests);
+        requests.filter_map(|request| futures::future::ready(request.ok()))
+    }
+
+    fn heartbeat(&self, peer: u64, epoch: u64, body: Incoming) -> Body {
+        let raft = self.raft.clone();
+        let log = self.log.clone();
+        let requests = self.requests(peer, epoch, Body::new(body));
+        let responses = requests.filter_map(move |request| heartbeat::respond(raft.clone(), log.clone(), request));
+        Body::stream(responses.map(|result| Ok(answer_frame(&result))))
+    }
+
+    /// A stream of requests, answered in order.
+    fn append(&self, peer: u64, epoch: u64, body: Incoming) -> Body {
+        let contacts = self.contacts.clone();
+        let peers = self.peers.clone();
+        let body = body.map_frame(move |frame| {
+            peers.received.fetch_add(1, Ordering::Relaxed);
+            contacts.record_data(peer);
+            frame
+        });
+        let answers = self.raft.stream_append(self.requests(peer, epoch, Body::new(body)));
         let answers = answers.map(|result| match result {
             Ok(result) => Ok(Frame::data(answer_frame(&result))),
             Err(fatal) => Err(io::Error::other(fatal)),

@@ -31,9 +31,14 @@ enum Health {
 pub struct Disk {
     health: Mutex<Health>,
     changed: Condvar,
+    sync_time: Mutex<Duration>,
 }
 
 impl Disk {
+    pub fn set_sync_time(&self, time: Duration) {
+        *self.sync_time.lock() = time;
+    }
+
     pub fn stall(&self) {
         *self.health.lock() = Health::Stalled;
     }
@@ -44,6 +49,7 @@ impl Disk {
     }
 
     pub fn recover(&self) {
+        self.set_sync_time(Duration::ZERO);
         *self.health.lock() = Health::Fine;
         self.changed.notify_all();
     }
@@ -51,6 +57,8 @@ impl Disk {
     fn sync_file(self: &Arc<Self>) -> SyncFile {
         let disk = self.clone();
         Arc::new(move |_| {
+            let sync_time = *disk.sync_time.lock();
+            std::thread::sleep(sync_time);
             let mut health = disk.health.lock();
             while *health == Health::Stalled {
                 disk.changed.wait(&mut health);

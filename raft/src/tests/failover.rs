@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::cluster::{Cluster, eventually, value};
-use crate::leadership::LEASE;
+use crate::lease::LEASE;
 
 /// Suspends ordinary elections; returns the leader, its term and the followers.
 async fn without_ordinary_elections(cluster: &Cluster) -> (usize, u64, Vec<usize>) {

@@ -243,7 +243,7 @@ async fn a_broken_disk_stops_its_member_and_no_other() {
     let leader = cluster.leader().await;
     cluster.put(leader, "/a", "1").await;
     cluster.members[leader].disk.break_down();
-    let _ = cluster.node(leader).txn(put("/lost", "x")).await;
+    let _ = tokio::time::timeout(WAIT_TIMEOUT, cluster.node(leader).txn(put("/lost", "x"))).await.unwrap();
     let stopped = tokio::time::timeout(WAIT_TIMEOUT, cluster.node(leader).stopped()).await.unwrap();
     assert!(stopped.contains("this member stopped"), "{stopped}");
     let other = (leader + 1) % 3;

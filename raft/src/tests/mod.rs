@@ -9,6 +9,7 @@ mod majority;
 mod network;
 mod offline;
 mod several;
+mod slow;
 mod state_hash;
 
 use std::path::{Path, PathBuf};

@@ -26,7 +26,11 @@ struct Rules {
     blocked: HashSet<(u64, u64)>,
     /// (from, to): connections are refused.
     rejected: HashSet<(u64, u64)>,
+    /// A large message of this member never arrives, and stops its connection.
+    loses_large: Option<u64>,
     delay: Duration,
+    /// How long each connection takes to carry a byte.
+    byte_time: Duration,
     carried: Arc<AtomicUsize>,
 }
 
@@ -76,6 +80,14 @@ impl Network {
 
     pub fn set_delay(&self, delay: Duration) {
         self.rules.send_modify(|rules| rules.delay = delay);
+    }
+
+    pub fn lose_large_messages(&self, from: u64) {
+        self.rules.send_modify(|rules| rules.loses_large = Some(from));
+    }
+
+    pub fn set_rate(&self, bytes_per_second: u32) {
+        self.rules.send_modify(|rules| rules.byte_time = Duration::from_secs(1) / bytes_per_second);
     }
 
     /// Nothing gets from one to the other.
@@ -168,7 +180,12 @@ async fn pipe(
     let writing = async move {
         while let Some((arrives, bytes)) = arriving.recv().await {
             tokio::time::sleep_until(arrives).await;
-            if rules.wait_for(|now| !now.blocked.contains(&direction)).await.is_err() {
+            let transmission = rules.borrow().byte_time * bytes.len() as u32;
+            if !transmission.is_zero() {
+                tokio::time::sleep(transmission).await;
+            }
+            let is_lost = |now: &Rules| now.loses_large == Some(direction.0) && bytes.len() > 4000;
+            if rules.wait_for(|now| !now.blocked.contains(&direction) && !is_lost(now)).await.is_err() {
                 break;
             }
             if to.write_all(&bytes).await.is_err() {

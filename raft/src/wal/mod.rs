@@ -8,6 +8,7 @@
 //! | [`recover`] | reading it all at start: torn tail cut, damage refused |
 //! | [`newest`] | the number of the last segment, which reveals its loss |
 //! | [`writer`] | the log thread |
+//! | [`times`] | how long its writes take |
 //! | [`spare`] | zero-filling ahead, in the background |
 //!
 //! The log knows entries as opaque bytes; what is in them is the business of [`crate::entry`].
@@ -20,6 +21,7 @@ mod segment;
 mod spare;
 #[cfg(test)]
 mod tests;
+mod times;
 mod writer;
 
 use std::collections::VecDeque;
@@ -29,7 +31,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_tasks::Critical;
@@ -43,8 +44,9 @@ pub(crate) use self::recover::must_exist;
 use self::recover::{Closed, Recovered, recover};
 use self::segment::{Segment, SegmentStartState};
 use self::spare::Preallocator;
+pub(crate) use self::times::{MAX_WRITE_TIME, WriteTimes};
 pub(crate) use self::writer::{Done, SyncFile};
-use self::writer::{LogThread, Request, StallDetector};
+use self::writer::{LogThread, Request};
 
 /// Zeros written at once into the very first segment, so that a first start has few growing writes and no big ones.
 const FIRST_SIZE: u64 = 256 << 10;
@@ -78,7 +80,7 @@ pub(crate) struct Wal {
     dir: PathBuf,
     index: Arc<Mutex<Index>>,
     spares: Arc<Preallocator>,
-    pulse: Arc<StallDetector>,
+    times: Arc<WriteTimes>,
     requests: Option<Sender<Request>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -113,9 +115,9 @@ impl Wal {
         let filled = active.segment.file.metadata().map_err(WalError::io("reading", &active.segment.path))?.len();
         let spares = Arc::new(Preallocator::new(dir.to_path_buf(), options.segment_size));
         let index = Arc::new(Mutex::new(index));
-        let pulse = Arc::new(StallDetector::default());
+        let times = Arc::new(WriteTimes::default());
         let thread = LogThread {
-            pulse: pulse.clone(),
+            times: times.clone(),
             dir: dir.to_path_buf(),
             segment_size: options.segment_size,
             sync: options.sync,
@@ -133,7 +135,7 @@ impl Wal {
             .name("coracle-wal".to_owned())
             .spawn(move || Critical::WriteAheadLog.run_blocking(Box::new(move || thread.run(&queue))))
             .map_err(WalError::io("starting the log thread for", dir))?;
-        Ok(Wal { dir: dir.to_path_buf(), index, spares, pulse, requests: Some(requests), thread: Some(thread) })
+        Ok(Wal { dir: dir.to_path_buf(), index, spares, times, requests: Some(requests), thread: Some(thread) })
     }
 
     /// From now on the next segment may be prepared in the background.
@@ -235,14 +237,19 @@ impl Wal {
         self.index.lock().purgeable(end, bytes)
     }
 
-    /// For how long the disk has not answered the write that it is asked to do now.
-    pub fn stalled(&self) -> Duration {
-        self.pulse.stalled()
+    pub fn times(&self) -> &Arc<WriteTimes> {
+        &self.times
     }
 
     /// True once the entry can be read back from disk.
     pub fn is_placed(&self, index: u64) -> bool {
         self.index.lock().location(index).is_some()
+    }
+
+    /// Whether exactly this entry is on the disk and has not been purged.
+    pub fn has_synced(&self, id: LogId) -> bool {
+        let index = self.index.lock();
+        index.id(id.index) == Some(id) && index.location(id.index).is_some()
     }
 
     /// Reads an entry's payload from disk. None when it isn't there (any more).

@@ -9,9 +9,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -22,42 +20,12 @@ use super::record::{self, HEADER, Kind, LogId, Record};
 use super::recover::Closed;
 use super::segment::{self, BODY, Segment, SegmentStartState};
 use super::spare::Preallocator;
+use super::times::WriteTimes;
 
 /// Called once the request is durable, or has failed.
 pub(crate) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 /// Makes a file's written data durable; replaced only by tests of failing disks.
 pub(crate) type SyncFile = Arc<dyn Fn(&File) -> io::Result<()> + Send + Sync>;
-
-/// Distinguishes a disk that is slow from one that doesn't answer.
-pub(crate) struct StallDetector {
-    origin: Instant,
-    /// Milliseconds from the origin to the begin of the write under way, plus one; 0 while there is none.
-    begun: AtomicU64,
-}
-
-impl Default for StallDetector {
-    fn default() -> Self {
-        StallDetector { origin: Instant::now(), begun: AtomicU64::new(0) }
-    }
-}
-
-impl StallDetector {
-    fn begin(&self) {
-        self.begun.store(self.origin.elapsed().as_millis() as u64 + 1, Ordering::Relaxed);
-    }
-
-    fn end(&self) {
-        self.begun.store(0, Ordering::Relaxed);
-    }
-
-    /// The age of the write under way.
-    pub fn stalled(&self) -> Duration {
-        match self.begun.load(Ordering::Relaxed) {
-            0 => Duration::ZERO,
-            begun => self.origin.elapsed().saturating_sub(Duration::from_millis(begun - 1)),
-        }
-    }
-}
 
 /// One request to the log thread.
 pub(crate) struct Request {
@@ -74,7 +42,7 @@ const KEPT_BUFFER: usize = 1 << 20;
 const FILL: u64 = 256 << 10;
 
 pub(crate) struct LogThread {
-    pub pulse: Arc<StallDetector>,
+    pub times: Arc<WriteTimes>,
     pub dir: PathBuf,
     pub segment_size: u64,
     pub sync: SyncFile,
@@ -123,9 +91,9 @@ impl LogThread {
     }
 
     fn commit(&mut self, mut batch: Vec<Request>) -> io::Result<()> {
-        self.pulse.begin();
+        self.times.begin();
         let written = self.write(&mut batch);
-        self.pulse.end();
+        self.times.end();
         match written {
             Ok(()) => {
                 for done in batch.into_iter().filter_map(|request| request.done) {
