@@ -24,8 +24,9 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 
-/// How long TCP and TLS may take together.
+/// How long TCP may take to connect. TLS then has the same time, and [`HANDSHAKE_ROUND_TRIPS`] times what TCP took.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDSHAKE_ROUND_TRIPS: u32 = 4;
 /// How long one request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest answer, in bytes.
@@ -165,21 +166,24 @@ impl Peers {
         speaks: PeerProtocol,
     ) -> io::Result<ClientStream> {
         let config = self.config(speaks)?;
-        let work = async {
-            let stream = TcpStream::connect(address).await?;
-            coracle_http::minimize_latency(&stream)?;
-            let local = stream.local_addr()?;
-            let stream = tls::connect(config.clone(), name, Box::new(stream)).await.map_err(name_other_ca)?;
-            if stream.session().alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
-                return Err(io::Error::other("it does not support the peer protocol"));
-            }
-            if let Some(addresses) = self.addresses.read().as_ref() {
-                addresses.confirm(local, address);
-            }
-            Ok(stream)
+        let late = |limit: Duration| {
+            io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()))
         };
-        let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "no response within 3 s"));
-        tokio::time::timeout(DIAL_TIMEOUT, work).await.unwrap_or_else(late)
+        let begun = tokio::time::Instant::now();
+        let stream =
+            tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| late(DIAL_TIMEOUT))??;
+        coracle_http::minimize_latency(&stream)?;
+        let local = stream.local_addr()?;
+        let limit = DIAL_TIMEOUT + HANDSHAKE_ROUND_TRIPS * begun.elapsed();
+        let handshake = tokio::time::timeout(limit, tls::connect(config.clone(), name, Box::new(stream))).await;
+        let stream = handshake.map_err(|_| late(limit))?.map_err(name_other_ca)?;
+        if stream.session().alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
+            return Err(io::Error::other("it does not support the peer protocol"));
+        }
+        if let Some(addresses) = self.addresses.read().as_ref() {
+            addresses.confirm(local, address);
+        }
+        Ok(stream)
     }
 
     /// Whether a client that connects to `name` accepts the certificate of the server with this id.
