@@ -219,6 +219,8 @@ codes! {
         ServerNotStarted "server-not-started",
         ServerNotJoined "server-not-joined",
         ServerBehind "server-behind",
+        ServerDiskSlow "server-disk-slow",
+        ServerLinkSlow "server-link-slow",
         ServerCatchingUp "server-catching-up",
         ServerAddress "server-address",
         ServerWithoutAddress "server-without-address",

@@ -272,7 +272,7 @@ impl Node {
         self.inner.peers.note_barred();
     }
 
-    /// What this member has measured of another one, if that is reachable.
+    /// What this member has measured of itself, or of another one that is reachable.
     pub fn latency(&self, id: u64) -> Option<Latency> {
         self.inner.peers.latency(id)
     }

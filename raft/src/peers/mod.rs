@@ -352,8 +352,11 @@ impl Peers {
         })
     }
 
-    /// The measurements of a peer, if it is reachable.
+    /// The measurements of a member, if it is reachable.
     pub fn latency(&self, id: u64) -> Option<Latency> {
+        if id == self.identity.id {
+            return Some(Latency { round_trip: Duration::ZERO, disk: self.disk.latency() });
+        }
         if !self.is_reachable(id) {
             return None;
         }

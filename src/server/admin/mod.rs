@@ -9,6 +9,7 @@
 //! | [`status`] | `status`: what is wrong and what to do |
 //! | `checks` | the findings behind it, which alerts and the metric share |
 //! | [`member_health`] | its part about the servers and their majority |
+//! | `member_latency` | its part about their slow disks and links |
 //! | [`disk_usage`] | its part about what takes disk space |
 //! | `objects` | its part about nodes and applications, by the rules of [`coracle_diagnosis`] |
 //! | `charts` | its part about HelmCharts |
@@ -31,6 +32,7 @@ mod delegation;
 pub mod disk_usage;
 pub mod failover;
 pub mod member_health;
+mod member_latency;
 pub mod members;
 pub(crate) mod network;
 pub mod next_start;

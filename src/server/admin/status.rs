@@ -136,6 +136,7 @@ pub async fn collect(admin: &Admin, query: &Query) -> StatusView {
     let is_about_node = |one: &Finding| one.object.as_ref().is_some_and(|object| object.kind == "Node");
     let (nodes, applications): (Vec<_>, Vec<_>) = report.findings.into_iter().partition(is_about_node);
     let mut all: Vec<Finding> = servers.into_iter().map(shortened).collect();
+    all.extend(super::member_latency::findings(&cluster.node));
     all.extend(machine.into_iter().chain(probed));
     all.extend([nodes, services, applications].into_iter().flatten());
     let (problems, advice) = all.into_iter().partition(Finding::is_problem);
