@@ -1,6 +1,6 @@
-//! Finds the pods that route the world through a tunnel of their own, such as a VPN sidecar's.
+//! Finds the pods that have a tunnel of their own, such as a VPN sidecar's.
 //!
-//! Such a pod would respond through its tunnel to every client outside of the pod ranges. Under Flannel a Service hides those
+//! Such a pod may respond through its tunnel to any client outside of the pod ranges. Under Flannel a Service hides those
 //! clients behind the pod's gateway. The service proxy does that only for the pods found here, so all others keep seeing the
 //! addresses of their clients.
 //!
@@ -49,7 +49,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 /// How the routes of a pod differ from those that it began with.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Diversion {
-    /// Its addresses from which its gateway is reached directly, but some client is not.
+    /// Its addresses from which its gateway is reached directly, but some client may not be.
     tunnelled: Vec<IpAddr>,
     /// Its IPv4 address, if it routes the world through another pod.
     confined: Option<IpAddr>,
@@ -192,8 +192,10 @@ impl Diversion {
         let leads_to_pod =
             |hop: &NextHop| hop.device == link.index && hop.via.is_some_and(|via| is_other_pod(pod, via));
         let is_direct = |hop: Option<NextHop>| hop.is_some_and(|hop| hop.device == link.index && !leads_to_pod(&hop));
+        // The lookups miss a tunnel for a few networks, and the firewall that comes with a tunnel.
+        let has_tunnel = socket.has_tunnel(link.index)?;
         for (ip, subnet) in pod.link.ips_in_subnets() {
-            let mut responds_to_all = true;
+            let mut responds_to_all = !has_tunnel;
             for client in clients.iter().filter(|client| client.is_ipv4() == ip.is_ipv4() && !client.is_loopback()) {
                 responds_to_all &= is_direct(socket.next_hop(ip, *client)?);
             }

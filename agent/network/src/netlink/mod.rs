@@ -9,6 +9,7 @@
 //! | [`route`] | links, addresses and routes (rtnetlink) |
 //! | [`rule`] | policy routing rules; routes and links of other programs |
 //! | [`neighbour`] | neighbours and forwarding entries |
+//! | `tunnel` | the link of a VPN in a pod |
 //! | [`vxlan`] | VXLAN links |
 //! | [`wireguard`] | keys and peers of WireGuard links (generic netlink) |
 //! | [`changes`] | what others change: a socket that listens |
@@ -20,6 +21,7 @@ pub mod message;
 pub mod neighbour;
 pub mod route;
 pub mod rule;
+mod tunnel;
 pub mod vxlan;
 pub mod wireguard;
 

@@ -250,9 +250,10 @@ pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet], gateway
     match header.kind {
         // The kernel deletes the IPv4 routes of a lost link or address without a notification. A link is down before it is deleted.
         RTM_NEWLINK | RTM_DELLINK => link(payload).is_some_and(|link| !link.is_up && link.name != POD_LINK),
-        RTM_DELADDR => {
-            address(payload).is_some_and(|(_, lost)| !pod_ranges.iter().any(|range| range.contains(&lost.addr())))
-        }
+        RTM_NEWADDR | RTM_DELADDR => address(payload).is_some_and(|(_, network)| {
+            let ip = network.addr();
+            !ip.is_loopback() && !pod_ranges.iter().any(|range| range.contains(&ip))
+        }),
         RTM_NEWRULE | RTM_DELRULE => {
             let protocol = attribute(payload.get(12..).unwrap_or_default(), FRA_PROTOCOL);
             payload.get(4) != Some(&UNLISTED_TABLE) && protocol != Some(&[ROUTE_PROTOCOL][..])

@@ -283,9 +283,28 @@ fn a_pod_with_a_tunnel_reaches_itself_and_keeps_its_routes_through_a_repair_and_
     world.restart(notify);
     sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
 
-    // With these, gluetun sends responses past its tunnel, so nothing needs to be hidden.
+    // Responses now bypass a link that has no address, so nothing needs to be hidden.
     vpn.command("ip route add default via 10.42.0.1 dev eth0 table 200");
     vpn.command(&format!("ip rule add from {ip} table 200 priority 100"));
+    sees(&world.client, "192.0.2.1:30080", CLIENT);
+}
+
+#[test]
+fn a_tunnel_for_the_network_of_a_client_does_not_cut_it_off_and_a_bridge_hides_nobody() {
+    if !is_root() {
+        return;
+    }
+    let world = World::new("0000f017");
+    let (vpn, ip) = world.pod("vpn", Vec::new());
+    world.service("vpn", &format!(r#""type":"NodePort","clusterIP":"10.43.0.50",{TCP_80}"#));
+    world.slice("vpn", TO_8080, &[(&ip.to_string(), "me")]);
+    vpn.command("ip link add docker0 up type bridge");
+    vpn.command("ip address add 172.17.0.1/16 dev docker0");
+    add_tunnel_link(&vpn);
+    vpn.command("ip address add 100.64.0.2/32 dev tun0");
+    vpn.command(&format!("ip route add {CLIENT} dev tun0"));
+    sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
+    vpn.command("ip link delete tun0");
     sees(&world.client, "192.0.2.1:30080", CLIENT);
 }
 
