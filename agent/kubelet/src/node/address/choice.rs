@@ -14,8 +14,6 @@ use serde::{Deserialize, Serialize};
 const GRACE: Duration = Duration::from_secs(10);
 /// How long an address that was confirmed before a restart may lack new evidence. It exceeds the longest retry delay of agents.
 const RECONNECT_GRACE: Duration = Duration::from_secs(60);
-/// How long the only server waits for evidence, which never comes if its agents are gone.
-const ONLY_SERVER_GRACE: Duration = Duration::from_secs(180);
 /// How many former addresses of a family are remembered.
 const MAX_FORMER: usize = 4;
 
@@ -167,7 +165,7 @@ impl Family<'_> {
         let chosen = self.refresh(before);
         let better = if self.has_peers { self.better_in_cluster(&chosen) } else { self.better_alone(&chosen) };
         // The pods of the only server need an address for the API even if no agent ever confirms one.
-        let may_guess = self.observed.is_only_server && !(chosen.is_published && chosen.is_confirmed);
+        let may_guess = self.observed.is_only_server && (!chosen.is_confirmed || self.find(chosen.ip).is_none());
         let better = if better.is_none() && may_guess { self.better_alone(&chosen) } else { better };
         match better {
             Some(own) if own.ip != chosen.ip => self.refresh(chosen.move_to(own)),
@@ -243,13 +241,7 @@ impl Family<'_> {
             return None;
         }
         // Earlier evidence may have depended on the lost link, as that of a VPN does.
-        match self.reached().find(|(_, evidence)| evidence.last >= lost) {
-            Some((own, _)) => Some(own),
-            None if self.observed.is_only_server && self.has_passed(lost, ONLY_SERVER_GRACE) => {
-                self.default_route().filter(|own| own.has_carrier)
-            }
-            None => None,
-        }
+        self.reached().find(|(_, evidence)| evidence.last >= lost).map(|(own, _)| own)
     }
 
     /// An address without evidence may still carry the traffic of pods, so only that of the default route replaces it.

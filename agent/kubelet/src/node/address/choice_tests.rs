@@ -136,12 +136,13 @@ fn a_lone_machine_uses_what_it_has_and_returns() {
 }
 
 #[test]
-fn the_only_server_takes_the_default_route_in_the_end() {
-    let mut node = Node { is_only_server: true, ..Node::in_cluster() };
-    assert_eq!(node.at(1, &[UPLINK]), "192.0.2.7");
-    assert_eq!(node.at(180, &[UPLINK]), "192.0.2.7");
-    assert_eq!(node.at(181, &[UPLINK]), "172.31.0.2");
-    assert_eq!(node.at(182, &[UPLINK, LAN]), "192.0.2.7");
+fn the_only_server_has_an_address_for_its_own_pods_during_an_outage() {
+    for (guess, ip) in [(DOCKER, "172.17.0.1"), (UPLINK, "172.31.0.2")] {
+        let mut node = Node { is_only_server: true, ..Node::in_cluster() };
+        assert_eq!(node.at(1, &[guess]), "192.0.2.7");
+        assert_eq!(node.at(11, &[guess]), ip);
+        assert_eq!(node.at(45, &[guess, LAN]), "192.0.2.7");
+    }
 }
 
 #[test]
