@@ -341,7 +341,9 @@ impl Members {
         let now = metrics.borrow_watched();
         let matched = now.replication.as_ref().and_then(|all| all.get(&learner).copied()).flatten();
         let lag = matched.zip(now.last_log_index).map(|(matched, end)| end.saturating_sub(matched.index));
-        lag.is_some_and(|lag| lag <= CLOSE) && self.peers.is_reachable(learner)
+        // A member refuses the candidates that it does not know, and a young log may be shorter than `CLOSE`.
+        let knows_members = matched >= *now.membership_config.log_id();
+        knows_members && lag.is_some_and(|lag| lag <= CLOSE) && self.peers.is_reachable(learner)
     }
 }
 

@@ -86,3 +86,18 @@ async fn a_leader_whose_heartbeats_arrive_without_its_entries_is_replaced() {
     assert_ne!(cluster.leader().await, leader);
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_learner_on_a_thin_link_gets_no_vote_before_it_knows_the_members() {
+    let mut cluster = Cluster::of(1).await;
+    for _ in 0..20 {
+        cluster.put(0, "/a", &"x".repeat(100_000)).await;
+    }
+    cluster.network.set_rate(500_000);
+    let new = cluster.new_member(true);
+    cluster.start(new).await;
+    cluster.node(0).add_member(cluster.members[new].peer()).await.unwrap();
+    eventually("it is promoted", async || cluster.node(0).members().iter().all(|member| !member.learner)).await;
+    assert_eq!(cluster.node(new).members().len(), 2);
+    cluster.end().await;
+}
