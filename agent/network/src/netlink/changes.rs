@@ -18,8 +18,8 @@ pub const ADDRESS_GROUPS: [i32; 2] = [5, 9];
 pub const LINK_GROUPS: [i32; 3] = [1, 5, 9];
 /// [`ROUTE_GROUPS`], `RTNLGRP_IPV4_NETCONF`, `_IPV6_NETCONF`, `_IPV4_RULE`, `_IPV6_RULE`.
 pub const HOST_GROUPS: [i32; 10] = [1, 3, 5, 7, 9, 11, 24, 25, 8, 19];
-/// `RTNLGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV6_ROUTE`, `_IPV4_RULE`, `_IPV6_RULE`.
-pub const ROUTING_GROUPS: [i32; 6] = [1, 5, 7, 11, 8, 19];
+/// [`LINK_GROUPS`], `RTNLGRP_IPV4_ROUTE`, `_IPV6_ROUTE`, `_IPV4_RULE`, `_IPV6_RULE`.
+pub const ROUTING_GROUPS: [i32; 7] = [1, 5, 9, 7, 11, 8, 19];
 /// `NFNLGRP_NFTABLES`.
 pub const NFTABLES_GROUPS: [i32; 1] = [7];
 

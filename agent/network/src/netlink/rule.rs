@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use coracle_host::addresses::is_global;
 use ipnet::IpNet;
 
 use super::message::{ACK, Batch, CREATE, DUMP, EXCL, REPLACE, Writer, attribute, text, u32_at};
@@ -249,10 +250,13 @@ pub fn may_divert(header: &Header, payload: &[u8], pod_ranges: &[IpNet], gateway
     }
     match header.kind {
         // The kernel deletes the IPv4 routes of a lost link or address without a notification. A link is down before it is deleted.
-        RTM_NEWLINK | RTM_DELLINK => link(payload).is_some_and(|link| !link.is_up && link.name != POD_LINK),
+        // A link without an Ethernet address can become a tunnel by going up.
+        RTM_NEWLINK | RTM_DELLINK => {
+            link(payload).is_some_and(|link| (!link.is_up || link.mac.is_none()) && link.name != POD_LINK)
+        }
         RTM_NEWADDR | RTM_DELADDR => address(payload).is_some_and(|(_, network)| {
             let ip = network.addr();
-            !ip.is_loopback() && !pod_ranges.iter().any(|range| range.contains(&ip))
+            is_global(ip) && !pod_ranges.iter().any(|range| range.contains(&ip))
         }),
         RTM_NEWRULE | RTM_DELRULE => {
             let protocol = attribute(payload.get(12..).unwrap_or_default(), FRA_PROTOCOL);
