@@ -87,7 +87,7 @@ pub(super) struct Chosen {
     is_published: bool,
     /// Since when it is missing, or its link has no carrier.
     #[serde(skip)]
-    pub lost: Option<Instant>,
+    lost: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -120,6 +120,16 @@ impl Choice {
             has_peers,
             is_only_server: observed.is_only_server,
             addresses: observed.families.iter().filter_map(choose).collect(),
+        }
+    }
+
+    /// The address at which other machines last reached the node, and its link, if it is lost and has no confirmed successor.
+    pub fn awaited(&self) -> Option<(IpAddr, String)> {
+        let primary = self.addresses.first().filter(|_| self.has_peers)?;
+        let is_awaited = |old: &&Former| old.was_lost && old.is_confirmed && old.link != primary.link;
+        match primary.former.iter().rfind(is_awaited) {
+            Some(old) if !primary.is_confirmed => Some((old.ip, old.link.clone())),
+            _ => primary.lost.map(|_| (primary.ip, primary.link.clone())),
         }
     }
 
@@ -216,6 +226,8 @@ impl Family<'_> {
     fn returned(&self, chosen: &Chosen) -> Option<&Candidate> {
         let default = self.default_route().filter(|own| own.has_carrier);
         let is_isolated = !self.has_peers && default.is_none();
+        // No agent confirms an address that the only server does not publish.
+        let is_stranded = self.observed.is_only_server && !chosen.is_confirmed && default.is_none();
         chosen.former.iter().find_map(|old| {
             let regained_route =
                 old.was_lost && old.link != chosen.link && default.is_some_and(|own| own.link == old.link);
@@ -223,6 +235,9 @@ impl Family<'_> {
             match self.find(old.ip) {
                 Some(own) if has_worked && own.has_carrier && own.lifetime == Lifetime::Stable => Some(own),
                 _ if regained_route && !chosen.is_confirmed => default,
+                _ if is_stranded && old.was_lost && old.link != chosen.link => {
+                    self.nearest(&old.link, old.ip).filter(|own| own.has_carrier)
+                }
                 _ if old.link == chosen.link || !(old.is_confirmed || regained_route) => None,
                 _ => self.reached().map(|(own, _)| own).find(|own| own.link == old.link),
             }

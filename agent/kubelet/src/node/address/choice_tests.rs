@@ -141,8 +141,18 @@ fn the_only_server_has_an_address_for_its_own_pods_during_an_outage() {
         let mut node = Node { is_only_server: true, ..Node::in_cluster() };
         assert_eq!(node.at(1, &[guess]), "192.0.2.7");
         assert_eq!(node.at(11, &[guess]), ip);
+        assert_eq!(node.choice.awaited().unwrap().1, "eth0");
         assert_eq!(node.at(45, &[guess, LAN]), "192.0.2.7");
+        assert_eq!(node.choice.awaited(), None);
     }
+}
+
+#[test]
+fn the_only_server_returns_to_a_new_lease_without_a_default_route() {
+    let mut node = Node { is_only_server: true, ..Node::in_cluster() };
+    node.at(1, &[DOCKER]);
+    assert_eq!(node.at(11, &[DOCKER]), "172.17.0.1");
+    assert_eq!(node.at(45, &[DOCKER, "eth0 192.0.2.8"]), "192.0.2.8");
 }
 
 #[test]

@@ -84,8 +84,7 @@ impl Follower {
 
     /// The primary address and its link, if other machines expect the node there in vain.
     pub fn awaited(&self) -> Option<(IpAddr, String)> {
-        let primary = self.choice.addresses.first()?;
-        (self.choice.has_peers && primary.lost.is_some()).then(|| (primary.ip, primary.link.clone()))
+        self.choice.awaited()
     }
 
     /// Writes the choice if it differs from the file. It does not create a data directory.

@@ -126,8 +126,8 @@ impl NodeAddresses {
             let what = format!(
                 "this machine has lost its address {ip} or its link {link}, and the cluster has reached it at no other"
             );
-            let remedy =
-                "check the link and the DHCP server; if the machine has moved for good, restart with --node-ip";
+            let remedy = "check the link and the DHCP server; if the machine has moved for good, run `coracle member locate` on \
+                 the others, or restart with --node-ip";
             return Some((what, remedy.to_owned()));
         }
         let machine = if self.is_given { of_links() } else { return None };
