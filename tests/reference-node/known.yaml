@@ -52,6 +52,11 @@
   reference: \(absent\)
 
 # The kubelet.
+- reason: With cgroup v2, an empty cpuset inherits all processors, which upstream lists.
+  pods: cgroup-tree
+  keys: cgroup tree cpuset\.cpus
+  reference: 0(-\d+)?
+  coracle: ""
 - reason: The grace period of a probe applies with restartPolicy Never.
   pods: probe-own-grace
   keys: outcome state
