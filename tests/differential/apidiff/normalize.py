@@ -3,6 +3,8 @@ import functools
 import re
 import time
 
+from .diff import identity
+
 UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 # A run may pass midnight.
 DAYS = "|".join(time.strftime("%Y-%m-%d", time.gmtime(time.time() + offset)) for offset in (0, 86400))
@@ -60,7 +62,7 @@ def normalize_fields(fields, live, parent):
         elif key in ("nodePort", "healthCheckNodePort") and value:
             yield key, "PORT"
         elif key == "managedFields" and isinstance(value, list):
-            yield key, [normalize(entry) for entry in value if not (live and is_of_controller(entry))]
+            yield key, [normalize(entry) for entry in value if not (live and (is_of_controller(entry) or is_transient(entry, value)))]
         elif live and (key == "status" and isinstance(value, dict) or key in CONTROLLER_FIELDS):
             continue
         elif live and key == "annotations" and isinstance(value, dict):
@@ -68,6 +70,11 @@ def normalize_fields(fields, live, parent):
                 yield key, normalize(others)
         else:
             yield key, normalize(value, live, key)
+
+
+def is_transient(entry, entries):
+    """A write through `scale` gives an updater a second entry without a time, which lasts only until a controller writes."""
+    return "time" not in entry and any(identity(other) == identity(entry) for other in entries if "time" in other)
 
 
 def is_of_controller(entry):
