@@ -69,7 +69,7 @@ pub struct NodeArgs {
     pub node_name: Option<String>,
     /// IP address of this node.
     ///
-    /// If omitted, the node uses the address of the default route's interface, or else the first global address.
+    /// If omitted, the node starts with the address of the default route, or else the first global address.
     #[arg(long, short = 'i', env = "CORACLE_NODE_IP", value_delimiter = ',', value_name = "IP", help_heading = "Node")]
     pub node_ip: Vec<IpAddr>,
     /// IP address of this node outside the cluster's network
