@@ -6,9 +6,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+use coracle_tasks::disk;
+
 /// Makes created, renamed and removed names in `dir` durable.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
+    disk::sync(&File::open(dir)?)
 }
 
 /// Makes a directory that only the owner can enter, and what is missing above it; all of it durable.
@@ -33,7 +35,7 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let unfinished = path.with_extension("tmp");
     let mut file = File::create(&unfinished)?;
     file.write_all(bytes)?;
-    file.sync_all()?;
+    disk::sync(&file)?;
     fs::rename(&unfinished, path)?;
     match path.parent() {
         Some(parent) => sync_dir(parent),

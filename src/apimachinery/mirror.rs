@@ -22,7 +22,9 @@ pub fn path(original: &Path) -> PathBuf {
 pub fn update(original: &Path) {
     let copy = path(original);
     // If copying fails, no copy is better than an outdated one. The power cut that damages the original must not take the copy.
-    let written = remove(original).and_then(|()| fs::copy(original, &copy)).and_then(|_| File::open(&copy)?.sync_all());
+    let written = remove(original)
+        .and_then(|()| fs::copy(original, &copy))
+        .and_then(|_| coracle_tasks::disk::sync(&File::open(&copy)?));
     if let Err(error) = written {
         tracing::warn!(%error, file = %original.display(), "failed to write the second copy");
     }

@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
+use coracle_tasks::disk;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::sys::statvfs::Statvfs;
 use tokio::io::unix::AsyncFd;
@@ -79,10 +80,10 @@ fn put(path: &Path, bytes: &[u8], mode: u32, sync: bool) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
     file.write_all(bytes)?;
     if sync {
-        file.sync_all()?;
+        disk::sync(&file)?;
     }
     fs::rename(&temporary, path)?;
-    if sync { File::open(folder)?.sync_all() } else { Ok(()) }
+    if sync { disk::sync(&File::open(folder)?) } else { Ok(()) }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 //! | `spawning` | starts tasks with little machine code |
 //! | [`budget`], [`cpu_clock`] | meters memory and CPU time, and ends work that exceeds them |
 //! | [`workers`] | moves long computations off the async workers |
+//! | [`disk`] | moves slow syncs off the async workers |
 //! | [`watchdog`] | names what blocks an async worker |
 //! | [`failures`] | what has failed in this process, for findings and metrics |
 //! | [`injection`] | panics and lifted limits on request, in builds with debug assertions only |
@@ -17,6 +18,7 @@
 
 pub mod budget;
 pub mod cpu_clock;
+pub mod disk;
 pub mod failures;
 pub mod injection;
 mod registry;

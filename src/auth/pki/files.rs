@@ -23,7 +23,7 @@ fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> PkiError + '_ {
 /// Writes `bytes` to `path` through a temporary file in the same directory, synced before and after the rename.
 /// Directories that are missing are made with mode 0700.
 pub fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiError> {
-    replace(path, bytes, mode, std::fs::File::sync_all)
+    replace(path, bytes, mode, coracle_tasks::disk::sync)
 }
 
 fn replace(
