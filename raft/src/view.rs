@@ -104,7 +104,10 @@ impl View {
         let path = self.parent.join(MARKER);
         let marker = Marker { directory: directory.to_owned(), boot_id: self.boot_id.clone(), clean };
         let json = serde_json::to_vec(&marker).map_err(|error| io_error("encoding", &path)(error.into()))?;
-        files::write(&path, &json).map_err(io_error("writing", &path))
+        // After a power cut, a missing or torn marker means the same as one that is not clean.
+        let must_last = clean || path.exists();
+        let written = if must_last { files::write(&path, &json) } else { fs::write(&path, &json) };
+        written.map_err(io_error("writing", &path))
     }
 
     /// The state must not be used again.

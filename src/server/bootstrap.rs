@@ -35,15 +35,49 @@ pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
 /// Makes what is missing. Repeatable. What is behind the `kubernetes` Service is [`coracle_system_controllers::api_endpoints`]'s to write.
 pub async fn ensure(client: &Client, settings: &Settings) -> anyhow::Result<()> {
     let is_new = get(client, "/apis/scheduling.k8s.io/v1/priorityclasses/system-node-critical").await?.is_none();
-    built_in_deployments(client, settings, is_new).await?;
+    // Concurrent writes share a sync. The priority classes come second, because they mark the cluster as no longer new.
+    tokio::try_join!(built_in_deployments(client, settings, is_new), classes_and_ranges(client, settings, is_new))?;
+    let api = async {
+        let Some(address) = super::service_network(settings).first() else { return Ok(()) };
+        kubernetes_service(client, settings, address).await
+    };
+    let dns = async { if settings.node.dns { dns_service(client, &settings.cluster_dns).await } else { Ok(()) } };
+    tokio::try_join!(priority_classes(client), api, dns)?;
+    if settings.backend == OverlayBackend::None || !settings.node.dns {
+        // The kube-proxy of a machine that still runs k3s must not skip the Service.
+        let system = get(client, "/api/v1/namespaces/kube-system").await?.unwrap_or_default();
+        let is_migrating = system["metadata"]["annotations"][coracle_apimachinery::migration::FROM].is_string();
+        label_dns_service(client, settings.node.dns && !(is_migrating && settings.node.service_proxy)).await?;
+    }
+    Ok(())
+}
+
+async fn create_all(client: &Client, objects: Vec<(&'static str, Value)>) -> anyhow::Result<()> {
+    let writes = Vec::from_iter(objects.into_iter().map(|(path, object)| create(client, path, object)));
+    futures::future::try_join_all(writes).await.map(drop)
+}
+
+async fn classes_and_ranges(client: &Client, settings: &Settings, is_new: bool) -> anyhow::Result<()> {
+    let range = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "kubernetes"},
+        "spec": {"cidrs": settings.service_cidr.iter().map(ToString::to_string).collect::<Vec<_>>()},
+    });
+    let mut objects = vec![("/apis/networking.k8s.io/v1/servicecidrs", range)];
+    if settings.local_storage {
+        objects.push(("/apis/storage.k8s.io/v1/storageclasses", local_path()));
+    }
     // Only in a new cluster: the class `nvidia` opens a node's GPUs to every pod.
     if settings.runtime_classes && is_new {
-        let classes = RUNTIME_CLASSES.split(' ').map(|name| {
+        for name in RUNTIME_CLASSES.split(' ') {
             let class = json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": name}, "handler": name});
-            create(client, "/apis/node.k8s.io/v1/runtimeclasses", class)
-        });
-        futures::future::try_join_all(Vec::from_iter(classes)).await?;
+            objects.push(("/apis/node.k8s.io/v1/runtimeclasses", class));
+        }
     }
+    create_all(client, objects).await
+}
+
+async fn priority_classes(client: &Client) -> anyhow::Result<()> {
+    let mut objects = Vec::new();
     for (name, value, what) in [
         (
             "system-node-critical",
@@ -60,52 +94,40 @@ pub async fn ensure(client: &Client, settings: &Settings) -> anyhow::Result<()> 
             "apiVersion": "scheduling.k8s.io/v1", "kind": "PriorityClass", "metadata": {"name": name},
             "value": value, "description": what,
         });
-        create(client, "/apis/scheduling.k8s.io/v1/priorityclasses", object).await?;
+        objects.push(("/apis/scheduling.k8s.io/v1/priorityclasses", object));
     }
-    let range = json!({
-        "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "kubernetes"},
-        "spec": {"cidrs": settings.service_cidr.iter().map(ToString::to_string).collect::<Vec<_>>()},
-    });
-    create(client, "/apis/networking.k8s.io/v1/servicecidrs", range).await?;
-    if settings.local_storage {
-        create(client, "/apis/storage.k8s.io/v1/storageclasses", local_path()).await?;
-    }
-    if let Some(address) = super::service_network(settings).first() {
-        kubernetes_service(client, settings, address).await?;
-    }
-    if settings.node.dns {
-        dns_service(client, &settings.cluster_dns).await?;
-    }
-    if settings.backend == OverlayBackend::None || !settings.node.dns {
-        // The kube-proxy of a machine that still runs k3s must not skip the Service.
-        let system = get(client, "/api/v1/namespaces/kube-system").await?.unwrap_or_default();
-        let is_migrating = system["metadata"]["annotations"][coracle_apimachinery::migration::FROM].is_string();
-        label_dns_service(client, settings.node.dns && !(is_migrating && settings.node.service_proxy)).await?;
-    }
-    Ok(())
+    create_all(client, objects).await
 }
 
 /// Gives a new cluster the Deployments of its components, and frees the names of disabled ones.
 async fn built_in_deployments(client: &Client, settings: &Settings, is_new: bool) -> anyhow::Result<()> {
+    let writes = [
+        built_in_deployment(client, built_in::DNS, settings.node.dns, is_new),
+        built_in_deployment(client, built_in::INGRESS, settings.ingress, is_new),
+        built_in_deployment(client, built_in::STORAGE, settings.local_storage, is_new),
+        built_in_deployment(client, built_in::METRICS, settings.metrics_deployment, is_new),
+    ];
+    futures::future::try_join_all(writes).await.map(drop)
+}
+
+async fn built_in_deployment(
+    client: &Client,
+    component: Component,
+    is_enabled: bool,
+    is_new: bool,
+) -> anyhow::Result<()> {
     const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/kube-system/deployments";
-    for (component, is_enabled) in [
-        (built_in::DNS, settings.node.dns),
-        (built_in::INGRESS, settings.ingress),
-        (built_in::STORAGE, settings.local_storage),
-        (built_in::METRICS, settings.metrics_deployment),
-    ] {
-        let path = format!("{DEPLOYMENTS}/{}", component.name);
-        let result = if is_enabled && is_new {
-            create(client, DEPLOYMENTS, component.deployment()).await
-        } else if !is_enabled && get(client, &path).await?.as_ref().and_then(Component::of).is_some() {
-            delete(client, &path).await
-        } else {
-            continue;
-        };
-        // A webhook whose pods wait for this server must not keep it from starting.
-        if let Err(error) = result {
-            tracing::warn!(error = format!("{error:#}"), "failed to write the Deployment of a built-in component");
-        }
+    let path = format!("{DEPLOYMENTS}/{}", component.name);
+    let result = if is_enabled && is_new {
+        create(client, DEPLOYMENTS, component.deployment()).await
+    } else if !is_enabled && get(client, &path).await?.as_ref().and_then(Component::of).is_some() {
+        delete(client, &path).await
+    } else {
+        return Ok(());
+    };
+    // A webhook whose pods wait for this server must not keep it from starting.
+    if let Err(error) = result {
+        tracing::warn!(error = format!("{error:#}"), "failed to write the Deployment of a built-in component");
     }
     Ok(())
 }

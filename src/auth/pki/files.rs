@@ -189,7 +189,9 @@ pub fn write_kubeconfig(
         }
         return Ok(());
     }
-    write_durably(path, kubeconfig(keys, server_url, user, now)?.as_bytes(), mode)
+    // A new file replaces nothing, and the start after a power cut writes it again.
+    let write = if path.exists() { write_durably } else { write_copy };
+    write(path, kubeconfig(keys, server_url, user, now)?.as_bytes(), mode)
 }
 
 /// Renews the credentials in the kubeconfig at `path`, if they are of this cluster and their end is near, they are not valid yet, or

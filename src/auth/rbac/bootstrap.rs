@@ -15,7 +15,7 @@ const API: &str = "/apis/rbac.authorization.k8s.io/v1";
 const GROUP: &str = "rbac.authorization.k8s.io";
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 /// Objects written at the same time; the log batches them.
-const PARALLEL: usize = 32;
+const PARALLEL: usize = 80;
 
 /// Why the bootstrap policy could not be put in place.
 #[derive(Debug, thiserror::Error)]
