@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
+use futures::StreamExt;
 use http::{Method, Request};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -18,6 +19,9 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use serde_json::Value;
 use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 /// What a kubeconfig lets one be.
 pub type Credential = Arc<ClientConfig>;
@@ -115,6 +119,27 @@ impl Client {
         anyhow::ensure!(response.status().is_success(), "{}", response.status());
         Ok(Lines { _connection: connection, body: response.into_body(), buffer: Vec::new() })
     }
+
+    /// Executes a command over a WebSocket. Returns its output, followed by its status.
+    pub async fn exec(&self, path: &str) -> anyhow::Result<String> {
+        let mut request = format!("wss://{}{path}", self.server).into_client_request()?;
+        request.headers_mut().insert("sec-websocket-protocol", http::HeaderValue::from_static("v4.channel.k8s.io"));
+        let exchange = async {
+            let tls = connect_tls(self.credential.clone(), self.server).await?;
+            let (mut socket, _) = tokio_tungstenite::client_async(request, tls).await?;
+            let mut output = String::new();
+            while let Some(Ok(message)) = socket.next().await {
+                match message {
+                    // The first byte is the channel.
+                    Message::Binary(frame) => output.push_str(&String::from_utf8_lossy(&frame[1..])),
+                    Message::Close(_) => break,
+                    _ => {}
+                }
+            }
+            anyhow::Ok(output)
+        };
+        tokio::time::timeout(self.timeout, exchange).await?
+    }
 }
 
 /// An answer of JSON lines.
@@ -138,11 +163,15 @@ impl Lines {
     }
 }
 
-async fn connect(credential: Credential, server: SocketAddr) -> anyhow::Result<SendRequest<Full<Bytes>>> {
+async fn connect_tls(credential: Credential, server: SocketAddr) -> anyhow::Result<TlsStream<TcpStream>> {
     let tcp = TcpStream::connect(server).await?;
     tcp.set_nodelay(true)?;
     let name = ServerName::IpAddress(IpAddr::into(server.ip()));
-    let tls = tokio_rustls::TlsConnector::from(credential).connect(name, tcp).await?;
+    Ok(tokio_rustls::TlsConnector::from(credential).connect(name, tcp).await?)
+}
+
+async fn connect(credential: Credential, server: SocketAddr) -> anyhow::Result<SendRequest<Full<Bytes>>> {
+    let tls = connect_tls(credential, server).await?;
     let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(tls)).await?;
     tokio::spawn(connection);
     Ok(sender)

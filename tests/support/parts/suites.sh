@@ -153,7 +153,8 @@ part_previous-release() { stories --test-threads=1 --ignored --nocapture cluster
 tools_for_emulated-release() { use_previous_binary $emulated_release; }
 part_emulated-release() { part_previous-release; }
 tools_for_accidents() { install_packages vde-switch vde-wirefilter; }
-part_accidents() { stories --ignored --nocapture cluster::accidents::; }
+part_accidents() { stories --ignored --nocapture --skip=::outages:: cluster::accidents::; }
+part_outages() { stories --ignored --nocapture cluster::accidents::outages::; }
 part_upgrade() { stories --test-threads=1 --ignored --nocapture cluster::upgrade::; }
 part_vm() { use_binary; tests/vm/run; }
 part_network-figures() { network tests::figures; }

@@ -37,7 +37,7 @@ fn api_causes(step: Step) -> &'static [&'static str] {
 }
 
 /// The problems that the machine reports, with their remedies.
-fn problems(site: &mut Site, machine: Machine) -> String {
+pub fn problems(site: &mut Site, machine: Machine) -> String {
     let text = site.command(machine, "status -o json", 60).unwrap_or_else(|text| text);
     serde_json::from_str::<Value>(&text).map_or(text, |status| status["problems"].to_string())
 }
@@ -49,11 +49,14 @@ pub fn get(site: &Site, server: Machine, path: &str) -> Result<Value, String> {
     }
 }
 
-fn resolve_service() -> std::io::Result<Ipv4Addr> {
+pub fn resolve_service(name: &str) -> std::io::Result<Ipv4Addr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.set_read_timeout(Some(TIMEOUT))?;
-    let query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03web\x07default\x03svc\x07cluster\x05local\0\0\x01\0\x01";
-    socket.send_to(query, (Ipv4Addr::new(10, 43, 0, 10), 53))?;
+    let mut query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0".to_vec();
+    query.push(u8::try_from(name.len()).unwrap());
+    query.extend(name.as_bytes());
+    query.extend(b"\x07default\x03svc\x07cluster\x05local\0\0\x01\0\x01");
+    socket.send_to(&query, (Ipv4Addr::new(10, 43, 0, 10), 53))?;
     let mut response = [0; 512];
     let length = socket.recv(&mut response)?;
     let address = response[..length].last_chunk::<4>().filter(|_| response[7] == 1);
@@ -65,7 +68,7 @@ fn application(site: &Site, machine: Machine) -> Result<(), String> {
     let host = &site.cluster.hosts[machine];
     let address = host.address;
     let calls = move || {
-        let service = resolve_service().map_err(|error| format!("DNS: {error}"))?;
+        let service = resolve_service("web").map_err(|error| format!("DNS: {error}"))?;
         // An endpoint stays in use until its node counts as lost.
         let retried = |address, port| (0..3).fold(call(address, port), |last, _| last.or_else(|_| call(address, port)));
         retried(service, 80)?;
@@ -171,8 +174,12 @@ pub fn recovers(site: &mut Site, steps: &[Step]) {
     no_write_is_lost(site);
     for machine in site.machines.clone() {
         site.until(&format!("machine {machine} serves the application"), |site| application(site, machine));
-        // Both heal by themselves, so only the log shows them.
-        let log = site.cluster.hosts[machine].log();
-        assert_eq!(log.lines().find(|line| line.contains("state differs") || line.contains("panicked")), None);
+        log_is_clean(site, machine);
     }
+}
+
+/// A divergence and a panic heal by themselves, so only the log shows them.
+pub fn log_is_clean(site: &Site, machine: Machine) {
+    let log = site.cluster.hosts[machine].log();
+    assert_eq!(log.lines().find(|line| line.contains("state differs") || line.contains("panicked")), None);
 }

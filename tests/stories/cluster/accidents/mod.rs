@@ -11,15 +11,19 @@
 //! - `user`: the client, and its record of acknowledged writes
 //! - `round`: carries out steps, and ends the faults that last
 //! - `checks`: what must hold during the faults and after them
+//! - `outages`: rounds of network outages, which must end without a command
 
 mod checks;
+mod outages;
 mod plan;
 mod round;
 mod site;
 mod traits;
 mod user;
 
+use std::ops::RangeInclusive;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use self::plan::{Plan, Pool};
 use self::round::Round;
@@ -50,15 +54,14 @@ fn run_site(seed: u64, rounds: usize, traits: Traits) {
     println!("seed {seed}: {writes} acknowledged writes; the application responded to {responses} of {calls} calls");
 }
 
-/// A site that fails does not stop the others.
-fn run_sites(seeds: std::ops::RangeInclusive<u64>, rounds: usize, at_once: u64, traits: impl Fn(u64) -> Traits + Sync) {
+/// A site that fails does not stop the others. The first sites start `stagger` apart.
+fn run_seeds(part: &str, seeds: RangeInclusive<u64>, at_once: u64, stagger: Duration, run: impl Fn(u64) + Sync) {
     assert!(!seeds.is_empty() && at_once > 0, "SEEDS is {seeds:?} and PROCS is {at_once}: nothing would run");
     let (seeds, failed) = (Mutex::new(seeds), Mutex::new(Vec::new()));
     let work = || {
         for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
             let thread = std::thread::Builder::new().name(format!("seed {seed}"));
-            let traits = traits(seed);
-            if thread.spawn(move || run_site(seed, rounds, traits)).unwrap().join().is_err() {
+            if std::thread::scope(|scope| thread.spawn_scoped(scope, || run(seed)).unwrap().join()).is_err() {
                 failed.lock().unwrap().push(seed);
             }
         }
@@ -66,24 +69,36 @@ fn run_sites(seeds: std::ops::RangeInclusive<u64>, rounds: usize, at_once: u64, 
     std::thread::scope(|scope| {
         for _ in 0..at_once {
             scope.spawn(work);
+            std::thread::sleep(stagger);
         }
     });
     let failed = failed.into_inner().unwrap();
-    assert!(failed.is_empty(), "the seeds {failed:?} failed; repeat one with `SEEDS=N tests/run accidents`");
+    assert!(failed.is_empty(), "the seeds {failed:?} failed; repeat one with `SEEDS=N tests/run {part}`");
+}
+
+fn parse_number(setting: &str, text: &str) -> u64 {
+    text.parse().unwrap_or_else(|_| panic!("{setting}: {text:?} is not a number"))
+}
+
+fn number_setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| parse_number(name, &text))
+}
+
+fn seeds_setting(default: &str) -> RangeInclusive<u64> {
+    let seeds = std::env::var("SEEDS").unwrap_or_else(|_| default.to_owned());
+    let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
+    parse_number("SEEDS", first)..=parse_number("SEEDS", last)
 }
 
 #[test]
 fn a_few_rounds_lose_nothing() {
-    run_sites(1..=3, 2, 3, |seed| plan::traits(seed, Pool::Quick));
+    run_seeds("accidents", 1..=3, 3, Duration::ZERO, |seed| run_site(seed, 2, plan::traits(seed, Pool::Quick)));
 }
 
 #[test]
 #[ignore = "tests/run accidents"]
 fn many_rounds_lose_nothing() {
-    let setting = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
-    let number = |text: &str| text.parse().unwrap_or_else(|_| panic!("SEEDS or PROCS: {text:?} is not a number"));
-    let seeds = setting("SEEDS", "1-100");
-    let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
     let traits = |seed| std::env::var("SITE").map_or_else(|_| plan::traits(seed, Pool::Supported), Traits);
-    run_sites(number(first)..=number(last), ROUNDS, number(&setting("PROCS", "6")), traits);
+    let run = |seed| run_site(seed, ROUNDS, traits(seed));
+    run_seeds("accidents", seeds_setting("1-100"), number_setting("PROCS", 6), Duration::ZERO, run);
 }

@@ -14,7 +14,7 @@ use super::user::{NODE_PORT, User};
 use crate::cluster::disks::Disk;
 use crate::cluster::hosts::{Cluster, Role, moved};
 use crate::cluster::upgrade::publisher::Publisher;
-use crate::harness::{Background, ip, run};
+use crate::harness::{Background, binary, ip, run};
 use crate::web::WEB;
 
 /// Detects a hang.
@@ -45,21 +45,39 @@ pub struct Site {
 }
 
 impl Site {
-    pub fn start(seed: u64, servers: usize, traits: Traits) -> Site {
-        let mut site = Site {
+    fn empty(seed: u64, servers: usize, machines: usize, traits: Traits) -> Site {
+        Site {
             user: User::default(),
             disks: Vec::new(),
             cluster: Cluster::empty(),
             publisher: Publisher::new(),
             servers: 0..servers,
-            machines: 0..servers + 1,
-            spare: servers + 1,
-            started: vec![None; servers + 2],
+            machines: 0..machines,
+            spare: machines,
+            started: vec![None; machines + 1],
             cold: Vec::new(),
             serial: 1,
-            journal: format!("seed {seed}: {servers} servers and an agent, {traits:?}\n"),
+            journal: format!("seed {seed}: {servers} servers among {machines} machines, {traits:?}\n"),
             traits,
-        };
+        }
+    }
+
+    /// Machines with these roles and flags, the servers first. They are off, have no user, and share one disk and one binary.
+    pub fn light(seed: u64, machines: &[(Role, &[&str])], traits: Traits) -> Site {
+        let servers = machines.iter().filter(|(role, _)| *role == Role::Server).count();
+        let mut site = Site::empty(seed, servers, machines.len(), traits);
+        for (role, flags) in machines {
+            let machine = site.cluster.add(*role, flags);
+            let host = &mut site.cluster.hosts[machine];
+            host.program = Some(binary());
+            site.traits.equip(host);
+        }
+        site.cluster.add(Role::Client, &[]);
+        site
+    }
+
+    pub fn start(seed: u64, servers: usize, traits: Traits) -> Site {
+        let mut site = Site::empty(seed, servers, servers + 1, traits);
         for machine in site.machines.clone() {
             let role = if machine < servers { Role::Server } else { Role::Agent };
             site.cluster.add(role, &["--eviction-pressure-transition-period=2s"]);
@@ -88,6 +106,16 @@ impl Site {
     /// Adds a line to what a failure prints.
     pub fn note(&mut self, text: &str) {
         writeln!(self.journal, "{} {text:.700}", jiff::Timestamp::now().strftime("%T")).unwrap();
+    }
+
+    /// Copies the journal and the machines' logs to a directory that outlasts the site.
+    pub fn keep_logs(&self) -> PathBuf {
+        let kept = tempfile::Builder::new().prefix("coracle-accident-").tempdir().unwrap().keep();
+        for (machine, host) in self.cluster.hosts.iter().enumerate() {
+            let _ = std::fs::write(kept.join(format!("{machine}.log")), host.log());
+        }
+        let _ = std::fs::write(kept.join("journal"), &self.journal);
+        kept
     }
 
     /// A number that no earlier call has returned.
@@ -245,11 +273,7 @@ fn outdate_boot_id(data: &Path) {
 impl Drop for Site {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let kept = tempfile::Builder::new().prefix("coracle-accident-").tempdir().unwrap().keep();
-            for (machine, host) in self.cluster.hosts.iter().enumerate() {
-                let _ = std::fs::write(kept.join(format!("{machine}.log")), host.log());
-            }
-            eprintln!("FAILED {}logs: {}", self.journal, kept.display());
+            eprintln!("FAILED {}logs: {}", self.journal, self.keep_logs().display());
         }
         for machine in 0..self.cluster.hosts.len().min(self.spare + 1) {
             self.clear(machine);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::assert_eventually;
 use crate::cluster::hosts::{Cluster, Host, Role};
 use crate::cluster::switch::inside;
-use crate::harness::run;
+use crate::harness::{ip, run};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/site/traits");
 /// No machine has this address.
@@ -53,6 +53,22 @@ impl Traits {
 
     pub fn remove(&self, host: &Host) {
         self.run("remove", host, &[]);
+    }
+}
+
+/// Plugs or pulls the far end of the cable. The machine needs a trait that gives it a line, such as `thin-link`.
+pub fn set_carrier(host: &Host, has_carrier: bool) {
+    ip(&format!("-n {}-line link set lan {}", host.namespace, if has_carrier { "up" } else { "down" }));
+}
+
+/// Adds or removes the machine's address and default route, as a DHCP client does.
+pub fn set_lease(host: &Host, has_lease: bool) {
+    let Host { namespace, address, .. } = host;
+    if has_lease {
+        ip(&format!("-n {namespace} address add {address}/24 dev eth0"));
+        ip(&format!("-n {namespace} route replace default via {GATEWAY}"));
+    } else {
+        ip(&format!("-n {namespace} address delete {address}/24 dev eth0"));
     }
 }
 

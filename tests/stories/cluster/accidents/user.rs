@@ -98,6 +98,11 @@ async fn work(record: Weak<Mutex<Record>>, machine: usize, kubeconfig: PathBuf) 
 
 /// Requests the application's page from the calling thread's network.
 pub fn call(address: Ipv4Addr, port: u16) -> Result<(), String> {
+    page(address, port).map(drop)
+}
+
+/// As [`call`], and returns the response.
+pub fn page(address: Ipv4Addr, port: u16) -> Result<String, String> {
     let exchange = || {
         let mut stream = TcpStream::connect_timeout(&(address, port).into(), TIMEOUT)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -106,7 +111,7 @@ pub fn call(address: Ipv4Addr, port: u16) -> Result<(), String> {
         stream.read_to_string(&mut response).map(|_| response)
     };
     match exchange() {
-        Ok(response) if response.contains(" 200 ") && response.contains("web-") => Ok(()),
+        Ok(response) if response.contains(" 200 ") && response.contains("web-") => Ok(response),
         other => Err(format!("{address}:{port}: {other:?}")),
     }
 }
