@@ -22,6 +22,8 @@ pub static HELM_CHARTS: Bundled = Bundled::new("helmcharts.helm.cattle.io", incl
 pub static HELM_CHART_CONFIGS: Bundled =
     Bundled::new("helmchartconfigs.helm.cattle.io", include_bytes!("bundled/helmchartconfigs.json"));
 
+/// The group that `traefik.io` has replaced.
+pub(crate) const TRAEFIK_2_GROUP: &str = "traefik.containo.us";
 /// The group of Traefik 2 lacks the last.
 const TRAEFIK_KINDS: [&str; 10] = [
     "Middleware",
@@ -39,7 +41,7 @@ const TRAEFIK_KINDS: [&str; 10] = [
 /// Traefik's kinds in both of its groups.
 pub fn traefik() -> Vec<Bundled> {
     let mut all = Vec::new();
-    for (group, kinds) in [("traefik.io", &TRAEFIK_KINDS[..]), ("traefik.containo.us", &TRAEFIK_KINDS[..9])] {
+    for (group, kinds) in [("traefik.io", &TRAEFIK_KINDS[..]), (TRAEFIK_2_GROUP, &TRAEFIK_KINDS[..9])] {
         for kind in kinds {
             let singular = kind.to_ascii_lowercase();
             let json = include_str!("bundled/traefik.json").replace("GROUP", group).replace("KIND", kind);
@@ -99,6 +101,14 @@ mod tests {
         let served = Vec::from_iter(served.as_array().unwrap().iter().filter(|it| it["name"] == "middlewares"));
         assert_eq!((served.len(), &served[0]["shortNames"]), (1, &json!(["mw"])));
         assert_eq!(h.get(&format!("{path}/a")).await.1["spec"], json!({"plugin": {"x": 1}}));
+    }
+
+    #[tokio::test]
+    async fn discovery_lists_the_current_group_of_traefik_first() {
+        let groups = serving().get("/apis").await.1["groups"].take();
+        let names = groups.as_array().unwrap().iter().map(|group| group["name"].as_str().unwrap());
+        let names: Vec<&str> = names.filter(|name| name.starts_with("traefik.")).collect();
+        assert_eq!(names, ["traefik.io", TRAEFIK_2_GROUP]);
     }
 
     #[tokio::test]

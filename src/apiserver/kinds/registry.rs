@@ -5,7 +5,7 @@ use super::resources::{Resource, Virtual, priorities, rows_in};
 use crate::aggregation::api_service::{ApiService, Remote};
 use crate::aggregation::{self, GROUP as REGISTRATION};
 use crate::definitions;
-use crate::definitions::bundled::Bundled;
+use crate::definitions::bundled::{Bundled, TRAEFIK_2_GROUP};
 use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Order;
 use coracle_storage::live::Live;
@@ -94,7 +94,9 @@ impl Snapshot {
         }
         self.groups.sort_by_cached_key(|group| {
             let highest = group.versions.iter().map(|version| rank(&group.name, version).0).max();
-            (!group.name.is_empty(), Reverse(highest), group.name.clone())
+            // kubectl resolves a plain name to the first group that has it, and the alphabet favours the obsolete one.
+            let is_obsolete = group.name == TRAEFIK_2_GROUP;
+            (!group.name.is_empty(), Reverse(highest), is_obsolete, group.name.clone())
         });
         self.index = self.groups.iter().enumerate().map(|(at, group)| (group.name.clone(), at)).collect();
     }
