@@ -39,13 +39,11 @@ fn a_configuration_of_k3s_a_chosen_token_and_manifests_work() {
     std::fs::write(&manifest, config_map("one") + &config_map("two")).unwrap();
     assert_eventually!(60, "the manifest is applied", server.kubectl_try(&["get", "configmap", "one", "two"]));
     std::fs::write(&manifest, config_map("one")).unwrap();
-    assert_eventually!(60, "what is no longer in the file is gone", {
-        match server.kubectl_try(&["get", "configmap", "two"]) {
-            Ok(found) => Err(found),
-            Err(error) if error.contains("NotFound") => Ok(()),
-            Err(error) => panic!("{error}"),
-        }
+    assert_eventually!(60, "an event announces the deletion of what the file has lost", {
+        let events = server.kubectl_try(&["-n", "kube-system", "get", "events"])?;
+        if events.contains("are deleted (1): v1 configmaps default/two") { Ok(()) } else { Err(events) }
     });
+    server.kubectl(&["get", "configmap", "two"]);
     std::fs::write(&manifest, "apiVersion: k3s.cattle.io/v1\nkind: Addon\nmetadata:\n  name: x\n").unwrap();
     assert_eventually!(60, "an event says what is wrong", {
         let events = server.kubectl_try(&["-n", "kube-system", "get", "events"])?;

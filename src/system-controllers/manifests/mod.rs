@@ -1,7 +1,7 @@
 //! `DATA/server/manifests`: what files there describe is applied to the cluster, kept current and cleaned, as k3s does it.
 //!
-//! The leader does it, with its own folder: give all servers the same files. What a file no longer describes is deleted; what a
-//! file described that is gone stays, so empty a file before you remove it. `NAME.skip` beside a file has it ignored.
+//! The leader does it, with its own folder: give all servers the same files. What a file has lacked for a minute is deleted.
+//! The objects of a file that is gone stay. `NAME.skip` beside a file has it ignored.
 //!
 //! The ConfigMap `kube-system/manifest-<file>` lists what a file has brought, and its events say what went wrong.
 //! A file that fails is also a finding, until it is corrected or removed.
@@ -9,6 +9,7 @@
 pub mod document;
 mod fields;
 mod message;
+mod pruning;
 #[cfg(test)]
 mod tests;
 
@@ -33,6 +34,7 @@ use tokio::time::Instant;
 
 use self::document::{ObjectRef, Source, parse};
 use self::message::plain_words;
+use self::pruning::{Absences, Decision, Reading};
 use super::objects;
 
 /// How often the folder is read.
@@ -89,6 +91,8 @@ struct Manifests {
     client: Client,
     findings: Findings,
     files: BTreeMap<PathBuf, Applied>,
+    /// A file that is missing or cannot be applied has no entry, so its delays start again.
+    absences: BTreeMap<PathBuf, Absences>,
     /// Folders, and files with or without their extension.
     disabled: Vec<PathBuf>,
 }
@@ -117,23 +121,31 @@ impl Manifests {
             client: client(api, Identity::apiserver()),
             findings,
             files: BTreeMap::new(),
+            absences: BTreeMap::new(),
             disabled: Vec::new(),
         }
     }
 
     async fn step(&mut self, folder: &Path) {
         let root = folder.to_owned();
+        let read_at = Instant::now();
         let files = match coracle_tasks::spawn_blocking(move || document::list(&root)).await {
             Ok(files) => files,
             Err(error) => return tracing::warn!(%error, folder = %folder.display(), "reading the manifests failed"),
         };
-        for (path, _) in self.files.extract_if(.., |path, _| !files.contains_key(path)) {
+        let gone: Vec<PathBuf> = self.files.keys().filter(|path| !files.contains_key(*path)).cloned().collect();
+        for path in gone {
+            self.files.remove(&path);
             self.findings.set_for(Code::ManifestFailed, path.display(), None);
+            let absences = self.absences.remove(&path).unwrap_or_default();
+            if !absences.is_empty() {
+                self.announce_cancellation(&record_name(path.strip_prefix(folder).unwrap_or(&path))).await;
+            }
         }
         let (mut changed, mut owners) = (Vec::new(), BTreeMap::new());
         for (path, mut source) in files {
             let name = record_name(path.strip_prefix(folder).unwrap_or(&path));
-            if self.disabled.iter().any(|named| path.starts_with(named) || path.with_extension("") == *named) {
+            if self.is_disabled(&path) {
                 source = Ok(String::new());
             }
             // Files that shared a record would delete each other's objects.
@@ -142,9 +154,7 @@ impl Manifests {
                 let problem = format!("it would share the record {name} with {}; rename it", owner.display());
                 source = Err(text::Error::new(problem));
             }
-            let known = self.files.get(&path).filter(|known| known.source == source);
-            let is_due = known.is_none_or(|known| known.failure.as_ref().is_some_and(|(_, at)| *at <= Instant::now()));
-            if is_due {
+            if self.is_due(&path, &source, read_at) {
                 let mut ignored = Vec::new();
                 let applied = self.apply(&name, &path, &source, &mut ignored).await;
                 changed.push((name, path, source, applied, ignored));
@@ -153,11 +163,30 @@ impl Manifests {
         // After all were applied: an object may have moved from one file to another.
         for (name, path, source, applied, ignored) in changed {
             let result = match applied {
-                Ok(objects) => self.prune(&name, &objects).await,
-                Err(error) => Err(error),
+                Ok(objects) => {
+                    let reading = Reading { objects, at: read_at, is_disabled: self.is_disabled(&path) };
+                    self.prune(&name, &path, reading).await
+                }
+                Err(error) => {
+                    self.absences.remove(&path);
+                    Err(error)
+                }
             };
             self.note(&name, path, source, result.err().map(|error| format!("{error:#}")), ignored).await;
         }
+    }
+
+    fn is_disabled(&self, path: &Path) -> bool {
+        self.disabled.iter().any(|named| path.starts_with(named) || path.with_extension("") == *named)
+    }
+
+    /// Whether the file has changed, or the time for a retry or a deletion has come.
+    fn is_due(&self, path: &Path, source: &Source, read_at: Instant) -> bool {
+        let Some(known) = self.files.get(path).filter(|known| known.source == *source) else { return true };
+        if let Some((_, retry_at)) = &known.failure {
+            return *retry_at <= Instant::now();
+        }
+        self.absences.get(path).is_some_and(|all| all.values().any(|since| pruning::has_expired(*since, read_at)))
     }
 
     /// Applies what a file describes and returns what that is. An object that fails does not hold back the others: it may be
@@ -214,25 +243,56 @@ impl Manifests {
         Ok(())
     }
 
-    /// Deletes what the file had and no file has any more.
-    async fn prune(&self, name: &str, objects: &[ObjectRef]) -> anyhow::Result<()> {
+    /// Carries out [`pruning::decide`] for each object in the file's record.
+    async fn prune(&mut self, name: &str, path: &Path, reading: Reading) -> anyhow::Result<()> {
+        let before = self.absences.remove(path).unwrap_or_default();
         let list = objects::get(&self.client, &format!("{CONFIG_MAPS}?labelSelector={LABEL}%3Dtrue")).await?;
         let records = list.as_ref().and_then(|list| list["items"].as_array()).into_iter().flatten();
         let (own, others): (Vec<&Value>, Vec<&Value>) = records.partition(|record| record["metadata"]["name"] == name);
         let (own, others) = (objects_of(&own), objects_of(&others));
-        for object in &own {
-            // The API refuses to delete these, which would hold back the remaining objects for good.
-            let is_permanent = object.api_version == "v1"
-                && object.plural == "namespaces"
-                && ["default", "kube-system", "kube-public"].contains(&object.name.as_str());
-            if is_permanent || objects.iter().chain(&others).any(|kept| kept.is_same(object)) {
-                continue;
+        let now = Instant::now();
+        let (mut absences, mut waiting, mut expired) = (Absences::new(), Vec::new(), Vec::new());
+        for object in own {
+            let since = before.get(&object).copied().unwrap_or(now);
+            match pruning::decide(&object, &reading, &others, since) {
+                Decision::Keep(reason) => {
+                    tracing::trace!(%object, ?reason, manifest = name, "keeping an object of a manifest");
+                    continue;
+                }
+                Decision::Wait => waiting.push(object.clone()),
+                Decision::Delete(reason) => expired.push((object.clone(), reason)),
             }
-            tracing::info!(%object, manifest = name, "deleting objects that were removed from the manifest");
+            absences.insert(object, since);
+        }
+        if waiting.iter().any(|object| !before.contains_key(object)) {
+            self.announce_pruning(name, &waiting).await;
+        }
+        // Stored first, so that a deletion that fails is retried without another delay.
+        let absences = self.absences.entry(path.to_owned()).or_insert(absences);
+        for (object, reason) in &expired {
+            tracing::info!(%object, ?reason, manifest = name, "deleting objects that were removed from the manifest");
             objects::delete(&self.client, &object.path()).await?;
         }
-        let source = own_source(list.as_ref(), name);
-        self.record(name, Path::new(&source), objects.to_vec()).await
+        for (object, _) in &expired {
+            absences.remove(object);
+        }
+        self.record(name, path, [reading.objects, waiting].concat()).await
+    }
+
+    async fn announce_pruning(&self, name: &str, waiting: &[ObjectRef]) {
+        let count = waiting.len();
+        let first = waiting.iter().take(MAX_ERRORS).map(ToString::to_string).collect::<Vec<_>>().join(", ");
+        tracing::info!(count, first, manifest = name, "a manifest has lost objects; deleting them unless they return");
+        let delay = pruning::DELAY.as_secs();
+        let message = format!("Objects that stay absent from the file for {delay} s are deleted ({count}): {first}");
+        self.event(name, "Normal", "PruningScheduled", &message).await;
+    }
+
+    async fn announce_cancellation(&self, name: &str) {
+        tracing::warn!(manifest = name, "a manifest was removed before its lost objects were deleted; they stay");
+        let message =
+            "The file was removed, so its objects stay. To delete them, keep an empty file until they are gone";
+        self.event(name, "Warning", "PruningCanceled", message).await;
     }
 
     /// Where an object belongs.
@@ -344,10 +404,4 @@ fn record_name(path: &Path) -> String {
 fn objects_of(records: &[&Value]) -> Vec<ObjectRef> {
     let lines = records.iter().filter_map(|record| record["data"]["objects"].as_str()).flat_map(str::lines);
     lines.filter_map(|line| line.parse().ok()).collect()
-}
-
-fn own_source(list: Option<&Value>, name: &str) -> String {
-    let mut records = list.and_then(|list| list["items"].as_array()).into_iter().flatten();
-    let own = records.find(|record| record["metadata"]["name"] == name);
-    own.and_then(|record| record["data"]["source"].as_str()).unwrap_or_default().to_owned()
 }

@@ -33,6 +33,15 @@ impl Folder {
         self.findings.list().iter().map(|finding| finding.what.replace(&folder, "")).collect()
     }
 
+    /// One round now, and one as if `seconds` had passed.
+    async fn stay(&mut self, seconds: u64) -> Vec<String> {
+        self.step().await;
+        for since in self.manifests.absences.values_mut().flat_map(|all| all.values_mut()) {
+            *since -= Duration::from_secs(seconds);
+        }
+        self.step().await
+    }
+
     async fn data(&self, name: &str) -> Value {
         self.api.get(&format!("{MAPS}/{name}")).await.1["data"].clone()
     }
@@ -177,6 +186,49 @@ async fn a_refused_deletion_is_a_finding_and_is_retried() {
     folder.write("a.yaml", class.to_string());
     assert_eq!(folder.step().await, [""; 0]);
     folder.write("a.yaml", "");
-    assert!(folder.step().await[0].ends_with("this is a system priority class and cannot be deleted"));
+    assert!(folder.stay(60).await[0].ends_with("this is a system priority class and cannot be deleted"));
     assert!(folder.manifests.files.values().all(|file| file.failure.is_some()));
+}
+
+#[tokio::test]
+async fn each_lost_object_is_deleted_after_its_own_minute() {
+    let mut folder = Folder::new().await;
+    folder.write("a.yaml", [map("one"), map("two"), map("moved")].join("---\n"));
+    folder.step().await;
+    folder.write("a.yaml", map("one"));
+    folder.stay(30).await;
+    assert_eq!(folder.data("two").await, json!({"a": "one"}));
+    folder.write("a.yaml", "# Nothing is left.\n");
+    folder.write("b.yaml", map("moved"));
+    folder.stay(30).await;
+    assert_eq!([folder.data("one").await, folder.data("two").await], [json!({"a": "one"}), Value::Null]);
+    assert_eq!(folder.stay(30).await, [""; 0]);
+    assert_eq!([folder.data("moved").await, folder.data("one").await], [json!({"a": "one"}), Value::Null]);
+    assert!(folder.manifests.recorded("manifest-a.yaml").await.unwrap().is_empty());
+    assert_eq!(folder.api.get(EVENTS).await.1.to_string().matches("PruningScheduled").count(), 2);
+}
+
+#[tokio::test]
+async fn every_interruption_of_an_absence_starts_the_minute_again() {
+    for interruption in ["rewritten", "invalid", "missing", "new leader"] {
+        let mut folder = Folder::new().await;
+        folder.write("a.yaml", map("one"));
+        folder.step().await;
+        folder.write("a.yaml", "");
+        folder.stay(30).await;
+        match interruption {
+            "rewritten" => folder.write("a.yaml", map("one")),
+            "invalid" => folder.write("a.yaml", "kind: ["),
+            "missing" => fs::remove_file(folder.dir.path().join("a.yaml")).unwrap(),
+            _ => folder.manifests = Manifests::new(&folder.api.server, folder.findings.clone()),
+        }
+        folder.step().await;
+        folder.write("a.yaml", "");
+        folder.stay(30).await;
+        assert_eq!(folder.data("one").await, json!({"a": "one"}), "{interruption}");
+        folder.stay(30).await;
+        assert_eq!(folder.data("one").await, Value::Null, "{interruption}");
+        let events = folder.api.get(EVENTS).await.1.to_string();
+        assert_eq!(events.contains("PruningCanceled"), interruption == "missing", "{interruption}");
+    }
 }

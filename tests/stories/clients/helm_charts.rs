@@ -234,7 +234,8 @@ fn charts_from_a_registry_and_from_files_go_with_their_namespace() {
         }
     });
 
-    std::fs::write(&manifests, "").unwrap();
+    // An emptied file would lose its objects only after a minute.
+    server.restart_with(&["--helm-job-image=helm:1", "--disable=charts"]);
     server.kubectl(&["delete", "namespace", "team", "--timeout=90s"]);
     wait_until_nothing_is_left(&server);
     assert_eventually!(
