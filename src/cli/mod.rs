@@ -32,6 +32,7 @@
 //! | `standard_dirs` | which instance has `/var/lib/kubelet` and `/var/log/pods` |
 //! | [`node_logs`] | flags about the logs of its containers |
 //! | [`node_resources`] | flags about its reserves and its shutdown |
+//! | `other_instances` | what a start must not take from another instance of the machine |
 //! | [`settings`] | raw flags become checked [`coracle_server::Settings`], all faults reported together |
 //! | [`node`] | flags that server and agent share |
 //! | [`agent`] | `coracle agent` |
@@ -104,6 +105,7 @@ pub mod node_images;
 pub mod node_ingress;
 pub mod node_logs;
 pub mod node_resources;
+mod other_instances;
 pub mod ready;
 mod registered_name;
 pub mod report;

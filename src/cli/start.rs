@@ -57,6 +57,7 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
         stopped::forget(&node.data_dir);
         return Ok(ExitCode::SUCCESS);
     }
+    super::other_instances::check(&checked).map_err(|error| configuration.locate(&error))?;
     if let Checked::Server(settings) = &mut checked {
         settings.shown_flags = configuration.shown_flags();
     }

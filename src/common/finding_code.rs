@@ -139,6 +139,7 @@ codes! {
         // Settings and process
         SettingUnsupported "setting-unsupported",
         SettingIgnored "setting-ignored",
+        SettingDoubtful "setting-doubtful",
         SettingWithoutEffect "setting-without-effect",
         DefaultNotSet "default-not-set",
         LogFile "log-file",
@@ -185,6 +186,7 @@ codes! {
         // Network
         PeerUnreachable "peer-unreachable",
         NetworkOverlap "network-overlap",
+        SecondInstance "second-instance",
         NetworkManagerConflict "network-manager-conflict",
         NetworkRepairFailed "network-repair-failed",
         NetworkCacheDamaged "network-cache-damaged",

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::client::{ApiError, Client, PatchKind};
 use coracle_tasks::Task;
@@ -122,16 +122,20 @@ impl Findings {
         if has_node {
             self.set_node_ready(false);
         }
-        let (task, arguments) = (Task::Findings.owned().about(FILE), (self.clone(), Instance::of(data_dir)));
+        let (task, arguments) = (Task::Findings.owned().about(FILE), (self.clone(), data_dir.to_owned()));
         AbortOnDropHandle::new(coracle_tasks::spawn(
-            task.run(arguments, |(findings, instance)| findings.keep_file(instance)),
+            task.run(arguments, |(findings, data_dir)| findings.keep_file(data_dir)),
         ))
     }
 
-    async fn keep_file(self, instance: Instance) {
+    async fn keep_file(self, data_dir: PathBuf) {
+        let instance = Instance::of(&data_dir);
         // A server without a node may run as any user.
         if let Err(error) = instance.prepare_run_dir() {
             return tracing::info!(%error, "cannot create the report for `coracle ready`");
+        }
+        if let Err(error) = instance.record_data_dir(&data_dir) {
+            tracing::warn!(%error, "failed to record the data directory for other instances");
         }
         let run_dir = instance.run_dir();
         let mut changes = self.changes();

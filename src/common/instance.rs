@@ -10,8 +10,12 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use sha2::{Digest, Sha256};
 
+const RUN_ROOT: &str = "/run/coracle";
+/// The file in the run directory that holds the path of the data directory.
+const DATA_DIR_FILE: &str = "data-dir";
+
 /// One instance of Coracle on this machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instance {
     id: String,
 }
@@ -29,6 +33,32 @@ impl Instance {
         Self { id }
     }
 
+    /// The instance with this [`Instance::scoped_name`].
+    #[must_use]
+    pub fn named(scoped_name: &str) -> Option<Self> {
+        let id = scoped_name.strip_prefix("coracle-")?;
+        let is_id = id.len() == 8 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+        is_id.then(|| Self { id: id.to_owned() })
+    }
+
+    /// Lets other instances find the data directory. The run directory must exist.
+    pub(crate) fn record_data_dir(&self, data_dir: &Path) -> std::io::Result<()> {
+        std::fs::write(self.run_dir().join(DATA_DIR_FILE), data_dir.canonicalize()?.as_os_str().as_encoded_bytes())
+    }
+
+    /// The data directory, if the instance has recorded it since the machine booted.
+    #[must_use]
+    pub fn data_dir(&self) -> Option<PathBuf> {
+        recorded_data_dir(&self.run_dir())
+    }
+
+    /// [`Instance::data_dir`] of all instances.
+    #[must_use]
+    pub fn data_dirs() -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(RUN_ROOT).into_iter().flatten().flatten();
+        entries.filter_map(|entry| recorded_data_dir(&entry.path())).collect()
+    }
+
     /// First 8 hex digits of the SHA-256 of the canonical data directory.
     #[must_use]
     pub fn id(&self) -> &str {
@@ -38,7 +68,7 @@ impl Instance {
     /// State that must not outlive a reboot: `/run/coracle/<id>`.
     #[must_use]
     pub fn run_dir(&self) -> PathBuf {
-        Path::new("/run/coracle").join(&self.id)
+        Path::new(RUN_ROOT).join(&self.id)
     }
 
     /// Creates [`Instance::run_dir`] in memory, also where `/run` is on disk, and out of swap's reach where the kernel allows
@@ -80,6 +110,10 @@ impl Instance {
     pub fn scoped_name(&self) -> String {
         format!("coracle-{}", self.id)
     }
+}
+
+fn recorded_data_dir(run_dir: &Path) -> Option<PathBuf> {
+    std::fs::read_to_string(run_dir.join(DATA_DIR_FILE)).ok().map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
 #[cfg(test)]

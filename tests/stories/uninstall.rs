@@ -83,3 +83,24 @@ fn two_instances_live_side_by_side_and_leave_each_other_alone() {
     let port = web::node_port(&two, "web");
     two.fetch(&format!("http://{}:{port}/", two.host.address), true).expect("the other one goes on");
 }
+
+#[test]
+fn a_second_server_takes_neither_the_network_nor_the_kubeconfig_of_the_first() {
+    let mut first = Server::start(&[]);
+    web::deploy(&first);
+    // Its pods keep running.
+    first.stop();
+    let trial = first.dir.path().join("trial");
+    for (flag, cause) in [("--node-name=trial", "has its pod network"), ("--disable-agent", "is the kubeconfig of")] {
+        let mut command = first.host.command("timeout");
+        command.arg("60").arg(binary()).args(["server", "--config=/dev/null", "--https-listen-port=7443", flag]);
+        command.arg("--data-dir").arg(&trial).arg("--write-kubeconfig").arg(first.kubeconfig());
+        let error = String::from_utf8(command.output().unwrap().stderr).unwrap();
+        run(first.host.command(binary()).args(["uninstall", "--data-dir"]).arg(&trial));
+        assert!(error.contains(cause), "{error}");
+        assert!(error.contains(first.data_dir().to_str().unwrap()), "{error}");
+    }
+    first.start_again();
+    let port = web::node_port(&first, "web");
+    first.fetch(&format!("http://{}:{port}/", first.host.address), true).expect("the first one goes on");
+}

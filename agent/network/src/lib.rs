@@ -13,6 +13,7 @@
 //! | `repair` | restores the state of the three modules above after outside changes |
 //! | `routing` | policy routing rules, beside those of VPNs |
 //! | [`conflicts`] | networks and programs of the machine that collide with ours |
+//! | [`instances`] | other instances in the same network namespace |
 //! | [`diagnosis`] | the probes of `coracle status` |
 //! | [`attach`] | one pod's veth pair |
 //! | [`bandwidth`] | the queues that limit it |
@@ -56,6 +57,7 @@ mod firewall;
 pub mod gateway;
 pub mod host;
 pub mod ingress;
+pub mod instances;
 pub mod ipam;
 mod mailbox;
 pub mod migration;
@@ -198,6 +200,9 @@ pub enum NetworkError {
     /// A network of the machine lies in a range of the cluster.
     #[error("{0}")]
     Overlap(conflicts::Overlap),
+    /// The network namespace belongs to another instance.
+    #[error("{0}")]
+    OtherInstance(instances::OtherInstance),
     /// The cluster's backend needs the kernel's module.
     #[error(
         "this kernel has no WireGuard, and pod traffic is never sent unencrypted instead: run `modprobe wireguard`, or boot a \

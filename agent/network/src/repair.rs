@@ -185,6 +185,7 @@ impl Worker {
 
     fn check_routing(&self) -> Result<(), NetlinkError> {
         let NetworkConfig { cluster_cidrs, service_cidrs, backend, findings, .. } = &self.config;
+        findings.set(Code::SecondInstance, crate::instances::finding(&self.config.instance_id)?);
         // The plug-in has links and routes in both ranges, and routing rules that ours must not precede.
         if cni::is_active(&self.config.agent_dir) {
             findings.set(Code::NetworkOverlap, None);

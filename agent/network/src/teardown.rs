@@ -129,6 +129,12 @@ fn remove_all(instance_id: &str, agent_dir: &Path, record: Option<&Record>) -> V
         errors.extend(super::announce::redirect::remove_stale(instance_id, family).err());
     }
     errors.extend(super::firewall::remove(instance_id, agent_dir).err());
+    // The rest bears no instance's name, and another node here depends on it.
+    let has_other = super::instances::has_other(instance_id);
+    if !matches!(has_other, Ok(false)) {
+        errors.extend(has_other.err().map(NetworkError::from));
+        return errors;
+    }
     // Rules do not name their instance, so they go only with one that ran here.
     if record.is_some() {
         errors.extend(super::routing::remove().err().map(NetworkError::from));

@@ -36,6 +36,7 @@ impl Network {
         cni::mark_awaited(&config, &cni)?;
         crate::modules::load_for_pods(&config.cluster_cidrs);
         let (config, facts, ipam) = on_thread(move || {
+            crate::instances::check(&config.instance_id, &config.agent_dir)?;
             conflicts::check_new_node(&config.agent_dir, &config.cluster_cidrs, &config.service_cidrs, config.backend)?;
             if config.backend == coracle_common::overlay::OverlayBackend::WireguardNative {
                 overlay::wireguard::check_kernel()?;

@@ -107,6 +107,34 @@ fn a_network_in_the_clusters_ranges_refuses_a_new_node_and_is_a_finding_of_a_run
 }
 
 #[test]
+fn a_second_instance_neither_takes_nor_removes_the_network_of_the_first() {
+    if !is_root() {
+        return;
+    }
+    let node = Space::new();
+    let directory = tempfile::tempdir().unwrap();
+    let refusal = |id: &'static str| {
+        let agent_dir = directory.path().to_owned();
+        node.run(move || crate::instances::check(id, &agent_dir)).err().map(|error| error.to_string())
+    };
+    assert_eq!(refusal("0000e0b2"), None);
+    node.run(|| host::services_link(&mut crate::netlink::Socket::route().unwrap(), "0000e0b1").unwrap());
+    assert!(refusal("0000e0b2").unwrap().contains("ID 0000e0b1"));
+    assert_eq!(refusal("0000e0b1"), None);
+
+    // An earlier release has let the second one start.
+    std::fs::create_dir(directory.path().join("ipam")).unwrap();
+    let config = config("0000e0b2", "me", directory.path());
+    node.run(move || host::prepare(&config).and_then(|_| teardown::remember(&config)).unwrap());
+    assert_eq!(refusal("0000e0b2"), None);
+    assert!(node.run(|| crate::instances::finding("0000e0b2").unwrap()).unwrap().what.contains("ID 0000e0b1"));
+    let shared = || [node.command("ip -4 route"), node.command("ip -4 address show lo")];
+    let before = shared();
+    assert!(teardown("0000e0b2", directory.path()).is_empty());
+    assert_eq!(shared(), before);
+}
+
+#[test]
 fn a_teardown_leaves_forwarding_on_for_docker() {
     if !is_root() {
         return;
