@@ -18,6 +18,8 @@ pub struct Files {
     pub faults: Vec<(String, String)>,
     /// Where further documents begin, which k3s does not read either.
     pub unread: Vec<Origin>,
+    /// Values that a later line of the same file replaces.
+    pub replaced: Vec<Value>,
 }
 
 /// What a file that is no valid YAML leads to.
@@ -101,6 +103,9 @@ impl Files {
         };
         let values = self.settings.entry(name.to_owned()).or_default();
         if !entry.key.ends_with('+') {
+            let is_here = |value: &&Value| matches!(&value.origin, Origin::File { path: file, .. } if file == path);
+            let is_repeated = |value: &Value| items.iter().any(|(_, item)| item.text() == Some(value.text.as_str()));
+            self.replaced.extend(values.iter().filter(is_here).find(|value| !is_repeated(value)).cloned());
             values.clear();
         }
         for (line, item) in items.into_iter().filter(|(_, item)| !item.is_null()) {

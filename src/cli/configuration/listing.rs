@@ -68,6 +68,7 @@ impl Configuration {
             lines.push(format!("{class}={setting}: {}", note.reason));
         }
         lines.extend(self.dropped.iter().map(|fault| format!("unsupported={fault}")));
+        lines.extend(self.doubts.iter().map(|doubt| format!("doubtful={doubt}")));
         lines
     }
 }

@@ -7,9 +7,11 @@
 //! | [`sources`] | the command line and the environment |
 //! | [`mod@file`] | the configuration file and its drop-ins |
 //! | `translate` | settings of k3s and of upstream's components become our flags |
+//! | `doubts` | settings that probably do not do what their author meant |
 //! | [`of_k3s`] | the settings of a k3s that is migrated |
 //! | `listing` | the settings with their sources, without secrets |
 
+pub mod doubts;
 pub mod file;
 mod listing;
 pub mod of_k3s;
@@ -123,6 +125,8 @@ pub struct Configuration {
     pub notes: BTreeMap<String, Note>,
     /// Bad values that were left out.
     pub dropped: Vec<String>,
+    /// Likely mistakes that do not prevent the start.
+    doubts: Vec<String>,
 }
 
 impl Configuration {
@@ -174,6 +178,10 @@ impl Configuration {
         }
         let misleading = translation.notes.values().filter(|note| note.class == Class::Misleading && !is_member);
         faults.extend(misleading.map(|note| format!("{}: not supported: {}; remove it", note.place, note.reason)));
+        let mut doubts = Vec::new();
+        for doubt in doubts::find(server, &translation.flags, &files.replaced, environment) {
+            if doubt.is_certain && !is_member { faults.push(doubt.text) } else { doubts.push(doubt.text) }
+        }
         if !faults.is_empty() {
             bail!("invalid configuration:\n  {}", faults.join("\n  "));
         }
@@ -190,7 +198,7 @@ impl Configuration {
                 translation.note(&value, Class::Moot, "without snapshot-s3, only `coracle snapshot --s3` uses it");
             }
         }
-        Ok(Configuration { role, flags: translation.flags, is_member, notes: translation.notes, dropped })
+        Ok(Configuration { role, flags: translation.flags, is_member, notes: translation.notes, dropped, doubts })
     }
 
     /// Whether the data folder belongs to a cluster already.
@@ -304,6 +312,10 @@ impl Configuration {
         for (index, fault) in self.dropped.iter().enumerate() {
             let finding = Finding::new(format!("a setting is ignored: {fault}"), "correct or remove it and restart");
             findings.set_for(Code::SettingIgnored, index, Some(finding));
+        }
+        for (index, doubt) in self.doubts.iter().enumerate() {
+            let remedy = "correct it and restart; if a path changes, move the files at the old path first";
+            findings.set_for(Code::SettingDoubtful, index, Some(Finding::new(doubt.clone(), remedy)));
         }
     }
 }

@@ -124,13 +124,18 @@ impl K3sSettings {
             );
             translation.note(&value, Class::Unsupported, "k3s also stops reading at a word that is no flag");
         }
-        let dropped = self.faults.iter().cloned().chain(translation.faults.into_iter().map(|it| it.text)).collect();
+        let mut dropped = self.faults.clone();
+        dropped.extend(translation.faults.into_iter().map(|it| it.text));
+        // These would stop the first start, in the middle of the migration.
+        let doubts = super::doubts::of_paths(subcommand(&cli, self.role)?, &translation.flags);
+        dropped.extend(doubts.into_iter().filter(|it| it.is_certain).map(|it| it.text));
         Ok(Configuration {
             role: self.role,
             flags: translation.flags,
             is_member: false,
             notes: translation.notes,
             dropped,
+            doubts: Vec::new(),
         })
     }
 }

@@ -583,3 +583,99 @@ fn an_empty_schedule_disables_volume_backups() {
         assert_eq!(settings.unwrap().volumes.schedule, None);
     }
 }
+
+#[test]
+fn a_certain_mistake_stops_a_first_start_and_is_a_finding_of_a_member() {
+    for (config, expected) in [
+        ("snapshot-dir: ~/snapshots", "line 1: snapshot-dir \"~/snapshots\": ~ and variables are not expanded"),
+        ("write-kubeconfig: /home/$USER/config", "not expanded"),
+        ("snapshot-dir: \u{201c}/srv\u{201d}", "quotation marks"),
+        ("token-file: DIR/empty", "the file is empty"),
+        ("agent-token-file: DIR/empty", "the file is empty"),
+        ("private-registry: DIR/registries.yaml", "registries.yml is not read"),
+    ] {
+        let machine = Machine::with("");
+        machine.write("config.yaml", &config.replace("DIR", machine.0.path().to_str().unwrap()));
+        machine.write("empty", "\u{feff} \r\n");
+        machine.write("registries.yml", "mirrors: {}");
+        let error = machine.findings(Role::Server).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+        machine.write("data/server/db/wal/0", "");
+        let findings = machine.findings(Role::Server).unwrap();
+        assert!(matches!(&findings[..], [one] if one.contains(expected)), "{findings:?}");
+    }
+}
+
+#[test]
+fn a_possible_mistake_is_a_finding() {
+    for (file, content, expected) in [
+        ("config.yaml", "tls-san: a\ntls-san: b", "line 1: tls-san: the file sets this key again"),
+        ("config.yaml", "etcd-snapshot-dir: /a\nsnapshot-dir: /b", "sets this key again"),
+        ("config.yaml", "snapshot-dir: snapshots", "below the working directory"),
+        ("config.yaml", "token: a-secret-of-my-own\ntoken-file: DIR/empty", "it is not used"),
+        ("config.yaml.d/10-audit.conf", "audit: true", "10-audit.conf is not read"),
+        ("config.d/audit.yaml", "audit: true", "config.d is not read"),
+    ] {
+        let machine = Machine::with("");
+        machine.write(file, &content.replace("DIR", machine.0.path().to_str().unwrap()));
+        machine.write("empty", "");
+        machine.write("config.yaml.d/old.yaml.bak", "audit: true");
+        let findings = machine.findings(Role::Server).unwrap();
+        assert!(matches!(&findings[..], [one] if one.contains(expected)), "{content}: {findings:?}");
+    }
+}
+
+#[test]
+fn a_misnamed_configuration_file_is_noticed() {
+    for name in ["config.yml", "Config.yaml", "config.yaml.txt"] {
+        let machine = Machine::with("");
+        let config = machine.0.path().join("config.yaml");
+        let certainties = || Vec::from_iter(doubts::of_file_name(&config).iter().map(|doubt| doubt.is_certain));
+        let misnamed = machine.write(name, "audit: true");
+        assert_eq!(certainties(), [false], "{name}");
+        std::fs::remove_file(&config).unwrap();
+        assert_eq!(certainties(), [true], "{name}");
+        std::os::unix::fs::symlink(&misnamed, &config).unwrap();
+        assert!(certainties().is_empty(), "{name}");
+        std::fs::remove_file(&misnamed).unwrap();
+        assert_eq!(certainties(), [true], "the link is broken");
+    }
+}
+
+#[test]
+fn a_misnamed_variable_is_noticed() {
+    let cli = Cli::command();
+    let server = subcommand(&cli, Role::Server).unwrap();
+    let doubt = |name: &str| doubts::of_variable(server, &format!("CORACLE_{name}")).map(|doubt| doubt.text);
+    for (name, meant) in
+        [("SERVER", "URL"), ("DATADIR", "DATA_DIR"), ("CONFIG", "CONFIG_FILE"), ("TLS_SANS", "TLS_SAN")]
+    {
+        assert!(doubt(name).unwrap().ends_with(meant), "{name}");
+    }
+    for name in ["URL", "LOG", "ETCD_SNAPSHOT_DIR", "SNAPSHOT_PASSPHRASE"] {
+        assert_eq!(doubt(name), None);
+    }
+}
+
+#[test]
+fn a_file_of_another_program_is_no_certain_mistake() {
+    for name in ["registries", "registries.conf", "registries.json"] {
+        let machine = Machine::with("");
+        machine.write(name, "");
+        let found = doubts::of_file_name(&machine.0.path().join("registries.yaml"));
+        assert!(matches!(&found[..], [one] if !one.is_certain), "{name}: {found:?}");
+    }
+}
+
+#[test]
+fn the_search_for_mistakes_leaves_a_token_in_its_pipe() {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    std::io::Write::write_all(&mut writer, b"secret").unwrap();
+    drop(writer);
+    let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&reader));
+    let file = value::Value::new("token-file", path.as_str(), value::Origin::CommandLine);
+    let flags = value::Layer::from([("token-file".to_owned(), vec![file])]);
+    let cli = Cli::command();
+    doubts::find(subcommand(&cli, Role::Server).unwrap(), &flags, &[], &|_| None);
+    assert_eq!(std::io::read_to_string(reader).unwrap(), "secret");
+}

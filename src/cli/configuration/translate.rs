@@ -358,7 +358,7 @@ fn drop_ins_of_k3s(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Whether they differ only in case, separators and two letters; one for a short name.
-fn resembles(typed: &str, known: &str) -> bool {
+pub fn resembles(typed: &str, known: &str) -> bool {
     let [typed, known] = [typed, known].map(|name| name.to_lowercase().replace(['-', '_', ' ', '.'], ""));
     strsim::osa_distance(&typed, &known) <= (known.len() / 4).min(2)
 }

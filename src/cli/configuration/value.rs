@@ -101,7 +101,7 @@ impl Value {
                 _ if is_a::<String>(flag) && (name.ends_with("token") || name.ends_with("prefix")) => {
                     vec![self.text.clone()]
                 }
-                _ if is_a::<PathBuf>(flag) => vec![self.text.clone()],
+                _ if is_path(flag) => vec![self.text.clone()],
                 _ => vec![text.to_owned()],
             },
         };
@@ -156,6 +156,11 @@ pub fn is_count(flag: &Arg) -> bool {
 /// Whether the flag collects its values.
 pub fn is_list(flag: &Arg) -> bool {
     matches!(flag.get_action(), ArgAction::Append)
+}
+
+/// Whether the flag names a file or a directory.
+pub fn is_path(flag: &Arg) -> bool {
+    is_a::<PathBuf>(flag)
 }
 
 fn is_a<T: 'static>(flag: &Arg) -> bool {

@@ -21,7 +21,7 @@ use self::files::Files;
 use crate::cli::args::{CONFIG, DATA_DIR};
 use crate::cli::configuration::of_k3s::K3sSettings;
 use crate::cli::configuration::value::{Layer, Origin, Value};
-use crate::cli::configuration::{Checked, Configuration, Role};
+use crate::cli::configuration::{Checked, Configuration, Role, doubts};
 use crate::cli::k3s::Class;
 use crate::cli::node::TRAEFIK;
 use crate::cli::settings::is_tls_san;
@@ -250,6 +250,12 @@ impl Plan {
             self.report_defaults(report);
         }
         let config = below(&self.root, CONFIG);
+        // These would stop the first start. `config.yaml` will exist by then, so its neighbours do not.
+        for doubt in doubts::of_file_name(&config.with_file_name("registries.yaml")) {
+            if doubt.is_certain {
+                report.blocks("file", "registries.yaml", doubt.text, "move it elsewhere until the migration has ended");
+            }
+        }
         if !text::read(&config).is_ok_and(|content| content.starts_with(HEADER)) {
             for path in [config.with_file_name("registries.yaml"), config].iter().filter(|path| path.exists()) {
                 report.blocks("file", path.display(), "the migration would overwrite it", "move it elsewhere");

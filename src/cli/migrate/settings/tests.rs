@@ -145,6 +145,7 @@ fn what_would_break_the_cluster_or_the_start_blocks() {
         (K3S_CONFIG, "kubelet-arg: max-pods=many", "many"),
         (K3S_CONFIG, "node-taint: a=b:Never", "line 1: node-taint"),
         ("etc/coracle/config.yaml", "audit: true", "overwrite"),
+        ("etc/coracle/registries.yml", "mirrors: {}", "registries.yml is not read"),
     ] {
         let report = migrate("server", &[(file, content)]).report;
         let blocking = Vec::from_iter(report.items().iter().filter(|item| item.verdict == Verdict::Blocks));
