@@ -101,9 +101,9 @@ pub use membership::Peer;
 pub use node::{Node, Options, SaveError, SnapshotInfo, StartError};
 pub use offline::{
     LastIdentity, OfflineError, Restored, SnapshotHead, check_snapshot, export, forget, identity, read_snapshot, reset,
-    restore, resume, revision_after, set_aside, snapshot_head,
+    restore, resume, revert, revision_after, set_aside, snapshot_head,
 };
-pub use peers::{Dial, Latency, MembershipStatus};
+pub use peers::{Dial, Latency, MembershipStatus, SupersessionCheck};
 pub use propose::ProposeError;
 pub use repair::{LostIdentity, salvage};
 pub use snapshot::SnapshotError;

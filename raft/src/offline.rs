@@ -294,6 +294,21 @@ pub fn set_aside(data_dir: &Path, reason: Reason) -> Result<Option<PathBuf>, Off
     end(data_dir, &unfinished).map(|()| kept)
 }
 
+/// Gives up the incarnation `from`, so that the directory can join `to` again, which that had replaced. As after
+/// [`set_aside`], the member has a new ID. Returns the copy of the state.
+///
+/// # Errors
+/// The directory is in use, or the disk failed; then it must be done again.
+pub fn revert(data_dir: &Path, from: u64, to: u64) -> Result<Option<PathBuf>, OfflineError> {
+    let kept = set_aside(data_dir, Reason::Superseded)?;
+    let _lock = lock(data_dir)?;
+    let mut member = Member::load(data_dir).map_err(io_error("reading the identity in", data_dir))?;
+    member.replaces.retain(|incarnation| ![from, to].contains(incarnation));
+    member.replaces.push(from);
+    member.save(data_dir).map_err(io_error("writing the identity in", data_dir))?;
+    Ok(kept)
+}
+
 /// Completes an interrupted [`forget`] or [`set_aside`], which no administrator is there to repeat.
 ///
 /// # Errors

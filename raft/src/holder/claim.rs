@@ -33,7 +33,7 @@ const MAX_REFERRALS: usize = 2;
 pub(crate) struct Request {
     pub cluster: u64,
     process: u64,
-    holder: Holder,
+    pub holder: Holder,
     /// The tenure to record; None in a poll.
     tenure: Option<Tenure>,
 }

@@ -31,7 +31,7 @@ use crate::member::Hold;
 use crate::members::{Change, MemberState, Members, MembershipError, transfer};
 use crate::membership::Peer;
 use crate::peers::server::{Serving, serve};
-use crate::peers::{Latency, MembershipStatus, Peers};
+use crate::peers::{Latency, MembershipStatus, Peers, SupersessionCheck};
 use crate::propose::{ProposeError, Proposer};
 use crate::read::Reads;
 use crate::snapshot::{self, SnapshotError};
@@ -336,6 +336,11 @@ impl Node {
         self.inner.serving.state_hashes.latest.subscribe()
     }
 
+    /// Without a check, every member of a replaced incarnation is superseded. Set it before serving peers.
+    pub fn check_supersessions(&self, check: SupersessionCheck) {
+        *self.inner.peers.supersession_check.lock() = Some(check);
+    }
+
     /// Whether this member has left that incarnation, or its cluster has taken the place of it.
     pub fn has_replaced(&self, incarnation: u64) -> bool {
         self.inner.peers.identity.replaces(incarnation)
@@ -394,6 +399,8 @@ impl Node {
             tracing::warn!(%error, "the consensus engine did not shut down cleanly");
         }
         self.inner.closing.send_replace(true);
+        // The previous check may hold a clone of this node.
+        self.check_supersessions(Arc::new(|_, _| Box::pin(std::future::ready(false))));
         // A timeout only leaves older records.
         let _ = tokio::time::timeout(WAL_CLOSE_TIMEOUT, holder::task::save(&self.inner.peers)).await;
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());

@@ -63,6 +63,9 @@ pub trait Dial: Send + Sync {
     fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Io>>;
 }
 
+/// Decides whether a caller, which is in the given replaced incarnation, is told that it is [`MembershipStatus::Superseded`].
+pub type SupersessionCheck = Arc<dyn Fn(Peer, u64) -> BoxFuture<'static, bool> + Send + Sync>;
+
 /// What the others think of this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MembershipStatus {
@@ -114,6 +117,7 @@ pub(crate) struct Peers {
     /// While set, heartbeats are not sent, so that followers whose responses do not arrive can elect another leader.
     pub withholds_heartbeats: AtomicBool,
     standing: watch::Sender<MembershipStatus>,
+    pub supersession_check: Mutex<Option<SupersessionCheck>>,
     /// Log index of the membership that this member knows.
     membership: AtomicU64,
     started: Instant,
@@ -206,6 +210,7 @@ impl Peers {
             muted: AtomicBool::new(false),
             withholds_heartbeats: AtomicBool::new(false),
             standing: watch::Sender::new(MembershipStatus::Member),
+            supersession_check: Mutex::default(),
             membership: AtomicU64::new(0),
             started: Instant::now(),
         }

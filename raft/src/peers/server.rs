@@ -29,6 +29,7 @@ use crate::holder::{self, claim};
 use crate::lease::Voter;
 use crate::log::WeakLog;
 use crate::members::{Change, Members};
+use crate::membership::Peer;
 use crate::node::Engine;
 use crate::read::read_index;
 use crate::snapshot::IncomingSnapshot;
@@ -171,10 +172,7 @@ impl Serving {
         match (hello.cluster, identity.cluster()) {
             (Some(theirs), Some(own)) if theirs == own => {}
             (Some(theirs), _) if identity.replaces(theirs) => {
-                return Err(refuse(
-                    SUPERSEDED,
-                    "the cluster was restored or reset; discard the local data and join again",
-                ));
+                return Err(self.supersede(peer, hello.address, theirs).await);
             }
             (Some(_), Some(_)) => return Err(refuse(StatusCode::CONFLICT, "this member belongs to another cluster")),
             (Some(theirs), None) => {
@@ -205,12 +203,26 @@ impl Serving {
         Ok(Body::full(serde_json::to_vec(&holders.summary()).map_err(unavailable)?))
     }
 
+    /// The refusal for a member of a replaced incarnation. A copy of this member only learns from it that the original runs.
+    async fn supersede(&self, id: u64, address: String, incarnation: u64) -> Refusal {
+        let check = self.peers.supersession_check.lock().clone();
+        if let Some(check) = check
+            && id != self.peers.identity.id
+            && !check(Peer { id, address, ..Peer::default() }, incarnation).await
+        {
+            return unavailable("this member has left the caller's cluster, and it is undecided which state prevails");
+        }
+        refuse(SUPERSEDED, "the cluster was restored or reset; discard the local data and join again")
+    }
+
     async fn claim(&self, peer: u64, body: Incoming) -> Result<Body, Refusal> {
         let request: claim::Request = serde_json::from_slice(&whole(body).await?).map_err(|e| malformed(e.into()))?;
         let identity = &self.peers.identity;
         if identity.cluster() != Some(request.cluster) {
-            let status = if identity.replaces(request.cluster) { SUPERSEDED } else { StatusCode::CONFLICT };
-            return Err(refuse(status, "this member belongs to another incarnation of the cluster"));
+            if identity.replaces(request.cluster) {
+                return Err(self.supersede(peer, request.holder.peer.address, request.cluster).await);
+            }
+            return Err(refuse(StatusCode::CONFLICT, "this member belongs to another incarnation of the cluster"));
         }
         let response = claim::respond(&self.raft, &self.peers, peer, request).await.map_err(unavailable)?;
         Ok(Body::full(serde_json::to_vec(&response).map_err(unavailable)?))
