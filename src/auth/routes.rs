@@ -110,6 +110,8 @@ pub const ROUTES: &[Route] = &[
     row(Api, "POST", "/coracle/v1/alerts/test", Administrators),
     row(Api, "POST", "/coracle/v1/certificates/rotate", Operators),
     row(Api, "POST", "/coracle/v1/certificates/rotation", Administrators),
+    row(Api, "POST", "/coracle/v1/keep/majority", Administrators),
+    row(Api, "POST", "/coracle/v1/keep/reset", Administrators),
     row(Api, "POST", "/coracle/v1/kubeconfigs/revoke", Administrators),
     row(Api, "POST", "/coracle/v1/next-start", Administrators),
     row(Api, "POST", "/coracle/v1/nodes/*/revoke", Administrators),

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use coracle_raft::state_hash::{MemberHash, Outcome, Verdict};
 use coracle_server::admin::PREFIX;
 use coracle_server::admin::members::MemberView;
@@ -59,6 +59,21 @@ pub enum MemberCommand {
         #[arg(value_name = "ADDRESS", required = true, value_parser = member_recovery::address)]
         addresses: Vec<String>,
     },
+    /// On a reset server, choose between its state and that of a majority with later writes
+    Keep {
+        /// Side whose state the cluster continues with
+        #[arg(value_enum)]
+        side: Side,
+    },
+}
+
+/// The sides of a disputed reset.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Side {
+    /// The servers that were not reset
+    Majority,
+    /// The server that was reset
+    Reset,
 }
 
 /// Runs the command.
@@ -73,6 +88,16 @@ pub fn run(args: MemberArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         MemberCommand::Takeover { force } => member_recovery::takeover(&args.instance, force)?,
         MemberCommand::Locate { addresses } => member_recovery::locate(&args.instance.data_dir, &addresses)?,
+        MemberCommand::Keep { side } => {
+            let (name, effect) = match side {
+                Side::Majority => {
+                    ("majority", "This server now rejoins the majority, with any that followed its reset.")
+                }
+                Side::Reset => ("reset", "The former servers now join this one."),
+            };
+            client()?.call::<serde_json::Value>(Method::POST, &format!("{PREFIX}keep/{name}"), &())?;
+            print_line(format_args!("{effect} Each saves its state as a before-rejoin snapshot first."));
+        }
         MemberCommand::List { output } => {
             let members: Vec<MemberView> = client()?.call(Method::GET, &format!("{PREFIX}members"), &())?;
             print(&members, output, true)?;

@@ -241,6 +241,7 @@ codes! {
         DamagedStore "damaged-store",
         StateDiffers "state-differs",
         WritesAbandoned "writes-abandoned",
+        ResetDisputed "reset-disputed",
         ClusterReset "cluster-reset",
         Restore "restore",
         Drill "drill",

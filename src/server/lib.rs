@@ -60,6 +60,8 @@
 //! | token uses | the last-used label of token Secrets | with the listener | with `shutdown` |
 //! | settings | nothing | once the API is ready | with `shutdown`, or by restarting the server |
 //! | recovery | `server/recovery.json` | with the listener | with `shutdown` |
+//! | dispute | the record of a disputed reset | with the listener | once no reset can be disputed, or by restarting the server |
+//! | client writes | the record of the last one | with the listener | with `shutdown` |
 //! | peering | nothing | with the listener | with `shutdown` |
 //! | state hash | nothing | with the listener | with `shutdown`, or by restarting the server |
 //! | address | nothing | with the listener | with `shutdown` |
@@ -178,6 +180,15 @@ pub enum RestartAction {
         servers: Vec<cluster::Member>,
         /// Whether this server's API had been open since its own restore or reset.
         had_opened: bool,
+    },
+    /// This server gives up a reset, and joins the majority of before as a new member.
+    Return {
+        /// Where that majority is found.
+        servers: Vec<cluster::Member>,
+        /// The incarnation that the reset began.
+        from: u64,
+        /// The incarnation of the majority.
+        to: u64,
     },
     /// This server's state must not be used: it is kept aside, and the server joins again as a new member.
     SetAside(coracle_raft::aside::Reason),

@@ -23,6 +23,7 @@ use tower::util::BoxCloneSyncService;
 
 use crate::admin::Admin;
 use crate::cluster::Cluster;
+use crate::recovery::{challengers, client_writes};
 use crate::running::Running;
 use crate::security::Security;
 use crate::startup::Readiness;
@@ -104,6 +105,7 @@ impl Server {
         protocols.filter_members(crate::recovery::drill::filter(cluster.clone()));
         let addresses = cluster.address.machine.clone();
         protocols.observe_members(Arc::new(move |local, remote| addresses.confirm(local, remote)));
+        cluster.node.check_supersessions(challengers::check(cluster.clone()));
         protocols.on(protocols::PEER, serve_peers(&cluster));
         protocols.on(protocols::LINK, api.links().handler());
         protocols.on_path(coracle_common::join::protocol::PREFIX, join::handler::handler(cluster.clone()));
@@ -138,9 +140,12 @@ impl Server {
         security.write_admin_kubeconfig(&path, 0o600, &settings)?;
 
         let served = api.clone();
+        let node = cluster.node.clone();
         let service = match settings.is_witness {
             true => BoxCloneSyncService::new(tower::service_fn(move |request| crate::witness::serve(&served, request))),
-            false => BoxCloneSyncService::new(served),
+            false => BoxCloneSyncService::new(tower::service_fn(move |request| {
+                client_writes::serve(&served, &node, request)
+            })),
         };
         api.flow().set_seats(settings.seats);
         api.pages().set_flags(settings.shown_flags.clone());

@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 use super::cluster::{self, Cluster, Member};
 use super::keys::KeyState;
 use super::peers::OtherCa;
+use super::recovery::survey::{self, Lineage};
 
 /// What all paths between servers begin with.
 pub const PREFIX: &str = "/coracle/v1/peer/";
@@ -89,8 +90,10 @@ async fn answer(
             return Ok(respond(StatusCode::OK, "application/json", view.into()));
         }
         (&Method::GET, crate::damage::PEER_PATH) => return crate::damage::respond(cluster, peer).await,
-        (&Method::GET, crate::recovery::survey::PEER_PATH) => {
-            let lineage = serde_json::to_string(&crate::recovery::survey::Lineage::confirmed(cluster).await);
+        (&Method::GET, survey::PEER_PATH) => {
+            let is_unconfirmed = request.uri().query() == Some(survey::UNCONFIRMED);
+            let lineage = if is_unconfirmed { Lineage::of(cluster) } else { Lineage::confirmed(cluster).await };
+            let lineage = serde_json::to_string(&lineage);
             return Ok(respond(StatusCode::OK, "application/json", lineage.map_err(Status::internal)?.into()));
         }
         (&Method::GET, SEALING_KEYS) => {

@@ -366,6 +366,13 @@ pub async fn act_on_note(data_dir: &Path, findings: &Findings) -> anyhow::Result
                 Memo::update(data_dir, &mut |memo| memo.abandoned = Some(kept.path.clone()))?;
             }
         }
+        RestartAction::Return { servers, from, to } => {
+            remembered::write(data_dir, &servers)?;
+            let db = settings::db(data_dir);
+            let kept = coracle_tasks::spawn_blocking(move || coracle_raft::revert(&db, from, to)).await?;
+            let kept = kept.context("set the state of the reset aside")?;
+            tracing::warn!(?kept, "set the state of the reset aside; this server is rejoining the majority");
+        }
         RestartAction::SetAside(reason) => {
             let db = settings::db(data_dir);
             let kept = coracle_tasks::spawn_blocking(move || coracle_raft::set_aside(&db, reason)).await?;

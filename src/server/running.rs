@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Admin, certificates};
 use crate::cluster::Cluster;
+use crate::recovery::{client_writes, dispute};
 use crate::security::Security;
 use crate::settings::{self, Settings};
 use crate::startup::{self, Readiness};
@@ -84,6 +85,12 @@ impl Running {
         spawn("recovery", Task::Recovery.observing(stop), |this, admin| {
             crate::recovery::rivals::run(admin, this.shutdown.clone()).boxed()
         });
+        spawn("dispute", Task::Recovery.until(stop).about("dispute").may_return(), |_, admin| {
+            dispute::run(admin).boxed()
+        });
+        spawn("client writes", Task::Recovery.until(stop).about("client writes"), |_, admin| {
+            client_writes::run(admin.cluster.node).boxed()
+        });
         if self.settings.is_witness {
             spawn("witness", Task::Peering.until(stop).about("witness"), |_, admin| {
                 crate::witness::hand_over(admin.cluster.node).boxed()
@@ -113,6 +120,7 @@ impl Running {
                 let is_known = async {
                     holder::active(&cluster.node).await;
                     crate::recovery::drill::decided(&cluster).await;
+                    dispute::closed(&cluster).await;
                 };
                 if stop.run_until_cancelled(is_known).await.is_some() {
                     snapshots::run(scheduled, stop).await;
@@ -172,6 +180,11 @@ impl Running {
         let Running { settings, cluster, security, api, readiness, shutdown } = self;
         if !Box::pin(crate::recovery::rivals::settle(&cluster, &settings, &restart)).await? {
             return Ok(Vec::new());
+        }
+        if dispute::is_open(&cluster) {
+            api.close(dispute::REFUSAL);
+            readiness.waiting.send_replace(Some(dispute::REFUSAL.to_owned()));
+            dispute::closed(&cluster).await;
         }
         startup::open_api(&api, &cluster, &readiness).await;
         cluster_version::check_own(cluster.node.store())?;

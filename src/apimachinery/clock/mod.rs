@@ -121,7 +121,7 @@ impl Steps {
     }
 }
 
-/// Unlike `Instant` it includes suspension, which would otherwise look like a step.
-fn uptime() -> Duration {
+/// The time since boot. Unlike `Instant` it includes suspension, which would otherwise look like a step.
+pub fn uptime() -> Duration {
     clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
 }

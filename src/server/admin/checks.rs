@@ -86,7 +86,11 @@ impl Checks {
             return checks;
         }
         let mut servers = crate::holder::problems_of_others(&cluster.node);
-        servers.extend(member_health::problems(&checks.members, &own_id, role));
+        let disputes = Box::pin(crate::recovery::dispute::problems(cluster, &checks.members)).await;
+        let mut of_members = member_health::problems(&checks.members, &own_id, role);
+        of_members.retain(|finding| disputes.iter().all(|dispute| dispute.object != finding.object));
+        servers.extend(disputes);
+        servers.extend(of_members);
         servers.extend(crate::recovery::abandoned::problems(cluster));
         servers.extend(of_addresses);
         servers.extend(crate::join::holders::problems(cluster.node.store()));

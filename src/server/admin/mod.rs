@@ -61,6 +61,7 @@ use tokio::sync::watch;
 
 use super::cluster::Cluster;
 use super::kubeconfigs;
+use super::recovery::dispute;
 use super::{RestartAction, Settings, encryption, revocation, rotation};
 
 /// What all paths begin with.
@@ -125,6 +126,7 @@ impl Admin {
         let path = parts.uri.path().strip_prefix(PREFIX).unwrap_or_default().trim_end_matches('/');
         let parts_of_path: Vec<&str> = path.split('/').collect();
         if needs_majority(&parts.method, &parts_of_path) {
+            dispute::check(&self.cluster)?;
             member_health::require_majority(&self.cluster).await?;
         }
         match (&parts.method, &parts_of_path[..]) {
@@ -143,6 +145,14 @@ impl Admin {
             (&Method::GET, ["time"]) => json(&coracle_apimachinery::clock::timestamp()),
             (&Method::GET, ["members"]) => json(&members::list(&self.cluster)),
             (&Method::DELETE, ["members", who]) => json(&members::remove(&self.cluster, who).await?),
+            (&Method::POST, ["keep", "majority"]) => {
+                Box::pin(dispute::keep_majority(self)).await?;
+                json(&serde_json::json!({}))
+            }
+            (&Method::POST, ["keep", "reset"]) => {
+                dispute::keep_reset(&self.cluster).await?;
+                json(&serde_json::json!({}))
+            }
             (&Method::POST, ["state-hash"]) => json(&crate::divergence::compare(&self.cluster.node).await?),
             (&Method::GET, ["url"]) => {
                 json(&serde_json::json!({"url": crate::api_address::url(&self.settings, &self.cluster)}))

@@ -11,6 +11,7 @@ use coracle_backup::DRILL_KEY as KEY;
 use coracle_common::findings::Finding;
 use coracle_store::Op;
 
+use super::dispute;
 use super::order::Order;
 use crate::cluster::Cluster;
 
@@ -58,12 +59,13 @@ pub(crate) fn check_join(cluster: &Cluster) -> Result<(), Status> {
     if is_undecided(cluster) {
         return Err(Status::unavailable("this server is starting after a restore or reset"));
     }
-    Ok(())
+    dispute::check(cluster)
 }
 
 /// Which connections of servers and agents the listener accepts. Rivals must be able to survey an undecided server.
 pub(crate) fn filter(cluster: Cluster) -> MemberFilter {
-    Arc::new(move |peer| !is_drill(&cluster) && (peer.server_id().is_some() || !is_undecided(&cluster)))
+    let takes_agents = |cluster: &Cluster| !is_undecided(cluster) && !dispute::is_open(cluster);
+    Arc::new(move |peer| !is_drill(&cluster) && (peer.server_id().is_some() || takes_agents(&cluster)))
 }
 
 pub(super) fn finding(cluster: &Cluster) -> Option<Finding> {

@@ -10,13 +10,20 @@
 //! | [`survey`] | requests to the servers of before |
 //! | `rivals` | merges servers that were restored or reset separately |
 //! | `stragglers` | recalls and reports the servers that have not followed |
+//! | `client_writes`, `moment` | when a client last changed the cluster |
+//! | `challengers` | spares the servers that accepted writes after a reset |
+//! | `dispute` | stops a reset cluster in favour of their majority, until the administrator chooses |
 //! | `abandoned` | reports the writes that a server gave up to follow |
 //! | `drill` | isolates a copy of a cluster that still runs |
 //! | `reinstalled` | reports a new cluster at the address of another one's server |
 
 pub(crate) mod abandoned;
+pub(crate) mod challengers;
+pub(crate) mod client_writes;
+pub(crate) mod dispute;
 pub(crate) mod drill;
 pub mod memo;
+mod moment;
 pub(crate) mod order;
 pub(crate) mod reinstalled;
 pub(crate) mod rivals;

@@ -10,8 +10,9 @@ use coracle_raft::id_text::{from_text, to_text};
 use coracle_store::{Op, Txn};
 use serde::{Deserialize, Serialize};
 
-use super::drill;
 use super::memo::{Memo, Pending};
+use super::moment::Moment;
+use super::{client_writes, drill};
 use crate::cluster::{Cluster, Member, REMOVED, remembered};
 use crate::settings;
 
@@ -42,6 +43,19 @@ pub(crate) struct Order {
     pub opened: Option<i64>,
     /// The revision at the first start.
     pub revision: u64,
+    /// `None` for a restore, and for a reset by an earlier version.
+    pub reset: Option<Reset>,
+}
+
+/// What separates the writes before a reset from those after it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Reset {
+    pub moment: Moment,
+    /// The incarnation that was reset.
+    pub replaced: Option<u64>,
+    /// The revision of the last recorded write of a client that the reset state contains.
+    pub known_write: u64,
 }
 
 /// Equal for all copies of one snapshot.
@@ -67,6 +81,11 @@ impl Order {
     /// Whether it restored a snapshot of the same incarnation as `head`.
     pub fn restores_incarnation_of(&self, head: &SnapshotHead) -> bool {
         self.snapshot.as_ref().is_some_and(|own| own.split('-').next() == fingerprint(head).split('-').next())
+    }
+
+    /// Whether it was given on this server.
+    pub fn is_own(&self, cluster: &Cluster) -> bool {
+        self.server.as_ref().is_some_and(|server| server.id == to_text(cluster.node.id()))
     }
 
     fn expects(&self, other: &Order) -> bool {
@@ -126,6 +145,7 @@ pub(crate) fn prepare(data_dir: &Path, snapshot: Option<&SnapshotHead>, is_drill
         let order = Order {
             given: coracle_apimachinery::clock::timestamp().as_second(),
             snapshot: snapshot.map(fingerprint),
+            reset: snapshot.is_none().then(|| Reset { moment: Moment::now(), replaced: incarnation, known_write: 0 }),
             is_new_machine: !record::has_copy(data_dir),
             former,
             superseded: memo.former.iter().map(|member| member.id.clone()).filter(is_superseded).collect(),
@@ -142,7 +162,11 @@ pub(crate) async fn publish(cluster: &Cluster, data_dir: &Path) -> anyhow::Resul
     let node = &cluster.node;
     if pending.replaced != node.cluster() && node.is_leader() {
         let server = Some(Member::new(node.id(), &cluster.name, &cluster.address.to_string()));
-        let order = Order { incarnation: node.cluster(), server, revision: node.store().revision(), ..pending.order };
+        let mut order =
+            Order { incarnation: node.cluster(), server, revision: node.store().revision(), ..pending.order };
+        if let Some(reset) = &mut order.reset {
+            reset.known_write = client_writes::last(node).map_or(0, |write| write.revision);
+        }
         let record = |id: &String| Op::Put { key: format!("{REMOVED}{id}").into(), value: "{}".into(), lease: 0 };
         let mut also: Vec<Op> = removed.iter().filter(|id| **id != to_text(node.id())).map(record).collect();
         also.push(if pending.is_drill { drill::mark("it was restored with --drill") } else { drill::unmark() });

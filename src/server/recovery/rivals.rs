@@ -151,7 +151,7 @@ fn second_cluster(Lineage { server, .. }: &Lineage) -> Finding {
     )
 }
 
-async fn absent(own: &Lineage, settings: &Settings) -> Vec<SocketAddr> {
+pub(super) async fn absent(own: &Lineage, settings: &Settings) -> Vec<SocketAddr> {
     let mut former = own.order.as_ref().map(|order| order.former.clone()).unwrap_or_default();
     former.retain(|it| own.voters.iter().chain([&own.server]).all(|voter| voter.address != it.address));
     let mut addresses = survey::addresses(&former);

@@ -10,6 +10,8 @@ use http::{Request, StatusCode};
 use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
+use super::client_writes::{self, LastWrite};
+use super::dispute::{self, Dispute};
 use super::memo::Memo;
 use super::order::{Order, fingerprint};
 use super::rivals;
@@ -20,6 +22,8 @@ use crate::{peering, settings};
 
 /// Where servers request each other's [`Lineage`].
 pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/lineage";
+/// With this query the response does not wait for a leader. Earlier versions ignore it.
+pub(crate) const UNCONFIRMED: &str = "unconfirmed";
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// For this many seconds, the same snapshot on another server is taken for a repetition.
 const REPETITION_WINDOW: u64 = 24 * 60 * 60;
@@ -35,6 +39,12 @@ pub(crate) struct Lineage {
     pub is_active: bool,
     pub order: Option<Order>,
     pub revision: u64,
+    /// Earlier versions report neither this nor the following fields.
+    pub incarnation: Option<u64>,
+    pub last_write: Option<LastWrite>,
+    /// Only the server that was reset reports it.
+    pub reset_age: Option<Duration>,
+    pub dispute: Option<Dispute>,
 }
 
 impl Lineage {
@@ -44,13 +54,23 @@ impl Lineage {
             let selected = members.iter().filter(|it| it.learner == learner);
             selected.map(|it| Member::new(it.id, &it.name, &it.address)).collect()
         };
+        let order = Order::current(cluster);
+        let own_order = order.as_ref().filter(|it| it.is_own(cluster));
+        let reset_age = own_order.and_then(|order| order.reset.as_ref()?.moment.age());
         Lineage {
             server: Member::new(node.id(), &cluster.name, &cluster.address.to_string()),
             voters: select(false),
             learners: select(true),
-            is_active: cluster.leader().is_some() && node.has_majority() && !rivals::is_yielding(),
-            order: Order::current(cluster),
+            is_active: cluster.leader().is_some()
+                && node.has_majority()
+                && !rivals::is_yielding()
+                && !dispute::is_open(cluster),
+            order,
             revision: node.store().revision(),
+            incarnation: node.cluster(),
+            last_write: client_writes::last(node),
+            reset_age,
+            dispute: Dispute::of(cluster),
         }
     }
 
@@ -73,13 +93,19 @@ impl Lineage {
 
 /// The responses of the servers at these addresses.
 pub(crate) async fn collect(peers: &Peers, addresses: &[SocketAddr]) -> Vec<Lineage> {
-    let requests = addresses.iter().map(|address| tokio::time::timeout(TIMEOUT, Box::pin(request(peers, *address))));
+    let requests =
+        addresses.iter().map(|address| tokio::time::timeout(TIMEOUT, Box::pin(request(peers, *address, PEER_PATH))));
     futures::future::join_all(requests).await.into_iter().flatten().flatten().collect()
 }
 
-async fn request(peers: &Peers, address: SocketAddr) -> Option<Lineage> {
+/// The response of one server, whose `is_active` may be outdated.
+pub(super) async fn unconfirmed(peers: &Peers, address: SocketAddr) -> Option<Lineage> {
+    Box::pin(request(peers, address, &format!("{PEER_PATH}?{UNCONFIRMED}"))).await
+}
+
+async fn request(peers: &Peers, address: SocketAddr, target: &str) -> Option<Lineage> {
     let get = |path: &str| Request::get(path).header("host", "kubernetes").body(Full::default()).ok();
-    let response = peers.request_any(address, get(PEER_PATH)?).await.ok()?;
+    let response = peers.request_any(address, get(target)?).await.ok()?;
     if response.status() != StatusCode::NOT_FOUND {
         return serde_json::from_slice(response.body()).ok();
     }
@@ -87,7 +113,18 @@ async fn request(peers: &Peers, address: SocketAddr) -> Option<Lineage> {
     let response = peers.request_any(address, get(peering::STATE)?).await.ok()?;
     let state: peering::State = serde_json::from_slice(response.body()).ok()?;
     let (voters, is_active) = (state.members.into_iter().map(|(member, _)| member).collect(), state.leader.is_some());
-    Some(Lineage { server: state.member, voters, learners: Vec::new(), is_active, order: None, revision: 0 })
+    Some(Lineage {
+        server: state.member,
+        voters,
+        learners: Vec::new(),
+        is_active,
+        order: None,
+        revision: 0,
+        incarnation: None,
+        last_write: None,
+        reset_age: None,
+        dispute: None,
+    })
 }
 
 pub(crate) fn addresses(members: &[Member]) -> Vec<SocketAddr> {
