@@ -31,6 +31,7 @@ fn api_causes(step: Step) -> &'static [&'static str] {
         }
         Step::Copy(_) | Step::OldImage(_) => &["is refused: ", "no majority"],
         Step::NewAddress(_) => &["member locate"],
+        Step::Reset(_) => &["member keep"],
         Step::WrongClock(..) => &["clock"],
         _ => &[],
     }
@@ -117,6 +118,10 @@ fn follow_remedies(site: &mut Site, steps: &[Step]) -> String {
                 }
                 Step::Copy(on) | Step::OldImage(on) if on == machine && problems.contains("this server is refused") => {
                     "member takeover".to_owned()
+                }
+                // The other servers may have formed a majority and served the client before they met the reset one.
+                Step::Reset(on) if on == machine && problems.contains("member keep reset") => {
+                    "member keep reset".to_owned()
                 }
                 _ => continue,
             };

@@ -1,5 +1,6 @@
 //! Restores and resets: as the manual describes them, and with an administrator's slips.
 
+mod disputes;
 mod manual;
 mod slips;
 

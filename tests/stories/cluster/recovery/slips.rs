@@ -1,6 +1,6 @@
 //! Restores on every server, beside the running cluster, and from a forgotten setting.
 
-use super::{NO_AGENT, agree, key_file, listed, save, write};
+use super::{NO_AGENT, agree, disputes, key_file, listed, save, write};
 use crate::assert_eventually;
 use crate::cluster::agents::node_is;
 use crate::cluster::hosts::{Cluster, Role};
@@ -10,7 +10,7 @@ fn restore(cluster: &Cluster, server: usize, args: &[&str]) -> String {
     cluster.hosts[server].coracle(&[&["snapshot", "restore"], args].concat()).unwrap()
 }
 
-fn reports(cluster: &Cluster, server: usize, text: &str) {
+pub(super) fn reports(cluster: &Cluster, server: usize, text: &str) {
     assert_eventually!(90, format!("status reports {text:?}"), {
         let (_, status) = cluster.get(server, "/coracle/v1/status").map_err(|error| format!("{error:?}"))?;
         let problems = status["problems"].to_string();
@@ -27,13 +27,13 @@ fn no_lost_writes(cluster: &Cluster) -> Result<(), String> {
 #[test]
 fn a_majority_that_follows_an_isolated_reset_reports_its_later_writes() {
     let (mut cluster, all) = (Cluster::of(3, 0, &[NO_AGENT]), [0, 1, 2]);
-    cluster.hosts[2].stop();
     cluster.part(&[0, 1], &[2]);
-    cluster.hosts[2].coracle(&["server", "--cluster-reset", "--config=/dev/null", NO_AGENT]).unwrap();
-    cluster.start(2);
-    cluster.wait_ready(2);
+    disputes::reset(&mut cluster, 2);
     write(&cluster, 0, "later");
     cluster.switch.heal();
+    disputes::stops_serving(&cluster, 2);
+    all.into_iter().for_each(|server| reports(&cluster, server, "coracle member keep reset"));
+    disputes::keep(&cluster, 2, "reset");
     agree(&cluster, &all, &[]);
     let kept = listed(&cluster, 0, "before-rejoin");
     all.into_iter().for_each(|server| reports(&cluster, server, &kept));
