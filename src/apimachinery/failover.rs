@@ -28,6 +28,40 @@ pub const RENEWAL_TIMEOUT: Duration = Duration::from_secs(7);
 /// For the rates of the clocks, and for a reset that is late.
 const MARGIN: Duration = Duration::from_secs(3);
 
+/// The state of a pod that runs beside its replacement. It is the reason of a condition, which neither a template nor a tenant can
+/// set. A binary that ignores it counts both pods, and deletes the less useful one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Handover {
+    /// No node reaches its machine.
+    NodeLost,
+    /// It makes way for a pod on a machine that has returned.
+    Moving,
+    /// It counts again, and its replacement goes.
+    Staying,
+}
+
+impl Handover {
+    /// The type of the condition.
+    pub const CONDITION: &str = "coracle.io/Handover";
+
+    /// The reason of the condition.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::NodeLost => "NodeLost",
+            Self::Moving => "Moving",
+            Self::Staying => "Staying",
+        }
+    }
+
+    /// The state that a condition of this type and reason stands for.
+    pub fn of(kind: &str, reason: Option<&str>) -> Option<Self> {
+        if kind != Self::CONDITION {
+            return None;
+        }
+        [Self::NodeLost, Self::Moving, Self::Staying].into_iter().find(|state| Some(state.reason()) == reason)
+    }
+}
+
 /// Whether the machine of another node responds to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "state")]

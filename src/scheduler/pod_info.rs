@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::device_claim::{self, PodClaim};
+use coracle_apimachinery::failover::Handover;
 use coracle_apimachinery::node_features::Features;
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::quantity::{Notation, Quantity};
@@ -261,7 +262,7 @@ pub struct PodInfo {
     pub images: Vec<Box<str>>,
     /// Names of scheduling gates.
     pub gated: bool,
-    /// Being deleted.
+    /// Being deleted, or waiting on a lost node for its replacement, which it must not keep out of its topology domain.
     pub deleting: bool,
     /// Being deleted because a scheduler preempted it.
     pub preempted: bool,
@@ -287,6 +288,8 @@ impl PodInfo {
                     && condition.reason.as_deref() == Some("PreemptionByScheduler")
             })
         });
+        let mut conditions = status.and_then(|status| status.conditions.as_ref()).into_iter().flatten();
+        let handover = conditions.find_map(|condition| Handover::of(&condition.type_, condition.reason.as_deref()));
         let resources = PodResources::from_pod(pod);
         let estimated = Resources::new(&resources.clone().with_least_requests(&LEAST_REQUESTS).requests());
         let mut requests = Resources::new(&resources.requests());
@@ -317,7 +320,7 @@ impl PodInfo {
             host_ports: host_ports(spec),
             images: images(spec),
             gated: spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
-            deleting: metadata.deletion_timestamp.is_some(),
+            deleting: metadata.deletion_timestamp.is_some() || handover == Some(Handover::NodeLost),
             preempted,
             started: started.map_or(Timestamp::UNIX_EPOCH, |time| time.0),
             rules: rules(spec, pod).map(Box::new),

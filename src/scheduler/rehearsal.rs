@@ -85,6 +85,19 @@ impl Rehearsal {
         pinned(&self.0, pod.node.as_deref()?, pod)
     }
 
+    /// Moves a running pod to where its replacement would go, if that needs no preemption and the node is wanted. Returns the node.
+    pub fn relocate(&mut self, uid: &str, is_wanted: &dyn Fn(&str) -> bool) -> Option<Box<str>> {
+        let new = replacement(self.0.placed(uid)?);
+        match decide(&self.0, &Nominations::new(), &new, &mut Box::default()) {
+            Decision::Bind(node) if is_wanted(&node) => {
+                self.0.remove_pod(uid);
+                self.0.assume(&new, &node);
+                Some(node)
+            }
+            _ => None,
+        }
+    }
+
     /// Places a replacement for each pod, and returns the obstacles by uid. The cluster is unchanged afterwards.
     pub fn replace(&mut self, node: &str, departures: &[Departure<'_>]) -> HashMap<Box<str>, Obstacle> {
         let world = &mut self.0;

@@ -15,6 +15,7 @@ use coracle_apimachinery::client::resource::{
     STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Api, ApiError, Informer, Informers, Object, PatchKind, Resource, Subscription};
+use coracle_apimachinery::failover::Handover;
 use coracle_apimachinery::quarantine::{self, SetAside, Verdict, Work};
 use coracle_apimachinery::{budget, kubernetes};
 use coracle_controller_runtime::{EventType, Events, Term};
@@ -280,7 +281,7 @@ impl Scheduler {
         if let Some(known) = known
             && known.generation == object.generation
             && known.labels == object.labels
-            && known.deleting == object.deleting.is_some()
+            && known.deleting == (object.deleting.is_some() || object.pod.handover == Some(Handover::NodeLost))
             // What a resized pod holds changes with its status, once the node has acted.
             && (object.generation <= 1 || known.requests == PodInfo::new(&object.decode::<Pod>()?).requests)
         {

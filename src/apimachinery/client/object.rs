@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::resource::Resource;
+use crate::failover::Handover;
 use crate::scan;
 use crate::selector::{Labels, Selector};
 
@@ -67,6 +68,8 @@ pub struct PodFacts {
     pub ready_since: i64,
     /// `status.podIP`.
     pub ip: Option<Box<str>>,
+    /// Set while a failover runs it beside its replacement.
+    pub handover: Option<Handover>,
 }
 
 /// A cached object.
@@ -198,11 +201,13 @@ fn with_null(json: &str, part: &str) -> String {
 
 fn pod_facts(conditions: &str) -> PodFacts {
     let conditions: Vec<RawCondition<'_>> = serde_json::from_str(conditions).unwrap_or_default();
-    conditions.iter().find(|condition| condition.kind == "Ready").map_or_else(PodFacts::default, |condition| PodFacts {
-        ready: condition.status == "True",
-        ready_since: condition.last_transition_time.map_or(0, Timestamp::as_second),
+    let ready = conditions.iter().find(|condition| condition.kind == "Ready");
+    PodFacts {
+        ready: ready.is_some_and(|ready| ready.status == "True"),
+        ready_since: ready.and_then(|ready| ready.last_transition_time).map_or(0, Timestamp::as_second),
         ip: None,
-    })
+        handover: conditions.iter().find_map(|condition| Handover::of(&condition.kind, condition.reason.as_deref())),
+    }
 }
 
 #[derive(Deserialize)]
@@ -294,6 +299,8 @@ struct RawCondition<'a> {
     status: Cow<'a, str>,
     #[serde(default)]
     last_transition_time: Option<Timestamp>,
+    #[serde(borrow, default)]
+    reason: Option<Cow<'a, str>>,
 }
 
 #[cfg(test)]
