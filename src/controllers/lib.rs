@@ -91,6 +91,8 @@ pub struct Settings {
     pub node_monitor: NodeMonitor,
     /// `--failover-after`, as [`failover::delay`] takes it.
     pub failover_after: Option<u32>,
+    /// The server that runs them. Without one, the leader always counts as connected.
+    pub server: Option<Arc<dyn failover::OwnServer>>,
     /// How many ended pods are kept.
     pub terminated_pods_kept: usize,
     /// The CA bundle that pods verify the API with, as it is now.
@@ -117,10 +119,11 @@ pub fn start(term: &Term, settings: &Settings) {
     quota::start(term, &discovery);
     garbage::start(term, &discovery);
     autoscaler::start(term, &discovery);
-    node::start(term, settings.node_monitor);
+    let vantage = failover::Vantage::default();
+    node::start(term, settings.node_monitor, vantage.clone());
     nodecidr::start(term, &settings.cluster_cidrs, &settings.service_cidrs, settings.node_mask_sizes);
     eviction::start(term);
-    failover::start(term, settings.failover_after, settings.node_monitor);
+    failover::start(term, settings, vantage);
     podgc::start(term, settings.terminated_pods_kept);
     job::start(term);
     statefulset::start(term);

@@ -91,6 +91,7 @@ impl Cluster {
             root_ca_pem: tokio::sync::watch::channel("PEM".into()).1,
             node_monitor: coracle_controllers::NodeMonitor::default(),
             failover_after: None,
+            server: None,
             terminated_pods_kept: 12_500,
             local_storage: true,
             load_balancers: LoadBalancers::Nodes { api_port: 6443 },

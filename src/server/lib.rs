@@ -27,6 +27,7 @@
 //! | [`join`] | the join endpoints, and this server's own join |
 //! | [`startup`] | the steps after a leader is elected, and `/readyz` |
 //! | `witness` | a server that only votes |
+//! | `own_server` | what failover needs to know about this server |
 //! | [`standby`] | when a follower keeps caches for its next term |
 //! | [`own_node`] | the agent in this process |
 //! | [`own_name`] | its claim to the node name |
@@ -108,6 +109,7 @@ pub mod metrics;
 pub mod open;
 pub mod own_name;
 pub mod own_node;
+mod own_server;
 pub mod peer_time;
 pub mod peering;
 pub mod peers;

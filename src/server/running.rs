@@ -233,6 +233,7 @@ impl Running {
             root_ca_pem: cluster.keyring.root_ca.subscribe(),
             node_monitor: settings.node_monitor,
             failover_after: settings.failover_after,
+            server: Some(Arc::new(cluster.clone())),
             terminated_pods_kept: settings.terminated_pods_kept,
             local_storage: settings.local_storage,
             load_balancers: load_balancer::source(&settings, &cluster, api.links()),

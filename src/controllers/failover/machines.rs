@@ -15,7 +15,7 @@ use crate::node::{EXCLUDE_DISRUPTION, condition};
 
 /// A node is probed by so many of those whose names precede its own.
 const PROBERS: usize = 128;
-const OBSERVERS_MAX: usize = 8;
+pub(super) const OBSERVERS_MAX: usize = 8;
 
 /// Nodes that probably share an uplink.
 #[derive(PartialEq)]
@@ -37,9 +37,13 @@ struct Machine {
 /// In the order of their names.
 pub(super) struct Machines(Vec<Machine>);
 
-fn subnet(node: &Node) -> Option<IpNet> {
+pub(super) fn address(node: &Node) -> Option<IpAddr> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
-    let ip: IpAddr = addresses.iter().find(|address| address.type_ == "InternalIP")?.address.parse().ok()?;
+    addresses.iter().find(|address| address.type_ == "InternalIP")?.address.parse().ok()
+}
+
+fn subnet(node: &Node) -> Option<IpNet> {
+    let ip = address(node)?;
     IpNet::new(ip, if ip.is_ipv4() { 24 } else { 64 }).ok().map(|net| net.trunc())
 }
 

@@ -6,18 +6,30 @@
 //! | --- | --- |
 //! | here | the task: which leases are overdue, and what follows for each node |
 //! | `inventory` | the objects that the rules read |
+//! | `vantage` | whether the leader is on the connected side |
 //! | `machines` | the brakes, and which nodes to consult (pure) |
 //! | `mobility` | how a pod can leave its node (pure) |
+//! | `replicas` | which pods of a ReplicaSet count, by their marks |
+//! | `stateless` | the marking of lost pods, and their eviction once they are replaced |
+//! | `spread` | the controller that marks pods to move to a machine that has returned |
+//! | `handover` | the controller that ends the marks of pods whose machines run |
 //! | `fence` | the removal of fenced pods |
 //! | [`outage`] | what would stop if a machine died (pure) |
 
 mod fence;
+mod handover;
+#[cfg(test)]
+mod handover_tests;
 mod inventory;
 mod machines;
 mod mobility;
 pub mod outage;
+mod replicas;
+mod spread;
+mod stateless;
 #[cfg(test)]
 mod tests;
+mod vantage;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -28,7 +40,7 @@ use coracle_apimachinery::client::resource::{LEASES, NAMESPACES, NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object};
 use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::failover::{FencedPods, LEASE_NAMESPACE, PEERS_PATH, Sighting};
+use coracle_apimachinery::failover::{FencedPods, Handover, LEASE_NAMESPACE, PEERS_PATH, Sighting};
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::taint::UNREACHABLE;
 use coracle_controller_runtime::{EventType, Events, Term};
@@ -42,6 +54,10 @@ pub use self::inventory::Inventory;
 use self::machines::Machines;
 use self::mobility::Mobility;
 pub(crate) use self::mobility::requests_fence;
+pub(crate) use self::replicas::Replicas;
+pub use self::vantage::OwnServer;
+pub(crate) use self::vantage::{Standing, Vantage};
+use crate::Settings;
 use crate::node::{NodeMonitor, condition, is_pending, mark_silent};
 
 /// The least `--failover-after`, and its default, in seconds.
@@ -69,17 +85,21 @@ pub fn delay(setting: Option<u32>, monitor: NodeMonitor, system: Option<&Object>
     setting.or_else(by_default).filter(|seconds| *seconds > 0).map(|seconds| Duration::from_secs(seconds.into()))
 }
 
-/// Starts the loop.
-pub(crate) fn start(term: &Term, setting: Option<u32>, monitor: NodeMonitor) {
+/// Starts the loops.
+pub(crate) fn start(term: &Term, settings: &Settings, vantage: Vantage) {
     let api = term.api("node-controller");
     let this = Arc::new(Failover {
         events: term.recorder.events(&api, "node-controller"),
         api,
         reader: term.api_as("system:apiserver"),
         informers: Inventory::resources().map(|resource| term.informers.of(resource)).collect(),
-        setting,
-        monitor,
+        setting: settings.failover_after,
+        monitor: settings.node_monitor,
+        server: settings.server.clone(),
+        vantage,
     });
+    handover::start(term);
+    spread::start(term, this.clone());
     term.start_task("failover", move || this.clone().run());
 }
 
@@ -111,10 +131,14 @@ struct Failover {
     informers: Vec<Arc<Informer>>,
     setting: Option<u32>,
     monitor: NodeMonitor,
+    server: Option<Arc<dyn OwnServer>>,
+    vantage: Vantage,
 }
 
 /// What the examinations of one round share.
 struct Round {
+    began: Instant,
+    standing: Standing,
     inventory: Arc<Inventory>,
     /// The nodes with an overdue lease.
     silent: BTreeSet<String>,
@@ -133,6 +157,8 @@ impl Failover {
             // A lease that is renewed meanwhile is due no sooner.
             sleep_until(next.into_iter().fold(Instant::now() + OVERDUE, Instant::min)).await;
             let now = Instant::now();
+            let standing = self.standing(&renewals).await;
+            self.vantage.record(standing);
             let due: Vec<Renewal> = renewals.lock().values().filter(|renewal| renewal.due <= now).cloned().collect();
             if due.is_empty() {
                 continue;
@@ -141,6 +167,8 @@ impl Failover {
                 |(name, renewal): (&String, &Renewal)| (renewal.seen + OVERDUE <= now).then(|| name.clone());
             let silent = renewals.lock().iter().filter_map(is_overdue).gather();
             let mut round = Round {
+                began: now,
+                standing,
                 inventory: Arc::new(Inventory::cached(&self.informers)),
                 silent,
                 machines: None,
@@ -200,38 +228,45 @@ impl Failover {
         let has_taint = |effect| taints.clone().any(|taint| taint.key == UNREACHABLE && taint.effect == effect);
         expired.retain(|_| has_taint("NoSchedule"));
         stateless.retain(|_| is_dead && has_taint("NoExecute"));
+        let (marked, mut stateless): (Vec<_>, Vec<_>) =
+            stateless.into_iter().partition(|pod| pod.pod.handover == Some(Handover::NodeLost));
+        if round.standing == Standing::Connected {
+            self.evict_replaced(&inventory, &marked).await;
+        }
         if expired.is_empty() && stateless.is_empty() {
             return Ok(poll);
         }
         self.keep_placeable(round, name, [&mut expired, &mut stateless]).await?;
-        for pod in stateless {
-            self.events.record(
-                &PODS,
-                pod,
-                EventType::Warning,
-                REASON,
-                format!("Replacing the pod: node {name} is lost"),
-            );
-            crate::eviction::evict(&self.api, pod, "Failover: no node reaches the machine").await?;
-        }
+        let has_marked = self.request_replacements(name, &stateless).await;
         self.remove_fenced(&inventory, object, &renewal.lease, &expired).await?;
+        if has_marked {
+            return Ok(poll);
+        }
         Ok(poll.max(left.map_or(REHEARSAL_INTERVAL, |left| left.min(REHEARSAL_INTERVAL))))
     }
 
     /// Whether a node has missed the machine for `--failover-after`, none that was consulted reaches it, and no brake applies.
     async fn is_dead(&self, round: &mut Round, name: &str) -> bool {
-        let system = round.inventory.get(&NAMESPACES, &Key::new("", defaults::NAMESPACE));
-        let Some(delay) = delay(self.setting, self.monitor, system.map(Arc::as_ref)) else { return false };
+        let Some(delay) = self.delay() else { return false };
+        // The standing is as old as the round, so later silence does not count.
+        let delay = delay + round.began.elapsed();
         let machines = round.machines.get_or_insert_with(|| Machines::new(&round.inventory, &round.silent));
-        if machines.is_braked(name) {
+        if !self.vantage.is_reliable() || machines.is_braked(name) {
             return false;
         }
-        let sightings = join_all(machines.observers(name).into_iter().map(|peer| async move {
-            let path = format!("{}/proxy{PEERS_PATH}/{name}", NODES.object("", peer));
-            let response = timeout(SIGHTING_TIMEOUT, self.reader.get_path(&path)).await.ok()?.ok()?;
-            serde_json::from_slice::<Sighting>(&response).ok()
-        }));
+        let sightings = join_all(machines.observers(name).into_iter().map(|peer| self.sighting(peer, name)));
         machines::is_lost(sightings.await.into_iter().flatten(), delay)
+    }
+
+    fn delay(&self) -> Option<Duration> {
+        let system = self.api.informers().of(&NAMESPACES).get(&Key::new("", defaults::NAMESPACE));
+        delay(self.setting, self.monitor, system.as_deref())
+    }
+
+    async fn sighting(&self, observer: &str, name: &str) -> Option<Sighting> {
+        let path = format!("{}/proxy{PEERS_PATH}/{name}", NODES.object("", observer));
+        let response = timeout(SIGHTING_TIMEOUT, self.reader.get_path(&path)).await.ok()?.ok()?;
+        serde_json::from_slice(&response).ok()
     }
 
     /// Leaves out the pods that no other node would take: the fenced ones, then those without state.

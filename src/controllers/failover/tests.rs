@@ -6,19 +6,19 @@ use serde_json::{Value, json};
 use super::outage::{Delays, Forecast};
 use super::*;
 
-fn object(resource: &Resource, name: &str, extra: Value) -> Arc<Object> {
+pub(super) fn object(resource: &Resource, name: &str, extra: Value) -> Arc<Object> {
     let mut json =
         json!({"metadata": {"name": name, "uid": name, "namespace": if resource.namespaced { "n" } else { "" }}});
     json_patch::merge(&mut json, &extra);
     Arc::new(parse(resource, json.to_string().as_bytes(), false).unwrap())
 }
 
-fn add(inventory: &mut Inventory, resource: &Resource, name: &str, extra: Value) {
+pub(super) fn add(inventory: &mut Inventory, resource: &Resource, name: &str, extra: Value) {
     inventory.add(resource, vec![object(resource, name, extra)]);
 }
 
 /// A node for each address, named `n0`, `n1` and so on.
-fn nodes(addresses: &[&str]) -> Inventory {
+pub(super) fn nodes(addresses: &[&str]) -> Inventory {
     let mut inventory = Inventory::default();
     for (number, address) in addresses.iter().enumerate() {
         let status = json!({
@@ -30,7 +30,7 @@ fn nodes(addresses: &[&str]) -> Inventory {
     inventory
 }
 
-fn owned_by(kind: &str) -> Value {
+pub(super) fn owned_by(kind: &str) -> Value {
     json!({"ownerReferences": [{"apiVersion": "apps/v1", "kind": kind, "name": "web", "uid": "web", "controller": true}]})
 }
 

@@ -26,6 +26,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use self::zone::{Count, EvictionRateLimiter, Zone};
+use crate::failover::Vantage;
 
 /// Nodes with this label do not count for the brakes.
 pub(crate) const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
@@ -56,7 +57,7 @@ impl Default for NodeMonitor {
 }
 
 /// Starts the loop.
-pub fn start(term: &Term, monitor: NodeMonitor) {
+pub(crate) fn start(term: &Term, monitor: NodeMonitor, vantage: Vantage) {
     let queue = Arc::new(Queue::default());
     let (nodes, leases, pods) = (term.informers.of(&NODES), term.informers.of(&LEASES), term.informers.of(&PODS));
     let api = term.api("node-controller");
@@ -74,6 +75,7 @@ pub fn start(term: &Term, monitor: NodeMonitor) {
         zones,
         turns: Mutex::default(),
         monitor,
+        vantage,
     });
     let needs = vec![nodes, leases, pods];
     term.start(Controller { name: "node-lifecycle", queue, concurrency: 4, needs, subscriptions, reconcile });
@@ -138,6 +140,7 @@ struct NodeLifecycle {
     zones: Arc<Mutex<HashMap<Zone, Count>>>,
     turns: Mutex<EvictionRateLimiter>,
     monitor: NodeMonitor,
+    vantage: Vantage,
 }
 
 pub(crate) fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
@@ -264,10 +267,11 @@ impl NodeLifecycle {
             object = marked;
         }
         let ready = condition(&node, "Ready").map(|ready| ready.status.clone());
-        if ready.as_deref().is_some_and(|ready| ready != "True") && !is_pending(&node) {
+        let is_excused = is_pending(&node) || (ready.as_deref() == Some("Unknown") && !self.vantage.is_reliable());
+        if ready.as_deref().is_some_and(|ready| ready != "True") && !is_excused {
             self.mark_pods_not_ready(key.name()).await?;
         }
-        let evict = !is_pending(&node) && self.may_evict(&object, &node);
+        let evict = !is_excused && self.may_evict(&object, &node);
         if let Some(taints) = taints(&node, evict, Timestamp::now()) {
             let patch = json!({
                 "metadata": {"uid": &*object.uid, "resourceVersion": object.resource_version.to_string()},
@@ -471,6 +475,27 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn an_isolated_leader_leaves_the_pods_of_silent_nodes_alone_until_they_had_time_to_reconnect() {
+        use crate::failover::Standing::{Connected, Isolated};
+        let (api, events, requests) = crate::testing::scripted(vec![(503, "{}".to_owned()); 4]);
+        let informers = api.informers().clone();
+        let controller = controller(api, events);
+        let metadata = json!({"name": "n", "uid": "n", "resourceVersion": "1"});
+        let status = |ready: &str| json!({"conditions": [{"type": "Ready", "status": ready}]});
+        let spec = json!({"taints": [{"key": UNREACHABLE, "effect": "NoSchedule"}]});
+        let node = json!({"metadata": metadata, "spec": spec, "status": status("Unknown")});
+        informers.observe(&NODES, node.to_string().as_bytes());
+        let pod = json!({"metadata": metadata, "spec": {"nodeName": "n"}, "status": status("True")});
+        informers.observe(&PODS, pod.to_string().as_bytes());
+        for (standing, seconds, sent) in [(Isolated, 900, 0), (Connected, 44, 0), (Connected, 1, 1)] {
+            controller.vantage.record(standing);
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            _ = controller.sync(&Key::new("", "n")).await;
+            assert_eq!(requests.lock().len(), sent, "after {seconds} s");
+        }
+    }
+
     fn controller(api: Api, events: Events) -> NodeLifecycle {
         let informers = api.informers().clone();
         NodeLifecycle {
@@ -483,6 +508,7 @@ mod tests {
             zones: Arc::default(),
             turns: Mutex::default(),
             monitor: NodeMonitor::default(),
+            vantage: Vantage::default(),
         }
     }
 

@@ -19,6 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Deserialize;
 
 use self::ranking::{first_to_go, rank};
+use super::failover::Replicas;
 use super::workload::owner::claim_all;
 use super::workload::template::{PodName, controller_reference, pod};
 use super::workload::{next_available, pace};
@@ -146,23 +147,35 @@ impl ReplicaSets {
         let wanted = set.spec.replicas.unwrap_or(1);
         let pods = claim_all(&self.api, self.resource, &object, selector, &self.pods).await?;
         let mut failure = None;
-        let active: Vec<Arc<Object>> = pods.iter().filter(|pod| pod.is_active()).cloned().collect();
+        let replicas = Replicas::new(wanted, pods.iter());
         let (hold, began) = (pace::Hold::after(&pods, wanted), Timestamp::now());
         if object.deleting.is_none() {
-            let result = match plan(wanted, active.len()) {
+            let result = match plan(wanted, replicas.counted.len()) {
                 Some(Change::Create(count)) => {
                     let count = count.saturating_sub(pods.iter().filter_map(|pod| hold.left(pod, began)).count());
                     let count = pace::allowed(&self.events, self.resource, &object, &self.pods, count);
                     self.create(&object, &set, count).await
                 }
-                Some(Change::Delete(count)) => self.delete(&object, &active, count).await,
+                Some(Change::Delete(count)) => {
+                    let mut victims = replicas.needless_replacements();
+                    if victims.is_empty() {
+                        victims = self.least_useful(&object, &replicas.counted, count);
+                    }
+                    self.delete(&object, &victims).await
+                }
                 None => Ok(()),
             };
             failure = result.err();
+            // Lost pods beyond the size of the set wait for no replacement.
+            if let Some(Change::Delete(count)) = plan(wanted, replicas.lost.len()) {
+                let victims = self.least_useful(&object, &replicas.lost, count);
+                let result = self.delete(&object, &victims).await;
+                failure = failure.or(result.err());
+            }
         }
         // Our own writes are in the cache by now.
         let controlled: Vec<Arc<Object>> = self.pods.read().controlled_by(&object.uid).cloned().collect();
-        let active: Vec<Arc<Object>> = controlled.iter().filter(|pod| pod.is_active()).cloned().collect();
+        let active = Replicas::new(wanted, controlled.iter()).reported();
         let template_labels = set.spec.template.as_ref().and_then(|template| template.metadata.as_ref());
         let counted = Counted {
             generation: object.generation,
@@ -228,8 +241,11 @@ impl ReplicaSets {
         Ok(())
     }
 
-    async fn delete(&self, object: &Object, active: &[Arc<Object>], count: usize) -> Result<(), ApiError> {
-        let victims = first_to_go(rank(active.to_vec(), self.related(object).iter()), count, Timestamp::now());
+    fn least_useful(&self, object: &Object, pods: &[Arc<Object>], count: usize) -> Vec<Arc<Object>> {
+        first_to_go(rank(pods.to_vec(), self.related(object).iter()), count, Timestamp::now())
+    }
+
+    async fn delete(&self, object: &Object, victims: &[Arc<Object>]) -> Result<(), ApiError> {
         let deleted = join_all(victims.iter().map(|pod| self.api.delete(&PODS, &pod.key, &pod.uid))).await;
         let mut failure = None;
         for (pod, result) in victims.iter().zip(deleted) {

@@ -139,6 +139,7 @@ async fn start() -> (Client, Client, watch::Sender<bool>) {
         node_mask_sizes: Default::default(),
         node_monitor: coracle_controllers::NodeMonitor::default(),
         failover_after: None,
+        server: None,
         terminated_pods_kept: 100,
         root_ca_pem: watch::channel("PEM".into()).1,
         local_storage: false,

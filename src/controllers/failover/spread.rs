@@ -1,0 +1,146 @@
+//! Chooses the pods that move to a machine which has returned soon. Only pods that were created during its absence move, and their
+//! replacements are younger, so a return cannot start a loop.
+
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::client::resource::{NODES, PODS, REPLICA_SETS};
+use coracle_apimachinery::client::{Key, Object};
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::failover::Handover;
+use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE};
+use coracle_controller_runtime::{Controller, EventType, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
+use futures::future::{BoxFuture, FutureExt};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Node;
+use parking_lot::Mutex;
+
+use super::handover::RECOVERY_SECONDS;
+use super::mobility::{self, Mobility};
+use super::replicas::mark;
+use super::{Failover, Inventory};
+use crate::node::condition;
+
+/// The longest absence after which pods move back.
+const ABSENCE_SECONDS: u64 = 300;
+/// A node that registers is not ready at first, which is no absence.
+const REGISTRATION_SECONDS: u64 = 10;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) fn start(term: &Term, failover: Arc<Failover>) {
+    let queue = Arc::new(Queue::default());
+    let subscriptions = vec![enqueue_self(&queue, &term.informers.of(&NODES))];
+    let needs = failover.informers.clone();
+    let reconcile = Arc::new(Spread { failover, absences: Mutex::default() });
+    term.start(Controller { name: "failover-spread", queue, concurrency: 1, needs, subscriptions, reconcile });
+}
+
+/// The times are seconds since the epoch, as those at which pods were created.
+struct Absence {
+    from: i64,
+    until: Option<i64>,
+}
+
+struct Spread {
+    failover: Arc<Failover>,
+    absences: Mutex<HashMap<Key, Absence>>,
+}
+
+impl Reconcile for Spread {
+    fn reconcile<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Next, ReconcileError>> {
+        self.sync(key).boxed()
+    }
+}
+
+impl Spread {
+    async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
+        let Failover { api, events, informers, .. } = &*self.failover;
+        let Some(node) = api.informers().of(&NODES).get(key) else {
+            self.absences.lock().remove(key);
+            return Ok(Next::Done);
+        };
+        let now = Timestamp::now().as_second();
+        let Some(absence) = self.ended_absence(&node, now)? else { return Ok(Next::Done) };
+        if now.abs_diff(*absence.end()) <= RECOVERY_SECONDS && self.is_recovering(&node) {
+            return Ok(Next::After(POLL_INTERVAL));
+        }
+        self.absences.lock().remove(key);
+        if absence.end().abs_diff(*absence.start()) > ABSENCE_SECONDS || self.failover.delay().is_none() {
+            return Ok(Next::Done);
+        }
+        let informers = informers.clone();
+        let chosen =
+            coracle_tasks::spawn_blocking(move || choose(&Inventory::cached(&informers), node.key.name(), &absence));
+        let chosen = chosen.await.ok().transpose()?.unwrap_or_default();
+        // In the order in which a set takes them, so that its moving pod does not change.
+        for pod in chosen.into_iter().rev() {
+            let message = format!("Moving the pod: node {key} has returned");
+            match mark(api, &pod, Some(Handover::Moving)).await {
+                Ok(()) => events.record(&PODS, &pod, EventType::Normal, "RestoringSpread", message),
+                Err(error) => tracing::warn!(pod = %pod.key, error = explain(&error), "failed to move a pod"),
+            }
+        }
+        Ok(Next::Done)
+    }
+
+    /// Takes in the state of a node, and returns its absence once it is ready again.
+    fn ended_absence(&self, object: &Object, now: i64) -> Result<Option<RangeInclusive<i64>>, serde_json::Error> {
+        let node: Node = object.decode()?;
+        let Some(ready) = condition(&node, "Ready") else { return Ok(None) };
+        let mut absences = self.absences.lock();
+        if ready.status == "True" {
+            return Ok(absences.get_mut(&object.key).map(|absence| absence.from..=*absence.until.get_or_insert(now)));
+        }
+        let from = ready.last_transition_time.as_ref().map_or(now, |time| time.0.as_second().min(now));
+        if from.abs_diff(object.created) > REGISTRATION_SECONDS {
+            absences.entry(object.key.clone()).or_insert(Absence { from, until: None }).until = None;
+        }
+        Ok(None)
+    }
+
+    /// Whether taints or old pods would distort the choice.
+    fn is_recovering(&self, node: &Object) -> bool {
+        let pods = self.failover.api.informers().of(&PODS);
+        let is_unsettled = |pod: &Arc<Object>| {
+            !pod.is_finished() && (pod.deleting.is_some() || pod.pod.handover.is_some_and(|it| it != Handover::Moving))
+        };
+        node.mentions(UNREACHABLE) || node.mentions(NOT_READY) || pods.read().on_node(node.key.name()).any(is_unsettled)
+    }
+}
+
+/// The pods whose move makes their set more even, and whose replacement the scheduler would put on an emptier node.
+pub(super) fn choose(
+    inventory: &Inventory,
+    returned: &str,
+    absence: &RangeInclusive<i64>,
+) -> Result<Vec<Arc<Object>>, serde_json::Error> {
+    let mut counts: HashMap<(&str, Box<str>), usize> = HashMap::new();
+    let mut displaced = Vec::new();
+    for pod in inventory.all(&PODS).filter(|pod| pod.is_active() && pod.pod.handover.is_none()) {
+        let (Some(set), Some(node)) = (inventory.controller(&REPLICA_SETS, pod), &pod.node) else { continue };
+        *counts.entry((&*set.uid, node.clone())).or_default() += 1;
+        if absence.contains(&pod.created) && set.created < *absence.start() {
+            displaced.push((pod, &*set.uid, node));
+        }
+    }
+    if displaced.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut rehearsal = inventory.rehearsal()?;
+    let mut chosen = Vec::new();
+    for (pod, set, node) in displaced {
+        let count = |node: &str| counts.get(&(set, Box::from(node))).copied().unwrap_or(0);
+        let is_emptier = |other: &str| count(other) + 1 < count(node);
+        let is_stateless = matches!(mobility::of(inventory, &Node::default(), None, pod), Ok(Mobility::Stateless(_)));
+        if !is_stateless || !is_emptier(returned) {
+            continue;
+        }
+        let Some(destination) = rehearsal.relocate(&pod.uid, &is_emptier) else { continue };
+        *counts.entry((set, node.clone())).or_default() -= 1;
+        *counts.entry((set, destination)).or_default() += 1;
+        chosen.push(pod.clone());
+    }
+    Ok(chosen)
+}
