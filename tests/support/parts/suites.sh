@@ -129,7 +129,7 @@ part_dead-machine-figures() { stories --test-threads=1 --ignored --nocapture clu
 part_fence-faults() { stories --ignored --nocapture cluster::failover::fence::never_; }
 tools_for_fence-model() { install_packages spin; }
 part_fence-model() { tests/models/run; }
-part_false-alarms() { stories --test-threads=2 --ignored cluster::dead_machine::loss_ cluster::failover::fence::loss_; }
+part_false-alarms() { stories --test-threads=2 --ignored cluster::dead_machine::loss_ cluster::failover::fence::loss_ cluster::failover::handover::; }
 tools_for_acme() {
 	install_packages bind9 bind9-dnsutils
 	install_go tests/pebble/go.mod

@@ -327,7 +327,14 @@ fn figures() {
             _ => {}
         }
         let [web, writer] = ["web", "writer"].map(|app| {
-            await_ready(&site.cluster, alive, app, |node| node != name);
+            assert_eventually!(120, format!("{app} is ready on another node"), {
+                let pods = placement(&site.cluster, alive, app)?;
+                if pods.iter().any(|(node, is_ready)| *is_ready && *node != name) {
+                    Ok(())
+                } else {
+                    Err(format!("{pods:?}"))
+                }
+            });
             begun.elapsed().as_secs_f32()
         });
         assert_eq!((site.writers().len(), placement(&site.cluster, alive, "web").unwrap().len()), (2, 1));

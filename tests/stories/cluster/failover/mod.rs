@@ -1,6 +1,7 @@
-//! Pods that leave a dead machine: those without state here, and fenced ones in `fence`.
+//! Pods that leave a dead machine: those without state here and in `handover`, and fenced ones in `fence`.
 
 mod fence;
+mod handover;
 pub mod watchdog;
 
 use serde_json::{Value, json};
