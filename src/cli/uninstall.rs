@@ -19,6 +19,7 @@ use coracle_runtime::watchdog::Watchdog;
 use coracle_server::recovery::survey::{LostMajority, majority_without};
 use coracle_server::{admin_kubeconfig, user_kubeconfig_link};
 use coracle_volumes::csi;
+use coracle_volumes::deleted::DeletedVolumes;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -158,6 +159,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         if let Some(kubeconfig) = own_kubeconfig(&data_dir) {
             remove(&kubeconfig, &mut errors);
         }
+        errors.extend(DeletedVolumes::load(&data_dir.join("agent")).uninstall().iter().map(ToString::to_string));
         for place in data::remove_data(&data_dir, exclusive, &mut errors).iter().chain(&others) {
             println!("not removed, and may hold data or keys: {}", place.display());
         }

@@ -21,6 +21,7 @@ use parking_lot::RwLock;
 
 use super::clones::Clones;
 use super::csi::{self, Csi};
+use super::deleted::DeletedVolumes;
 use super::dra::Dra;
 use super::image::ImageVolume;
 use super::pauses::Pauses;
@@ -60,6 +61,8 @@ pub struct VolumeHost {
     images: Option<Arc<ImageStore>>,
     /// Pauses of pods for copies of their volumes.
     pub pauses: Pauses,
+    /// The data of deleted `local-path` volumes.
+    pub deleted: Arc<DeletedVolumes>,
     pub(crate) clones: Clones,
     pub(crate) workspaces: crate::workspace::Workspaces,
     pub(crate) has_views: bool,
@@ -103,6 +106,7 @@ impl VolumeHost {
         node: Arc<RwLock<NodeFacts>>,
         keys: KeyGeneration,
     ) -> Self {
+        let deleted = Arc::new(DeletedVolumes::load(&options.pods_dir.with_file_name("")));
         // As the mount table spells them.
         let real = |path: PathBuf| std::fs::canonicalize(&path).unwrap_or(path);
         let pods_dir = real(options.pods_dir);
@@ -125,6 +129,7 @@ impl VolumeHost {
             resolver: Resolver::new(options.resolv_conf),
             images: None,
             pauses: Pauses::default(),
+            deleted,
             clones: Clones::default(),
             workspaces: Default::default(),
             has_views: false,

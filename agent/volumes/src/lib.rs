@@ -23,6 +23,7 @@
 //! | [`local_path`] | folders of the storage class `local-path`, made and removed for its provisioner |
 //! | [`clones`] | such folders that begin as a copy of another |
 //! | [`workspace`] | their backups, restores and moves |
+//! | [`deleted`] | their data for a day after their deletion |
 //! | [`hidden`] | the folders in which copies grow |
 //! | [`consistent_copy`], [`pauses`] | the copy of a folder in use, and the pause of its pods |
 //! | [`payload`] | the files of a projection, computed purely |
@@ -50,6 +51,7 @@ pub mod certificates;
 pub mod clones;
 pub mod consistent_copy;
 pub mod csi;
+pub mod deleted;
 pub mod dra;
 pub mod empty_dir;
 pub mod env_file;

@@ -13,11 +13,12 @@ use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::volume::LIVE_PREFIX;
 use coracle_common::query::Query;
 use coracle_runtime::project_quota;
+use coracle_volume_types::deleted::{Fate, KEEP, Origin, Removal};
 use serde_json::{Value, json};
 
 use super::host::VolumeHost;
 use super::record;
-use super::{VolumeError, remove_folder};
+use super::{VolumeError, deleted, remove_folder};
 
 /// Creates or expands the folder `name` as the query specifies.
 pub async fn provision(host: &VolumeHost, name: &str, query: &Query) -> Result<Value, VolumeError> {
@@ -39,20 +40,25 @@ pub(crate) fn requested_bytes(query: &Query) -> Result<NonZeroU64, VolumeError> 
     bytes.parse().map_err(|_| VolumeError::Invalid(format!("bytes {bytes:?}: expected a positive number")))
 }
 
-/// Removes the folder `name` unless a pod uses it.
-pub async fn remove(host: &VolumeHost, name: &str, query: &Query) -> Result<(), VolumeError> {
-    let (place, pods) = (locate(host, name, query)?, host.pods_dir.clone());
+/// Removes the folder `name` unless a pod uses it. Its data is kept if the query requests that.
+pub async fn remove(host: &VolumeHost, name: &str, query: &Query) -> Result<Removal, VolumeError> {
+    let (place, own) = (locate(host, name, query)?, host.clone());
+    let origin = query.get(KEEP).map(serde_json::from_str::<Origin>).transpose();
+    let origin = origin.map_err(|error| VolumeError::Invalid(format!("{KEEP}: {error}")))?;
     host.exclusively(&place.folder.clone(), move || {
         let path = place.path()?;
-        match users(&pods, &path).first() {
-            Some(uid) => {
-                Err(VolumeError::Invalid(format!("{} is still in use by the pod with uid {uid}", path.display())))
-            }
-            None => {
-                project_quota::clear_limit(&path).map_err(VolumeError::io("clear the quota of", &path))?;
-                remove_folder(&path)
-            }
+        if let Some(uid) = users(&own.pods_dir, &path).first() {
+            return Err(VolumeError::Invalid(format!("{} is still in use by the pod with uid {uid}", path.display())));
         }
+        let fate = match origin {
+            Some(origin) => own.deleted.keep(&place.base, &path, origin)?,
+            None => Fate::NotRequested,
+        };
+        if fate != Fate::Kept {
+            project_quota::clear_limit(&path).map_err(VolumeError::io("clear the quota of", &path))?;
+            remove_folder(&path)?;
+        }
+        Ok(Removal { fate })
     })
     .await
 }
@@ -69,6 +75,10 @@ pub(crate) struct Place {
 impl Place {
     /// An empty `base` is the node's storage folder.
     pub fn new(host: &VolumeHost, base: &str, folder: &str) -> Result<Self, VolumeError> {
+        // A claim's author influences the result of a `pathPattern`.
+        if folder.split('/').any(|part| part.eq_ignore_ascii_case(deleted::FOLDER)) {
+            return Err(VolumeError::Invalid(format!("{folder:?}: the name {} is reserved", deleted::FOLDER)));
+        }
         let is_plain = |path: &str| path.split('/').all(|part| !["", ".", ".."].contains(&part));
         if is_plain(folder) && (base.is_empty() || base.strip_prefix('/').is_some_and(is_plain)) {
             let base = if base.is_empty() { host.storage_dir.clone() } else { base.into() };

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use coracle_common::findings::{Code, Finding};
 use coracle_common::instance::Instance;
 use coracle_kubelet::eviction::benefit::least_gain;
+use coracle_kubelet::eviction::deleted_volumes;
 use coracle_kubelet::eviction::pod_files::PodFiles;
 use coracle_kubelet::eviction::signals::{Resource, Shortage};
 use coracle_runtime::{FilesystemUsage, stats};
@@ -136,6 +137,9 @@ impl Disk {
         pods.free_ended();
         sleep(SETTLE_TIME);
         if probe::fault(&self.data_dir, wanted).is_none() {
+            return true;
+        }
+        if deleted_volumes::purge_for_start(&self.data_dir, &self.thresholds, wanted) {
             return true;
         }
         // Without a threshold in --eviction-hard, no pod is evicted.

@@ -4,6 +4,8 @@
 //! So an interrupted operation leaves nothing behind, and a request for a lost workspace fails instead of using a part of it.
 #![forbid(unsafe_code)]
 
+pub mod deleted;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -8,12 +8,14 @@
 //! | [`ceiling`] | the limits of all pods together, and what is left below them |
 //! | [`rank`] | which pod is evicted, and its message; storage limits; what a node under pressure admits (pure) |
 //! | [`benefit`] | whether an eviction would relieve the disk |
+//! | [`deleted_volumes`] | purges the data of deleted volumes when it expires or its room is needed |
 //! | [`pod_files`] | frees the files of pods, and evicts for disk space while the node cannot start |
 //! | `record` | an eviction that the API may not have received |
 //! | here | the tasks: one measures and reclaims, the other enforces what pods may store |
 
 pub mod benefit;
 pub mod ceiling;
+pub mod deleted_volumes;
 pub mod pod_files;
 pub mod policy;
 pub mod rank;
@@ -66,6 +68,8 @@ pub struct EvictionManager {
     ceiling: Option<Arc<Ceiling>>,
     /// For bytes and for inodes.
     writers: Arc<parking_lot::Mutex<[benefit::Writers; 2]>>,
+    /// Held while deleted volumes are purged for a shortage.
+    purge: Arc<tokio::sync::Mutex<()>>,
     started: Instant,
 }
 
@@ -78,6 +82,7 @@ impl EvictionManager {
             thresholds,
             ceiling: ceiling.map(Arc::new),
             writers: Arc::default(),
+            purge: Arc::default(),
             started: Instant::now(),
         }
     }
@@ -109,6 +114,7 @@ impl EvictionManager {
         tokio::select! {
             () = node => {}
             () = pods => {}
+            () = self.maintain_deleted_volumes() => {}
             () = shutdown.cancelled() => {}
         }
     }
@@ -170,7 +176,8 @@ impl EvictionManager {
         evicted
     }
 
-    /// Gets back what the node lacks: temporary copies of volumes and the files of ended containers first, then unused images, then one pod.
+    /// Gets back what the node lacks: temporary copies of volumes and the files of ended containers first, then deleted volumes,
+    /// then unused images, then one pod.
     /// `is_forced`: even an empty disk would be below the threshold, which is how administrators test eviction.
     async fn reclaim(&self, shortage: &Shortage, is_forced: bool, grace: u64) -> Option<String> {
         let resource = shortage.signal.resource();
@@ -181,7 +188,7 @@ impl EvictionManager {
         if is_disk {
             self.context.volumes.discard_copies().await;
             self.free_ended().await;
-            if self.is_over(shortage).await {
+            if self.purge_deleted_volumes(*shortage).await || self.is_over(shortage).await {
                 return None;
             }
             if !self.may_need_unused_image().await

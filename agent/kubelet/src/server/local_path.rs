@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use coracle_common::query::Query;
-use coracle_volume_types::{PART_MAX, READ, WRITE};
+use coracle_volume_types::{PART_MAX, READ, WRITE, deleted};
 use coracle_volumes::consistent_copy::Node;
+use coracle_volumes::deleted::{DeletedError, DeletedVolumes};
 use coracle_volumes::local_path::{provision, remove};
 use coracle_volumes::{Usage, clones, workspace};
 use http::{Method, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{Body, Refusal, answer};
 use crate::context::Context;
@@ -24,7 +25,11 @@ use crate::eviction::signals::Signal;
 /// | `POST ?bytes=N&expand=true` | the same for a folder that must exist: lost data is not replaced by an empty one |
 /// | `DELETE` | removes it |
 /// | either, with the name `clone` | see [`clones::request`] and [`clones::cancel`] |
+/// | any, with the name `deleted` | see [`deleted`] |
 pub async fn respond(context: &Context, method: &Method, name: &str, query: &Query) -> Response<Body> {
+    if name == deleted::PATH {
+        return respond_about_deleted(context, method, query).await;
+    }
     let host = &context.volumes;
     let result = match *method {
         Method::POST if name == "clone" => {
@@ -35,9 +40,30 @@ pub async fn respond(context: &Context, method: &Method, name: &str, query: &Que
             Ok(json!({}))
         }
         Method::POST => provision(host, name, query).await,
-        Method::DELETE => remove(host, name, query).await.map(|()| json!({})),
+        Method::DELETE => remove(host, name, query).await.map(|removal| json!(removal)),
         _ => return answer(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "POST or DELETE"),
     };
+    encode(result)
+}
+
+async fn respond_about_deleted(context: &Context, method: &Method, query: &Query) -> Response<Body> {
+    type Action = fn(&DeletedVolumes, &str) -> Result<Value, DeletedError>;
+    let action: Action = match *method {
+        Method::GET => |all, _| Ok(json!(all.list())),
+        Method::POST => |all, id| all.bring_back(id).map(|path| json!(path)),
+        Method::PUT => |all, id| all.forget(id).map(|()| json!({})),
+        Method::DELETE => |all, id| all.purge_now(id).map(|()| json!({})),
+        _ => return answer(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "GET, POST, PUT or DELETE"),
+    };
+    let all = context.volumes.deleted.clone();
+    let id = query.get("id").unwrap_or_default().to_owned();
+    match coracle_tasks::spawn_blocking(move || action(&all, &id)).await {
+        Ok(result) => encode(result),
+        Err(error) => encode(Err(error)),
+    }
+}
+
+fn encode(result: Result<Value, impl std::fmt::Display>) -> Response<Body> {
     let (code, body) = match result {
         Ok(body) => (StatusCode::OK, body),
         Err(error) => {

@@ -1,0 +1,294 @@
+//! Keeps the data of deleted `local-path` volumes for a day. Needs no API, and all calls that touch a disk block.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | here | [`DeletedVolumes`]: those of one node |
+//! | `entry` | the record and the data of one, and their order on the disk |
+//! | `policy` | what is purged, and why (pure) |
+//! | `running_time` | the clock by which they age |
+
+mod entry;
+mod policy;
+mod running_time;
+#[cfg(test)]
+mod tests;
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use coracle_volume_types::deleted::{DeletedVolume, Fate, Origin};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::entry::{Entry, Record};
+use self::policy::{Candidate, KEPT_MAX, RETENTION, Reason, State};
+use self::running_time::RunningTime;
+use crate::{Usage, VolumeError, usage};
+
+/// Beside the volumes of a disk: the data of the deleted ones.
+pub(crate) const FOLDER: &str = ".deleted";
+/// In the agent's folder.
+const RECORDS: &str = "deleted-volumes";
+/// File systems release the blocks of large files in the background.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// The bytes and inodes that should be free on a disk.
+pub type Wanted<'a> = &'a dyn Fn(&Usage) -> (u64, u64);
+
+/// Why a request about a deleted volume has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DeletedError {
+    #[error("the node has no deleted volume {0:?}; it may have been purged")]
+    Unknown(String),
+    #[error("the volume is being brought back: finish that with `coracle volume undelete {0}`, and delete the claim")]
+    Returned(String),
+    #[error("the deleted volume {0:?} has not been brought back")]
+    NotReturned(String),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+}
+
+/// The deleted volumes of a node.
+pub struct DeletedVolumes {
+    agent_dir: PathBuf,
+    /// The oldest is the first.
+    entries: Mutex<Vec<Arc<Entry>>>,
+    time: RunningTime,
+    added: Notify,
+    /// The device on which room is being made. `turn` is held meanwhile, so that one shortage is not relieved twice.
+    freeing: Mutex<Option<u64>>,
+    turn: Mutex<()>,
+}
+
+impl DeletedVolumes {
+    /// Reads the records. The data of a damaged one is left alone.
+    pub fn load(agent_dir: &Path) -> Self {
+        let records = agent_dir.join(RECORDS);
+        let mut entries = Vec::new();
+        for file in fs::read_dir(&records).into_iter().flatten().flatten() {
+            let name = file.file_name();
+            let Some(id) = name.to_str().and_then(|name| name.strip_suffix(".json")) else { continue };
+            if u64::from_str_radix(id, 16).is_err() {
+                continue;
+            }
+            match Entry::load(&records, id) {
+                Ok(entry) => entries.push(Arc::new(entry)),
+                Err(error) => tracing::warn!(%error, id, "failed to read the record of a deleted volume"),
+            }
+        }
+        entries.sort_by_key(|entry| entry.record.since);
+        let latest = entries.last().map_or(Duration::ZERO, |entry| entry.record.since);
+        Self {
+            agent_dir: agent_dir.to_owned(),
+            entries: Mutex::new(entries),
+            time: RunningTime::load(&records, latest),
+            added: Notify::new(),
+            freeing: Mutex::new(None),
+            turn: Mutex::new(()),
+        }
+    }
+
+    /// Returns as soon as there is one. Only one task may wait.
+    pub async fn wait_for_any(&self) {
+        while self.all().is_empty() {
+            self.added.notified().await;
+        }
+    }
+
+    /// Takes the unused `folder` of a volume in `base`. With any other result than [`Fate::Kept`], the caller removes it.
+    pub(crate) fn keep(&self, base: &Path, folder: &Path, origin: Origin) -> Result<Fate, VolumeError> {
+        if !has_data(folder).map_err(VolumeError::io("open", folder))? {
+            return Ok(Fate::NoData);
+        }
+        let date = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let deleted_at = i64::try_from(date.as_secs()).unwrap_or_default();
+        let record = Record { origin, base: base.to_owned(), deleted_at, since: self.time.now() };
+        let id = format!("{:012x}", rand::random::<u64>() >> 16);
+        let entry = Arc::new(Entry::new(&self.agent_dir.join(RECORDS), id, record));
+        let failed = |error: io::Error, is_own_disk| {
+            policy::after_failure(error.kind(), is_own_disk).ok_or_else(|| VolumeError::io("keep", folder)(error))
+        };
+        if let Err(error) = entry.save() {
+            return failed(error, device(&self.agent_dir) == device(base));
+        }
+        entry::sync(&self.agent_dir)?;
+        if let Err(error) = entry.take(folder) {
+            return failed(error, true);
+        }
+        self.entries.lock().push(entry.clone());
+        self.added.notify_one();
+        for changed in [entry.parent(), base.to_owned(), folder.with_file_name("")] {
+            entry::sync(&changed)?;
+        }
+        Ok(Fate::Kept)
+    }
+
+    /// Those that can be brought back.
+    pub fn list(&self) -> Vec<DeletedVolume> {
+        let describe = |entry: &Arc<Entry>| {
+            let seconds_left = match entry.state().ok()? {
+                State::Kept => Some(RETENTION.saturating_sub(self.age(entry)).as_secs()),
+                State::Returned => None,
+                State::Purging | State::Missing => return None,
+            };
+            Some(DeletedVolume {
+                id: entry.id.clone(),
+                origin: entry.record.origin.clone(),
+                deleted_at: entry.record.deleted_at,
+                seconds_left,
+                bytes: entry.size().used_bytes,
+            })
+        };
+        self.all().iter().filter_map(describe).collect()
+    }
+
+    /// Gives the data the folder of a volume, and returns that. May be repeated.
+    pub fn bring_back(&self, id: &str) -> Result<PathBuf, DeletedError> {
+        self.find(id)?.bring_back()
+    }
+
+    /// Removes the record of data that was brought back. May be repeated.
+    pub fn forget(&self, id: &str) -> Result<(), DeletedError> {
+        let Ok(entry) = self.find(id) else { return Ok(()) };
+        if entry.state()? != State::Returned {
+            return Err(DeletedError::NotReturned(id.to_owned()));
+        }
+        entry.remove_record()?;
+        self.entries.lock().retain(|other| other.id != id);
+        Ok(())
+    }
+
+    /// Purges one for an administrator.
+    pub fn purge_now(&self, id: &str) -> Result<(), DeletedError> {
+        let entry = self.find(id)?;
+        self.purge(&entry, Reason::Requested)
+    }
+
+    /// Purges all, since nothing would do so later on the disks that an uninstall leaves. Returns the failures.
+    pub fn uninstall(&self) -> Vec<DeletedError> {
+        let all = self.all();
+        let failures = all.iter().filter_map(|entry| self.purge(entry, Reason::Uninstall).err());
+        failures.filter(|error| !matches!(error, DeletedError::Returned(_))).collect()
+    }
+
+    /// Purges what has expired, what exceeds the limit, and what takes room that is `wanted`.
+    pub fn maintain(&self, wanted: Wanted<'_>) {
+        self.time.save_if_due(self.time.now());
+        let mut kept = Vec::new();
+        for entry in self.all() {
+            let Ok(state) = entry.state() else { continue };
+            if let Some(reason) = policy::due(state, self.age(&entry)) {
+                self.try_purge(&entry, reason);
+            } else if state == State::Kept {
+                kept.push(entry);
+            }
+        }
+        self.purge_victims(&kept, Reason::TooMany, kept.len().saturating_sub(KEPT_MAX) as u64);
+        let mut bases: Vec<&Path> = Vec::new();
+        for Record { base, origin, .. } in kept.iter().map(|entry| &entry.record) {
+            if !bases.contains(&base.as_path()) {
+                bases.push(base);
+                self.free(base, origin.is_shared, wanted);
+            }
+        }
+    }
+
+    /// Purges data on the local disk of `path` until it has the room that is `wanted`, or no such data. Returns whether any went.
+    pub fn make_room(&self, path: &Path, wanted: Wanted<'_>) -> bool {
+        self.free(path, false, wanted)
+    }
+
+    /// Whether data is being purged for room on the disk of `path`.
+    pub fn is_making_room(&self, path: &Path) -> bool {
+        let freeing = *self.freeing.lock();
+        freeing.is_some() && freeing == device(path)
+    }
+
+    /// A shared file system may hang, so it is not examined for the sake of a local one.
+    fn free(&self, path: &Path, is_shared: bool, wanted: Wanted<'_>) -> bool {
+        let shortage = || usage::of_file_system(path).ok().and_then(|disk| policy::shortage(&disk, wanted(&disk)));
+        if shortage().is_none() {
+            return false;
+        }
+        let disk = device(path);
+        let mut entries = self.all();
+        entries.retain(|entry| entry.record.origin.is_shared == is_shared && device(&entry.record.base) == disk);
+        let _turn = self.turn.lock();
+        *self.freeing.lock() = disk;
+        let mut has_purged = false;
+        for entry in entries.iter().filter(|entry| matches!(entry.state(), Ok(State::Purging))) {
+            has_purged |= self.try_purge(entry, Reason::Interrupted);
+        }
+        entries.retain(|entry| matches!(entry.state(), Ok(State::Kept)));
+        while !entries.is_empty()
+            && let Some((reason, lack)) = shortage()
+        {
+            let tried = self.purge_victims(&entries, reason, lack);
+            entries.retain(|entry| !tried.contains(&entry.id));
+            has_purged |= tried.iter().any(|id| self.find(id).is_err());
+            std::thread::sleep(SETTLE_TIME);
+        }
+        *self.freeing.lock() = None;
+        has_purged
+    }
+
+    /// Returns the ids of those that were chosen.
+    fn purge_victims(&self, entries: &[Arc<Entry>], reason: Reason, lack: u64) -> Vec<String> {
+        let amount = |entry: &Entry| match reason {
+            Reason::LowOnSpace => entry.size().used_bytes,
+            Reason::LowOnInodes => entry.size().inodes_used,
+            _ => 1,
+        };
+        let candidates: Vec<_> =
+            entries.iter().map(|it| Candidate { namespace: &it.record.origin.namespace, amount: amount(it) }).collect();
+        let mut chosen = Vec::new();
+        for index in policy::victims(&candidates, lack) {
+            self.try_purge(&entries[index], reason);
+            chosen.push(entries[index].id.clone());
+        }
+        chosen
+    }
+
+    fn try_purge(&self, entry: &Entry, reason: Reason) -> bool {
+        let Err(error) = self.purge(entry, reason) else { return true };
+        if reason == Reason::Interrupted {
+            tracing::debug!(%error, "failed again to purge a deleted volume");
+        } else {
+            tracing::warn!(%error, "failed to purge a deleted volume");
+        }
+        false
+    }
+
+    fn purge(&self, entry: &Entry, reason: Reason) -> Result<(), DeletedError> {
+        entry.purge(reason)?;
+        self.entries.lock().retain(|other| other.id != entry.id);
+        Ok(())
+    }
+
+    fn age(&self, entry: &Entry) -> Duration {
+        self.time.now().saturating_sub(entry.record.since)
+    }
+
+    fn all(&self) -> Vec<Arc<Entry>> {
+        self.entries.lock().clone()
+    }
+
+    fn find(&self, id: &str) -> Result<Arc<Entry>, DeletedError> {
+        self.all().into_iter().find(|entry| entry.id == id).ok_or_else(|| DeletedError::Unknown(id.to_owned()))
+    }
+}
+
+fn has_data(folder: &Path) -> io::Result<bool> {
+    match fs::symlink_metadata(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        found => Ok(found?.is_dir() && fs::read_dir(folder)?.next().is_some()),
+    }
+}
+
+fn device(path: &Path) -> Option<u64> {
+    fs::metadata(path).ok().map(|found| found.dev())
+}

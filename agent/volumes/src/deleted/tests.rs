@@ -1,0 +1,134 @@
+//! Every call of `Node::agent` is a restart: only the disk carries state.
+
+use std::os::unix::fs::PermissionsExt;
+
+use super::*;
+
+struct Node(tempfile::TempDir);
+
+impl Node {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn agent(&self) -> DeletedVolumes {
+        DeletedVolumes::load(self.0.path())
+    }
+
+    fn base(&self) -> PathBuf {
+        self.0.path().join("storage")
+    }
+
+    fn records(&self) -> PathBuf {
+        self.0.path().join(RECORDS)
+    }
+
+    fn delete(&self, namespace: &str, bytes: usize) -> String {
+        let folder = self.base().join("pvc-1");
+        fs::create_dir_all(&folder).unwrap();
+        fs::write(folder.join("file"), vec![1_u8; bytes]).unwrap();
+        let agent = self.agent();
+        let origin = Origin { namespace: namespace.to_owned(), ..Origin::default() };
+        assert_eq!(agent.keep(&self.base(), &folder, origin.clone()).unwrap(), Fate::Kept);
+        assert_eq!(agent.keep(&self.base(), &folder, origin).unwrap(), Fate::NoData, "a repeated request");
+        agent.all().last().unwrap().id.clone()
+    }
+
+    fn run_until(&self, hours: u64) {
+        self.agent().time.save_if_due(Duration::from_secs(hours * 3600));
+        self.agent().maintain(&|_| (0, 0));
+    }
+
+    fn ids(&self) -> Vec<String> {
+        self.agent().list().into_iter().map(|it| it.id).collect()
+    }
+
+    fn assert_clean(&self) {
+        assert_eq!(fs::read_dir(self.base()).unwrap().count(), 0);
+        assert!(self.agent().all().is_empty());
+    }
+}
+
+#[test]
+fn data_expires_after_a_day_of_running_whatever_the_date() {
+    let node = Node::new();
+    let id = node.delete("shop", 1);
+    let mut entry = Entry::load(&node.records(), &id).unwrap();
+    entry.record.deleted_at = 0;
+    entry.save().unwrap();
+    node.run_until(23);
+    let later = node.delete("shop", 1);
+    fs::write(node.records().join(running_time::FILE), "damaged").unwrap();
+    node.run_until(0);
+    assert_eq!(node.ids(), [id, later.clone()]);
+    node.run_until(25);
+    assert_eq!(node.ids(), [later]);
+    node.run_until(48);
+    node.assert_clean();
+}
+
+#[test]
+fn nothing_purges_data_that_is_being_brought_back() {
+    let node = Node::new();
+    let id = node.delete("shop", 1);
+    assert!(matches!(node.agent().forget(&id), Err(DeletedError::NotReturned(_))));
+    let path = node.agent().bring_back(&id).unwrap();
+    node.run_until(1000);
+    assert!(!node.agent().make_room(&node.base(), &|_| (u64::MAX, 0)));
+    assert!(matches!(node.agent().purge_now(&id), Err(DeletedError::Returned(_))));
+    assert!(node.agent().uninstall().is_empty());
+    assert_eq!(node.agent().bring_back(&id).unwrap(), path);
+    node.agent().forget(&id).unwrap();
+    assert!(node.ids().is_empty());
+    assert_eq!(fs::read(path.join("file")).unwrap(), [1]);
+}
+
+#[test]
+fn an_interrupted_purge_is_finished_and_never_brought_back() {
+    let node = Node::new();
+    let id = node.delete("shop", 1);
+    let mode = fs::Permissions::from_mode(0o600 | entry::PURGING);
+    fs::set_permissions(node.records().join(format!("{id}.json")), mode).unwrap();
+    assert!(node.ids().is_empty());
+    assert!(matches!(node.agent().bring_back(&id), Err(DeletedError::Unknown(_))));
+    node.run_until(0);
+    node.assert_clean();
+}
+
+#[test]
+fn a_record_whose_data_has_not_moved_leaves_the_volume_alone() {
+    let node = Node::new();
+    let id = node.delete("shop", 1);
+    fs::rename(node.base().join(FOLDER).join(id), node.base().join("pvc-1")).unwrap();
+    assert!(node.ids().is_empty());
+    node.run_until(25);
+    assert_eq!(node.agent().all().len(), 1, "its disk may be mounted later");
+    node.run_until(200);
+    assert!(node.agent().all().is_empty());
+    assert!(node.base().join("pvc-1/file").exists());
+}
+
+#[test]
+fn a_shortage_purges_no_more_than_it_needs() {
+    let node = Node::new();
+    let small = node.delete("blog", 1);
+    let large = node.base().join(FOLDER).join(node.delete("ci", 1 << 20));
+    node.agent().maintain(&|disk| (disk.available_bytes + u64::from(large.exists()), 0));
+    assert_eq!(node.ids(), [small]);
+    assert!(node.agent().uninstall().is_empty());
+    node.assert_clean();
+}
+
+#[test]
+fn a_namespace_that_deletes_too_many_volumes_displaces_its_own() {
+    let node = Node::new();
+    let other = node.delete("blog", 1);
+    let record = node.records().join(format!("{}.json", node.delete("ci", 1)));
+    for id in 0..KEPT_MAX {
+        fs::copy(&record, node.records().join(format!("{id}.json"))).unwrap();
+        fs::create_dir(node.base().join(FOLDER).join(id.to_string())).unwrap();
+    }
+    node.run_until(0);
+    assert_eq!(node.ids().len(), KEPT_MAX);
+    assert!(node.ids().contains(&other));
+}
