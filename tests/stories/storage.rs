@@ -80,7 +80,7 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
     assert!(folder.join("precious").exists(), "a claim outlives its StatefulSet");
     server.kubectl(&["delete", "pvc", "data-db-0"]);
     server.kubectl(&["wait", &format!("pv/{volume}"), "--for=delete", "--timeout=60s"]);
-    assert!(folders(&server).is_empty());
+    assert_eq!(folders(&server), [folder.with_file_name(".deleted")]);
 }
 
 #[test]

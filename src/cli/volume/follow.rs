@@ -157,7 +157,7 @@ impl Session {
 }
 
 /// `None` if the server has refused with this code.
-fn unless<T>(code: u16, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+pub(super) fn unless<T>(code: u16, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     match result {
         Err(error) if error.downcast_ref::<Refused>().is_some_and(|refused| refused.code == code) => Ok(None),
         result => result.map(Some),

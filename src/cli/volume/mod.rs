@@ -1,5 +1,6 @@
 //! `coracle volume`. A command records an operation, which the leader performs, and shows its progress.
 
+mod deleted;
 pub mod flags;
 mod follow;
 mod list;
@@ -81,6 +82,8 @@ enum VolumeCommand {
         #[arg(long, short)]
         yes: bool,
     },
+    #[command(flatten)]
+    Deleted(deleted::Command),
     /// Let a recreated namespace restore the backups of its predecessors
     Grant {
         /// Name of the namespace
@@ -170,6 +173,7 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             ensure!(from.is_none() || from != to, "--from and --to name the same node");
             Order::Move { claims: named(&claims)?, from, to, force }
         }
+        VolumeCommand::Deleted(command) => return command.run(&args.instance, namespace, args.output),
         VolumeCommand::Release { claims, yes } => {
             let claims = named(&claims)?;
             if !yes {

@@ -50,10 +50,14 @@ pub(super) enum Outcome {
 
 impl Provisioner {
     pub(super) async fn sync_claim(&self, key: &Key) -> Result<Next, ReconcileError> {
-        let object = self.claims.get(key).filter(|claim| claim.deleting.is_none());
-        self.cancel_copy(key, object.as_deref()).await;
+        let object = self.claims.get(key);
+        self.cancel_copy(key, object.as_deref().filter(|claim| claim.deleting.is_none())).await;
         let Some(object) = object else { return Ok(Next::Done) };
         let claim: PersistentVolumeClaim = object.decode()?;
+        self.record_choice(&object, &claim).await?;
+        if object.deleting.is_some() {
+            return Ok(Next::Done);
+        }
         let chosen = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
         if !chosen.is_empty() {
             return self.expand(&object, &claim, chosen).await;

@@ -4,7 +4,7 @@
 //! | when | what |
 //! | --- | --- |
 //! | the scheduler has chosen a node for a claim | the node makes the folder, then the volume is created, for this claim |
-//! | a claim is gone and its volume's policy is Delete | the node removes the folder, then the volume is deleted |
+//! | a claim is gone and its volume's policy is Delete | the node sets the folder aside for a day or removes it, then the volume is deleted |
 //! | a bound claim requests more | the node raises the folder's quota, if it has one; then volume and claim show the new size |
 //!
 //! Nodes are reached through `nodes/proxy`, over the link that serves `kubectl logs`: a node needs no rights for volumes that no
@@ -16,6 +16,7 @@
 //! | `claims` | provisioning and expansion |
 //! | `clone`, `repeats` | claims that begin as a copy of another, and their events |
 //! | `reclaim` | deletion |
+//! | `keeping` | whether the node keeps the data of a deleted volume |
 //! | `volume` | the PersistentVolume of a claim |
 //! | `config`, `script` | `local-path-config` and the parameters of classes |
 //! | `placement` | where a volume lies, also for restores and moves |
@@ -24,6 +25,7 @@
 mod claims;
 mod clone;
 mod config;
+mod keeping;
 mod overlap;
 mod placement;
 mod reclaim;
@@ -48,6 +50,7 @@ use serde_json::Value;
 
 pub(crate) use self::clone::{awaited_source, predates};
 use self::config::{ConfigError, Place};
+pub use self::keeping::carried;
 use self::overlap::Overlap;
 pub use self::placement::{Site, adoption, relocation};
 pub use self::volume::{is_ours, requested_size, volume_name};
@@ -82,6 +85,7 @@ pub fn start(term: &Term) {
         creation: tokio::sync::Mutex::default(),
         repeats: repeats::Repeats::default(),
         copies: parking_lot::Mutex::default(),
+        last_claims: parking_lot::Mutex::default(),
     });
     let queue = Arc::new(Queue::default());
     term.start(Controller {
@@ -89,17 +93,17 @@ pub fn start(term: &Term) {
         subscriptions: vec![enqueue_self(&queue, &claims)],
         queue,
         concurrency: 4,
-        needs: vec![claims, volumes.clone(), classes, namespaces.clone()],
+        needs: vec![claims, volumes.clone(), classes.clone(), namespaces.clone()],
         reconcile: Arc::new(Claims(provisioner.clone())),
     });
     let queue = Arc::new(Queue::default());
     term.start(Controller {
         name: "local-path-volumes",
-        subscriptions: vec![enqueue_self(&queue, &volumes)],
+        subscriptions: vec![enqueue_self(&queue, &volumes), keeping::remember_claims(&provisioner, &namespaces)],
         queue,
         // Large folders take their time.
         concurrency: 4,
-        needs: vec![volumes, namespaces],
+        needs: vec![volumes, classes, namespaces],
         reconcile: Arc::new(Volumes(provisioner)),
     });
 }
@@ -123,6 +127,8 @@ struct Provisioner {
     repeats: repeats::Repeats,
     /// The volume and the node of each existing claim that this term has requested a copy for.
     copies: parking_lot::Mutex<BTreeMap<Key, (String, String)>>,
+    /// By the key of their volume.
+    last_claims: parking_lot::Mutex<BTreeMap<Key, keeping::LastClaim>>,
 }
 
 struct Claims(Arc<Provisioner>);

@@ -1,15 +1,16 @@
 //! Removes released volumes and their folders.
 
 use coracle_apimachinery::client::resource::{NODES, PERSISTENT_VOLUMES};
-use coracle_apimachinery::client::{Key, Object, PatchKind};
+use coracle_apimachinery::client::{Key, Object, PatchKind, query_escape};
 use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
 use coracle_controller_runtime::{EventType, Next, ReconcileError};
+use coracle_volume_types::deleted::{KEEP, Removal};
 use http::Method;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 
 use super::config::{Config, ConfigError, entry};
-use super::{FINALIZER, Provisioner, cause, is_ours, script};
+use super::{FINALIZER, Provisioner, cause, is_ours, keeping, script};
 use crate::volume_hold;
 
 /// What is to be done about a volume.
@@ -41,7 +42,10 @@ pub(super) fn plan_volume(volume: &PersistentVolume) -> VolumePlan {
 
 impl Provisioner {
     pub(super) async fn sync_volume(&self, key: &Key) -> Result<Next, ReconcileError> {
-        let Some(object) = self.volumes.get(key) else { return Ok(Next::Done) };
+        let Some(object) = self.volumes.get(key) else {
+            self.last_claims.lock().remove(key);
+            return Ok(Next::Done);
+        };
         match plan_volume(&object.decode()?) {
             VolumePlan::Nothing => {}
             VolumePlan::Release => self.drop_finalizer(&object).await?,
@@ -55,7 +59,7 @@ impl Provisioner {
                 if plan_volume(&volume) != VolumePlan::Delete {
                     return Err(ReconcileError::NotYet("the cached volume is out of date".to_owned()));
                 }
-                if let Err(error) = self.remove_folder(&volume).await {
+                if let Err(error) = self.remove_folder(&object, &volume).await {
                     let message = cause(&error);
                     self.events.record(&PERSISTENT_VOLUMES, &object, EventType::Warning, "VolumeFailedDelete", message);
                     return Err(error);
@@ -70,7 +74,7 @@ impl Provisioner {
     }
 
     /// Has the node remove the folder of a volume. One on a node that has left the cluster is out of reach, and left to it.
-    async fn remove_folder(&self, volume: &PersistentVolume) -> Result<(), ReconcileError> {
+    async fn remove_folder(&self, object: &Object, volume: &PersistentVolume) -> Result<(), ReconcileError> {
         let (node, place) = self.locate(volume)?;
         let (node, folder) = (node.as_str(), place.folder.as_str());
         match self.api.get::<Value>(&NODES, &Key::new("", node)).await {
@@ -103,7 +107,15 @@ impl Provisioner {
                 return Err(ConfigError::Lacks("the path", place.base).into());
             }
         }
-        self.request(Method::DELETE, node, &place.target("")).await?;
+        let Some(origin) = self.origin(volume) else {
+            return self.request(Method::DELETE, node, &place.target("")).await.map(drop);
+        };
+        let target = place.target(&format!("{KEEP}={}", query_escape(&serde_json::to_string(&origin)?)));
+        let removal: Removal = serde_json::from_slice(&self.request(Method::DELETE, node, &target).await?)?;
+        if let Some(why) = keeping::loss(removal.fate) {
+            let message = format!("The deleted volume cannot be brought back, because {why}");
+            self.events.record(&PERSISTENT_VOLUMES, object, EventType::Warning, "VolumeNotKept", message);
+        }
         Ok(())
     }
 

@@ -1,6 +1,7 @@
-//! Backups, restores and moves of volumes, with the real restic. Only `moves` needs none.
+//! Backups, restores and moves of volumes, with the real restic. Only `moves` and `deleted` need none.
 
 mod backups;
+mod deleted;
 mod disasters;
 mod faults;
 mod moves;
