@@ -8,9 +8,13 @@
 #   sudo ./install.sh --quickstart    also deploy an example (examples/web.yaml), with an Ingress on port 80
 # To join a cluster, also set CORACLE_URL=https://SERVER:6443 and CORACLE_TOKEN. End with `sh -s - server` to join as a server.
 #
-# The first argument may be `server` or `agent` (default: server, or agent if CORACLE_URL is set). All other arguments except
-# --quickstart are passed to that command. The script checks the settings and the machine first, and exits with 0 only when
-# the node is Ready. Run it again to upgrade or to change settings: the service restarts if anything changed.
+# The first argument may be `server` or `agent` (default: server, or agent if CORACLE_URL is set). Arguments that are not listed here
+# are passed to that command. The script checks the settings and the machine first, and exits with 0 only when the node is Ready.
+#
+# Run it again to upgrade or to change settings: the service restarts if anything changed. It keeps the role, flags and variables
+# of earlier runs. A setting that you give again replaces its earlier value, or its whole list.
+#   --unset NAME                      remove an earlier flag or variable, such as tls-san or HTTP_PROXY; may be repeated
+#   --reset-settings                  remove all earlier flags and variables except data-dir, config, server and the tokens
 #
 # Environment:
 #   INSTALL_CORACLE_VERSION           version to install, such as 0.2.0 (default: that of the release this script belongs to)
@@ -90,22 +94,26 @@ one_line() { # what, value
 	[ "$(printf '%s' "$2" | tr -d '\n\r')x" = "${2}x" ] || die "$1 holds a line break; the value must be a single line"
 }
 # Splits a text at blanks and line breaks outside of quotes, and prints the words as `quote` does. Nothing is run or expanded.
-split_words() {
-	text="$1 " word='' begun='' open=''
+split_words() { # what, text, and `escapes` if a backslash quotes the next character
+	text="$2 " word='' begun='' open=''
 	while [ -n "$text" ]; do
 		c=${text%"${text#?}"} text=${text#?}
+		if [ -n "${3:-}" ] && [ "$c" = "\\" ] && [ "$open" != "'" ]; then
+			word=$word${text%"${text#?}"} text=${text#?} begun=true
+			continue
+		fi
 		case $open$c in
 		\'\' | \"\") open= ;;
 		\' | \") open=$c begun=true ;;
 		[[:space:]])
 			# A backslash of its own continues the line.
-			[ -z "$begun" ] || [ "$word" = "\\" ] || quote "$word"
+			[ -z "$begun" ] || [ "$word${3:-}" = "\\" ] || quote "$word"
 			word='' begun=''
 			;;
 		*) word=$word$c begun=true ;;
 		esac
 	done
-	[ -z "$open" ] || die "INSTALL_CORACLE_EXEC has a quote ($open) that is not closed"
+	[ -z "$open" ] || die "$1 has a quote ($open) that is not closed"
 }
 
 check_machine() {
@@ -186,16 +194,20 @@ choose_folder() {
 	fi
 }
 
-# What to run: sets COMMAND, ARGS (quoted), SERVICE.
+has_service() { [ -f "$SYSTEMD_DIR/$1.service" ] || { on_openrc && [ -f "/etc/init.d/$1" ]; }; }
+
+# What to run: sets COMMAND, ARGS (quoted), SERVICE, and CHOSEN_COMMAND if this run names one.
 choose() {
 	case ${1:-} in
 	server | agent)
-		COMMAND=$1
+		CHOSEN_COMMAND=$1
 		shift
 		;;
-	-* | '') if [ -n "${CORACLE_URL:-}" ]; then COMMAND=agent; else COMMAND=server; fi ;;
+	-* | '') CHOSEN_COMMAND=${CORACLE_URL:+agent} ;;
 	*) die "unknown command $1: expected server or agent" ;;
 	esac
+	COMMAND=${CHOSEN_COMMAND:-server}
+	if [ -z "$CHOSEN_COMMAND${INSTALL_CORACLE_NAME:-}" ] && has_service coracle-agent; then COMMAND=agent; fi
 	ARGS=$(quote "$@")
 	if [ -n "${CORACLE_URL:-}" ]; then
 		case $CORACLE_URL in
@@ -209,8 +221,8 @@ choose() {
 		pods | *-pods | *[!A-Za-z0-9._-]*) die "INSTALL_CORACLE_NAME is '$INSTALL_CORACLE_NAME': use only letters, digits and ._-; the name must not be pods or end in -pods" ;;
 		esac
 		SERVICE=coracle-$INSTALL_CORACLE_NAME
-	elif [ -f "$SYSTEMD_DIR/$other.service" ] || { on_openrc && [ -f "/etc/init.d/$other" ]; }; then
-		die "the service $other is already installed: to upgrade it, set the variables that it was installed with; to change the machine's role, run 'coracle uninstall' first"
+	elif has_service "$other"; then
+		die "the service $other is already installed: to upgrade it, leave out the command and CORACLE_URL; to change the machine's role, run 'coracle uninstall' first"
 	fi
 	UNIT=$SYSTEMD_DIR/$SERVICE.service
 	ENV_FILE=$UNIT.env
@@ -309,6 +321,179 @@ link_k3s_names() {
 	done
 }
 
+# --- the settings of earlier runs --------------------------------------------------------------------------------------
+
+# Prints one name for all spellings of a setting: its flag, its letter, its name in k3s and its variable.
+key_of() {
+	printf '%s\n' "${1%%=*}" | tr 'A-Z_' 'a-z-' | sed -E '
+		s/^-([cdlo])[^a-z].*/\1/; s/^-+//; s/^coracle-log$/log-filter/; s/^coracle-//
+		s/^(c|config-file)$/config/; s/^d$/data-dir/; s/^i$/node-ip/; s/^l$/log/; s/^(s|url)$/server/; s/^v+$/verbose/
+		s/^(o|kubeconfig-output)$/write-kubeconfig/; s/^kubeconfig-/write-&/; s/^etcd-snapshot/snapshot/; s/^etcd-s3/snapshot-s3/
+		s/^(t|cluster-secret|token-file)$/token/; s/^agent-token-file$/agent-token/'
+}
+
+# Prints a line for each flag: its key, and its quoted words. Each flag of a component has a key such as kubelet-arg:max-pods.
+flag_lines() { # arguments
+	while [ $# -gt 0 ]; do
+		key=$(key_of "$1") words=$(quote "$1") value=${1#*=}
+		case $1 in *-arg) [ $# = 1 ] || { shift && words=$words$(quote "$1") value=$1; } ;; esac
+		shift
+		while [ $# -gt 0 ]; do
+			case $1 in -[!0-9]*) break ;; esac
+			words=$words$(quote "$1")
+			shift
+		done
+		case $key in *-arg) key=$key:$(printf '%s' "$value" | sed 's/^-*//; s/[+= ].*//') ;; esac
+		printf '%s %s\n' "$(printf '%s' "$key" | tr -c 'a-z0-9:' -)" "$words"
+	done
+}
+words_of() { printf '%s\n' "$2" | sed -n "s/^$1 //p" | tr -d '\n'; } # pattern of keys, lines of flags
+is_among() { case " $2 " in *" $1 "*) true ;; *) false ;; esac; }     # word, words
+
+# Without a service manager the settings are in the data directory, which this run may not name. Prints their file.
+find_start_file() {
+	eval "set -- $(words_of data-dir "$GIVEN_FLAGS")"
+	folder=${CORACLE_DATA_DIR:-}
+	for word; do folder=${word#-*=} folder=${folder#-d}; done
+	[ -n "$folder" ] || folder=$(eval "show_config $ARGS" 2>/dev/null | sed -n '\|^data-dir=/var/lib/coracle$|d; s/^data-dir=//p')
+	[ -n "$folder" ] || [ ! -f "$START_LINK" ] || folder=$(dirname "$(dirname "$(readlink "$START_LINK")")")
+	for role in "$COMMAND" "${CHOSEN_COMMAND:-agent}"; do
+		file=${folder:-$DATA_DIR}/$role/start
+		if [ -f "$file" ]; then say "$file" && return; fi
+	done
+}
+
+# Sets SAVED_ARGS (quoted, with the command) and SAVED_VARIABLES. The files may have been edited, so nothing in them is run.
+read_saved() {
+	line='' SAVED_VARIABLES=''
+	if on_systemd; then
+		file=$UNIT
+		[ ! -f "$file" ] || line=$(sed -e ':a' -e '/\\$/{N;s/\\\n/ /;ba' -e '}' "$file" | sed -n 's/^ExecStart=[^ ]* //p' | sed 's/%%/%/g; s/\$\$/$/g; s/\\\\/\\/g')
+		[ ! -f "$ENV_FILE" ] || SAVED_VARIABLES=$(cat "$ENV_FILE")
+	elif on_openrc; then
+		file=/etc/init.d/$SERVICE
+		[ ! -f "$file" ] || line=$(split_words "$file" "$(sed -n 's/^command_args=//p' "$file")" escapes)
+		line=$(eval "printf '%s ' $line")
+		[ ! -f "/etc/conf.d/$SERVICE" ] || SAVED_VARIABLES=$(cat "/etc/conf.d/$SERVICE")
+	else
+		file=$(find_start_file)
+		[ -z "$file" ] || line="$(basename "${file%/start}") $(head -n1 "$file")" SAVED_VARIABLES=$(sed 1d "$file")
+	fi
+	SAVED_ARGS=$(split_words "$file" "$line" escapes)
+}
+
+# Prints what happens to a saved setting: replace, remove or keep.
+fate_of() { # key
+	if is_among "$1" "$GIVEN_KEYS" || is_among "${1%%:*}" "$GIVEN_KEYS"; then
+		say replace
+	elif is_among "$1" "$UNSET" || is_among "${1%%:*}" "$UNSET cluster-reset cluster-reset-restore-path"; then
+		say remove
+	# Without these the service would lose its cluster.
+	elif is "$RESET" && ! is_among "$1" "data-dir config server token agent-token"; then
+		say remove
+	else
+		say keep
+	fi
+}
+
+# Values are not printed, because they may be secret.
+report_fate() { # fate, name
+	case $1 in
+	keep) is_among "$2" "$KEPT" || KEPT="$KEPT $2" ;;
+	replace) say "replacing the earlier setting $2" ;;
+	remove) say "removing the earlier setting $2" ;;
+	esac
+}
+
+# Sets ARGS. A flag keeps its position, so that repeating it restarts nothing.
+merge_flags() { # lines of the saved flags
+	merged='' placed='' keeps_any=false
+	while read -r key words; do
+		[ -n "$key" ] || continue
+		SAVED_KEYS="$SAVED_KEYS $key ${key%%:*}" fate=$(fate_of "$key") label=--$key
+		# The token's file may have moved with the data directory, or have been deleted after the join. read_config finds it.
+		case $key:$words in "token:'--token-file' "*"/join-token'") eval "[ -s ${words#* } ]" || continue ;; esac
+		if [ "$fate" = keep ]; then
+			merged="$merged$words " keeps_any=true
+		elif [ "$fate" = replace ]; then
+			! is_among "$key" "$placed" || continue
+			merged=$merged$(words_of "$key" "$GIVEN_FLAGS") placed="$placed $key"
+			[ "$(words_of "$key" "$GIVEN_FLAGS")" != "$(words_of "$key" "$1")" ] || continue
+			case $key in
+			data-dir | disable | node-label | node-taint | tls-san) label=$(words_of "$key" "$1") ;;
+			token | agent-token) continue ;;
+			esac
+		fi
+		report_fate "$fate" "${label% }"
+	done <<-FLAGS
+	$1
+	FLAGS
+	is "$keeps_any" || return 0
+	while read -r key words; do
+		[ -z "$words" ] || is_among "$key" "$placed" || merged="$merged$words "
+	done <<-FLAGS
+	$GIVEN_FLAGS
+	FLAGS
+	ARGS=$merged
+}
+
+# Exports the saved variables that stay. Those that were added by hand, such as PATH, are not for this script: it only copies them.
+merge_variables() {
+	while read -r line; do
+		line=${line#export }
+		variable=${line%%=*}
+		case $variable in "$line" | '' | [0-9]* | *[!A-Za-z0-9_]*) continue ;; esac
+		value=${line#*=}
+		case $value in [\"\']*)
+			until words=$(split_words "$variable" "${line#*=}" escapes 2>/dev/null); do
+				IFS= read -r more || die "the saved variable $variable has a quote that is not closed; nothing was installed"
+				line=$(printf '%s\n%s.' "$line" "$more")
+				line=${line%.}
+			done
+			value=$(eval "printf %s $words")
+			;;
+		esac
+		key=$(key_of "$variable")
+		SAVED_KEYS="$SAVED_KEYS $key" fate=$(fate_of "$key")
+		if [ "$fate" = keep ]; then
+			case $variable in CORACLE_* | AWS_* | *_PROXY | *_proxy) export "$variable=$value" ;; esac
+			settings | grep -q "^$variable=" || ADDED_VARIABLES=$(printf '%s\n%s' "${ADDED_VARIABLES:-}" "$line")
+		elif [ "$(printenv "$variable")" = "$value" ]; then
+			continue
+		fi
+		report_fate "$fate" "$variable"
+	done <<-VARIABLES
+	$SAVED_VARIABLES
+	VARIABLES
+}
+
+# Adds the settings of the installed service that this run neither replaces nor removes.
+# shellcheck disable=SC2120 # `eval` sets the arguments.
+keep_earlier_settings() {
+	START_LINK=$BIN_DIR/.coracle${INSTALL_CORACLE_NAME:+-$INSTALL_CORACLE_NAME}.start
+	GIVEN_FLAGS=$(eval "flag_lines $ARGS") KEPT='' SAVED_KEYS=''
+	GIVEN_KEYS="${TOKEN:+token} ${AGENT_TOKEN:+agent-token} $(printf '%s\n' "$GIVEN_FLAGS" | cut -d' ' -f1 | tr '\n' ' ')"
+	# An empty variable is not set, except where that has a meaning (MAY_BE_EMPTY in src/cli/configuration/value.rs).
+	for variable in $(settings | sed -En 's/(_DISABLE|_HARD|_RESERVED|_POOL|_CRON)=""$/\1=x/; /=""$/d; s/=.*//p'); do
+		GIVEN_KEYS="$GIVEN_KEYS $(key_of "$variable")"
+	done
+	for key in $UNSET; do
+		! is_among "$key" "$GIVEN_KEYS" || die "--unset $key: an argument or a variable of this run also sets it; nothing was installed"
+	done
+	read_saved
+	eval "set -- $SAVED_ARGS"
+	case ${1:-} in server | agent) COMMAND=${CHOSEN_COMMAND:-$1} && shift ;; esac
+	merge_flags "$(flag_lines "$@")"
+	merge_variables
+	for key in $UNSET; do
+		is_among "$key" "$SAVED_KEYS" || say "warning: --unset $key: the service has no such setting"
+	done
+	[ -z "$KEPT" ] || say "keeping the earlier settings$KEPT (to remove one, add --unset NAME)"
+	# Earlier versions of this script saved secrets among them.
+	eval "read_arguments $ARGS"
+	DATA_DIR=${CORACLE_DATA_DIR:-$DATA_DIR}
+}
+
 # --- settings and machine ----------------------------------------------------------------------------------------------
 
 # Who only installs may prepare an image for another machine, or write the configuration later.
@@ -331,7 +516,7 @@ read_config() {
 	if has_command "$CANDIDATE" show-config; then
 		CONFIG=$(eval "show_config $ARGS") || refuse "the settings are invalid (see the errors above)"
 	fi
-	printf '%s\n' "$CONFIG" | sed -n 's/^unsupported=/warning: ignoring /p'
+	printf '%s\n' "$CONFIG" | sed -n 's/^unsupported=/warning: ignoring /p; s/^doubtful=/warning: /p'
 	DATA_DIR=$(shown data-dir "$DATA_DIR")
 	KUBECONFIG_FILE=$(shown write-kubeconfig "$KUBECONFIG_FILE")
 	PORT=$(shown https-listen-port "$PORT")
@@ -352,7 +537,7 @@ read_config() {
 		esac
 	fi
 	# The file that an earlier run wrote does for an upgrade.
-	if [ -n "$TOKEN" ] || { ! is "$has_token" && [ -s "$TOKEN_FILE" ]; }; then
+	if [ -n "$TOKEN" ] || { ! is "$has_token" && [ -s "$TOKEN_FILE" ] && ! is_among token "$UNSET"; }; then
 		ARGS="$ARGS$(quote --token-file "$TOKEN_FILE")"
 	fi
 	[ -z "$AGENT_TOKEN" ] || ARGS="$ARGS$(quote --agent-token-file "$AGENT_TOKEN_FILE")"
@@ -626,6 +811,7 @@ settings() {
 		aws_variables
 		env | grep -E '^(CORACLE_[A-Z0-9_]+|(CONTAINERD_)?((NO|HTTP|HTTPS|ALL)_PROXY|(no|http|https|all)_proxy))=' || true
 	} | sort | sed 's/[\\"`$]/\\&/g; s/=/="/; s/$/"/'
+	[ -z "${ADDED_VARIABLES:-}" ] || printf '%s\n' "${ADDED_VARIABLES#?}"
 }
 
 write_token() { # file token
@@ -818,6 +1004,11 @@ start_detached() {
 	$ARGS
 	$(settings)
 	START
+	if [ "$DATA_DIR" = /var/lib/coracle ]; then
+		rm -f "$START_LINK" 2>/dev/null || true
+	elif is "${INSTALL_CORACLE_BIN_DIR_READ_ONLY:-}" || ! ln -sf "$(readlink -f "$DATA_DIR")/$COMMAND/start" "$START_LINK" 2>/dev/null; then
+		say "warning: $BIN_DIR is read-only, so give this script the data directory in every run"
+	fi
 	if pid=$(running); then
 		if ! is "$CHANGED" && ! outdated "$pid"; then
 			say "the $COMMAND is already running (pid $pid); nothing has changed"
@@ -836,6 +1027,8 @@ start_service() {
 	is "${INSTALL_CORACLE_FORCE_RESTART:-}" && CHANGED=true
 	# They may be in the shell for another purpose.
 	aws_variables | sort | sed 's/\([^=]*\).*/saving \1 for the service/'
+	# The next run would use the file again.
+	! is_among token "$UNSET" || rm -f "$TOKEN_FILE"
 	write_token "$TOKEN_FILE" "$TOKEN"
 	write_token "$AGENT_TOKEN_FILE" "$AGENT_TOKEN"
 	if is "${INSTALL_CORACLE_SKIP_ENABLE:-}"; then
@@ -1044,21 +1237,19 @@ keep_s3_secret() { # flag, value
 	export "CORACLE_SNAPSHOT_$secret=$2"
 }
 
-main() {
-	QUICKSTART=false CHANGED=false
-	adopt_k3s_variables
+# Takes the secrets and this script's own flags out of the environment and the arguments, and sets ARGS to the rest.
+read_arguments() {
 	# shellcheck disable=SC2031
-	TOKEN=${CORACLE_TOKEN:-} AGENT_TOKEN=${CORACLE_AGENT_TOKEN:-} HAS_TOKEN_FILE=${CORACLE_TOKEN_FILE:-} flag=
+	TOKEN=${CORACLE_TOKEN:-$TOKEN} AGENT_TOKEN=${CORACLE_AGENT_TOKEN:-$AGENT_TOKEN} HAS_TOKEN_FILE=${CORACLE_TOKEN_FILE:-}
 	# From here on they are in no service's environment and no list of processes.
 	unset CORACLE_TOKEN CORACLE_AGENT_TOKEN
-	first=$(split_words "${INSTALL_CORACLE_EXEC:-}")
-	eval "set -- $first $(quote "$@")"
-	rest=
+	rest='' flag=''
 	for arg; do
 		if [ -n "$flag" ]; then
 			case $flag in
 			--token) TOKEN=$arg ;;
 			--agent-token) AGENT_TOKEN=$arg ;;
+			--unset) UNSET="$UNSET $(key_of "$arg")" ;;
 			*) keep_s3_secret "$flag" "$arg" ;;
 			esac
 			flag=
@@ -1067,13 +1258,15 @@ main() {
 		case $arg in
 		--token | -t | --cluster-secret) flag=--token ;;
 		--token=* | --cluster-secret=*) TOKEN=${arg#*=} ;;
-		--agent-token) flag=$arg ;;
+		--agent-token | --unset) flag=$arg ;;
 		--agent-token=*) AGENT_TOKEN=${arg#*=} ;;
 		--etcd-s3-secret-key | --etcd-s3-session-token | --snapshot-s3-secret-key | --snapshot-s3-session-token) flag=$arg ;;
 		--etcd-s3-secret-key=* | --etcd-s3-session-token=* | --snapshot-s3-secret-key=* | --snapshot-s3-session-token=*)
 			keep_s3_secret "${arg%%=*}" "${arg#*=}"
 			;;
 		-t?*) TOKEN=${arg#-t} TOKEN=${TOKEN#=} ;;
+		--unset=*) UNSET="$UNSET $(key_of "${arg#*=}")" ;;
+		--reset-settings) RESET=true ;;
 		--quickstart) QUICKSTART=true ;;
 		-h | --help)
 			[ -f "$0" ] || die "--help is not available when the script is piped; read the comment at the top of the script"
@@ -1082,23 +1275,29 @@ main() {
 			;;
 		*)
 			one_line "the argument ${arg%%[!A-Za-z0-9-]*}" "$arg"
-			rest="$rest $(quote "$arg")"
+			rest=$rest$(quote "$arg")
 			;;
 		esac
 	done
-	eval "set -- $rest"
+	ARGS=$rest
 	[ -z "$flag" ] || die "$flag requires a value"
 	case " $rest" in *" '--token-file"*)
 		[ -z "$TOKEN" ] || die "both a token and --token-file are set: use only one"
 		HAS_TOKEN_FILE=true
 		;;
 	esac
+}
+
+main() {
+	QUICKSTART=false CHANGED=false RESET=false UNSET='' TOKEN='' AGENT_TOKEN='' ADDED_VARIABLES=''
+	adopt_k3s_variables
+	first=$(split_words INSTALL_CORACLE_EXEC "${INSTALL_CORACLE_EXEC:-}")
+	eval "read_arguments $first $(quote "$@")"
+	eval "set -- $ARGS"
 	check_machine
 	refuse_package
 	choose_release
 	choose "$@"
-	# An agent has no use for it, and a variable may be set for all machines.
-	[ "$COMMAND" = server ] || AGENT_TOKEN=
 	if is "$QUICKSTART"; then
 		[ "$COMMAND" = server ] || die "--quickstart works only for a server, not for an agent"
 		[ -n "$EXAMPLE" ] || [ -f "$HERE/examples/web.yaml" ] ||
@@ -1108,6 +1307,9 @@ main() {
 	choose_folder
 	get_binary
 	! as_k3s || link_k3s_directories
+	keep_earlier_settings
+	# An agent has no use for it, and a variable may be set for all machines.
+	[ "$COMMAND" = server ] || AGENT_TOKEN=
 	read_config
 	! as_k3s || refuse_k3s "$DATA_DIR/server/cred" "$DATA_DIR/agent/client-ca.crt"
 	point_to_migration

@@ -174,6 +174,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
             remove(coracle_migrate::switch::journal::DIRECTORY.as_ref(), &mut errors);
         }
     }
+    remove_start_links(layout.binary, &data_dir, &mut errors);
     match layout.package.as_ref().map(Package::remove_command) {
         Some(Some(command)) if whole => println!("the binary and the services belong to a package: run `{command}`"),
         None if whole => {
@@ -201,6 +202,17 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         super::terminal::print_error(error);
     }
     Ok(ExitCode::FAILURE)
+}
+
+/// Without a service manager, install.sh finds the saved settings in a custom data directory by a link beside the binary.
+fn remove_start_links(binary: &Path, data_dir: &Path, errors: &mut Vec<String>) {
+    for entry in binary.parent().into_iter().flat_map(std::fs::read_dir).flatten().flatten() {
+        let link = entry.path();
+        let is_of_installer = entry.file_name().as_encoded_bytes().starts_with(b".coracle");
+        if is_of_installer && !link.exists() && link.read_link().is_ok_and(|target| target.starts_with(data_dir)) {
+            remove(&link, errors);
+        }
+    }
 }
 
 fn is_own_link(link: &Path) -> bool {

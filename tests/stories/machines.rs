@@ -145,3 +145,48 @@ fn openrc_gets_a_service_with_the_same_arguments_and_environment() {
     let output = install(&machine, &between(before, after), &settings, &["--tls-san=it's $(x)"]).unwrap();
     assert!(output.ends_with("add coracle default\n[server][--tls-san=it's $(x)]$n \"1\""), "{output}");
 }
+
+#[test]
+fn the_installer_keeps_earlier_settings_until_they_are_replaced_or_unset() {
+    let machine = Machine::new();
+    machine.publish_file(b"#!/bin/true\n");
+    let install = |settings: &[(&str, &str)], args: &[&str]| {
+        let shell = [&SYSTEMD[..], &["dash"]].concat();
+        machine.install(&shell, &[&SERVICE_ONLY[..], settings].concat(), args).unwrap();
+        let read = |name: &str| std::fs::read_to_string(machine.path("systemd").join(name)).unwrap();
+        let unit = read("coracle-agent.service");
+        let flags = unit.lines().find_map(|line| line.split_once("/coracle agent ")).unwrap().1;
+        (flags.trim_end().to_owned(), read("coracle-agent.service.env"))
+    };
+    let server = "--server=https://127.0.0.1:6443";
+    let odd = r#"--node-label=it's "$a" \n %h `b`"#;
+    let first = install(
+        &[("CORACLE_NODE_NAME", odd)],
+        &["agent", server, odd, "-i", "127.0.0.2", "--kubelet-arg", "--max-pods=9", "--kubelet-arg=v=1"],
+    );
+    assert_eq!(install(&[], &[]), first);
+    assert_eq!(install(&[("CORACLE_NODE_NAME", "")], &[odd]), first);
+
+    let changes = ["--unset", "node-label", "--kubelet-arg=v=2", "--node-name=b"];
+    let (flags, variables) = install(&[("CORACLE_NODE_IP", "127.0.0.3")], &changes);
+    assert_eq!(flags, format!("'{server}' '--kubelet-arg' '--max-pods=9' '--kubelet-arg=v=2' '--node-name=b'"));
+    assert!(!variables.contains("CORACLE_NODE_NAME"), "{variables}");
+
+    let (flags, variables) = install(&[], &["--reset-settings", server]);
+    assert_eq!(flags, format!("'{server}'"));
+    assert!(!variables.contains("CORACLE_NODE_IP"), "{variables}");
+}
+
+#[test]
+fn without_a_service_manager_the_installer_finds_the_earlier_data_directory() {
+    let machine = Machine::new();
+    // It prints its flags as `show-config` does.
+    machine.publish_file(b"#!/bin/sh\nfor word; do echo \"${word#--}\"; done\n");
+    // A run that lost the directory must not write into the host's.
+    let shell = between("mount -t tmpfs t /var/lib; unset CORACLE_DATA_DIR", ":");
+    let data_dir = format!("--data-dir={}", machine.path("data").display());
+    install(&machine, &shell, &[], &[&data_dir, "--audit"]).unwrap();
+    install(&machine, &shell, &[], &["--tls-san=a"]).unwrap();
+    let start = std::fs::read_to_string(machine.path("data/server/start")).unwrap();
+    assert!(start.starts_with(&format!("'{data_dir}' '--audit' '--tls-san=a' \n")), "{start}");
+}
