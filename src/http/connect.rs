@@ -24,6 +24,7 @@ use url::Url;
 use crate::addresses::host_and_port;
 use crate::client::{self, Http1Options};
 use crate::io::{Io, Transport};
+use crate::progress::Progress;
 use crate::proxy::{Protocol, Proxies, Proxy};
 use crate::tls::{self, HandshakeError};
 
@@ -70,13 +71,23 @@ pub struct Connector {
     /// Replaces the URL's host in the TLS handshake with the server.
     pub(crate) server_name: Option<ServerName<'static>>,
     timeout: Duration,
+    /// Measures the latest connection. A pool uses a new one for each.
+    progress: Progress,
 }
 
 impl Connector {
     /// As in Go, `tls` also applies to an `https://` proxy.
     pub fn new(resolver: Arc<dyn Resolve>, proxies: Arc<Proxies>, tls: Arc<ClientConfig>) -> Self {
         let direct = tcp(resolver);
-        Self { to_proxy: direct.clone(), direct, proxies, tls, server_name: None, timeout: CONNECT_TIMEOUT }
+        Self {
+            to_proxy: direct.clone(),
+            direct,
+            proxies,
+            tls,
+            server_name: None,
+            timeout: CONNECT_TIMEOUT,
+            progress: Progress::default(),
+        }
     }
 
     /// Resolves the names of servers, but not those of proxies, with a resolver that withholds forbidden addresses.
@@ -102,17 +113,19 @@ impl Connector {
         Box::pin(async move { tokio::time::timeout(self.timeout, opening).await.unwrap_or(Err(ConnectError::Timeout)) })
     }
 
-    async fn connect(self, uri: Uri) -> Result<Transport, ConnectError> {
+    async fn connect(mut self, uri: Uri) -> Result<Transport, ConnectError> {
+        self.progress = Progress::default();
+        let progress = Some(self.progress.clone());
         let url = Url::parse(&uri.to_string()).map_err(failed)?;
         let (target, mut peer) = (host_and_port(&url), None);
         let mut io: Io = match self.proxies.find(&url).map_err(failed)? {
             None => {
                 let tcp = dial(&self.direct, &target).await?;
                 peer = tcp.peer_addr().ok().map(|address| address.ip());
-                tcp
+                self.progress.attach(tcp)
             }
             Some(proxy) if proxy.forwards(&url) => {
-                return Ok(Transport { forwarded: true, ..Transport::new(self.open_proxy(proxy).await?) });
+                return Ok(Transport { forwarded: true, progress, ..Transport::new(self.open_proxy(proxy).await?) });
             }
             Some(proxy) => self.tunnel(proxy, &target).await?,
         };
@@ -120,12 +133,12 @@ impl Connector {
             let name = self.server_name.clone().map_or_else(|| server_name(&target), Ok)?;
             io = self.handshake(io, name).await?;
         }
-        Ok(Transport { peer, ..Transport::new(io) })
+        Ok(Transport { peer, progress, ..Transport::new(io) })
     }
 
     async fn open_proxy(&self, proxy: &Proxy) -> Result<Io, ConnectError> {
         let of_proxy = |error| ConnectError::Proxy(Box::new(error));
-        let io: Io = dial(&self.to_proxy, &proxy.address).await.map_err(of_proxy)?;
+        let io = self.progress.attach(dial(&self.to_proxy, &proxy.address).await.map_err(of_proxy)?);
         if proxy.protocol != Protocol::Https {
             return Ok(io);
         }
@@ -137,7 +150,7 @@ impl Connector {
         if let Some(credentials) = &proxy.credentials {
             socks = socks.with_auth(credentials.username.clone(), credentials.secret.clone());
         }
-        Ok(Box::new(socks.oneshot(tcp_uri(target)?).await.map_err(failed)?.into_inner()))
+        Ok(self.progress.attach(socks.oneshot(tcp_uri(target)?).await.map_err(failed)?.into_inner()))
     }
 
     async fn handshake(&self, io: Io, name: ServerName<'static>) -> Result<Io, ConnectError> {
@@ -211,8 +224,8 @@ fn tcp_uri(address: &str) -> Result<Uri, ConnectError> {
     format!("http://{address}").parse().map_err(failed::<http::uri::InvalidUri>)
 }
 
-async fn dial(tcp: &HttpConnector<Names>, address: &str) -> Result<Box<TcpStream>, ConnectError> {
-    Ok(Box::new(tcp.clone().oneshot(tcp_uri(address)?).await.map_err(failed)?.into_inner()))
+async fn dial(tcp: &HttpConnector<Names>, address: &str) -> Result<TcpStream, ConnectError> {
+    Ok(tcp.clone().oneshot(tcp_uri(address)?).await.map_err(failed)?.into_inner())
 }
 
 /// `CONNECT`. hyper-util's own tunnel does not report the status of a refusal.

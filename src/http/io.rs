@@ -10,6 +10,7 @@ use hyper_util::client::legacy::connect::{Connected, Connection};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::connect::Peer;
+use crate::progress::Progress;
 
 /// A byte stream in both directions.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -38,17 +39,18 @@ pub(crate) struct Transport {
     /// It ends at a proxy that forwards plain requests, which therefore carry whole URLs.
     pub forwarded: bool,
     pub peer: Option<IpAddr>,
+    pub progress: Option<Progress>,
 }
 
 impl Transport {
     pub(crate) fn new(io: Io) -> Self {
-        Self { io, unread: Bytes::new(), forwarded: false, peer: None }
+        Self { io, unread: Bytes::new(), forwarded: false, peer: None, progress: None }
     }
 }
 
 impl Connection for Transport {
     fn connected(&self) -> Connected {
-        Connected::new().proxy(self.forwarded).extra(Peer(self.peer))
+        Connected::new().proxy(self.forwarded).extra(Peer(self.peer)).extra(self.progress.clone().unwrap_or_default())
     }
 }
 

@@ -9,6 +9,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `io`, `executor` | the stream and the executor of every connection |
+//! | [`progress`] | deadlines that follow a connection's round trip and progress |
 //! | [`tls`] | handshakes, and trust in servers outside the cluster's own PKI |
 //! | [`listener`], [`places`] | the accept loop, and which connections are kept at the limit |
 //! | [`server`] | the server side of one connection |
@@ -31,6 +32,7 @@ pub mod kubeconfig_file;
 pub mod listener;
 pub mod places;
 pub mod pool;
+pub mod progress;
 pub mod proxy;
 pub mod server;
 #[cfg(any(test, feature = "testing"))]

@@ -12,11 +12,13 @@ use http::header::{PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderValue, Request, Response};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::TokioTimer;
 use url::Url;
 
 use crate::Executor;
 use crate::connect::{AGENT, ConnectError, Connector, PoolConnector};
+use crate::progress::Progress;
 use crate::proxy::Proxies;
 use crate::tls::HandshakeError;
 
@@ -118,4 +120,21 @@ impl HttpClient {
             })
         })
     }
+}
+
+/// Returns when `request` has had no connection of an [`HttpClient`] for `limit`, or when that has [stalled](Progress::stalled).
+pub fn stalled(request: &mut Request<Body>, limit: Duration) -> BoxFuture<'static, ()> {
+    let mut captured = capture_connection(request);
+    Box::pin(async move {
+        let connected = async {
+            let mut extras = http::Extensions::new();
+            if let Some(connection) = &*captured.wait_for_connection_metadata().await {
+                connection.get_extras(&mut extras);
+            }
+            extras.remove::<Progress>().unwrap_or_default()
+        };
+        if let Ok(progress) = tokio::time::timeout(limit, connected).await {
+            progress.stalled(limit).await;
+        }
+    })
 }
