@@ -58,7 +58,7 @@ const FLAGS: &[Flag] = flags! {
     Some(Key::Sse), "-sse", "TYPE", "Server-side encryption to request from S3: AES256, aws:kms or aws:kms:dsse (default: that of the bucket)";
     Some(Key::SseKmsKeyId), "-sse-kms-key-id", "KEY", "ID or ARN of the KMS key for server-side encryption in S3; implies aws:kms";
     Some(Key::StorageClass), "-storage-class", "CLASS", "Storage class of the copies in S3, such as STANDARD_IA (default: that of the bucket)";
-    Some(Key::Timeout), "-timeout", "TIME", "Timeout of each S3 request, which carries at most 5 MiB (default: 5m)";
+    Some(Key::Timeout), "-timeout", "TIME", "Time for which an S3 request may make no progress (default: 5m)";
     Some(Key::Retention), "-retention", "N", "Number of each server's scheduled snapshots to keep in S3; 0 keeps all (default: --snapshot-retention)";
 };
 

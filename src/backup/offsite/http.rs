@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_http::pool::{HttpClient, SendError, SendErrorKind};
+use coracle_apimachinery::body::Body;
+use coracle_http::pool::{self, HttpClient, SendError, SendErrorKind};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use object_store::ClientOptions;
 use object_store::client::{HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService};
@@ -41,11 +42,7 @@ impl HttpConnector for Transport {
 #[async_trait::async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        tokio::time::timeout(self.timeout, self.exchange(request)).await.unwrap_or_else(|_| {
-            let text =
-                format!("the request took more than {:?}; on a slow link, raise snapshot-s3-timeout", self.timeout);
-            Err(error(HttpErrorKind::Timeout, text))
-        })
+        self.exchange(request).await
     }
 }
 
@@ -89,7 +86,19 @@ impl Transport {
             signed
                 .map_err(|cause| error(HttpErrorKind::Unknown, format!("sign the request: {}", cause.root_cause())))?;
         }
-        let request = http::Request::from_parts(request, content.into());
+        let mut request = http::Request::from_parts(request, Body::from(content));
+        let stalled = pool::stalled(&mut request, self.timeout);
+        tokio::select! {
+            response = self.transfer(request) => response,
+            () = stalled => {
+                let timeout = self.timeout;
+                let text = format!("the request made no progress for {timeout:?}; for a slow service, raise snapshot-s3-timeout");
+                Err(error(HttpErrorKind::Timeout, text))
+            }
+        }
+    }
+
+    async fn transfer(&self, request: http::Request<Body>) -> Result<(http::response::Parts, Bytes), HttpError> {
         let (parts, body) = self.client.send(request).await.map_err(send_error)?.into_parts();
         match Limited::new(body, MAX_RESPONSE).collect().await {
             Ok(body) => Ok((parts, body.to_bytes())),
