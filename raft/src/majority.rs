@@ -21,6 +21,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than it takes to detect a loss.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(8);
+/// The candidate and a voter each write the vote, its confirmation and the first entry.
+const ELECTION_WRITES: u32 = 6;
 
 pub(crate) struct Majority {
     pub rounds: Rounds,
@@ -60,7 +62,8 @@ impl Majority {
             }
             false
         };
-        tokio::time::timeout(CONFIRM_TIMEOUT, probes).await.unwrap_or(false)
+        let limit = CONFIRM_TIMEOUT + self.rounds.peers.slack_with_writes(ELECTION_WRITES);
+        tokio::time::timeout(limit, probes).await.unwrap_or(false)
     }
 
     /// Keeps [`Majority::holds`] current. A sole voter has no timer.
@@ -73,7 +76,12 @@ impl Majority {
                     return;
                 }
             }
-            if tokio::time::timeout(LOSS_TIMEOUT + self.rounds.peers.slack(), self.seen()).await.is_err() {
+            let is_lost = tokio::select! {
+                biased;
+                () = self.seen() => false,
+                () = self.overdue() => true,
+            };
+            if is_lost {
                 tracing::warn!("no majority of the servers is reachable");
                 *self.lost.lock() = Some(Instant::now());
                 self.seen().await;
@@ -81,6 +89,16 @@ impl Majority {
                 tracing::info!("a majority of the servers is reachable");
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Returns when an election would be over. Slow disks count only while enough voters are in contact to hold one.
+    async fn overdue(&self) {
+        let peers = &self.rounds.peers;
+        let begun = tokio::time::Instant::now();
+        tokio::time::sleep(LOSS_TIMEOUT + peers.slack()).await;
+        while self.reaches_voters() && begun.elapsed() < LOSS_TIMEOUT + peers.slack_with_writes(ELECTION_WRITES) {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -101,10 +119,15 @@ impl Majority {
             return true;
         }
         let peers = &self.rounds.peers;
+        self.reaches_voters() && self.contacts.has_leader_besides(peers.identity.id, peers.slack())
+    }
+
+    fn reaches_voters(&self) -> bool {
+        let peers = &self.rounds.peers;
         let own = peers.identity.id;
         let metrics = self.rounds.raft.server_metrics();
         let voters: Vec<u64> = metrics.borrow_watched().membership_config.voter_ids().collect();
         let reached = voters.iter().filter(|id| **id == own || peers.is_reachable(**id)).count();
-        reached * 2 > voters.len() && self.contacts.has_leader_besides(own, peers.slack())
+        reached * 2 > voters.len()
     }
 }

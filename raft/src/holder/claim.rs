@@ -22,10 +22,10 @@ use crate::peers::{Peers, SUPERSEDED};
 
 /// The only request that needs no handshake.
 pub(crate) const PATH: &str = "/holder/claim";
-/// Bounds the delay that an unreachable address causes.
+/// Bounds the delay that a member causes that accepts connections but hangs.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Includes a sync.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Includes three syncs. Only members that have just responded are awaited for so long.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Further polls, of the addresses that responses name.
 const MAX_REFERRALS: usize = 2;
 
@@ -144,15 +144,15 @@ impl Round {
         let request = Request { cluster, process, holder: self.own.clone(), tenure };
         let body = serde_json::to_vec(&request).unwrap_or_default();
         let timeout = if tenure.is_some() { RECORD_TIMEOUT } else { POLL_TIMEOUT };
-        let calls = targets.iter().map(|to| tokio::time::timeout(timeout, link::call_once(peers, to, PATH, &body)));
+        let calls = targets.iter().map(|to| link::call_once(peers, to, PATH, &body, timeout));
         let results = join_all(calls).await;
         for (target, result) in targets.into_iter().zip(results) {
             let is_own = target.id == self.own.peer.id;
-            match result.map(|result| result.map(|bytes| serde_json::from_slice::<Response>(&bytes))) {
-                Ok(Ok(Ok(response))) if is_own && response.holder.state == HolderState::Active => {
+            match result.map(|bytes| serde_json::from_slice::<Response>(&bytes)) {
+                Ok(Ok(response)) if is_own && response.holder.state == HolderState::Active => {
                     self.original = Some(target.address);
                 }
-                Ok(Ok(Ok(response))) if !is_own && !is_copy(&response.holder) => {
+                Ok(Ok(response)) if !is_own && !is_copy(&response.holder) => {
                     if response.roster.index > self.roster.index {
                         self.roster = response.roster.clone();
                     }
@@ -160,7 +160,7 @@ impl Round {
                     peers.suggest(target.id, &target.address);
                     self.responses.push((target, Some(response)));
                 }
-                Ok(Err(CallError::Refused { status, .. })) => match status {
+                Err(CallError::Refused { status, .. }) => match status {
                     SUPERSEDED | StatusCode::PRECONDITION_REQUIRED if is_own => self.original = Some(target.address),
                     SUPERSEDED => self.superseded = true,
                     StatusCode::PRECONDITION_REQUIRED => self.responses.push((target, None)),

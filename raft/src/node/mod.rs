@@ -282,6 +282,11 @@ impl Node {
         self.inner.peers.slack()
     }
 
+    /// What a slow network and slow disks add to a write, which may have to wait for the one before it.
+    pub fn write_slack(&self) -> Duration {
+        self.inner.peers.slack_with_writes(2)
+    }
+
     /// Hands leadership over, if this member leads and another can take it; returns when it is done, or after two
     /// seconds and the slack. True when this member doesn't lead then.
     pub async fn transfer_leadership(&self) -> bool {

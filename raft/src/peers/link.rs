@@ -209,10 +209,24 @@ async fn greet(peer: u64, peers: &Peers, stream: Io) -> Result<Connection, CallE
     Ok(connection)
 }
 
-/// One request on a connection of its own, without a handshake.
-pub(crate) async fn call_once(peers: &Peers, to: &Peer, path: &str, body: &[u8]) -> Result<Bytes, CallError> {
+/// One request on a connection of its own, without a handshake. On a fast link, the response may take `limit`.
+pub(crate) async fn call_once(
+    peers: &Peers,
+    to: &Peer,
+    path: &str,
+    body: &[u8],
+    limit: Duration,
+) -> Result<Bytes, CallError> {
+    let begun = Instant::now();
     let stream = peers.dial_at(to).await.map_err(|e| not_sent(&e))?;
-    let (_connection, response) = open(stream, peers.holders.epoch(), path, body.to_vec()).await?;
+    // TCP and TLS have taken one round trip each.
+    let limit = limit + coracle_http::progress::slack(begun.elapsed() / 2);
+    let response = tokio::time::timeout(limit, exchange(stream, peers.holders.epoch(), path, body)).await;
+    response.map_err(|_| CallError::Lost("timed out".to_owned()))?
+}
+
+async fn exchange(stream: Io, epoch: u64, path: &str, body: &[u8]) -> Result<Bytes, CallError> {
+    let (_connection, response) = open(stream, epoch, path, body.to_vec()).await?;
     if response.status().is_success() {
         return read_all(response.into_body()).await.map_err(|error| CallError::Lost(error.to_string()));
     }

@@ -93,6 +93,7 @@ impl StateHashes {
             return self.respond(request).await;
         }
         let timeout = if matches!(request, Request::Hash { .. }) { HASH_TIMEOUT } else { REQUEST_TIMEOUT };
+        let timeout = timeout + coracle_http::progress::slack(self.peers.latency(id).unwrap_or_default().round_trip);
         let body = serde_json::to_vec(request).unwrap_or_default();
         match tokio::time::timeout(timeout, self.peers.call(id, PATH, body.into())).await {
             Ok(Ok(body)) => serde_json::from_slice(&body).unwrap_or_else(unavailable),
