@@ -1,6 +1,7 @@
 //! Keeps the Node object and its lease current: registration, a lease every ten seconds, status when the API does not
 //! hold what is so (it has changed, or others have written over it) or every five minutes.
 
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -27,6 +28,8 @@ use crate::context::Context;
 use crate::lifecycle::observed::api_time;
 
 const LEASE_PERIOD: Duration = Duration::from_secs(10);
+/// A renewal whose response waits behind data is given up in time for the next one.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(25);
 const LEASE_SECONDS: i32 = 40;
 const STATUS_PERIOD: Duration = Duration::from_secs(300);
 /// Intervals at which the runtime is polled while the node is not ready.
@@ -97,7 +100,7 @@ impl NodeSync {
                     Ok(()) if is_true(&self.status.conditions, "Ready") => {
                         retry.reset();
                         not_ready.reset();
-                        LEASE_PERIOD
+                        self.until_renewal()
                     }
                     Ok(()) => not_ready.delay(),
                     Err(error) if error.is_not_found() => {
@@ -141,6 +144,14 @@ impl NodeSync {
             Finding::blocking(format!("the node cannot register: {error}"), remedy)
         });
         self.context.config.findings.set(Code::NodeRegistrationRefused, refusal);
+    }
+
+    /// The time that a slow turn has taken is part of the period.
+    fn until_renewal(&self) -> Duration {
+        match self.lease_at {
+            Some(at) if !self.context.fence.is_renewing() => LEASE_PERIOD.saturating_sub(at.elapsed()),
+            _ => LEASE_PERIOD,
+        }
     }
 
     fn path(&self) -> String {
@@ -194,12 +205,20 @@ impl NodeSync {
 
     async fn turn(&mut self) -> Result<(), ApiError> {
         let now = Instant::now();
-        let age = |at: Option<Instant>| at.map(|at| now.duration_since(at));
-        let is_due = age(self.lease_at).is_none_or(|age| age + Duration::from_secs(1) >= LEASE_PERIOD);
+        let is_due = self.lease_at.is_none_or(|at| now - at + Duration::from_secs(1) >= LEASE_PERIOD);
         if is_due && !self.context.fence.is_renewing() {
-            self.renew().await?;
+            tokio::time::timeout(RENEWAL_TIMEOUT, self.renew()).await.unwrap_or(Ok(()))?;
             self.lease_at = Some(now);
         }
+        // They begin only now, because two renewals at once conflict with each other.
+        let renewals = Box::pin(keep_renewing(self.context.clone()));
+        tokio::select! {
+            outcome = self.report(now) => outcome,
+            never = renewals => match never {},
+        }
+    }
+
+    async fn report(&mut self, now: Instant) -> Result<(), ApiError> {
         // The node life cycle controller sets conditions to Unknown while no lease arrives: only the API knows.
         let held: Node = self.context.api.get(&self.path()).await?;
         self.uid = held.metadata.uid.clone().unwrap_or_default();
@@ -208,7 +227,7 @@ impl NodeSync {
         self.read_swap();
         let mut wanted = self.wanted().await.status.unwrap_or_default();
         cloud::leave_addresses(&self.context.config, &held, &mut wanted);
-        let due = age(self.written_at).is_none_or(|age| age >= STATUS_PERIOD);
+        let due = self.written_at.is_none_or(|at| now - at >= STATUS_PERIOD);
         let mut refusal = None;
         if due || !super::says(&self.status, &wanted) {
             match self.write(wanted).await {
@@ -315,5 +334,19 @@ impl NodeSync {
         };
         let _: IgnoredAny = self.context.api.create(collection, &lease).await?;
         Ok(())
+    }
+}
+
+/// Renews the lease during a turn whose requests wait behind data, or for a slow disk.
+async fn keep_renewing(context: Arc<Context>) -> Infallible {
+    let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + LEASE_PERIOD, LEASE_PERIOD);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        if !context.fence.is_renewing()
+            && let Ok(Err(error)) = tokio::time::timeout(RENEWAL_TIMEOUT, super::lease::renew(&context)).await
+        {
+            tracing::debug!(%error, "failed to renew the lease");
+        }
     }
 }
