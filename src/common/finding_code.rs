@@ -223,6 +223,7 @@ codes! {
         ServerBehind "server-behind",
         ServerDiskSlow "server-disk-slow",
         ServerLinkSlow "server-link-slow",
+        NodeLinkSlow "node-link-slow",
         ServerCatchingUp "server-catching-up",
         ServerAddress "server-address",
         ServerWithoutAddress "server-without-address",

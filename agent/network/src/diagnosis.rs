@@ -41,6 +41,7 @@ const INGRESS_FILE: &str = "probes-ingress.json";
 const WEB_PORTS: [u16; 2] = [80, 443];
 /// A probe is retried for so long.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1800);
+/// Each further attempt has twice the time of the one before it, because the API may be far away.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A failure so soon after the start of the network counts only if it outlasts this time.
@@ -247,7 +248,8 @@ impl Setup {
             std::thread::scope(|scope| {
                 let start = |(target, to): &(Target, SocketAddr)| {
                     let (target, to) = (target.clone(), *to);
-                    std::thread::Builder::new().spawn_scoped(scope, move || retry(|| self.attempt(&target, to)))
+                    std::thread::Builder::new()
+                        .spawn_scoped(scope, move || retry(|limit| self.attempt(&target, to, limit)))
                 };
                 let threads: Vec<_> = targets.iter().map(start).collect::<io::Result<_>>()?;
                 let answers = probe_peers(&peers);
@@ -277,16 +279,16 @@ impl Setup {
         let service = self.api_service.map(|ip| (Target::Service, SocketAddr::new(ip, API_SERVICE_PORT)));
         let dns = self.cluster_dns.iter().map(|ip| (Target::Dns, SocketAddr::new(*ip, crate::dns::PORT)));
         let failures = service.into_iter().chain(dns).filter_map(|(target, to)| {
-            let error = retry(|| self.attempt(&target, to)).err()?;
+            let error = retry(|limit| self.attempt(&target, to, limit)).err()?;
             let failure = self.explain(target, to, &error, &Firewalls::default());
             Some(Failure { what: failure.what.trim_start_matches("a pod on ").to_owned(), ..failure })
         });
         failures.collect()
     }
 
-    fn attempt(&self, target: &Target, to: SocketAddr) -> io::Result<()> {
+    fn attempt(&self, target: &Target, to: SocketAddr, limit: Duration) -> io::Result<()> {
         if *target != Target::Dns {
-            return TcpStream::connect_timeout(&to, ATTEMPT_TIMEOUT).map(drop);
+            return TcpStream::connect_timeout(&to, limit).map(drop);
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let query = crate::dns::relay::check(to.ip(), &self.cluster_domain);
@@ -481,13 +483,15 @@ fn probe_peers(peers: &[Peer]) -> Vec<Answers> {
     first.into_iter().zip(probe::probe(peers)).map(either).collect()
 }
 
-fn retry(attempt: impl Fn() -> io::Result<()>) -> io::Result<()> {
+fn retry(attempt: impl Fn(Duration) -> io::Result<()>) -> io::Result<()> {
     let deadline = Instant::now() + PROBE_TIMEOUT;
+    let mut limit = ATTEMPT_TIMEOUT;
     loop {
-        match attempt() {
+        match attempt(limit) {
             Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
             outcome => return outcome,
         }
+        limit = (2 * limit).min(PROBE_TIMEOUT);
     }
 }
 

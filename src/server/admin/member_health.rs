@@ -173,7 +173,9 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
         return MemberHealth { member, health, clock_ahead: None, version };
     }
     let sent = Timestamp::now().as_second();
-    let response = match cluster.peers.request(id, &address, request).await {
+    let readiness = Box::pin(cluster.peers.request(id, &address, request));
+    let (response, state) = tokio::join!(readiness, Box::pin(peering::state_of(cluster, id, &address)));
+    let response = match response {
         Ok(response) => response,
         Err(error) => {
             return MemberHealth {
@@ -191,7 +193,7 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
             failed => failed,
         }),
     };
-    let state = peering::state_of(cluster, id, &address).await.ok();
+    let state = state.ok();
     // hyper caches the header, which therefore stands still after the clock was set back.
     let date = state.as_ref().and_then(|state| state.time).map(|time| time.system.as_second());
     let date = date.or_else(|| date_of(response.headers()));

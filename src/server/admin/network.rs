@@ -19,6 +19,7 @@ use serde_json::Value;
 
 use super::Admin;
 use super::member_health::MemberHealth;
+use super::member_latency::SLOW;
 use crate::Settings;
 
 /// Nodes that send probes at once.
@@ -61,6 +62,8 @@ pub(crate) struct Network {
     pub(crate) findings: Vec<Finding>,
     /// The nodes without a result.
     pub(crate) unprobed: Vec<Reference>,
+    /// Some nodes are left out, because their links are too slow for the probes.
+    pub(super) has_distant_nodes: bool,
     /// This machine's firewall, if it shuts out machines that are missing.
     pub(super) firewall: Option<Finding>,
 }
@@ -95,11 +98,14 @@ pub(super) async fn check(admin: &Admin, members: &[MemberHealth], probes: Probe
         let found = nodes.iter().filter(|node| find_json(node, "Ready").is_some_and(|ready| ready["status"] == status));
         found.filter_map(|node| node["metadata"]["name"].as_str()).gather()
     };
-    let (ready, own) = (with_status("True"), admin.settings.node.name.as_str());
+    let own = admin.settings.node.name.as_str();
+    let mut ready = with_status("True");
+    let count = ready.len();
+    ready.retain(|name| admin.links.get(name).is_none_or(|link| link.progress().round_trip() <= SLOW));
     let available = ready.iter().copied().filter(|name| admin.links.get(name).is_some()).collect();
     let probing = admin.probes.0.lock().begin(available, own, probes, Instant::now());
     let fresh = futures::future::join_all(probing.iter().map(|name| probe(admin, name, &ready))).await;
-    let mut network = Network::default();
+    let mut network = Network { has_distant_nodes: ready.len() < count, ..Network::default() };
     {
         let mut results = admin.probes.0.lock();
         results.by_node.extend(probing.iter().map(|name| (*name).to_owned()).zip(fresh));

@@ -132,11 +132,15 @@ pub async fn collect(admin: &Admin, query: &Query) -> StatusView {
     let unapplied = if role == Role::Follower { unapplied_manifests(admin).await } else { None };
     let probed = of_sync(&disk).into_iter().chain(unapplied).map(|one| checks::on_node(one, &settings.node.name));
 
-    let report = objects.shortened();
+    let mut report = objects.shortened();
+    if network.has_distant_nodes {
+        let reason = "their links are too slow for the probes".to_owned();
+        report.unchecked.push(Unchecked::new("the pod network of distant nodes", reason));
+    }
     let is_about_node = |one: &Finding| one.object.as_ref().is_some_and(|object| object.kind == "Node");
     let (nodes, applications): (Vec<_>, Vec<_>) = report.findings.into_iter().partition(is_about_node);
     let mut all: Vec<Finding> = servers.into_iter().map(shortened).collect();
-    all.extend(super::member_latency::findings(&cluster.node));
+    all.extend(super::member_latency::findings(&cluster.node, &admin.links));
     all.extend(machine.into_iter().chain(probed));
     all.extend([nodes, services, applications].into_iter().flatten());
     let (problems, advice) = all.into_iter().partition(Finding::is_problem);
