@@ -92,6 +92,11 @@ pub struct Access {
 /// Only what cannot heal by itself: an unusable data directory or configuration.
 pub async fn run(mut config: AgentConfig, access: Access, shutdown: CancellationToken) -> Result<(), AgentError> {
     let Access { client, link, servers, keys } = access;
+    let client = match &servers {
+        Some(servers) if servers.own.is_some() => crate::servers::detour::for_renewals(client, servers.clone()),
+        _ => client,
+    };
+    let progress = servers.as_ref().map(|servers| servers.progress.clone()).unwrap_or_default();
     let doubt = Arc::new(Notify::new());
     let client = client.with_metrics(&coracle_kubelet::metrics::API_REQUESTS).with_doubts(SLOW_REQUEST, doubt.clone());
     let agent_dir = config.agent_dir();
@@ -200,7 +205,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     }));
     tasks.spawn(Task::NodeStatus.until(&shutdown).about("fence").run(context.clone(), coracle_kubelet::fence::run));
     let announcer = Announcer::start(addresses.changes(), Some(agent_dir.join("announced.json")), shutdown.clone());
-    let endpoints = node.start_autonomy(&tasks, announcer.clone(), doubt);
+    let endpoints = node.start_autonomy(&tasks, announcer.clone(), doubt, progress);
     let ingress = start_ingress(&context, &instance, &network, endpoints, &tasks, &shutdown);
     let service = NodeService::new(context.clone(), statuses.clone(), usage, announcer, ingress, network.clone());
     if let Some(link) = link {
@@ -285,9 +290,11 @@ impl Node {
         tasks: &TaskTracker,
         announcer: Announcer,
         doubt: Arc<Notify>,
+        progress: Arc<parking_lot::Mutex<coracle_http::progress::Progress>>,
     ) -> watch::Sender<Option<Slices>> {
         let (Node { context, statuses, network, .. }, endpoints) = (self.clone(), watch::Sender::default());
-        let autonomy = Autonomy { context, statuses, network, announcer, doubt, endpoints: endpoints.clone() };
+        let autonomy =
+            Autonomy { context, statuses, network, announcer, doubt, progress, endpoints: endpoints.clone() };
         tasks.spawn(Task::Autonomy.until(&self.stop).run(autonomy, Autonomy::run));
         endpoints
     }

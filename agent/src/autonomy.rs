@@ -6,14 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::client::resource::LEASES;
+use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_common::findings::{Code, Finding};
 use coracle_common::pod::containers;
+use coracle_http::progress::Progress;
 use coracle_kubelet::context::Context;
 use coracle_kubelet::status;
 use coracle_kubelet::worker::PodStatuses;
 use coracle_network::Network;
 use coracle_network::announce::Announcer;
 use coracle_network::autonomy::{OwnPod, Slices};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -42,6 +46,8 @@ pub(crate) struct Autonomy {
     pub announcer: Announcer,
     /// Signals a request that has failed or is slow.
     pub doubt: Arc<Notify>,
+    /// The measurements of an agent's connection to the API.
+    pub progress: Arc<Mutex<Progress>>,
     /// The endpoints for the ingress proxy, while the node decides on them.
     pub endpoints: watch::Sender<Option<Slices>>,
 }
@@ -71,7 +77,8 @@ impl Autonomy {
 
     /// Returns when a server has handled a read, for which it needs its majority.
     async fn probe(&self) {
-        let path = format!("/api/v1/nodes/{}", self.context.config.node_name);
+        // Requests for the lease do not queue behind data.
+        let path = LEASES.object(LEASE_NAMESPACE, &self.context.config.node_name);
         let mut retry = Backoff::new(POLL_INTERVAL / 4, POLL_INTERVAL);
         while self
             .context
@@ -88,6 +95,8 @@ impl Autonomy {
     async fn be_alone(&self) {
         let config = &self.context.config;
         sleep(ALONE_AFTER).await;
+        let slack = self.progress.lock().slack();
+        sleep(slack).await;
         config.contact.set_alone(true);
         let since = Instant::now();
         loop {

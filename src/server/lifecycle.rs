@@ -244,7 +244,7 @@ fn use_proxies(settings: &Settings, security: &Security, auditor: Option<&Audito
 /// Connections of other servers go to the consensus engine, which answers removed ones that they are.
 fn serve_peers(cluster: &Cluster) -> protocols::Handler {
     let cluster = cluster.clone();
-    Arc::new(move |tls, identity, address| {
+    Arc::new(move |tls, _, identity, address| {
         let cluster = cluster.clone();
         async move {
             let Some(id) = identity.server_id() else {

@@ -51,7 +51,7 @@ async fn attempt(cluster: &Cluster, settings: &Settings) -> anyhow::Result<()> {
     let (data_dir, name) = (&settings.data_dir, &settings.node.name);
     let (secret, keys) = (node_secret(data_dir)?, cluster.keyring.keys.current());
     let claimed = revocation::admit_node(cluster, &keys, name, &secret, proof(data_dir, name));
-    match tokio::time::timeout(CLAIM_TIMEOUT, claimed).await {
+    match tokio::time::timeout(CLAIM_TIMEOUT + cluster.node.network_slack(), claimed).await {
         Ok(Err(status)) if status.code() == 403 => anyhow::bail!("{}", status.message()),
         Ok(Err(status)) => tracing::warn!(error = status.message(), "the name of the node was not confirmed"),
         Ok(Ok(())) => match std::fs::remove_file(restored_path(data_dir)) {

@@ -13,6 +13,7 @@ use coracle_apiserver::transport::protocols;
 use coracle_auth::pki::{LeafRequest, LiveKeys, PkiError, Usage, server_name};
 use coracle_http::Io;
 use coracle_http::client::{self, Http1Options};
+use coracle_http::progress::{Progress, slack};
 use coracle_http::tls::{self, ClientStream};
 use coracle_kubelet::node::address::NodeAddresses;
 use coracle_raft::{Dial, Peer};
@@ -24,10 +25,9 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 
-/// How long TCP may take to connect. TLS then has the same time, and [`HANDSHAKE_ROUND_TRIPS`] times what TCP took.
+/// How long TCP may take to connect. TLS then has the same time, and the slack of the link.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-const HANDSHAKE_ROUND_TRIPS: u32 = 4;
-/// How long one request may take.
+/// How long a request may make no progress on a fast link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest answer, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
@@ -153,7 +153,7 @@ impl Peers {
         Ok(if speaks == PeerProtocol::Raft { tls.raft.clone() } else { tls.http.clone() })
     }
 
-    async fn reach(&self, id: u64, address: &str, speaks: PeerProtocol) -> io::Result<ClientStream> {
+    async fn reach(&self, id: u64, address: &str, speaks: PeerProtocol) -> io::Result<(ClientStream, Progress)> {
         let name = ServerName::try_from(server_name::dns_name(id)).map_err(io::Error::other)?;
         let address: SocketAddr = address.parse().map_err(io::Error::other)?;
         self.connect(address, name, speaks).await
@@ -164,7 +164,7 @@ impl Peers {
         address: SocketAddr,
         name: ServerName<'static>,
         speaks: PeerProtocol,
-    ) -> io::Result<ClientStream> {
+    ) -> io::Result<(ClientStream, Progress)> {
         let config = self.config(speaks)?;
         let late = |limit: Duration| {
             io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()))
@@ -174,21 +174,22 @@ impl Peers {
             tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| late(DIAL_TIMEOUT))??;
         coracle_http::minimize_latency(&stream)?;
         let local = stream.local_addr()?;
-        let limit = DIAL_TIMEOUT + HANDSHAKE_ROUND_TRIPS * begun.elapsed();
-        let handshake = tokio::time::timeout(limit, tls::connect(config.clone(), name, Box::new(stream))).await;
-        let stream = handshake.map_err(|_| late(limit))?.map_err(name_other_ca)?;
+        let progress = Progress::default();
+        let handshake = tls::connect(config.clone(), name, progress.attach(stream));
+        let limit = DIAL_TIMEOUT + slack(begun.elapsed());
+        let stream = tokio::time::timeout(limit, handshake).await.map_err(|_| late(limit))?.map_err(name_other_ca)?;
         if stream.session().alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
             return Err(io::Error::other("it does not support the peer protocol"));
         }
         if let Some(addresses) = self.addresses.read().as_ref() {
             addresses.confirm(local, address);
         }
-        Ok(stream)
+        Ok((stream, progress))
     }
 
     /// Whether a client that connects to `name` accepts the certificate of the server with this id.
     pub(crate) async fn covers(&self, id: u64, address: &str, name: &ServerName<'_>) -> io::Result<bool> {
-        let stream = self.reach(id, address, PeerProtocol::Http).await?;
+        let (stream, _) = self.reach(id, address, PeerProtocol::Http).await?;
         let leaf = stream.session().peer_certificates().and_then(|chain| chain.first());
         let leaf = leaf.ok_or_else(|| io::Error::other("it has shown no certificate"))?;
         let leaf = rustls::server::ParsedCertificate::try_from(leaf).map_err(io::Error::other)?;
@@ -200,7 +201,18 @@ impl Peers {
     /// # Errors
     /// It is not reached or does not answer.
     pub async fn request(&self, id: u64, address: &str, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
-        exchange(self.reach(id, address, PeerProtocol::Http).await?, request).await
+        self.request_within(REQUEST_TIMEOUT, id, address, request).await
+    }
+
+    /// As [`Peers::request`], for one that may make no progress for `limit`.
+    pub(crate) async fn request_within(
+        &self,
+        limit: Duration,
+        id: u64,
+        address: &str,
+        request: Request<Full<Bytes>>,
+    ) -> io::Result<Response<Bytes>> {
+        exchange(self.reach(id, address, PeerProtocol::Http).await?, request, limit).await
     }
 
     /// One request to whichever server of the cluster is at this address.
@@ -209,7 +221,7 @@ impl Peers {
     /// There is none, or it does not answer.
     pub async fn request_any(&self, address: SocketAddr, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
         let name = ServerName::try_from(ANY_SERVER).map_err(io::Error::other)?;
-        exchange(self.connect(address, name, PeerProtocol::Http).await?, request).await
+        exchange(self.connect(address, name, PeerProtocol::Http).await?, request, REQUEST_TIMEOUT).await
     }
 }
 
@@ -237,7 +249,7 @@ impl Dial for RaftDialer {
     fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Io>> {
         let (peers, peer) = (self.0.clone(), peer.clone());
         Box::pin(async move {
-            let stream = peers.reach(peer.id, &peer.address, PeerProtocol::Raft).await?;
+            let (stream, _) = peers.reach(peer.id, &peer.address, PeerProtocol::Raft).await?;
             Ok(stream as Io)
         })
     }
@@ -247,7 +259,11 @@ impl Dial for RaftDialer {
 ///
 /// # Errors
 /// The exchange breaks or takes too long.
-pub async fn exchange(stream: ClientStream, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
+async fn exchange(
+    (stream, progress): (ClientStream, Progress),
+    request: Request<Full<Bytes>>,
+    limit: Duration,
+) -> io::Result<Response<Bytes>> {
     let work = async {
         let sent = client::http1_once(Http1Options::new(), stream, request.map(Body::new));
         let (response, _connection) = sent.await.map_err(io::Error::other)?;
@@ -255,6 +271,6 @@ pub async fn exchange(stream: ClientStream, request: Request<Full<Bytes>>) -> io
         let body = Limited::new(body, MAX_ANSWER).collect().await.map_err(io::Error::other)?.to_bytes();
         Ok(Response::from_parts(parts, body))
     };
-    let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "the request timed out"));
-    tokio::time::timeout(REQUEST_TIMEOUT, work).await.unwrap_or_else(late)
+    let late = || Err(io::Error::new(io::ErrorKind::TimedOut, "the request timed out"));
+    progress.unless_stalled(limit, work).await.unwrap_or_else(late)
 }

@@ -26,8 +26,6 @@ use super::{RestartAction, Settings, encryption, own_name, settings};
 
 /// What is to be done at the next start, under the data folder.
 const NOTE: &str = "server/again.json";
-/// How long each of the other servers may take to say that it lives.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long nodes may take to return with their volumes after a restore.
 pub const VOLUME_WAIT: Duration = Duration::from_secs(120);
 /// Marks the finding of a restore that failed after the server had restarted for it.
@@ -131,7 +129,7 @@ async fn is_alive(peers: &Peers, id: u64, member: &Member) -> bool {
     let Ok(request) = Request::get("/livez").header("host", "kubernetes").body(Full::new(Bytes::new())) else {
         return false;
     };
-    matches!(tokio::time::timeout(ANSWER_TIMEOUT, peers.request(id, &member.address, request)).await, Ok(Ok(_)))
+    peers.request(id, &member.address, request).await.is_ok()
 }
 
 /// Gives the folder the state of a snapshot: a plain file, or with `offsite` also a sealed one or a copy in S3. Nothing is

@@ -92,7 +92,7 @@ pub async fn revoke(Admin { api, cluster, settings, .. }: &Admin, name: &str) ->
 
 /// Waits until the reachable servers use this revision of the record of the keys; returns the names of those that do not.
 pub(crate) async fn unconfirmed_servers(cluster: &Cluster, revision: u64) -> Vec<String> {
-    let deadline = tokio::time::Instant::now() + CONFIRM_TIMEOUT;
+    let deadline = tokio::time::Instant::now() + CONFIRM_TIMEOUT + cluster.node.write_slack();
     loop {
         let mut behind = key_states(cluster).await;
         behind.retain(|(_, state)| state.as_ref().is_none_or(|state| state.revision < revision));

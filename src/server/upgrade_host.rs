@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
@@ -33,8 +34,9 @@ impl Host for UpgradeHost {
         &'a self,
         to: &'a MemberState,
         request: Request<Full<Bytes>>,
+        limit: Duration,
     ) -> BoxFuture<'a, io::Result<Response<Bytes>>> {
-        Box::pin(self.cluster.peers.request(to.id, &to.address, request))
+        Box::pin(self.cluster.peers.request_within(limit, to.id, &to.address, request))
     }
 
     fn is_removed(&self, id: u64) -> Result<bool, Status> {

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
@@ -12,11 +13,12 @@ use http_body_util::Full;
 
 /// The server of this process.
 pub trait Host: Send + Sync {
-    /// Sends one request to another server, with this server's certificate and the timeout of peer requests.
+    /// Sends one request to another server, with this server's certificate. It fails after `limit` without progress.
     fn request<'a>(
         &'a self,
         to: &'a MemberState,
         request: Request<Full<Bytes>>,
+        limit: Duration,
     ) -> BoxFuture<'a, io::Result<Response<Bytes>>>;
 
     /// Whether the server with this id was removed from the cluster.

@@ -22,6 +22,8 @@ use crate::cluster_version::{ROLLBACK_WINDOW, Record, Support};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest pause while only stragglers or the cluster version are left.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// A copy that makes progress is recorded at least this often, so that the plan does not count as stuck.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Leader {
     machines: Machines,
@@ -214,8 +216,9 @@ impl Leader {
             let fetched = self.machines.fetch(&plan.release, &architecture).await;
             fetched.map(|()| "copying the binary to the leader".to_owned())
         };
+        let is_recent = self.seen.is_some_and(|(_, since)| since.elapsed() < PROGRESS_INTERVAL);
         match &copied {
-            Ok(activity) if *activity == plan.activity => {}
+            Ok(activity) if *activity == plan.activity && is_recent => {}
             Ok(activity) => (plan.activity, plan.advanced) = (activity.clone(), Timestamp::now()),
             // The machine has refused the binary. Retrying would send it again and again.
             Err(status) if status.code() == StatusCode::CONFLICT.as_u16() => {

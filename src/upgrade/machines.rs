@@ -10,6 +10,7 @@ use coracle_apimachinery::status::Status;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
 use coracle_auth::PeerCertificate;
+use coracle_common::link::NodeLink;
 use coracle_http::server::respond;
 use coracle_node::upgrade::Upgrader;
 use coracle_node::upgrade::protocol::{CHUNK, MAX_REQUEST, Request, State};
@@ -27,9 +28,11 @@ use super::plan::conflict;
 /// What the paths between servers begin with. Earlier versions respond to them with 404.
 pub const PEER_PREFIX: &str = "/coracle/v1/peer/upgrade";
 const PEER_COPY: &str = "/coracle/v1/peer/upgrade/copy";
-/// How long an agent may take to report its state, and to take a part of a binary.
-const AGENT_TIMEOUT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
-/// How long one call of [`Machines::copy`] goes on sending: well within the timeout of a peer request.
+/// How long a request may make no progress.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a part of a binary. After the last one, the machine verifies and syncs the file.
+const PART_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long one call of [`Machines::copy`] begins further parts.
 const COPY_TIME: Duration = Duration::from_secs(2);
 /// The longest response of an agent, in bytes.
 const MAX_RESPONSE: usize = 16 << 10;
@@ -190,15 +193,16 @@ impl Machines {
     /// The machine refuses it or does not respond.
     pub async fn send(&self, machine: &Machine, request: &Request, bytes: &[u8]) -> Result<State, Fault> {
         let body = Bytes::from(request.encode(bytes).map_err(unreachable)?);
+        let limit = if bytes.is_empty() { REQUEST_TIMEOUT } else { PART_TIMEOUT };
         let response = match &machine.member {
             Some(member) if member.id == self.node.id() => {
                 return self.own.handle(body).await.map_err(|error| Fault::Refused(format!("{error:#}")));
             }
-            Some(member) => self.host.request(member, post(PEER_PREFIX, body)?).await,
+            Some(member) => self.host.request(member, post(PEER_PREFIX, body)?, limit).await,
             None => {
-                let timeout = if bytes.is_empty() { AGENT_TIMEOUT.0 } else { AGENT_TIMEOUT.1 };
-                let exchange = tokio::time::timeout(timeout, self.exchange(&machine.name, post(UPGRADE_PATH, body)?));
-                Ok(exchange.await.map_err(|_| unreachable("the request timed out"))??)
+                let link = self.links.get(&machine.name).ok_or_else(|| unreachable("it is not connected"))?;
+                let response = link.progress().unless_stalled(limit, exchange(&link, post(UPGRADE_PATH, body)?));
+                Ok(response.await.ok_or_else(|| unreachable("the request timed out"))??)
             }
         };
         let response = response.map_err(unreachable)?;
@@ -214,12 +218,6 @@ impl Machines {
             StatusCode::CONFLICT => Err(Fault::Refused(text())),
             status => Err(unreachable(status)),
         }
-    }
-
-    async fn exchange(&self, agent: &str, request: http::Request<Full<Bytes>>) -> Result<Response<Bytes>, Fault> {
-        let link = self.links.get(agent).ok_or_else(|| unreachable("it is not connected"))?;
-        let (head, body) = link.send(request).await.map_err(unreachable)?.into_parts();
-        Ok(Response::from_parts(head, Body::new(body).collect(MAX_RESPONSE).await.map_err(unreachable)?))
     }
 
     /// Continues to copy a binary of this server for a short time. Returns the percentage that the machine has; 100 means verified.
@@ -238,7 +236,9 @@ impl Machines {
         };
         let part = |offset| Request::Receive { release: release.clone(), architecture: architecture.clone(), offset };
         // An empty first part announces the release, and its response has the offset to continue at.
-        let (begin, mut state) = (Instant::now(), self.send(&machine, &part(0), &[]).await.map_err(failed)?);
+        let mut state = self.send(&machine, &part(0), &[]).await.map_err(failed)?;
+        // On a slow link, the announcement alone can take all of the time.
+        let begin = Instant::now();
         while !state.complete.contains(architecture) {
             let offset = state.partial.get(architecture).copied().unwrap_or(0);
             if begin.elapsed() > COPY_TIME {
@@ -262,7 +262,7 @@ impl Machines {
         let body = Bytes::from(serde_json::to_vec(&transfer).map_err(Status::internal)?);
         for member in self.node.members().into_iter().filter(|member| member.id != self.node.id()) {
             let request = post(PEER_COPY, body.clone()).map_err(Status::internal)?;
-            let response = self.host.request(&member, request).await;
+            let response = self.host.request(&member, request, PART_TIMEOUT).await;
             if response.is_ok_and(|response| response.status() == StatusCode::OK) {
                 return Ok(());
             }
@@ -297,6 +297,11 @@ impl Machines {
         };
         Ok(respond(StatusCode::OK, "application/json", json.into()))
     }
+}
+
+async fn exchange(link: &NodeLink, request: http::Request<Full<Bytes>>) -> Result<Response<Bytes>, Fault> {
+    let (head, body) = link.send(request).await.map_err(unreachable)?.into_parts();
+    Ok(Response::from_parts(head, Body::new(body).collect(MAX_RESPONSE).await.map_err(unreachable)?))
 }
 
 fn post(path: &str, body: Bytes) -> Result<http::Request<Full<Bytes>>, Fault> {

@@ -314,7 +314,14 @@ fn connectable(
     list: ServerList,
 ) -> Result<Servers, rustls::Error> {
     let dialer = Dialer::new(roots, NodeIdentity::default(), resolver.clone())?;
-    Ok(Servers { list, dialer, own: None, connected: Arc::default(), is_accepted: Arc::default() })
+    Ok(Servers {
+        list,
+        dialer,
+        own: None,
+        connected: Arc::default(),
+        is_accepted: Arc::default(),
+        progress: Arc::default(),
+    })
 }
 
 /// Asks until a server answers.

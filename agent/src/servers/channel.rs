@@ -1,20 +1,29 @@
 //! One HTTP/2 connection to one server. Closing it ends all that runs on it, so that watches go on elsewhere.
+//!
+//! When a probe is late, a second connection is opened for probes and lease renewals, so that they do not queue behind data.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
 use coracle_http::Executor;
 use coracle_http::client::{self, Http2Sender};
+use coracle_http::progress::{KeepAlive, PING_TIMEOUT, Progress};
+use futures::FutureExt;
 use http::{Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::dial::{DialError, Dialer, Protocol};
 
 /// How often an idle server is asked whether it lives, and how long it may take to answer.
-const PING: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(4));
+const PING: KeepAlive = KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(4) };
 /// How long `/readyz` may take.
 const READY_TIMEOUT: Duration = Duration::from_secs(3);
+/// A heartbeat without a response after this time may be waiting behind data.
+pub(super) const LATE: Duration = Duration::from_millis(500);
 /// Bytes in flight per stream and per connection.
 const WINDOW: (u32, u32) = (1 << 20, 4 << 20);
 
@@ -44,6 +53,9 @@ pub struct Channel {
     ended: CancellationToken,
     /// Ends everything on the connection.
     kill: CancellationToken,
+    pub(super) progress: Progress,
+    /// The second connection, once it has been needed.
+    heartbeats: Arc<Mutex<Option<Channel>>>,
 }
 
 impl Channel {
@@ -52,12 +64,17 @@ impl Channel {
     /// # Errors
     /// See [`ChannelError`].
     pub async fn open(dialer: &Dialer, address: &str) -> Result<Channel, ChannelError> {
-        let stream = dialer.dial(address, Protocol::Api).await?;
-        let (kill, ended) = (CancellationToken::new(), CancellationToken::new());
+        Self::connect(dialer, address, CancellationToken::new()).await
+    }
+
+    async fn connect(dialer: &Dialer, address: &str, kill: CancellationToken) -> Result<Channel, ChannelError> {
+        let (stream, progress) = dialer.dial(address, Protocol::Api).await?;
+        progress.keep_alive(PING);
+        let ended = CancellationToken::new();
         let mut options = client::http2_options(Executor::scoped(kill.clone()));
         options
-            .keep_alive_interval(PING.0)
-            .keep_alive_timeout(PING.1)
+            .keep_alive_interval(PING.interval)
+            .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(WINDOW.0)
             .initial_connection_window_size(WINDOW.1);
@@ -69,7 +86,43 @@ impl Channel {
             }
             over.cancel();
         });
-        Ok(Channel { address: address.to_owned(), id: rand::random(), sender, ended, kill })
+        Ok(Channel {
+            address: address.to_owned(),
+            id: rand::random(),
+            sender,
+            ended,
+            kill,
+            progress,
+            heartbeats: Arc::default(),
+        })
+    }
+
+    /// The connection for probes and lease renewals, if there is one.
+    pub(super) fn for_heartbeats(&self) -> Option<Channel> {
+        self.heartbeats.lock().clone().filter(|channel| !channel.is_ended())
+    }
+
+    /// As [`Channel::is_ready`], for a connection that is in use.
+    pub(super) async fn probe(&self, dialer: &Dialer) -> Result<bool, ChannelError> {
+        let heartbeats = self.for_heartbeats();
+        let mut first = pin!(heartbeats.as_ref().unwrap_or(self).request_readiness());
+        if let Ok(status) = tokio::time::timeout(LATE, &mut first).await {
+            return Ok(status? == StatusCode::OK);
+        }
+        let second = async {
+            if heartbeats.is_none()
+                && let Ok(channel) = Self::connect(dialer, &self.address, self.kill.child_token()).await
+            {
+                *self.heartbeats.lock() = Some(channel.clone());
+                return channel.request_readiness().await;
+            }
+            first.as_mut().await
+        };
+        // On a slow link a transfer also delays other connections, and another server would have to repeat it.
+        let progress = if self.progress.slack().is_zero() { Progress::default() } else { self.progress.clone() };
+        let status = progress.unless_stalled(READY_TIMEOUT - LATE, second).await;
+        let status = status.or_else(|| first.now_or_never()).ok_or(ChannelError::Timeout)?;
+        Ok(status? == StatusCode::OK)
     }
 
     /// Whether it takes no more requests.
@@ -130,10 +183,13 @@ impl Channel {
     /// # Errors
     /// No response at all.
     pub async fn readiness(&self) -> Result<StatusCode, ChannelError> {
+        self.progress.within(READY_TIMEOUT, self.request_readiness()).await.ok_or(ChannelError::Timeout)?
+    }
+
+    async fn request_readiness(&self) -> Result<StatusCode, ChannelError> {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = http::Uri::from_static("/readyz");
-        let answer = tokio::time::timeout(READY_TIMEOUT, self.send(request)).await;
-        let answer = answer.map_err(|_| ChannelError::Timeout)?.map_err(|(error, _)| ChannelError::Http(error))?;
+        let answer = self.send(request).await.map_err(|(error, _)| ChannelError::Http(error))?;
         Ok(answer.status())
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle_common::dns::resolve::{ResolveError, Resolver};
 use coracle_common::join::protocol::SERVER_NAME;
+use coracle_http::progress::Progress;
 use coracle_http::tls::{self, ClientStream};
 use coracle_kubelet::node::address::NodeAddresses;
 use parking_lot::RwLock;
@@ -16,7 +17,7 @@ use tokio::net::TcpStream;
 
 use super::identity::NodeIdentity;
 
-/// How long TCP and TLS may take together.
+/// How long TCP and TLS may take together on a fast link.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is to be spoken after the handshake.
@@ -125,28 +126,29 @@ impl Dialer {
     ///
     /// # Errors
     /// See [`DialError`].
-    pub async fn dial(&self, address: &str, protocol: Protocol) -> Result<ClientStream, DialError> {
+    pub async fn dial(&self, address: &str, protocol: Protocol) -> Result<(ClientStream, Progress), DialError> {
         let config = match protocol {
             Protocol::Api => self.tls.read().api.clone(),
             Protocol::Link => self.tls.read().link.clone(),
         };
+        let progress = Progress::default();
         let work = async {
             let mut failed = ResolveError::Unknown(address.to_owned()).into();
             for ip in self.resolver.resolve(address).await? {
-                match connect(&config, ip).await {
+                match connect(&config, ip, &progress).await {
                     Ok((stream, local)) => {
                         if let Some(addresses) = self.addresses.read().as_ref() {
                             addresses.confirm(local, ip);
                         }
-                        return Ok(stream);
+                        return Ok((stream, progress.clone()));
                     }
                     Err(error) => failed = error,
                 }
             }
             Err(failed)
         };
-        let timeout = |_| Err(DialError::Timeout(address.to_owned()));
-        tokio::time::timeout(DIAL_TIMEOUT, work).await.unwrap_or_else(timeout)
+        let timeout = || Err(DialError::Timeout(address.to_owned()));
+        progress.within(DIAL_TIMEOUT, work).await.unwrap_or_else(timeout)
     }
 }
 
@@ -171,13 +173,17 @@ impl Tls {
 }
 
 /// Returns the stream and its local address.
-async fn connect(config: &Arc<ClientConfig>, address: SocketAddr) -> Result<(ClientStream, SocketAddr), DialError> {
+async fn connect(
+    config: &Arc<ClientConfig>,
+    address: SocketAddr,
+    progress: &Progress,
+) -> Result<(ClientStream, SocketAddr), DialError> {
     let failed = |source| DialError::Connect { address, source };
     let stream = TcpStream::connect(address).await.map_err(failed)?;
     coracle_http::minimize_latency(&stream).map_err(failed)?;
     let local = stream.local_addr().map_err(failed)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|error| failed(std::io::Error::other(error)))?;
-    let stream = tls::connect(config.clone(), name, Box::new(stream)).await;
+    let stream = tls::connect(config.clone(), name, progress.attach(stream)).await;
     if let Some(cause) = stream.as_ref().err().and_then(tls::ClocksDiffer::of) {
         return Err(DialError::Clocks(address, cause));
     }

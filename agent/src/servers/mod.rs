@@ -9,6 +9,7 @@
 //! | [`dial`] | TLS to one server: the cluster's CA, any address |
 //! | [`channel`] | one HTTP/2 connection to one server |
 //! | [`pool`] | the API over whichever server is well |
+//! | `detour` | the lease of a server's own node, while that server lags behind a slow link |
 //! | `served` | the version of the API, from the servers' responses |
 //! | [`tunnels`] | keeps one tunnel to every known server |
 //!
@@ -20,6 +21,7 @@
 //! | link (`crate::servers::tunnels`), one per server | its tunnel | when the server is known | when it is not |
 
 pub mod channel;
+pub(crate) mod detour;
 pub mod dial;
 pub mod identity;
 pub mod learn;
@@ -48,4 +50,6 @@ pub struct Servers {
     pub connected: std::sync::Arc<tokio::sync::Notify>,
     /// Whether the last probe of the [`Pool`] has found a ready server that accepts this node's certificate.
     pub is_accepted: std::sync::Arc<std::sync::atomic::AtomicBool>,
+    /// The measurements of the connection that the [`Pool`] uses.
+    pub progress: std::sync::Arc<parking_lot::Mutex<coracle_http::progress::Progress>>,
 }

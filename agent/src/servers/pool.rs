@@ -13,7 +13,6 @@
 //! While no server answers, requests fail at once (callers have their own backoff and durable copies), except those that
 //! carry [`WaitForServer`].
 
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,6 +20,7 @@ use std::time::Duration;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{Backoff, Client, WaitForServer};
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_apimachinery::kubernetes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -33,14 +33,14 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::channel::{Channel, ChannelError};
+use super::channel::{Channel, ChannelError, LATE};
 use super::{Servers, served};
 
 /// How often the server in use is asked whether it is ready.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Servers are dialed this much apart until one answers.
 const DIAL_DELAY: Duration = Duration::from_millis(250);
-/// How long the head of an answer may take: to reads, and to writes (which a server bounds itself, at 60 s).
+/// How long the head of an answer may take while no data moves: to reads, and to writes (which a server bounds itself, at 60 s).
 const ANSWER_WITHIN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(65));
 /// How long a retry waits for another connection than the one that failed.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -147,7 +147,7 @@ impl Pool {
         let safe = matches!(parts.method, Method::GET | Method::HEAD);
         let minor = kubernetes::served();
         let channel = self.acquire(patient, None).await?;
-        match attempt(&channel, request(), safe).await {
+        match self.attempt(&channel, request(), safe).await {
             Ok(response) => {
                 if response.status() == http::StatusCode::UNAUTHORIZED {
                     self.set_accepted(false);
@@ -165,10 +165,41 @@ impl Pool {
                 }
                 tracing::debug!(%error, "retrying the request on another server");
                 let other = self.acquire(patient, Some(&channel)).await?;
-                let answer = attempt(&other, request(), safe).await.map_err(|failure| failure.error)?;
+                let answer = self.attempt(&other, request(), safe).await.map_err(|failure| failure.error)?;
                 served::follow(minor, &parts, &answer);
                 Ok(answer.map(Body::new))
             }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        channel: &Channel,
+        request: Request<Body>,
+        safe: bool,
+    ) -> Result<Response<Incoming>, Failure> {
+        let is_heartbeat = request.uri().path().contains(LEASE_NAMESPACE);
+        let heartbeats = if is_heartbeat { channel.for_heartbeats() } else { None };
+        let channel = heartbeats.as_ref().unwrap_or(channel);
+        let limit = if safe { ANSWER_WITHIN.0 } else { ANSWER_WITHIN.1 };
+        let mut sent = std::pin::pin!(channel.progress.unless_stalled(limit, channel.send(request)));
+        let outcome = match timeout(LATE, &mut sent).await.ok() {
+            Some(outcome) => outcome,
+            None => {
+                // The probe opens the connection for later heartbeats. This one is not repeated, since the fence needs their order.
+                if is_heartbeat && heartbeats.is_none() {
+                    self.inner.doubt.notify_one();
+                }
+                sent.await
+            }
+        };
+        let server = channel.address.clone();
+        match outcome {
+            Some(Ok(response)) => Ok(response),
+            Some(Err((source, back))) => {
+                Err(Failure { error: PoolError::Broken { server, source }, unsent: back.is_some() })
+            }
+            None => Err(Failure { error: PoolError::Timeout { server }, unsent: false }),
         }
     }
 
@@ -249,6 +280,7 @@ impl Pool {
     /// Returns when another connection is needed.
     async fn watch_over(&self, mut channel: Channel, identity: &mut watch::Receiver<u64>) {
         loop {
+            *self.inner.servers.progress.lock() = channel.progress.clone();
             tokio::select! {
                 () = channel.ended() => {
                     tracing::info!(server = channel.address, "connection to the API lost");
@@ -259,7 +291,7 @@ impl Pool {
                 () = self.inner.doubt.notified() => {}
                 () = tokio::time::sleep(PROBE_INTERVAL) => {}
             }
-            let probed = channel.is_ready().await;
+            let probed = Box::pin(channel.probe(&self.inner.servers.dialer)).await;
             self.set_accepted(matches!(probed, Ok(true)));
             let why = match probed {
                 Ok(true) => continue,
@@ -319,24 +351,6 @@ struct Failure {
     unsent: bool,
 }
 
-fn attempt(
-    channel: &Channel,
-    request: Request<Body>,
-    safe: bool,
-) -> impl Future<Output = Result<Response<Incoming>, Failure>> {
-    let server = channel.address.clone();
-    let limit = if safe { ANSWER_WITHIN.0 } else { ANSWER_WITHIN.1 };
-    async move {
-        match timeout(limit, channel.send(request)).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err((source, back))) => {
-                Err(Failure { error: PoolError::Broken { server, source }, unsent: back.is_some() })
-            }
-            Err(_) => Err(Failure { error: PoolError::Timeout { server }, unsent: false }),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -358,8 +372,14 @@ mod tests {
         list.learn(servers.iter().map(|server| server.address.clone()).collect());
         let resolver = Resolver::new("/nonexistent".into());
         let dialer = Dialer::new(std::slice::from_ref(&authority.ca), NodeIdentity::default(), resolver).unwrap();
-        let pool =
-            Pool::new(Servers { list, dialer, own: None, connected: Arc::default(), is_accepted: Arc::default() });
+        let pool = Pool::new(Servers {
+            list,
+            dialer,
+            own: None,
+            connected: Arc::default(),
+            is_accepted: Arc::default(),
+            progress: Arc::default(),
+        });
         let stop = CancellationToken::new();
         tokio::spawn(pool.clone().run(stop.clone()));
         Scene { client: pool.client(), pool, _dir: dir, _stop: stop.drop_guard() }
@@ -401,6 +421,32 @@ mod tests {
         let moved = |state: &State| matches!(state, State::Connected(channel) if channel.address == b.address);
         state.wait_for(moved).await.unwrap();
         assert_eq!(get(&scene.client, false).await.unwrap(), b.address);
+    }
+
+    #[tokio::test]
+    async fn the_lease_does_not_wait_for_a_connection_that_is_blocked() {
+        let authority = Authority::new();
+        let mut server = authority.server().await;
+        let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = std::mem::replace(&mut server.address, relay.local_addr().unwrap().to_string());
+        let accept = async || (relay.accept().await.unwrap().0, TcpStream::connect(&address).await.unwrap());
+        let scene = scene(&authority, &[&server]);
+        let mut first = accept().await;
+        tokio::select! {
+            _ = tokio::io::copy_bidirectional(&mut first.0, &mut first.1) => panic!("the connection has ended"),
+            response = get(&scene.client, false) => assert_eq!(response.unwrap(), address),
+        }
+
+        // Nothing passes the first connection any more.
+        let channel = scene.pool.acquire(false, None).await.unwrap();
+        let forward = async {
+            let mut second = accept().await;
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut second.0, &mut second.1).await });
+        };
+        let (is_ready, ()) = tokio::join!(Box::pin(channel.probe(&scene.pool.inner.servers.dialer)), forward);
+        assert!(is_ready.unwrap());
+        scene.client.get_bytes(&format!("/namespaces/{LEASE_NAMESPACE}/leases/n")).await.unwrap();
+        assert!(!channel.is_ended());
     }
 
     #[tokio::test]

@@ -63,12 +63,12 @@ async fn keep(servers: Servers, address: String, service: NodeService, mark: Mar
         identity.borrow_and_update();
         let begin = Instant::now();
         match servers.dialer.dial(&address, Protocol::Link).await {
-            Ok(stream) => {
+            Ok((stream, progress)) => {
                 tracing::debug!(server = address, "tunnel established");
                 mark.set(false);
                 servers.connected.notify_one();
                 tokio::select! {
-                    result = serve::serve(stream, service.clone()) => {
+                    result = serve::serve(stream, progress, service.clone()) => {
                         mark.set(true);
                         if let Err(error) = result {
                             tracing::debug!(error = explain(&error), server = address, "tunnel closed");

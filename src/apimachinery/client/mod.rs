@@ -77,7 +77,8 @@ impl PatchKind {
     }
 }
 
-type Exchange = BoxFuture<'static, Result<Response<Body>, BoxError>>;
+/// The response to a request that has been handed to a transport.
+pub type Exchange = BoxFuture<'static, Result<Response<Body>, BoxError>>;
 
 /// One identity's way to the API. Cheap to clone.
 #[derive(Clone)]
@@ -113,12 +114,22 @@ impl Client {
         self
     }
 
+    /// The same, passing each request to `layer` together with the function that sends it.
+    #[must_use]
+    pub fn with_layer<L>(self, layer: L) -> Client
+    where
+        L: Fn(Request<Body>, &dyn Fn(Request<Body>) -> Exchange) -> Exchange + Send + Sync + 'static,
+    {
+        let inner = self.transport;
+        let transport = move |request: Request<Body>| layer(request, &*inner);
+        Client { transport: Arc::new(transport), ..self }
+    }
+
     /// The same, notifying `doubt` of each request that no server handles, or whose response has not begun after `slow`.
     #[must_use]
     pub fn with_doubts(self, slow: Duration, doubt: Arc<Notify>) -> Client {
-        let inner = self.transport;
-        let transport = move |request| -> Exchange {
-            let (mut exchange, doubt) = (inner(request), doubt.clone());
+        self.with_layer(move |request, send| -> Exchange {
+            let (mut exchange, doubt) = (send(request), doubt.clone());
             Box::pin(async move {
                 let Ok(outcome) = tokio::time::timeout(slow, &mut exchange).await else {
                     doubt.notify_one();
@@ -129,8 +140,7 @@ impl Client {
                 }
                 outcome
             })
-        };
-        Client { transport: Arc::new(transport), ..self }
+        })
     }
 
     /// Sends a request as it is and hands the answer back unread, unless it is a failure.

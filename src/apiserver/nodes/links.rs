@@ -104,13 +104,13 @@ impl NodeLinks {
     #[must_use]
     pub fn handler(&self) -> Handler {
         let links = self.clone();
-        Arc::new(move |stream, peer, address| {
+        Arc::new(move |stream, progress, peer, address| {
             let links = links.clone();
             async move {
                 let Some(node) = peer.node_name() else {
                     return tracing::debug!(%address, user = peer.user.name, "only nodes have tunnels");
                 };
-                let (tunnel, connection) = match Tunnel::over(stream).await {
+                let (tunnel, connection) = match Tunnel::over(stream, progress).await {
                     Ok(both) => both,
                     Err(error) => return tracing::debug!(%error, %address, node, "failed to establish a tunnel"),
                 };
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     async fn tunnel() -> NodeLink {
-        NodeLink::Tunnel(Tunnel::over(Box::new(tokio::io::duplex(1024).0)).await.unwrap().0)
+        NodeLink::Tunnel(Tunnel::over(Box::new(tokio::io::duplex(1024).0), Default::default()).await.unwrap().0)
     }
 
     #[tokio::test]

@@ -103,7 +103,7 @@ async fn fetch<T: DeserializeOwned>(server: &ApiServer, node: &str, path: &str) 
         let body = Body::new(response.into_body()).collect(ANSWER_MAX).await.ok()?;
         serde_json::from_slice(&body).ok()
     };
-    tokio::time::timeout(NODE_TIMEOUT, exchange).await.ok().flatten()
+    link.progress().within(NODE_TIMEOUT, exchange).await.flatten()
 }
 
 /// The response to `?history=true`, an extension for the dashboard; `None` from a node that keeps no samples.

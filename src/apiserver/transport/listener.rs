@@ -4,7 +4,7 @@
 //! | bound | value |
 //! | --- | --- |
 //! | connections | [`Limits::room`], by what is known of the other side; see [`places`](coracle_http::places) |
-//! | first byte; TLS handshake; first request | 5 s; 10 s; 32 s, each from the end of the one before |
+//! | first byte; TLS handshake; first request | 5 s; 10 s; 32 s, each from the end of the one before; a slow link adds to the first two |
 //! | connection without requests | 100 s; clients of Go's make theirs new after 90 s |
 //! | request head | 64 KiB |
 //! | answer that the client does not read | 64 KiB, 80 KiB more in TLS, and what the kernel buffers |
@@ -29,6 +29,7 @@ use coracle_auth::{Authenticator, Authorizer, Identity, PeerCertificate, UserInf
 use coracle_common::join::exchange::SessionBinding;
 use coracle_http::listener::{Connections, when_woken};
 use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
+use coracle_http::progress::{KeepAlive, PING_TIMEOUT, Progress};
 use coracle_http::server;
 use coracle_http::tls::{self, ServerStream};
 use futures::FutureExt;
@@ -59,7 +60,7 @@ const MAX_UNSENT: usize = 64 * 1024;
 /// The same after encryption: a piece of a list is a little longer than 64 KiB, and should take one system call.
 const MAX_ENCRYPTED: usize = 80 * 1024;
 /// How often an idle HTTP/2 peer is asked whether it lives, and how long it may take to answer.
-const PING: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
+const PING: KeepAlive = KeepAlive { interval: Duration::from_secs(30), timeout: Duration::from_secs(15) };
 /// Connections that may wait in the kernel, up to `net.core.somaxconn`: when a server is lost, all its clients come at once.
 const BACKLOG: u32 = 4096;
 
@@ -196,26 +197,28 @@ struct Connection {
 impl Connection {
     async fn run(self, stream: TcpStream, service: ApiService) {
         let _ = coracle_http::minimize_latency(&stream);
+        let progress = Progress::default();
+        progress.observe(&stream);
         // Who says nothing costs no TLS session.
         let mut byte = [0];
-        let first_byte = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut byte));
+        let first_byte = progress.within(FIRST_BYTE_TIMEOUT, stream.peek(&mut byte));
         let spoke = self.shutdown.run_until_cancelled(first_byte).await;
-        if !matches!(spoke, Some(Ok(Ok(1)))) {
+        if !matches!(spoke, Some(Some(Ok(1)))) {
             return tracing::debug!(address = %self.address, "closing a connection that sent no data");
         }
         let Ok(local) = stream.local_addr() else { return };
-        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls::accept(self.tls.clone(), Box::new(stream)));
+        let handshake = progress.within(HANDSHAKE_TIMEOUT, tls::accept(self.tls.clone(), progress.attach(stream)));
         let mut tls = tokio::select! {
             () = self.shutdown.cancelled() => return,
             result = handshake => match result {
-                Ok(Ok(tls)) => tls,
-                Ok(Err(error)) => return tracing::debug!(%error, address = %self.address, "TLS handshake failed"),
-                Err(_) => return tracing::debug!(address = %self.address, "TLS handshake timed out"),
+                Some(Ok(tls)) => tls,
+                Some(Err(error)) => return tracing::debug!(%error, address = %self.address, "TLS handshake failed"),
+                None => return tracing::debug!(address = %self.address, "TLS handshake timed out"),
             },
         };
         if let Some(alpn) = tls.session().alpn_protocol().filter(|alpn| protocols::ALL.contains(alpn)) {
             let alpn = alpn.to_vec();
-            return self.hand_over(&alpn, tls, local).await;
+            return self.hand_over(&alpn, tls, progress, local).await;
         }
         tls.set_buffer_limit(MAX_ENCRYPTED);
         let changes = self.shared.authenticator.key_changes();
@@ -238,6 +241,7 @@ impl Connection {
             place: self.place.clone(),
             traffic: traffic.clone(),
             cutoff: cutoff.clone(),
+            progress: progress.clone(),
         });
         let service = server::Service::new(move |request| {
             let (gate, service) = (gate.clone(), service.clone());
@@ -260,8 +264,12 @@ impl Connection {
             .max_concurrent_streams(MAX_STREAMS)
             .max_header_list_size(MAX_HEAD as u32)
             .max_send_buf_size(MAX_UNSENT)
-            .keep_alive_interval(PING.0)
-            .keep_alive_timeout(PING.1);
+            .keep_alive_interval(PING.interval)
+            .keep_alive_timeout(PING.timeout);
+        if tls.session().alpn_protocol() == Some(b"h2".as_slice()) {
+            progress.keep_alive(PING);
+            http2.keep_alive_timeout(PING_TIMEOUT);
+        }
         let stream = Placed { stream: tls, cutoff, _place: self.place.clone() };
         let detected = server::detect(http1, http2, Box::new(stream), service);
         let closed = when_woken(async {
@@ -273,7 +281,7 @@ impl Connection {
                 () = token_nodes.revoked(changes) => {
                     tracing::info!(address = %self.address, "closing a connection: its token is no longer valid");
                 }
-                () = traffic.ended() => tracing::debug!(address = %self.address, "closing an idle connection"),
+                () = idle(&traffic, &progress) => tracing::debug!(address = %self.address, "closing an idle connection"),
             }
         });
         let shutdown = when_woken(self.shutdown.cancelled()).fuse();
@@ -300,6 +308,15 @@ impl Connection {
                 }
             }
         }
+    }
+}
+
+/// Returns when the connection is no longer used. On a thin link, the last response may be on its way long after its request.
+async fn idle(traffic: &Traffic, progress: &Progress) {
+    traffic.ended().await;
+    if progress.has_backlog() {
+        progress.clone().stalled(PING.timeout).await;
+        Box::pin(traffic.ended()).await;
     }
 }
 
@@ -339,7 +356,7 @@ impl Connection {
     }
 
     /// Gives a connection that is no HTTP to its handler, if the peer's certificate is good.
-    async fn hand_over(self, alpn: &[u8], tls: ServerStream, local: SocketAddr) {
+    async fn hand_over(self, alpn: &[u8], tls: ServerStream, progress: Progress, local: SocketAddr) {
         let changes = self.shared.authenticator.key_changes();
         let (peer, address) = (self.judge(&tls), self.address);
         if !self.shared.protocols.accepts(&peer) {
@@ -354,7 +371,7 @@ impl Connection {
         self.place.promote(Rank::Member);
         drop(self.draining);
         tokio::select! {
-            handled = AssertUnwindSafe(handler(tls, identity, address)).catch_unwind() => if handled.is_err() {
+            handled = AssertUnwindSafe(handler(tls, progress, identity, address)).catch_unwind() => if handled.is_err() {
                 tracing::error!(%address, "the handler of a connection panicked");
             },
             () = distrusted => {
@@ -375,6 +392,7 @@ struct Gate {
     place: Arc<ConnectionSlot>,
     traffic: Arc<Traffic>,
     cutoff: Arc<Cutoff>,
+    progress: Progress,
 }
 
 impl Gate {
@@ -394,11 +412,14 @@ impl Gate {
             if let Some(session) = self.session {
                 request.extensions_mut().insert(session);
             }
-            let answer = handler(request, self.peer.clone(), self.address);
-            return match tokio::time::timeout(deadline::LONGEST, AssertUnwindSafe(answer).catch_unwind()).await {
-                Ok(Ok(response)) => response,
-                Ok(Err(_)) => Status::internal("the request handler panicked").into_response(),
-                Err(_) => deadline::exceeded().into_response(),
+            let answer = AssertUnwindSafe(handler(request, self.peer.clone(), self.address)).catch_unwind();
+            // Servers send each other binaries. Nobody else can prolong a request.
+            let is_server = protocols::identity(self.peer.clone()).is_some_and(|peer| peer.server_id().is_some());
+            let progress = if is_server { self.progress.clone() } else { Progress::default() };
+            return match progress.unless_stalled(deadline::LONGEST, answer).await {
+                Some(Ok(response)) => response,
+                Some(Err(_)) => Status::internal("the request handler panicked").into_response(),
+                None => deadline::exceeded().into_response(),
             };
         }
         let now = clock::now();

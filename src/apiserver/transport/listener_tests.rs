@@ -188,7 +188,10 @@ async fn other_protocols_demand_a_certificate_and_are_cut_after_the_api_has_drai
     let scene = scene(Limits { drain: Duration::from_secs(3600), ..Limits::default() }).await;
     let node = scene.certificate("system:node:n1", "system:nodes");
     let (ended, mut handled) = tokio::sync::mpsc::channel::<()>(1);
-    let handler = move |mut tls: coracle_http::Io, peer: protocols::PeerIdentity, _: SocketAddr| {
+    let handler = move |mut tls: coracle_http::Io,
+                        _: coracle_http::progress::Progress,
+                        peer: protocols::PeerIdentity,
+                        _: SocketAddr| {
         let ended = ended.clone();
         async move {
             let _ended = ended;

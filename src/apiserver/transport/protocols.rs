@@ -11,6 +11,7 @@ use coracle_auth::pki::server_name;
 use coracle_auth::routes::{self, Entrance};
 use coracle_auth::{PeerCertificate, UserInfo};
 use coracle_http::Io;
+use coracle_http::progress::Progress;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use parking_lot::RwLock;
@@ -27,7 +28,7 @@ pub const ALL: [&[u8]; 2] = [PEER, LINK];
 
 /// Takes a connection over; it is cut when the returned future ends, and the future is dropped when the server stops (after
 /// the API has drained).
-pub type Handler = Arc<dyn Fn(Io, PeerIdentity, SocketAddr) -> BoxFuture<'static, ()> + Send + Sync>;
+pub type Handler = Arc<dyn Fn(Io, Progress, PeerIdentity, SocketAddr) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// Whom the verified client certificate names.
 #[derive(Clone, Debug)]

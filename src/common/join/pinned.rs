@@ -2,6 +2,7 @@
 //! succeeds only when that root has the token's hash and has signed the certificate, so that nothing is sent to anybody else.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use coracle_http::tls::{self, ClientStream};
 use rustls::client::WebPkiServerVerifier;
@@ -14,6 +15,9 @@ use tokio::net::TcpStream;
 use super::token::CaHash;
 use crate::dns::resolve::{ResolveError, Resolver};
 use crate::join::protocol::SERVER_NAME;
+
+/// It is longer than a server waits for its side of the handshake, also on a slow link.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
@@ -120,7 +124,8 @@ async fn handshake(
         }
     }
     let stream = stream.map_err(|error| ConnectError::Connect(address.to_owned(), error))?;
-    let stream = tls::connect(Arc::new(config), name, Box::new(stream)).await.map_err(|error| {
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls::connect(Arc::new(config), name, Box::new(stream)));
+    let stream = handshake.await.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
         // A clock may still be corrected, so this is a failure to connect, which is retried.
         let error = tls::ClocksDiffer::explain(error);
         let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());

@@ -23,7 +23,7 @@ pub const SERVER_PATH: &str = "/coracle/v1/join/rejoin-server";
 pub const SUCCESSION_PATH: &str = "/coracle/v1/join/succession";
 /// Rotations that a machine may miss; webpki accepts at most six intermediates.
 pub const MAX_SUCCESSION: usize = 5;
-const TIMEOUT: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why a server did not take a member back.
 #[derive(Debug, thiserror::Error)]
@@ -65,8 +65,10 @@ pub async fn post(
     path: &str,
     body: &Value,
 ) -> Result<Value, RejoinError> {
-    let work = async { Ok(send(connect(resolver, address, root).await?.stream, path, None, body).await?) };
-    tokio::time::timeout(TIMEOUT, Box::pin(work)).await.map_err(|_| RejoinError::Timeout(address.to_owned()))?
+    let late = |_| RejoinError::Timeout(address.to_owned());
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(connect(resolver, address, root))).await;
+    let sent = Box::pin(send(connected.map_err(late)??.stream, path, None, body));
+    Ok(tokio::time::timeout(super::request::TIMEOUT, sent).await.map_err(late)??)
 }
 
 async fn connect(

@@ -1,5 +1,7 @@
 //! One JSON request over a pinned connection.
 
+use std::time::Duration;
+
 use coracle_http::Io;
 use coracle_http::client::{self, Http1Options};
 use http::{Request, StatusCode, header};
@@ -13,6 +15,8 @@ use super::token::Login;
 
 /// The longest answer.
 const MAX_ANSWER: usize = 1 << 20;
+/// A server responds within 60 s, so this ends only the wait for one that has died.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +47,8 @@ pub async fn post<T: DeserializeOwned>(
     login: &Login,
     body: &impl Serialize,
 ) -> Result<T, RequestError> {
-    send(to.stream, path, Some(login), body).await
+    let response = tokio::time::timeout(TIMEOUT, send(to.stream, path, Some(login), body)).await;
+    response.map_err(|elapsed| RequestError::Http(elapsed.into()))?
 }
 
 /// A `login` may only go over a pinned connection.

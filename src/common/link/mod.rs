@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
+use coracle_http::progress::{KeepAlive, Progress};
 use http::{HeaderMap, Request, Response, header};
 use hyper::body::Incoming;
 
@@ -25,7 +26,7 @@ pub use pipe::{NodeLinkListener, Pipe, node_link};
 pub use tunnel::Tunnel;
 
 /// How often the other end of an idle tunnel is asked whether it lives, and how long it may take to answer.
-const PING: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
+const PING: KeepAlive = KeepAlive { interval: Duration::from_secs(10), timeout: Duration::from_secs(10) };
 /// Requests at once on one tunnel. The API server gives each tenant a share of them.
 const MAX_STREAMS: u32 = 8000;
 /// Bytes in flight per stream and per connection. The latter covers all streams, so that those that nobody reads block no other.
@@ -55,6 +56,15 @@ pub enum NodeLink {
 }
 
 impl NodeLink {
+    /// The measurements of the connection, for the deadlines of requests.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        match self {
+            NodeLink::Pipe(_) => Progress::default(),
+            NodeLink::Tunnel(tunnel) => tunnel.progress.clone(),
+        }
+    }
+
     /// Sends one request. For an upgrade, await `hyper::upgrade::on(&mut response)` after a `101 Switching Protocols`.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ use std::future::Future;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
+use coracle_http::progress::{PING_TIMEOUT, Progress};
 use coracle_http::{Io, server};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -22,7 +23,7 @@ const MAX_HEADERS: u32 = 128 * 1024;
 ///
 /// # Errors
 /// How the connection ended, unless cleanly.
-pub async fn serve<S, B>(stream: Io, service: S) -> Result<(), hyper::Error>
+pub async fn serve<S, B>(stream: Io, progress: Progress, service: S) -> Result<(), hyper::Error>
 where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Future<Output = Result<Response<B>, Infallible>> + Send,
@@ -38,11 +39,12 @@ where
             if switches { to_http2(response) } else { response }
         }
     });
+    progress.keep_alive(PING);
     let mut options = server::http2_options();
     options
         .enable_connect_protocol()
-        .keep_alive_interval(PING.0)
-        .keep_alive_timeout(PING.1)
+        .keep_alive_interval(PING.interval)
+        .keep_alive_timeout(PING_TIMEOUT)
         .max_concurrent_streams(MAX_STREAMS)
         .max_send_buf_size(SEND_BUFFER)
         .max_header_list_size(MAX_HEADERS)

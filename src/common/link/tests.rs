@@ -40,8 +40,8 @@ async fn answer(mut request: Request<Incoming>) -> Result<Answer, Infallible> {
 
 async fn tunnel() -> NodeLink {
     let (server, agent) = tokio::io::duplex(64 * 1024);
-    tokio::spawn(serve::serve(Box::new(agent), tower::service_fn(answer)));
-    let (tunnel, connection) = Tunnel::over(Box::new(server)).await.unwrap();
+    tokio::spawn(serve::serve(Box::new(agent), Progress::default(), tower::service_fn(answer)));
+    let (tunnel, connection) = Tunnel::over(Box::new(server), Progress::default()).await.unwrap();
     tokio::spawn(connection);
     NodeLink::Tunnel(tunnel)
 }
@@ -103,7 +103,7 @@ async fn a_refusal_to_switch_keeps_its_code_and_text() {
 #[tokio::test]
 async fn a_tunnel_whose_agent_has_gone_refuses() {
     let (server, agent) = tokio::io::duplex(1024);
-    let (tunnel, connection) = Tunnel::over(Box::new(server)).await.unwrap();
+    let (tunnel, connection) = Tunnel::over(Box::new(server), Progress::default()).await.unwrap();
     let connection = tokio::spawn(connection);
     drop(agent);
     let _ = connection.await.unwrap();

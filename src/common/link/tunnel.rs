@@ -2,6 +2,7 @@
 
 use coracle_apimachinery::body::Body;
 use coracle_http::client::{self, Driver, Http2Sender};
+use coracle_http::progress::{PING_TIMEOUT, Progress};
 use coracle_http::{Executor, Io};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
@@ -13,6 +14,7 @@ use super::{NodeLinkError, PING, WINDOW, strip_connection_headers, wanted_protoc
 #[derive(Debug, Clone)]
 pub struct Tunnel {
     sender: Http2Sender,
+    pub(super) progress: Progress,
 }
 
 impl Tunnel {
@@ -20,16 +22,17 @@ impl Tunnel {
     ///
     /// # Errors
     /// The agent does not speak HTTP/2.
-    pub async fn over(stream: Io) -> Result<(Tunnel, Driver), NodeLinkError> {
+    pub async fn over(stream: Io, progress: Progress) -> Result<(Tunnel, Driver), NodeLinkError> {
+        progress.keep_alive(PING);
         let mut options = client::http2_options(Executor::default());
         options
-            .keep_alive_interval(PING.0)
-            .keep_alive_timeout(PING.1)
+            .keep_alive_interval(PING.interval)
+            .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(WINDOW.0)
             .initial_connection_window_size(WINDOW.1);
         let (sender, connection) = client::http2(options, stream).await.map_err(NodeLinkError::Http)?;
-        Ok((Tunnel { sender }, connection))
+        Ok((Tunnel { sender, progress }, connection))
     }
 
     /// Whether the connection has ended.

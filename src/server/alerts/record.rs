@@ -111,7 +111,8 @@ impl Replica {
     /// Takes over what other servers have stored, and stores what only this one knows. A failure is repaired by a later call.
     /// `in_use`: the receivers of all servers, if known; the records of others are deleted.
     pub(super) async fn synchronize(&mut self, admin: &Admin, receiver: &str, in_use: Option<&BTreeSet<String>>) {
-        let exchange = tokio::time::timeout(STORE_TIMEOUT, Box::pin(self.exchange(admin, receiver, in_use)));
+        let limit = STORE_TIMEOUT + admin.cluster.node.write_slack();
+        let exchange = tokio::time::timeout(limit, Box::pin(self.exchange(admin, receiver, in_use)));
         if let Err(error) = exchange.await.unwrap_or(Err(SyncError::Timeout)) {
             tracing::debug!(error = explain(&error), "failed to update the record of alerts");
         }

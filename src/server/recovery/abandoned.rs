@@ -71,7 +71,11 @@ pub(super) async fn refresh(cluster: &Cluster, data_dir: &Path) -> anyhow::Resul
             Some(file) => Op::Put { key: key(id).into(), value: file.into(), lease: 0 },
             None => Op::Delete { key: key(id).into() },
         };
-        tokio::time::timeout(WRITE_TIMEOUT, cluster.node.txn(Txn { then: vec![op], ..Txn::default() })).await??;
+        tokio::time::timeout(
+            WRITE_TIMEOUT + cluster.node.write_slack(),
+            cluster.node.txn(Txn { then: vec![op], ..Txn::default() }),
+        )
+        .await??;
     }
     Ok(())
 }

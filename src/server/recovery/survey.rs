@@ -24,7 +24,8 @@ use crate::{peering, settings};
 pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/lineage";
 /// With this query the response does not wait for a leader. Earlier versions ignore it.
 pub(crate) const UNCONFIRMED: &str = "unconfirmed";
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// Servers of earlier releases wait 3 s for the response.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 /// For this many seconds, the same snapshot on another server is taken for a repetition.
 const REPETITION_WINDOW: u64 = 24 * 60 * 60;
 
@@ -76,7 +77,8 @@ impl Lineage {
 
     /// For another server. One that has just started assumes a majority, and must not pass for a running cluster.
     pub async fn confirmed(cluster: &Cluster) -> Lineage {
-        let is_confirmed = matches!(tokio::time::timeout(TIMEOUT / 2, cluster.node.read_barrier()).await, Ok(Ok(_)));
+        let is_confirmed =
+            matches!(tokio::time::timeout(CONFIRM_TIMEOUT, cluster.node.read_barrier()).await, Ok(Ok(_)));
         let lineage = Lineage::of(cluster);
         Lineage { is_active: lineage.is_active && is_confirmed, ..lineage }
     }
@@ -93,9 +95,8 @@ impl Lineage {
 
 /// The responses of the servers at these addresses.
 pub(crate) async fn collect(peers: &Peers, addresses: &[SocketAddr]) -> Vec<Lineage> {
-    let requests =
-        addresses.iter().map(|address| tokio::time::timeout(TIMEOUT, Box::pin(request(peers, *address, PEER_PATH))));
-    futures::future::join_all(requests).await.into_iter().flatten().flatten().collect()
+    let requests = addresses.iter().map(|address| Box::pin(request(peers, *address, PEER_PATH)));
+    futures::future::join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// The response of one server, whose `is_active` may be outdated.

@@ -151,7 +151,7 @@ async fn request_progress(links: &NodeLinks, node: &str, generation: u64) -> Pro
         let body = Limited::new(answer.into_body(), MAX_ANSWER).collect().await.ok()?.to_bytes();
         std::str::from_utf8(&body).ok()?.parse::<u64>().ok()
     };
-    match tokio::time::timeout(NODE_TIMEOUT, work).await.ok().flatten() {
+    match link.progress().within(NODE_TIMEOUT, work).await.flatten() {
         None => Progress::Away,
         Some(known) if known >= generation => Progress::Followed,
         Some(_) => Progress::Behind,

@@ -1,0 +1,57 @@
+//! Renews the lease of a server's own node on another server, while a large log entry is crossing a slow link.
+//!
+//! A server handles a write only after it has received all earlier entries, which can take longer than the node's grace period.
+
+use coracle_apimachinery::body::{Body, BoxError};
+use coracle_apimachinery::client::{Client, Exchange};
+use coracle_apimachinery::failover::{LEASE_NAMESPACE, RENEWAL_TIMEOUT};
+use http::{Method, Request, Response};
+
+use super::Servers;
+use super::channel::Channel;
+
+/// `client` leads to the server of this process.
+pub(crate) fn for_renewals(client: Client, servers: Servers) -> Client {
+    client.with_layer(move |request, send| -> Exchange {
+        let Some(copy) = copy_renewal(&request) else { return send(request) };
+        Box::pin(renew(send(request), copy, servers.clone()))
+    })
+}
+
+fn copy_renewal(request: &Request<Body>) -> Option<Request<Body>> {
+    if request.method() != Method::PATCH || !request.uri().path().contains(LEASE_NAMESPACE) {
+        return None;
+    }
+    let mut copy = Request::patch(request.uri()).body(Body::full(request.body().whole()?)).ok()?;
+    *copy.headers_mut() = request.headers().clone();
+    Some(copy)
+}
+
+async fn renew(local: Exchange, copy: Request<Body>, servers: Servers) -> Result<Response<Body>, BoxError> {
+    let other = async {
+        // The fence has given its renewal up by then.
+        tokio::time::sleep(RENEWAL_TIMEOUT).await;
+        Box::pin(distant_server(&servers)).await
+    };
+    // The local request ends first, so that it cannot overwrite a later renewal.
+    let channel = tokio::select! {
+        response = local => return response,
+        Some(channel) = other => channel,
+    };
+    let response = channel.send(copy).await.map_err(|(error, _)| error)?;
+    Ok(response.map(Body::new))
+}
+
+/// On a fast link the delay has another cause, which must not be hidden.
+async fn distant_server(servers: &Servers) -> Option<Channel> {
+    let own = servers.own.as_ref()?.to_string();
+    for address in servers.list.current() {
+        if address != own
+            && let Ok(channel) = Channel::open(&servers.dialer, &address).await
+            && !channel.progress.slack().is_zero()
+        {
+            return Some(channel);
+        }
+    }
+    None
+}
