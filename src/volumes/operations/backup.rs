@@ -20,6 +20,7 @@ use crate::job::{Invocation, Mount};
 use crate::node::{Workspace, bounded, unexpected};
 use crate::pods::{User, claims_of};
 use crate::record::Claim;
+use crate::refusal::Refusal;
 use crate::restic::{INCOMPLETE, is_id};
 use crate::run::Run;
 use crate::volume::{self, BackupStatus, STATUS, Volume};
@@ -54,8 +55,7 @@ impl Run {
     /// Continues after a group has failed.
     pub async fn back_up(&self, named: &[Claim], may_init: bool) -> Outcome {
         if !self.cluster.settings.is_enabled() {
-            let why = "volume backups are not configured: set volume-backup on every server; see docs/volume-backup.md";
-            return Err(Failure::Refused(why.to_owned()));
+            return Err(Failure::Refused(Refusal::NotConfigured));
         }
         let mut left = named.to_vec();
         if named.is_empty() {
@@ -67,16 +67,10 @@ impl Run {
             let claims = group.as_deref().map_or(vec![first], claims_of);
             left.retain(|claim| !claims.contains(claim));
             if let Err(failure) = Box::pin(self.back_up_group(&claims, group.err(), may_init)).await {
-                failures.push(format!("{}: {failure}", listed(&claims)));
+                failures.push((claims, failure));
             }
         }
-        let Some(first) = failures.first() else { return Ok(()) };
-        let more = if failures.len() > 1 {
-            format!(" ({} more have failed; see `coracle volume ls`)", failures.len() - 1)
-        } else {
-            String::new()
-        };
-        Err(Failure::Refused(format!("{first}{more}")))
+        if failures.is_empty() { Ok(()) } else { Err(Refusal::Groups(failures).into()) }
     }
 
     async fn back_up_group(&self, claims: &[Claim], refusal: Option<Failure>, may_init: bool) -> Outcome {
@@ -111,9 +105,7 @@ impl Run {
         }
         let stored = result?;
         self.add_backups(&stored.backups);
-        stored
-            .flaw
-            .map_or(Ok(()), |(state, why)| Err(Failure::Refused(format!("the backup is {}: {why}", state.as_str()))))
+        stored.flaw.map_or(Ok(()), |(state, why)| Err(Failure::Refused(Refusal::Flawed { state, why })))
     }
 
     fn announce(&self, claim: &Claim, backup: Option<&Backup>, result: &Outcome<Stored>) {
@@ -158,7 +150,7 @@ impl<'a> Attempt<'a> {
         let nearest = users.iter().find_map(|user| user.object.node.as_deref()).unwrap_or(&site.node);
         let node = if site.is_shared { cluster.any_node(&[nearest]).await? } else { site.node.clone() };
         if !cluster.is_ready(&node) {
-            return Err(Failure::Refused(format!("node {node} is not ready")));
+            return Err(Failure::Refused(Refusal::NodeNotReady(node)));
         }
         // Before any pod is paused in vain.
         cluster.access().await?;
@@ -194,10 +186,7 @@ impl<'a> Attempt<'a> {
         let watch = self.run.open(&self.node, Vec::new()).await?;
         let surveys = self.survey(&watch).await?;
         if surveys.iter().fold(0, |sum: u64, survey| sum.saturating_add(survey.holes)) > HOLES_MAX {
-            return Err(Failure::Refused(format!(
-                "its files have more than {} GiB of holes, all of which restic would read",
-                HOLES_MAX >> 30
-            )));
+            return Err(Failure::Refused(Refusal::TooSparse { gibibytes: HOLES_MAX >> 30 }));
         }
         let is_quiet = |it: &Survey| it.fingerprint.is_some() && (!is_used || it.quiet_seconds >= QUIET_SECONDS);
         if hooks == Hooks::default() && !is_used_elsewhere && surveys.iter().all(is_quiet) {
@@ -237,7 +226,7 @@ impl<'a> Attempt<'a> {
         let (workspace, refusal) = match self.run.open(&self.node, blanks.collect()).await {
             // The disk may be full or read-only.
             Err(Failure::Refused(reason)) => {
-                (self.run.open(&self.node, Vec::new()).await?, Some(Staged::Impossible { reason }))
+                (self.run.open(&self.node, Vec::new()).await?, Some(Staged::Impossible { reason: reason.to_string() }))
             }
             opened => (opened?, None),
         };
@@ -322,7 +311,7 @@ impl<'a> Attempt<'a> {
                     exit.cause()
                 )));
             }
-            return exit.success("backup").and(Err(Failure::Refused("restic has reported no snapshot".to_owned())));
+            return exit.success("backup").and(Err(Failure::Refused(Refusal::NoSnapshot)));
         };
         cluster.update_state(&|state| state.node = Some(self.node.clone())).await?;
         backups.iter_mut().for_each(|backup| backup.id.clone_from(&id));
@@ -336,9 +325,7 @@ impl<'a> Attempt<'a> {
         let tag = Invocation::writing(&self.node, &["tag", &format!("--add={CONSISTENT}"), id]);
         let exit = self.run.restic(tag, false).await?.success("tag")?;
         let id = exit.messages().map(|message| message.new_snapshot_id).find(|id| is_id(id));
-        id.map(Some).ok_or_else(|| {
-            Failure::Refused(format!("restic 0.18 or later has not tagged the snapshot: {}", exit.cause()))
-        })
+        id.map(Some).ok_or_else(|| Failure::Refused(Refusal::NotTagged { cause: exit.cause() }))
     }
 
     fn describe(&self, volume: &Volume, survey: &Survey, time: Timestamp) -> Outcome<Backup> {

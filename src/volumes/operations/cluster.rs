@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use crate::catalog::NoBackup;
 use crate::record::{self, Claim, NAMESPACE, Order, STATE, STATUS, State};
+use crate::refusal::Refusal;
 use crate::settings::Settings;
 use crate::volume::Volume;
 use crate::{Host, Situation};
@@ -47,8 +48,8 @@ pub(crate) enum Failure {
     #[error("{0}")]
     Claim(String),
     /// Only an administrator can change it.
-    #[error("{0}")]
-    Refused(String),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
 }
 
 pub(crate) type Outcome<T = ()> = Result<T, Failure>;
@@ -96,7 +97,7 @@ impl From<ReconcileError> for Failure {
         match error {
             ReconcileError::Api(error) => error.into(),
             ReconcileError::Decode(error) => error.into(),
-            ReconcileError::NotYet(why) => Self::Refused(why),
+            ReconcileError::NotYet(why) => Refusal::Provisioner(why).into(),
         }
     }
 }
@@ -139,17 +140,16 @@ impl Cluster {
     }
 
     pub fn request(&self, claim: &Claim) -> Outcome<PersistentVolumeClaim> {
-        let missing = || Failure::Refused(format!("the claim {claim} does not exist"));
+        let missing = || Failure::Refused(Refusal::NoClaim(claim.clone()));
         Ok(self.claims.get(&claim.key()).ok_or_else(missing)?.decode()?)
     }
 
     pub fn volume(&self, claim: &Claim) -> Outcome<Volume> {
         let request = self.request(claim)?;
         let name = request.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
-        let unbound = || Failure::Refused(format!("the claim {claim} has no volume yet"));
+        let unbound = || Failure::Refused(Refusal::Unbound(claim.clone()));
         let object = self.volumes.get(&Key::new("", name)).ok_or_else(unbound)?.decode()?;
-        Volume::new(object, request)
-            .ok_or_else(|| Failure::Refused(format!("the claim {claim} has no local-path volume")))
+        Volume::new(object, request).ok_or_else(|| Failure::Refused(Refusal::NotLocal(claim.clone())))
     }
 
     pub fn all_volumes(&self) -> Vec<Volume> {
@@ -164,15 +164,11 @@ impl Cluster {
             let Some(site) = other.decode().ok().as_ref().and_then(Site::of) else { continue };
             let (ours, theirs) = (format!("{path}/"), format!("{}/{}/", site.base, site.folder));
             if (site.is_shared || site.node == node) && (ours.starts_with(&theirs) || theirs.starts_with(&ours)) {
-                return Err(Failure::Refused(format!(
-                    "the directory {path:?} overlaps with that of volume {}{}",
-                    other.key,
-                    if other.phase() == "Released" {
-                        ", whose claim is gone; once that volume is deleted, its data is set aside"
-                    } else {
-                        ""
-                    }
-                )));
+                return Err(Failure::Refused(Refusal::Overlap {
+                    path: path.to_owned(),
+                    volume: other.key.to_string(),
+                    is_released: other.phase() == "Released",
+                }));
             }
         }
         Ok(())
@@ -184,8 +180,7 @@ impl Cluster {
     }
 
     pub fn node(&self, name: &str) -> Outcome<Node> {
-        let missing =
-            || Failure::Refused(format!("the node {name:?} does not exist; `kubectl get nodes` shows the names"));
+        let missing = || Failure::Refused(Refusal::NoNode(name.to_owned()));
         Ok(self.nodes.get(&Key::new("", name)).ok_or_else(missing)?.decode()?)
     }
 
@@ -198,7 +193,7 @@ impl Cluster {
     }
 
     pub fn namespace_uid(&self, name: &str) -> Outcome<String> {
-        let missing = || Failure::Refused(format!("the namespace {name:?} does not exist"));
+        let missing = || Failure::Refused(Refusal::NoNamespace(name.to_owned()));
         Ok(self.namespaces.get(&Key::new("", name)).ok_or_else(missing)?.uid.to_string())
     }
 

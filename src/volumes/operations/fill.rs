@@ -16,6 +16,7 @@ use crate::catalog::NoBackup;
 use crate::cluster::{Cluster, Failure, Outcome, unless_existing};
 use crate::former::encode;
 use crate::record::{Choice, Claim, Restore, Source};
+use crate::refusal::Refusal;
 use crate::restore::describe;
 use crate::run::Run;
 use crate::switch::{Content, Target};
@@ -93,7 +94,7 @@ impl Run {
         };
         let site =
             Site::new(&cluster.api, &request, &class, &node).await.map_err(|error| match Failure::from(error) {
-                Failure::Refused(why) => Failure::Claim(why),
+                Failure::Refused(Refusal::Provisioner(why)) => Failure::Claim(why),
                 other => other,
             })?;
         let (name, found) = (volume_name(&request), cluster.inspect(&node, place(&site)).await?);
@@ -186,7 +187,7 @@ impl Run {
     /// Creates a claim from a backup of another, which need not exist any more.
     pub async fn restore_as(&self, order: &Restore, name: &str) -> Outcome {
         let ([source], Source::Backup(choice)) = (&order.claims[..], &order.source) else {
-            return Err(Failure::Refused("a new claim needs the backup of exactly one claim".to_owned()));
+            return Err(Failure::Refused(Refusal::NotOneSource));
         };
         let claim = Claim { name: name.to_owned(), ..source.clone() };
         let _reservation = self.reserve(std::slice::from_ref(&claim)).await;
@@ -207,15 +208,12 @@ impl Run {
             return metadata
                 .uid
                 .filter(|_| is_own)
-                .ok_or_else(|| Failure::Refused(format!("the claim {claim} exists already")));
+                .ok_or_else(|| Failure::Refused(Refusal::ClaimExists(claim.clone())));
         }
         let node = match (node, cluster.volume(source)) {
             (Some(node), _) => cluster.node(node).map(|_| node.to_owned())?,
             (None, Ok(volume)) if cluster.is_ready(&volume.site.node) => volume.site.node,
-            _ => cluster
-                .choose_node(&[], "")
-                .await?
-                .ok_or_else(|| Failure::Refused("no node can take the volume".to_owned()))?,
+            _ => cluster.choose_node(&[], "").await?.ok_or(Failure::Refused(Refusal::NoNodeForClaim))?,
         };
         let backup = self.choose(&self.backups_of(&node, source).await?.unwrap_or_default(), source, choice).await?;
         let size = Quantity::from_int(i64::try_from(backup.capacity.max(1)).unwrap_or(i64::MAX), Notation::Binary);
@@ -229,10 +227,7 @@ impl Run {
             },
         });
         if cluster.class(&coracle_apimachinery::json::from_slice(wanted.to_string().as_bytes())?).provisioner != NAME {
-            return Err(Failure::Refused(format!(
-                "the backup's storage class {:?} is no local-path class here",
-                backup.storage_class
-            )));
+            return Err(Failure::Refused(Refusal::ForeignClass(backup.storage_class)));
         }
         Ok(cluster.api.create(&PERSISTENT_VOLUME_CLAIMS, &claim.namespace, &wanted).await?.uid.to_string())
     }

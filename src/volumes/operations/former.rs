@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, Failure, Outcome};
 use crate::node::found;
 use crate::record::{Claim, NAMESPACE, Operation};
+use crate::refusal::Refusal;
 use crate::run::Run;
 use crate::volume::{FormerCopy, annotation, former_copies, place};
 
@@ -98,10 +99,7 @@ impl Cluster {
             Ok(own) if own.exists || is_deleted => own.path,
             Err(_) if is_deleted && self.node(&own_node).is_err() => String::new(),
             Ok(own) => {
-                return Err(Failure::Refused(format!(
-                    "the directory {:?} is missing, so no former copy is touched",
-                    own.path
-                )));
+                return Err(Failure::Refused(Refusal::OwnFolderMissing(own.path)));
             }
             Err(failure) => return Err(failure),
         };

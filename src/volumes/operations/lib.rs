@@ -17,6 +17,7 @@
 //! | `backup`, `hooks`, `maintenance` | backups; Velero's hooks; pruning and checks |
 //! | `restore`, `fill`, `moving`, `recovery` | the operations that give a claim other data or another node |
 //! | `switch`, `former` | their common end; the folders that they leave |
+//! | `refusal` | why an operation cannot be done |
 //! | [`problems`] | findings and metrics |
 //!
 //! The one task waits until backups are configured or an operation exists, and then runs until the term ends.
@@ -37,6 +38,7 @@ mod pods;
 pub mod problems;
 pub mod record;
 mod recovery;
+mod refusal;
 mod repository;
 mod restic;
 mod restore;

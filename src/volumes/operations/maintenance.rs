@@ -12,6 +12,7 @@ use crate::catalog::{self, Backup};
 use crate::cluster::{Failure, Outcome};
 use crate::job::Invocation;
 use crate::record::State;
+use crate::refusal::Refusal;
 use crate::restic::LOCK_STALE;
 use crate::run::Run;
 
@@ -36,9 +37,7 @@ fn is_older(time: Option<Timestamp>, age: SignedDuration, now: Timestamp) -> boo
 impl Run {
     pub async fn maintain(&self, must_check: bool) -> Outcome {
         if !self.cluster.settings.is_enabled() {
-            return Err(Failure::Refused(
-                "volume backups are not configured: set volume-backup on every server".to_owned(),
-            ));
+            return Err(Failure::Refused(Refusal::NotConfigured));
         }
         self.cluster.create_namespace().await?;
         self.cluster.update_state(&|state| state.maintained = Some(Timestamp::now())).await?;
@@ -87,7 +86,7 @@ impl Run {
     /// A list that is too long for a log is read by namespace. Also returns the failure of one, which must not stop the others.
     async fn list_all(&self, node: &str) -> Outcome<(Vec<Backup>, Option<Failure>)> {
         match self.list(node, &[]).await {
-            Err(Failure::Refused(_)) => {}
+            Err(Failure::Refused(Refusal::ListTooLong)) => {}
             all => return Ok((all?.unwrap_or_default(), None)),
         }
         let newest = self.list(node, &["--latest=1".to_owned()]).await?.into_iter().flatten();

@@ -16,6 +16,7 @@ use crate::former::Scope;
 use crate::node::{Workspace, unexpected};
 use crate::pods::{claims_of, require_controllers};
 use crate::record::Claim;
+use crate::refusal::Refusal;
 use crate::run::Run;
 use crate::switch::{Content, Target};
 use crate::volume::Volume;
@@ -41,8 +42,7 @@ impl Run {
         let (cluster, mut left) = (&self.cluster, named.to_vec());
         let system: serde_json::Value = cluster.api.client().get(NAMESPACE_PATH).await?;
         if system["metadata"]["annotations"][migration::FROM].is_string() {
-            let why = "k3s would not find a moved volume after a revert: run `coracle migrate --finish` first";
-            return Err(Failure::Refused(why.to_owned()));
+            return Err(Failure::Refused(Refusal::MigrationOpen));
         }
         from.iter().chain(&to).try_for_each(|node| cluster.node(node).map(drop))?;
         let is_there = |volume: &Volume| !volume.site.is_shared && Some(volume.site.node.as_str()) == from;
@@ -60,9 +60,9 @@ impl Run {
                 Ok(_) => Box::pin(self.move_group(&claims, to, force)).await,
                 Err(failure) => Err(failure),
             };
-            failures.extend(moved.err().map(|failure| format!("{}: {failure}", listed(&claims))));
+            failures.extend(moved.err().map(|failure| (claims.clone(), failure)));
         }
-        if failures.is_empty() { Ok(()) } else { Err(Failure::Refused(failures[..failures.len().min(10)].join("; "))) }
+        if failures.is_empty() { Ok(()) } else { Err(Failure::Refused(Refusal::Groups(failures))) }
     }
 
     async fn move_group(&self, claims: &[Claim], to: Option<&str>, force: bool) -> Outcome {
@@ -95,7 +95,7 @@ impl Run {
             Some(node) => node,
             None => {
                 let chosen = cluster.choose_node(&users, &volumes.first().ok_or_else(unexpected)?.site.node).await?;
-                chosen.ok_or_else(|| Failure::Refused("no other node is ready and admits its pods".to_owned()))?
+                chosen.ok_or(Failure::Refused(Refusal::NoOtherNode))?
             }
         };
         for volume in volumes.extract_if(.., |volume| volume.site.node == node || self.has_switched(volume)) {
@@ -107,7 +107,7 @@ impl Run {
         if !force {
             require_controllers(users.iter())?;
             if let Some(why) = cluster.obstacle(&users, &node)? {
-                return Err(Failure::Refused(format!("{why}; choose another node, or pass --force")));
+                return Err(Failure::Refused(Refusal::NotAdmitted(why)));
             }
         }
         let mut all = Vec::new();
@@ -146,12 +146,14 @@ impl Run {
     async fn begin(&self, volume: Volume, node: &str) -> Outcome<Transfer> {
         let (claim, source) = (&volume.claim, &volume.site.node);
         if volume.site.is_shared {
-            return Err(Failure::Refused(format!("{claim} is on a shared file system, which every node mounts")));
+            return Err(Failure::Refused(Refusal::Shared(claim.clone())));
         }
         if !self.cluster.is_ready(source) {
-            return Err(Failure::Refused(format!(
-                "node {source} is not ready; if it is lost, `coracle volume restore {claim} --node {node}` uses the last backup"
-            )));
+            return Err(Failure::Refused(Refusal::SourceNotReady {
+                claim: claim.clone(),
+                from: source.clone(),
+                to: node.to_owned(),
+            }));
         }
         let (target, from) = (self.target(&volume, node, None).await?, self.open(source, Vec::new()).await?);
         let size = self.cluster.survey(&from, vec![volume.place()]).await?.iter().map(|survey| survey.bytes).sum();
@@ -182,11 +184,7 @@ impl Run {
         let sent = cluster.work(&transfer.from, Action::Digest { place: Some(place) });
         match futures::try_join!(sent, cluster.work(&transfer.to, Action::Digest { place: None }))? {
             (Reply::Digest(sent), Reply::Digest(received)) if sent == received => Ok(()),
-            _ => Err(Failure::Refused(format!(
-                "the copy of {} differs from its source, which stays in use; another program may write to it, or the target's \
-                 file system may not keep its attributes",
-                transfer.volume.claim
-            ))),
+            _ => Err(Failure::Refused(Refusal::CopyDiffers(transfer.volume.claim.clone()))),
         }
     }
 

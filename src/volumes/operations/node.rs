@@ -9,6 +9,7 @@ use coracle_volume_types::{Action, FailureKind, Place, Reply, Request, Survey, W
 use http::Method;
 
 use crate::cluster::{Cluster, Failure, Outcome};
+use crate::refusal::Refusal;
 
 /// Of requests that do little. The others end with their workspace.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,7 +40,7 @@ impl Cluster {
         self.api.client().send(Method::POST, &path, JSON, body).await.map_err(|error| match error.code() {
             // An earlier release takes the path for the name of a folder.
             Some(500) if target == WORK => Failure::OldNode(node.to_owned()),
-            Some(404) => Failure::Refused(format!("the node {node:?} does not exist")),
+            Some(404) => Failure::Refused(Refusal::NoNode(node.to_owned())),
             _ => Failure::Interrupted(format!("node {node} does not respond: {error}")),
         })
     }
@@ -58,7 +59,7 @@ impl Cluster {
             FailureKind::Lost => Failure::Interrupted(format!("node {node}: {message}")),
             FailureKind::InUse => Failure::InUse(format!("node {node}: {message}")),
             FailureKind::Hook => Failure::Hook(message),
-            FailureKind::Other => Failure::Refused(format!("node {node}: {message}")),
+            FailureKind::Other => Failure::Refused(Refusal::ByNode { node: node.to_owned(), message }),
         })
     }
 
@@ -108,7 +109,7 @@ pub(crate) fn found(reply: Reply) -> Outcome<Found> {
 }
 
 pub(crate) fn unexpected() -> Failure {
-    Failure::Refused("the node has sent an unexpected response".to_owned())
+    Failure::Refused(Refusal::UnexpectedReply)
 }
 
 pub(crate) fn bounded(text: &str) -> String {

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Failure, Outcome};
 use crate::record::Claim;
+use crate::refusal::Refusal;
 use crate::restic::is_given_up;
 use crate::run::POLL_INTERVAL;
 use crate::volume::Volume;
@@ -65,7 +66,7 @@ impl Cluster {
                 );
             }
             if claims.len() > GROUP_MAX {
-                return Err(Failure::Refused(format!("the pods of {claim} tie more than {GROUP_MAX} claims together")));
+                return Err(Failure::Refused(Refusal::GroupTooLarge { claim: claim.clone(), most: GROUP_MAX }));
             }
         }
         claims.sort();
@@ -150,7 +151,7 @@ impl Cluster {
                 }
             }
             if begun.elapsed() > STOP_TIMEOUT {
-                return Err(Failure::Refused(format!("pod {waiting} has not stopped")));
+                return Err(Failure::Refused(Refusal::PodNotStopped(waiting)));
             }
             sleep(POLL_INTERVAL * 2).await;
         }
@@ -174,12 +175,12 @@ impl User {
 /// Refuses to delete a pod that may not be created again.
 pub(crate) fn require_controllers<'a>(users: impl Iterator<Item = &'a User>) -> Outcome {
     for User { object, .. } in users.filter(|user| user.object.node.is_some() && user.object.deleting.is_none()) {
-        let why = match object.controller() {
-            None => "has no controller, so it would not return: delete it first",
-            Some(owner) if owner.kind == "Job" => "belongs to a Job, which its deletion may fail: wait for its end",
+        let refusal = match object.controller() {
+            None => Refusal::BarePod(object.key.clone()),
+            Some(owner) if owner.kind == "Job" => Refusal::JobPod(object.key.clone()),
             Some(_) => continue,
         };
-        return Err(Failure::Refused(format!("pod {} {why}, or pass --force", object.key)));
+        return Err(Failure::Refused(refusal));
     }
     Ok(())
 }

@@ -18,6 +18,7 @@ use crate::former::Scope;
 use crate::node::probe;
 use crate::pods::claims_of;
 use crate::record::{Choice, Claim, Restore, Source};
+use crate::refusal::Refusal;
 use crate::run::{INTERVAL, Run};
 use crate::switch::Content;
 use crate::volume::{FormerCopy, Volume};
@@ -84,10 +85,7 @@ impl Run {
         }
         match failures.len() {
             0 => Ok(()),
-            count => Err(Failure::Refused(format!(
-                "{count} of the volumes were not restored: {}",
-                listed(failures.iter().take(10))
-            ))),
+            _ => Err(Failure::Refused(Refusal::Unrecovered(failures))),
         }
     }
 
@@ -155,10 +153,7 @@ impl Run {
                 break;
             }
             if Instant::now() >= deadline {
-                return Err(Failure::Refused(format!(
-                    "node {own} lacks its directory; if it was moved since, run `coracle volume move {claim} --to NODE`, and else \
-                     `coracle volume restore {claim}`"
-                )));
+                return Err(Failure::Refused(Refusal::FolderMissing { claim: claim.clone(), node: own }));
             }
             self.progress(format!("Waiting for a node that has {claim}"));
             sleep(INTERVAL).await;
@@ -221,17 +216,14 @@ impl Run {
         if let Some(FormerCopy { node, .. }) =
             volume.former_copies().into_iter().find(|copy| is_outdated(copy) && !has_named)
         {
-            return Err(Failure::Refused(format!(
-                "node {node} has a copy that may be outdated; `coracle volume restore {claim} --undo` uses it"
-            )));
+            return Err(Failure::Refused(Refusal::OutdatedCopy { claim: claim.clone(), node }));
         }
         let (node, base) = match &found[..] {
             [] => return Ok(false),
             [one] => one,
             _ => {
-                return Err(Failure::Refused(format!(
-                    "the nodes {} each have a copy",
-                    listed(found.iter().map(|(node, _)| node))
+                return Err(Failure::Refused(Refusal::SeveralCopies(
+                    found.iter().map(|(node, _)| String::clone(node)).collect(),
                 )));
             }
         };

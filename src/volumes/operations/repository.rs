@@ -14,6 +14,7 @@ use serde_json::json;
 
 use crate::cluster::{Cluster, Failure, Outcome};
 use crate::record::{NAMESPACE, STATE, State};
+use crate::refusal::Refusal;
 
 pub(crate) const SECRET: &str = "repository";
 /// Its keys beside the names of environment variables.
@@ -58,13 +59,12 @@ impl Cluster {
     /// The configured repository, or else that which the cluster last had.
     pub async fn access(&self) -> Outcome<Access> {
         if !self.settings.is_enabled() {
-            let unset =
-                "volume backups are not configured: set volume-backup on every server; see docs/volume-backup.md";
-            return self.stored_access().await?.ok_or_else(|| Failure::Refused(unset.to_owned()));
+            return self.stored_access().await?.ok_or(Failure::Refused(Refusal::NotConfigured));
         }
         let host = self.host.clone();
         let read = coracle_tasks::spawn_blocking(move || host.repository()).await;
-        self.adopt(read.map_err(|error| Failure::Interrupted(error.to_string()))?.map_err(Failure::Refused)?).await
+        self.adopt(read.map_err(|error| Failure::Interrupted(error.to_string()))?.map_err(Refusal::InvalidSettings)?)
+            .await
     }
 
     /// Makes it the repository of the next Jobs.

@@ -17,6 +17,7 @@ use crate::cluster::{Cluster, Failure, Outcome};
 use crate::job::{CREDENTIALS, DEADLINE, Invocation, JOB_LABEL, Template};
 use crate::node::bounded;
 use crate::record::NAMESPACE;
+use crate::refusal::Refusal;
 use crate::repository::{Access, PASSWORD};
 use crate::run::{INTERVAL, POLL_INTERVAL, Run};
 
@@ -96,10 +97,10 @@ impl Exit {
         bounded(&last.join("; ").split_whitespace().collect::<Vec<_>>().join(" "))
     }
 
-    pub fn success(self, verb: &str) -> Outcome<Self> {
+    pub fn success(self, verb: &'static str) -> Outcome<Self> {
         match self.code {
             0 => Ok(self),
-            code => Err(Failure::Refused(format!("restic {verb} has exited with {code}: {}", self.cause()))),
+            code => Err(Failure::Refused(Refusal::Exited { verb, code, cause: self.cause() })),
         }
     }
 }
@@ -119,16 +120,14 @@ impl Run {
     pub async fn restic(&self, command: Invocation, may_init: bool) -> Outcome<Exit> {
         let (cluster, mut command) = (&self.cluster, command);
         if command.writes && cluster.situation.is_drill {
-            return Err(Failure::Refused("this server is a restore drill, which changes no backups".to_owned()));
+            return Err(Failure::Refused(Refusal::Drill));
         }
         let (access, node) = (cluster.access().await?, command.node.clone());
         if let Some((base, folder)) =
             access.folder().and_then(|folder| folder.rsplit_once('/')).filter(|(base, _)| !base.is_empty())
             && !cluster.inspect(&node, Place { base: base.to_owned(), folder: folder.to_owned() }).await?.exists
         {
-            return Err(Failure::Refused(format!(
-                "node {node} lacks the directory {base}/{folder} of volume-backup: mount or create it"
-            )));
+            return Err(Failure::Refused(Refusal::NotMounted { node, path: format!("{base}/{folder}") }));
         }
         let (begun, mut may_init, mut has_previous) = (Instant::now(), may_init, access.previous_password.is_some());
         loop {
@@ -149,8 +148,7 @@ impl Run {
                     }
                 }
                 WRONG_PASSWORD => {
-                    let why = "the passphrase does not open the repository; use the one that it was created with, or another folder";
-                    return Err(Failure::Refused(why.to_owned()));
+                    return Err(Failure::Refused(Refusal::WrongPassphrase));
                 }
                 LOCKED if begun.elapsed() < LOCK_TIMEOUT => Box::pin(self.clear_locks(&access, &command)).await?,
                 0 if command.writes && !command.is_by_previous_password && access.previous_password.is_some() => {
@@ -179,8 +177,7 @@ impl Run {
             self.result(format!("A damaged snapshot is left out: {warning}"));
         }
         let listing = exit.log.lines().find(|line| line.starts_with('['));
-        let too_long =
-            || Failure::Refused("restic's list of snapshots is too long; remove some with `restic forget`".to_owned());
+        let too_long = || Failure::Refused(Refusal::ListTooLong);
         listing.and_then(|listing| catalog::parse(listing).ok()).map(Some).ok_or_else(too_long)
     }
 
@@ -188,11 +185,7 @@ impl Run {
     pub async fn require_new_repository(&self, node: &str) -> Outcome {
         let state = self.cluster.state().await?;
         let Some(writer) = state.node else { return Ok(()) };
-        Err(Failure::Refused(format!(
-            "node {node} finds no repository at {}, where node {writer} has written one; mount the same directory on every node, \
-             or start anew with `coracle volume backup --init`",
-            state.location
-        )))
+        Err(Failure::Refused(Refusal::RepositoryGone { node: node.to_owned(), location: state.location, writer }))
     }
 
     /// A node for a command that needs no volume.
@@ -213,10 +206,7 @@ impl Run {
         let listed = self.execute(access, &like(Invocation::new(node, &["list", "locks"]))).await?.success("list")?;
         let ids: Vec<_> = listed.log.lines().filter(|id| is_id(id)).collect();
         if ids.len() > LOCKS_MAX {
-            return Err(Failure::Refused(format!(
-                "the repository has {} locks; remove them with `restic unlock`",
-                ids.len()
-            )));
+            return Err(Failure::Refused(Refusal::TooManyLocks(ids.len())));
         }
         for id in &ids {
             let shown = self.execute(access, &like(Invocation::new(node, &["cat", "lock", id]))).await?;
@@ -285,15 +275,16 @@ impl Run {
                 let ended = status.container_statuses.into_iter().flatten().find_map(|it| it.state?.terminated);
                 return match ended.filter(|_| status.reason.is_none()) {
                     _ if status.reason.as_deref() == Some("DeadlineExceeded") => {
-                        Err(Failure::Refused(format!("restic has not finished within {} hours", DEADLINE.as_hours())))
+                        Err(Failure::Refused(Refusal::Deadline { hours: DEADLINE.as_hours() }))
                     }
-                    Some(ended) if ended.reason.as_deref() == Some("OOMKilled") => Err(Failure::Refused(
-                        "restic has exceeded its memory limit; raise volume-backup-memory".to_owned(),
-                    )),
-                    Some(ended) if ended.reason.as_deref() == Some("StartError") => Err(Failure::Refused(format!(
-                        "restic does not start: {}",
-                        bounded(&ended.message.unwrap_or_default())
-                    ))),
+                    Some(ended) if ended.reason.as_deref() == Some("OOMKilled") => {
+                        Err(Failure::Refused(Refusal::OutOfMemory))
+                    }
+                    Some(ended) if ended.reason.as_deref() == Some("StartError") => {
+                        Err(Failure::Refused(Refusal::StartFailed {
+                            cause: bounded(&ended.message.unwrap_or_default()),
+                        }))
+                    }
                     Some(ended) if !BY_SIGNAL.contains(&ended.exit_code) => Ok(Exit {
                         code: ended.exit_code,
                         log: cluster.log(&pod.key, (command.verb() != "snapshots").then_some(LOG_MAX.0)).await?,
@@ -321,7 +312,7 @@ impl Run {
                 self.detail(&format!("{:.0} %", status.percent_done * 100.0));
             } else if tail.log.contains("retrying after") {
                 if !has_worked && tail.log.contains("config") && since.elapsed() > CONNECT_TIMEOUT {
-                    return Err(Failure::Refused(format!("node {node} cannot open the repository: {}", tail.cause())));
+                    return Err(Failure::Refused(Refusal::Unreachable { node: node.clone(), cause: tail.cause() }));
                 }
                 self.detail("a request to the repository has failed, and is retried");
             }
@@ -350,9 +341,9 @@ impl Run {
         self.detail(warning.as_ref().map_or("starting restic", |_| "restic does not start yet"));
         match warning {
             Some(warning) if pending > START_TIMEOUT.0 => {
-                Err(Failure::Refused(format!("restic does not start: {warning}")))
+                Err(Failure::Refused(Refusal::StartFailed { cause: warning }))
             }
-            None if pending > START_TIMEOUT.1 => Err(Failure::Refused("restic has not started in time".to_owned())),
+            None if pending > START_TIMEOUT.1 => Err(Failure::Refused(Refusal::StartTimeout)),
             _ => Ok(()),
         }
     }

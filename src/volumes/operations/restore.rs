@@ -14,6 +14,7 @@ use crate::job::{Invocation, Mount, TARGET};
 use crate::node::{Workspace, unexpected};
 use crate::pods::{User, claims_of, require_controllers};
 use crate::record::{Choice, Claim, GRANTS, Operation, Order, Restore, Source};
+use crate::refusal::Refusal;
 use crate::run::Run;
 use crate::switch::{Content, Target};
 use crate::volume::{self, SWITCHED_BY, Volume, annotation, interim_mark};
@@ -32,13 +33,10 @@ impl Run {
     /// `is_recovery`: pods have the statuses of a snapshot, and no administrator is there to decide.
     pub async fn restore(&self, order: &Restore, is_recovery: bool) -> Outcome {
         if order.claims.windows(2).any(|pair| pair[0].namespace != pair[1].namespace) {
-            return Err(Failure::Refused("expected claims of one namespace".to_owned()));
+            return Err(Failure::Refused(Refusal::SeveralNamespaces));
         }
         if let Some(claim) = order.claims.iter().find(|claim| self.cluster.request(claim).is_err()) {
-            return Err(Failure::Refused(format!(
-                "the claim {claim} does not exist; `--as {}` creates it from its backup",
-                claim.name
-            )));
+            return Err(Failure::Refused(Refusal::NoClaimToRestore { claim: claim.clone() }));
         }
         let _reservation = self.reserve(&order.claims).await;
         // The holds outlast an attempt and end with the operation, so that no pod writes to data that the next one replaces.
@@ -62,17 +60,14 @@ impl Run {
                 continue;
             };
             if !earlier.claims.iter().all(|claim| order.claims.contains(claim)) {
-                return Err(Failure::Refused(format!(
-                    "the operation {holder} holds {}: name all of them, or cancel it",
-                    listed(&earlier.claims)
-                )));
+                return Err(Failure::Refused(Refusal::HoldsMore { holder: holder.to_owned(), claims: earlier.claims }));
             }
             // The former copy of a volume that the restore did not reach is of another moment.
             if order.source == Source::Former && earlier.source != Source::Former {
-                return Err(Failure::Refused(format!(
-                    "the operation {holder} has restored only some of {}: repeat it, or cancel it",
-                    listed(&earlier.claims)
-                )));
+                return Err(Failure::Refused(Refusal::UndoOfPartial {
+                    holder: holder.to_owned(),
+                    claims: earlier.claims,
+                }));
             }
             held.push((volume, uid));
         }
@@ -176,22 +171,19 @@ impl Run {
             (None, Some(copy)) => copy.node.clone(),
             (None, None) if cluster.is_ready(&own.node) => own.node.clone(),
             (None, None) => {
-                return Err(Failure::Refused(format!(
-                    "node {} of {claim} is not ready; choose another with --node",
-                    own.node
-                )));
+                return Err(Failure::Refused(Refusal::OwnNodeNotReady {
+                    claim: claim.clone(),
+                    node: own.node.clone(),
+                }));
             }
         };
         if node != own.node && !own.is_shared && !is_recovery {
             let group = claims_of(&cluster.group(claim, &|_| true)?);
             if !group.iter().all(|other| order.claims.contains(other)) {
-                return Err(Failure::Refused(format!(
-                    "pods use {} together, so name all of them for another node",
-                    listed(&group)
-                )));
+                return Err(Failure::Refused(Refusal::SplitsNodes(group)));
             }
             if let Some(why) = cluster.obstacle(&cluster.users(&group), &node)?.filter(|_| !order.force) {
-                return Err(Failure::Refused(format!("{why}; choose another node, or pass --force")));
+                return Err(Failure::Refused(Refusal::NotAdmitted(why)));
             }
         }
         let target = self.target(&volume, &node, former.as_ref().map(|copy| copy.base.as_str())).await?;
@@ -212,10 +204,10 @@ impl Run {
         copies.retain(|copy| !copy.interim && copy.expires.is_none_or(|time| time > Timestamp::now()));
         for copy in copies.iter().rev() {
             if !cluster.is_ready(&copy.node) {
-                return Err(Failure::Refused(format!(
-                    "the newest former copy of {} is on node {}, which is not ready",
-                    volume.claim, copy.node
-                )));
+                return Err(Failure::Refused(Refusal::FormerNotReady {
+                    claim: volume.claim.clone(),
+                    node: copy.node.clone(),
+                }));
             }
             let own = format!("{}/{}", volume.site.base, volume.site.folder);
             let own = Some(own.as_str()).filter(|_| copy.node == volume.site.node);
@@ -225,7 +217,7 @@ impl Run {
                 return Ok(copy);
             }
         }
-        Err(Failure::Refused(format!("{} has no former copy", volume.claim)))
+        Err(Failure::Refused(Refusal::NoFormerCopy(volume.claim.clone())))
     }
 
     /// `None` if there is no repository yet.
@@ -282,7 +274,10 @@ impl Run {
         let exit = self.restic(command, false).await?.success("restore")?;
         // The claim's own directory counts.
         if exit.messages().all(|message| message.message_type != "summary" || message.files_restored == 0) {
-            return Err(Failure::Refused(format!("backup {} lacks {ROOT}/{name}", backup.short_id())));
+            return Err(Failure::Refused(Refusal::PathMissing {
+                backup: backup.short_id().to_owned(),
+                path: format!("{ROOT}/{name}"),
+            }));
         }
         Ok(())
     }

@@ -21,6 +21,7 @@ use crate::cluster::{Cluster, Failure, Outcome, listed};
 use crate::due::Turns;
 use crate::pods::claims_of;
 use crate::record::{LABEL, NAMESPACE, Operation, Order, Phase, Status};
+use crate::refusal::Refusal;
 use crate::run::{ATTEND_INTERVAL, INTERVAL, POLL_INTERVAL, Run};
 use crate::settings::{Destination, Settings};
 use crate::volume::is_mixed;
@@ -240,20 +241,16 @@ impl Runner {
         let (run, order) = (Run::new(self.cluster.clone(), operation.clone()), operation.order.clone());
         let is_new = run.status.lock().incarnation.replace(own.clone()).is_none();
         if !is_new && operation.status.incarnation != Some(own) {
-            return run.finish(Err(Failure::Refused("the cluster was restored or reset meanwhile".to_owned()))).await;
+            return run.finish(&Err(Failure::Refused(Refusal::OtherIncarnation))).await;
         }
         if matches!(lane, Lane::Commands)
             && !matches!(order, Order::Recover { .. })
             && run.is_unattended_for(UNATTENDED_MAX)
         {
-            return run
-                .finish(Err(Failure::Refused(
-                    "no leader has attended to it for an hour; repeat the command".to_owned(),
-                )))
-                .await;
+            return run.finish(&Err(Failure::Refused(Refusal::Unattended))).await;
         }
         if operation.status.starts >= STARTS_MAX {
-            return run.finish(Err(Failure::Refused(format!("it was interrupted {STARTS_MAX} times")))).await;
+            return run.finish(&Err(Failure::Refused(Refusal::TooManyStarts(STARTS_MAX)))).await;
         }
         if self.running.values().filter(|(other, _)| *other == lane).count() >= lane.width() {
             run.progress("Waiting for other operations; `coracle volume ls` shows them".to_owned());
@@ -307,10 +304,9 @@ impl Run {
             result = self.perform(order) => result,
             () = self.report() => return self.clean_up().await,
         };
-        let message = result.err().map(|failure| failure.to_string());
+
         // An operation whose end is not recorded would run again.
-        while let Err(Failure::Api(error)) =
-            self.finish(message.clone().map_or(Ok(()), |it| Err(Failure::Refused(it)))).await
+        while let Err(Failure::Api(error)) = self.finish(&result).await
             && error.code().is_none_or(|code| code >= 429)
         {
             sleep(INTERVAL).await;
@@ -356,34 +352,29 @@ impl Run {
     }
 
     /// Ends the holds, unless the pods would then start on data of two moments.
-    async fn finish(&self, result: Outcome) -> Outcome {
+    async fn finish(&self, result: &Outcome) -> Outcome {
         let held = self.held_volumes();
         // After a failed takeover, the earlier restore may hold the rest of the group.
         let is_continuing = self.status.lock().is_holding && result.is_err() && !held.is_empty();
         let is_holding = is_continuing || (self.name.starts_with("restore-") && is_mixed(&held, &self.uid));
-        let result = result.map_err(|failure| match is_holding {
-            true => Failure::Refused(format!(
+        let result = result.as_ref().map_err(|failure| match is_holding {
+            true => format!(
                 "only some of {} may have the restored data, so the pods stay stopped until you repeat the command or run `coracle volume cancel {}`: {failure}",
                 listed(claims_of(&held)), self.name
-            )),
-            false => failure,
+            ),
+            false => failure.to_string(),
         });
         if !is_holding {
             self.end_holds().await?;
         }
         self.status.lock().is_holding = is_holding;
         if let Err(error) = &result {
-            tracing::warn!(
-                operation = self.name,
-                error = error.to_string().lines().next(),
-                "a volume operation has failed"
-            );
+            tracing::warn!(operation = self.name, error = error.lines().next(), "a volume operation has failed");
         }
         {
             let mut status = self.status.lock();
             status.phase = if result.is_ok() { Phase::Succeeded } else { Phase::Failed };
-            (status.message, status.finished) =
-                (result.err().map(|it| it.to_string()).unwrap_or_default(), Some(Timestamp::now()));
+            (status.message, status.finished) = (result.err().unwrap_or_default(), Some(Timestamp::now()));
         }
         self.save().await
     }

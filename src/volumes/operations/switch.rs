@@ -18,6 +18,7 @@ use crate::former::encode;
 use crate::node::{Workspace, unexpected};
 use crate::pods::User;
 use crate::record::{Claim, NAMESPACE};
+use crate::refusal::Refusal;
 use crate::run::{POLL_INTERVAL, Run};
 use crate::volume::{FormerCopy, SWITCHED_BY, Volume, interim_mark, place};
 
@@ -73,10 +74,7 @@ impl Run {
             >= most
             && base.is_none()
         {
-            return Err(Failure::Refused(format!(
-                "{0} has {most} former copies; remove them with `coracle volume release {0}`",
-                volume.claim
-            )));
+            return Err(Failure::Refused(Refusal::TooManyCopies { claim: volume.claim.clone(), most }));
         }
         cluster.require_own_folder(volume.name(), &own.node, &format!("{}/{}", own.base, own.folder))?;
         let present = match own.is_shared || own.node == node {
@@ -137,9 +135,7 @@ impl Run {
         let exists =
             |name: &&str| *name != self.name && self.cluster.config_maps.get(&Key::new(NAMESPACE, name)).is_some();
         match volumes.iter().find_map(|volume| volume.holder().filter(exists)) {
-            Some(other) => {
-                Err(Failure::Refused(format!("the operation {other} holds the volume: repeat or cancel it")))
-            }
+            Some(other) => Err(Failure::Refused(Refusal::Held(other.to_owned()))),
             None => Ok(()),
         }
     }
@@ -158,8 +154,7 @@ impl Run {
             // A node that is merely silent may still reach a shared folder, so only the deletion of its Node dispenses with it.
             if volume.site.is_shared && self.cluster.nodes.get(&Key::new("", &copy.node)).is_none() {
                 let found = self.cluster.inspect(&self.cluster.any_node(&[]).await?, volume.place()).await?.inode;
-                let unseen =
-                    || Failure::Refused(format!("the shared folder of {} is not mounted on all nodes", volume.name()));
+                let unseen = || Failure::Refused(Refusal::ShareNotMounted(volume.name().to_owned()));
                 if found.ok_or_else(unseen)? == *inode {
                     return Ok(true);
                 }

@@ -1,0 +1,169 @@
+//! The causes of failure that another attempt would meet again.
+
+use coracle_apimachinery::client::Key;
+
+use crate::cluster::{Failure, listed};
+use crate::record::Claim;
+use crate::volume::Outcome;
+
+/// How many claims or groups one message names.
+const NAMED_MAX: usize = 10;
+
+/// What an administrator must change. The messages may name the repository, so tenants do not see them.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("volume backups are not configured: set volume-backup on every server; see docs/volume-backup.md")]
+    NotConfigured,
+    #[error("{}", of_groups(.0))]
+    Groups(Vec<(Vec<Claim>, Failure)>),
+    #[error("the backup is {}: {why}", .state.as_str())]
+    Flawed { state: Outcome, why: String },
+    #[error("node {0} is not ready")]
+    NodeNotReady(String),
+    #[error("its files have more than {gibibytes} GiB of holes, all of which restic would read")]
+    TooSparse { gibibytes: u64 },
+    #[error("restic has reported no snapshot")]
+    NoSnapshot,
+    #[error("restic 0.18 or later has not tagged the snapshot: {cause}")]
+    NotTagged { cause: String },
+    #[error("the claim {0} does not exist")]
+    NoClaim(Claim),
+    #[error("the claim {0} has no volume yet")]
+    Unbound(Claim),
+    #[error("the claim {0} has no local-path volume")]
+    NotLocal(Claim),
+    #[error("the directory {path:?} overlaps with that of volume {volume}{}", released_hint(.is_released))]
+    Overlap { path: String, volume: String, is_released: bool },
+    #[error("the node {0:?} does not exist; `kubectl get nodes` shows the names")]
+    NoNode(String),
+    #[error("the namespace {0:?} does not exist")]
+    NoNamespace(String),
+    #[error("{0}")]
+    Provisioner(String),
+    #[error("a new claim needs the backup of exactly one claim")]
+    NotOneSource,
+    #[error("the claim {0} exists already")]
+    ClaimExists(Claim),
+    #[error("no node can take the volume")]
+    NoNodeForClaim,
+    #[error("the backup's storage class {0:?} is no local-path class here")]
+    ForeignClass(String),
+    #[error("the directory {0:?} is missing, so no former copy is touched")]
+    OwnFolderMissing(String),
+    #[error("k3s would not find a moved volume after a revert: run `coracle migrate --finish` first")]
+    MigrationOpen,
+    #[error("no other node is ready and admits its pods; with --to, the command shows what a node lacks")]
+    NoOtherNode,
+    #[error("{0}; choose another node, or pass --force")]
+    NotAdmitted(String),
+    #[error("{0} is on a shared file system, which every node mounts")]
+    Shared(Claim),
+    #[error(
+        "node {from} is not ready; if it is lost, `coracle volume restore {claim} --node {to}` uses the last backup"
+    )]
+    SourceNotReady { claim: Claim, from: String, to: String },
+    #[error(
+        "the copy of {0} differs from its source, which stays in use; another program may write to it, or the target's \
+         file system may not keep its attributes"
+    )]
+    CopyDiffers(Claim),
+    #[error("node {node}: {message}")]
+    ByNode { node: String, message: String },
+    #[error("the node has sent an unexpected response")]
+    UnexpectedReply,
+    #[error("the pods of {claim} tie more than {most} claims together")]
+    GroupTooLarge { claim: Claim, most: usize },
+    #[error("pod {0} has not stopped")]
+    PodNotStopped(Key),
+    #[error("{} of the volumes were not restored: {}", Vec::len(.0), first_of(.0))]
+    Unrecovered(Vec<Claim>),
+    #[error(
+        "node {node} lacks its directory; if it was moved since, run `coracle volume move {claim} --to NODE`, and else \
+         `coracle volume restore {claim}`"
+    )]
+    FolderMissing { claim: Claim, node: String },
+    #[error("node {node} has a copy that may be outdated; `coracle volume restore {claim} --undo` uses it")]
+    OutdatedCopy { claim: Claim, node: String },
+    #[error("the nodes {} each have a copy", listed(.0))]
+    SeveralCopies(Vec<String>),
+    #[error("restic {verb} has exited with {code}: {cause}")]
+    Exited { verb: &'static str, code: i32, cause: String },
+    #[error("this server is a restore drill, which changes no backups")]
+    Drill,
+    #[error("node {node} lacks the directory {path} of volume-backup: mount or create it")]
+    NotMounted { node: String, path: String },
+    #[error("the passphrase does not open the repository; use the one that it was created with, or another folder")]
+    WrongPassphrase,
+    #[error("restic's list of snapshots is too long; remove some with `restic forget`")]
+    ListTooLong,
+    #[error(
+        "node {node} finds no repository at {location}, where node {writer} has written one; mount the same directory \
+         on every node, or start anew with `coracle volume backup --init`"
+    )]
+    RepositoryGone { node: String, location: String, writer: String },
+    #[error("the repository has {0} locks; remove them with `restic unlock`")]
+    TooManyLocks(usize),
+    #[error("restic has not finished within {hours} hours")]
+    Deadline { hours: i64 },
+    #[error("restic has exceeded its memory limit; raise volume-backup-memory")]
+    OutOfMemory,
+    #[error("restic does not start: {cause}")]
+    StartFailed { cause: String },
+    #[error("node {node} cannot open the repository: {cause}")]
+    Unreachable { node: String, cause: String },
+    #[error("restic has not started in time")]
+    StartTimeout,
+    #[error("expected claims of one namespace")]
+    SeveralNamespaces,
+    #[error("the claim {claim} does not exist; `--as {}` creates it from its backup", .claim.name)]
+    NoClaimToRestore { claim: Claim },
+    #[error("the operation {holder} holds {}: name all of them, or cancel it", listed(.claims))]
+    HoldsMore { holder: String, claims: Vec<Claim> },
+    #[error("the operation {holder} has restored only some of {}: repeat it, or cancel it", listed(.claims))]
+    UndoOfPartial { holder: String, claims: Vec<Claim> },
+    #[error("node {node} of {claim} is not ready; choose another with --node")]
+    OwnNodeNotReady { claim: Claim, node: String },
+    #[error("pods use {} together, so name all of them for another node, or pass --force", listed(.0))]
+    SplitsNodes(Vec<Claim>),
+    #[error("the newest former copy of {claim} is on node {node}, which is not ready")]
+    FormerNotReady { claim: Claim, node: String },
+    #[error("{0} has no former copy")]
+    NoFormerCopy(Claim),
+    #[error("backup {backup} lacks {path}")]
+    PathMissing { backup: String, path: String },
+    #[error("the cluster was restored or reset meanwhile")]
+    OtherIncarnation,
+    #[error("no leader has attended to it for an hour; repeat the command")]
+    Unattended,
+    #[error("it was interrupted {0} times")]
+    TooManyStarts(u32),
+    #[error("{claim} has {most} former copies; remove them with `coracle volume release {claim}`")]
+    TooManyCopies { claim: Claim, most: usize },
+    #[error("the operation {0} holds the volume: repeat or cancel it")]
+    Held(String),
+    #[error("the shared folder of {0} is not mounted on all nodes")]
+    ShareNotMounted(String),
+    #[error("pod {0} has no controller, so it would not return: delete it first, or pass --force")]
+    BarePod(Key),
+    #[error("pod {0} belongs to a Job, which its deletion may fail: wait for its end, or pass --force")]
+    JobPod(Key),
+    #[error("{0}")]
+    InvalidSettings(String),
+}
+
+fn first_of(claims: &[Claim]) -> String {
+    listed(claims.iter().take(NAMED_MAX))
+}
+
+fn of_groups(failures: &[(Vec<Claim>, Failure)]) -> String {
+    let named = failures.iter().take(NAMED_MAX).map(|(claims, failure)| format!("{}: {failure}", listed(claims)));
+    let named = named.collect::<Vec<_>>().join("; ");
+    match failures.len().saturating_sub(NAMED_MAX) {
+        0 => named,
+        more => format!("{named} ({more} more have failed; see `coracle volume ls`)"),
+    }
+}
+
+fn released_hint(is_released: &bool) -> &'static str {
+    if *is_released { ", whose claim is gone; once that volume is deleted, its data is set aside" } else { "" }
+}
