@@ -79,6 +79,11 @@ impl Rehearsal {
         Ok(())
     }
 
+    /// The cluster, for other questions than that of a dead node.
+    pub fn into_snapshot(self) -> ClusterSnapshot {
+        self.0
+    }
+
     /// The obstacle of a pod whose volume only its own node reaches.
     pub fn pinned(&self, uid: &str) -> Option<Obstacle> {
         let pod = self.0.placed(uid)?;

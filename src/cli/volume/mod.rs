@@ -126,7 +126,7 @@ struct RestoreArgs {
     /// Restore on this node; if the volume's own node does not respond, its pods are deleted without waiting for it
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Also delete pods without a controller, and restore on a node that does not admit the pods
+    /// Also delete pods without a controller, restore only some claims of a pod, and restore on a node that does not admit the pods
     #[arg(long, conflicts_with = "new_claim")]
     force: bool,
     /// Restore without prompting; the prompt appears only on a terminal

@@ -18,7 +18,7 @@ use crate::cluster::{Failure, Outcome, listed};
 use crate::hooks;
 use crate::job::{Invocation, Mount};
 use crate::node::{Workspace, bounded, unexpected};
-use crate::pods::{User, claims_of};
+use crate::pods::{Tie, User, claims_of};
 use crate::record::Claim;
 use crate::refusal::Refusal;
 use crate::restic::{INCOMPLETE, is_id};
@@ -63,7 +63,8 @@ impl Run {
         }
         let mut failures = Vec::new();
         while let Some(first) = left.first().cloned() {
-            let group = self.cluster.group(&first, &|other| other.is_wanted() || named.contains(&other.claim));
+            let group =
+                self.cluster.group(&first, Tie::Moment, &|other| other.is_wanted() || named.contains(&other.claim));
             let claims = group.as_deref().map_or(vec![first], claims_of);
             left.retain(|claim| !claims.contains(claim));
             if let Err(failure) = Box::pin(self.back_up_group(&claims, group.err(), may_init)).await {

@@ -64,6 +64,8 @@ pub(crate) struct Cluster {
     pub nodes: Arc<Informer>,
     pub pods: Arc<Informer>,
     pub jobs: Arc<Informer>,
+    /// The caches of [`crate::workloads::KINDS`], in their order.
+    pub workloads: Vec<Arc<Informer>>,
     /// Metadata only.
     pub config_maps: Arc<Informer>,
     /// The Jobs that an operation is waiting for.
@@ -109,7 +111,8 @@ impl Cluster {
             [&PERSISTENT_VOLUME_CLAIMS, &PERSISTENT_VOLUMES, &NODES, &PODS, &JOBS, &STORAGE_CLASSES, &NAMESPACES];
         let (all, config_maps) =
             (kinds.map(|kind| api.informers().of(kind)), api.informers().metadata_of(&CONFIG_MAPS));
-        for informer in all.iter().chain([&config_maps]) {
+        let workloads: Vec<_> = crate::workloads::KINDS.iter().map(|kind| api.informers().of(kind)).collect();
+        for informer in all.iter().chain(&workloads).chain([&config_maps]) {
             informer.synced().await;
         }
         let [claims, volumes, nodes, pods, jobs, classes, namespaces] = all;
@@ -124,6 +127,7 @@ impl Cluster {
             nodes,
             pods,
             jobs,
+            workloads,
             config_maps,
             active_jobs,
             writing,

@@ -17,6 +17,8 @@
 //! | `backup`, `hooks`, `maintenance` | backups; Velero's hooks; pruning and checks |
 //! | `restore`, `fill`, `moving`, `recovery` | the operations that give a claim other data or another node |
 //! | `switch`, `former` | their common end; the folders that they leave |
+//! | `workloads` | the pods that stopped workloads would create |
+//! | `placement` | which nodes admit the pods of a claim |
 //! | `refusal` | why an operation cannot be done |
 //! | [`problems`] | findings and metrics |
 //!
@@ -34,6 +36,7 @@ mod job;
 mod maintenance;
 mod moving;
 mod node;
+mod placement;
 mod pods;
 pub mod problems;
 pub mod record;
@@ -49,6 +52,7 @@ mod switch;
 #[cfg(test)]
 mod testing;
 pub mod volume;
+mod workloads;
 
 use std::sync::Arc;
 

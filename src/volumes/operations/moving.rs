@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Failure, Outcome, listed};
 use crate::former::Scope;
 use crate::node::{Workspace, unexpected};
-use crate::pods::{claims_of, require_controllers};
+use crate::pods::{Tie, claims_of, require_controllers};
 use crate::record::Claim;
 use crate::refusal::Refusal;
 use crate::run::Run;
@@ -52,7 +52,7 @@ impl Run {
         }
         let mut failures = Vec::new();
         while let Some(first) = left.first().cloned() {
-            let group = cluster.group(&first, &|_| true);
+            let group = cluster.group(&first, Tie::Node, &|_| true);
             let claims = group.as_deref().map_or(vec![first], claims_of);
             left.retain(|claim| !claims.contains(claim));
             let _reservation = self.reserve(&claims).await;
@@ -91,10 +91,10 @@ impl Run {
         let mut volumes = claims.iter().map(|claim| cluster.volume(claim)).collect::<Outcome<Vec<_>>>()?;
         self.require_free(&volumes)?;
         let users = cluster.users(claims);
-        let node = match to.map(str::to_owned).or_else(|| self.followed_node(&users)) {
+        let node = match to.map(str::to_owned).or_else(|| self.followed_node(claims)) {
             Some(node) => node,
             None => {
-                let chosen = cluster.choose_node(&users, &volumes.first().ok_or_else(unexpected)?.site.node).await?;
+                let chosen = cluster.choose_node(claims, &volumes.first().ok_or_else(unexpected)?.site.node).await?;
                 chosen.ok_or(Failure::Refused(Refusal::NoOtherNode))?
             }
         };
@@ -106,7 +106,7 @@ impl Run {
         }
         if !force {
             require_controllers(users.iter())?;
-            if let Some(why) = cluster.obstacle(&users, &node)? {
+            if let Some(why) = cluster.obstacle(claims, &node).await? {
                 return Err(Failure::Refused(Refusal::NotAdmitted(why)));
             }
         }

@@ -1,4 +1,4 @@
-//! The pods of claims: which claims they tie together, where they can run, and stopping them.
+//! The pods of claims: which claims they tie together, and stopping them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{JOBS, PODS, REPLICA_SETS, STATEFUL_SETS};
 use coracle_apimachinery::client::{Key, Object};
-use coracle_apimachinery::selector::{Labels, node};
-use coracle_apimachinery::taint;
 use coracle_apimachinery::volume::claim_names;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
@@ -32,15 +30,24 @@ pub(crate) struct User {
     pub pod: Pod,
 }
 
+/// What the claims of a group must have in common.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Tie {
+    /// They must be on one node, or a pod could not start.
+    Node,
+    /// Their data must be of one moment. A Job that does not run, such as a nightly export of many claims, does not require that.
+    Moment,
+}
+
 impl Cluster {
     /// The pods that use one of the claims, which are of one namespace.
     pub fn users(&self, claims: &[Claim]) -> Vec<User> {
         let mut all = self.users_in(claims.first().map_or("", |claim| &claim.namespace));
-        all.retain(|user| user.uses(claims));
+        all.retain(|user| uses(&user.pod, claims));
         all
     }
 
-    fn users_in(&self, namespace: &str) -> Vec<User> {
+    pub fn users_in(&self, namespace: &str) -> Vec<User> {
         let is_candidate = |pod: &&Arc<Object>| {
             !pod.is_finished() && (pod.mentions("claimName") || pod.mentions("volumeClaimTemplate"))
         };
@@ -51,12 +58,26 @@ impl Cluster {
             .collect()
     }
 
+    /// The pods with claims that a namespace has, and those that its workloads would create.
+    pub fn pods_in(&self, namespace: &str, tie: Tie) -> Vec<Pod> {
+        let planned = self.planned_in(namespace).into_iter().filter(|it| tie == Tie::Node || !it.is_batch);
+        self.users_in(namespace).into_iter().map(|user| user.pod).chain(planned.map(|it| it.pod)).collect()
+    }
+
+    /// The volumes that bind the pod to their node.
+    pub fn local_volumes(&self, pod: &Pod) -> Vec<Volume> {
+        let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+        let claims = claim_names(pod).map(|name| Claim { namespace: namespace.clone(), name });
+        claims.filter_map(|claim| self.volume(&claim).ok()).filter(|volume| !volume.site.is_shared).collect()
+    }
+
     /// The volume of the claim and those on its node that share a pod with it, directly or through others, in the order of their names.
-    pub fn group(&self, claim: &Claim, is_member: &dyn Fn(&Volume) -> bool) -> Outcome<Vec<Volume>> {
-        let (first, mut users) = (self.volume(claim)?, self.users_in(&claim.namespace));
+    pub fn group(&self, claim: &Claim, tie: Tie, is_member: &dyn Fn(&Volume) -> bool) -> Outcome<Vec<Volume>> {
+        let first = self.volume(claim)?;
+        let mut pods = self.pods_in(&claim.namespace, tie);
         let (mut claims, mut seen) = (vec![claim.clone()], BTreeSet::from([claim.name.clone()]));
-        while let Some(at) = users.iter().position(|user| user.uses(&claims)) {
-            for name in claim_names(&users.swap_remove(at).pod).filter(|name| seen.insert(name.clone())) {
+        while let Some(at) = pods.iter().position(|pod| uses(pod, &claims)) {
+            for name in claim_names(&pods.swap_remove(at)).filter(|name| seen.insert(name.clone())) {
                 let other = Claim { namespace: claim.namespace.clone(), name };
                 let is_near = |it: &Volume| {
                     it.site.is_shared == first.site.is_shared && (it.site.is_shared || it.site.node == first.site.node)
@@ -73,50 +94,13 @@ impl Cluster {
         claims.iter().map(|claim| self.volume(claim)).collect()
     }
 
-    /// Why the pods could not run on the node.
-    pub fn obstacle(&self, users: &[User], name: &str) -> Outcome<Option<String>> {
-        let found = self.node(name)?;
-        let (labels, own) = (Labels::from_map(found.metadata.labels.as_ref()), found.spec.unwrap_or_default());
-        if own.unschedulable == Some(true) {
-            return Ok(Some(format!("node {name} is cordoned")));
-        }
-        Ok(users.iter().find_map(|User { object, pod }| {
-            let (spec, key) = (pod.spec.as_ref()?, &object.key);
-            if self.pinned_node(object).is_some_and(|pinned| pinned != name) {
-                return Some(format!("the template of pod {key} names another node than {name}"));
-            }
-            if !node::admits_node(spec, name, &labels) {
-                return Some(format!("the node selector or affinity of pod {key} excludes node {name}"));
-            }
-            let (taints, tolerations) =
-                (own.taints.as_deref().unwrap_or_default(), spec.tolerations.as_deref().unwrap_or_default());
-            let taint = taint::find_untolerated(taints, tolerations, &["NoSchedule", "NoExecute"])?;
-            Some(format!("pod {key} does not tolerate the taint {} of node {name}", taint.key))
-        }))
-    }
-
     /// The `nodeName` in the template of the pod's controller.
-    fn pinned_node(&self, pod: &Object) -> Option<String> {
+    pub fn pinned_node(&self, pod: &Object) -> Option<String> {
         let owner = pod.controller()?;
         let kind = [&REPLICA_SETS, &STATEFUL_SETS, &JOBS].into_iter().find(|kind| kind.kind == owner.kind)?;
         let found: Value =
             self.api.informers().of(kind).get(&Key::new(pod.key.namespace(), &owner.name))?.decode().ok()?;
         found.pointer("/spec/template/spec/nodeName")?.as_str().map(str::to_owned)
-    }
-
-    /// Of the nodes that respond and admit the pods, that with the fewest volumes.
-    pub async fn choose_node(&self, users: &[User], except: &str) -> Outcome<Option<String>> {
-        let (all, mut best) = (self.all_volumes(), None);
-        for name in self.node_names().into_iter().filter(|name| name != except && self.is_ready(name)) {
-            let candidate = (all.iter().filter(|volume| volume.site.node == name).count(), name);
-            if best.as_ref().is_none_or(|best| candidate < *best)
-                && self.obstacle(users, &candidate.1)?.is_none()
-                && self.responds(&candidate.1).await
-            {
-                best = Some(candidate);
-            }
-        }
-        Ok(best.map(|(_, name)| name))
     }
 
     /// Deletes the pods of the claims that have a node and are not `spared`, and waits for their end. Those on the `lost` node
@@ -166,10 +150,8 @@ impl Cluster {
     }
 }
 
-impl User {
-    fn uses(&self, claims: &[Claim]) -> bool {
-        claim_names(&self.pod).any(|name| claims.iter().any(|claim| claim.name == name))
-    }
+pub(crate) fn uses(pod: &Pod, claims: &[Claim]) -> bool {
+    claim_names(pod).any(|name| claims.iter().any(|claim| claim.name == name))
 }
 
 /// Refuses to delete a pod that may not be created again.

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Failure, Outcome, listed};
 use crate::former::Scope;
 use crate::node::probe;
-use crate::pods::claims_of;
+use crate::pods::{Tie, claims_of};
 use crate::record::{Choice, Claim, Restore, Source};
 use crate::refusal::Refusal;
 use crate::run::{INTERVAL, Run};
@@ -164,16 +164,20 @@ impl Run {
     /// On its `own` node, or where the other volumes of its pods are or can be.
     async fn restore_lost(&self, claim: &Claim, own: Option<String>) -> Outcome {
         let cluster = &self.cluster;
-        let users = cluster.users(&claims_of(&cluster.group(claim, &|_| true)?));
-        // Also for a workload that has no pod now, the volumes of a lost node stay together.
+        let group = claims_of(&cluster.group(claim, Tie::Node, &|_| true)?);
+        // An operator may create pods without a template, so the volumes of a lost node stay together.
         let lost = cluster.volume(claim)?.site.node;
         let is_from_there =
             |other: &Volume| self.has_switched(other) && other.former_copies().iter().any(|copy| copy.node == lost);
-        let successor = cluster.all_volumes().into_iter().find(is_from_there).map(|other| other.site.node);
-        let successor = successor.filter(|node| matches!(cluster.obstacle(&users, node), Ok(None)));
-        let node = match own.or_else(|| self.followed_node(&users)).or(successor) {
+        let mut successor = cluster.all_volumes().into_iter().find(is_from_there).map(|other| other.site.node);
+        if let Some(node) = successor.clone()
+            && !matches!(cluster.obstacle(&group, &node).await, Ok(None))
+        {
+            successor = None;
+        }
+        let node = match own.or_else(|| self.followed_node(&group)).or(successor) {
             Some(node) => node,
-            None => match cluster.choose_node(&users, "").await? {
+            None => match cluster.choose_node(&group, "").await? {
                 Some(node) => node,
                 None => cluster.any_node(&[]).await?,
             },

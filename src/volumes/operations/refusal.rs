@@ -149,6 +149,8 @@ pub(crate) enum Refusal {
     JobPod(Key),
     #[error("{0}")]
     InvalidSettings(String),
+    #[error("pods use {} together, so name all of them; with --force, the pods start on data of different times", listed(.0))]
+    SplitsMoments(Vec<Claim>),
 }
 
 fn first_of(claims: &[Claim]) -> String {

@@ -12,7 +12,7 @@ use crate::catalog::{self, Backup, NoBackup, ROOT};
 use crate::cluster::{Failure, Outcome, listed};
 use crate::job::{Invocation, Mount, TARGET};
 use crate::node::{Workspace, unexpected};
-use crate::pods::{User, claims_of, require_controllers};
+use crate::pods::{Tie, User, claims_of, require_controllers};
 use crate::record::{Choice, Claim, GRANTS, Operation, Order, Restore, Source};
 use crate::refusal::Refusal;
 use crate::run::Run;
@@ -98,7 +98,7 @@ impl Run {
                 cluster.annotate(&volume.object, json!({SWITCHED_BY: self.uid})).await?;
                 self.result(format!("{} is restored", volume.claim));
             } else {
-                all.push(Box::pin(self.plan(order, volume, is_recovery)).await?);
+                all.push(Box::pin(self.plan(order, volume)).await?);
             }
         }
         if all.is_empty() {
@@ -162,7 +162,7 @@ impl Run {
     }
 
     /// Checks all that can be checked before any data is read.
-    async fn plan(&self, order: &Restore, volume: Volume, is_recovery: bool) -> Outcome<Prepared> {
+    async fn plan(&self, order: &Restore, volume: Volume) -> Outcome<Prepared> {
         let (cluster, claim, own) = (&self.cluster, &volume.claim, &volume.site);
         let former = if order.source == Source::Former { Some(self.newest_former(&volume).await?) } else { None };
         let node = match (&order.node, &former) {
@@ -177,14 +177,17 @@ impl Run {
                 }));
             }
         };
-        if node != own.node && !own.is_shared && !is_recovery {
-            let group = claims_of(&cluster.group(claim, &|_| true)?);
-            if !group.iter().all(|other| order.claims.contains(other)) {
-                return Err(Failure::Refused(Refusal::SplitsNodes(group)));
+        if !order.force {
+            if node != own.node && !own.is_shared {
+                let group = claims_of(&cluster.group(claim, Tie::Node, &|_| true)?);
+                if !group.iter().all(|other| order.claims.contains(other)) {
+                    return Err(Refusal::SplitsNodes(group).into());
+                }
+                if let Some(why) = cluster.obstacle(&group, &node).await? {
+                    return Err(Refusal::NotAdmitted(why).into());
+                }
             }
-            if let Some(why) = cluster.obstacle(&cluster.users(&group), &node)?.filter(|_| !order.force) {
-                return Err(Failure::Refused(Refusal::NotAdmitted(why)));
-            }
+            self.require_one_moment(order, &volume)?;
         }
         let target = self.target(&volume, &node, former.as_ref().map(|copy| copy.base.as_str())).await?;
         let is_missing = (node == own.node || own.is_shared) && !cluster.inspect(&node, volume.place()).await?.exists;
@@ -195,6 +198,20 @@ impl Run {
             backup: None,
             is_missing,
         })
+    }
+
+    /// Refuses to give a pod data of two moments. A claim that has opted out of backups, such as a cache, has no moment.
+    fn require_one_moment(&self, order: &Restore, volume: &Volume) -> Outcome {
+        let is_member = |other: &Volume| match order.source {
+            Source::Former => other.switched_by().is_some() && other.switched_by() == volume.switched_by(),
+            Source::Backup(_) | Source::Empty => volume.is_wanted() && other.is_wanted(),
+        };
+        let group = claims_of(&self.cluster.group(&volume.claim, Tie::Moment, &is_member)?);
+        if group.iter().all(|other| order.claims.contains(other)) {
+            Ok(())
+        } else {
+            Err(Refusal::SplitsMoments(group).into())
+        }
     }
 
     /// Those that expire at once are leftovers of an interruption, and others may never have come to exist.

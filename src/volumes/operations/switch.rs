@@ -5,7 +5,7 @@
 
 use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
 use coracle_apimachinery::client::{Key, PatchKind};
-use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY, claim_names};
+use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
 use coracle_controllers::local_path::{Site, relocation};
 use coracle_volume_types::{ASIDE_PREFIX, Action, Blank, LEASE, Place, Reply};
 use jiff::{SignedDuration, Timestamp};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Failure, Outcome};
 use crate::former::encode;
 use crate::node::{Workspace, unexpected};
-use crate::pods::User;
+use crate::pods::{Tie, User, uses};
 use crate::record::{Claim, NAMESPACE};
 use crate::refusal::Refusal;
 use crate::run::{POLL_INTERVAL, Run};
@@ -121,13 +121,11 @@ impl Run {
         Ok(())
     }
 
-    /// The node of a volume of these pods that this operation has switched, which their others must follow.
-    pub fn followed_node(&self, users: &[User]) -> Option<String> {
-        let claims = users.iter().flat_map(|user| {
-            claim_names(&user.pod).map(|name| Claim { namespace: user.object.key.namespace().to_owned(), name })
-        });
-        let mut volumes = claims.filter_map(|claim| self.cluster.volume(&claim).ok());
-        volumes.find(|volume| self.has_switched(volume) && !volume.site.is_shared).map(|volume| volume.site.node)
+    /// The node of a volume that shares a pod with the claims and that this operation has switched. They must follow it.
+    pub fn followed_node(&self, claims: &[Claim]) -> Option<String> {
+        let pods = self.cluster.pods_in(&claims.first()?.namespace, Tie::Node);
+        let mut volumes = pods.iter().filter(|pod| uses(pod, claims)).flat_map(|pod| self.cluster.local_volumes(pod));
+        volumes.find(|volume| self.has_switched(volume)).map(|volume| volume.site.node)
     }
 
     /// Refuses volumes that a failed restore has left in a mixed state.
