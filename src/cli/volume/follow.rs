@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, NAMESPACES};
 use coracle_server::admin::PREFIX;
-use coracle_volume_operations::record::{self, GRANTS, NAMESPACE, Operation, Order, Phase};
+use coracle_volume_operations::record::{self, GRANTS, NAMESPACE, Operation, Order, Phase, STATE, State};
 use http::Method;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::Deserialize;
@@ -49,6 +49,12 @@ impl Session {
 
     pub fn operations(&self) -> anyhow::Result<Vec<Operation>> {
         Ok(self.list::<ConfigMap>(&CONFIG_MAPS, NAMESPACE)?.iter().filter_map(Operation::of).collect())
+    }
+
+    pub fn state(&self) -> anyhow::Result<State> {
+        let found = unless(404, self.client.send(Method::GET, &CONFIG_MAPS.object(NAMESPACE, STATE), &()))?;
+        let Some(map) = found else { return Ok(State::default()) };
+        Ok(State::of(&coracle_apimachinery::json::from_slice(&map)?))
     }
 
     pub fn perform(&self, order: &Order) -> anyhow::Result<ExitCode> {

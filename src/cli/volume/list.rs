@@ -15,9 +15,12 @@ use crate::cli::snapshot::size;
 use crate::cli::terminal;
 
 #[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
 struct Overview {
     volumes: Vec<Row>,
     operations: Vec<Operation>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    repository_problem: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -76,7 +79,11 @@ impl Session {
 
     pub(super) fn list_volumes(&self, namespace: Option<&str>) -> anyhow::Result<ExitCode> {
         let volumes = self.volumes(namespace)?;
-        let mut overview = Overview { volumes: volumes.iter().map(Row::of).collect(), operations: self.operations()? };
+        let mut overview = Overview {
+            volumes: volumes.iter().map(Row::of).collect(),
+            operations: self.operations()?,
+            repository_problem: self.state()?.problem(),
+        };
         if self.output == Output::Json {
             terminal::print_json(&overview)?;
             return Ok(ExitCode::SUCCESS);
@@ -85,6 +92,9 @@ impl Session {
         print_table(["NAMESPACE", "CLAIM", "NODE", "LAST BACKUP", "STATE", "FORMER COPIES"], &rows);
         for row in overview.volumes.iter().filter(|row| !row.message.is_empty() && !row.opted_out) {
             print_line(format_args!("{}: {}", row.claim, row.message));
+        }
+        if let Some(problem) = &overview.repository_problem {
+            print_line(format_args!("Warning: {problem}"));
         }
         // No command has waited for these.
         let is_unattended = |it: &Operation| matches!(it.order, Order::Fill { .. } | Order::Recover { .. });
@@ -112,7 +122,7 @@ pub(super) fn print_backups(all: &[Backup]) {
     let row = |it: &Backup| {
         let is_earlier =
             all.iter().rfind(|last| last.claim == it.claim).is_some_and(|last| last.origin.claim != it.origin.claim);
-        let state = format!("{}{}", it.state.as_str(), if is_earlier { " (earlier claim)" } else { "" });
+        let state = format!("{}{}", it.state_name(), if is_earlier { " (earlier claim)" } else { "" });
         let time = format!("{:.0}", it.time);
         [
             it.claim.namespace.clone(),

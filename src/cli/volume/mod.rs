@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use coracle_apimachinery::names;
-use coracle_volume_operations::record::{Choice, Claim, Order, Restore, Source};
+use coracle_volume_operations::record::{Choice, Claim, Maintenance, Order, Restore, Source};
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
@@ -90,8 +90,15 @@ enum VolumeCommand {
         #[arg(value_name = "NAMESPACE")]
         name: String,
     },
-    /// Check the repository, and apply the retention now
-    Check,
+    /// Check and repair the repository, and apply the retention now
+    Check {
+        /// Read all data, instead of a 26th of it
+        #[arg(long)]
+        read_data: bool,
+        /// Remove the backups that cannot be repaired; their salvaged copies stay
+        #[arg(long)]
+        discard_damaged: bool,
+    },
     /// Cancel an operation, or dismiss one that has failed
     Cancel {
         /// Name of the operation, as `coracle volume ls` shows it
@@ -141,7 +148,7 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
     let named = |texts: &[String]| claims(texts, namespace.unwrap_or("default"));
     let is_global = matches!(
         args.command,
-        VolumeCommand::Check
+        VolumeCommand::Check { .. }
             | VolumeCommand::Grant { .. }
             | VolumeCommand::Cancel { .. }
             | VolumeCommand::Move { from: Some(_), .. }
@@ -181,7 +188,9 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             }
             Order::Release { claims }
         }
-        VolumeCommand::Check => Order::Maintain { must_check: true },
+        VolumeCommand::Check { read_data, discard_damaged } => {
+            Order::Maintain(Maintenance { must_check: true, reads_all: read_data, discards_damaged: discard_damaged })
+        }
         VolumeCommand::Grant { name } => {
             session.grant(checked("namespace", &name, names::dns1123_label)?)?;
             return done(args.output, &format!("The namespace {name} may restore the backups of its predecessors."));

@@ -3,20 +3,18 @@
 //! restic reads volumes at rest in place, and others from a copy that the node makes with their pods frozen. Either way the
 //! snapshot is tagged as consistent only afterwards, when the node has confirmed that its source did not change.
 
-use coracle_apimachinery::client::PatchKind;
-use coracle_apimachinery::client::resource::PERSISTENT_VOLUME_CLAIMS;
 use coracle_apimachinery::volume::LIVE_PREFIX;
 use coracle_controller_runtime::EventType;
 use coracle_controllers::local_path::class_of;
 use coracle_volume_types::{Action, Blank, Hooks, Reply, Staged, Survey};
 use futures::FutureExt;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
-use crate::catalog::{self, Backup, CONSISTENT, Origin, ROOT};
+use crate::catalog::{self, Backup, CONFIRMS, CONSISTENT, OURS, Origin, ROOT};
 use crate::cluster::{Failure, Outcome, listed};
 use crate::hooks;
-use crate::job::{Invocation, Mount};
+use crate::job::{Invocation, Mount, TARGET};
 use crate::node::{Workspace, bounded, unexpected};
 use crate::pods::{Tie, User, claims_of};
 use crate::record::Claim;
@@ -25,9 +23,6 @@ use crate::restic::{INCOMPLETE, is_id};
 use crate::run::Run;
 use crate::volume::{self, BackupStatus, STATUS, Volume};
 
-/// On a claim, for its tenant and the dashboard. Nothing relies on them.
-const LAST_BACKUP: &str = "coracle.io/last-backup";
-const BACKUP_STATE: &str = "coracle.io/backup-state";
 /// A volume in use that has not changed for so long is expected to stay at rest.
 const QUIET_SECONDS: i64 = 60;
 
@@ -98,10 +93,7 @@ impl Run {
             status.parent = own
                 .filter(|_| result.as_ref().is_ok_and(|it| it.flaw.is_none() && !it.is_of_copy))
                 .map(|it| it.id.clone());
-            self.cluster.annotate(&volume.object, json!({STATUS: json!(status).to_string()})).await?;
-            let patch = json!({"metadata": {"annotations": {LAST_BACKUP: status.last_good, BACKUP_STATE: state}}});
-            // A policy of the tenant may refuse it.
-            let _ = self.cluster.api.patch(&PERSISTENT_VOLUME_CLAIMS, &claim.key(), "", PatchKind::Merge, &patch).await;
+            self.cluster.record_status(&volume, &status).await?;
             self.announce(claim, own, &result);
         }
         let stored = result?;
@@ -131,7 +123,7 @@ impl Run {
         self.cluster.event(claim, kind, reason, message);
     }
 
-    async fn update(&self, claims: &[Claim], change: &(dyn Fn(&mut BackupStatus) + Sync)) -> Outcome {
+    pub async fn update(&self, claims: &[Claim], change: &(dyn Fn(&mut BackupStatus) + Sync)) -> Outcome {
         for claim in claims {
             let volume = self.cluster.volume(claim)?;
             let mut status = volume.status();
@@ -169,6 +161,11 @@ impl<'a> Attempt<'a> {
         let is_remote = |user: &User| user.object.node.as_deref().is_some_and(|own| own != this.node);
         if !remote.is_empty() || (this.volumes[0].site.is_shared && cluster.users(claims).iter().any(is_remote)) {
             stored.flaw = Some((volume::Outcome::Inconsistent, "pods on other nodes cannot be paused".to_owned()));
+        }
+        // restic stores nothing that the index lists, even if that is lost.
+        if cluster.state().await?.needs_repair {
+            let why = "it may rely on damaged data of the repository, which `coracle volume check` repairs";
+            stored.flaw = Some((volume::Outcome::Incomplete, why.to_owned()));
         }
         let id = match stored.flaw {
             None => this.confirm(&stored).await?,
@@ -320,13 +317,34 @@ impl<'a> Attempt<'a> {
         Ok(Stored { backups, flaw, is_of_copy, pause_milliseconds: None })
     }
 
-    /// Tags the snapshot, and returns its new ID.
+    /// Tags the snapshot, and returns its new ID if it has one.
     async fn confirm(&self, stored: &Stored) -> Outcome<Option<String>> {
         let id = stored.backups.first().map_or("", |backup| &backup.id);
         let tag = Invocation::writing(&self.node, &["tag", &format!("--add={CONSISTENT}"), id]);
-        let exit = self.run.restic(tag, false).await?.success("tag")?;
+        let exit = match self.run.restic(Invocation { gives_way: true, ..tag }, false).await {
+            Err(Failure::Refused(Refusal::Locked { .. } | Refusal::TooManyLocks(_))) => {
+                return Box::pin(self.confirm_beside(&stored.backups)).await.map(|()| None);
+            }
+            exit => exit?.success("tag")?,
+        };
         let id = exit.messages().map(|message| message.new_snapshot_id).find(|id| is_id(id));
         id.map(Some).ok_or_else(|| Failure::Refused(Refusal::NotTagged { cause: exit.cause() }))
+    }
+
+    /// A tag needs the repository for itself. While others use it, an empty snapshot confirms the backups instead.
+    async fn confirm_beside(&self, backups: &[Backup]) -> Outcome {
+        let Some(Backup { id, time, .. }) = backups.first() else { return Ok(()) };
+        // With the same host and paths, every filter that lists the backups lists it too. One more path keeps it from
+        // displacing them in `--latest`, and an earlier time from being restic's `latest`.
+        let mut command = Invocation::writing(&self.node, &["backup", "--force", TARGET]);
+        command.empty_folders = backups.iter().map(|backup| format!("{ROOT}/{}", backup.claim.name)).collect();
+        command.arguments.extend_from_slice(&command.empty_folders);
+        command.arguments.extend([
+            format!("--host={}", self.namespace()),
+            format!("--tag={OURS},{CONFIRMS}{id}"),
+            (*time - SignedDuration::from_secs(1)).strftime("--time=%F %T").to_string(),
+        ]);
+        self.run.restic(command, false).await?.success("backup").map(drop)
     }
 
     fn describe(&self, volume: &Volume, survey: &Survey, time: Timestamp) -> Outcome<Backup> {
@@ -343,6 +361,8 @@ impl<'a> Attempt<'a> {
             files: survey.files,
             bytes: survey.bytes,
             capacity: volume.capacity(),
+            is_salvaged: false,
+            confirmation: None,
             storage_class: class.unwrap_or_default().to_owned(),
             origin: Origin { cluster: own, namespace, claim: volume.request.metadata.uid.clone().unwrap_or_default() },
         })

@@ -18,6 +18,12 @@ pub(crate) const ROOT: &str = "/volumes";
 pub(crate) const OURS: &str = "coracle";
 /// Added only after the node has confirmed that restic's source did not change.
 pub(crate) const CONSISTENT: &str = "consistent";
+/// Begins the tag of an empty snapshot that stands in for [`CONSISTENT`] on the snapshot with the ID that follows.
+pub(crate) const CONFIRMS: &str = "confirms=";
+/// A check has found that the repository lacks some of its data.
+pub(crate) const DAMAGED: &str = "damaged";
+/// restic's tag on its copy of a damaged snapshot, which leaves out the lost data.
+pub(crate) const SALVAGED: &str = "repaired";
 /// restic read a copy. Without [`CONSISTENT`], that may have been removed meanwhile.
 const OF_COPY: &str = "copy";
 /// The backups of a deleted claim stay for so long after the last of them.
@@ -41,6 +47,12 @@ pub struct Backup {
     pub capacity: u64,
     pub storage_class: String,
     pub origin: Origin,
+    /// It is what could be read of a damaged backup.
+    #[serde(skip)]
+    pub(crate) is_salvaged: bool,
+    /// The ID of the snapshot that [`CONFIRMS`] it.
+    #[serde(skip)]
+    pub(crate) confirmation: Option<String>,
 }
 
 /// The uids of the objects that it was made of.
@@ -56,6 +68,8 @@ pub struct Origin {
 #[derive(Deserialize)]
 struct Snapshot {
     id: String,
+    /// Its ID before its tags were changed.
+    original: Option<String>,
     time: Timestamp,
     #[serde(default)]
     hostname: String,
@@ -90,13 +104,22 @@ pub(crate) fn tags(backups: &[Backup], is_of_copy: bool) -> Vec<String> {
 /// The backups in restic's listing, oldest first.
 pub(crate) fn parse(listing: &str) -> Result<Vec<Backup>, serde_json::Error> {
     let snapshots: Vec<Snapshot> = coracle_apimachinery::json::from_slice(listing.as_bytes())?;
-    let mut all: Vec<Backup> = snapshots.iter().flat_map(Snapshot::backups).collect();
+    let mut confirmations = BTreeMap::<&str, &str>::new();
+    for snapshot in &snapshots {
+        let confirmed = snapshot.tags.iter().flatten().find_map(|tag| tag.strip_prefix(CONFIRMS));
+        confirmations.extend(confirmed.map(|id| (id, snapshot.id.as_str())));
+    }
+    let mut all: Vec<Backup> = Vec::new();
+    for snapshot in &snapshots {
+        let first_id = snapshot.original.as_deref().unwrap_or(&snapshot.id);
+        all.extend(snapshot.backups(confirmations.get(first_id).copied()));
+    }
     all.order_by(|one, other| one.time.cmp(&other.time));
     Ok(all)
 }
 
 impl Snapshot {
-    fn backups(&self) -> Vec<Backup> {
+    fn backups(&self, confirmation: Option<&str>) -> Vec<Backup> {
         let tags = || self.tags.iter().flatten();
         let has = |wanted: &str| tags().any(|tag| tag == wanted);
         let value = |key: &str| tags().find_map(|tag| tag.strip_prefix(key)).unwrap_or_default().to_owned();
@@ -105,7 +128,9 @@ impl Snapshot {
                 return None;
             };
             let files = files.parse().ok()?;
-            let state = match (has(CONSISTENT), has(OF_COPY)) {
+            let state = match (has(CONSISTENT) || confirmation.is_some(), has(OF_COPY)) {
+                _ if has(DAMAGED) => Outcome::Failed,
+                _ if has(SALVAGED) => Outcome::Incomplete,
                 (true, _) if files == 0 => Outcome::Empty,
                 (true, _) => Outcome::Consistent,
                 (false, true) => Outcome::Incomplete,
@@ -120,6 +145,8 @@ impl Snapshot {
                 bytes: bytes.parse().ok()?,
                 capacity: capacity.parse().ok()?,
                 storage_class: class.to_owned(),
+                is_salvaged: has(SALVAGED),
+                confirmation: confirmation.map(str::to_owned),
                 origin: Origin { cluster: value("cluster="), namespace: value("namespace="), claim: uid.to_owned() },
             })
         };
@@ -131,6 +158,11 @@ impl Backup {
     /// The first characters of the ID, as restic shows it.
     pub fn short_id(&self) -> &str {
         self.id.get(..8).unwrap_or(&self.id)
+    }
+
+    /// The state for people.
+    pub fn state_name(&self) -> &'static str {
+        if self.is_damaged() { DAMAGED } else { self.state.as_str() }
     }
 
     /// Higher is better; `None` is restored only by its ID.
@@ -215,36 +247,27 @@ pub(crate) fn expired(
     all.iter().filter(|backup| kept.insert(&backup.id)).map(|backup| backup.id.clone()).collect()
 }
 
+/// The IDs of the snapshots that only confirm `expired` ones.
+pub(crate) fn spent_confirmations(all: &[Backup], expired: &[String]) -> Vec<String> {
+    let mut spent: BTreeSet<_> = all.iter().filter_map(|backup| backup.confirmation.as_ref()).collect();
+    for backup in all {
+        if let Some(id) = &backup.confirmation
+            && !expired.contains(&backup.id)
+        {
+            spent.remove(id);
+        }
+    }
+    spent.into_iter().cloned().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::at;
+    use crate::testing::{at, backup, claim};
 
     const NOW: &str = "2026-06-30T12:00:00Z";
-
-    fn claim() -> Claim {
-        Claim { namespace: "shop".into(), name: "data".into() }
-    }
-
-    /// Its ID is its time.
-    fn backup(time: &str, state: Outcome) -> Backup {
-        let origin = Origin { cluster: "c".into(), namespace: "n".into(), claim: "u".into() };
-        let (files, when) = (u64::from(state != Outcome::Empty), at(&format!("2026-{time}:00:00Z")));
-        let storage_class = "local-path".into();
-        Backup {
-            id: time.into(),
-            time: when,
-            claim: claim(),
-            state,
-            files,
-            bytes: 9,
-            capacity: 10,
-            storage_class,
-            origin,
-        }
-    }
 
     fn kept(all: &[Backup], exists: bool, now: &str) -> Vec<String> {
         let retention = Retention { last: 1, daily: 2, weekly: 2, monthly: 2 };
@@ -267,6 +290,22 @@ mod tests {
             let listing = json!([own, {"id": "foreign", "time": NOW, "tags": null}]);
             assert_eq!(parse(&listing.to_string()).unwrap(), made);
         }
+    }
+
+    #[test]
+    fn a_confirmation_counts_like_the_tag_and_expires_with_its_backup() {
+        let listed = |tag: &str| {
+            let mut tags = tags(&[backup("06-01T03", Outcome::Consistent)], true);
+            tags.push(tag.to_owned());
+            let listing =
+                json!([{"id": "a", "time": NOW, "tags": tags}, {"id": "b", "time": NOW, "tags": ["confirms=a"]}]);
+            parse(&listing.to_string()).unwrap()
+        };
+        for (tag, state) in [("", Outcome::Consistent), (DAMAGED, Outcome::Failed), (SALVAGED, Outcome::Incomplete)] {
+            assert_eq!(listed(tag).iter().map(|backup| backup.state).collect::<Vec<_>>(), [state]);
+        }
+        assert!(spent_confirmations(&listed(""), &[]).is_empty());
+        assert_eq!(spent_confirmations(&listed(""), &["a".to_owned()]), ["b"]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use tokio::time::Instant;
 
 use crate::cluster::{Cluster, Outcome};
-use crate::record::{Claim, Operation, Order};
+use crate::record::{Claim, Maintenance, Operation, Order};
 use crate::volume::Volume;
 
 /// The schedules of claims are read again after so long.
@@ -37,7 +37,7 @@ impl Cluster {
         let now = Timestamp::now();
         // Restores would wait for the pruning.
         if open().next().is_none() && self.state().await?.is_maintenance_due(now) {
-            return self.submit(&Order::Maintain { must_check: false }, None).await.map(|()| SCAN_INTERVAL);
+            return self.submit(&Order::Maintain(Maintenance::default()), None).await.map(|()| SCAN_INTERVAL);
         }
         let all = self.all_volumes();
         let free = all.iter().filter(|volume| volume.holder().is_none() && !self.is_reserved(&volume.claim));

@@ -26,6 +26,10 @@ pub(crate) struct Invocation {
     pub node: String,
     pub arguments: Vec<String>,
     pub mounts: Vec<Mount>,
+    /// Paths at which it finds an empty folder.
+    pub empty_folders: Vec<String>,
+    /// It fails instead of waiting for a lock.
+    pub gives_way: bool,
     /// Otherwise it takes no lock and changes nothing, so it also suits a drill.
     pub writes: bool,
     /// With the password from before the passphrase has changed.
@@ -86,6 +90,7 @@ impl Template<'_> {
             json!({"name": "credentials", "mountPath": CREDENTIALS, "readOnly": true}),
             json!({"name": "user", "mountPath": "/etc/passwd", "subPath": "passwd", "readOnly": true}),
         ];
+        mounts.extend(command.empty_folders.iter().map(|path| json!({"name": "target", "mountPath": path})));
         let folder = self.access.folder().map(|folder| Mount {
             name: "repository".to_owned(),
             host_path: folder.to_owned(),
@@ -104,6 +109,8 @@ impl Template<'_> {
         let container = json!({
             "name": "restic", "image": self.settings.image(), "imagePullPolicy": "IfNotPresent",
             "command": ["restic"], "args": self.arguments(command), "env": self.environment(), "volumeMounts": mounts,
+            // `repair packs` saves a copy of each pack there.
+            "workingDir": "/tmp",
             // It must start on a node that is full.
             "resources": {"requests": {"memory": "0"}, "limits": {"memory": self.settings.memory.to_string()}},
             "securityContext": {

@@ -14,11 +14,14 @@
 //! | `run`, `node` | one operation: attempts, progress, workspaces on nodes |
 //! | `repository`, `job`, `restic` | the credentials, the Job of a command, and its run |
 //! | [`catalog`] | the backups in the repository: their tags, the choice of one, retention |
-//! | `backup`, `hooks`, `maintenance` | backups; Velero's hooks; pruning and checks |
+//! | `backup`, `hooks`, `maintenance` | backups; Velero's hooks; the daily check and pruning |
 //! | `restore`, `fill`, `moving`, `recovery` | the operations that give a claim other data or another node |
 //! | `switch`, `former` | their common end; the folders that they leave |
 //! | `workloads` | the pods that stopped workloads would create |
 //! | `placement` | which nodes admit the pods of a claim |
+//! | `locks` | which locks of the repository may be removed |
+//! | `repair` | checks, and the repair of damage |
+//! | `restorable` | the status of each volume, by what the repository holds |
 //! | `refusal` | why an operation cannot be done |
 //! | [`problems`] | findings and metrics |
 //!
@@ -33,6 +36,7 @@ mod fill;
 mod former;
 mod hooks;
 mod job;
+mod locks;
 mod maintenance;
 mod moving;
 mod node;
@@ -42,8 +46,10 @@ pub mod problems;
 pub mod record;
 mod recovery;
 mod refusal;
+mod repair;
 mod repository;
 mod restic;
+mod restorable;
 mod restore;
 mod run;
 mod runner;

@@ -11,21 +11,22 @@ use jiff::{SignedDuration, Timestamp};
 use crate::catalog::{self, Backup};
 use crate::cluster::{Failure, Outcome};
 use crate::job::Invocation;
-use crate::record::State;
+use crate::locks::LOCK_STALE;
+use crate::record::{Maintenance, State};
 use crate::refusal::Refusal;
-use crate::restic::LOCK_STALE;
 use crate::run::Run;
 
 const INTERVAL: SignedDuration = SignedDuration::from_hours(24);
 const CHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// Each check reads one of so many parts of the data, so all is read within half a year.
 const PARTS: u32 = 26;
-/// IDs in one command.
-const FORGET_MAX: usize = 500;
+/// The interval while the locks of others prevent the pruning.
+const RETRY_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
 
 impl State {
     pub(crate) fn is_maintenance_due(&self, now: Timestamp) -> bool {
-        self.node.is_some() && is_older(self.maintained.or(self.since), INTERVAL, now)
+        let interval = if self.postponed.is_some() && self.failure.is_none() { RETRY_INTERVAL } else { INTERVAL };
+        self.needs_listing || (self.node.is_some() && is_older(self.maintained.or(self.since), interval, now))
     }
 }
 
@@ -35,30 +36,48 @@ fn is_older(time: Option<Timestamp>, age: SignedDuration, now: Timestamp) -> boo
 }
 
 impl Run {
-    pub async fn maintain(&self, must_check: bool) -> Outcome {
-        if !self.cluster.settings.is_enabled() {
-            return Err(Failure::Refused(Refusal::NotConfigured));
+    pub async fn maintain(&self, order: Maintenance) -> Outcome {
+        let cluster = &self.cluster;
+        if !cluster.settings.is_enabled() {
+            return Err(Refusal::NotConfigured.into());
         }
-        self.cluster.create_namespace().await?;
-        self.cluster.update_state(&|state| state.maintained = Some(Timestamp::now())).await?;
-        let result = self.attempts(&|| self.check_and_prune(must_check).boxed()).await;
+        if cluster.situation.is_drill {
+            return Err(Refusal::Drill.into());
+        }
+        cluster.create_namespace().await?;
+        if !order.must_check && cluster.state().await?.needs_listing {
+            let result = self.attempts(&|| self.take_stock().boxed()).await;
+            // After a failure, the next backup reports the cause.
+            cluster.update_state(&|state| state.needs_listing = false).await?;
+            return result;
+        }
+        cluster.update_state(&|state| state.maintained = Some(Timestamp::now())).await?;
+        let result = self.attempts(&|| self.check_and_prune(order).boxed()).await;
         let failure = result.as_ref().err().map(Failure::to_string);
-        self.cluster.update_state(&|state| state.failure = failure.clone().filter(|_| state.node.is_some())).await?;
+        cluster.update_state(&|state| state.failure = failure.clone().filter(|_| state.node.is_some())).await?;
         result
     }
 
-    async fn check_and_prune(&self, must_check: bool) -> Outcome {
+    async fn take_stock(&self) -> Outcome {
+        self.progress("Listing the backups".to_owned());
+        let all = self.list_whole(&self.repository_node().await?).await?;
+        self.cluster.record_backups(&all).await
+    }
+
+    async fn check_and_prune(&self, order: Maintenance) -> Outcome {
         let (cluster, now) = (&self.cluster, Timestamp::now());
         let (node, state) = (self.repository_node().await?, cluster.state().await?);
-        if must_check || state.failure.is_some() || is_older(state.checked, CHECK_INTERVAL, now) {
-            self.progress("Checking the repository".to_owned());
-            let part = format!("{}/{PARTS}", state.checks % PARTS + 1);
-            let check = Invocation::writing(&node, &["check", &format!("--read-data-subset={part}")]);
-            self.restic(check, false).await?.success("check")?;
-            cluster
-                .update_state(&|state| (state.checked, state.checks) = (Some(now), state.checks.wrapping_add(1)))
-                .await?;
-            self.result(format!("The repository's structure and part {part} of its data are intact"));
+        if order.must_check
+            || state.needs_repair
+            || state.failure.is_some()
+            || is_older(state.checked, CHECK_INTERVAL, now)
+        {
+            Box::pin(self.check_and_repair(&node, &state, order)).await?;
+        }
+        self.progress("Applying the retention".to_owned());
+        let (all, failure) = self.list_all(&node).await?;
+        if failure.is_none() {
+            cluster.record_backups(&all).await?;
         }
         if !clock::is_trusted() || !is_older(state.abandoned, LOCK_STALE * 2, now) {
             self.result(
@@ -66,21 +85,66 @@ impl Run {
             );
             return Ok(());
         }
-        self.progress("Applying the retention".to_owned());
-        let (own, (all, failure)) = (cluster.namespace_uid("kube-system")?, self.list_all(&node).await?);
+        let since = state.postponed.unwrap_or(now);
+        let postponed = match Box::pin(self.prune(&node, &all)).await {
+            Err(Failure::Refused(locked @ Refusal::Locked { .. })) if !is_older(Some(since), CHECK_INTERVAL, now) => {
+                self.result(format!("Nothing is pruned now: {locked}"));
+                Some(since)
+            }
+            pruned => pruned.map(|()| None)?,
+        };
+        cluster.update_state(&|state| state.postponed = postponed).await?;
+        failure.map_or(Ok(()), Err)
+    }
+
+    async fn check_and_repair(&self, node: &str, state: &State, order: Maintenance) -> Outcome {
+        let part = format!("{}/{PARTS}", state.checks % PARTS + 1);
+        let (option, extent) = if order.reads_all || state.needs_repair {
+            ("--read-data".to_owned(), "all".to_owned())
+        } else {
+            (format!("--read-data-subset={part}"), format!("part {part}"))
+        };
+        let report = self.check(node, &[option.as_str()]).await?;
+        self.cluster
+            .update_state(&|state| {
+                state.checked = Some(Timestamp::now());
+                state.checks = state.checks.wrapping_add(1);
+                state.needs_repair = report.is_some();
+            })
+            .await?;
+        if let Some(report) = report {
+            return Box::pin(self.repair(node, &report, order.discards_damaged)).await;
+        }
+        self.result(format!("The repository's structure and {extent} of its data are intact"));
+        // A later backup may have stored what a damaged one lacked.
+        if state.failure.is_some() {
+            Box::pin(self.salvage(node, &[])).await?;
+        }
+        Ok(())
+    }
+
+    /// It does not wait for a lock, since backups would wait for it.
+    async fn prune(&self, node: &str, all: &[Backup]) -> Outcome {
+        let cluster = &self.cluster;
+        let own = cluster.namespace_uid("kube-system")?;
         let existing: BTreeSet<_> = cluster.claims.read().iter().map(|claim| claim.uid.clone()).gather();
         let exists = |uid: &str| existing.contains(uid);
-        let expired = catalog::expired(&all, &own, cluster.settings.retention, &exists, now, &TimeZone::system());
+        let expired =
+            catalog::expired(all, &own, cluster.settings.retention, &exists, Timestamp::now(), &TimeZone::system());
+        let command = |verb: &str| Invocation { gives_way: true, ..Invocation::writing(node, &[verb]) };
+        let ids = [expired.clone(), catalog::spent_confirmations(all, &expired)].concat();
         let _exclusive = cluster.pruning.write().await;
-        for ids in expired.chunks(FORGET_MAX) {
-            let mut forget = Invocation::writing(&node, &["forget"]);
-            forget.arguments.extend_from_slice(ids);
-            self.restic(forget, false).await?.success("forget")?;
-        }
+        self.for_ids(command("forget"), "forget", &ids).await?;
         self.progress("Pruning the repository".to_owned());
-        self.restic(Invocation::writing(&node, &["prune"]), false).await?.success("prune")?;
+        self.restic(command("prune"), false).await?.success("prune")?;
         self.result(format!("Expired backups removed: {}", expired.len()));
-        failure.map_or(Ok(()), Err)
+        Ok(())
+    }
+
+    /// Fails unless the backups of all namespaces can be listed.
+    pub async fn list_whole(&self, node: &str) -> Outcome<Vec<Backup>> {
+        let (all, failure) = Box::pin(self.list_all(node)).await?;
+        failure.map_or(Ok(all), Err)
     }
 
     /// A list that is too long for a log is read by namespace. Also returns the failure of one, which must not stop the others.

@@ -69,7 +69,7 @@ impl Snapshot<'_> {
                 text.sample(name, &[("namespace", namespace), ("persistentvolumeclaim", claim)], value(volume));
             }
         }
-        let is_failing = self.state().is_some_and(|state| state.failure.is_some());
+        let is_failing = self.state().is_some_and(|state| state.problem().is_some());
         text.gauge(
             "coracle_volume_repository_failing",
             "1 if the last check or pruning has failed.",
@@ -115,8 +115,7 @@ impl Snapshot<'_> {
                     .with_command("coracle volume backup".to_owned()),
             );
         }
-        if let Some(failure) = state.failure.filter(|_| self.settings.is_enabled()) {
-            let what = format!("the last check or pruning of the volume backups has failed: {failure}");
+        if let Some(what) = state.problem().filter(|_| self.settings.is_enabled()) {
             let finding = Finding::coded(Code::VolumeRepositoryFailing, what, "correct the cause, and check again");
             all.push(finding.with_command("coracle volume check".to_owned()));
         }

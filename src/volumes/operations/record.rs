@@ -59,14 +59,22 @@ pub enum Order {
         claims: Vec<Claim>,
     },
     /// Applies the retention, after a check of the repository if that is due or `must_check`.
-    Maintain {
-        must_check: bool,
-    },
+    Maintain(Maintenance),
     /// Finds or restores the volumes of a restored snapshot.
     Recover {
         is_new_machine: bool,
         wait_seconds: u64,
     },
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Maintenance {
+    pub must_check: bool,
+    /// The check reads all data instead of a part.
+    pub reads_all: bool,
+    /// Backups that cannot be repaired are removed.
+    pub discards_damaged: bool,
 }
 
 /// Gives claims of one namespace other data.
@@ -165,6 +173,12 @@ pub struct State {
     pub checks: u32,
     /// Why the last check or pruning has failed.
     pub failure: Option<String>,
+    /// Its index may list data that cannot be read, so new backups may lack that too.
+    pub needs_repair: bool,
+    /// The statuses of the volumes may describe other backups than it has.
+    pub needs_listing: bool,
+    /// Since when the locks of others have kept it from being pruned.
+    pub postponed: Option<Timestamp>,
     /// A claim that has begun empty because no repository was there.
     pub sought_by: Option<Claim>,
     /// When a Job was last given up on a node that did not respond. It may still be running.
@@ -248,6 +262,17 @@ impl Operation {
 impl State {
     pub fn of(map: &ConfigMap) -> Self {
         decode(map, STATUS).unwrap_or_default()
+    }
+
+    /// Why the backups that the volumes show may not be restorable.
+    pub fn problem(&self) -> Option<String> {
+        match &self.failure {
+            Some(failure) => Some(format!("the last check or pruning of the volume backups has failed: {failure}")),
+            None if self.needs_repair => {
+                Some("the repository of the volume backups is damaged, and not repaired yet".to_owned())
+            }
+            None => None,
+        }
     }
 }
 

@@ -149,6 +149,15 @@ pub(crate) enum Refusal {
     JobPod(Key),
     #[error("{0}")]
     InvalidSettings(String),
+    #[error("the repository is locked by {holder}; if that restic has ended, the lock expires 30 minutes later")]
+    Locked { holder: String },
+    #[error("some backups of {} are damaged; `coracle volume ls CLAIM` shows them, and their salvaged copies as incomplete. \
+         Nothing is pruned until the lost files return, or `coracle volume check --discard-damaged` removes these backups", first_of(.0))]
+    DamageRemains(Vec<Claim>),
+    #[error(
+        "backup {backup} is damaged; `coracle volume check --read-data` repairs it or salvages its other files: {cause}"
+    )]
+    BackupDamaged { backup: String, cause: String },
     #[error("pods use {} together, so name all of them; with --force, the pods start on data of different times", listed(.0))]
     SplitsMoments(Vec<Claim>),
 }

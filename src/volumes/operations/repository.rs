@@ -79,9 +79,20 @@ impl Cluster {
             self.store(&access).await?;
         }
         let location = &access.repository.location;
+        let mut needs_listing = false;
+        if self.state().await?.location != *location {
+            // Until it is listed, no backup is known to be there.
+            needs_listing = self.all_volumes().iter().any(|volume| volume.status().outcome.is_some());
+            Box::pin(self.record_backups(&[])).await?;
+        }
         self.update_state(&|state| {
             if state.location != *location {
-                *state = State { location: location.clone(), since: Some(Timestamp::now()), ..State::default() };
+                *state = State {
+                    location: location.clone(),
+                    since: Some(Timestamp::now()),
+                    needs_listing,
+                    ..State::default()
+                };
             }
         })
         .await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::resource::{JOBS, PODS};
 use coracle_apimachinery::client::{Key, Object};
 use coracle_volume_types::Place;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Deserialize;
 use serde_json::json;
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::catalog::{self, Backup, OURS};
 use crate::cluster::{Cluster, Failure, Outcome};
 use crate::job::{CREDENTIALS, DEADLINE, Invocation, JOB_LABEL, Template};
+use crate::locks::{self, Lock, Verdict};
 use crate::node::bounded;
 use crate::record::NAMESPACE;
 use crate::refusal::Refusal;
@@ -27,8 +28,8 @@ const NO_REPOSITORY: i32 = 10;
 const LOCKED: i32 = 11;
 const WRONG_PASSWORD: i32 = 12;
 const BY_SIGNAL: std::ops::Range<i32> = 129..160;
-/// A running restic replaces its lock every 5 minutes, and stops before it is this old.
-pub(crate) const LOCK_STALE: SignedDuration = SignedDuration::from_mins(30);
+/// The most IDs in one command.
+const IDS_MAX: usize = 500;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(35 * 60);
 const LOCK_INTERVAL: Duration = Duration::from_secs(20);
 const LOCKS_MAX: usize = 50;
@@ -57,19 +58,9 @@ pub(crate) struct Message {
     pub files_restored: u64,
     pub snapshot_id: String,
     pub new_snapshot_id: String,
+    pub broken_packs: Option<Vec<String>>,
     message: String,
     error: Option<Box<Message>>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Lock {
-    time: Timestamp,
-    #[serde(default)]
-    exclusive: bool,
-    #[serde(default)]
-    hostname: String,
-    #[serde(default)]
-    username: String,
 }
 
 /// Until it is dropped, the Job is not taken for one that was left.
@@ -105,16 +96,6 @@ impl Exit {
     }
 }
 
-impl Lock {
-    /// No Job of this cluster that takes locks runs beside the caller, unless one was abandoned. A backup that still runs then
-    /// is harmed only by pruning.
-    fn is_stale(&self, user: &str, is_for_pruning: bool, abandoned: Option<Timestamp>, now: Timestamp) -> bool {
-        let may_harm =
-            (self.exclusive || is_for_pruning) && abandoned.is_some_and(|time| now.duration_since(time) < DEADLINE);
-        now.duration_since(self.time) > LOCK_STALE || (self.username == user && !may_harm)
-    }
-}
-
 impl Run {
     /// Runs the command. `may_init`: a repository that does not exist is created.
     pub async fn restic(&self, command: Invocation, may_init: bool) -> Outcome<Exit> {
@@ -135,6 +116,8 @@ impl Run {
             match exit.code {
                 NO_REPOSITORY if std::mem::take(&mut may_init) => {
                     self.execute(&access, &Invocation::writing(&node, &["init"])).await?.success("init")?;
+                    Box::pin(cluster.record_backups(&[])).await?;
+                    cluster.update_state(&|state| (state.needs_repair, state.failure) = (false, None)).await?;
                 }
                 WRONG_PASSWORD if std::mem::take(&mut has_previous) => {
                     command.is_by_previous_password = true;
@@ -157,6 +140,16 @@ impl Run {
                 _ => return Ok(exit),
             }
         }
+    }
+
+    /// Runs the command with the IDs as further arguments. Without any, it does not run, since restic would take all snapshots.
+    pub async fn for_ids(&self, command: Invocation, verb: &'static str, ids: &[String]) -> Outcome {
+        for some in ids.chunks(IDS_MAX) {
+            let mut command = command.clone();
+            command.arguments.extend_from_slice(some);
+            self.restic(command, false).await?.success(verb)?;
+        }
+        Ok(())
     }
 
     /// The backups that restic's `filters` select; `None` if there is no repository yet.
@@ -198,8 +191,8 @@ impl Run {
         format!("coracle-{}", self.cluster.incarnation())
     }
 
-    /// Removes the locks if all are stale, and waits otherwise. `restic unlock` itself judges by host name and pid, which mean
-    /// nothing in a container.
+    /// Removes the locks if that is safe, and waits otherwise. `restic unlock` runs only when no lock is in use, because it also
+    /// judges by host name and pid, which mean nothing in a container.
     async fn clear_locks(&self, access: &Access, blocked: &Invocation) -> Outcome {
         let like = |command| Invocation { is_by_previous_password: blocked.is_by_previous_password, ..command };
         let (node, abandoned) = (&blocked.node, self.cluster.state().await?.abandoned);
@@ -208,29 +201,34 @@ impl Run {
         if ids.len() > LOCKS_MAX {
             return Err(Failure::Refused(Refusal::TooManyLocks(ids.len())));
         }
+        let mut all = Vec::new();
         for id in &ids {
             let shown = self.execute(access, &like(Invocation::new(node, &["cat", "lock", id]))).await?;
-            let lock = shown
-                .log
-                .find('{')
-                .and_then(|at| coracle_apimachinery::json::from_slice::<Lock>(&shown.log.as_bytes()[at..]).ok());
-            match lock {
-                Some(lock) if lock.is_stale(&self.user(), blocked.verb() == "prune", abandoned, Timestamp::now()) => {
-                    continue;
-                }
-                Some(lock) => self
-                    .detail(&bounded(&format!("the repository is locked by {} on {}; if that restic has ended, the lock expires 30 minutes later, or by `restic unlock`", lock.username, lock.hostname))),
+            let text = shown.log.find('{').map_or("", |at| &shown.log[at..]);
+            match coracle_apimachinery::json::from_slice::<Lock>(text.as_bytes()) {
+                Ok(lock) => all.push(lock),
                 // Its holder has replaced it.
-                None => self.detail("the repository is locked"),
+                Err(_) => return self.await_lock(blocked, "another restic").await,
             }
-            sleep(LOCK_INTERVAL).await;
-            return Ok(());
         }
-        if !ids.is_empty() {
-            self.execute(access, &like(Invocation::writing(node, &["unlock", "--remove-all"])))
-                .await?
-                .success("unlock")?;
+        let unlock: &[&str] = match locks::judge(&all, &self.user(), abandoned, Timestamp::now()) {
+            Verdict::Free => return Ok(()),
+            Verdict::Expired => &["unlock"],
+            Verdict::LeftExclusive => &["unlock", "--remove-all"],
+            Verdict::Held(lock) => {
+                return self.await_lock(blocked, &format!("{} on {}", lock.username, lock.hostname)).await;
+            }
+        };
+        self.execute(access, &like(Invocation::writing(node, unlock))).await?.success("unlock").map(drop)
+    }
+
+    async fn await_lock(&self, blocked: &Invocation, holder: &str) -> Outcome {
+        let locked = Refusal::Locked { holder: bounded(holder) };
+        if blocked.gives_way {
+            return Err(locked.into());
         }
+        self.detail(&locked.to_string());
+        sleep(LOCK_INTERVAL).await;
         Ok(())
     }
 
@@ -287,7 +285,9 @@ impl Run {
                     }
                     Some(ended) if !BY_SIGNAL.contains(&ended.exit_code) => Ok(Exit {
                         code: ended.exit_code,
-                        log: cluster.log(&pod.key, (command.verb() != "snapshots").then_some(LOG_MAX.0)).await?,
+                        log: cluster
+                            .log(&pod.key, (!matches!(command.verb(), "snapshots" | "repair")).then_some(LOG_MAX.0))
+                            .await?,
                     }),
                     _ => Err(interrupted(&format!(
                         "was ended: {}",
@@ -409,26 +409,6 @@ impl Drop for Active<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::at;
-
-    #[test]
-    fn only_old_locks_and_those_of_ended_jobs_are_stale() {
-        let now = at("2026-01-01T12:00:00Z");
-        let judge = |minutes, username: &str, exclusive, is_for_pruning, abandoned| {
-            let time = now - SignedDuration::from_mins(minutes);
-            Lock { time, exclusive, hostname: String::new(), username: username.to_owned() }.is_stale(
-                "coracle-1",
-                is_for_pruning,
-                abandoned,
-                now,
-            )
-        };
-        let is_stale = |minutes, username, exclusive, abandoned| judge(minutes, username, exclusive, false, abandoned);
-        assert!(!judge(0, "coracle-1", false, true, Some(now)) && judge(0, "coracle-1", false, true, None));
-        assert!(!is_stale(29, "root", false, None) && is_stale(31, "root", true, Some(now)));
-        assert!(is_stale(0, "coracle-1", true, None) && is_stale(0, "coracle-1", false, Some(now)));
-        assert!(!is_stale(0, "coracle-1", true, Some(now)));
-    }
 
     #[test]
     fn the_cause_is_the_last_errors_without_progress() {

@@ -288,7 +288,14 @@ impl Run {
             path: format!("{TARGET}/{name}"),
             is_writable: true,
         });
-        let exit = self.restic(command, false).await?.success("restore")?;
+        let exit = self.restic(command, false).await?;
+        if exit.shows_damage() {
+            if !backup.is_damaged() {
+                self.cluster.update_state(&|state| state.needs_repair = true).await?;
+            }
+            return Err(Refusal::BackupDamaged { backup: backup.short_id().to_owned(), cause: exit.cause() }.into());
+        }
+        let exit = exit.success("restore")?;
         // The claim's own directory counts.
         if exit.messages().all(|message| message.message_type != "summary" || message.files_restored == 0) {
             return Err(Failure::Refused(Refusal::PathMissing {
@@ -303,7 +310,7 @@ impl Run {
 pub(crate) fn describe(backup: &Backup) -> String {
     let flaw = match backup.state {
         volume::Outcome::Consistent => String::new(),
-        state => format!(", which is {}", state.as_str()),
+        _ => format!(", which is {}", backup.state_name()),
     };
     format!("backup {} of {:.0}{flaw}", backup.short_id(), backup.time)
 }

@@ -326,7 +326,7 @@ impl Run {
                 self.move_all(claims, from.as_deref(), to.as_deref(), *force).boxed()
             }
             Order::Release { claims } => self.release(claims).boxed(),
-            Order::Maintain { must_check } => self.maintain(*must_check).boxed(),
+            Order::Maintain(order) => self.maintain(*order).boxed(),
             Order::Recover { is_new_machine, wait_seconds } => {
                 self.recover(*is_new_machine, Duration::from_secs(*wait_seconds)).boxed()
             }

@@ -3,8 +3,10 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use crate::catalog::{Backup, Origin};
+use crate::record::Claim;
 use crate::settings::{Destination, Settings};
-use crate::volume::{STATUS, Volume};
+use crate::volume::{Outcome, STATUS, Volume};
 
 pub fn at(text: &str) -> Timestamp {
     text.parse().unwrap()
@@ -27,4 +29,28 @@ pub fn volume(name: &str, annotations: &Value, status: &Value) -> Volume {
     let metadata = json!({"namespace": "shop", "name": name, "uid": name, "annotations": annotations});
     let claim = json!({"metadata": metadata, "spec": {"volumeName": format!("pvc-{name}")}});
     Volume::new(serde_json::from_value(object).unwrap(), serde_json::from_value(claim).unwrap()).unwrap()
+}
+
+pub fn claim() -> Claim {
+    Claim { namespace: "shop".into(), name: "data".into() }
+}
+
+/// Its ID is its time.
+pub fn backup(time: &str, state: Outcome) -> Backup {
+    let origin = Origin { cluster: "c".into(), namespace: "n".into(), claim: "u".into() };
+    let (files, when) = (u64::from(state != Outcome::Empty), at(&format!("2026-{time}:00:00Z")));
+    let storage_class = "local-path".into();
+    Backup {
+        id: time.into(),
+        time: when,
+        claim: claim(),
+        state,
+        files,
+        bytes: 9,
+        capacity: 10,
+        storage_class,
+        origin,
+        is_salvaged: false,
+        confirmation: None,
+    }
 }

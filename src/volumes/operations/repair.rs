@@ -1,0 +1,204 @@
+//! Checks the repository, and repairs its damage as restic's troubleshooting guide does.
+//!
+//! Once the index lists only data that can be read, a backup of the living volume stores the rest again, which also heals earlier
+//! backups. Each backup that still lacks data is tagged, and gets a salvaged copy without that data. It is removed only by
+//! command, since lost files may return. Every step can be repeated.
+
+use std::collections::BTreeSet;
+
+use crate::catalog::{Backup, CONSISTENT, DAMAGED, OURS, SALVAGED};
+use crate::cluster::{Outcome, listed};
+use crate::job::Invocation;
+use crate::record::Claim;
+use crate::refusal::Refusal;
+use crate::restic::{Exit, is_id};
+use crate::run::Run;
+use crate::volume;
+
+/// A snapshot that lacks data.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Loss {
+    short_id: String,
+    /// restic's lines about the files and directories.
+    items: Vec<String>,
+    /// Not even its root can be read. restic's repair would delete it.
+    is_total: bool,
+}
+
+impl Loss {
+    fn concerns(&self, backup: &Backup) -> bool {
+        backup.short_id() == self.short_id
+    }
+}
+
+impl Run {
+    /// Returns restic's report if the repository is damaged. It takes no lock, so that it neither waits for others nor stops them.
+    pub async fn check(&self, node: &str, options: &[&str]) -> Outcome<Option<Exit>> {
+        self.progress("Checking the repository".to_owned());
+        let exit = self.restic(Invocation::new(node, &[&["check"][..], options].concat()), false).await?;
+        if exit.is_without_repository() {
+            self.require_new_repository(node).await?;
+        }
+        // Damage has no exit code of its own.
+        if exit.code != 0 && exit.log.contains("repository contains errors") {
+            return Ok(Some(exit));
+        }
+        exit.success("check").map(|_| None)
+    }
+
+    /// Fails if damage remains.
+    pub async fn repair(&self, node: &str, report: &Exit, discards_damaged: bool) -> Outcome {
+        self.repair_index(node, report).await?;
+        let mut losses = self.losses(node).await?;
+        let claims = self.living_claims(&self.list_whole(node).await?, &losses);
+        if !claims.is_empty() {
+            // restic reports a parent that lacks data as an unreadable file.
+            self.update(&claims, &|status| status.parent = None).await?;
+            if let Err(failure) = Box::pin(self.back_up(&claims, false)).await {
+                self.result(format!("Not all lost data was stored again: {failure}"));
+            }
+            losses = self.losses(node).await?;
+        }
+        self.progress("Salvaging the damaged backups".to_owned());
+        Box::pin(self.salvage(node, &losses)).await?;
+        let mut damaged = self.list_whole(node).await?;
+        self.cluster.record_backups(&damaged).await?;
+        damaged.retain(Backup::is_damaged);
+        if discards_damaged {
+            self.for_ids(Invocation::writing(node, &["forget"]), "forget", &ids(&damaged, &|_| true)).await?;
+        } else if !damaged.is_empty() {
+            let claims: BTreeSet<_> = damaged.into_iter().map(|backup| backup.claim).collect();
+            return Err(Refusal::DamageRemains(claims.into_iter().collect()).into());
+        }
+        if let Some(report) = self.check(node, &[]).await? {
+            report.success("check")?;
+        }
+        self.result("The repository was damaged, and is repaired".to_owned());
+        Ok(())
+    }
+
+    async fn repair_index(&self, node: &str, report: &Exit) -> Outcome {
+        self.progress("Repairing the index of the repository".to_owned());
+        let _exclusive = self.cluster.pruning.write().await;
+        self.restic(Invocation::writing(node, &["repair", "index"]), false).await?.success("repair index")?;
+        let packs: Vec<_> =
+            report.messages().filter_map(|it| it.broken_packs).flatten().filter(|id| is_id(id)).collect();
+        self.for_ids(Invocation::writing(node, &["repair", "packs"]), "repair packs", &packs).await?;
+        self.cluster.update_state(&|state| state.needs_repair = false).await
+    }
+
+    async fn losses(&self, node: &str) -> Outcome<Vec<Loss>> {
+        self.progress("Finding the damaged backups".to_owned());
+        let command = Invocation::new(node, &["repair", "snapshots", "--dry-run", &format!("--tag={OURS}")]);
+        Ok(parse_losses(&self.restic(command, false).await?.success("repair snapshots")?.log))
+    }
+
+    /// The claims that may still have what newly damaged backups lack.
+    fn living_claims(&self, all: &[Backup], losses: &[Loss]) -> Vec<Claim> {
+        let damaged = all.iter().filter(|it| !it.is_damaged() && losses.iter().any(|loss| loss.concerns(it)));
+        let claims: BTreeSet<_> = damaged.map(|backup| backup.claim.clone()).collect();
+        claims.into_iter().filter(|claim| self.cluster.volume(claim).is_ok_and(|it| it.is_wanted())).collect()
+    }
+
+    /// Afterwards exactly the backups with `losses` are tagged as damaged.
+    pub async fn salvage(&self, node: &str, losses: &[Loss]) -> Outcome {
+        let all = self.list_whole(node).await?;
+        for loss in losses {
+            let Some(Backup { claim, time, .. }) = all.iter().find(|backup| loss.concerns(backup)) else { continue };
+            let items = crate::node::bounded(&listed(&loss.items));
+            self.result(format!("The backup of {time:.0} in the namespace {} is damaged: {items}", claim.namespace));
+        }
+        let is_lacking = |backup: &Backup| losses.iter().any(|loss| loss.concerns(backup));
+        let needs_copy = |backup: &Backup| {
+            let is_copy = |it: &Backup| it.is_salvaged && it.origin == backup.origin && it.time == backup.time;
+            !backup.is_damaged()
+                && losses.iter().any(|loss| loss.concerns(backup) && !loss.is_total)
+                && !all.iter().any(|it| is_copy(it) && !is_lacking(it))
+        };
+        let to_copy = ids(&all, &needs_copy);
+        let to_tag = ids(&all, &|it| is_lacking(it) && !it.is_damaged());
+        let healed = ids(&all, &|it| !is_lacking(it) && it.is_damaged());
+        self.for_ids(Invocation::writing(node, &["repair", "snapshots"]), "repair snapshots", &to_copy).await?;
+        if !to_tag.is_empty() {
+            // The copies inherit the tag, by which earlier releases and people choose a backup.
+            let command = Invocation::writing(
+                node,
+                &["tag", &format!("--remove={CONSISTENT}"), &format!("--tag={OURS},{SALVAGED}")],
+            );
+            self.restic(command, false).await?.success("tag")?;
+        }
+        self.for_ids(Invocation::writing(node, &["tag", &format!("--add={DAMAGED}")]), "tag", &to_tag).await?;
+        self.for_ids(Invocation::writing(node, &["tag", &format!("--remove={DAMAGED}")]), "tag", &healed).await
+    }
+}
+
+impl Backup {
+    /// Whether a check has found that the repository lacks some of its data.
+    pub fn is_damaged(&self) -> bool {
+        self.state == volume::Outcome::Failed
+    }
+}
+
+impl Exit {
+    /// Whether a restore has failed on the repository's data, and not on its target or the network.
+    pub fn shows_damage(&self) -> bool {
+        const SIGNS: [&str; 5] = [
+            "ciphertext verification failed",
+            "Unknown blob",
+            "not found in repository",
+            "open /repository/data/",
+            "The specified key does not exist",
+        ];
+        self.code != 0 && SIGNS.iter().any(|sign| self.log.contains(*sign))
+    }
+}
+
+fn ids(all: &[Backup], is_wanted: &(dyn Fn(&Backup) -> bool + Sync)) -> Vec<String> {
+    let ids: BTreeSet<_> = all.iter().filter(|backup| is_wanted(backup)).map(|backup| backup.id.clone()).collect();
+    ids.into_iter().collect()
+}
+
+/// Reads the output of `restic repair snapshots --dry-run`, which has no JSON form.
+fn parse_losses(log: &str) -> Vec<Loss> {
+    let mut all: Vec<Loss> = Vec::new();
+    for line in log.lines() {
+        if let Some((id, _)) = line.strip_prefix("snapshot ").and_then(|rest| rest.split_once(' ')) {
+            all.push(Loss { short_id: id.to_owned(), items: Vec::new(), is_total: false });
+        } else if let Some(loss) = all.last_mut() {
+            loss.is_total |= line.starts_with("would delete");
+            if let Some((item, change)) = line.strip_prefix("  ").and_then(|rest| rest.rsplit_once(": "))
+                && change != "fixed incorrect size"
+            {
+                loss.items.push(item.to_owned());
+            }
+        }
+    }
+    all.retain(|loss| loss.is_total || !loss.items.is_empty());
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_snapshots_that_lack_data_are_losses() {
+        let log = r#"
+snapshot 00000000 of [/volumes/a] at 2026-01-02 07:15:26 +0000 UTC by coracle-1@shop
+
+snapshot 11111111 of [/volumes/a] at 2026-01-03 07:15:26 +0000 UTC by coracle-1@shop
+  file "/volumes/a/b: c": removed missing content
+would save new snapshot
+
+snapshot 22222222 of [/volumes/a] at 2026-01-04 07:15:26 +0000 UTC by coracle-1@shop
+  dir "/": not readable
+would delete empty snapshot
+
+would modify 2 snapshots"#;
+        let loss = |id: &str, item: &str, is_total| Loss { short_id: id.into(), items: vec![item.into()], is_total };
+        assert_eq!(
+            parse_losses(log),
+            [loss("11111111", r#"file "/volumes/a/b: c""#, false), loss("22222222", r#"dir "/""#, true)]
+        );
+    }
+}

@@ -1,0 +1,90 @@
+//! Keeps the status of each volume in line with what the repository can restore.
+
+use coracle_apimachinery::client::PatchKind;
+use coracle_apimachinery::client::resource::PERSISTENT_VOLUME_CLAIMS;
+use serde_json::json;
+
+use crate::catalog::Backup;
+use crate::cluster::{Cluster, Outcome};
+use crate::volume::Outcome::{Consistent, Empty, Failed, Incomplete};
+use crate::volume::{BackupStatus, STATUS, Volume};
+
+/// On a claim, for its tenant and the dashboard. Nothing relies on them.
+const LAST_BACKUP: &str = "coracle.io/last-backup";
+const BACKUP_STATE: &str = "coracle.io/backup-state";
+
+impl Cluster {
+    /// Records that the repository has these backups, oldest first, and no others.
+    pub async fn record_backups(&self, all: &[Backup]) -> Outcome {
+        for volume in self.all_volumes() {
+            let uid = volume.request.metadata.uid.as_ref();
+            let own: Vec<_> = all.iter().filter(|backup| Some(&backup.origin.claim) == uid).collect();
+            let status = corrected(volume.status(), &own);
+            if status != volume.status()
+                && let Err(failure) = self.record_status(&volume, &status).await
+                && self.volume(&volume.claim).is_ok()
+            {
+                return Err(failure);
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn record_status(&self, volume: &Volume, status: &BackupStatus) -> Outcome {
+        self.annotate(&volume.object, json!({STATUS: json!(status).to_string()})).await?;
+        let patch = json!({"metadata": {"annotations": {LAST_BACKUP: status.last_good, BACKUP_STATE: status.outcome}}});
+        // A policy of the tenant may refuse it.
+        let _ = self.api.patch(&PERSISTENT_VOLUME_CLAIMS, &volume.claim.key(), "", PatchKind::Merge, &patch).await;
+        Ok(())
+    }
+}
+
+/// A backup that is gone counts as a failure, so it is reported and soon repeated.
+fn corrected(mut status: BackupStatus, own: &[&Backup]) -> BackupStatus {
+    let newest = own.iter().rfind(|backup| match backup.state {
+        Failed => false,
+        // Others were salvaged, or left by an interruption.
+        Incomplete => !backup.is_salvaged && Some(backup.time) == status.stored,
+        _ => true,
+    });
+    let stored = newest.map(|backup| backup.time);
+    let state = newest.map(|backup| backup.state);
+    if stored < status.stored {
+        status.outcome = Some(Failed);
+        status.message = "its last backup is damaged, or not in the present repository".to_owned();
+        status.failures = status.failures.max(1);
+    } else if stored > status.stored && matches!(state, Some(Consistent | Empty)) {
+        status.outcome = state;
+        status.message.clear();
+        status.failures = 0;
+    }
+    status.stored = stored;
+    status.last_good = own.iter().rfind(|backup| backup.state == Consistent).map(|backup| backup.time);
+    status.parent = status.parent.filter(|id| newest.is_some_and(|backup| backup.id == *id));
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::backup;
+
+    #[test]
+    fn the_status_follows_backups_that_are_lost_and_found() {
+        let older = backup("06-01T03", Consistent);
+        let newer = backup("06-02T03", Consistent);
+        let good = corrected(BackupStatus::default(), &[&older, &newer]);
+        assert_eq!((good.outcome, good.last_good), (Some(Consistent), Some(newer.time)));
+        assert_eq!(corrected(good.clone(), &[&newer, &backup("06-03T03", Incomplete)]), good);
+
+        let salvaged = Backup { is_salvaged: true, ..backup("06-02T03", Incomplete) };
+        let damaged = corrected(good.clone(), &[&older, &backup("06-02T03", Failed), &salvaged]);
+        assert_eq!((damaged.outcome, damaged.last_good), (Some(Failed), Some(older.time)));
+        assert_eq!(corrected(damaged.clone(), &[&older]), damaged);
+
+        let gone = corrected(good.clone(), &[]);
+        assert_eq!((gone.outcome, gone.last_good, gone.stored), (Some(Failed), None, None));
+        assert_eq!(corrected(gone, &[&older, &newer]), good);
+        assert_eq!(corrected(BackupStatus::default(), &[]), BackupStatus::default());
+    }
+}
