@@ -42,11 +42,13 @@ pub struct RestoreOptions {
     pub force: bool,
     /// `--volume-wait`; `None` with `--no-volumes`.
     pub volume_wait: Option<Duration>,
+    /// `--volume-wait` was given, which declares the nodes lost that do not return in time.
+    pub gives_up_nodes: bool,
 }
 
 impl Default for RestoreOptions {
     fn default() -> Self {
-        Self { key_file: None, is_drill: false, force: false, volume_wait: Some(VOLUME_WAIT) }
+        Self { key_file: None, is_drill: false, force: false, volume_wait: Some(VOLUME_WAIT), gives_up_nodes: false }
     }
 }
 
@@ -156,6 +158,7 @@ pub async fn restore_from(
         is_new_machine: !settings::db(data_dir).join("wal").exists() || crate::volumes::is_still_new(data_dir),
         // No agent can join a drill.
         wait_seconds: if options.is_drill { 0 } else { wait.as_secs() },
+        gives_up_nodes: options.gives_up_nodes,
         repository: offsite.and_then(|offsite| offsite.volume_repository_beside(&fetched.origin)),
     });
     let (dir, file, carried) = (data_dir.to_owned(), fetched.file, fetched.cluster_key);

@@ -38,7 +38,7 @@ pub struct RestoreArgs {
     /// Restore even if another server has restored the same snapshot in the last 24 hours
     #[arg(long)]
     force: bool,
-    /// How long nodes may take to return; on a new machine, the volumes of the others are then restored from their backups (default: 2m)
+    /// How long nodes may take to return; on a new machine, the volumes of the others are then restored from their backups (default: until the Node is deleted)
     #[arg(long, value_name = "TIME", value_parser = crate::cli::duration::parse, conflicts_with = "drill")]
     volume_wait: Option<Duration>,
     /// Leave missing volumes as they are
@@ -77,8 +77,13 @@ impl Invocation {
         let _lock = DataDirLock::take(data_dir)?;
         let offsite = (!is_plain).then(|| s3::without_server(&self.instance, self.flags.clone())).transpose()?;
         let volume_wait = (!args.no_volumes).then(|| args.volume_wait.unwrap_or(reset::VOLUME_WAIT));
-        let options =
-            RestoreOptions { key_file: args.cluster_key.clone(), is_drill: args.drill, force: args.force, volume_wait };
+        let options = RestoreOptions {
+            key_file: args.cluster_key.clone(),
+            is_drill: args.drill,
+            force: args.force,
+            volume_wait,
+            gives_up_nodes: args.volume_wait.is_some(),
+        };
         let report = runtime()?.block_on(reset::restore_from(data_dir, offsite.as_ref(), &source, options))?;
         crate::cli::stopped::forget(data_dir);
         report.lines().for_each(print_line);

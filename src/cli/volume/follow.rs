@@ -7,7 +7,9 @@ use anyhow::{Context, bail};
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, NAMESPACES};
 use coracle_server::admin::PREFIX;
-use coracle_volume_operations::record::{self, GRANTS, NAMESPACE, Operation, Order, Phase, STATE, State};
+use coracle_volume_operations::record::{
+    self, Choice, GRANTS, NAMESPACE, Operation, Order, Phase, Restore, STATE, Source, State,
+};
 use http::Method;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::Deserialize;
@@ -57,21 +59,51 @@ impl Session {
         Ok(State::of(&coracle_apimachinery::json::from_slice(&map)?))
     }
 
-    pub fn perform(&self, order: &Order) -> anyhow::Result<ExitCode> {
+    /// Shows what the restore would use, and keeps it from using a backup that is made afterwards.
+    pub fn preview(&self, order: &mut Restore) -> anyhow::Result<()> {
+        let Source::Backup(choice) = &mut order.source else { return Ok(()) };
+        let Operation { name, status, .. } = self.submit(&Order::List {
+            namespace: order.claims.first().map(|claim| claim.namespace.clone()),
+            claims: order.claims.iter().map(|claim| claim.name.clone()).collect(),
+            choice: Some(choice.clone()),
+        })?;
+        self.delete(&name)?;
+        if status.phase == Phase::Failed {
+            bail!("{}", status.message);
+        }
+        for line in &status.results {
+            eprintln!("{}", terminal::escape(line));
+        }
+        if *choice == Choice::Newest
+            && let Some(time) = status.backups.iter().map(|backup| backup.time).max()
+        {
+            *choice = Choice::At(time);
+        }
+        Ok(())
+    }
+
+    /// Returns the finished operation.
+    fn submit(&self, order: &Order) -> anyhow::Result<Operation> {
         self.create_namespace()?;
         let created: Value =
             self.client.call(Method::POST, &CONFIG_MAPS.collection(NAMESPACE), &order.config_map(None))?;
-        let operation = self.follow(created["metadata"]["name"].as_str().unwrap_or_default(), order)?;
+        self.follow(created["metadata"]["name"].as_str().unwrap_or_default(), order)
+    }
+
+    pub fn perform(&self, order: &Order) -> anyhow::Result<ExitCode> {
+        let operation = self.submit(order)?;
         let (status, is_list) = (&operation.status, matches!(order, Order::List { .. }));
         match self.output {
             Output::Json if is_list && status.phase == Phase::Succeeded => terminal::print_json(&status.backups)?,
             Output::Json => terminal::print_json(&operation)?,
-            Output::Table => {
-                if is_list && status.phase == Phase::Succeeded {
+            Output::Table if is_list => {
+                if status.phase == Phase::Succeeded {
                     super::list::print_backups(&status.backups);
                 }
                 status.results.iter().for_each(print_line);
             }
+            // The results were printed as they came.
+            Output::Table => {}
         }
         if is_list {
             // It expires anyway.
@@ -132,6 +164,7 @@ impl Session {
         if !is_list {
             eprintln!("Operation {name} continues if this command ends; `coracle volume cancel {name}` stops it.");
         }
+        let mut printed = std::collections::BTreeSet::new();
         loop {
             std::thread::sleep((begun.elapsed() / 100).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
             let map = match unless(404, self.client.send(Method::GET, &CONFIG_MAPS.object(NAMESPACE, name), &())) {
@@ -142,6 +175,9 @@ impl Session {
             reached = Instant::now();
             let operation =
                 Operation::of(&coracle_apimachinery::json::from_slice(&map)?).context("the operation is unreadable")?;
+            if !is_list && self.output == Output::Table {
+                operation.status.results.iter().filter(|line| printed.insert(String::clone(line))).for_each(print_line);
+            }
             if operation.is_finished() {
                 return Ok(operation);
             }

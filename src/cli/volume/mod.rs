@@ -162,7 +162,7 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
         VolumeCommand::Ls { claims, .. } => {
             let claims = of_one_namespace(named(&claims)?)?;
             let namespace = claims.first().map(|claim| claim.namespace.as_str()).or(namespace).map(str::to_owned);
-            Order::List { namespace, claims: claims.into_iter().map(|claim| claim.name).collect() }
+            Order::List { namespace, claims: claims.into_iter().map(|claim| claim.name).collect(), choice: None }
         }
         VolumeCommand::Backup { claims, init } if claims.is_empty() => {
             let all: Vec<_> =
@@ -175,7 +175,16 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             Order::Backup { claims: all, may_init: init }
         }
         VolumeCommand::Backup { claims, init } => Order::Backup { claims: named(&claims)?, may_init: init },
-        VolumeCommand::Restore(restore) => Order::Restore(restore.order(of_one_namespace(named(&restore.claims)?)?)?),
+        VolumeCommand::Restore(restore) => {
+            let mut order = restore.order(of_one_namespace(named(&restore.claims)?)?)?;
+            if order.new_claim.is_none() && !restore.yes && terminal::is_interactive() {
+                session.preview(&mut order)?;
+                terminal::confirm(
+                    "The pods of the claims restart with other data; the present data is kept until it is released. Continue?",
+                )?;
+            }
+            Order::Restore(order)
+        }
         VolumeCommand::Move { claims, from, to, force } => {
             ensure!(from.is_none() || from != to, "--from and --to name the same node");
             Order::Move { claims: named(&claims)?, from, to, force }
@@ -217,19 +226,13 @@ impl RestoreArgs {
             _ if self.empty => Source::Empty,
             _ => Source::Backup(Choice::Newest),
         };
-        match &self.new_claim {
-            Some(name) => {
-                ensure!(
-                    !name.contains('/'),
-                    "--as {name:?}: expected only a name; the new claim is in the namespace of the original"
-                );
-                checked("--as", name, names::dns1123_subdomain)?;
-                ensure!(claims.len() == 1, "--as takes one claim, not {}", claims.len());
-            }
-            None if self.yes => {}
-            None => terminal::confirm(
-                "The pods of the claims restart with other data; the present data is kept until it is released. Continue?",
-            )?,
+        if let Some(name) = &self.new_claim {
+            ensure!(
+                !name.contains('/'),
+                "--as {name:?}: expected only a name; the new claim is in the namespace of the original"
+            );
+            checked("--as", name, names::dns1123_subdomain)?;
+            ensure!(claims.len() == 1, "--as takes one claim, not {}", claims.len());
         }
         Ok(Restore { claims, source, node: self.node.clone(), new_claim: self.new_claim.clone(), force: self.force })
     }

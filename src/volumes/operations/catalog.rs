@@ -86,6 +86,11 @@ pub(crate) enum NoBackup {
     NotGranted(Claim),
     #[error("no usable backup of {0} matches; `coracle volume ls {0}` shows the times and IDs")]
     NoMatch(Claim),
+    #[error(
+        "it is doubtful whether {chosen} is the right one: {other}; choose one by its ID, with the annotation \
+         coracle.io/restore-at on a new claim, and else with `coracle volume restore {claim} --backup ID`"
+    )]
+    Doubtful { claim: Claim, chosen: String, other: String },
 }
 
 /// The tags of a snapshot with these backups.

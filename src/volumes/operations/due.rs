@@ -35,8 +35,8 @@ impl Cluster {
             return Ok(SCAN_INTERVAL);
         }
         let now = Timestamp::now();
-        // Restores would wait for the pruning.
-        if open().next().is_none() && self.state().await?.is_maintenance_due(now) {
+        // Restores would wait for the pruning. A recovery with an obstacle may wait for weeks anyway.
+        if open().all(|it| it.status.obstacle.is_some()) && self.state().await?.is_maintenance_due(now) {
             return self.submit(&Order::Maintain(Maintenance::default()), None).await.map(|()| SCAN_INTERVAL);
         }
         let all = self.all_volumes();

@@ -147,7 +147,7 @@ impl Run {
         if all.is_some() {
             cluster.update_state(&|state| state.sought_by = None).await?;
         }
-        let backup = match self.choose(all.as_deref().unwrap_or_default(), source, choice).await {
+        let backup = match self.choose(all.as_deref().unwrap_or_default(), source, choice, true).await {
             // The first deployment of a manifest that later restores itself.
             Err(Failure::NoBackup(NoBackup::None(_))) if source == claim && *choice == Choice::Newest => None,
             chosen => Some(chosen?),
@@ -215,7 +215,8 @@ impl Run {
             (None, Ok(volume)) if cluster.is_ready(&volume.site.node) => volume.site.node,
             _ => cluster.choose_node(&[], "").await?.ok_or(Failure::Refused(Refusal::NoNodeForClaim))?,
         };
-        let backup = self.choose(&self.backups_of(&node, source).await?.unwrap_or_default(), source, choice).await?;
+        let backup =
+            self.choose(&self.backups_of(&node, source).await?.unwrap_or_default(), source, choice, false).await?;
         let size = Quantity::from_int(i64::try_from(backup.capacity.max(1)).unwrap_or(i64::MAX), Notation::Binary);
         let modes = cluster.request(source).ok().and_then(|original| original.spec?.access_modes);
         let wanted = json!({

@@ -22,6 +22,8 @@
 //! | `locks` | which locks of the repository may be removed |
 //! | `repair` | checks, and the repair of damage |
 //! | `restorable` | the status of each volume, by what the repository holds |
+//! | `doubt` | what the choice of a backup passes over |
+//! | `fallback` | when a recovery may replace a volume by its backup |
 //! | `refusal` | why an operation cannot be done |
 //! | [`problems`] | findings and metrics |
 //!
@@ -31,7 +33,9 @@
 mod backup;
 pub mod catalog;
 mod cluster;
+mod doubt;
 mod due;
+mod fallback;
 mod fill;
 mod former;
 mod hooks;
@@ -106,6 +110,9 @@ pub struct Recovery {
     pub is_new_machine: bool,
     /// How long nodes may take to return with their volumes.
     pub wait_seconds: u64,
+    /// The administrator has declared that the nodes which do not return in that time are lost.
+    #[serde(default)]
+    pub gives_up_nodes: bool,
     /// That beside the snapshot, by the command's flags.
     pub repository: Option<Repository>,
 }

@@ -177,12 +177,25 @@ impl Snapshot<'_> {
             let command = format!("coracle volume restore {} --node {other}", arguments(&volumes));
             all.push(about(Finding::coded(Code::VolumeNodeLost, what, remedy).with_command(command), &volumes));
         }
+        let mut recoveries: Vec<_> = self.config_maps.iter().filter_map(Operation::of).collect();
+        recoveries.retain(|operation| matches!(operation.order, Order::Recover { .. }));
         for volume in &self.volumes {
             let mut kept = volume.former_copies();
             kept.retain(|copy| copy.expires.is_none() && copy.folder.is_none());
             if let Some(newest) = kept.last().filter(|_| volume.holder().is_none()) {
                 let what =
                     format!("replaced data of {} is kept on node {} in {}", volume.claim, newest.node, newest.aside);
+                // A node that a recovery has given up has returned, and nobody has decided against its data.
+                if newest.node != volume.site.node && recoveries.iter().any(|it| volume.switched_by() == Some(&it.uid))
+                {
+                    let remedy = format!(
+                        "it may be newer than the data in use; return to it with `coracle volume restore {0} --undo`, or \
+                         delete it with `coracle volume release {0}`",
+                        volume.claim
+                    );
+                    all.push(about(Finding::coded(Code::VolumeCopyKept, what, remedy), &[volume]));
+                    continue;
+                }
                 let finding = Finding::coded(Code::VolumeCopyKept, what, "when it is no longer needed, free its room");
                 let command = format!("coracle volume release {}", volume.claim);
                 all.push(about(finding.with_severity(Severity::Advice).with_command(command), &[volume]));

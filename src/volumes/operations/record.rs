@@ -41,6 +41,9 @@ pub enum Order {
     List {
         namespace: Option<String>,
         claims: Vec<String>,
+        /// Lists only what a restore with this choice would use.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        choice: Option<Choice>,
     },
     Restore(Restore),
     /// Gives a claim with a `dataSourceRef` its volume.
@@ -64,6 +67,8 @@ pub enum Order {
     Recover {
         is_new_machine: bool,
         wait_seconds: u64,
+        #[serde(default)]
+        gives_up_nodes: bool,
     },
 }
 
@@ -132,6 +137,9 @@ pub struct Status {
     pub obstacle: Option<String>,
     /// The claims that a recovery has left without data, each with the last operation that had given it some.
     pub unrestored: Vec<(Claim, Option<String>)>,
+    /// The silent nodes that a recovery counts as lost. It decides that once, since it may outlast other outages and leaders.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_nodes: Option<Vec<String>>,
     /// What it has done.
     pub results: Vec<String>,
     /// The backups that it has made, listed or restored.

@@ -1,8 +1,9 @@
 //! After a snapshot was restored: finds each volume where it is now, or restores it from its backup.
 //!
-//! Only a restore on a new machine is the administrator's word to fall back to backups. Otherwise a missing volume is reported.
+//! Only a restore on a new machine falls back to backups, as far as [`crate::fallback`] allows. Otherwise a missing volume is reported.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Key;
@@ -14,6 +15,7 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Failure, Outcome, listed};
+use crate::fallback::{Evidence, retry_delay};
 use crate::former::Scope;
 use crate::node::probe;
 use crate::pods::{Tie, claims_of};
@@ -24,73 +26,114 @@ use crate::switch::Content;
 use crate::volume::{FormerCopy, Volume};
 
 const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
-/// On a new machine, former servers are lost unless they respond within this time.
+/// On a new machine, former servers are awaited only for this time.
 const SERVER_WAIT: Duration = Duration::from_secs(10);
 /// Until a lost node is NotReady and gets no new pods.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Claims that a status records.
 const UNRESTORED_MAX: usize = 500;
-const RETRY_DELAY: Duration = Duration::from_secs(30);
-
-const RETRY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// The nodes once they had their time to return.
 struct Census {
     present: Vec<String>,
     absent: Vec<String>,
+    former_servers: Vec<String>,
+    /// The absent ones count as lost.
+    gives_up_nodes: bool,
+}
+
+/// A claim that is not recovered yet.
+struct Pending {
+    claim: Claim,
+    due: Instant,
+    downloads: usize,
+    /// When the failures began, other than the silence of its node.
+    failing_since: Instant,
+    cause: String,
 }
 
 impl Run {
-    pub async fn recover(&self, is_new_machine: bool, wait: Duration) -> Outcome {
+    pub async fn recover(&self, is_new_machine: bool, wait: Duration, gives_up_nodes: bool) -> Outcome {
         let cluster = &self.cluster;
         let has_repository = cluster.settings.is_enabled() || cluster.stored_access().await?.is_some();
-        let (deadline, census) = (Instant::now() + wait, self.census(is_new_machine, wait).await);
-        let (gives_up, begun, mut failures) = (is_new_machine && has_repository, Instant::now(), Vec::new());
-        let mut left = claims_of(&cluster.all_volumes());
+        let gives_up = is_new_machine && has_repository;
+        let deadline = Instant::now() + wait;
+        let census = self.census(is_new_machine, wait, gives_up_nodes || cluster.situation.is_drill).await;
+        self.record_lost_nodes(&census);
+        self.attempts(&|| self.save().boxed()).await?;
+        let begun = Instant::now();
+        let mut left: Vec<_> = claims_of(&cluster.all_volumes())
+            .into_iter()
+            .map(|claim| Pending { claim, due: begun, downloads: 0, failing_since: begun, cause: String::new() })
+            .collect();
+        let mut failures = Vec::new();
         self.status.lock().unrestored.clear();
         for round in 0.. {
-            let mut cause = None;
-            for claim in std::mem::take(&mut left) {
-                let result = Box::pin(self.recover_one(&claim, &census, gives_up, deadline)).await;
+            let due: Vec<_> = left.extract_if(.., |it| it.due <= Instant::now()).collect();
+            for mut pending in due {
+                let result = Box::pin(self.recover_one(&pending.claim, &census, gives_up, deadline)).await;
                 self.attempts(&|| self.end_holds().boxed()).await?;
-                match result {
-                    Ok(()) => {}
-                    Err(_) if cluster.volume(&claim).is_err() => {}
-                    // On a new machine, the network, the image or the share may not be there yet.
-                    Err(failure)
-                        if gives_up && !matches!(failure, Failure::NoBackup(_)) && begun.elapsed() < RETRY_TIMEOUT =>
-                    {
-                        cause = Some(format!("{claim}: {failure}"));
-                        left.push(claim);
-                    }
-                    Err(failure) => {
-                        self.result(format!("{claim} has no data: {failure}"));
-                        let last =
-                            cluster.volume(&claim).ok().and_then(|volume| volume.switched_by().map(str::to_owned));
-                        self.status
-                            .lock()
-                            .unrestored
-                            .extend((failures.len() < UNRESTORED_MAX).then(|| (claim.clone(), last)));
-                        failures.push(claim);
-                    }
+                pending.downloads += usize::from(self.has_downloaded.swap(false, Ordering::Relaxed));
+                let (Err(failure), Ok(volume)) = (result, cluster.volume(&pending.claim)) else { continue };
+                if matches!(failure, Failure::Refused(Refusal::NodeSilent { .. })) {
+                    pending.failing_since = Instant::now();
+                }
+                if gives_up
+                    && let Some(delay) = retry_delay(&failure, pending.downloads, pending.failing_since.elapsed())
+                {
+                    left.push(Pending { due: Instant::now() + delay, cause: failure.to_string(), ..pending });
+                } else {
+                    self.record_unrestored(&volume, &failure);
+                    failures.push(pending.claim);
                 }
             }
+            self.status.lock().obstacle = obstacle(&left);
             if gives_up && round == 0 {
-                self.attempts(&|| self.replace_pods(&census.absent).boxed()).await?;
+                self.attempts(&|| self.replace_pods(&census).boxed()).await?;
             }
-            self.status.lock().obstacle.clone_from(&cause);
-            let Some(cause) = cause else { break };
-            self.progress(format!("Retrying: {cause}"));
-            sleep(RETRY_DELAY).await;
+            let Some(next) = left.iter().map(|pending| pending.due).min() else { break };
+            self.progress(format!("Retrying: {}", obstacle(&left).unwrap_or_default()));
+            tokio::time::sleep_until(next).await;
         }
-        match failures.len() {
-            0 => Ok(()),
-            _ => Err(Failure::Refused(Refusal::Unrecovered(failures))),
+        if failures.is_empty() { Ok(()) } else { Err(Refusal::Unrecovered(failures).into()) }
+    }
+
+    fn record_lost_nodes(&self, census: &Census) {
+        let mut lost = census.absent.clone();
+        let mut status = self.status.lock();
+        match &status.lost_nodes {
+            Some(earlier) => lost.retain(|node| earlier.contains(node)),
+            None => lost.retain(|node| census.gives_up_nodes || census.former_servers == [node.as_str()]),
+        }
+        status.lost_nodes = Some(lost);
+    }
+
+    fn record_unrestored(&self, volume: &Volume, failure: &Failure) {
+        self.result(format!("{} has no data: {failure}", volume.claim));
+        let unrestored = &mut self.status.lock().unrestored;
+        if unrestored.len() < UNRESTORED_MAX {
+            unrestored.push((volume.claim.clone(), volume.switched_by().map(str::to_owned)));
         }
     }
 
-    async fn census(&self, is_new_machine: bool, wait: Duration) -> Census {
+    fn evidence(&self, node: &str, responds: bool, census: &Census) -> Evidence {
+        let cluster = &self.cluster;
+        let is_lost = self.status.lock().lost_nodes.iter().flatten().any(|lost| lost == node);
+        Evidence {
+            responds,
+            is_deleted: cluster.nodes.get(&Key::new("", node)).is_none(),
+            is_only_server: is_lost && !census.gives_up_nodes,
+            is_given_up: is_lost && census.gives_up_nodes,
+        }
+    }
+
+    async fn census(&self, is_new_machine: bool, wait: Duration, gives_up_nodes: bool) -> Census {
         let (cluster, begun) = (&self.cluster, Instant::now());
+        let mut former_servers = cluster.node_names();
+        former_servers.retain(|name| {
+            *name != cluster.situation.node
+                && cluster.nodes.get(&Key::new("", name)).is_some_and(|node| node.labels.get(SERVER_LABEL).is_some())
+        });
         loop {
             let all = cluster.node_names();
             let responds =
@@ -99,11 +142,10 @@ impl Run {
             let of = |wanted: bool| {
                 all.iter().zip(&responses).filter(|(_, it)| **it == wanted).map(|(node, _)| node.clone()).collect()
             };
-            let census = Census { present: of(true), absent: of(false) };
+            let census =
+                Census { present: of(true), absent: of(false), former_servers: former_servers.clone(), gives_up_nodes };
             let is_awaited = |node: &&String| {
-                let is_server =
-                    cluster.nodes.get(&Key::new("", node)).is_some_and(|node| node.labels.get(SERVER_LABEL).is_some());
-                let is_replaced = is_new_machine && is_server && **node != cluster.situation.node;
+                let is_replaced = is_new_machine && former_servers.contains(node);
                 begun.elapsed() < if is_replaced { wait.min(SERVER_WAIT) } else { wait }
             };
             let awaited: Vec<_> = census.absent.iter().filter(is_awaited).collect();
@@ -132,20 +174,30 @@ impl Run {
             Ok(found) if found.exists => return Ok(()),
             Ok(_) => true,
             Err(Failure::OldNode(_)) => return Ok(()),
-            Err(failure) if census.present.contains(&own) => return Err(failure),
+            Err(failure) if census.present.contains(&own) && cluster.node(&own).is_ok() => return Err(failure),
             Err(_) => false,
         };
         let seek = || {
             async move {
                 let _reservation = self.reserve(std::slice::from_ref(claim)).await;
-                let mut nodes = cluster.node_names();
-                nodes.retain(|node| !census.absent.contains(node));
+                let mut nodes = Vec::new();
+                for node in cluster.node_names() {
+                    // The volume's own node, if it has just returned, must not pass for the target of a move.
+                    let may_have_returned = cluster.is_ready(&node) && node != cluster.volume(claim)?.site.node;
+                    if !census.absent.contains(&node) || (may_have_returned && cluster.responds(&node).await) {
+                        nodes.push(node);
+                    }
+                }
                 self.follow_move(claim, &nodes, false).await
             }
             .boxed()
         };
         while !self.has_switched(&cluster.volume(claim)?) && !self.attempts(&seek).await? {
             if gives_up {
+                let Some(loss) = self.evidence(&own, is_present, census).loss() else {
+                    return Err(Refusal::NodeSilent { node: own }.into());
+                };
+                self.result(format!("{claim} needs its backup, because {loss}"));
                 return Box::pin(self.restore_lost(claim, is_present.then_some(own))).await;
             }
             if !is_present {
@@ -241,9 +293,9 @@ impl Run {
     }
 
     /// While most nodes are lost, the node controller evicts nothing. Pods that must run at most once stay, unless on a server.
-    async fn replace_pods(&self, lost: &[String]) -> Outcome {
+    async fn replace_pods(&self, census: &Census) -> Outcome {
         let (cluster, begun) = (&self.cluster, Instant::now());
-        let mut left = BTreeSet::from_iter(lost);
+        let mut left = BTreeSet::from_iter(&census.absent);
         while let Some(&node) = left.iter().find(|node| !cluster.is_ready(node)).or(left.first()) {
             if cluster.is_ready(node) && begun.elapsed() < NOT_READY_TIMEOUT && !cluster.responds(node).await {
                 self.progress(format!("Waiting to replace the pods of node {node}"));
@@ -255,15 +307,29 @@ impl Run {
                 cluster.nodes.get(&Key::new("", node)).is_some_and(|node| node.labels.get(SERVER_LABEL).is_some());
             let pods: Vec<_> = cluster.pods.read().on_node(node).cloned().collect();
             let is_lost = !cluster.responds(node).await;
+            let may_run = self.evidence(node, false, census).loss().is_none();
             for pod in pods.iter().filter(|pod| is_lost && !pod.is_finished()) {
-                if pod
-                    .controller()
-                    .is_some_and(|owner| owner.kind == "ReplicaSet" || (is_server && owner.kind == "StatefulSet"))
-                {
+                // It may still be writing to its volume.
+                if may_run && pod.mentions("claimName") {
+                    continue;
+                }
+                if pod.controller().is_some_and(|owner| {
+                    owner.kind == "ReplicaSet" || (is_server && !may_run && owner.kind == "StatefulSet")
+                }) {
                     cluster.delete_pod(&pod.key, &pod.uid, 0).await?;
                 }
             }
         }
         Ok(())
     }
+}
+
+/// The first causes, each with its first claims.
+fn obstacle(left: &[Pending]) -> Option<String> {
+    let causes: BTreeSet<&str> = left.iter().map(|pending| pending.cause.as_str()).collect();
+    let describe = |cause: &str| {
+        let claims: BTreeSet<_> = left.iter().filter(|it| it.cause == cause).map(|it| &it.claim).collect();
+        format!("{}: {cause}", listed(claims.iter().take(5)))
+    };
+    causes.into_iter().take(3).map(describe).reduce(|all, next| format!("{all}; {next}"))
 }

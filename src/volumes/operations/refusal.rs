@@ -149,6 +149,11 @@ pub(crate) enum Refusal {
     JobPod(Key),
     #[error("{0}")]
     InvalidSettings(String),
+    #[error(
+        "node {node} does not respond, but may still run with newer data than the backup has; give it the address of this \
+         server, or, if it is lost, run `kubectl delete node {node}`, after which its volumes are restored"
+    )]
+    NodeSilent { node: String },
     #[error("the repository is locked by {holder}; if that restic has ended, the lock expires 30 minutes later")]
     Locked { holder: String },
     #[error("some backups of {} are damaged; `coracle volume ls CLAIM` shows them, and their salvaged copies as incomplete. \

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use crate::catalog::{self, Backup, NoBackup, ROOT};
 use crate::cluster::{Failure, Outcome, listed};
+use crate::doubt::{self, Receiver};
 use crate::job::{Invocation, Mount, TARGET};
 use crate::node::{Workspace, unexpected};
 use crate::pods::{Tie, User, claims_of, require_controllers};
@@ -115,7 +116,7 @@ impl Run {
             for one in &mut all {
                 if let Source::Backup(choice) = &order.source {
                     let listing = self.backups_of(&one.target.site.node, &one.volume.claim).await?.unwrap_or_default();
-                    one.backup = Some(self.choose(&listing, &one.volume.claim, choice).await?);
+                    one.backup = Some(self.choose(&listing, &one.volume.claim, choice, is_recovery).await?);
                 }
             }
             for one in &mut all {
@@ -124,6 +125,13 @@ impl Run {
                 Box::pin(self.download(&workspace, one.backup.as_ref())).await?;
                 one.content = Content::Prepared { workspace, is_same: false };
             }
+        }
+        // Its node may have returned during the download. A recovery restores one claim at a time.
+        if is_recovery
+            && let [one] = &all[..]
+            && self.has_data(&one.volume).await
+        {
+            return Ok(());
         }
         self.progress(format!("Stopping the pods of {}", listed(&claims)));
         self.hold(&claims).await?;
@@ -243,22 +251,37 @@ impl Run {
         self.list(node, &[format!("--host={}", claim.namespace), format!("--path={ROOT}/{}", claim.name)]).await
     }
 
-    pub async fn choose(&self, all: &[Backup], claim: &Claim, choice: &Choice) -> Outcome<Backup> {
+    /// Reports the backup and what it passes over. If that is doubtful and the restore `is_unattended`, it fails instead.
+    pub async fn choose(&self, all: &[Backup], claim: &Claim, choice: &Choice, is_unattended: bool) -> Outcome<Backup> {
         let (uid, grants) = (self.cluster.namespace_uid(&claim.namespace)?, self.cluster.config_map(GRANTS).await?);
         let grant = grants.as_ref().and_then(|grants| annotation(&grants.data, &claim.namespace));
         let only = Some(uid.as_str()).filter(|uid| !grant.is_some_and(|grant| grant == "*" || grant == *uid));
         let chosen: Result<&Backup, NoBackup> = catalog::choose(all, claim, only, choice, Timestamp::now());
         let chosen = chosen?;
-        // A claim that was deleted by accident has a successor, whose backups are newer and nearly empty.
-        let is_of_earlier =
-            |it: &&Backup| it.claim == *claim && it.origin.claim != chosen.origin.claim && it.time < chosen.time;
-        let earlier = all.iter().filter(is_of_earlier).rfind(|it| it.state == volume::Outcome::Consistent);
-        if let Some(earlier) = earlier.filter(|_| *choice == Choice::Newest) {
-            self.result(format!(
-                "An earlier claim named {claim} has {}; `--backup {}` restores that",
-                describe(earlier),
-                earlier.short_id()
-            ));
+        let allowed: Vec<_> =
+            all.iter().filter(|it| it.claim == *claim && only.is_none_or(|uid| it.origin.namespace == uid)).collect();
+        let own = self.cluster.namespace_uid("kube-system")?;
+        let claim_uid = self.cluster.request(claim).ok().and_then(|request| request.metadata.uid);
+        let others =
+            doubt::alternatives(&allowed, chosen, choice, Receiver { cluster: &own, claim: claim_uid.as_deref() });
+        if is_unattended && let Some(other) = others.iter().find(|other| other.reason.is_doubt()) {
+            return Err(NoBackup::Doubtful {
+                claim: claim.clone(),
+                chosen: describe(chosen),
+                other: other.to_string(),
+            }
+            .into());
+        }
+        let origin = if chosen.origin.cluster != own {
+            format!("the other cluster {}", chosen.origin.cluster)
+        } else if claim_uid.as_ref() != Some(&chosen.origin.claim) {
+            "another claim of this name in this cluster".to_owned()
+        } else {
+            "this claim in this cluster".to_owned()
+        };
+        self.result(format!("{claim}: using {}, from {origin}", describe(chosen)));
+        for other in others {
+            self.result(format!("{other}; `--backup {}` restores that", other.backup.short_id()));
         }
         Ok(chosen.clone())
     }
@@ -288,6 +311,7 @@ impl Run {
             path: format!("{TARGET}/{name}"),
             is_writable: true,
         });
+        self.has_downloaded.store(true, Ordering::Relaxed);
         let exit = self.restic(command, false).await?;
         if exit.shows_damage() {
             if !backup.is_damaged() {

@@ -39,6 +39,8 @@ pub(crate) struct Run {
     pub status: Mutex<Status>,
     /// Some volumes of a group may have been switched, so a cancellation waits.
     pub is_switching: AtomicBool,
+    /// A download has begun since this was last cleared.
+    pub has_downloaded: AtomicBool,
     /// What is being done, without the percentage.
     step: Mutex<String>,
     workspaces: Mutex<Vec<Workspace>>,
@@ -49,8 +51,19 @@ pub(crate) struct Run {
 
 impl Run {
     pub fn new(cluster: Arc<Cluster>, Operation { name, uid, status, .. }: Operation) -> Self {
-        let (is_switching, step, workspaces, cleared, counter) = Default::default();
-        Self { cluster, name, uid, status: Mutex::new(status), is_switching, step, workspaces, cleared, counter }
+        let (is_switching, has_downloaded, step, workspaces, cleared, counter) = Default::default();
+        Self {
+            cluster,
+            name,
+            uid,
+            status: Mutex::new(status),
+            is_switching,
+            has_downloaded,
+            step,
+            workspaces,
+            cleared,
+            counter,
+        }
     }
 
     /// Differs from all that this operation has had, under any leader.

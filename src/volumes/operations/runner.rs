@@ -20,7 +20,7 @@ use crate::Host;
 use crate::cluster::{Cluster, Failure, Outcome, listed};
 use crate::due::Turns;
 use crate::pods::claims_of;
-use crate::record::{LABEL, NAMESPACE, Operation, Order, Phase, Status};
+use crate::record::{Choice, Claim, LABEL, NAMESPACE, Operation, Order, Phase, Status};
 use crate::refusal::Refusal;
 use crate::run::{ATTEND_INTERVAL, INTERVAL, POLL_INTERVAL, Run};
 use crate::settings::{Destination, Settings};
@@ -203,7 +203,16 @@ impl Runner {
             {
                 cluster.adopt(repository.clone()).await?;
             }
-            let order = Order::Recover { is_new_machine: recovery.is_new_machine, wait_seconds: recovery.wait_seconds };
+            // The snapshot knows other backups than the repository has now.
+            if cluster.settings.is_enabled() {
+                cluster.create_namespace().await?;
+                cluster.update_state(&|state| state.needs_listing = true).await?;
+            }
+            let order = Order::Recover {
+                is_new_machine: recovery.is_new_machine,
+                wait_seconds: recovery.wait_seconds,
+                gives_up_nodes: recovery.gives_up_nodes,
+            };
             cluster.submit(&order, Some(&format!("recover-{}", cluster.incarnation()))).await?;
         }
         cluster.host.forget_recovery();
@@ -316,7 +325,9 @@ impl Run {
     fn perform<'a>(&'a self, order: &'a Order) -> futures::future::BoxFuture<'a, Outcome> {
         match order {
             Order::Backup { claims, may_init } => self.back_up(claims, *may_init).boxed(),
-            Order::List { namespace, claims } => self.show(namespace.as_deref(), claims).boxed(),
+            Order::List { namespace, claims, choice } => {
+                self.show(namespace.as_deref(), claims, choice.as_ref()).boxed()
+            }
             Order::Restore(order) => match &order.new_claim {
                 Some(name) => self.restore_as(order, name).boxed(),
                 None => self.restore(order, false).boxed(),
@@ -327,13 +338,13 @@ impl Run {
             }
             Order::Release { claims } => self.release(claims).boxed(),
             Order::Maintain(order) => self.maintain(*order).boxed(),
-            Order::Recover { is_new_machine, wait_seconds } => {
-                self.recover(*is_new_machine, Duration::from_secs(*wait_seconds)).boxed()
+            Order::Recover { is_new_machine, wait_seconds, gives_up_nodes } => {
+                self.recover(*is_new_machine, Duration::from_secs(*wait_seconds), *gives_up_nodes).boxed()
             }
         }
     }
 
-    async fn show(&self, namespace: Option<&str>, claims: &[String]) -> Outcome {
+    async fn show(&self, namespace: Option<&str>, claims: &[String], choice: Option<&Choice>) -> Outcome {
         self.progress("Listing the backups".to_owned());
         let mut filters = vec![namespace.map_or("--latest=1".to_owned(), |namespace| format!("--host={namespace}"))];
         if let [claim] = claims {
@@ -342,6 +353,13 @@ impl Run {
         let filters = &filters;
         let list = || async move { self.list(&self.repository_node().await?, filters).await }.boxed();
         let mut all = self.attempts(&list).await?.unwrap_or_default();
+        if let (Some(namespace), Some(choice)) = (namespace, choice) {
+            for name in claims {
+                let claim = Claim { namespace: namespace.to_owned(), name: name.clone() };
+                self.add_backups(&[self.choose(&all, &claim, choice, false).await?]);
+            }
+            return Ok(());
+        }
         all.retain(|backup| claims.is_empty() || claims.contains(&backup.claim.name));
         self.add_backups(&all);
         let shown = self.status.lock().backups.len();
