@@ -34,6 +34,26 @@ pub(crate) enum Scope {
     ReleaseAll,
 }
 
+/// Why a former copy is deleted.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Removal {
+    /// An administrator has run `coracle volume release`.
+    Released,
+    /// Its claim is gone, and the volume's reclaim policy is `Delete`.
+    VolumeDeleted,
+    /// It was the source of a move, or the leftover of an interruption.
+    Expired,
+}
+
+fn removal(expires: Option<Timestamp>, scope: Scope, is_deleted: bool, now: Timestamp) -> Option<Removal> {
+    match expires {
+        _ if scope == Scope::ReleaseAll => Some(Removal::Released),
+        _ if is_deleted => Some(Removal::VolumeDeleted),
+        Some(time) if time <= now => Some(Removal::Expired),
+        _ => None,
+    }
+}
+
 fn owner(volume: &PersistentVolume) -> Claim {
     let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
     Claim { namespace: owner.namespace.unwrap_or_default(), name: owner.name.unwrap_or_default() }
@@ -85,12 +105,11 @@ impl Cluster {
         let volume: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &Key::new("", name)).await?;
         let (spec, before) = (volume.spec.clone().unwrap_or_default(), former_copies(&volume));
         let is_deleted = is_released(&volume) && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
-        let is_due =
-            |copy: &FormerCopy| releases_all || is_deleted || copy.expires.is_some_and(|time| time <= Timestamp::now());
+        let due = |copy: &FormerCopy| removal(copy.expires, scope, is_deleted, Timestamp::now());
         // After an interrupted exchange, any of them may not exist.
         let is_doubtful = scope == Scope::Verify || before.iter().any(|copy| copy.exchange.is_some());
         let Some(site) = Site::of(&volume)
-            .filter(|_| is_doubtful || before.iter().any(|copy| copy.folder.is_some() || is_due(copy)))
+            .filter(|_| is_doubtful || before.iter().any(|copy| copy.folder.is_some() || due(copy).is_some()))
         else {
             return Ok((before, None));
         };
@@ -110,7 +129,7 @@ impl Cluster {
             match self.node(node) {
                 // It is out of reach, and left to its machine.
                 Err(_) if releases_all || is_deleted => {}
-                _ => match self.advance(name, copy, node, own, is_due(copy)).await {
+                _ => match self.advance(name, copy, node, own, due(copy)).await {
                     Ok(Some(copy)) if is_doubtful => match self.inspect(node, copy.place(&copy.aside)).await {
                         Ok(found) => left.extend(found.exists.then_some(FormerCopy { exchange: None, ..copy })),
                         Err(_) => left.push(copy),
@@ -136,7 +155,7 @@ impl Cluster {
         copy: &FormerCopy,
         node: &str,
         own: Option<&str>,
-        is_due: bool,
+        removal: Option<Removal>,
     ) -> Outcome<Option<FormerCopy>> {
         if let Some(folder) = &copy.folder {
             let path = self.inspect(node, copy.place(folder)).await?.path;
@@ -148,12 +167,14 @@ impl Cluster {
                 return Ok(None);
             }
         }
-        if !is_due {
+        let Some(reason) = removal else {
             return Ok(Some(FormerCopy { folder: None, ..copy.clone() }));
-        }
+        };
         let late = |_| Failure::Interrupted(format!("node {node} is still removing {}", copy.aside));
         let release = self.call(node, "", Action::Release { place: copy.place(&copy.aside) });
-        tokio::time::timeout(LEASE * 2, release).await.map_err(late)?.map(|_| None)
+        tokio::time::timeout(LEASE * 2, release).await.map_err(late)??;
+        tracing::info!(volume, node, folder = copy.aside, ?reason, "deleted a former copy of a volume");
+        Ok(None)
     }
 }
 
@@ -172,5 +193,22 @@ impl Run {
             failure.map_or(Ok(()), Err)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_data_is_deleted_only_for_a_reason() {
+        let now = Timestamp::UNIX_EPOCH;
+        for scope in [Scope::Due, Scope::Verify] {
+            assert_eq!(removal(None, scope, false, Timestamp::MAX), None);
+            assert_eq!(removal(Some(Timestamp::MAX), scope, false, now), None);
+            assert_eq!(removal(Some(now), scope, false, now), Some(Removal::Expired));
+            assert_eq!(removal(None, scope, true, now), Some(Removal::VolumeDeleted));
+        }
+        assert_eq!(removal(None, Scope::ReleaseAll, false, now), Some(Removal::Released));
     }
 }

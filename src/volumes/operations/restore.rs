@@ -236,7 +236,7 @@ impl Run {
             }
             let own = format!("{}/{}", volume.site.base, volume.site.folder);
             let own = Some(own.as_str()).filter(|_| copy.node == volume.site.node);
-            if let Some(copy) = cluster.advance(volume.name(), copy, &copy.node, own, false).await?
+            if let Some(copy) = cluster.advance(volume.name(), copy, &copy.node, own, None).await?
                 && cluster.inspect(&copy.node, copy.place(&copy.aside)).await?.exists
             {
                 return Ok(copy);

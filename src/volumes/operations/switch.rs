@@ -203,7 +203,7 @@ impl Run {
                 let is_met = is_there(&copy)
                     && cluster.inspect(node, copy.place(&target.site.folder)).await?.path == target.path;
                 copies.extend(if is_met {
-                    cluster.advance(volume.name(), &copy, node, None, false).await?
+                    cluster.advance(volume.name(), &copy, node, None, None).await?
                 } else {
                     Some(copy)
                 });
