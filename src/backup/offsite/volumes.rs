@@ -152,6 +152,7 @@ mod tests {
         for (values, passphrase, cause) in [
             (&[][..], "", "snapshot-passphrase-file"),
             (&[(Key::Sse, "AES256")], "twelve letters", "default encryption"),
+            (&[(Key::StorageClass, "GLACIER")], "twelve letters", "use GLACIER_IR"),
         ] {
             assert!(repository(values, passphrase).err().unwrap().to_string().contains(cause));
         }

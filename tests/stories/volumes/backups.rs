@@ -54,11 +54,12 @@ fn a_busy_application_is_backed_up_whole_and_restored_in_every_way() {
     site.kubectl("wait pvc/trial --for=jsonpath={.status.phase}=Bound --timeout=60s");
     assert_eq!((audit(&site.folder("trial")), &site.row("trial")["node"]), (Ok(saved), &json!("s1")));
     site.refuses("restore db --as trial", "exists already");
-    site.refuses("restore db --at 2020-01-01", "no usable backup of default/db matches");
+    site.refuses("restore db files --at 2020-01-01", "no usable backup of default/db matches");
     site.refuses("restore cache", "has no backup of default/cache");
 
     std::fs::write(files.join("newer"), "").unwrap();
-    site.volume(&format!("restore files --backup {}", &id[..8]));
+    site.refuses("restore files", "pods use default/db, default/files together");
+    site.volume(&format!("restore files --force --backup {}", &id[..8]));
     assert_ne!(site.await_pod("app", Some("a1")), pod);
     assert_eq!(describe(&files), wanted);
     assert_eq!(site.await_finding("volume-copy-kept")["command"], "coracle volume release default/files");
@@ -89,7 +90,7 @@ fn failures_are_findings_and_the_repository_maintains_itself() {
         serde_json::from_slice(&run(site.restic().args(["snapshots", "latest", "--json"])).stdout).unwrap();
     assert!(!snapshots[0]["tags"].as_array().unwrap().contains(&json!("copy")));
 
-    // The lock of a running restic is respected.
+    // The lock of a running restic is respected, and stops no backup.
     let mut reader = site.restic();
     let mut reader =
         Background(reader.args(["backup", "--stdin"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
@@ -99,16 +100,12 @@ fn failures_are_findings_and_the_repository_maintains_itself() {
         std::fs::read_dir(repository.join("locks")).unwrap().next().map(drop).ok_or(String::new())
     );
     std::fs::remove_file(folder.join("file")).unwrap();
-    std::thread::scope(|scope| {
-        let backup = scope.spawn(|| site.volume("backup"));
-        assert_eventually!(
-            120,
-            "it waits",
-            Some(site.volume("ls")).filter(|it| it.contains("locked by root")).ok_or(String::new())
-        );
-        std::io::Write::write_all(&mut reader.0.stdin.take().unwrap(), b"foreign").unwrap();
-        assert!(backup.join().unwrap().contains("is empty"));
-    });
+    assert!(site.volume("backup").contains("is empty"));
+    assert_eq!(site.json("ls data")[2]["state"], "empty");
+    assert_eq!(site.json("ls --backups")[0]["state"], "empty");
+    assert!(site.volume("check").contains("Nothing is pruned now: the repository is locked by root"));
+    std::io::Write::write_all(&mut reader.0.stdin.take().unwrap(), b"foreign").unwrap();
+    assert!(reader.0.wait().unwrap().success());
     let all = ids(&site, "data");
     assert!(site.volume("check").contains("Expired backups removed: 1"));
     assert_eq!(ids(&site, "data"), all[1..]);
@@ -141,7 +138,7 @@ fn failures_are_findings_and_the_repository_maintains_itself() {
     );
 
     run(std::process::Command::new("find").arg(repository.join("data")).args(["-type", "f", "-delete"]));
-    site.refuses("check", "restic check has exited with 1");
+    site.refuses("check", "some backups of default/data are damaged");
     site.await_finding("volume-repository-failing");
     site.cluster.hosts[0].flags.retain(|flag| !flag.starts_with("--volume-backup="));
     site.restart(0);

@@ -144,3 +144,28 @@ fn the_volume_of_a_dead_node_waits_for_the_administrator_and_is_set_aside_when_t
     site.await_pod("app", Some("a1"));
     assert!(old.join("newer").exists());
 }
+
+#[test]
+#[ignore = "takes minutes"]
+fn the_volume_of_a_silent_agent_is_restored_only_when_its_node_is_deleted() {
+    let mut site = Site::empty();
+    let server = site.cluster.add(Role::Server, &[IMAGE, UNSCHEDULED, "--volume-backup=s3"]);
+    let storage = Storage::new(&mut site.cluster);
+    site.cluster.hosts[server].flags.extend(storage.flags().into_iter().chain([storage.passphrase_flag()]));
+    site.start(server, true);
+    site.add(Role::Agent, &[], true);
+    site.claim("db", "a1");
+    site.deploy(BANK, &["db"], &json!({}));
+    let ticks = site.await_bank("db", 0);
+    site.volume("backup db");
+    site.cluster.hosts[0].coracle(&["snapshot", "save"]).unwrap();
+    site.destroy(server);
+
+    site.restore_on_new_machine(&storage, &[], true);
+    let finding = site.await_finding("volume-recovery-failed").to_string();
+    assert!(finding.contains("kubectl delete node a1"), "{finding}");
+    assert_eq!(site.row("db")["node"], "a1");
+    site.kubectl("delete node a1");
+    site.await_pod("app", Some("s2"));
+    assert!(audit(&site.folder("db")).unwrap() >= ticks);
+}

@@ -186,7 +186,8 @@ fn kills_of_agents_jobs_and_leaders_lose_nothing_and_leave_nothing_frozen() {
     site.await_tidy();
     assert_eq!((site.hidden(".replaced-").len(), site.hidden("pvc-").len()), (0, 2));
     site.volume("check");
-    run(site.restic().args(["check", "--read-data"]));
+    // The shared lock of a killed backup stays until it expires.
+    run(site.restic().args(["check", "--read-data", "--no-lock"]));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Backups, restores and moves of volumes, with the real restic. Only `moves` and `deleted` need none.
 
 mod backups;
+mod damage;
 mod deleted;
 mod disasters;
 mod faults;

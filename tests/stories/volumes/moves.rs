@@ -43,6 +43,15 @@ fn an_application_moves_with_all_its_claims_and_can_return() {
     assert_eq!(describe(&files), wanted);
     site.await_tidy();
 
+    // A stopped workload keeps its group and its constraints.
+    site.kubectl("scale deployment/app --replicas=0");
+    site.kubectl("wait --for=delete pods -lapp=app --timeout=120s");
+    site.kubectl("set resources deployment/app --limits=cpu=9999");
+    site.refuses(
+        "move db --to s1",
+        "default/db, default/files: pod default/app could not run on node s1: Insufficient cpu",
+    );
+
     site.kubectl("delete deployment/app pvc/db pvc/files");
     assert_eventually!(120, "the former copies go with their volumes", {
         let _ = site.try_volume("purge --all");

@@ -86,7 +86,7 @@ tools_for_volumes() {
 }
 part_volumes() { stories --test-threads=2 "${with_restic[@]}"; }
 tools_for_volume-faults() { tools_for_volumes; }
-part_volume-faults() { stories --test-threads=1 --ignored --nocapture volumes::faults::; }
+part_volume-faults() { stories --test-threads=1 --ignored --nocapture volumes::faults:: volumes::damage:: volumes::disasters::; }
 
 part_quickstart() { # the README's first command, on a machine that is a network namespace
 	local host=cqs$$ dir=$log/$part status=0 name
