@@ -7,6 +7,7 @@ use coracle_apimachinery::status::Status;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -19,6 +20,8 @@ const WAITING_MAX: usize = 64;
 /// A sender has this long, and a second more for so many bytes.
 const GRACE: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND: usize = 128 * 1024;
+/// For a thin link, it earns another second with so many bytes that have arrived. The deadline of the request still applies.
+const MIN_BYTES_PER_SECOND: usize = 2 * 1024;
 
 /// All bodies on their way.
 #[derive(Default)]
@@ -127,8 +130,7 @@ impl Bodies {
         let mut reserved = reserved.await.ok().flatten().ok_or_else(|| {
             Status::too_many_requests("Too many request bodies are in flight, please try again later.", 1)
         })?;
-        let received = tokio::time::timeout_at(deadline, body.collect(MAX_BODY)).await;
-        let bytes = received.map_err(|_| Status::timeout("the request body did not arrive in time", 0))??;
+        let bytes = collect(body, deadline).await?;
         reserved.shrink(bytes.len() + OVERHEAD);
         Ok((Body::full(bytes), reserved))
     }
@@ -163,6 +165,26 @@ impl Reserved {
             self.bytes = bytes;
             self.bodies.room.notify_waiters();
         }
+    }
+}
+
+async fn collect(body: Body, mut deadline: tokio::time::Instant) -> Result<bytes::Bytes, Status> {
+    let arrived = Arc::new(AtomicUsize::new(0));
+    let counter = arrived.clone();
+    let counted = http_body_util::BodyExt::map_frame(body, move |frame| {
+        counter.fetch_add(frame.data_ref().map_or(0, bytes::Bytes::len), Ordering::Relaxed);
+        frame
+    });
+    let mut whole = std::pin::pin!(Body::new(counted).collect(MAX_BODY));
+    loop {
+        if let Ok(bytes) = tokio::time::timeout_at(deadline, &mut whole).await {
+            return Ok(bytes?);
+        }
+        let earned = arrived.swap(0, Ordering::Relaxed) / MIN_BYTES_PER_SECOND;
+        if earned == 0 {
+            return Err(Status::timeout("the request body did not arrive in time", 0));
+        }
+        deadline += Duration::from_secs(earned as u64);
     }
 }
 
@@ -215,6 +237,19 @@ mod tests {
         assert!(codes.iter().all(|code| matches!(code, Some(429 | 504))), "{codes:?}");
         let held = bodies.held.lock();
         assert!(held.total == 0 && held.by_user.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_arrives_over_a_thin_link_but_not_as_a_trickle() {
+        for (per_second, refusal) in [(8000_usize, None), (100, Some(504))] {
+            let pieces = futures::StreamExt::then(futures::stream::iter(0..40), move |_| async move {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                Ok::<_, coracle_apimachinery::body::BoxError>(Bytes::from(vec![0_u8; per_second]))
+            });
+            let bodies = Arc::new(Bodies::default());
+            let received = bodies.receive("a", false, Some(40 * per_second as u64), Body::stream(pieces)).await;
+            assert_eq!(received.err().map(|status| status.code()), refusal);
+        }
     }
 
     #[tokio::test]
