@@ -47,6 +47,7 @@ mod recovery;
 mod releases;
 mod server_copies;
 mod settings;
+mod slow_hardware;
 mod state_files;
 mod storage;
 mod tasks;

@@ -137,7 +137,7 @@ tools_for_acme() {
 }
 part_acme() { PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::; }
 part_faults() {
-	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: cluster::failover:: volumes:: modern_linux::)
+	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::slow_hardware:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: cluster::failover:: volumes:: modern_linux::)
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
 part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; . tests/conformance/go.sh; go_quick vet -C tests/cloud .; }
@@ -155,6 +155,7 @@ part_emulated-release() { part_previous-release; }
 tools_for_accidents() { install_packages vde-switch vde-wirefilter; }
 part_accidents() { stories --ignored --nocapture --skip=::outages:: cluster::accidents::; }
 part_outages() { stories --ignored --nocapture cluster::accidents::outages::; }
+part_slow-hardware() { stories --test-threads=2 --ignored --nocapture cluster::slow_hardware::; }
 part_upgrade() { stories --test-threads=1 --ignored --nocapture cluster::upgrade::; }
 part_vm() { use_binary; tests/vm/run; }
 part_network-figures() { network tests::figures; }

@@ -18,7 +18,7 @@ mod outages;
 mod plan;
 mod round;
 mod site;
-mod traits;
+pub mod traits;
 mod user;
 
 use std::ops::RangeInclusive;
