@@ -110,8 +110,9 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     // From here on every name derives from the directory that now exists.
     let instance = coracle_common::instance::Instance::of(&config.data_dir);
     instance.prepare_run_dir().map_err(|source| AgentError::CreateDir { path: instance.run_dir(), source })?;
+    let known = || coracle_network::recall::node_address(&agent_dir, &config.node_name);
     let follow =
-        || NodeAddresses::follow(&config.node_ips, &config.cluster_cidr, &config.service_cidr, &config.data_dir);
+        || NodeAddresses::follow(&config.node_ips, &config.cluster_cidr, &config.service_cidr, &config.data_dir, known);
     let addresses = config.node_addresses.clone().unwrap_or_else(follow);
     config.node_ips = addresses.now();
     if let Some(servers) = &servers {
@@ -201,7 +202,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     node.start_upkeep(&tasks, collector, external, usage.clone());
     node.start_plugins(&tasks);
     tasks.spawn(node.task(Task::NodeStatus).run((node.clone(), machine), |(node, machine)| {
-        NodeSync::new(node.context, machine, node.addresses.changes()).run(node.stop)
+        NodeSync::new(node.context, machine, node.addresses).run(node.stop)
     }));
     tasks.spawn(Task::NodeStatus.until(&shutdown).about("fence").run(context.clone(), coracle_kubelet::fence::run));
     let announcer = Announcer::start(addresses.changes(), Some(agent_dir.join("announced.json")), shutdown.clone());

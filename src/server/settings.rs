@@ -151,8 +151,20 @@ impl Settings {
 
     /// Begins to follow the address of this machine.
     pub fn follow_address(&self) -> ServerAddress {
-        let machine = NodeAddresses::follow(&self.node.ips, &self.cluster_cidr, &self.service_cidr, &self.data_dir);
+        let known = || self.address_among_servers();
+        let machine =
+            NodeAddresses::follow(&self.node.ips, &self.cluster_cidr, &self.service_cidr, &self.data_dir, known);
         ServerAddress { advertised: self.advertise_address, bound: self.bind_address, machine, port: self.port }
+    }
+
+    /// The address of this machine in the remembered membership, if that has other servers.
+    fn address_among_servers(&self) -> Option<IpAddr> {
+        let members = crate::cluster::remembered::read(&self.data_dir);
+        if members.len() < 2 || self.advertise_address.is_some() {
+            return None;
+        }
+        let own = members.iter().find(|member| member.name == self.node.name)?;
+        own.address.parse::<SocketAddr>().ok().map(|address| address.ip())
     }
 
     /// The URL that clients on this machine use: loopback unless the server listens on one address only.

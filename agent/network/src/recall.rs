@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::DropGuard;
 
 use super::mailbox::{Inbox, Mailbox, mailbox};
+use super::nodes::Node;
 
 /// A change is written when nothing new came for so long …
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
@@ -155,6 +157,13 @@ fn project(json: &[u8], keep: &[&[&str]]) -> Option<Vec<u8>> {
 pub(crate) fn stored(root: &Path, collection: &Collection) -> Vec<Vec<u8>> {
     let files = std::fs::read_dir(root.join(collection.folder)).into_iter().flatten().flatten();
     files.filter_map(|file| std::fs::read(file.path()).ok()).collect()
+}
+
+/// The first internal address that a node had when the API was last reached.
+pub fn node_address(agent_dir: &Path, name: &str) -> Option<IpAddr> {
+    let files = stored(&agent_dir.join(FOLDER), &NODES);
+    let node = files.iter().filter_map(|json| Node::parse(json).ok()).find(|node| node.name == name)?;
+    node.internal_ips.first().copied()
 }
 
 /// The objects of a collection that was listed completely. Changes nothing on disk.

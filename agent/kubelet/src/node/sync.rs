@@ -2,7 +2,6 @@
 //! hold what is so (it has changed, or others have written over it) or every five minutes.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -19,9 +18,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Owne
 use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::address::NodeAddresses;
 use super::reserves::SwapBehavior;
 use super::{Machine, cloud};
 use crate::context::Context;
@@ -49,7 +48,7 @@ pub struct NodeSync {
     context: Arc<Context>,
     machine: Machine,
     /// Addresses of the node.
-    addresses: watch::Receiver<Vec<IpAddr>>,
+    addresses: NodeAddresses,
     uid: String,
     /// As the API had it after the last request.
     status: NodeStatus,
@@ -59,7 +58,7 @@ pub struct NodeSync {
 
 impl NodeSync {
     /// A node that is not registered yet.
-    pub fn new(context: Arc<Context>, machine: Machine, addresses: watch::Receiver<Vec<IpAddr>>) -> Self {
+    pub fn new(context: Arc<Context>, machine: Machine, addresses: NodeAddresses) -> Self {
         Self {
             context,
             machine,
@@ -87,7 +86,7 @@ impl NodeSync {
                 self.record("UserNamespacesNotSupported", &message);
             }
             retry.reset();
-            let (mut pressure, mut addresses) = (self.context.pressure.subscribe(), self.addresses.clone());
+            let (mut pressure, mut addresses) = (self.context.pressure.subscribe(), self.addresses.changes());
             let mut volumes = self.context.volumes.csi.changes();
             let mut devices = self.context.devices.changes();
             let mut findings = self.context.config.findings.changes();
@@ -161,7 +160,8 @@ impl NodeSync {
     async fn wanted(&self) -> Node {
         let runtime = self.context.runtime.status().await.map_err(|error| error.to_string());
         let images = self.context.images.list().await.unwrap_or_default();
-        let ips = self.addresses.borrow().clone();
+        let is_pending = self.addresses.is_pending();
+        let ips = self.addresses.now();
         let mut node = super::node(&super::Input {
             config: &self.context.config,
             machine: &self.machine,
@@ -172,6 +172,10 @@ impl NodeSync {
             old: Some(&self.status),
             now: api_time(SystemTime::now()),
         });
+        if is_pending {
+            // The Node keeps the addresses that it has.
+            node.status.get_or_insert_default().addresses = None;
+        }
         node.status.get_or_insert_default().volumes_in_use = Some(self.context.volumes.csi.in_use());
         self.context.devices.advertise(&self.status, node.status.get_or_insert_default());
         node

@@ -125,6 +125,8 @@ pub struct LinkAddress {
     pub device: u32,
     /// The address.
     pub ip: IpAddr,
+    /// Its subnet.
+    pub network: IpNet,
     /// It is a privacy address (RFC 8981).
     pub is_temporary: bool,
     /// Its preferred lifetime has ended.
@@ -535,6 +537,7 @@ fn link_address(payload: &[u8]) -> Option<LinkAddress> {
     Some(LinkAddress {
         device,
         ip: network.addr(),
+        network,
         // For IPv4, this bit marks a secondary address.
         is_temporary: network.addr().is_ipv6() && flags & libc::IFA_F_TEMPORARY != 0,
         is_deprecated: flags & libc::IFA_F_DEPRECATED != 0,

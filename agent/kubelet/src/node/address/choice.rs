@@ -8,12 +8,15 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// How long an address may be lost before one of another link replaces it.
 const GRACE: Duration = Duration::from_secs(10);
 /// How long an address that was confirmed before a restart may lack new evidence. It exceeds the longest retry delay of agents.
 const RECONNECT_GRACE: Duration = Duration::from_secs(60);
+/// How long a node without a saved choice waits for the subnet in which the cluster knows it.
+const LEASE_GRACE: Duration = Duration::from_secs(120);
 /// How many former addresses of a family are remembered.
 const MAX_FORMER: usize = 4;
 
@@ -29,6 +32,7 @@ pub(super) enum Lifetime {
 #[derive(Debug, Clone)]
 pub(super) struct Candidate {
     pub ip: IpAddr,
+    pub network: IpNet,
     pub link: String,
     pub lifetime: Lifetime,
     pub has_carrier: bool,
@@ -64,6 +68,16 @@ pub(super) struct Choice {
     /// It is saved because the first decision precedes the opening of the store.
     pub is_only_server: bool,
     pub addresses: Vec<Chosen>,
+    #[serde(skip)]
+    expected: Option<Expected>,
+}
+
+/// Where the cluster knows a node that has no saved choice, as after an upgrade.
+#[derive(Debug, Clone, Copy)]
+struct Expected {
+    ip: IpAddr,
+    /// Since when the machine has no address in that subnet.
+    missing: Option<Instant>,
 }
 
 /// The node's address of one family.
@@ -74,6 +88,8 @@ pub(super) struct Chosen {
     pub link: String,
     /// There has been evidence for it, in this process or an earlier one.
     is_confirmed: bool,
+    #[serde(default)]
+    has_subnet: bool,
     /// The addresses to return to, the oldest and best first.
     former: Vec<Former>,
     /// It needs no further evidence in this process.
@@ -96,6 +112,8 @@ struct Former {
     ip: IpAddr,
     link: String,
     is_confirmed: bool,
+    #[serde(default)]
+    has_subnet: bool,
     was_lost: bool,
 }
 
@@ -106,9 +124,69 @@ struct Family<'a> {
     has_peers: bool,
 }
 
+impl Candidate {
+    fn has_subnet(&self) -> bool {
+        self.network.prefix_len() < self.network.max_prefix_len()
+    }
+}
+
 impl Choice {
+    /// The state before the first decision, given the address at which other machines know the node.
+    pub fn expecting(known: Option<IpAddr>) -> Choice {
+        Choice { expected: known.map(|ip| Expected { ip, missing: None }), ..Choice::default() }
+    }
+
     /// The choice that follows this one.
     pub fn next(&self, observed: &Observed<'_>) -> Choice {
+        let machine: Vec<Candidate> = observed.machine.iter().filter(|own| !self.is_floating(own)).cloned().collect();
+        // The pods of the only server need some address for the API.
+        let needs_any = observed.is_only_server && machine.is_empty();
+        let observed = Observed { machine: if needs_any { observed.machine } else { &machine }, ..*observed };
+        match self.expected {
+            Some(expected) => self.await_lease(expected, &observed),
+            None => self.decide(&observed),
+        }
+    }
+
+    /// Whether other machines know the node, and it has no address for them yet.
+    pub fn is_pending(&self) -> bool {
+        (self.has_peers || self.expected.is_some()) && self.published().is_empty()
+    }
+
+    /// A single address on a link where the node has had a subnet is like those of keepalived and kube-vip, which move to other
+    /// machines. Clients connect to it, so evidence counts only together with the default route.
+    fn is_floating(&self, own: &Candidate) -> bool {
+        if !self.has_peers || own.has_subnet() || (own.is_default && own.evidence.is_some()) {
+            return false;
+        }
+        let mut others = self.addresses.iter().filter(|it| it.ip.is_ipv6() == own.ip.is_ipv6() && it.ip != own.ip);
+        others.any(|chosen| {
+            let had_subnet = chosen.former.iter().any(|old| old.has_subnet && old.link == own.link);
+            let was_own = chosen.former.iter().any(|old| old.ip == own.ip);
+            !was_own && if chosen.link == own.link { chosen.has_subnet } else { had_subnet }
+        })
+    }
+
+    /// Postpones the first guess while the expected subnet is missing. If it is there from the start, it is not preferred, because
+    /// an earlier version may have chosen a bridge.
+    fn await_lease(&self, expected: Expected, observed: &Observed<'_>) -> Choice {
+        let in_subnet = observed.machine.iter().filter(|own| own.network.contains(&expected.ip));
+        let leased = in_subnet.min_by_key(|own| (own.lifetime, distance(own.ip, expected.ip)));
+        let found = leased.or_else(|| observed.machine.iter().find(|own| own.evidence.is_some()));
+        let since = expected.missing.unwrap_or(observed.now);
+        match found {
+            Some(own) if expected.missing.is_some() => {
+                let addresses = vec![Chosen::new(own, Vec::new())];
+                Choice { has_peers: true, addresses, ..Choice::default() }.decide(observed)
+            }
+            None if !observed.is_only_server && observed.now.duration_since(since) < LEASE_GRACE => {
+                Choice { expected: Some(Expected { missing: Some(since), ..expected }), ..Choice::default() }
+            }
+            _ => self.decide(observed),
+        }
+    }
+
+    fn decide(&self, observed: &Observed<'_>) -> Choice {
         let has_peers = self.has_peers || observed.machine.iter().any(|own| own.evidence.is_some());
         let choose = |&is_ipv6: &bool| {
             let family = Family { observed, is_ipv6, has_peers };
@@ -120,6 +198,7 @@ impl Choice {
             has_peers,
             is_only_server: observed.is_only_server,
             addresses: observed.families.iter().filter_map(choose).collect(),
+            expected: None,
         }
     }
 
@@ -145,6 +224,7 @@ impl Chosen {
             ip: own.ip,
             link: own.link.clone(),
             is_confirmed: false,
+            has_subnet: own.has_subnet(),
             former,
             is_settled: false,
             was_default: false,
@@ -154,7 +234,7 @@ impl Chosen {
     }
 
     fn move_to(self, own: &Candidate) -> Chosen {
-        let Chosen { ip, link, is_confirmed, mut former, lost, .. } = self;
+        let Chosen { ip, link, is_confirmed, has_subnet, mut former, lost, .. } = self;
         let is_return = |old: &Former| old.ip == own.ip || (old.link == own.link && old.link != link);
         if let Some(index) = former.iter().position(is_return) {
             // Connections may have survived the outage, and then no new evidence comes.
@@ -165,7 +245,7 @@ impl Chosen {
         if former.len() >= MAX_FORMER {
             former.remove(0);
         }
-        former.push(Former { ip, link, is_confirmed, was_lost: lost.is_some() });
+        former.push(Former { ip, link, is_confirmed, has_subnet, was_lost: lost.is_some() });
         Chosen::new(own, former)
     }
 }
@@ -187,6 +267,7 @@ impl Family<'_> {
         let own = self.find(chosen.ip);
         if let Some(own) = own {
             chosen.link.clone_from(&own.link);
+            chosen.has_subnet = own.has_subnet();
             chosen.is_published = true;
             chosen.was_default |= self.default_route().is_some_and(|default| default.link == own.link);
             chosen.is_settled |= self.reached().any(|(reached, _)| reached.ip == own.ip);

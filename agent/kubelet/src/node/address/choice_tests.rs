@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
+
 use super::choice::{Candidate, Choice, Evidence, Lifetime, Observed};
 
 const DOCKER: &str = "docker0 172.17.0.1";
@@ -25,6 +27,10 @@ impl Node {
         node
     }
 
+    fn upgraded(known: &str) -> Node {
+        Node { choice: Choice::expecting(known.parse().ok()), ..Node::new() }
+    }
+
     fn restart(&mut self) {
         self.choice = serde_json::from_slice(&serde_json::to_vec(&self.choice).unwrap()).unwrap();
     }
@@ -43,9 +49,12 @@ impl Node {
     fn candidate(&self, text: &str) -> Candidate {
         let words: Vec<&str> = text.split(' ').collect();
         let reached = text.split_once("reached=").map(|(_, at)| self.start + Duration::from_secs(at.parse().unwrap()));
+        let usual_prefix = if words[1].contains(':') { 64 } else { 24 };
+        let network: IpNet = words[1].parse().or_else(|_| format!("{}/{usual_prefix}", words[1]).parse()).unwrap();
         Candidate {
             link: words[0].to_owned(),
-            ip: words[1].parse().unwrap(),
+            ip: network.addr(),
+            network,
             lifetime: match words.get(2).copied() {
                 Some("temporary") => Lifetime::Temporary,
                 Some("deprecated") => Lifetime::Deprecated,
@@ -74,8 +83,51 @@ fn a_boot_waits_for_the_lease_or_for_evidence() {
         let mut node = Node::in_cluster();
         node.restart();
         assert_eq!(node.at(1, &[DOCKER, UPLINK]), "");
+        assert!(node.choice.is_pending());
         assert_eq!(node.at(2, &[DOCKER, UPLINK, late]), expected);
+        assert!(!node.choice.is_pending());
     }
+}
+
+#[test]
+fn a_boot_without_a_saved_choice_waits_for_the_known_subnet_for_a_while() {
+    for (second, late, expected) in [
+        (2, LAN, "192.0.2.7"),
+        (2, "eth0 192.0.2.8", "192.0.2.8"),
+        (2, "eth2 198.51.100.9 reached=2", "198.51.100.9"),
+        (120, "eth2 198.51.100.9", ""),
+        (121, "eth2 198.51.100.9", "172.31.0.2"),
+    ] {
+        let mut node = Node::upgraded("192.0.2.7");
+        assert_eq!(node.at(1, &[DOCKER, UPLINK]), "");
+        assert!(node.choice.is_pending());
+        assert_eq!(node.at(second, &[DOCKER, UPLINK, late]), expected);
+    }
+}
+
+#[test]
+fn an_upgrade_does_not_keep_the_bridge_that_an_earlier_version_chose() {
+    assert_eq!(Node::upgraded("172.17.0.1").at(0, &[DOCKER, "eth0 192.0.2.7 default"]), "192.0.2.7");
+}
+
+#[test]
+fn a_floating_address_does_not_replace_a_lease() {
+    for floating in ["eth0 192.0.2.6/32", "eth0 192.0.2.6/32 default", "eth0 192.0.2.6/32 reached=1"] {
+        for (is_only_server, meanwhile) in [(false, "192.0.2.7"), (true, "172.17.0.1")] {
+            let mut node = Node { is_only_server, ..Node::in_cluster() };
+            assert_eq!(node.at(1, &[floating, DOCKER]), "192.0.2.7");
+            assert_eq!(node.at(50, &[floating, DOCKER]), meanwhile);
+            node.restart();
+            assert_eq!(node.at(51, &[floating, DOCKER, "eth0 192.0.2.99"]), "192.0.2.99");
+        }
+    }
+}
+
+#[test]
+fn a_lease_may_be_a_single_address() {
+    let mut node = Node::in_cluster();
+    assert_eq!(node.at(1, &["eth0 198.51.100.9/32 default reached=1"]), "198.51.100.9");
+    assert_eq!(node.at(2, &["eth0 198.51.100.10/32"]), "198.51.100.10");
 }
 
 #[test]

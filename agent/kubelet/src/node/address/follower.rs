@@ -38,17 +38,26 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// A missing or damaged file means that nothing is remembered.
-    pub fn open(given: &[IpAddr], pods: &[IpNet], services: &[IpNet], data_dir: &Path) -> Follower {
+    /// `known` stands in for a missing or damaged file.
+    pub fn open(
+        given: &[IpAddr],
+        pods: &[IpNet],
+        services: &[IpNet],
+        data_dir: &Path,
+        known: impl FnOnce() -> Option<IpAddr>,
+    ) -> Follower {
         let agent_dir = data_dir.join("agent");
         let saved = if given.is_empty() { std::fs::read(agent_dir.join(FILE)).unwrap_or_default() } else { Vec::new() };
+        let first = || {
+            if given.is_empty() { Choice::expecting(known().filter(|ip| is_global(*ip))) } else { Choice::default() }
+        };
         Follower {
             given: given.to_vec(),
             missing: Vec::new(),
             ranges: [pods, services].concat(),
             families: pods.iter().map(|range| range.addr().is_ipv6()).collect(),
             agent_dir,
-            choice: serde_json::from_slice(&saved).unwrap_or_default(),
+            choice: serde_json::from_slice(&saved).unwrap_or_else(|_| first()),
             saved,
             machine: Vec::new(),
         }
@@ -75,6 +84,11 @@ impl Follower {
     /// Whether this machine was the only server at the last decision.
     pub fn is_only_server(&self) -> bool {
         self.choice.is_only_server
+    }
+
+    /// Whether other machines know the node, and it has no address for them yet.
+    pub fn is_pending(&self) -> bool {
+        self.choice.is_pending()
     }
 
     /// The addresses that have evidence.
@@ -118,6 +132,7 @@ impl Follower {
             }
             Some(Candidate {
                 ip,
+                network: address.network,
                 link: link.name.clone(),
                 lifetime: lifetime(address),
                 has_carrier: link.has_carrier,

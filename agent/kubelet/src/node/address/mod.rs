@@ -51,22 +51,35 @@ struct Shared {
 struct State {
     contacts: Vec<Contact>,
     is_only_server: bool,
+    is_pending: bool,
     reached: Vec<IpAddr>,
     awaited: Option<(IpAddr, String)>,
 }
 
 impl NodeAddresses {
     /// `given` are those of `--node-ip`; without any the machine's own are found and followed. `pods` and `services` are the
-    /// cluster's ranges: their families are wanted, their addresses are none of the machine.
-    pub fn follow(given: &[IpAddr], pods: &[IpNet], services: &[IpNet], data_dir: &Path) -> Self {
-        let mut follower = Follower::open(given, pods, services, data_dir);
+    /// cluster's ranges: their families are wanted, their addresses are none of the machine. `known` returns the address at which other
+    /// machines know this one, and is called if no choice is saved.
+    pub fn follow(
+        given: &[IpAddr],
+        pods: &[IpNet],
+        services: &[IpNet],
+        data_dir: &Path,
+        known: impl FnOnce() -> Option<IpAddr>,
+    ) -> Self {
+        let mut follower = Follower::open(given, pods, services, data_dir, known);
         let is_only_server = follower.is_only_server();
         let mut first = follower.poll(&[], is_only_server);
         if first.is_empty() {
             first.push(Ipv4Addr::LOCALHOST.into());
         }
         let (sender, current) = watch::channel(first);
-        let state = Mutex::new(State { is_only_server, awaited: follower.awaited(), ..State::default() });
+        let state = Mutex::new(State {
+            is_only_server,
+            is_pending: follower.is_pending(),
+            awaited: follower.awaited(),
+            ..State::default()
+        });
         let shared = Arc::new(Shared { follower: Mutex::new(follower), state, sender });
         let polled = shared.clone();
         // Also when nothing has changed for a while: an address may have been away long enough.
@@ -115,6 +128,12 @@ impl NodeAddresses {
         self.current.borrow().clone()
     }
 
+    /// Whether the loopback address stands in for one that other machines know, so that it must not be reported to them. Once this
+    /// has returned false, [`NodeAddresses::now`] has the real address.
+    pub fn is_pending(&self) -> bool {
+        self.shared.state.lock().is_pending
+    }
+
     /// The addresses and their changes.
     pub fn changes(&self) -> watch::Receiver<Vec<IpAddr>> {
         self.current.clone()
@@ -154,6 +173,8 @@ impl Shared {
         self.state.lock().reached = follower.reached();
         self.state.lock().awaited = follower.awaited();
         self.sender.send_if_modified(|known| {
+            // Under the channel's lock, so that a reader sees both changes together.
+            self.state.lock().is_pending = follower.is_pending();
             let differs = !now.is_empty() && *known != now;
             if differs {
                 tracing::info!(before = ?known, ?now, "the addresses of this machine have changed");
