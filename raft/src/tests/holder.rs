@@ -283,3 +283,12 @@ async fn a_lost_ledger_and_a_reset_strand_no_moved_member() {
     eventually("it rejoins", async || *cluster.node(again).standing().borrow() == MembershipStatus::Superseded).await;
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_moves_over_a_link_with_a_long_round_trip() {
+    let mut cluster = Cluster::of(2).await;
+    let copy = cluster.copy(1).await;
+    cluster.network.set_delay(Duration::from_millis(600));
+    cluster.start_as(copy, HolderState::Active).await;
+    cluster.end().await;
+}

@@ -101,3 +101,20 @@ async fn a_learner_on_a_thin_link_gets_no_vote_before_it_knows_the_members() {
     assert_eq!(cluster.node(new).members().len(), 2);
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_election_that_waits_for_disks_is_no_loss_of_the_majority() {
+    let mut cluster = Cluster::of(3).await;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    for at in [follower, (leader + 2) % 3] {
+        cluster.members[at].disk.stall();
+    }
+    cluster.kill(leader).await;
+    tokio::time::sleep(5 * SLOW).await;
+    let has_majority = cluster.node(follower).has_majority();
+    cluster.members.iter().for_each(|member| member.disk.recover());
+    assert!(has_majority);
+    cluster.put(follower, "/a", "1").await;
+    cluster.end().await;
+}
