@@ -86,12 +86,13 @@ impl ObjectWatches {
             }
         }
         let target = if object.resource == TRUST_BUNDLES {
-            Target { metadata_only: true, ..Target::all(CLUSTER_TRUST_BUNDLES.collection("")) }
+            Target::all(CLUSTER_TRUST_BUNDLES.collection(""))
         } else {
             let path = format!("/api/v1/namespaces/{}/{}", object.namespace, object.resource);
             Target::all(path).with_fields(format!("metadata.name={}", object.name))
         };
-        let mut watcher = Watcher::new(self.client.clone(), target);
+        // The pods read the object themselves.
+        let mut watcher = Watcher::new(self.client.clone(), Target { metadata_only: true, ..target });
         let mut synced = false;
         loop {
             let changed = match watcher.next().await {
