@@ -91,7 +91,7 @@ fn a_move_completes_only_with_a_ready_replacement_on_an_emptier_node() {
 }
 
 #[test]
-fn only_pods_from_the_absence_move_and_only_until_the_set_is_even() {
+fn the_youngest_pods_move_until_the_set_is_even_and_no_more_than_were_displaced() {
     let chosen = |described: &[&str], from: i64, spec: Value| {
         let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
         for name in ["n0", "n1"] {
@@ -104,7 +104,10 @@ fn only_pods_from_the_absence_move_and_only_until_the_set_is_even() {
         inventory.add(&PODS, pods(described));
         names(&spread::choose(&inventory, "n1", &(from..=20)).unwrap())
     };
-    assert_eq!(chosen(&["n0"; 5], 11, json!({})), "p1 p2");
+    assert_eq!(chosen(&["n0"; 5], 11, json!({})), "p3 p4");
+    assert_eq!(chosen(&["n0"; 5], 14, json!({})), "p4");
+    // In a rolling reboot, the last replacement has filled the gap that the reboot before left.
+    assert_eq!(chosen(&["n0", "n0", "n2"], 12, json!({})), "p1");
     assert_eq!(chosen(&["n0"; 5], 15, json!({})), "");
     assert_eq!(chosen(&["n0"], 10, json!({})), "");
     assert_eq!(chosen(&["n0 fenced"; 2], 10, json!({})), "");

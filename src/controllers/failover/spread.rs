@@ -1,5 +1,5 @@
-//! Chooses the pods that move to a machine which has returned soon. Only pods that were created during its absence move, and their
-//! replacements are younger, so a return cannot start a loop.
+//! Chooses the pods that move to a machine which has returned soon. They are chosen once for each return, so moves cannot loop.
+//! A set moves no more pods than it created during the absence. They may be older ones, which an earlier reboot has displaced.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -10,6 +10,7 @@ use coracle_apimachinery::client::resource::{NODES, PODS, REPLICA_SETS};
 use coracle_apimachinery::client::{Key, Object};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::Handover;
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE};
 use coracle_controller_runtime::{Controller, EventType, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
@@ -117,20 +118,24 @@ pub(super) fn choose(
     absence: &RangeInclusive<i64>,
 ) -> Result<Vec<Arc<Object>>, serde_json::Error> {
     let mut counts: HashMap<(&str, Box<str>), usize> = HashMap::new();
-    let mut displaced = Vec::new();
+    let mut allowances: HashMap<&str, usize> = HashMap::new();
+    let mut candidates = Vec::new();
     for pod in inventory.all(&PODS).filter(|pod| pod.is_active() && pod.pod.handover.is_none()) {
         let (Some(set), Some(node)) = (inventory.controller(&REPLICA_SETS, pod), &pod.node) else { continue };
         *counts.entry((&*set.uid, node.clone())).or_default() += 1;
         if absence.contains(&pod.created) && set.created < *absence.start() {
-            displaced.push((pod, &*set.uid, node));
+            *allowances.entry(&*set.uid).or_default() += 1;
         }
+        candidates.push((pod, &*set.uid, node));
     }
-    if displaced.is_empty() {
+    if allowances.is_empty() {
         return Ok(Vec::new());
     }
     let mut rehearsal = inventory.rehearsal()?;
-    let mut chosen = Vec::new();
-    for (pod, set, node) in displaced {
+    let mut chosen: Vec<Arc<Object>> = Vec::new();
+    candidates.order_by_key(|(pod, _, _)| std::cmp::Reverse(pod.created));
+    for (pod, set, node) in candidates {
+        let Some(allowance) = allowances.get_mut(set).filter(|left| **left > 0) else { continue };
         let count = |node: &str| counts.get(&(set, Box::from(node))).copied().unwrap_or(0);
         let is_emptier = |other: &str| count(other) + 1 < count(node);
         let is_stateless = matches!(mobility::of(inventory, &Node::default(), None, pod), Ok(Mobility::Stateless(_)));
@@ -140,7 +145,9 @@ pub(super) fn choose(
         let Some(destination) = rehearsal.relocate(&pod.uid, &is_emptier) else { continue };
         *counts.entry((set, node.clone())).or_default() -= 1;
         *counts.entry((set, destination)).or_default() += 1;
+        *allowance -= 1;
         chosen.push(pod.clone());
     }
+    chosen.order_by(|a, b| a.key.cmp(&b.key));
     Ok(chosen)
 }
