@@ -24,12 +24,13 @@ const KEEP: &str = "coracle.io/keep-deleted";
 /// On a volume: the [`choice`] of its claim.
 const CLAIM_CHOICE: &str = "coracle.io/claim-keeps-deleted";
 /// The labels and annotations that the new claim gets, so that Helm adopts it. Others could have it pruned again.
-const CARRIED: [&str; 7] = [
+const CARRIED: [&str; 8] = [
     "app.kubernetes.io/managed-by",
     "meta.helm.sh/release-name",
     "meta.helm.sh/release-namespace",
     "helm.sh/resource-policy",
     "coracle.io/backup",
+    "coracle.io/backup-schedule",
     "volumeType",
     KEEP,
 ];
@@ -204,6 +205,12 @@ mod tests {
             let claim: PersistentVolumeClaim = serde_json::from_value(json!({"metadata": metadata})).unwrap();
             assert_eq!(opt_out(choice(&claim), class), expected, "{metadata}");
         }
+    }
+
+    #[test]
+    fn the_new_claim_keeps_its_backup_schedule() {
+        let own = BTreeMap::from([("coracle.io/backup-schedule".to_owned(), "0 * * * *".to_owned())]);
+        assert_eq!(carried(own.clone()), own);
     }
 
     #[test]

@@ -96,9 +96,7 @@ impl UndeleteArgs {
                 report(format!("Created the namespace {name}, without its former labels and policies."));
             }
             let found = target.found;
-            target
-                .fill(client)
-                .with_context(|| format!("failed to bring back {found}; the command can be repeated"))?;
+            target.fill(client).with_context(|| format!("failed to bring back {found}; {}", target.retry_advice()))?;
             report(format!("The claim {} has the data of {found}.", target.key()));
         }
         Ok(())
@@ -123,6 +121,15 @@ impl UndeleteArgs {
 impl Target<'_> {
     fn key(&self) -> String {
         format!("{}/{}", self.namespace_name, self.name)
+    }
+
+    /// To the next command, a namespace that this one has created looks like that of another owner.
+    fn retry_advice(&self) -> String {
+        if self.namespace.is_none() {
+            format!("repeat the command for it with --to-namespace {}", self.namespace_name)
+        } else {
+            "the command can be repeated".to_owned()
+        }
     }
 
     fn check(&self) -> Result<(), Refusal> {
@@ -236,6 +243,21 @@ mod tests {
             volume: from_value(volume).unwrap(),
         };
         target.check()
+    }
+
+    #[test]
+    fn a_retry_must_name_the_namespace_that_the_command_has_created() {
+        let found = Found { node: "n1".into(), volume: DeletedVolume::default() };
+        let target = Target {
+            found: &found,
+            namespace_name: "shop",
+            name: "db",
+            is_granted: false,
+            namespace: None,
+            claim: None,
+            volume: None,
+        };
+        assert!(target.retry_advice().ends_with("--to-namespace shop"));
     }
 
     #[test]
