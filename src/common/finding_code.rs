@@ -155,6 +155,8 @@ codes! {
         DiskUnwritable "disk-unwritable",
         DiskSlow "disk-slow",
         FullVolumes "full-volumes",
+        VolumePurgeFailing "volume-purge-failing",
+        VolumeUndeleteUnfinished "volume-undelete-unfinished",
         ClockWrong "clock-wrong",
         ClockSkew "clock-skew",
         ClocksDiffer "clocks-differ",

@@ -188,7 +188,8 @@ impl EvictionManager {
         if is_disk {
             self.context.volumes.discard_copies().await;
             self.free_ended().await;
-            if self.purge_deleted_volumes(*shortage).await || self.is_over(shortage).await {
+            let is_purging = !is_forced && self.purge_deleted_volumes(*shortage).await;
+            if is_purging || self.is_over(shortage).await {
                 return None;
             }
             if !self.may_need_unused_image().await

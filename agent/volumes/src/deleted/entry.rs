@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_common::files;
 use coracle_runtime::{FilesystemUsage, project_quota, stats};
@@ -42,12 +42,17 @@ pub(super) struct Entry {
     size: OnceLock<FilesystemUsage>,
     /// Held while the state changes.
     change: Mutex<()>,
+    /// The state that was last observed, and since when.
+    observed: Mutex<(State, Instant)>,
+    /// Why the last purge has failed.
+    pub failure: Mutex<Option<String>>,
 }
 
 impl Entry {
     pub fn new(records: &Path, id: String, record: Record) -> Self {
         let file = records.join(format!("{id}.json"));
-        Self { id, record, file, size: OnceLock::new(), change: Mutex::new(()) }
+        let observed = Mutex::new((State::Kept, Instant::now()));
+        Self { id, record, file, size: OnceLock::new(), change: Mutex::new(()), observed, failure: Mutex::new(None) }
     }
 
     pub fn load(records: &Path, id: &str) -> io::Result<Self> {
@@ -70,6 +75,27 @@ impl Entry {
     }
 
     pub fn state(&self) -> Result<State, VolumeError> {
+        self.read_state().inspect(|state| self.observe(*state))
+    }
+
+    /// Touches no disk.
+    pub fn last_state(&self) -> (State, Instant) {
+        *self.observed.lock()
+    }
+
+    /// Touches no disk, and is zero until the data is measured.
+    pub fn last_size(&self) -> FilesystemUsage {
+        self.size.get().copied().unwrap_or_default()
+    }
+
+    fn observe(&self, state: State) {
+        let mut observed = self.observed.lock();
+        if observed.0 != state {
+            *observed = (state, Instant::now());
+        }
+    }
+
+    fn read_state(&self) -> Result<State, VolumeError> {
         let exists = |path: PathBuf| path.try_exists().map_err(VolumeError::io("open", &path));
         let mode = match fs::metadata(&self.file) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(State::Missing),
@@ -104,6 +130,7 @@ impl Entry {
             State::Returned => {}
             State::Purging | State::Missing => return Err(DeletedError::Unknown(self.id.clone())),
         }
+        self.observe(State::Returned);
         sync(&self.record.base)?;
         Ok(path)
     }
@@ -119,6 +146,7 @@ impl Entry {
                 tracing::info!(%namespace, %claim, ?reason, "purging the data of a deleted volume");
                 fs::set_permissions(&self.file, Permissions::from_mode(MODE | PURGING))
                     .map_err(VolumeError::io("chmod", &self.file))?;
+                self.observe(State::Purging);
                 sync(&self.file)?;
             }
         }

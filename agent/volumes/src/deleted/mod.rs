@@ -5,14 +5,17 @@
 //! | here | [`DeletedVolumes`]: those of one node |
 //! | `entry` | the record and the data of one, and their order on the disk |
 //! | `policy` | what is purged, and why (pure) |
+//! | `report` | findings and events |
 //! | `running_time` | the clock by which they age |
 
 mod entry;
 mod policy;
+mod report;
 mod running_time;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -59,9 +62,9 @@ pub struct DeletedVolumes {
     entries: Mutex<Vec<Arc<Entry>>>,
     time: RunningTime,
     added: Notify,
-    /// The device on which room is being made. `turn` is held meanwhile, so that one shortage is not relieved twice.
-    freeing: Mutex<Option<u64>>,
-    turn: Mutex<()>,
+    /// For each device, a lock that is held while room is made there, so that one shortage is not relieved twice.
+    turns: Mutex<HashMap<u64, Arc<Mutex<()>>>>,
+    early_purges: Mutex<Vec<String>>,
 }
 
 impl DeletedVolumes {
@@ -87,15 +90,24 @@ impl DeletedVolumes {
             entries: Mutex::new(entries),
             time: RunningTime::load(&records, latest),
             added: Notify::new(),
-            freeing: Mutex::new(None),
-            turn: Mutex::new(()),
+            turns: Mutex::default(),
+            early_purges: Mutex::default(),
         }
     }
 
-    /// Returns as soon as there is one. Only one task may wait.
-    pub async fn wait_for_any(&self) {
-        while self.all().is_empty() {
-            self.added.notified().await;
+    /// Whether there is one on a shared file system, or else on a local one.
+    pub fn has_any(&self, is_shared: bool) -> bool {
+        self.entries.lock().iter().any(|entry| entry.record.origin.is_shared == is_shared)
+    }
+
+    /// Returns as soon as [`Self::has_any`] is true.
+    pub async fn wait_for_any(&self, is_shared: bool) {
+        loop {
+            let added = self.added.notified();
+            if self.has_any(is_shared) {
+                return;
+            }
+            added.await;
         }
     }
 
@@ -120,27 +132,30 @@ impl DeletedVolumes {
             return failed(error, true);
         }
         self.entries.lock().push(entry.clone());
-        self.added.notify_one();
+        self.added.notify_waiters();
         for changed in [entry.parent(), base.to_owned(), folder.with_file_name("")] {
             entry::sync(&changed)?;
         }
         Ok(Fate::Kept)
     }
 
-    /// Those that can be brought back.
+    /// Those that can be brought back. A shared file system may hang, so its volumes appear as they were last observed.
     pub fn list(&self) -> Vec<DeletedVolume> {
         let describe = |entry: &Arc<Entry>| {
-            let seconds_left = match entry.state().ok()? {
+            let is_shared = entry.record.origin.is_shared;
+            let state = if is_shared { entry.last_state().0 } else { entry.state().ok()? };
+            let seconds_left = match state {
                 State::Kept => Some(RETENTION.saturating_sub(self.age(entry)).as_secs()),
                 State::Returned => None,
                 State::Purging | State::Missing => return None,
             };
+            let size = if is_shared { entry.last_size() } else { entry.size() };
             Some(DeletedVolume {
                 id: entry.id.clone(),
                 origin: entry.record.origin.clone(),
                 deleted_at: entry.record.deleted_at,
                 seconds_left,
-                bytes: entry.size().used_bytes,
+                bytes: size.used_bytes,
             })
         };
         self.all().iter().filter_map(describe).collect()
@@ -175,11 +190,12 @@ impl DeletedVolumes {
         failures.filter(|error| !matches!(error, DeletedError::Returned(_))).collect()
     }
 
-    /// Purges what has expired, what exceeds the limit, and what takes room that is `wanted`.
-    pub fn maintain(&self, wanted: Wanted<'_>) {
+    /// Purges what has expired, what exceeds the limit, and what takes room that is `wanted` in a base folder.
+    /// One call touches either the shared file systems, which may hang, or the local ones.
+    pub fn maintain(&self, is_shared: bool, wanted: &dyn Fn(&Path, &Usage) -> (u64, u64)) {
         self.time.save_if_due(self.time.now());
         let mut kept = Vec::new();
-        for entry in self.all() {
+        for entry in self.all().into_iter().filter(|entry| entry.record.origin.is_shared == is_shared) {
             let Ok(state) = entry.state() else { continue };
             if let Some(reason) = policy::due(state, self.age(&entry)) {
                 self.try_purge(&entry, reason);
@@ -189,10 +205,16 @@ impl DeletedVolumes {
         }
         self.purge_victims(&kept, Reason::TooMany, kept.len().saturating_sub(KEPT_MAX) as u64);
         let mut bases: Vec<&Path> = Vec::new();
-        for Record { base, origin, .. } in kept.iter().map(|entry| &entry.record) {
+        for Record { base, .. } in kept.iter().map(|entry| &entry.record) {
             if !bases.contains(&base.as_path()) {
                 bases.push(base);
-                self.free(base, origin.is_shared, wanted);
+                self.free(base, is_shared, &|disk| wanted(base, disk));
+            }
+        }
+        if is_shared {
+            // The list does not measure these itself.
+            for entry in &kept {
+                let _ = entry.size();
             }
         }
     }
@@ -204,8 +226,11 @@ impl DeletedVolumes {
 
     /// Whether data is being purged for room on the disk of `path`.
     pub fn is_making_room(&self, path: &Path) -> bool {
-        let freeing = *self.freeing.lock();
-        freeing.is_some() && freeing == device(path)
+        device(path).is_some_and(|disk| self.turn(disk).is_locked())
+    }
+
+    fn turn(&self, disk: u64) -> Arc<Mutex<()>> {
+        self.turns.lock().entry(disk).or_default().clone()
     }
 
     /// A shared file system may hang, so it is not examined for the sake of a local one.
@@ -214,11 +239,11 @@ impl DeletedVolumes {
         if shortage().is_none() {
             return false;
         }
-        let disk = device(path);
+        let Some(disk) = device(path) else { return false };
         let mut entries = self.all();
-        entries.retain(|entry| entry.record.origin.is_shared == is_shared && device(&entry.record.base) == disk);
-        let _turn = self.turn.lock();
-        *self.freeing.lock() = disk;
+        entries.retain(|entry| entry.record.origin.is_shared == is_shared && device(&entry.record.base) == Some(disk));
+        let turn = self.turn(disk);
+        let _turn = turn.lock();
         let mut has_purged = false;
         for entry in entries.iter().filter(|entry| matches!(entry.state(), Ok(State::Purging))) {
             has_purged |= self.try_purge(entry, Reason::Interrupted);
@@ -232,7 +257,6 @@ impl DeletedVolumes {
             has_purged |= tried.iter().any(|id| self.find(id).is_err());
             std::thread::sleep(SETTLE_TIME);
         }
-        *self.freeing.lock() = None;
         has_purged
     }
 
@@ -264,7 +288,12 @@ impl DeletedVolumes {
     }
 
     fn purge(&self, entry: &Entry, reason: Reason) -> Result<(), DeletedError> {
-        entry.purge(reason)?;
+        let result = entry.purge(reason);
+        if let Err(DeletedError::Volume(error)) = &result {
+            *entry.failure.lock() = Some(error.to_string());
+        }
+        result?;
+        self.record_if_early(entry, reason);
         self.entries.lock().retain(|other| other.id != entry.id);
         Ok(())
     }
@@ -289,6 +318,7 @@ fn has_data(folder: &Path) -> io::Result<bool> {
     }
 }
 
-fn device(path: &Path) -> Option<u64> {
+/// The device that holds `path`, if that exists.
+pub fn device(path: &Path) -> Option<u64> {
     fs::metadata(path).ok().map(|found| found.dev())
 }

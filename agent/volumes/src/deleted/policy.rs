@@ -12,7 +12,7 @@ use crate::Usage;
 pub(super) const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// How long a record waits for a disk that may not be mounted.
 const MISSING_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Deleted volumes on one node.
+/// Deleted volumes on the local disks of one node, and again on its shared file systems.
 pub(super) const KEPT_MAX: usize = 256;
 
 /// Why data is purged.

@@ -1,6 +1,7 @@
 //! Every call of `Node::agent` is a restart: only the disk carries state.
 
 use std::os::unix::fs::PermissionsExt;
+use std::time::Instant;
 
 use super::*;
 
@@ -36,7 +37,7 @@ impl Node {
 
     fn run_until(&self, hours: u64) {
         self.agent().time.save_if_due(Duration::from_secs(hours * 3600));
-        self.agent().maintain(&|_| (0, 0));
+        self.agent().maintain(false, &|_, _| (0, 0));
     }
 
     fn ids(&self) -> Vec<String> {
@@ -113,8 +114,11 @@ fn a_shortage_purges_no_more_than_it_needs() {
     let node = Node::new();
     let small = node.delete("blog", 1);
     let large = node.base().join(FOLDER).join(node.delete("ci", 1 << 20));
-    node.agent().maintain(&|disk| (disk.available_bytes + u64::from(large.exists()), 0));
+    let agent = node.agent();
+    agent.maintain(false, &|_, disk| (disk.available_bytes + u64::from(large.exists()), 0));
     assert_eq!(node.ids(), [small]);
+    assert_eq!(agent.take_early_purges().len(), 1);
+    assert!(agent.take_early_purges().is_empty());
     assert!(node.agent().uninstall().is_empty());
     node.assert_clean();
 }
@@ -131,4 +135,63 @@ fn a_namespace_that_deletes_too_many_volumes_displaces_its_own() {
     node.run_until(0);
     assert_eq!(node.ids().len(), KEPT_MAX);
     assert!(node.ids().contains(&other));
+}
+
+#[test]
+fn a_purge_on_another_disk_delays_nothing() {
+    let node = Node::new();
+    node.delete("shop", 1);
+    let agent = node.agent();
+    let other = agent.turn(u64::MAX);
+    let _held = other.lock();
+    assert!(!agent.is_making_room(&node.base()));
+    assert!(agent.make_room(&node.base(), &|_| (u64::MAX, 0)));
+    node.assert_clean();
+}
+
+#[test]
+fn only_its_own_maintenance_examines_a_shared_file_system() {
+    let node = Node::new();
+    let mut entry = Entry::load(&node.records(), &node.delete("shop", 1 << 16)).unwrap();
+    entry.record.origin.is_shared = true;
+    entry.save().unwrap();
+    let agent = node.agent();
+    agent.maintain(true, &|_, _| (0, 0));
+    fs::remove_dir_all(node.base()).unwrap();
+    agent.maintain(false, &|_, _| (0, 0));
+    assert!(agent.list()[0].bytes > 0);
+    agent.maintain(true, &|_, _| (0, 0));
+    assert!(agent.list().is_empty());
+}
+
+#[test]
+fn a_failing_purge_is_a_finding_until_it_succeeds() {
+    let node = Node::new();
+    let id = node.delete("shop", 1);
+    let mode = fs::Permissions::from_mode(0o600 | entry::PURGING);
+    fs::set_permissions(node.records().join(format!("{id}.json")), mode).unwrap();
+    fs::remove_dir_all(node.base()).unwrap();
+    fs::write(node.base(), "not a folder").unwrap();
+    let agent = node.agent();
+    agent.maintain(false, &|_, _| (0, 0));
+    let what = agent.failing_purge().unwrap().what;
+    assert!(what.contains("Not a directory"), "{what}");
+    fs::remove_file(node.base()).unwrap();
+    agent.maintain(false, &|_, _| (0, 0));
+    assert_eq!(agent.failing_purge(), None);
+}
+
+#[test]
+fn an_interrupted_undelete_is_a_finding_until_it_is_finished() {
+    let node = Node::new();
+    let id = node.delete("shop", 1);
+    node.agent().bring_back(&id).unwrap();
+    let agent = node.agent();
+    let start = Instant::now();
+    agent.maintain(false, &|_, _| (0, 0));
+    assert_eq!(agent.unfinished_undelete(start), None);
+    let later = Instant::now() + report::UNDELETE_TIMEOUT;
+    assert!(agent.unfinished_undelete(later).unwrap().what.contains(&id));
+    agent.forget(&id).unwrap();
+    assert_eq!(agent.unfinished_undelete(later), None);
 }
