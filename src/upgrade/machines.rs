@@ -34,6 +34,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one call of [`Machines::copy`] begins further parts.
 const COPY_TIME: Duration = Duration::from_secs(2);
+/// The first part of each call is small, so that the call ends within the deadline of an API request also on a thin link.
+const FIRST_PART: u64 = CHUNK / 4;
 /// The longest response of an agent, in bytes.
 const MAX_RESPONSE: usize = 16 << 10;
 /// Machines that are probed at once.
@@ -239,15 +241,17 @@ impl Machines {
         let mut state = self.send(&machine, &part(0), &[]).await.map_err(failed)?;
         // On a slow link, the announcement alone can take all of the time.
         let begin = Instant::now();
+        let mut length = FIRST_PART;
         while !state.complete.contains(architecture) {
             let offset = state.partial.get(architecture).copied().unwrap_or(0);
             if begin.elapsed() > COPY_TIME {
                 return Ok((offset.saturating_mul(100) / binary.size).min(99));
             }
             let (binaries, binary) = (self.own.binaries().clone(), binary.clone());
-            let bytes = coracle_tasks::spawn_blocking(move || binaries.read(&binary, offset, CHUNK)).await;
+            let bytes = coracle_tasks::spawn_blocking(move || binaries.read(&binary, offset, length)).await;
             let bytes = bytes.map_err(Status::internal)?.map_err(|error| Status::internal(format!("{error:#}")))?;
             state = self.send(&machine, &part(offset), &bytes).await.map_err(failed)?;
+            length = CHUNK;
         }
         Ok(100)
     }
