@@ -363,12 +363,20 @@ find_start_file() {
 	done
 }
 
+# The role is required, because an agent whose command is not understood must not become a server.
+refuse_saved_command() { # problem
+	if is "$RESET" && [ -n "${CHOSEN_COMMAND:-}" ]; then return; fi
+	die "the service's command $1, so its settings cannot be kept: edit $file, or give 'server' or 'agent', --reset-settings and all flags; nothing was installed"
+}
+
 # Sets SAVED_ARGS (quoted, with the command) and SAVED_VARIABLES. The files may have been edited, so nothing in them is run.
 read_saved() {
 	line='' SAVED_VARIABLES=''
 	if on_systemd; then
 		file=$UNIT
-		[ ! -f "$file" ] || line=$(sed -e ':a' -e '/\\$/{N;s/\\\n/ /;ba' -e '}' "$file" | sed -n 's/^ExecStart=[^ ]* //p' | sed 's/%%/%/g; s/\$\$/$/g; s/\\\\/\\/g')
+		[ ! -f "$file" ] || line=$(sed -e ':a' -e '/\\$/{N;s/\\\n/ /;ba' -e '}' "$file" | sed -n 's/^ExecStart=[^ ]* //p')
+		case $(printf '%s' "$line" | sed 's/\$\$//g') in *\$*) refuse_saved_command "uses a variable" ;; esac
+		line=$(printf '%s' "$line" | sed 's/%%/%/g; s/\$\$/$/g; s/\\\\/\\/g')
 		[ ! -f "$ENV_FILE" ] || SAVED_VARIABLES=$(cat "$ENV_FILE")
 	elif on_openrc; then
 		file=/etc/init.d/$SERVICE
@@ -471,7 +479,7 @@ merge_variables() {
 # shellcheck disable=SC2120 # `eval` sets the arguments.
 keep_earlier_settings() {
 	START_LINK=$BIN_DIR/.coracle${INSTALL_CORACLE_NAME:+-$INSTALL_CORACLE_NAME}.start
-	GIVEN_FLAGS=$(eval "flag_lines $ARGS") KEPT='' SAVED_KEYS=''
+	GIVEN_FLAGS=$(eval "flag_lines $ARGS") GIVEN_URL=${CORACLE_URL:-} KEPT='' SAVED_KEYS=''
 	GIVEN_KEYS="${TOKEN:+token} ${AGENT_TOKEN:+agent-token} $(printf '%s\n' "$GIVEN_FLAGS" | cut -d' ' -f1 | tr '\n' ' ')"
 	# An empty variable is not set, except where that has a meaning (MAY_BE_EMPTY in src/cli/configuration/value.rs).
 	for variable in $(settings | sed -En 's/(_DISABLE|_HARD|_RESERVED|_POOL|_CRON)=""$/\1=x/; /=""$/d; s/=.*//p'); do
@@ -482,7 +490,10 @@ keep_earlier_settings() {
 	done
 	read_saved
 	eval "set -- $SAVED_ARGS"
-	case ${1:-} in server | agent) COMMAND=${CHOSEN_COMMAND:-$1} && shift ;; esac
+	case ${1:-} in
+	server | agent) COMMAND=${CHOSEN_COMMAND:-$1} && shift ;;
+	?*) refuse_saved_command "does not start with 'coracle server' or 'coracle agent'" ;;
+	esac
 	merge_flags "$(flag_lines "$@")"
 	merge_variables
 	for key in $UNSET; do
@@ -528,7 +539,8 @@ read_config() {
 	LOG=$DATA_DIR/$COMMAND/coracle.log
 	has_token=$(shown has-token "${HAS_TOKEN_FILE:+true}")
 	if [ -n "${CORACLE_URL:-}" ]; then
-		[ -n "$TOKEN" ] || is "$has_token" || [ -s "$TOKEN_FILE" ] ||
+		# A machine that joined in an earlier run needs no token.
+		[ -z "$GIVEN_URL" ] || [ -n "$TOKEN" ] || is "$has_token" || [ -s "$TOKEN_FILE" ] ||
 			die "CORACLE_URL is set but neither CORACLE_TOKEN nor CORACLE_TOKEN_FILE is: the token is in $DATA_DIR/server/token on any server"
 	elif [ "$COMMAND" = agent ] && [ -z "$(shown server)" ]; then
 		case " $ARGS" in

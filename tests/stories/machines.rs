@@ -190,3 +190,28 @@ fn without_a_service_manager_the_installer_finds_the_earlier_data_directory() {
     let start = std::fs::read_to_string(machine.path("data/server/start")).unwrap();
     assert!(start.starts_with(&format!("'{data_dir}' '--audit' '--tls-san=a' \n")), "{start}");
 }
+
+#[test]
+fn a_second_installation_needs_no_token_but_a_command_that_it_understands() {
+    let machine = Machine::new();
+    machine.publish_file(b"#!/bin/true\n");
+    let install = |settings: &[(&str, &str)], args: &[&str]| {
+        let shell = [&SYSTEMD[..], &["dash"]].concat();
+        machine.install(&shell, &[&SERVICE_ONLY[..], settings].concat(), args)
+    };
+    install(&[("CORACLE_URL", "https://127.0.0.1:6443"), ("CORACLE_TOKEN", "secret")], &[]).unwrap();
+    std::fs::remove_file(machine.path("data/join-token")).unwrap();
+    install(&[], &[]).unwrap();
+
+    let unit = machine.path("systemd/coracle-agent.service");
+    let original = std::fs::read_to_string(&unit).unwrap();
+    for (from, to, problem) in [
+        ("/coracle agent", "/coracle agent $EXTRA", "uses a variable"),
+        ("ExecStart=", "ExecStart=/usr/bin/nice -n 5 ", "does not start with"),
+    ] {
+        std::fs::write(&unit, original.replace(from, to)).unwrap();
+        assert!(install(&[], &[]).unwrap_err().contains(problem), "{to}");
+        install(&[], &["agent", "--reset-settings"]).unwrap();
+        assert_eq!(std::fs::read_to_string(&unit).unwrap(), original);
+    }
+}
