@@ -91,8 +91,11 @@ async fn answer(
         }
         (&Method::GET, crate::damage::PEER_PATH) => return crate::damage::respond(cluster, peer).await,
         (&Method::GET, survey::PEER_PATH) => {
-            let is_unconfirmed = request.uri().query() == Some(survey::UNCONFIRMED);
-            let lineage = if is_unconfirmed { Lineage::of(cluster) } else { Lineage::confirmed(cluster).await };
+            let timeout = survey::confirm_timeout(request.uri().query(), cluster.node.write_slack());
+            let lineage = match timeout {
+                Some(timeout) => Lineage::confirmed(cluster, timeout).await,
+                None => Lineage::of(cluster),
+            };
             let lineage = serde_json::to_string(&lineage);
             return Ok(respond(StatusCode::OK, "application/json", lineage.map_err(Status::internal)?.into()));
         }

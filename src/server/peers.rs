@@ -220,8 +220,18 @@ impl Peers {
     /// # Errors
     /// There is none, or it does not answer.
     pub async fn request_any(&self, address: SocketAddr, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
+        self.request_any_waiting(Duration::ZERO, address, request).await
+    }
+
+    /// As [`Peers::request_any`], for a handler that may `wait` before it responds.
+    pub(crate) async fn request_any_waiting(
+        &self,
+        wait: Duration,
+        address: SocketAddr,
+        request: Request<Full<Bytes>>,
+    ) -> io::Result<Response<Bytes>> {
         let name = ServerName::try_from(ANY_SERVER).map_err(io::Error::other)?;
-        exchange(self.connect(address, name, PeerProtocol::Http).await?, request, REQUEST_TIMEOUT).await
+        exchange(self.connect(address, name, PeerProtocol::Http).await?, request, REQUEST_TIMEOUT + wait).await
     }
 }
 

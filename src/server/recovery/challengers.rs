@@ -22,8 +22,8 @@ use crate::cluster::{Cluster, Member};
 const VERDICT_LIFETIME: Duration = Duration::from_secs(5);
 /// A challenger that has not connected for this long is forgotten.
 const CALLER_LIFETIME: Duration = Duration::from_secs(30);
-/// The caller's peers get twice its response time and this. Waiting longer for dead ones would give servers that have
-/// just booted the time to form a majority.
+/// The peers of a caller without a majority get twice its response time and this. Waiting longer for dead ones would
+/// give servers that have just booted the time to form a majority.
 const PEER_GRACE: Duration = Duration::from_millis(200);
 
 static CALLERS: Mutex<Vec<Caller>> = Mutex::new(Vec::new());
@@ -87,12 +87,16 @@ async fn examine(cluster: &Cluster, order: &Order, caller: &Peer, incarnation: u
     let begin = Instant::now();
     let first = survey::unconfirmed(&cluster.peers, caller.address.parse().ok()?).await?;
     let server = first.server.clone();
-    let limit = 2 * begin.elapsed() + PEER_GRACE;
+    let limit = peer_timeout(first.is_active, begin.elapsed());
     let mut others = first.voters.clone();
     others.retain(|it| it.id != server.id && it.name != cluster.name);
     let request = |address: SocketAddr| tokio::time::timeout(limit, survey::unconfirmed(&cluster.peers, address));
     let requests: Vec<_> = survey::addresses(&others).into_iter().map(request).collect();
     let mut peers: Vec<Lineage> = join_all(requests).await.into_iter().flatten().flatten().collect();
+    if first.is_active {
+        // The majority has kept serving while a silent peer was awaited.
+        peers.push(survey::unconfirmed(&cluster.peers, caller.address.parse().ok()?).await?);
+    }
     peers.push(first);
 
     let reset = order.reset.as_ref()?;
@@ -101,6 +105,11 @@ async fn examine(cluster: &Cluster, order: &Order, caller: &Peer, incarnation: u
     let writes: Vec<_> =
         peers.iter().filter(|it| it.incarnation == Some(incarnation)).filter_map(|it| it.last_write).collect();
     Some(Caller { server, is_challenger: has_later_write(&writes, reset.known_write, age), examined: Instant::now() })
+}
+
+/// A member of a running majority may be the only one that knows of a write, so only the request's own timeout applies.
+fn peer_timeout(has_majority: bool, response_time: Duration) -> Duration {
+    if has_majority { Duration::MAX } else { 2 * response_time + PEER_GRACE }
 }
 
 /// If no clock can order a write and the reset, the write counts unless the reset server has it.
@@ -112,6 +121,12 @@ fn has_later_write(writes: &[LastWrite], known_revision: u64, reset_age: Option<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_quick_caller_does_not_shorten_the_wait_for_a_running_majority() {
+        assert_eq!(peer_timeout(true, Duration::from_millis(5)), Duration::MAX);
+        assert_eq!(peer_timeout(false, Duration::from_millis(5)), Duration::from_millis(210));
+    }
 
     #[test]
     fn the_newest_write_is_dated_by_the_server_that_accepted_it() {

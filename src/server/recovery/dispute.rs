@@ -137,7 +137,7 @@ pub(crate) async fn keep_majority(admin: &Admin) -> Result<(), Status> {
     let dispute = Dispute::of(cluster).ok_or_else(undisputed)?;
     let mut addresses = survey::addresses(&dispute.servers);
     addresses.extend(super::rivals::absent(&Lineage::of(cluster), &admin.settings).await);
-    let peers = survey::collect(&cluster.peers, &addresses).await;
+    let peers = survey::collect_with_slack(&cluster.peers, &addresses).await;
     let Some(action) = peers.iter().find_map(|peer| return_to(cluster, peer)) else {
         return Err(Status::unavailable(
             "the former servers confirm no majority, so nothing was changed: start them, or pass their new addresses to \
@@ -189,7 +189,7 @@ pub(crate) async fn run(admin: Admin) {
 
 async fn open_if_challenged(cluster: &Cluster) -> Result<(), Status> {
     let Some(Dispute { servers, is_open: false }) = Dispute::of(cluster) else { return Ok(()) };
-    let peers = survey::collect(&cluster.peers, &survey::addresses(&servers)).await;
+    let peers = survey::collect_with_slack(&cluster.peers, &survey::addresses(&servers)).await;
     let Some(peer) = peers.into_iter().find(|peer| return_to(cluster, peer).is_some()) else { return Ok(()) };
     let own = Lineage::of(cluster);
     let mut servers = peer.voters;
@@ -209,7 +209,7 @@ async fn decided_elsewhere(cluster: &Cluster) -> Option<RestartAction> {
     let own = Lineage::of(cluster);
     let mut servers = [&own.voters[..], &opponents[..]].concat();
     servers.retain(|it| it.id != own.server.id);
-    let peers = survey::collect(&cluster.peers, &survey::addresses(&servers)).await;
+    let peers = survey::collect_with_slack(&cluster.peers, &survey::addresses(&servers)).await;
     peers.iter().find_map(|peer| {
         let was_voter = |it: &Member| it.name == peer.server.name && it.id != peer.server.id;
         if own.voters.iter().any(was_voter) {

@@ -23,7 +23,10 @@ use crate::{peering, settings};
 /// Where servers request each other's [`Lineage`].
 pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/lineage";
 /// With this query the response does not wait for a leader. Earlier versions ignore it.
-pub(crate) const UNCONFIRMED: &str = "unconfirmed";
+const UNCONFIRMED: &str = "unconfirmed";
+/// With this query the caller waits up to [`MAX_SLACK`] longer for a slow majority. Earlier versions ignore it.
+const WITH_SLACK: &str = "slack";
+const MAX_SLACK: Duration = Duration::from_secs(20);
 /// Servers of earlier releases wait 3 s for the response.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 /// For this many seconds, the same snapshot on another server is taken for a repetition.
@@ -76,9 +79,8 @@ impl Lineage {
     }
 
     /// For another server. One that has just started assumes a majority, and must not pass for a running cluster.
-    pub async fn confirmed(cluster: &Cluster) -> Lineage {
-        let is_confirmed =
-            matches!(tokio::time::timeout(CONFIRM_TIMEOUT, cluster.node.read_barrier()).await, Ok(Ok(_)));
+    pub async fn confirmed(cluster: &Cluster, timeout: Duration) -> Lineage {
+        let is_confirmed = matches!(tokio::time::timeout(timeout, cluster.node.read_barrier()).await, Ok(Ok(_)));
         let lineage = Lineage::of(cluster);
         Lineage { is_active: lineage.is_active && is_confirmed, ..lineage }
     }
@@ -93,20 +95,38 @@ impl Lineage {
     }
 }
 
+/// How long a request with this query waits for the majority, if at all.
+pub(crate) fn confirm_timeout(query: Option<&str>, slack: Duration) -> Option<Duration> {
+    match query {
+        Some(UNCONFIRMED) => None,
+        Some(WITH_SLACK) => Some(CONFIRM_TIMEOUT + slack.min(MAX_SLACK)),
+        _ => Some(CONFIRM_TIMEOUT),
+    }
+}
+
 /// The responses of the servers at these addresses.
 pub(crate) async fn collect(peers: &Peers, addresses: &[SocketAddr]) -> Vec<Lineage> {
-    let requests = addresses.iter().map(|address| Box::pin(request(peers, *address, PEER_PATH)));
+    request_all(peers, addresses, PEER_PATH, Duration::ZERO).await
+}
+
+/// As [`collect`], for a decision that must not mistake a slow majority for none.
+pub(super) async fn collect_with_slack(peers: &Peers, addresses: &[SocketAddr]) -> Vec<Lineage> {
+    request_all(peers, addresses, &format!("{PEER_PATH}?{WITH_SLACK}"), MAX_SLACK).await
+}
+
+async fn request_all(peers: &Peers, addresses: &[SocketAddr], target: &str, wait: Duration) -> Vec<Lineage> {
+    let requests = addresses.iter().map(|address| Box::pin(request(peers, *address, target, wait)));
     futures::future::join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// The response of one server, whose `is_active` may be outdated.
 pub(super) async fn unconfirmed(peers: &Peers, address: SocketAddr) -> Option<Lineage> {
-    Box::pin(request(peers, address, &format!("{PEER_PATH}?{UNCONFIRMED}"))).await
+    Box::pin(request(peers, address, &format!("{PEER_PATH}?{UNCONFIRMED}"), Duration::ZERO)).await
 }
 
-async fn request(peers: &Peers, address: SocketAddr, target: &str) -> Option<Lineage> {
+async fn request(peers: &Peers, address: SocketAddr, target: &str, wait: Duration) -> Option<Lineage> {
     let get = |path: &str| Request::get(path).header("host", "kubernetes").body(Full::default()).ok();
-    let response = peers.request_any(address, get(target)?).await.ok()?;
+    let response = peers.request_any_waiting(wait, address, get(target)?).await.ok()?;
     if response.status() != StatusCode::NOT_FOUND {
         return serde_json::from_slice(response.body()).ok();
     }
@@ -187,4 +207,18 @@ pub async fn majority_without(data_dir: &Path) -> Option<LostMajority> {
     let runs = |id: &str| all.as_ref().is_none_or(|all| all.iter().any(|peer| peer.server.id == id));
     let running = voters.iter().filter(|voter| voter.id != own && runs(&voter.id)).count();
     (voters.len() > 1 && running * 2 <= voters.len()).then_some(LostMajority { server, voters: voters.len(), running })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_majority_gets_as_much_time_as_the_caller_waits() {
+        let slack = Duration::from_secs(4);
+        assert_eq!(confirm_timeout(Some(UNCONFIRMED), slack), None);
+        assert_eq!(confirm_timeout(None, slack), Some(CONFIRM_TIMEOUT));
+        assert_eq!(confirm_timeout(Some(WITH_SLACK), slack), Some(CONFIRM_TIMEOUT + slack));
+        assert_eq!(confirm_timeout(Some(WITH_SLACK), 2 * MAX_SLACK), Some(CONFIRM_TIMEOUT + MAX_SLACK));
+    }
 }
