@@ -56,14 +56,16 @@ async fn must_follow(cluster: Cluster, caller: Peer, incarnation: u64) -> bool {
         // A server that is still joining does not know yet whether it follows a reset or a restore.
         return cluster.own_state().is_some_and(|own| !own.learner);
     };
-    let Some(reset) = &order.reset else { return true };
-    // This server has left a rival of the reset, and the rest of that cluster must come along.
-    let is_former_rival = reset.replaced != Some(incarnation) && !order.is_own(&cluster);
-    if is_former_rival || dispute::is_reset_kept(&cluster) {
+    if order.reset.is_none() {
         return true;
     }
     if dispute::is_open(&cluster) {
         return false;
+    }
+    // This server has left a rival of the reset, and the rest of that cluster must come along.
+    let is_former_rival = order.reset_of(incarnation).is_none() && !order.is_own(&cluster);
+    if is_former_rival || dispute::is_reset_kept(&cluster) {
+        return true;
     }
     let id = coracle_raft::id_text::to_text(caller.id);
     let is_fresh = |it: &&Caller| it.server.id == id && it.examined.elapsed() < VERDICT_LIFETIME;
@@ -99,9 +101,10 @@ async fn examine(cluster: &Cluster, order: &Order, caller: &Peer, incarnation: u
     }
     peers.push(first);
 
-    let reset = order.reset.as_ref()?;
+    let latest = order.reset.as_ref()?;
+    let reset = order.reset_of(incarnation).unwrap_or(latest);
     let first_hand = peers.iter().filter(|it| it.incarnation == order.incarnation).find_map(|it| it.reset_age);
-    let age = first_hand.or_else(|| reset.moment.age());
+    let age = first_hand.filter(|_| reset == latest).or_else(|| reset.moment.age());
     let writes: Vec<_> =
         peers.iter().filter(|it| it.incarnation == Some(incarnation)).filter_map(|it| it.last_write).collect();
     Some(Caller { server, is_challenger: has_later_write(&writes, reset.known_write, age), examined: Instant::now() })

@@ -37,8 +37,12 @@ struct Record {
 
 impl Record {
     fn read(cluster: &Cluster, key: &str) -> Option<Record> {
+        Record::of_incarnation(cluster, key, cluster.node.cluster())
+    }
+
+    fn of_incarnation(cluster: &Cluster, key: &str, incarnation: Option<u64>) -> Option<Record> {
         let row = cluster.node.store().get(key.as_bytes()).ok()??;
-        serde_json::from_slice::<Record>(&row.value).ok().filter(|it| it.incarnation == cluster.node.cluster())
+        serde_json::from_slice::<Record>(&row.value).ok().filter(|it| it.incarnation == incarnation)
     }
 
     async fn write(cluster: &Cluster, key: &'static str, servers: Vec<Member>) -> Result<(), Status> {
@@ -95,6 +99,10 @@ pub(crate) fn is_open(cluster: &Cluster) -> bool {
 
 pub(super) fn is_reset_kept(cluster: &Cluster) -> bool {
     Record::read(cluster, KEPT).is_some()
+}
+
+pub(super) fn was_reset_kept(cluster: &Cluster, incarnation: Option<u64>) -> bool {
+    Record::of_incarnation(cluster, KEPT, incarnation).is_some()
 }
 
 /// Refuses a change while the dispute is open.

@@ -12,12 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use super::memo::{Memo, Pending};
 use super::moment::Moment;
-use super::{client_writes, drill};
+use super::{client_writes, dispute, drill};
 use crate::cluster::{Cluster, Member, REMOVED, remembered};
 use crate::settings;
 
 const KEY: &str = "/coracle/recovery";
 const MAX_FORMER: usize = 16;
+const MAX_EARLIER_RESETS: usize = 16;
 /// Orders within this many seconds are one administrator going from server to server.
 const SAME_SESSION: u64 = 60 * 60;
 
@@ -45,6 +46,9 @@ pub(crate) struct Order {
     pub revision: u64,
     /// `None` for a restore, and for a reset by an earlier version.
     pub reset: Option<Reset>,
+    /// The resets that led up to this one, newest first. The servers that they left behind may still be running.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub earlier_resets: Vec<Reset>,
 }
 
 /// What separates the writes before a reset from those after it.
@@ -66,10 +70,26 @@ pub(crate) fn fingerprint(head: &SnapshotHead) -> String {
 impl Order {
     /// The order of the current incarnation, without the servers that were removed.
     pub fn current(cluster: &Cluster) -> Option<Order> {
-        let row = cluster.node.store().get(KEY.as_bytes()).ok()??;
-        let mut order: Order = serde_json::from_slice(&row.value).ok()?;
+        let mut order = Order::stored(cluster)?;
         order.former.retain(|it| from_text(&it.id).is_some_and(|id| matches!(cluster.is_removed(id), Ok(false))));
         (order.incarnation == cluster.node.cluster()).then_some(order)
+    }
+
+    fn stored(cluster: &Cluster) -> Option<Order> {
+        serde_json::from_slice(&cluster.node.store().get(KEY.as_bytes()).ok()??.value).ok()
+    }
+
+    /// The reset that left the servers of this incarnation behind.
+    pub fn reset_of(&self, incarnation: u64) -> Option<&Reset> {
+        self.reset.iter().chain(&self.earlier_resets).find(|reset| reset.replaced == Some(incarnation))
+    }
+
+    /// A restore inherits nothing, because it prevails over all writes.
+    fn inherit_resets(&mut self, previous: &Order) {
+        if self.reset.is_some() {
+            self.earlier_resets.extend(previous.reset.iter().chain(&previous.earlier_resets).cloned());
+            self.earlier_resets.truncate(MAX_EARLIER_RESETS);
+        }
     }
 
     /// Stores the record in one transaction with `also`.
@@ -142,7 +162,7 @@ pub(crate) fn prepare(data_dir: &Path, snapshot: Option<&SnapshotHead>, is_drill
             }
         }
         let is_superseded = |id: &String| memo.is_successor && present.iter().all(|member| member.id != *id);
-        let order = Order {
+        let mut order = Order {
             given: coracle_apimachinery::clock::timestamp().as_second(),
             snapshot: snapshot.map(fingerprint),
             reset: snapshot.is_none().then(|| Reset { moment: Moment::now(), replaced: incarnation, known_write: 0 }),
@@ -151,6 +171,9 @@ pub(crate) fn prepare(data_dir: &Path, snapshot: Option<&SnapshotHead>, is_drill
             superseded: memo.former.iter().map(|member| member.id.clone()).filter(is_superseded).collect(),
             ..Order::default()
         };
+        if let Some(earlier) = &memo.pending {
+            order.inherit_resets(&earlier.order);
+        }
         let replaced = memo.pending.as_ref().map_or(incarnation, |earlier| earlier.replaced);
         memo.pending = Some(Pending { replaced, is_drill, order });
     })?)
@@ -164,8 +187,14 @@ pub(crate) async fn publish(cluster: &Cluster, data_dir: &Path) -> anyhow::Resul
         let server = Some(Member::new(node.id(), &cluster.name, &cluster.address.to_string()));
         let mut order =
             Order { incarnation: node.cluster(), server, revision: node.store().revision(), ..pending.order };
-        if let Some(reset) = &mut order.reset {
+        for reset in order.reset.iter_mut().chain(&mut order.earlier_resets) {
             reset.known_write = client_writes::last(node).map_or(0, |write| write.revision);
+        }
+        if let Some(previous) = Order::stored(cluster)
+            && previous.incarnation == pending.replaced
+            && !dispute::was_reset_kept(cluster, previous.incarnation)
+        {
+            order.inherit_resets(&previous);
         }
         let record = |id: &String| Op::Put { key: format!("{REMOVED}{id}").into(), value: "{}".into(), lease: 0 };
         let mut also: Vec<Op> = removed.iter().filter(|id| **id != to_text(node.id())).map(record).collect();
@@ -187,6 +216,24 @@ mod tests {
         let snapshot = (!snapshot.is_empty()).then(|| snapshot.to_owned());
         let (server, former) = (Some(member(n)), (1..=3).map(member).collect());
         Order { incarnation: Some(n), server, given, snapshot, former, opened, ..Order::default() }
+    }
+
+    #[test]
+    fn each_incarnation_is_judged_by_the_reset_that_left_it_behind() {
+        let repeat = |previous: Order, n: u64| {
+            let reset = Reset { moment: Moment::default(), replaced: Some(n), known_write: 10 * n };
+            let mut next = Order { reset: Some(reset), ..Order::default() };
+            next.inherit_resets(&previous);
+            next
+        };
+        let third = (1..=3).fold(Order::default(), repeat);
+        let known = [1, 2, 3, 4].map(|n| third.reset_of(n).map(|reset| reset.known_write));
+        assert_eq!(known, [Some(10), Some(20), Some(30), None]);
+
+        let mut restore = order(1, "a", 0, None);
+        restore.inherit_resets(&third);
+        assert_eq!(restore.reset_of(1), None);
+        assert_eq!((4..40).fold(third, repeat).earlier_resets.len(), MAX_EARLIER_RESETS);
     }
 
     #[test]
