@@ -61,7 +61,7 @@
 //! | token uses | the last-used label of token Secrets | with the listener | with `shutdown` |
 //! | settings | nothing | once the API is ready | with `shutdown`, or by restarting the server |
 //! | recovery | `server/recovery.json` | with the listener | with `shutdown` |
-//! | dispute | the record of a disputed reset | with the listener | once no reset can be disputed, or by restarting the server |
+//! | dispute | the record of a disputed reset | with the listener | if there is no reset or it was kept, or by restarting the server |
 //! | client writes | the record of the last one | with the listener | with `shutdown` |
 //! | peering | nothing | with the listener | with `shutdown` |
 //! | state hash | nothing | with the listener | with `shutdown`, or by restarting the server |

@@ -24,6 +24,8 @@ use crate::cluster::{Cluster, Member};
 const OPENED: &str = "/coracle/reset/disputed";
 const KEPT: &str = "/coracle/reset/kept";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Applies once every former server is back or removed. A challenger ends the wait.
+const SETTLED_INTERVAL: Duration = Duration::from_secs(60);
 /// Why the API is closed.
 pub(crate) const REFUSAL: &str =
     "this server follows a reset, but a majority of the former servers accepted later writes; see `coracle status`";
@@ -191,8 +193,13 @@ pub(crate) async fn run(admin: Admin) {
             admin.restart.send_replace(Some(action));
             return;
         }
-        let _ = tokio::time::timeout(POLL_INTERVAL, challengers::FOUND.notified()).await;
+        let interval = if is_settled(&Lineage::of(cluster)) { SETTLED_INTERVAL } else { POLL_INTERVAL };
+        let _ = tokio::time::timeout(interval, challengers::FOUND.notified()).await;
     }
+}
+
+fn is_settled(own: &Lineage) -> bool {
+    own.is_active && own.dispute.is_none() && super::stragglers::missing(own).is_empty()
 }
 
 async fn open_if_challenged(cluster: &Cluster) -> Result<(), Status> {
