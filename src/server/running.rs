@@ -277,7 +277,9 @@ impl Running {
             }
             housekeeping::start(term, &api, &node);
             metrics_services::start(term, &own, &node, has_metrics_ports);
-            manifests::start(term, &api, &data_dir, &disabled_manifests, &findings);
+            let writer = node.clone();
+            let on_change = move || client_writes::note_accepted(&writer);
+            manifests::start(term, &api, &data_dir, &disabled_manifests, &findings, on_change);
             if let Some(helm) = &helm {
                 coracle_helm::start(term, helm.clone());
             }

@@ -38,6 +38,7 @@ use super::protocol::{ServerRequest, ServerResponse};
 use super::{holders, short_token};
 use crate::cluster::Cluster;
 use crate::cluster_settings::{self, change};
+use crate::recovery::client_writes;
 use crate::revocation;
 use crate::rotation::missed;
 
@@ -231,7 +232,7 @@ impl JoinHandler {
         }
         check_name("name", &peer.name)?;
         if let Some(secret) = &request.node_secret {
-            revocation::admit_node(&self.cluster, &self.newest_keys().await?, &peer.name, secret, Proof::Token).await?;
+            self.admit_node(&self.newest_keys().await?, &peer.name, secret, Proof::Token).await?;
         }
         self.cluster.admit(peer.clone()).await?;
         let mut members = self.cluster.members();
@@ -264,7 +265,7 @@ impl JoinHandler {
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
         let newest = self.newest_keys().await?;
-        revocation::admit_node(&self.cluster, &newest, &request.node_name, &request.node_secret, proof).await?;
+        self.admit_node(&newest, &request.node_name, &request.node_secret, proof).await?;
         node_claims::record_generation(&self.cluster.node, &request.node_name, keys.generation).await?;
         let marker = newest.revocations.marker(&asked.common_name);
         let certificate =
@@ -279,6 +280,19 @@ impl JoinHandler {
             settings: self.node_settings(&keys)?,
             servers: servers.map(|member| member.address).collect(),
         })
+    }
+
+    /// Only a new claim counts as a client's write, since known machines repeat their join unattended.
+    async fn admit_node(&self, keys: &ClusterKeys, name: &str, secret: &str, proof: Proof) -> Result<(), Status> {
+        let node = &self.cluster.node;
+        let key = format!("{}{name}", node_claims::PREFIX);
+        let claim_revision = || node.store().get(key.as_bytes()).ok().flatten().map(|row| row.mod_revision);
+        let before = claim_revision();
+        revocation::admit_node(&self.cluster, keys, name, secret, proof).await?;
+        if proof == Proof::Token && claim_revision() != before {
+            client_writes::note_accepted(node);
+        }
+        Ok(())
     }
 
     fn node_settings(&self, keys: &ClusterKeys) -> Result<ClusterSettings, Status> {

@@ -61,6 +61,11 @@ fn stored(node: &Node) -> Option<Note> {
     serde_json::from_slice(&node.store().get(KEY.as_bytes()).ok()??.value).ok()
 }
 
+/// Notes a change that this server has just made for a user.
+pub(crate) fn note_accepted(node: &Node) {
+    ACCEPTED.send_replace(Some(Note { server: node.id(), revision: node.store().revision(), moment: Moment::now() }));
+}
+
 /// Serves a request from the network. Those of the built-in controllers do not pass here.
 pub(crate) fn serve(
     api: &ApiServer,
@@ -75,9 +80,8 @@ pub(crate) fn serve(
     let response = api.clone().call(request);
     Box::pin(async move {
         let response = response.await;
-        let revision = node.store().revision();
-        if revision > before && response.as_ref().is_ok_and(|response| response.status().is_success()) {
-            ACCEPTED.send_replace(Some(Note { server: node.id(), revision, moment: Moment::now() }));
+        if node.store().revision() > before && response.as_ref().is_ok_and(|response| response.status().is_success()) {
+            note_accepted(&node);
         }
         response
     })
@@ -90,7 +94,15 @@ fn is_client_write(request: &Request<Body>) -> bool {
     }
     let path = request.uri().path();
     if let Some(command) = path.strip_prefix(crate::admin::PREFIX) {
-        let changes = ["certificates/rotation", "kubeconfigs", "members", "nodes", "secrets-encrypt", "tokens"];
+        let changes = [
+            "certificates/rotation",
+            "kubeconfigs",
+            "members",
+            "nodes",
+            "secrets-encrypt",
+            "tokens",
+            "upgrade/finalize",
+        ];
         return changes.iter().any(|prefix| command.starts_with(prefix));
     }
     let query = Query::parse(request.uri().query());
@@ -153,6 +165,7 @@ mod tests {
             ("PATCH", "/apis/apps/v1/namespaces/a/deployments/b/scale", true),
             ("POST", "/apis/example.com/v1/events", true),
             ("POST", "/coracle/v1/kubeconfigs/revoke", true),
+            ("POST", "/coracle/v1/upgrade/finalize", true),
             ("POST", "/coracle/v1/snapshots/save", false),
             ("GET", "/api/v1/namespaces/a/secrets", false),
             ("POST", "/api/v1/namespaces/a/secrets?dryRun=All", false),

@@ -13,7 +13,7 @@ mod pruning;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -52,8 +52,16 @@ pub fn folder(data_dir: &Path) -> PathBuf {
     data_dir.join("server/manifests")
 }
 
-/// Applies the files for a term of leadership. The `disabled` ones count as empty.
-pub fn start(term: &Term, api: &ApiServer, data_dir: &Path, disabled: &[String], findings: &Findings) {
+/// Applies the files for a term of leadership. The `disabled` ones count as empty. `on_change` is called when a file
+/// that was added or edited during the term has changed an object.
+pub fn start(
+    term: &Term,
+    api: &ApiServer,
+    data_dir: &Path,
+    disabled: &[String],
+    findings: &Findings,
+    on_change: impl Fn() + Clone + Send + Sync + 'static,
+) {
     let (api, folder, findings) = (api.clone(), folder(data_dir), findings.clone());
     if let Err(error) = std::fs::create_dir_all(&folder) {
         tracing::warn!(%error, folder = %folder.display(), "failed to create the manifests directory");
@@ -63,6 +71,7 @@ pub fn start(term: &Term, api: &ApiServer, data_dir: &Path, disabled: &[String],
         // A new leader applies everything once: its files are the ones that count now.
         let mut manifests = Manifests::new(&api, findings.clone());
         manifests.disabled.clone_from(&disabled);
+        manifests.on_change = Box::new(on_change.clone());
         let folder = folder.clone();
         async move {
             loop {
@@ -95,6 +104,10 @@ struct Manifests {
     absences: BTreeMap<PathBuf, Absences>,
     /// Folders, and files with or without their extension.
     disabled: Vec<PathBuf>,
+    is_first_step: bool,
+    /// The files that were added or edited after the first step. The others are applied without anyone asking for it.
+    edited: BTreeSet<PathBuf>,
+    on_change: Box<dyn Fn() + Send + Sync>,
 }
 
 /// The findings end with the term: the next leader has files of its own.
@@ -123,6 +136,9 @@ impl Manifests {
             files: BTreeMap::new(),
             absences: BTreeMap::new(),
             disabled: Vec::new(),
+            is_first_step: true,
+            edited: BTreeSet::new(),
+            on_change: Box::new(|| ()),
         }
     }
 
@@ -136,6 +152,7 @@ impl Manifests {
         let gone: Vec<PathBuf> = self.files.keys().filter(|path| !files.contains_key(*path)).cloned().collect();
         for path in gone {
             self.files.remove(&path);
+            self.edited.remove(&path);
             self.findings.set_for(Code::ManifestFailed, path.display(), None);
             let absences = self.absences.remove(&path).unwrap_or_default();
             if !absences.is_empty() {
@@ -154,12 +171,16 @@ impl Manifests {
                 let problem = format!("it would share the record {name} with {}; rename it", owner.display());
                 source = Err(text::Error::new(problem));
             }
+            if !self.is_first_step && self.files.get(&path).is_none_or(|known| known.source != source) {
+                self.edited.insert(path.clone());
+            }
             if self.is_due(&path, &source, read_at) {
                 let mut ignored = Vec::new();
                 let applied = self.apply(&name, &path, &source, &mut ignored).await;
                 changed.push((name, path, source, applied, ignored));
             }
         }
+        self.is_first_step = false;
         // After all were applied: an object may have moved from one file to another.
         for (name, path, source, applied, ignored) in changed {
             let result = match applied {
@@ -213,7 +234,7 @@ impl Manifests {
                 failed => failed,
             };
             let error = match place {
-                Ok(place) => match objects::apply(&self.client, &place.path(), &object).await {
+                Ok(place) => match self.apply_object(path, &place.path(), &object).await {
                     Ok(()) => continue,
                     Err(error) => format!("{place}: {}", plain_words(&error.to_string())),
                 },
@@ -223,6 +244,23 @@ impl Manifests {
         }
         anyhow::ensure!(errors.is_empty(), "{}", errors.join("; "));
         Ok(refs)
+    }
+
+    async fn apply_object(&self, file: &Path, path: &str, object: &Value) -> anyhow::Result<()> {
+        if !self.edited.contains(file) {
+            return objects::apply(&self.client, path, object).await;
+        }
+        let before = self.version(path).await;
+        objects::apply(&self.client, path, object).await?;
+        if before.is_none() || self.version(path).await != before {
+            (self.on_change)();
+        }
+        Ok(())
+    }
+
+    async fn version(&self, path: &str) -> Option<Value> {
+        let object = objects::get(&self.client, path).await.ok()??;
+        Some(object["metadata"]["resourceVersion"].clone())
     }
 
     /// As k3s. In an upgraded cluster that would create objects that were refused so far.
@@ -272,6 +310,9 @@ impl Manifests {
         for (object, reason) in &expired {
             tracing::info!(%object, ?reason, manifest = name, "deleting objects that were removed from the manifest");
             objects::delete(&self.client, &object.path()).await?;
+            if self.edited.contains(path) {
+                (self.on_change)();
+            }
         }
         for (object, _) in &expired {
             absences.remove(object);

@@ -77,6 +77,24 @@ async fn files_are_applied_however_they_were_saved_and_named() {
 }
 
 #[tokio::test]
+async fn only_an_edit_that_changes_objects_is_reported() {
+    let mut folder = Folder::new().await;
+    let (sender, changes) = std::sync::mpsc::channel();
+    folder.manifests.on_change = Box::new(move || sender.send(()).unwrap());
+    for (what, file, content, expected) in [
+        ("the start of a term", "a.yaml", map("a"), 0),
+        ("a comment", "a.yaml", format!("# comment\n{}", map("a")), 0),
+        ("a new value", "a.yaml", map("a").replace("one", "two"), 1),
+        ("a new file", "b.yaml", format!("{}---\n{}", map("b"), map("c")), 2),
+        ("a removed object", "b.yaml", map("b"), 1),
+    ] {
+        folder.write(file, content);
+        assert_eq!(folder.stay(2 * pruning::DELAY.as_secs()).await, [""; 0], "{what}");
+        assert_eq!(changes.try_iter().count(), expected, "{what}");
+    }
+}
+
+#[tokio::test]
 async fn a_failure_is_a_finding_until_the_file_is_mended_or_removed() {
     let mut folder = Folder::new().await;
     folder.write("a.yaml", "apiVersion: v1\nmetadata: {name: unclosed\n");
