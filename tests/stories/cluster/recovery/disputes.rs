@@ -45,6 +45,7 @@ pub(super) fn keep(cluster: &Cluster, server: usize, side: &str) {
 #[test]
 fn a_deletion_by_the_majority_outlasts_an_isolated_reset_and_restarts() {
     let mut cluster = Cluster::of(3, 0, &[NO_AGENT]);
+    write(&cluster, 2, "before");
     write(&cluster, 2, "deleted");
     cluster.part(&[0, 1], &[2]);
     reset(&mut cluster, 2);
@@ -73,21 +74,43 @@ fn a_deletion_by_the_majority_outlasts_an_isolated_reset_and_restarts() {
 
     cluster.switch.heal();
     keep(&cluster, 2, "majority");
-    agree(&cluster, &[0, 1, 2], &[]);
+    agree(&cluster, &[0, 1, 2], &["before"]);
     listed(&cluster, 2, "before-rejoin");
 }
 
 #[test]
-#[ignore = "slow: waits for the reset to find no peer"]
 fn a_reset_prevails_over_earlier_writes_and_later_leases() {
     let mut cluster = Cluster::of(3, 0, &[NO_AGENT]);
+    write(&cluster, 2, "before");
     cluster.part(&[0, 1], &[2]);
     write(&cluster, 0, "earlier");
     reset(&mut cluster, 2);
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     assert_eq!(cluster.call(0, Method::POST, leases, Some(&json!({"metadata": {"name": "a"}}))).unwrap().0, 201);
     cluster.switch.heal();
-    agree(&cluster, &[0, 1, 2], &[]);
+    agree(&cluster, &[0, 1, 2], &["before"]);
+}
+
+#[test]
+#[ignore = "slow: several restarts"]
+fn a_repeated_reset_is_disputed_and_its_state_can_be_restored() {
+    let mut cluster = Cluster::of(5, 0, &[NO_AGENT]);
+    cluster.part(&[0, 1, 4], &[2, 3]);
+    reset(&mut cluster, 2);
+    // Only a server with other members can be reset again.
+    agree(&cluster, &[2, 3], &[]);
+    write(&cluster, 0, "between");
+    reset(&mut cluster, 2);
+    write(&cluster, 2, "on-the-reset");
+    agree(&cluster, &[2, 3], &["on-the-reset"]);
+    cluster.switch.heal();
+    stops_serving(&cluster, 2);
+    keep(&cluster, 2, "majority");
+    agree(&cluster, &[0, 1, 2, 3, 4], &["between"]);
+
+    let saved = listed(&cluster, 2, "before-rejoin");
+    cluster.hosts[2].coracle(&["snapshot", "restore", &saved]).unwrap();
+    agree(&cluster, &[0, 1, 2, 3, 4], &["on-the-reset"]);
 }
 
 #[test]
@@ -133,6 +156,8 @@ fn the_followers_of_a_disputed_reset_return_to_a_majority_with_a_witness() {
 #[ignore = "slow: several restarts"]
 fn a_restore_on_either_side_ends_a_disputed_reset() {
     let mut cluster = Cluster::of(3, 0, &[NO_AGENT]);
+    write(&cluster, 2, "before");
+    agree(&cluster, &[0, 1, 2], &["before"]);
     for restored in [0, 2] {
         let file = super::save(&cluster, restored);
         cluster.part(&[0, 1], &[2]);
@@ -141,6 +166,6 @@ fn a_restore_on_either_side_ends_a_disputed_reset() {
         cluster.switch.heal();
         stops_serving(&cluster, 2);
         cluster.hosts[restored].coracle(&["snapshot", "restore", &file]).unwrap();
-        agree(&cluster, &[0, 1, 2], &[]);
+        agree(&cluster, &[0, 1, 2], &["before"]);
     }
 }
