@@ -21,7 +21,7 @@ use super::dial::{DialError, Dialer, Protocol};
 /// How often an idle server is asked whether it lives, and how long it may take to answer.
 const PING: KeepAlive = KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(4) };
 /// How long `/readyz` may take.
-const READY_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A heartbeat without a response after this time may be waiting behind data.
 pub(super) const LATE: Duration = Duration::from_millis(500);
 /// Bytes in flight per stream and per connection.

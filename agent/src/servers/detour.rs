@@ -49,6 +49,7 @@ async fn distant_server(servers: &Servers) -> Option<Channel> {
         if address != own
             && let Ok(channel) = Channel::open(&servers.dialer, &address).await
             && !channel.progress.slack().is_zero()
+            && channel.is_ready().await.unwrap_or(false)
         {
             return Some(channel);
         }

@@ -23,7 +23,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_apimachinery::kubernetes;
 use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, maybe_done};
 use futures::stream::FuturesUnordered;
 use http::{Method, Request, Response};
 use hyper::body::Incoming;
@@ -33,7 +33,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::channel::{Channel, ChannelError, LATE};
+use super::channel::{Channel, ChannelError, LATE, READY_TIMEOUT};
 use super::{Servers, served};
 
 /// How often the server in use is asked whether it is ready.
@@ -186,11 +186,17 @@ impl Pool {
         let outcome = match timeout(LATE, &mut sent).await.ok() {
             Some(outcome) => outcome,
             None => {
-                // The probe opens the connection for later heartbeats. This one is not repeated, since the fence needs their order.
-                if is_heartbeat && heartbeats.is_none() {
+                // The probe finds a dead server, or opens the connection for later heartbeats.
+                // This one is not repeated, since the fence needs their order.
+                if is_heartbeat {
                     self.inner.doubt.notify_one();
                 }
-                sent.await
+                match timeout(limit.saturating_sub(LATE), &mut sent).await.ok() {
+                    Some(outcome) => outcome,
+                    // On a fast link, the data of other requests does not explain the delay.
+                    None if channel.progress.slack().is_zero() => None,
+                    None => sent.await,
+                }
             }
         };
         let server = channel.address.clone();
@@ -291,22 +297,26 @@ impl Pool {
                 () = self.inner.doubt.notified() => {}
                 () = tokio::time::sleep(PROBE_INTERVAL) => {}
             }
-            let probed = Box::pin(channel.probe(&self.inner.servers.dialer)).await;
+            let address = channel.address.clone();
+            let mut spare = Box::pin(maybe_done(self.connect(Some(&address))));
+            let probed = Box::pin(prepare_if_late(channel.probe(&self.inner.servers.dialer), spare.as_mut())).await;
             self.set_accepted(matches!(probed, Ok(true)));
             let why = match probed {
                 Ok(true) => continue,
                 Ok(false) => "it is not ready".to_owned(),
                 Err(error) => explain(&error),
             };
-            match self.connect(Some(&channel.address)).await {
-                Ok((other, true)) => {
+            spare.as_mut().await;
+            let connected = spare.as_mut().take_output().and_then(Result::ok);
+            match connected {
+                Some((other, true)) if !other.is_ended() => {
                     tracing::info!(from = channel.address, to = other.address, why, "switching to another server");
                     self.inner.state.send_replace(State::Connected(other.clone()));
                     channel.close();
                     channel = other;
                 }
-                Ok((other, false)) => other.close(),
-                Err(_) => {}
+                Some((other, _)) => other.close(),
+                None => {}
             }
             // One doubt has been dealt with; a flood of them is one.
             tokio::time::sleep(DIAL_DELAY).await;
@@ -343,6 +353,20 @@ impl Pool {
         let ready = channel.is_ready().await?;
         Ok((channel, ready))
     }
+}
+
+/// Runs `prepare` beside a probe that a slow link prolongs, because the fence does not leave time for one after the other.
+async fn prepare_if_late<T>(probe: impl Future<Output = T>, prepare: impl Future<Output = ()>) -> T {
+    let mut probe = std::pin::pin!(probe);
+    let prepared = async {
+        tokio::time::sleep(READY_TIMEOUT).await;
+        prepare.await;
+    };
+    tokio::select! {
+        outcome = &mut probe => return outcome,
+        () = prepared => {}
+    }
+    probe.await
 }
 
 struct Failure {
@@ -405,6 +429,15 @@ mod tests {
         used.kill();
         assert_eq!(get(&scene.client, false).await.unwrap(), other.address);
         assert_eq!(scene.pool.server().as_deref(), Some(other.address.as_str()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_server_is_dialed_only_during_a_late_probe() {
+        for (time, is_late) in [(READY_TIMEOUT / 2, false), (READY_TIMEOUT * 2, true)] {
+            let mut is_dialed = false;
+            prepare_if_late(tokio::time::sleep(time), async { is_dialed = true }).await;
+            assert_eq!(is_dialed, is_late);
+        }
     }
 
     #[tokio::test]
