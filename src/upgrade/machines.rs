@@ -32,6 +32,8 @@ const PEER_COPY: &str = "/coracle/v1/peer/upgrade/copy";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for a part of a binary. After the last one, the machine verifies and syncs the file.
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
+/// Other streams of an agent's tunnel count as progress too, so a request ends after this multiple of its timeout.
+const MAX_EXTENSION: u32 = 4;
 /// How long one call of [`Machines::copy`] begins further parts.
 const COPY_TIME: Duration = Duration::from_secs(2);
 /// The first part of each call is small, so that the call ends within the deadline of an API request also on a thin link.
@@ -204,7 +206,8 @@ impl Machines {
             None => {
                 let link = self.links.get(&machine.name).ok_or_else(|| unreachable("it is not connected"))?;
                 let response = link.progress().unless_stalled(limit, exchange(&link, post(UPGRADE_PATH, body)?));
-                Ok(response.await.ok_or_else(|| unreachable("the request timed out"))??)
+                let response = link.progress().within(limit * MAX_EXTENSION, response);
+                Ok(response.await.flatten().ok_or_else(|| unreachable("the request timed out"))??)
             }
         };
         let response = response.map_err(unreachable)?;
