@@ -337,11 +337,9 @@ impl ApiServer {
         }
         // What stays open has no limit, and its query may be somebody else's.
         let limit = if class.is_some() { deadline::of(&query)? } else { Duration::MAX };
-        let is_long_running = info.is_long_running();
         let observed = self.observe(&info, &query, begin);
         let admitted = Admitted { identity, info: &info, query: &query, class, limit };
-        let work = pin!(self.serve(&admitted, parts, body, upgrade));
-        let answer = if is_long_running { work.await } else { within(limit, work).await };
+        let answer = self.receive_and_serve(&admitted, parts, body, upgrade).await;
         let response = answer.unwrap_or_else(Status::into_response);
         if let Some(observed) = observed {
             observed.end(response.status());
@@ -357,7 +355,29 @@ impl ApiServer {
         exists.then(|| Observed::begin(info, begin, query.get("dryRun").is_some()))
     }
 
-    /// Receives the body, waits for a seat and does what is asked.
+    /// Receives the body and then serves the request, each within its deadline.
+    async fn receive_and_serve(
+        &self,
+        admitted: &Admitted<'_>,
+        parts: &http::request::Parts,
+        body: Body,
+        upgrade: Option<hyper::upgrade::OnUpgrade>,
+    ) -> Result<Response<Body>, Status> {
+        // Nobody holds a seat while it is waited for the network. Bodies from this process are there already.
+        let declared = listener::declared_length(&parts.headers);
+        let (body, _reserved, left) = match admitted.class {
+            Some(class) if !body.is_end_stream() && parts.extensions.get::<RemoteAddress>().is_some() => {
+                let receive = pin!(self.inner.flow.receive(class, admitted.identity, declared, body));
+                let ((body, reserved), left) = deadline::upload(admitted.limit, receive).await?;
+                (body, Some(reserved), left)
+            }
+            _ => (body, None, admitted.limit),
+        };
+        let work = pin!(self.serve(admitted, parts, body, upgrade));
+        if admitted.info.is_long_running() { work.await } else { within(left, work).await }
+    }
+
+    /// Waits for a seat and does what is asked.
     async fn serve(
         &self,
         admitted: &Admitted<'_>,
@@ -367,15 +387,6 @@ impl ApiServer {
     ) -> Result<Response<Body>, Status> {
         let Admitted { identity, info, query, class, limit } = *admitted;
         let flow = &self.inner.flow;
-        // Nobody holds a seat while it is waited for the network. Bodies from this process are there already.
-        let declared = listener::declared_length(&parts.headers);
-        let (body, _reserved) = match class {
-            Some(class) if !body.is_end_stream() && parts.extensions.get::<RemoteAddress>().is_some() => {
-                let (body, reserved) = flow.receive(class, identity, declared, body).await?;
-                (body, Some(reserved))
-            }
-            _ => (body, None),
-        };
         if !info.is_resource {
             let seat = match self.enter(admitted, Work::ONE).await {
                 Ok(seat) => seat,

@@ -20,7 +20,7 @@ const WAITING_MAX: usize = 64;
 /// A sender has this long, and a second more for so many bytes.
 const GRACE: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND: usize = 128 * 1024;
-/// For a thin link, it earns another second with so many bytes that have arrived. The deadline of the request still applies.
+/// For a thin link, it earns another second with so many bytes that have arrived. `deadline::upload` limits the total.
 const MIN_BYTES_PER_SECOND: usize = 2 * 1024;
 
 /// All bodies on their way.

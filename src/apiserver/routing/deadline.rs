@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// Upstream's `--request-timeout`: what requests get that ask for nothing, and the most that any gets.
 pub const LONGEST: Duration = Duration::from_secs(60);
+/// The largest body needs almost seven minutes at 64 kbit/s.
+const LONGEST_UPLOAD: Duration = Duration::from_secs(600);
 
 /// The time a request has.
 ///
@@ -36,6 +38,21 @@ pub async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Sta
     }
 }
 
+/// Receives a body, and returns it with the rest of `limit`. The upload counts only if the client has shortened the limit.
+///
+/// # Errors
+/// 504 when the time is over.
+pub async fn upload<T>(
+    limit: Duration,
+    receive: impl Future<Output = Result<T, Status>>,
+) -> Result<(T, Duration), Status> {
+    let begin = tokio::time::Instant::now();
+    let is_shortened = limit < LONGEST;
+    let body = within(if is_shortened { limit } else { LONGEST_UPLOAD }, receive).await?;
+    let left = if is_shortened { limit.saturating_sub(begin.elapsed()) } else { limit };
+    Ok((body, left))
+}
+
 /// What a request is answered whose time is over.
 pub fn exceeded() -> Status {
     Status::timeout("request did not complete within the allotted timeout", 0)
@@ -61,6 +78,18 @@ mod tests {
         for bad in ["timeout=30", "timeout=x", "timeout=-1s", "timeout=5y", "timeout=1..2s"] {
             assert_eq!(limit(bad).unwrap_err().code(), 400, "{bad}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_counts_only_towards_a_shortened_limit() {
+        let body = |time: Duration| async move {
+            tokio::time::sleep(time).await;
+            Ok::<_, Status>(())
+        };
+        assert_eq!(upload(LONGEST, body(LONGEST * 7)).await.unwrap().1, LONGEST);
+        assert_eq!(upload(LONGEST, body(LONGEST_UPLOAD * 2)).await.unwrap_err().code(), 504);
+        assert_eq!(upload(LONGEST / 2, body(LONGEST / 4)).await.unwrap().1, LONGEST / 4);
+        assert_eq!(upload(LONGEST / 2, body(LONGEST)).await.unwrap_err().code(), 504);
     }
 
     #[tokio::test(start_paused = true)]

@@ -53,6 +53,8 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(32);
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(100);
+/// How long an idle connection stays open for its last response. The client could otherwise prolong that by sending anything.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_HEAD: usize = 64 * 1024;
 const MAX_STREAMS: u32 = 1000;
 /// What is held of an answer that the client does not read, in bytes.
@@ -315,7 +317,7 @@ impl Connection {
 async fn idle(traffic: &Traffic, progress: &Progress) {
     traffic.ended().await;
     if progress.has_backlog() {
-        progress.clone().stalled(PING.timeout).await;
+        progress.within(DELIVERY_TIMEOUT, progress.clone().stalled(PING.timeout)).await;
         Box::pin(traffic.ended()).await;
     }
 }
