@@ -64,7 +64,7 @@ impl Site {
         let file = self.publisher.dir.path().join("blob");
         std::fs::write(&file, (0..SECRET_BYTES).map(|_| rand::random::<u8>()).collect::<Vec<u8>>()).unwrap();
         self.kubectl(&["create", "secret", "generic", "large", &format!("--from-file={}", file.display())]);
-        let nodes: Vec<&str> = self.cluster.hosts.iter().rev().take(2).map(|host| host.name.as_str()).collect();
+        let nodes = self.nodes_with_pods();
         for node in &nodes {
             self.cluster.apply(0, &pod(node));
         }
@@ -75,6 +75,28 @@ impl Site {
             assert_eq!(self.kubectl(&["logs", node]).matches('x').count(), TRANSFER_BYTES);
         }
         self.report("exec and logs have worked");
+        self.assert_nodes_stayed_ready();
+    }
+
+    fn assert_pods_kept_running(&self) {
+        let wanted = sha256(&self.publisher.dir.path().join("blob"));
+        for node in self.nodes_with_pods() {
+            self.await_ready(&format!("pod/{node}"));
+            self.eventually(&format!("exec works on {node}"), || {
+                let sum = self.cluster.kubectl(0, &["exec", node, "--", "/busybox", "sha256sum", "/secret/blob"])?;
+                if sum.starts_with(&wanted) { Ok(sum) } else { Err(sum) }
+            });
+            let restarts =
+                self.kubectl(&["get", "pod", node, "-o=jsonpath={.status.containerStatuses[0].restartCount}"]);
+            assert_eq!(restarts.trim(), "0", "{node}");
+        }
+    }
+
+    fn nodes_with_pods(&self) -> Vec<&str> {
+        self.cluster.hosts.iter().rev().take(2).map(|host| host.name.as_str()).collect()
+    }
+
+    fn assert_nodes_stayed_ready(&self) {
         assert_eq!(self.kubectl(&["get", "events", "-A", "--field-selector=reason=NodeNotReady", "-o", "name"]), "");
     }
 
@@ -90,7 +112,8 @@ impl Site {
     /// A whole binary would take hours on the thin link, so the release is a long script that executes it.
     fn save_and_upgrade(&self) {
         let first = &self.cluster.hosts[0];
-        first.coracle(&["snapshot", "save"]).unwrap();
+        let saved = first.coracle(&["snapshot", "save"]).unwrap();
+        first.coracle(&["snapshot", "verify", saved.split_whitespace().next().unwrap()]).unwrap();
         let release = self.publisher.flawed("0.2.0", &format!("exec \"$real\" \"$@\"\n{}", "#".repeat(TRANSFER_BYTES)));
         self.eventually("the upgrade can begin", || upgrade(first, &[&release, "--dry-run"]));
         println!("{}", upgrade(first, &[&release]).unwrap());
@@ -100,7 +123,9 @@ impl Site {
                 let installed = sha256(host.program.as_ref().unwrap());
                 if installed == wanted { Ok(installed) } else { Err(installed) }
             });
+            self.await_ready(&format!("node/{}", host.name));
         }
+        self.assert_pods_kept_running();
     }
 }
 
@@ -131,6 +156,8 @@ fn a_server_and_an_agent_work_behind_thin_links() {
     site.status_names(&["the link to server s3 has a round trip", "the link to node a1 has a round trip"]);
     site.eventually("status finds no problem", || site.cluster.hosts[0].coracle(&["status"]));
     site.save_and_upgrade();
+    // This does not hold on slow disks, where a server's restart can exceed its node's grace period.
+    site.assert_nodes_stayed_ready();
 }
 
 #[test]
