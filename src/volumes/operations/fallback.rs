@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Node;
+
 use crate::cluster::Failure;
 use crate::refusal::Refusal;
 
@@ -48,11 +50,22 @@ impl Evidence {
     }
 }
 
+/// Whether `own` existed when the `silent` node last reported, which was before the snapshot.
+pub(crate) fn have_coexisted(own: &Node, silent: &Node) -> bool {
+    let Some(created) = &own.metadata.creation_timestamp else { return false };
+    let conditions = silent.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions
+        .filter(|it| it.type_ == "Ready")
+        .filter_map(|it| it.last_heartbeat_time.as_ref())
+        .any(|time| created.0 <= time.0)
+}
+
 /// `None` leaves the volume to the administrator. On a new machine, the network, the image or the share may not be there yet.
 pub(crate) fn retry_delay(failure: &Failure, downloads: usize, elapsed: Duration) -> Option<Duration> {
     match failure {
         Failure::Refused(Refusal::NodeSilent { .. }) => Some(SILENCE_INTERVAL),
         Failure::NoBackup(_) | Failure::Refused(Refusal::BackupDamaged { .. } | Refusal::PathMissing { .. }) => None,
+        Failure::Refused(Refusal::LeftBehind { .. } | Refusal::DeletedSince { .. }) => None,
         _ if elapsed >= RETRY_TIMEOUT => None,
         _ => RETRY_DELAYS.get(downloads).copied(),
     }
@@ -61,6 +74,18 @@ pub(crate) fn retry_delay(failure: &Failure, downloads: usize, elapsed: Duration
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_machine_with_a_name_from_the_snapshot_is_a_peer_of_the_silent_server() {
+        let node = |value: serde_json::Value| -> Node {
+            coracle_apimachinery::json::from_slice(value.to_string().as_bytes()).unwrap()
+        };
+        let own = |time: &str| node(serde_json::json!({"metadata": {"creationTimestamp": time}}));
+        let ready = serde_json::json!({"type": "Ready", "status": "True", "lastHeartbeatTime": "2026-01-02T00:00:00Z"});
+        let silent = node(serde_json::json!({"metadata": {}, "status": {"conditions": [ready]}}));
+        assert!(have_coexisted(&own("2026-01-01T00:00:00Z"), &silent));
+        assert!(!have_coexisted(&own("2026-01-03T00:00:00Z"), &silent));
+    }
 
     #[test]
     fn silence_alone_is_no_loss_however_long_it_lasts() {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::client::JSON;
 use coracle_apimachinery::client::resource::NODES;
+use coracle_volume_types::deleted::{self, DeletedVolume};
 use coracle_volume_types::{Action, FailureKind, Place, Reply, Request, Survey, WORK};
 use http::Method;
 
@@ -69,6 +70,17 @@ impl Cluster {
 
     pub async fn inspect(&self, node: &str, place: Place) -> Outcome<Found> {
         self.call(node, "", Action::Inspect { place }).await.and_then(found)
+    }
+
+    /// The data of deleted volumes that the node keeps. An earlier release keeps none.
+    pub async fn deleted_volumes(&self, node: &str) -> Outcome<Vec<DeletedVolume>> {
+        let path = format!("{}/proxy/coracle/local-path/{}", NODES.object("", node), deleted::PATH);
+        match tokio::time::timeout(QUICK_TIMEOUT, self.api.get_path(&path)).await {
+            Ok(Ok(body)) => Ok(coracle_apimachinery::json::from_slice(&body)?),
+            Ok(Err(error)) if error.code() == Some(405) => Ok(Vec::new()),
+            Ok(Err(error)) => Err(error.into()),
+            Err(_) => Err(Failure::Interrupted(format!("node {node} does not respond"))),
+        }
     }
 
     pub async fn survey(&self, workspace: &Workspace, places: Vec<Place>) -> Outcome<Vec<Survey>> {

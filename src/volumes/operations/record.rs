@@ -140,6 +140,9 @@ pub struct Status {
     /// The silent nodes that a recovery counts as lost. It decides that once, since it may outlast other outages and leaders.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_nodes: Option<Vec<String>>,
+    /// The claims that a recovery still waits for after its first round. The next leader touches no others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending: Option<Vec<Claim>>,
     /// What it has done.
     pub results: Vec<String>,
     /// The backups that it has made, listed or restored.

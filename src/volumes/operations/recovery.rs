@@ -15,9 +15,9 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Failure, Outcome, listed};
-use crate::fallback::{Evidence, retry_delay};
+use crate::fallback::{Evidence, have_coexisted, retry_delay};
 use crate::former::Scope;
-use crate::node::probe;
+use crate::node::{bounded, probe};
 use crate::pods::{Tie, claims_of};
 use crate::record::{Choice, Claim, Restore, Source};
 use crate::refusal::Refusal;
@@ -32,6 +32,7 @@ const SERVER_WAIT: Duration = Duration::from_secs(10);
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Claims that a status records.
 const UNRESTORED_MAX: usize = 500;
+const PENDING_MAX: usize = 2000;
 
 /// The nodes once they had their time to return.
 struct Census {
@@ -62,16 +63,21 @@ impl Run {
         self.record_lost_nodes(&census);
         self.attempts(&|| self.save().boxed()).await?;
         let begun = Instant::now();
-        let mut left: Vec<_> = claims_of(&cluster.all_volumes())
+        let resumed = self.status.lock().pending.clone();
+        let is_resumed = resumed.is_some();
+        let mut left: Vec<_> = resumed
+            .unwrap_or_else(|| claims_of(&cluster.all_volumes()))
             .into_iter()
             .map(|claim| Pending { claim, due: begun, downloads: 0, failing_since: begun, cause: String::new() })
             .collect();
-        let mut failures = Vec::new();
-        self.status.lock().unrestored.clear();
+        self.status.lock().unrestored.retain(|(claim, _)| is_resumed && left.iter().all(|it| it.claim != *claim));
+        let mut failures: Vec<_> = self.status.lock().unrestored.iter().map(|(claim, _)| claim.clone()).collect();
         for round in 0.. {
             let due: Vec<_> = left.extract_if(.., |it| it.due <= Instant::now()).collect();
             for mut pending in due {
                 let result = Box::pin(self.recover_one(&pending.claim, &census, gives_up, deadline)).await;
+                let result =
+                    result.and_then(|()| if gives_up { self.require_one_node(&pending.claim) } else { Ok(()) });
                 self.attempts(&|| self.end_holds().boxed()).await?;
                 pending.downloads += usize::from(self.has_downloaded.swap(false, Ordering::Relaxed));
                 let (Err(failure), Ok(volume)) = (result, cluster.volume(&pending.claim)) else { continue };
@@ -88,9 +94,10 @@ impl Run {
                 }
             }
             self.status.lock().obstacle = obstacle(&left);
-            if gives_up && round == 0 {
+            if gives_up && round == 0 && !is_resumed {
                 self.attempts(&|| self.replace_pods(&census).boxed()).await?;
             }
+            self.record_pending(&left).await?;
             let Some(next) = left.iter().map(|pending| pending.due).min() else { break };
             self.progress(format!("Retrying: {}", obstacle(&left).unwrap_or_default()));
             tokio::time::sleep_until(next).await;
@@ -98,18 +105,67 @@ impl Run {
         if failures.is_empty() { Ok(()) } else { Err(Refusal::Unrecovered(failures).into()) }
     }
 
+    async fn record_pending(&self, left: &[Pending]) -> Outcome {
+        if left.len() > PENDING_MAX {
+            return Ok(());
+        }
+        let claims = left.iter().map(|pending| pending.claim.clone()).collect();
+        let earlier = self.status.lock().pending.replace(claims);
+        if earlier.is_some_and(|earlier| earlier.len() == left.len()) {
+            return Ok(());
+        }
+        self.attempts(&|| self.save().boxed()).await
+    }
+
+    /// A node may return between the restores of two claims of a pod. Only an administrator can choose the side that counts.
+    fn require_one_node(&self, claim: &Claim) -> Outcome {
+        let volume = self.cluster.volume(claim)?;
+        match self.followed_node(std::slice::from_ref(claim)) {
+            Some(node) if node != volume.site.node && !volume.site.is_shared && !self.has_switched(&volume) => {
+                Err(Refusal::LeftBehind { claim: claim.clone(), node }.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The data of a claim that was deleted after the snapshot is newer than any backup. A moved volume has it on another node.
+    async fn require_no_deleted_data(&self, volume: &Volume, census: &Census) -> Outcome {
+        let cluster = &self.cluster;
+        for node in cluster.node_names() {
+            let is_silent = census.absent.contains(&node) && !cluster.is_ready(&node);
+            if is_silent || !cluster.responds(&node).await {
+                continue;
+            }
+            let all = cluster.deleted_volumes(&node).await?;
+            if let Some(kept) = all.iter().find(|kept| kept.origin.volume == volume.name()) {
+                let minutes = kept.seconds_left.unwrap_or_default() / 60;
+                return Err(Refusal::DeletedSince { id: bounded(&kept.id), node, minutes }.into());
+            }
+        }
+        Ok(())
+    }
+
     fn record_lost_nodes(&self, census: &Census) {
+        let cluster = &self.cluster;
+        // A machine that has the name of one of the snapshot's nodes replaces that node, and no other.
+        let is_peer = |node: &str| match (cluster.node(&cluster.situation.node), cluster.node(node)) {
+            (Ok(own), Ok(other)) => have_coexisted(&own, &other),
+            _ => false,
+        };
         let mut lost = census.absent.clone();
         let mut status = self.status.lock();
         match &status.lost_nodes {
             Some(earlier) => lost.retain(|node| earlier.contains(node)),
-            None => lost.retain(|node| census.gives_up_nodes || census.former_servers == [node.as_str()]),
+            None => lost
+                .retain(|node| census.gives_up_nodes || (census.former_servers == [node.as_str()] && !is_peer(node))),
         }
         status.lost_nodes = Some(lost);
     }
 
     fn record_unrestored(&self, volume: &Volume, failure: &Failure) {
-        self.result(format!("{} has no data: {failure}", volume.claim));
+        let is_left_behind = matches!(failure, Failure::Refused(Refusal::LeftBehind { .. }));
+        let state = if is_left_behind { "is not usable" } else { "has no data" };
+        self.result(format!("{} {state}: {failure}", volume.claim));
         let unrestored = &mut self.status.lock().unrestored;
         if unrestored.len() < UNRESTORED_MAX {
             unrestored.push((volume.claim.clone(), volume.switched_by().map(str::to_owned)));
@@ -197,6 +253,7 @@ impl Run {
                 let Some(loss) = self.evidence(&own, is_present, census).loss() else {
                     return Err(Refusal::NodeSilent { node: own }.into());
                 };
+                Box::pin(self.require_no_deleted_data(&volume, census)).await?;
                 self.result(format!("{claim} needs its backup, because {loss}"));
                 return Box::pin(self.restore_lost(claim, is_present.then_some(own))).await;
             }
@@ -205,6 +262,7 @@ impl Run {
                 break;
             }
             if Instant::now() >= deadline {
+                Box::pin(self.require_no_deleted_data(&volume, census)).await?;
                 return Err(Failure::Refused(Refusal::FolderMissing { claim: claim.clone(), node: own }));
             }
             self.progress(format!("Waiting for a node that has {claim}"));

@@ -165,6 +165,16 @@ pub(crate) enum Refusal {
     BackupDamaged { backup: String, cause: String },
     #[error("pods use {} together, so name all of them; with --force, the pods start on data of different times", listed(.0))]
     SplitsMoments(Vec<Claim>),
+    #[error(
+        "the other volumes of its pods are now on node {node}; return them with `coracle volume restore --undo`, or run \
+         `coracle volume restore {claim} --node {node}`"
+    )]
+    LeftBehind { claim: Claim, node: String },
+    #[error(
+        "it was deleted after the snapshot, and node {node} keeps its newest data for {minutes} more minutes; stop its pods, \
+         delete the claim and run `coracle volume undelete {id}`, or run `coracle volume undelete {id} --as NAME` at once"
+    )]
+    DeletedSince { id: String, node: String, minutes: u64 },
 }
 
 fn first_of(claims: &[Claim]) -> String {

@@ -258,7 +258,8 @@ impl Runner {
         {
             return run.finish(&Err(Failure::Refused(Refusal::Unattended))).await;
         }
-        if operation.status.starts >= STARTS_MAX {
+        // A recovery may wait for a node under any number of leaders.
+        if operation.status.starts >= STARTS_MAX && operation.status.pending.is_none() {
             return run.finish(&Err(Failure::Refused(Refusal::TooManyStarts(STARTS_MAX)))).await;
         }
         if self.running.values().filter(|(other, _)| *other == lane).count() >= lane.width() {
