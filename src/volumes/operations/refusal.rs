@@ -123,7 +123,7 @@ pub(crate) enum Refusal {
     UndoOfPartial { holder: String, claims: Vec<Claim> },
     #[error("node {node} of {claim} is not ready; choose another with --node")]
     OwnNodeNotReady { claim: Claim, node: String },
-    #[error("pods use {} together, so name all of them for another node, or pass --force", listed(.0))]
+    #[error("pods use {} together, so name all of them for another node", listed(.0))]
     SplitsNodes(Vec<Claim>),
     #[error("the newest former copy of {claim} is on node {node}, which is not ready")]
     FormerNotReady { claim: Claim, node: String },
@@ -165,6 +165,8 @@ pub(crate) enum Refusal {
     BackupDamaged { backup: String, cause: String },
     #[error("pods use {} together, so name all of them; with --force, the pods start on data of different times", listed(.0))]
     SplitsMoments(Vec<Claim>),
+    #[error("pods use {} together, but their backups are of different times; choose one with --backup, or pass --force", listed(.0))]
+    BackedUpApart(Vec<Claim>),
     #[error(
         "the other volumes of its pods are now on node {node}; return them with `coracle volume restore --undo`, or run \
          `coracle volume restore {claim} --node {node}`"

@@ -99,7 +99,7 @@ impl Run {
                 cluster.annotate(&volume.object, json!({SWITCHED_BY: self.uid})).await?;
                 self.result(format!("{} is restored", volume.claim));
             } else {
-                all.push(Box::pin(self.plan(order, volume)).await?);
+                all.push(Box::pin(self.plan(order, volume, is_recovery)).await?);
             }
         }
         if all.is_empty() {
@@ -118,6 +118,9 @@ impl Run {
                     let listing = self.backups_of(&one.target.site.node, &one.volume.claim).await?.unwrap_or_default();
                     one.backup = Some(self.choose(&listing, &one.volume.claim, choice, is_recovery).await?);
                 }
+            }
+            if !order.force {
+                self.require_one_backup(&all)?;
             }
             for one in &mut all {
                 let blank = one.target.blank(&one.volume, one.backup.as_ref().map_or(0, |backup| backup.bytes));
@@ -170,7 +173,7 @@ impl Run {
     }
 
     /// Checks all that can be checked before any data is read.
-    async fn plan(&self, order: &Restore, volume: Volume) -> Outcome<Prepared> {
+    async fn plan(&self, order: &Restore, volume: Volume, is_recovery: bool) -> Outcome<Prepared> {
         let (cluster, claim, own) = (&self.cluster, &volume.claim, &volume.site);
         let former = if order.source == Source::Former { Some(self.newest_former(&volume).await?) } else { None };
         let node = match (&order.node, &former) {
@@ -185,13 +188,15 @@ impl Run {
                 }));
             }
         };
-        if !order.force {
+        if !is_recovery {
             if node != own.node && !own.is_shared {
                 let group = claims_of(&cluster.group(claim, Tie::Node, &|_| true)?);
                 if !group.iter().all(|other| order.claims.contains(other)) {
                     return Err(Refusal::SplitsNodes(group).into());
                 }
-                if let Some(why) = cluster.obstacle(&group, &node).await? {
+                if !order.force
+                    && let Some(why) = cluster.obstacle(&group, &node).await?
+                {
                     return Err(Refusal::NotAdmitted(why).into());
                 }
             }
@@ -217,9 +222,25 @@ impl Run {
         let group = claims_of(&self.cluster.group(&volume.claim, Tie::Moment, &is_member)?);
         if group.iter().all(|other| order.claims.contains(other)) {
             Ok(())
+        } else if order.force {
+            let others = listed(group.iter().filter(|other| !order.claims.contains(other)));
+            self.result(format!("The pods of {} also use {others}, whose data stays of another time", volume.claim));
+            Ok(())
         } else {
             Err(Refusal::SplitsMoments(group).into())
         }
+    }
+
+    /// The claims of a group may have been backed up apart.
+    fn require_one_backup(&self, all: &[Prepared]) -> Outcome {
+        let chosen: Vec<_> = all.iter().filter_map(|one| one.backup.as_ref()).collect();
+        for one in all.iter().filter(|one| one.volume.is_wanted()) {
+            let group = claims_of(&self.cluster.group(&one.volume.claim, Tie::Moment, &Volume::is_wanted)?);
+            if !is_one_snapshot(&chosen, &group) {
+                return Err(Refusal::BackedUpApart(group).into());
+            }
+        }
+        Ok(())
     }
 
     /// Those that expire at once are leftovers of an interruption, and others may never have come to exist.
@@ -337,4 +358,24 @@ pub(crate) fn describe(backup: &Backup) -> String {
         _ => format!(", which is {}", backup.state_name()),
     };
     format!("backup {} of {:.0}{flaw}", backup.short_id(), backup.time)
+}
+
+fn is_one_snapshot(chosen: &[&Backup], group: &[Claim]) -> bool {
+    let mut members = chosen.iter().filter(|backup| group.contains(&backup.claim));
+    members.next().is_none_or(|first| members.all(|other| other.id == first.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::backup;
+
+    #[test]
+    fn only_the_claims_of_a_group_need_the_same_snapshot() {
+        let [first, mut second] = ["01-01T00", "01-02T00"].map(|time| backup(time, volume::Outcome::Consistent));
+        second.claim.name = "journal".into();
+        let group = [first.claim.clone(), second.claim.clone()];
+        assert!(!is_one_snapshot(&[&first, &second], &group));
+        assert!(is_one_snapshot(&[&first, &second], &group[..1]));
+    }
 }
