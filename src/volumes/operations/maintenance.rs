@@ -20,12 +20,13 @@ const INTERVAL: SignedDuration = SignedDuration::from_hours(24);
 const CHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// Each check reads one of so many parts of the data, so all is read within half a year.
 const PARTS: u32 = 26;
-/// The interval while the locks of others prevent the pruning.
+/// The interval while the locks of others prevent the pruning, or the index needs a repair.
 const RETRY_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
 
 impl State {
     pub(crate) fn is_maintenance_due(&self, now: Timestamp) -> bool {
-        let interval = if self.postponed.is_some() && self.failure.is_none() { RETRY_INTERVAL } else { INTERVAL };
+        let is_urgent = self.needs_repair || (self.postponed.is_some() && self.failure.is_none());
+        let interval = if is_urgent { RETRY_INTERVAL } else { INTERVAL };
         self.needs_listing || (self.node.is_some() && is_older(self.maintained.or(self.since), interval, now))
     }
 }
@@ -104,12 +105,16 @@ impl Run {
         } else {
             (format!("--read-data-subset={part}"), format!("part {part}"))
         };
+        if state.needs_repair && !order.must_check {
+            // While no repair is possible, the hourly attempt must fail before it reads all data.
+            Box::pin(self.rebuild_index(node)).await?;
+        }
         let report = self.check(node, &[option.as_str()]).await?;
         self.cluster
             .update_state(&|state| {
                 state.checked = Some(Timestamp::now());
                 state.checks = state.checks.wrapping_add(1);
-                state.needs_repair = report.is_some();
+                state.needs_repair = report.as_ref().is_some_and(|it| state.needs_repair || it.may_concern_packs());
             })
             .await?;
         if let Some(report) = report {
@@ -162,5 +167,26 @@ impl Run {
             }
         }
         Ok((all, failure))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::at;
+
+    #[test]
+    fn a_failed_repair_is_repeated_after_an_hour() {
+        let then = at("2026-01-01T00:00:00Z");
+        let mut state = State {
+            node: Some("s1".into()),
+            maintained: Some(then),
+            failure: Some("locked".into()),
+            ..State::default()
+        };
+        assert!(!state.is_maintenance_due(then + RETRY_INTERVAL));
+        state.needs_repair = true;
+        assert!(!state.is_maintenance_due(then));
+        assert!(state.is_maintenance_due(then + RETRY_INTERVAL));
     }
 }

@@ -157,7 +157,8 @@ pub(crate) enum Refusal {
     #[error("the repository is locked by {holder}; if that restic has ended, the lock expires 30 minutes later")]
     Locked { holder: String },
     #[error("some backups of {} are damaged; `coracle volume ls CLAIM` shows them, and their salvaged copies as incomplete. \
-         Nothing is pruned until the lost files return, or `coracle volume check --discard-damaged` removes these backups", first_of(.0))]
+         Nothing is pruned until the lost files return, or `coracle volume check --discard-damaged` removes these backups; \
+         run it in the cluster that made them, or use `restic forget`", first_of(.0))]
     DamageRemains(Vec<Claim>),
     #[error(
         "backup {backup} is damaged; `coracle volume check --read-data` repairs it or salvages its other files: {cause}"
@@ -165,6 +166,10 @@ pub(crate) enum Refusal {
     BackupDamaged { backup: String, cause: String },
     #[error("pods use {} together, so name all of them; with --force, the pods start on data of different times", listed(.0))]
     SplitsMoments(Vec<Claim>),
+    #[error(
+        "restic's report on backup {backup} is incomplete; examine it with `restic repair snapshots --dry-run {backup}`"
+    )]
+    NotExamined { backup: String },
     #[error("pods use {} together, but their backups are of different times; choose one with --backup, or pass --force", listed(.0))]
     BackedUpApart(Vec<Claim>),
     #[error(

@@ -11,7 +11,7 @@ use crate::cluster::{Outcome, listed};
 use crate::job::Invocation;
 use crate::record::Claim;
 use crate::refusal::Refusal;
-use crate::restic::{Exit, is_id};
+use crate::restic::{Exit, LOG_MAX, is_id};
 use crate::run::Run;
 use crate::volume;
 
@@ -49,15 +49,16 @@ impl Run {
     /// Fails if damage remains.
     pub async fn repair(&self, node: &str, report: &Exit, discards_damaged: bool) -> Outcome {
         self.repair_index(node, report).await?;
-        let mut losses = self.losses(node).await?;
-        let claims = self.living_claims(&self.list_whole(node).await?, &losses);
+        let before = self.list_whole(node).await?;
+        let mut losses = self.losses(node, &before).await?;
+        let claims = self.living_claims(&before, &losses);
         if !claims.is_empty() {
             // restic reports a parent that lacks data as an unreadable file.
             self.update(&claims, &|status| status.parent = None).await?;
             if let Err(failure) = Box::pin(self.back_up(&claims, false)).await {
                 self.result(format!("Not all lost data was stored again: {failure}"));
             }
-            losses = self.losses(node).await?;
+            losses = self.losses(node, &before).await?;
         }
         self.progress("Salvaging the damaged backups".to_owned());
         Box::pin(self.salvage(node, &losses)).await?;
@@ -65,8 +66,11 @@ impl Run {
         self.cluster.record_backups(&damaged).await?;
         damaged.retain(Backup::is_damaged);
         if discards_damaged {
-            self.for_ids(Invocation::writing(node, &["forget"]), "forget", &ids(&damaged, &|_| true)).await?;
-        } else if !damaged.is_empty() {
+            let discarded = discardable(&damaged, &before, &self.cluster.namespace_uid("kube-system")?);
+            self.for_ids(Invocation::writing(node, &["forget"]), "forget", &discarded).await?;
+            damaged.retain(|backup| !discarded.contains(&backup.id));
+        }
+        if !damaged.is_empty() {
             let claims: BTreeSet<_> = damaged.into_iter().map(|backup| backup.claim).collect();
             return Err(Refusal::DamageRemains(claims.into_iter().collect()).into());
         }
@@ -77,20 +81,45 @@ impl Run {
         Ok(())
     }
 
-    async fn repair_index(&self, node: &str, report: &Exit) -> Outcome {
+    /// It does not wait for a lock, since backups and restores would wait for it.
+    pub async fn rebuild_index(&self, node: &str) -> Outcome {
         self.progress("Repairing the index of the repository".to_owned());
         let _exclusive = self.cluster.pruning.write().await;
-        self.restic(Invocation::writing(node, &["repair", "index"]), false).await?.success("repair index")?;
+        let command = Invocation { gives_way: true, ..Invocation::writing(node, &["repair", "index"]) };
+        self.restic(command, false).await?.success("repair index").map(drop)
+    }
+
+    async fn repair_index(&self, node: &str, report: &Exit) -> Outcome {
+        self.rebuild_index(node).await?;
+        let _exclusive = self.cluster.pruning.write().await;
         let packs: Vec<_> =
             report.messages().filter_map(|it| it.broken_packs).flatten().filter(|id| is_id(id)).collect();
-        self.for_ids(Invocation::writing(node, &["repair", "packs"]), "repair packs", &packs).await?;
+        let command = Invocation { gives_way: true, ..Invocation::writing(node, &["repair", "packs"]) };
+        self.for_ids(command, "repair packs", &packs).await?;
         self.cluster.update_state(&|state| state.needs_repair = false).await
     }
 
-    async fn losses(&self, node: &str) -> Outcome<Vec<Loss>> {
+    /// Of `all` backups, those that a cut log leaves out are examined one by one.
+    async fn losses(&self, node: &str, all: &[Backup]) -> Outcome<Vec<Loss>> {
         self.progress("Finding the damaged backups".to_owned());
         let command = Invocation::new(node, &["repair", "snapshots", "--dry-run", &format!("--tag={OURS}")]);
-        Ok(parse_losses(&self.restic(command, false).await?.success("repair snapshots")?.log))
+        let log = self.restic(command, false).await?.success("repair snapshots")?.log;
+        let mut losses = parse_losses(&log);
+        let covered = covered_snapshots(&log);
+        losses.retain(|loss| covered.contains(&loss.short_id));
+        let left_out = ids(all, &|backup| !covered.contains(backup.short_id()));
+        for id in left_out {
+            let command = Invocation::new(node, &["repair", "snapshots", "--dry-run", &id]);
+            let log = self.restic(command, false).await?.success("repair snapshots")?.log;
+            let short_id = id.get(..8).unwrap_or(&id);
+            // The rotation of the log may have removed the heading.
+            let found = parse_losses(&format!("snapshot {short_id} of\n{log}"));
+            if found.is_empty() && !covered_snapshots(&log).contains(short_id) {
+                return Err(Refusal::NotExamined { backup: short_id.to_owned() }.into());
+            }
+            losses.extend(found);
+        }
+        Ok(losses)
     }
 
     /// The claims that may still have what newly damaged backups lack.
@@ -140,6 +169,13 @@ impl Backup {
 }
 
 impl Exit {
+    /// Whether a check may have found missing or broken packs. Data that the index does not list is no danger to new backups.
+    pub fn may_concern_packs(&self) -> bool {
+        self.log.lines().count() >= LOG_MAX.0
+            || self.log.contains("pack ")
+            || self.messages().any(|it| it.broken_packs.is_some_and(|packs| !packs.is_empty()))
+    }
+
     /// Whether a restore has failed on the repository's data, and not on its target or the network.
     pub fn shows_damage(&self) -> bool {
         const SIGNS: [&str; 5] = [
@@ -156,6 +192,19 @@ impl Exit {
 fn ids(all: &[Backup], is_wanted: &(dyn Fn(&Backup) -> bool + Sync)) -> Vec<String> {
     let ids: BTreeSet<_> = all.iter().filter(|backup| is_wanted(backup)).map(|backup| backup.id.clone()).collect();
     ids.into_iter().collect()
+}
+
+/// The `damaged` backups of this `cluster` that the administrator could know of `before` this check.
+fn discardable(damaged: &[Backup], before: &[Backup], cluster: &str) -> Vec<String> {
+    let known = ids(before, &Backup::is_damaged);
+    ids(damaged, &|backup| backup.origin.cluster == cluster && known.contains(&backup.id))
+}
+
+/// The short IDs of the snapshots whose whole report is in the log of a dry run.
+fn covered_snapshots(log: &str) -> BTreeSet<String> {
+    let headings = log.lines().rev().filter_map(|line| line.strip_prefix("snapshot ")?.split_once(' '));
+    let is_cut = log.len() >= LOG_MAX.1;
+    headings.skip(usize::from(is_cut)).map(|(id, _)| id.to_owned()).collect()
 }
 
 /// Reads the output of `restic repair snapshots --dry-run`, which has no JSON form.
@@ -180,6 +229,20 @@ fn parse_losses(log: &str) -> Vec<Loss> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_own_backups_that_an_earlier_check_has_reported_are_discarded() {
+        let damaged = ["01-01T00", "01-02T00"].map(|time| crate::testing::backup(time, volume::Outcome::Failed));
+        assert_eq!(discardable(&damaged, &damaged[..1], "c"), ["01-01T00"]);
+        assert!(discardable(&damaged, &damaged, "other").is_empty());
+    }
+
+    #[test]
+    fn a_cut_log_does_not_cover_its_last_snapshot() {
+        let log = "snapshot 11111111 of\nsnapshot 22222222 of\n";
+        assert_eq!(listed(covered_snapshots(log)), "11111111, 22222222");
+        assert_eq!(listed(covered_snapshots(&(log.to_owned() + &"x".repeat(LOG_MAX.1)))), "11111111");
+    }
 
     #[test]
     fn only_snapshots_that_lack_data_are_losses() {

@@ -40,7 +40,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lines of a log that are read, and their bytes.
-const LOG_MAX: (usize, usize) = (200, 16 << 20);
+pub(crate) const LOG_MAX: (usize, usize) = (200, 16 << 20);
 
 /// A command that has ended.
 pub(crate) struct Exit {
