@@ -24,10 +24,14 @@ const PARTS: u32 = 26;
 const RETRY_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
 
 impl State {
+    fn is_listing_due(&self, now: Timestamp) -> bool {
+        self.needs_listing || (self.listing_failed.is_some() && is_older(self.listing_failed, RETRY_INTERVAL, now))
+    }
+
     pub(crate) fn is_maintenance_due(&self, now: Timestamp) -> bool {
         let is_urgent = self.needs_repair || (self.postponed.is_some() && self.failure.is_none());
         let interval = if is_urgent { RETRY_INTERVAL } else { INTERVAL };
-        self.needs_listing || (self.node.is_some() && is_older(self.maintained.or(self.since), interval, now))
+        self.is_listing_due(now) || (self.node.is_some() && is_older(self.maintained.or(self.since), interval, now))
     }
 }
 
@@ -46,10 +50,11 @@ impl Run {
             return Err(Refusal::Drill.into());
         }
         cluster.create_namespace().await?;
-        if !order.must_check && cluster.state().await?.needs_listing {
+        if !order.must_check && cluster.state().await?.is_listing_due(Timestamp::now()) {
             let result = self.attempts(&|| self.take_stock().boxed()).await;
             // After a failure, the next backup reports the cause.
-            cluster.update_state(&|state| state.needs_listing = false).await?;
+            let failed = result.is_err().then(Timestamp::now);
+            cluster.update_state(&|state| (state.needs_listing, state.listing_failed) = (false, failed)).await?;
             return result;
         }
         cluster.update_state(&|state| state.maintained = Some(Timestamp::now())).await?;
@@ -174,6 +179,14 @@ impl Run {
 mod tests {
     use super::*;
     use crate::testing::at;
+
+    #[test]
+    fn a_failed_listing_is_repeated_after_an_hour() {
+        let then = at("2026-01-01T00:00:00Z");
+        let state = State { listing_failed: Some(then), ..State::default() };
+        assert!(!state.is_maintenance_due(then));
+        assert!(state.is_maintenance_due(then + RETRY_INTERVAL));
+    }
 
     #[test]
     fn a_failed_repair_is_repeated_after_an_hour() {

@@ -233,8 +233,12 @@ impl Snapshot<'_> {
                 (Order::Fill { claim, .. }, Phase::Failed) => {
                     let what = format!("the claim {claim} cannot be filled from a backup: {message}");
                     let object = Reference::new("v1", "PersistentVolumeClaim", &claim.namespace, &claim.name);
-                    Finding::coded(Code::VolumeFillFailed, what, "correct the cause; it is retried every 2 minutes")
-                        .about(object)
+                    Finding::coded(
+                        Code::VolumeFillFailed,
+                        what,
+                        "correct the cause; it is retried every 2 minutes, or an hour after a failed download",
+                    )
+                    .about(object)
                 }
                 (Order::Recover { .. }, Phase::Failed) if status.unrestored.is_empty() => {
                     let finding = Finding::coded(

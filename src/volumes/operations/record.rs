@@ -143,6 +143,9 @@ pub struct Status {
     /// The claims that a recovery still waits for after its first round. The next leader touches no others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pending: Option<Vec<Claim>>,
+    /// It has failed after it began to read a backup, so a repetition is costly.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_download: bool,
     /// What it has done.
     pub results: Vec<String>,
     /// The backups that it has made, listed or restored.
@@ -188,6 +191,8 @@ pub struct State {
     pub needs_repair: bool,
     /// The statuses of the volumes may describe other backups than it has.
     pub needs_listing: bool,
+    /// When that listing has failed, until one succeeds.
+    pub listing_failed: Option<Timestamp>,
     /// Since when the locks of others have kept it from being pruned.
     pub postponed: Option<Timestamp>,
     /// A claim that has begun empty because no repository was there.

@@ -296,6 +296,7 @@ impl Runner {
                 }
                 (Order::Recover { .. }, _) => 7 * 24 * 60,
                 (Order::Fill { .. }, Phase::Succeeded) => 0,
+                (Order::Fill { .. }, _) if operation.status.has_lost_download => 60,
                 (Order::Fill { .. } | Order::List { .. }, _) => 2,
                 _ if at >= FINISHED_MAX => 1,
                 _ => 60,
@@ -392,6 +393,7 @@ impl Run {
         }
         {
             let mut status = self.status.lock();
+            status.has_lost_download = result.is_err() && self.has_downloaded.load(Ordering::Relaxed);
             status.phase = if result.is_ok() { Phase::Succeeded } else { Phase::Failed };
             (status.message, status.finished) = (result.err().unwrap_or_default(), Some(Timestamp::now()));
         }
