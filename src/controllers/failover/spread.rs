@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{NODES, PODS, REPLICA_SETS};
-use coracle_apimachinery::client::{Key, Object};
+use coracle_apimachinery::client::{ApiError, Key, Object, PatchKind};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::Handover;
 use coracle_apimachinery::ordering::Order;
@@ -17,6 +17,7 @@ use futures::future::{BoxFuture, FutureExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
+use serde_json::json;
 
 use super::handover::RECOVERY_SECONDS;
 use super::mobility::{self, Mobility};
@@ -24,6 +25,8 @@ use super::replicas::mark;
 use super::{Failover, Inventory};
 use crate::node::condition;
 
+/// This annotation of a Node has the second at which its absence began. In a rolling reboot, the leader is often the next to go.
+const ABSENT_SINCE: &str = "coracle.io/absent-since";
 /// The longest absence after which pods move back.
 const ABSENCE_SECONDS: u64 = 300;
 /// A node that registers is not ready at first, which is no absence.
@@ -34,19 +37,14 @@ pub(super) fn start(term: &Term, failover: Arc<Failover>) {
     let queue = Arc::new(Queue::default());
     let subscriptions = vec![enqueue_self(&queue, &term.informers.of(&NODES))];
     let needs = failover.informers.clone();
-    let reconcile = Arc::new(Spread { failover, absences: Mutex::default() });
+    let reconcile = Arc::new(Spread { failover, returns: Mutex::default() });
     term.start(Controller { name: "failover-spread", queue, concurrency: 1, needs, subscriptions, reconcile });
-}
-
-/// The times are seconds since the epoch, as those at which pods were created.
-struct Absence {
-    from: i64,
-    until: Option<i64>,
 }
 
 struct Spread {
     failover: Arc<Failover>,
-    absences: Mutex<HashMap<Key, Absence>>,
+    /// When this leader first saw an absent node ready. All times are seconds since the epoch.
+    returns: Mutex<HashMap<Key, i64>>,
 }
 
 impl Reconcile for Spread {
@@ -59,15 +57,16 @@ impl Spread {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
         let Failover { api, events, informers, .. } = &*self.failover;
         let Some(node) = api.informers().of(&NODES).get(key) else {
-            self.absences.lock().remove(key);
+            self.returns.lock().remove(key);
             return Ok(Next::Done);
         };
         let now = Timestamp::now().as_second();
-        let Some(absence) = self.ended_absence(&node, now)? else { return Ok(Next::Done) };
+        let Some(absence) = self.ended_absence(&node, now).await? else { return Ok(Next::Done) };
         if now.abs_diff(*absence.end()) <= RECOVERY_SECONDS && self.is_recovering(&node) {
             return Ok(Next::After(POLL_INTERVAL));
         }
-        self.absences.lock().remove(key);
+        self.record_absence(key, None).await?;
+        self.returns.lock().remove(key);
         if absence.end().abs_diff(*absence.start()) > ABSENCE_SECONDS || self.failover.delay().is_none() {
             return Ok(Next::Done);
         }
@@ -87,18 +86,26 @@ impl Spread {
     }
 
     /// Takes in the state of a node, and returns its absence once it is ready again.
-    fn ended_absence(&self, object: &Object, now: i64) -> Result<Option<RangeInclusive<i64>>, serde_json::Error> {
+    async fn ended_absence(&self, object: &Object, now: i64) -> Result<Option<RangeInclusive<i64>>, ApiError> {
         let node: Node = object.decode()?;
         let Some(ready) = condition(&node, "Ready") else { return Ok(None) };
-        let mut absences = self.absences.lock();
+        let annotation = node.metadata.annotations.as_ref().and_then(|annotations| annotations.get(ABSENT_SINCE));
+        let recorded: Option<i64> = annotation.and_then(|text| text.parse().ok());
         if ready.status == "True" {
-            return Ok(absences.get_mut(&object.key).map(|absence| absence.from..=*absence.until.get_or_insert(now)));
+            return Ok(recorded.map(|from| from..=*self.returns.lock().entry(object.key.clone()).or_insert(now)));
         }
+        self.returns.lock().remove(&object.key);
         let from = ready.last_transition_time.as_ref().map_or(now, |time| time.0.as_second().min(now));
-        if from.abs_diff(object.created) > REGISTRATION_SECONDS {
-            absences.entry(object.key.clone()).or_insert(Absence { from, until: None }).until = None;
+        let is_new = recorded.is_none() && from.abs_diff(object.created) > REGISTRATION_SECONDS;
+        if is_new && self.failover.delay().is_some() {
+            self.record_absence(&object.key, Some(from)).await?;
         }
         Ok(None)
+    }
+
+    async fn record_absence(&self, node: &Key, from: Option<i64>) -> Result<(), ApiError> {
+        let patch = json!({"metadata": {"annotations": {ABSENT_SINCE: from.map(|second| second.to_string())}}});
+        self.failover.api.patch(&NODES, node, "", PatchKind::Merge, &patch).await.map(drop)
     }
 
     /// Whether taints or old pods would distort the choice.
