@@ -35,7 +35,7 @@ pub struct Site {
     pub machines: Range<Machine>,
     pub spare: Machine,
     /// When each machine that has power last started its process.
-    started: Vec<Option<Instant>>,
+    pub started: Vec<Option<Instant>>,
     /// The spare machine has none.
     traits: Traits,
     /// The machines whose next start follows a loss of power.

@@ -93,6 +93,7 @@ fn run_site(seed: u64, rounds: u64) {
     let shape = plan.shape;
     let mut site = start(seed, &mut plan);
     let mut history = History::follow(&site, shape);
+    let starts = site.started.clone();
     for number in 1..=rounds {
         let outages = plan.next_round();
         site.note(&format!("round {number}: {outages:?}"));
@@ -106,8 +107,10 @@ fn run_site(seed: u64, rounds: u64) {
             let since = Timestamp::now();
             site.pause(RECOVERY_LIMIT.saturating_sub(end.elapsed()));
             let deadline = Instant::now() + RECOVERY_LIMIT / 2;
-            pass_by(&mut site, deadline, |site| service::everything_serves(site, shape, since));
+            let twice = |site: &mut Site| (0..2).try_for_each(|_| service::everything_serves(site, shape, since));
+            pass_by(&mut site, deadline, twice);
         }
+        assert_eq!(site.started, starts, "a process has exited");
         let stops = history.judge(&mut site);
         site.machines.clone().for_each(|machine| checks::log_is_clean(&site, machine));
         println!(
