@@ -191,7 +191,9 @@ impl Pool {
                 if is_heartbeat {
                     self.inner.doubt.notify_one();
                 }
-                match timeout(limit.saturating_sub(LATE), &mut sent).await.ok() {
+                // A short link can still be thin, so other requests may wait behind data for as long as the server allows.
+                let bound = if is_heartbeat { limit } else { ANSWER_WITHIN.1 };
+                match timeout(bound.saturating_sub(LATE), &mut sent).await.ok() {
                     Some(outcome) => outcome,
                     // On a fast link, the data of other requests does not explain the delay.
                     None if channel.progress.slack().is_zero() => None,
