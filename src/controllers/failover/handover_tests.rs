@@ -7,13 +7,13 @@ use super::handover::{Move, judge};
 use super::tests::{add, nodes, object, owned_by};
 use super::*;
 
-/// Pods `p0`, `p1` and so on, created a second apart from second 10. Each is its node, followed by `ready`, `fenced` or its mark.
+/// Pods `p0`, `p1` and so on, created a second apart from second 10. Each is its node, followed by `ready`, `fenced`, `data` or its mark.
 fn pods(descriptions: &[&str]) -> Vec<Arc<Object>> {
     let mut pods = Vec::new();
     for (number, description) in (0..).zip(descriptions) {
         let mut words = description.split(' ');
         let toleration = json!({"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300});
-        let spec = json!({"nodeName": words.next(), "containers": [{"name": "c"}], "tolerations": [toleration]});
+        let mut spec = json!({"nodeName": words.next(), "containers": [{"name": "c"}], "tolerations": [toleration]});
         let mut metadata = owned_by("ReplicaSet");
         metadata["creationTimestamp"] = Timestamp::from_second(10 + number).unwrap().to_string().into();
         let mut conditions = Vec::new();
@@ -21,6 +21,7 @@ fn pods(descriptions: &[&str]) -> Vec<Arc<Object>> {
             match word {
                 "ready" => conditions.push(json!({"type": "Ready", "status": "True"})),
                 "fenced" => metadata["annotations"] = json!({"coracle.io/fence": "true"}),
+                "data" => spec["volumes"] = json!([{"name": "data", "emptyDir": {}}]),
                 reason => conditions.push(json!({"type": Handover::CONDITION, "status": "True", "reason": reason})),
             }
         }
@@ -108,6 +109,8 @@ fn the_youngest_pods_move_until_the_set_is_even_and_no_more_than_were_displaced(
     assert_eq!(chosen(&["n0"; 5], 14, json!({})), "p4");
     // In a rolling reboot, the last replacement has filled the gap that the reboot before left.
     assert_eq!(chosen(&["n0", "n0", "n2"], 12, json!({})), "p1");
+    assert_eq!(chosen(&["n0 data", "n0 data", "n2 data"], 12, json!({})), "");
+    assert_eq!(chosen(&["n0 data"; 2], 11, json!({})), "p1");
     assert_eq!(chosen(&["n0"; 5], 15, json!({})), "");
     assert_eq!(chosen(&["n0"], 10, json!({})), "");
     assert_eq!(chosen(&["n0 fenced"; 2], 10, json!({})), "");

@@ -146,7 +146,9 @@ pub(super) fn choose(
         let count = |node: &str| counts.get(&(set, Box::from(node))).copied().unwrap_or(0);
         let is_emptier = |other: &str| count(other) + 1 < count(node);
         let is_stateless = matches!(mobility::of(inventory, &Node::default(), None, pod), Ok(Mobility::Stateless(_)));
-        if !is_stateless || !is_emptier(returned) {
+        // An older pod may have gathered data that the outage did not cost it.
+        let has_data = pod.created < *absence.start() && pod.mentions("emptyDir");
+        if !is_stateless || has_data || !is_emptier(returned) {
             continue;
         }
         let Some(destination) = rehearsal.relocate(&pod.uid, &is_emptier) else { continue };
