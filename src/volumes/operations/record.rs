@@ -20,6 +20,8 @@ pub const GRANTS: &str = "grants";
 /// The key of a [`Status`], and of the [`State`].
 pub(crate) const STATUS: &str = "status";
 const ORDER: &str = "order";
+/// The key of an order that earlier releases would misread. They ignore its ConfigMap, so it waits for another leader.
+const ORDER_V2: &str = "order.v2";
 
 /// A claim.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -244,11 +246,22 @@ impl Order {
         }
     }
 
+    fn key(&self) -> &'static str {
+        match self {
+            // An earlier release would replace the volumes of every silent node.
+            Self::Recover { is_new_machine: true, .. } => ORDER_V2,
+            // An earlier release would ignore the flags, and report success.
+            Self::Maintain(order) if order.reads_all || order.discards_damaged => ORDER_V2,
+            _ => ORDER,
+        }
+    }
+
     /// The ConfigMap of a new operation. Without a name, the API generates one.
     pub fn config_map(&self, name: Option<&str>) -> Value {
         let prefix = format!("{}-", self.kind());
         let metadata = json!({"name": name, "generateName": prefix, "labels": {LABEL: self.kind()}});
-        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {ORDER: json!(self).to_string()}})
+        let key = self.key();
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {key: json!(self).to_string()}})
     }
 }
 
@@ -258,8 +271,9 @@ impl Operation {
         let (name, uid) = (map.metadata.name.clone()?, map.metadata.uid.clone()?);
         let attended = map.metadata.creation_timestamp.as_ref().map(|time| time.0);
         let status = decode(map, STATUS).unwrap_or(Status { attended, ..Status::default() });
+        let order: Option<Order> = decode(map, ORDER).or_else(|| decode(map, ORDER_V2));
         // Admission lets others write the first.
-        Some(Self { order: decode(map, ORDER).filter(|_| name != "kube-root-ca.crt")?, name, uid, status })
+        Some(Self { order: order.filter(|_| name != "kube-root-ca.crt")?, name, uid, status })
     }
 
     pub fn is_finished(&self) -> bool {
@@ -300,4 +314,27 @@ pub fn namespace() -> Value {
 
 fn decode<T: DeserializeOwned>(map: &ConfigMap, key: &str) -> Option<T> {
     coracle_apimachinery::json::from_slice(map.data.as_ref()?.get(key)?.as_bytes()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_releases_see_only_the_orders_that_they_understand() {
+        let recover = |is_new_machine| Order::Recover { is_new_machine, wait_seconds: 120, gives_up_nodes: false };
+        let check = Maintenance { must_check: true, ..Maintenance::default() };
+        for (order, is_seen) in [
+            (recover(false), true),
+            (recover(true), false),
+            (Order::Maintain(check), true),
+            (Order::Maintain(Maintenance { reads_all: true, ..check }), false),
+            (Order::Maintain(Maintenance { discards_damaged: true, ..check }), false),
+        ] {
+            let mut map = order.config_map(Some("name"));
+            assert_eq!(map["data"]["order"].is_string(), is_seen, "{order:?}");
+            map["metadata"]["uid"] = json!("uid");
+            assert_eq!(Operation::of(&serde_json::from_value(map).unwrap()).unwrap().order, order);
+        }
+    }
 }
