@@ -363,6 +363,7 @@ impl<'a> Attempt<'a> {
             capacity: volume.capacity(),
             is_salvaged: false,
             confirmation: None,
+            former_state: None,
             storage_class: class.unwrap_or_default().to_owned(),
             origin: Origin { cluster: own, namespace, claim: volume.request.metadata.uid.clone().unwrap_or_default() },
         })

@@ -25,7 +25,10 @@ pub(crate) const DAMAGED: &str = "damaged";
 /// restic's tag on its copy of a damaged snapshot, which leaves out the lost data.
 pub(crate) const SALVAGED: &str = "repaired";
 /// restic read a copy. Without [`CONSISTENT`], that may have been removed meanwhile.
-const OF_COPY: &str = "copy";
+pub(crate) const OF_COPY: &str = "copy";
+/// Beside [`DAMAGED`], these record the state to which a snapshot returns with its data.
+const WAS_CONSISTENT: &str = "was-consistent";
+const WAS_INCONSISTENT: &str = "was-inconsistent";
 /// The backups of a deleted claim stay for so long after the last of them.
 const DELETED_KEPT: SignedDuration = SignedDuration::from_hours(366 * 24);
 /// A backup that is dated further ahead was made with a wrong clock.
@@ -53,6 +56,16 @@ pub struct Backup {
     /// The ID of the snapshot that [`CONFIRMS`] it.
     #[serde(skip)]
     pub(crate) confirmation: Option<String>,
+    /// The state that a damaged backup had, unless that was incomplete.
+    #[serde(skip)]
+    pub(crate) former_state: Option<Outcome>,
+}
+
+/// What one `restic tag` does to a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TagChange {
+    pub add: &'static [&'static str],
+    pub remove: &'static [&'static str],
 }
 
 /// The uids of the objects that it was made of.
@@ -128,6 +141,11 @@ impl Snapshot {
         let tags = || self.tags.iter().flatten();
         let has = |wanted: &str| tags().any(|tag| tag == wanted);
         let value = |key: &str| tags().find_map(|tag| tag.strip_prefix(key)).unwrap_or_default().to_owned();
+        let former_state = match (has(WAS_CONSISTENT), has(WAS_INCONSISTENT)) {
+            (true, _) => Some(Outcome::Consistent),
+            (false, true) => Some(Outcome::Inconsistent),
+            (false, false) => None,
+        };
         let backup = |text: &str| {
             let [name, uid, files, bytes, capacity, class, ..] = text.split(':').collect::<Vec<_>>()[..] else {
                 return None;
@@ -152,6 +170,7 @@ impl Snapshot {
                 storage_class: class.to_owned(),
                 is_salvaged: has(SALVAGED),
                 confirmation: confirmation.map(str::to_owned),
+                former_state,
                 origin: Origin { cluster: value("cluster="), namespace: value("namespace="), claim: uid.to_owned() },
             })
         };
@@ -168,6 +187,19 @@ impl Backup {
     /// The state for people.
     pub fn state_name(&self) -> &'static str {
         if self.is_damaged() { DAMAGED } else { self.state.as_str() }
+    }
+
+    /// Marks a whole backup as damaged, or a damaged one as whole. Earlier releases do not know [`DAMAGED`], so it comes with
+    /// the tags of an incomplete backup, which they restore only by its ID.
+    pub(crate) fn damage_toggle(&self) -> TagChange {
+        let mark = match self.former_state.unwrap_or(self.state) {
+            Outcome::Consistent | Outcome::Empty => {
+                TagChange { add: &[DAMAGED, OF_COPY, WAS_CONSISTENT], remove: &[CONSISTENT] }
+            }
+            Outcome::Inconsistent => TagChange { add: &[DAMAGED, OF_COPY, WAS_INCONSISTENT], remove: &[] },
+            Outcome::Incomplete | Outcome::Failed => TagChange { add: &[DAMAGED], remove: &[] },
+        };
+        if self.is_damaged() { TagChange { add: mark.remove, remove: mark.add } } else { mark }
     }
 
     /// Higher is better; `None` is restored only by its ID.
@@ -311,6 +343,29 @@ mod tests {
         }
         assert!(spent_confirmations(&listed(""), &[]).is_empty());
         assert_eq!(spent_confirmations(&listed(""), &["a".to_owned()]), ["b"]);
+    }
+
+    #[test]
+    fn a_damaged_backup_is_incomplete_to_earlier_releases_and_heals_to_its_former_state() {
+        let read =
+            |tags: &[String]| parse(&json!([{"id": "a", "time": NOW, "tags": tags}]).to_string()).unwrap().remove(0);
+        let toggle = |tags: &mut Vec<String>| {
+            let change = read(tags.as_slice()).damage_toggle();
+            tags.extend(change.add.iter().map(|tag| (*tag).to_owned()));
+            tags.retain(|tag| !change.remove.contains(&tag.as_str()));
+        };
+        for (is_of_copy, is_confirmed) in [(true, true), (true, false), (false, true), (false, false)] {
+            let mut tags = tags(&[backup("06-01T03", Outcome::Consistent)], is_of_copy);
+            tags.extend(is_confirmed.then(|| CONSISTENT.to_owned()));
+            let whole = read(&tags);
+            toggle(&mut tags);
+            assert!(read(&tags).is_damaged());
+            let mut known_earlier = tags.clone();
+            known_earlier.retain(|tag| ![DAMAGED, WAS_CONSISTENT, WAS_INCONSISTENT].contains(&tag.as_str()));
+            assert_eq!(read(&known_earlier).state, Outcome::Incomplete);
+            toggle(&mut tags);
+            assert_eq!(read(&tags), whole);
+        }
     }
 
     #[test]

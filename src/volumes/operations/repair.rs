@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::catalog::{Backup, CONSISTENT, DAMAGED, OURS, SALVAGED};
+use crate::catalog::{Backup, CONSISTENT, OF_COPY, OURS, SALVAGED, TagChange};
 use crate::cluster::{Outcome, listed};
 use crate::job::Invocation;
 use crate::record::Claim;
@@ -145,19 +145,20 @@ impl Run {
                 && !all.iter().any(|it| is_copy(it) && !is_lacking(it))
         };
         let to_copy = ids(&all, &needs_copy);
-        let to_tag = ids(&all, &|it| is_lacking(it) && !it.is_damaged());
-        let healed = ids(&all, &|it| !is_lacking(it) && it.is_damaged());
         self.for_ids(Invocation::writing(node, &["repair", "snapshots"]), "repair snapshots", &to_copy).await?;
-        if !to_tag.is_empty() {
-            // The copies inherit the tag, by which earlier releases and people choose a backup.
-            let command = Invocation::writing(
-                node,
-                &["tag", &format!("--remove={CONSISTENT}"), &format!("--tag={OURS},{SALVAGED}")],
-            );
+        let mistagged: Vec<Backup> = all.iter().filter(|it| is_lacking(it) != it.is_damaged()).cloned().collect();
+        if !mistagged.iter().all(Backup::is_damaged) {
+            // The copies inherit the tags, by which earlier releases and people choose a backup.
+            let mut command = tag_command(node, TagChange { add: &[OF_COPY], remove: &[CONSISTENT] });
+            command.arguments.push(format!("--tag={OURS},{SALVAGED}"));
             self.restic(command, false).await?.success("tag")?;
         }
-        self.for_ids(Invocation::writing(node, &["tag", &format!("--add={DAMAGED}")]), "tag", &to_tag).await?;
-        self.for_ids(Invocation::writing(node, &["tag", &format!("--remove={DAMAGED}")]), "tag", &healed).await
+        let changes: BTreeSet<_> = mistagged.iter().map(Backup::damage_toggle).collect();
+        for change in changes {
+            let changed = ids(&mistagged, &|backup| backup.damage_toggle() == change);
+            self.for_ids(tag_command(node, change), "tag", &changed).await?;
+        }
+        Ok(())
     }
 }
 
@@ -187,6 +188,13 @@ impl Exit {
         ];
         self.code != 0 && SIGNS.iter().any(|sign| self.log.contains(*sign))
     }
+}
+
+fn tag_command(node: &str, change: TagChange) -> Invocation {
+    let mut command = Invocation::writing(node, &["tag"]);
+    command.arguments.extend(change.add.iter().map(|tag| format!("--add={tag}")));
+    command.arguments.extend(change.remove.iter().map(|tag| format!("--remove={tag}")));
+    command
 }
 
 fn ids(all: &[Backup], is_wanted: &(dyn Fn(&Backup) -> bool + Sync)) -> Vec<String> {

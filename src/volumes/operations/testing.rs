@@ -52,5 +52,6 @@ pub fn backup(time: &str, state: Outcome) -> Backup {
         origin,
         is_salvaged: false,
         confirmation: None,
+        former_state: None,
     }
 }
