@@ -334,6 +334,8 @@ impl<'a> Attempt<'a> {
     /// A tag needs the repository for itself. While others use it, an empty snapshot confirms the backups instead.
     async fn confirm_beside(&self, backups: &[Backup]) -> Outcome {
         let Some(Backup { id, time, .. }) = backups.first() else { return Ok(()) };
+        // Earlier releases need the tag, which the maintenance now tries to add every hour.
+        self.run.cluster.update_state(&|state| state.postponed = state.postponed.or(Some(*time))).await?;
         // With the same host and paths, every filter that lists the backups lists it too. One more path keeps it from
         // displacing them in `--latest`, and an earlier time from being restic's `latest`.
         let mut command = Invocation::writing(&self.node, &["backup", "--force", TARGET]);
@@ -363,6 +365,7 @@ impl<'a> Attempt<'a> {
             capacity: volume.capacity(),
             is_salvaged: false,
             confirmation: None,
+            first_id: None,
             former_state: None,
             storage_class: class.unwrap_or_default().to_owned(),
             origin: Origin { cluster: own, namespace, claim: volume.request.metadata.uid.clone().unwrap_or_default() },

@@ -56,6 +56,9 @@ pub struct Backup {
     /// The ID of the snapshot that [`CONFIRMS`] it.
     #[serde(skip)]
     pub(crate) confirmation: Option<String>,
+    /// Its ID before a tag replaced its confirmation. A claim may still name that.
+    #[serde(skip)]
+    pub(crate) first_id: Option<String>,
     /// The state that a damaged backup had, unless that was incomplete.
     #[serde(skip)]
     pub(crate) former_state: Option<Outcome>,
@@ -170,6 +173,7 @@ impl Snapshot {
                 storage_class: class.to_owned(),
                 is_salvaged: has(SALVAGED),
                 confirmation: confirmation.map(str::to_owned),
+                first_id: if has(SALVAGED) { None } else { self.original.clone() },
                 former_state,
                 origin: Origin { cluster: value("cluster="), namespace: value("namespace="), claim: uid.to_owned() },
             })
@@ -182,6 +186,10 @@ impl Backup {
     /// The first characters of the ID, as restic shows it.
     pub fn short_id(&self) -> &str {
         self.id.get(..8).unwrap_or(&self.id)
+    }
+
+    fn has_id(&self, prefix: &str) -> bool {
+        self.id.starts_with(prefix) || self.first_id.as_ref().is_some_and(|id| id.starts_with(prefix))
     }
 
     /// The state for people.
@@ -230,7 +238,7 @@ pub(crate) fn choose<'a>(
     let best = |allowed: Option<&str>| {
         let mut usable = named().filter(|backup| allowed.is_none_or(|uid| backup.origin.namespace == uid));
         let latest = match choice {
-            Choice::Id(id) => return usable.find(|backup| backup.id.starts_with(id)),
+            Choice::Id(id) => return usable.find(|backup| backup.has_id(id)),
             Choice::At(time) => *time,
             Choice::Newest => Timestamp::MAX,
         };
@@ -284,17 +292,19 @@ pub(crate) fn expired(
     all.iter().filter(|backup| kept.insert(&backup.id)).map(|backup| backup.id.clone()).collect()
 }
 
-/// The IDs of the snapshots that only confirm `expired` ones.
-pub(crate) fn spent_confirmations(all: &[Backup], expired: &[String]) -> Vec<String> {
-    let mut spent: BTreeSet<_> = all.iter().filter_map(|backup| backup.confirmation.as_ref()).collect();
-    for backup in all {
-        if let Some(id) = &backup.confirmation
-            && !expired.contains(&backup.id)
-        {
-            spent.remove(id);
+/// Earlier releases do not know [`CONFIRMS`]. Returns the IDs of this `cluster`'s snapshots that need [`CONSISTENT`] instead,
+/// and those of the confirmations that are spent once they have it.
+pub(crate) fn confirmed(all: &[Backup], cluster: &str, expired: &[String]) -> (Vec<String>, Vec<String>) {
+    let mut to_tag = BTreeSet::new();
+    let mut spent = BTreeSet::new();
+    for backup in all.iter().filter(|backup| backup.origin.cluster == cluster) {
+        let Some(confirmation) = &backup.confirmation else { continue };
+        spent.insert(confirmation.clone());
+        if matches!(backup.state, Outcome::Consistent | Outcome::Empty) && !expired.contains(&backup.id) {
+            to_tag.insert(backup.id.clone());
         }
     }
-    spent.into_iter().cloned().collect()
+    (to_tag.into_iter().collect(), spent.into_iter().collect())
 }
 
 #[cfg(test)]
@@ -330,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmation_counts_like_the_tag_and_expires_with_its_backup() {
+    fn a_confirmation_counts_like_the_tag_until_that_replaces_it() {
         let listed = |tag: &str| {
             let mut tags = tags(&[backup("06-01T03", Outcome::Consistent)], true);
             tags.push(tag.to_owned());
@@ -341,8 +351,11 @@ mod tests {
         for (tag, state) in [("", Outcome::Consistent), (DAMAGED, Outcome::Failed), (SALVAGED, Outcome::Incomplete)] {
             assert_eq!(listed(tag).iter().map(|backup| backup.state).collect::<Vec<_>>(), [state]);
         }
-        assert!(spent_confirmations(&listed(""), &[]).is_empty());
-        assert_eq!(spent_confirmations(&listed(""), &["a".to_owned()]), ["b"]);
+        let only = |id: &str| vec![id.to_owned()];
+        assert_eq!(confirmed(&listed(""), "c", &[]), (only("a"), only("b")));
+        assert_eq!(confirmed(&listed(""), "c", &only("a")), (Vec::new(), only("b")));
+        assert_eq!(confirmed(&listed(SALVAGED), "c", &[]), (Vec::new(), only("b")));
+        assert_eq!(confirmed(&listed(""), "other", &[]), (Vec::new(), Vec::new()));
     }
 
     #[test]
@@ -381,6 +394,8 @@ mod tests {
         assert_eq!(id(&all, None, Choice::At(at("2026-06-02T03:00:00Z"))).unwrap(), "06-02T03");
         assert_eq!(id(&all, None, Choice::At(at("2026-06-02T02:59:59Z"))).unwrap(), "06-01T03");
         assert_eq!(id(&all, None, Choice::Id("06-06".into())).unwrap(), "06-06T03");
+        all[1].first_id = Some("untagged".into());
+        assert_eq!(id(&all, None, Choice::Id("untag".into())).unwrap(), "06-02T03");
         assert_eq!(id(&all[5..6], None, Choice::Newest), Err(NoBackup::NoMatch(claim())));
         assert_eq!(id(&[], None, Choice::Newest), Err(NoBackup::None(claim())));
         assert_eq!(id(&all, Some("new"), Choice::Id("06-02".into())), Err(NoBackup::NotGranted(claim())));

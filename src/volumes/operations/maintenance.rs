@@ -8,7 +8,7 @@ use futures::FutureExt;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-use crate::catalog::{self, Backup};
+use crate::catalog::{self, Backup, CONSISTENT};
 use crate::cluster::{Failure, Outcome};
 use crate::job::Invocation;
 use crate::locks::LOCK_STALE;
@@ -142,8 +142,12 @@ impl Run {
         let expired =
             catalog::expired(all, &own, cluster.settings.retention, &exists, Timestamp::now(), &TimeZone::system());
         let command = |verb: &str| Invocation { gives_way: true, ..Invocation::writing(node, &[verb]) };
-        let ids = [expired.clone(), catalog::spent_confirmations(all, &expired)].concat();
+        let (confirmed, spent) = catalog::confirmed(all, &own, &expired);
+        let ids = [expired.clone(), spent].concat();
         let _exclusive = cluster.pruning.write().await;
+        let mut tag = command("tag");
+        tag.arguments.push(format!("--add={CONSISTENT}"));
+        self.for_ids(tag, "tag", &confirmed).await?;
         self.for_ids(command("forget"), "forget", &ids).await?;
         self.progress("Pruning the repository".to_owned());
         self.restic(command("prune"), false).await?.success("prune")?;

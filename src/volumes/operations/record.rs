@@ -195,7 +195,7 @@ pub struct State {
     pub needs_listing: bool,
     /// When that listing has failed, until one succeeds.
     pub listing_failed: Option<Timestamp>,
-    /// Since when the locks of others have kept it from being pruned.
+    /// Since when the locks of others have kept it from being pruned, or a backup from being tagged.
     pub postponed: Option<Timestamp>,
     /// A claim that has begun empty because no repository was there.
     pub sought_by: Option<Claim>,

@@ -52,6 +52,7 @@ pub fn backup(time: &str, state: Outcome) -> Backup {
         origin,
         is_salvaged: false,
         confirmation: None,
+        first_id: None,
         former_state: None,
     }
 }

@@ -108,7 +108,11 @@ fn failures_are_findings_and_the_repository_maintains_itself() {
     assert!(reader.0.wait().unwrap().success());
     let all = ids(&site, "data");
     assert!(site.volume("check").contains("Expired backups removed: 1"));
-    assert_eq!(ids(&site, "data"), all[1..]);
+    let left = ids(&site, "data");
+    assert_eq!(left.len(), 2);
+    assert_eq!(left[0], all[1]);
+    assert_ne!(left[1], all[2], "its tag gives it a new ID");
+    assert_eq!(site.json("ls data")[1]["state"], "empty");
     assert_eq!(run(site.restic().args(["dump", "latest", "--path", "/stdin", "/stdin"])).stdout, b"foreign");
 
     let hook = json!({"pre.hook.backup.velero.io/command": r#"["sh", "-c", "echo private >&2; exit 7"]"#});
