@@ -29,7 +29,8 @@ impl State {
     }
 
     pub(crate) fn is_maintenance_due(&self, now: Timestamp) -> bool {
-        let is_urgent = self.needs_repair || (self.postponed.is_some() && self.failure.is_none());
+        let is_repairable = self.needs_repair && !self.has_broken_packs;
+        let is_urgent = is_repairable || (self.postponed.is_some() && self.failure.is_none());
         let interval = if is_urgent { RETRY_INTERVAL } else { INTERVAL };
         self.is_listing_due(now) || (self.node.is_some() && is_older(self.maintained.or(self.since), interval, now))
     }
@@ -105,7 +106,8 @@ impl Run {
 
     async fn check_and_repair(&self, node: &str, state: &State, order: Maintenance) -> Outcome {
         let part = format!("{}/{PARTS}", state.checks % PARTS + 1);
-        let (option, extent) = if order.reads_all || state.needs_repair {
+        let reads_all = order.reads_all || state.needs_repair;
+        let (option, extent) = if reads_all {
             ("--read-data".to_owned(), "all".to_owned())
         } else {
             (format!("--read-data-subset={part}"), format!("part {part}"))
@@ -120,10 +122,11 @@ impl Run {
                 state.checked = Some(Timestamp::now());
                 state.checks = state.checks.wrapping_add(1);
                 state.needs_repair = report.as_ref().is_some_and(|it| state.needs_repair || it.may_concern_packs());
+                state.has_broken_packs = reads_all && report.as_ref().is_some_and(|it| !it.broken_packs().is_empty());
             })
             .await?;
         if let Some(report) = report {
-            return Box::pin(self.repair(node, &report, order.discards_damaged)).await;
+            return Box::pin(self.repair(node, &report, order)).await;
         }
         self.result(format!("The repository's structure and {extent} of its data are intact"));
         // A later backup may have stored what a damaged one lacked.
@@ -205,5 +208,7 @@ mod tests {
         state.needs_repair = true;
         assert!(!state.is_maintenance_due(then));
         assert!(state.is_maintenance_due(then + RETRY_INTERVAL));
+        state.has_broken_packs = true;
+        assert!(!state.is_maintenance_due(then + RETRY_INTERVAL));
     }
 }

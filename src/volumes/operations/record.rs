@@ -191,6 +191,8 @@ pub struct State {
     pub failure: Option<String>,
     /// Its index may list data that cannot be read, so new backups may lack that too.
     pub needs_repair: bool,
+    /// A check of all data has found damage that only a command repairs, so an hourly attempt would be in vain.
+    pub has_broken_packs: bool,
     /// The statuses of the volumes may describe other backups than it has.
     pub needs_listing: bool,
     /// When that listing has failed, until one succeeds.

@@ -160,6 +160,10 @@ pub(crate) enum Refusal {
          Nothing is pruned until the lost files return, or `coracle volume check --discard-damaged` removes these backups; \
          run it in the cluster that made them, or use `restic forget`", first_of(.0))]
     DamageRemains(Vec<Claim>),
+    #[error("{} of the repository's packs cannot be read: {}. Check the storage, and replace these files in data/ from a \
+         replica; or keep a copy of them and run `coracle volume check --read-data`, which deletes their unreadable parts for \
+         good. Until then, new backups count as incomplete", Vec::len(.0), first_of(.0))]
+    BrokenPacks(Vec<String>),
     #[error(
         "backup {backup} is damaged; `coracle volume check --read-data` repairs it or salvages its other files: {cause}"
     )]
@@ -184,8 +188,8 @@ pub(crate) enum Refusal {
     DeletedSince { id: String, node: String, minutes: u64 },
 }
 
-fn first_of(claims: &[Claim]) -> String {
-    listed(claims.iter().take(NAMED_MAX))
+fn first_of<T: std::fmt::Display>(items: &[T]) -> String {
+    listed(items.iter().take(NAMED_MAX))
 }
 
 fn of_groups(failures: &[(Vec<Claim>, Failure)]) -> String {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use crate::catalog::{Backup, CONSISTENT, OF_COPY, OURS, SALVAGED, TagChange};
 use crate::cluster::{Outcome, listed};
 use crate::job::Invocation;
-use crate::record::Claim;
+use crate::record::{Claim, Maintenance};
 use crate::refusal::Refusal;
 use crate::restic::{Exit, LOG_MAX, is_id};
 use crate::run::Run;
@@ -47,8 +47,8 @@ impl Run {
     }
 
     /// Fails if damage remains.
-    pub async fn repair(&self, node: &str, report: &Exit, discards_damaged: bool) -> Outcome {
-        self.repair_index(node, report).await?;
+    pub async fn repair(&self, node: &str, report: &Exit, order: Maintenance) -> Outcome {
+        self.repair_index(node, report, order).await?;
         let before = self.list_whole(node).await?;
         let mut losses = self.losses(node, &before).await?;
         let claims = self.living_claims(&before, &losses);
@@ -65,7 +65,7 @@ impl Run {
         let mut damaged = self.list_whole(node).await?;
         self.cluster.record_backups(&damaged).await?;
         damaged.retain(Backup::is_damaged);
-        if discards_damaged {
+        if order.discards_damaged {
             let discarded = discardable(&damaged, &before, &self.cluster.namespace_uid("kube-system")?);
             self.for_ids(Invocation::writing(node, &["forget"]), "forget", &discarded).await?;
             damaged.retain(|backup| !discarded.contains(&backup.id));
@@ -89,14 +89,13 @@ impl Run {
         self.restic(command, false).await?.success("repair index").map(drop)
     }
 
-    async fn repair_index(&self, node: &str, report: &Exit) -> Outcome {
+    async fn repair_index(&self, node: &str, report: &Exit, order: Maintenance) -> Outcome {
         self.rebuild_index(node).await?;
+        let packs = packs_to_rewrite(report, order)?;
         let _exclusive = self.cluster.pruning.write().await;
-        let packs: Vec<_> =
-            report.messages().filter_map(|it| it.broken_packs).flatten().filter(|id| is_id(id)).collect();
         let command = Invocation { gives_way: true, ..Invocation::writing(node, &["repair", "packs"]) };
         self.for_ids(command, "repair packs", &packs).await?;
-        self.cluster.update_state(&|state| state.needs_repair = false).await
+        self.cluster.update_state(&|state| (state.needs_repair, state.has_broken_packs) = (false, false)).await
     }
 
     /// Of `all` backups, those that a cut log leaves out are examined one by one.
@@ -170,11 +169,14 @@ impl Backup {
 }
 
 impl Exit {
+    /// The IDs of the packs in which a check could not read all data.
+    pub fn broken_packs(&self) -> Vec<String> {
+        self.messages().filter_map(|it| it.broken_packs).flatten().filter(|id| is_id(id)).collect()
+    }
+
     /// Whether a check may have found missing or broken packs. Data that the index does not list is no danger to new backups.
     pub fn may_concern_packs(&self) -> bool {
-        self.log.lines().count() >= LOG_MAX.0
-            || self.log.contains("pack ")
-            || self.messages().any(|it| it.broken_packs.is_some_and(|packs| !packs.is_empty()))
+        self.log.lines().count() >= LOG_MAX.0 || self.log.contains("pack ") || !self.broken_packs().is_empty()
     }
 
     /// Whether a restore has failed on the repository's data, and not on its target or the network.
@@ -187,6 +189,17 @@ impl Exit {
             "The specified key does not exist",
         ];
         self.code != 0 && SIGNS.iter().any(|sign| self.log.contains(*sign))
+    }
+}
+
+/// `restic repair packs` deletes what it cannot read, even if the error would pass. So neither the schedule nor a plain
+/// `coracle volume check` runs it.
+fn packs_to_rewrite(report: &Exit, order: Maintenance) -> Outcome<Vec<String>> {
+    let packs = report.broken_packs();
+    if packs.is_empty() || order.reads_all || order.discards_damaged {
+        Ok(packs)
+    } else {
+        Err(Refusal::BrokenPacks(packs).into())
     }
 }
 
@@ -243,6 +256,19 @@ mod tests {
         let damaged = ["01-01T00", "01-02T00"].map(|time| crate::testing::backup(time, volume::Outcome::Failed));
         assert_eq!(discardable(&damaged, &damaged[..1], "c"), ["01-01T00"]);
         assert!(discardable(&damaged, &damaged, "other").is_empty());
+    }
+
+    #[test]
+    fn broken_packs_are_rewritten_only_on_request() {
+        let id = "a".repeat(64);
+        let report = Exit { code: 1, log: serde_json::json!({"broken_packs": [id]}).to_string() };
+        let scheduled = Maintenance::default();
+        let plain = Maintenance { must_check: true, ..scheduled };
+        for order in [scheduled, plain] {
+            assert!(packs_to_rewrite(&report, order).unwrap_err().to_string().contains(&id));
+        }
+        assert_eq!(packs_to_rewrite(&report, Maintenance { reads_all: true, ..plain }).unwrap(), [id]);
+        assert!(packs_to_rewrite(&Exit { code: 1, log: String::new() }, scheduled).unwrap().is_empty());
     }
 
     #[test]

@@ -117,7 +117,13 @@ impl Run {
                 NO_REPOSITORY if std::mem::take(&mut may_init) => {
                     self.execute(&access, &Invocation::writing(&node, &["init"])).await?.success("init")?;
                     Box::pin(cluster.record_backups(&[])).await?;
-                    cluster.update_state(&|state| (state.needs_repair, state.failure) = (false, None)).await?;
+                    cluster
+                        .update_state(&|state| {
+                            state.needs_repair = false;
+                            state.has_broken_packs = false;
+                            state.failure = None;
+                        })
+                        .await?;
                 }
                 WRONG_PASSWORD if std::mem::take(&mut has_previous) => {
                     command.is_by_previous_password = true;
