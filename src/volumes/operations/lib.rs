@@ -26,6 +26,7 @@
 //! | `fallback` | when a recovery may replace a volume by its backup |
 //! | `refusal` | why an operation cannot be done |
 //! | [`problems`] | findings and metrics |
+//! | `interruptions` | tests that interrupt the operations at every request |
 //!
 //! The one task waits until backups are configured or an operation exists, and then runs until the term ends.
 #![forbid(unsafe_code)]
@@ -39,6 +40,8 @@ mod fallback;
 mod fill;
 mod former;
 mod hooks;
+#[cfg(test)]
+mod interruptions;
 mod job;
 mod locks;
 mod maintenance;

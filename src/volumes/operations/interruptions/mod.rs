@@ -1,0 +1,188 @@
+//! Interrupts each operation at every request of its clean run. It must still succeed, with one complete and current copy in
+//! use, the replaced one kept, and nothing left behind.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | here | the operations, and what must hold after them |
+//! | `leader` | the terms, and the faults |
+//! | `world` | the model of the cluster, and what must hold after every request |
+//! | `store`, `disk`, `snapshots` | its API objects, nodes and repository |
+
+mod disk;
+mod leader;
+mod snapshots;
+mod store;
+mod world;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_volume_types::LEASE;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use self::disk::{Lineage, in_base};
+use self::leader::{Fault, Interruption, Trial};
+use self::world::{CLAIMS, World, claim};
+use crate::catalog::CONSISTENT;
+use crate::record::{Choice, NAMESPACE, Order, Phase, Restore, STATUS, Source, Status};
+use crate::settings::{Destination, Settings};
+use crate::testing::at;
+use crate::volume::Volume;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// These change nothing, so a lost response equals a failure, and the end of a term equals that at the request before.
+const READS: [&str; 4] = ["GET ", "inspect ", "survey ", "digest "];
+
+struct Scenario {
+    world: World,
+    order: Order,
+    /// Where the pod runs afterwards.
+    node: &'static str,
+}
+
+impl Scenario {
+    fn restore(source: Source, node: &'static str) -> Self {
+        let world = if source == Source::Former { World::running().with_former_copies(node) } else { World::running() };
+        let claims = CLAIMS.map(claim).to_vec();
+        // The model lacks what the scheduler's filters need for another node. They send no request.
+        let order = Restore { claims, source, node: Some(node.to_owned()), new_claim: None, force: node != "n1" };
+        Self { world, order: Order::Restore(order), node }
+    }
+
+    async fn interrupt_everywhere(self) {
+        let (requests, violations) = self.run(None).await;
+        assert!(violations.is_empty(), "{violations:?} after {requests:#?}");
+        let mut failures = Vec::new();
+        let mut trials = 0;
+        for (index, request) in requests.iter().enumerate() {
+            let mut faults = vec![Fault::Failure];
+            if !READS.iter().any(|verb| request.starts_with(*verb)) {
+                faults.extend([Fault::LostResponse, Fault::EndOfTerm]);
+            }
+            let earlier = leader::count(&requests[..index], request);
+            for fault in faults {
+                let (_, violations) = self.run(Some(Interruption { fault, request: request.clone(), earlier })).await;
+                trials += 1;
+                if !violations.is_empty() {
+                    failures.push(format!("{fault:?} at request {index}, {request}: {violations:?}"));
+                }
+            }
+        }
+        println!("{trials} interruptions of {} requests: {requests:#?}", requests.len());
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
+    }
+
+    /// Returns the requests and the violations.
+    async fn run(&self, interruption: Option<Interruption>) -> (Vec<String>, Vec<String>) {
+        let name = format!("{}-1", self.order.kind());
+        let mut world = self.world.clone();
+        world.store.merge("configmaps", NAMESPACE, &name, &self.order.config_map(Some(name.as_str())));
+        let trial = Arc::new(Mutex::new(Trial { world, interruption, requests: Vec::new() }));
+        let destination = if matches!(self.order, Order::Backup { .. }) { Destination::S3 } else { Destination::Unset };
+        let leader = tokio::spawn(leader::lead(trial.clone(), Settings { destination, ..Settings::default() }));
+        let begun = Instant::now();
+        let mut status = Status::default();
+        while status.finished.is_none() && begun.elapsed() < TIMEOUT {
+            sleep(POLL_INTERVAL).await;
+            let mut trial = trial.lock();
+            trial.world.end_grace_period();
+            let text = trial.world.store.get("configmaps", &name).unwrap()["data"][STATUS].as_str();
+            status = serde_json::from_str(text.unwrap_or("{}")).unwrap();
+        }
+        sleep(LEASE + LEASE / 4).await;
+        leader.abort();
+        let mut trial = trial.lock();
+        let is_interrupted = trial.interruption.is_none();
+        trial.world.require(is_interrupted, "the request was not sent");
+        trial.world.require(status.phase == Phase::Succeeded, &format!("{:?}: {}", status.phase, status.message));
+        self.verify(&mut trial.world);
+        (trial.requests.clone(), trial.world.violations.iter().cloned().collect())
+    }
+
+    fn verify(&self, world: &mut World) {
+        world.disks.values_mut().for_each(disk::Disk::end_leases);
+        world.require(world.pod_node().as_deref() == Some(self.node), "the pod does not run on its node");
+        world.require(world.store.all("jobs").is_empty(), "a Job is left");
+        world.require(world.disks.values().all(|disk| disk.workspaces.is_empty()), "a workspace is kept open");
+        let lineage = if matches!(self.order, Order::Restore(_)) { Lineage::Earlier } else { Lineage::Present };
+        let mut recorded = 0;
+        for name in CLAIMS {
+            let volume = world.volume(name);
+            recorded += 1 + volume.former_copies().len();
+            world.require(volume.holder().is_none(), "a volume is still held");
+            let data = world.disk(self.node).read(&in_base(name));
+            world.require(data.is_some_and(|data| data.lineage == lineage), "a volume lacks the wanted data");
+            match self.order {
+                Order::Backup { .. } => world.verify_backup(&volume),
+                _ => world.verify_replaced(&volume, lineage),
+            }
+        }
+        let folders: usize = world.disks.values().map(|disk| disk.folders.len()).sum();
+        world.require(folders == recorded, &format!("{folders} folders exist, but {recorded} are recorded"));
+    }
+}
+
+impl World {
+    fn require(&mut self, holds: bool, violation: &str) {
+        if !holds {
+            self.violations.insert(violation.to_owned());
+        }
+    }
+
+    fn verify_backup(&mut self, volume: &Volume) {
+        let mut consistent = self.snapshots.0.clone();
+        consistent.retain(|snapshot| snapshot.tags.iter().any(|tag| tag == CONSISTENT));
+        for snapshot in &consistent {
+            let is_whole = matches!(&snapshot.data[..], [one, other] if one.writes == other.writes);
+            self.require(is_whole, "a consistent backup is not of one moment");
+        }
+        let newest = consistent.last().unwrap();
+        self.require(newest.data.iter().all(|data| data.lineage == Lineage::Present), "no backup was made");
+        self.require(volume.status().last_good == Some(at(&newest.time)), "the volume does not show its backup");
+    }
+
+    /// The newest former copy is the one to which an undo returns.
+    fn verify_replaced(&mut self, volume: &Volume, in_use: Lineage) {
+        let data = volume.former_copies().pop().and_then(|copy| self.disk(&copy.node).read(&in_base(&copy.aside)));
+        let Some(data) = data else { return self.require(false, "the replaced data is gone") };
+        self.require(data.lineage == Lineage::Present, "an undo would not return to the replaced data");
+        if in_use != Lineage::Present {
+            let writes = self.writes[&Lineage::Present];
+            self.require(data.writes == writes, "the replaced data lacks writes");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_outlasts_every_interruption() {
+    let order = Order::Backup { claims: vec![claim("data")], may_init: false };
+    Scenario { world: World::running(), order, node: "n1" }.interrupt_everywhere().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_in_place_outlasts_every_interruption() {
+    Scenario::restore(Source::Backup(Choice::Newest), "n1").interrupt_everywhere().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_move_outlasts_every_interruption() {
+    let order = Order::Move { claims: vec![claim("data")], from: None, to: Some("n2".to_owned()), force: true };
+    Scenario { world: World::running(), order, node: "n2" }.interrupt_everywhere().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_switch_to_former_copies_in_place_outlasts_every_interruption() {
+    Scenario::restore(Source::Former, "n1").interrupt_everywhere().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_switch_to_former_copies_on_another_node_outlasts_every_interruption() {
+    Scenario::restore(Source::Former, "n2").interrupt_everywhere().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_to_another_node_outlasts_every_interruption() {
+    Scenario::restore(Source::Backup(Choice::Newest), "n2").interrupt_everywhere().await;
+}

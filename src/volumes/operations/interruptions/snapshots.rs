@@ -1,0 +1,61 @@
+//! The repository, and what the restic of a Job does with it.
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::disk::{Data, Disk};
+
+#[derive(Clone, Serialize)]
+pub struct Snapshot {
+    id: String,
+    hostname: &'static str,
+    pub time: String,
+    pub tags: Vec<String>,
+    #[serde(skip)]
+    pub data: Vec<Data>,
+}
+
+#[derive(Clone, Default)]
+pub struct Snapshots(pub Vec<Snapshot>);
+
+impl Snapshots {
+    /// Returns its ID.
+    pub fn add(&mut self, time: String, tags: Vec<String>, data: Vec<Data>) -> String {
+        let id = format!("{:064}", self.0.len());
+        self.0.push(Snapshot { id: id.clone(), hostname: "shop", time, tags, data });
+        id
+    }
+
+    /// Returns the output of the pod with this `spec`.
+    pub fn run(&mut self, spec: &Value, disk: &mut Disk) -> Value {
+        let arguments: Vec<&str> =
+            spec["containers"][0]["args"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
+        let folders: Vec<&str> =
+            spec["volumes"].as_array().unwrap().iter().filter_map(|it| it["hostPath"]["path"].as_str()).collect();
+        let values = |flag: &str| -> Vec<String> {
+            arguments.iter().filter_map(|it| it.strip_prefix(flag)).map(str::to_owned).collect()
+        };
+        let named = self.0.iter().position(|snapshot| arguments.iter().any(|it| it.starts_with(&snapshot.id)));
+        match arguments[0] {
+            "snapshots" => json!(self.0),
+            "backup" => {
+                let time = format!("{}Z", values("--time=")[0].replace(' ', "T"));
+                let id = self.add(time, values("--tag="), folders.iter().filter_map(|it| disk.read(it)).collect());
+                json!({"snapshot_id": id})
+            }
+            "tag" => {
+                let snapshot = &mut self.0[named.unwrap()];
+                snapshot.tags.extend(values("--add="));
+                snapshot.id.replace_range(..1, "f");
+                json!({"new_snapshot_id": snapshot.id})
+            }
+            "restore" => {
+                let claims = values("--include=/");
+                let data = self.0[named.unwrap()].data.iter().find(|data| claims.contains(&data.claim));
+                disk.write(folders[0], data.cloned());
+                json!({"message_type": "summary", "files_restored": 1})
+            }
+            verb => panic!("unexpected command: restic {verb}"),
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! A cluster of two nodes. Its one pod writes to two claims after every request, and starts as soon as it can.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
+use coracle_volume_types::{ASIDE_PREFIX, READ, Reply, WORK, WRITE};
+use serde_json::{Value, json};
+
+use super::disk::{BASE, Data, Disk, Lineage, in_base};
+use super::snapshots::Snapshots;
+use super::store::Store;
+use crate::catalog::{self, Backup, CONSISTENT};
+use crate::record::{Claim, NAMESPACE};
+use crate::repository::SECRET;
+use crate::testing;
+use crate::volume::{Outcome, Volume};
+
+pub const CLAIMS: [&str; 2] = ["data", "journal"];
+const POD: &str = "db";
+const VOLUMES: &str = "persistentvolumes";
+const PAST: &str = "2026-01-01T00:00:00Z";
+
+#[derive(Clone, Default)]
+pub struct World {
+    pub store: Store,
+    pub disks: BTreeMap<String, Disk>,
+    pub snapshots: Snapshots,
+    /// How often the pod has written to each lineage. A copy with fewer writes is outdated.
+    pub writes: BTreeMap<Lineage, u64>,
+    pub violations: BTreeSet<String>,
+    logs: BTreeMap<String, String>,
+}
+
+impl World {
+    /// The volumes are on `n1`, and have one backup.
+    pub fn running() -> Self {
+        let mut world = Self::default();
+        for (name, uid) in [("kube-system", "c"), ("shop", "n"), (NAMESPACE, "o")] {
+            world.store.merge("namespaces", "", name, &json!({"metadata": {"uid": uid}}));
+        }
+        for node in ["n1", "n2"] {
+            world.store.merge(
+                "nodes",
+                "",
+                node,
+                &json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}),
+            );
+        }
+        for name in CLAIMS {
+            let volume = testing::volume(name, &json!({}), &json!({}));
+            world.store.merge("persistentvolumeclaims", "shop", name, &json!(volume.request));
+            world.store.merge(VOLUMES, "", volume.name(), &json!(volume.object));
+            world.store.merge(VOLUMES, "", volume.name(), &json!({"spec": {"claimRef": volume.claim}}));
+            world.disk("n1").create(&in_base(name), Some(unwritten(name, Lineage::Present)));
+        }
+        world.store.merge("secrets", NAMESPACE, SECRET, &json!({}));
+        world.store.merge("replicasets", "shop", POD, &json!({"spec": {"template": {"spec": pod_spec(None)}}}));
+        let backups =
+            CLAIMS.map(|name| Backup { claim: claim(name), ..testing::backup("01-01T00", Outcome::Consistent) });
+        let mut tags = catalog::tags(&backups, true);
+        tags.push(CONSISTENT.to_owned());
+        world.snapshots.add(PAST.to_owned(), tags, CLAIMS.map(|name| unwritten(name, Lineage::Earlier)).to_vec());
+        world.run_pod();
+        world
+    }
+
+    pub fn with_former_copies(mut self, node: &str) -> Self {
+        for name in CLAIMS {
+            let aside = format!("{ASIDE_PREFIX}{name}");
+            self.disk(node).create(&in_base(&aside), Some(unwritten(name, Lineage::Earlier)));
+            let copies = json!([{"node": node, "base": BASE, "aside": aside, "since": PAST}]).to_string();
+            let patch = json!({"metadata": {"annotations": {FORMER_COPIES: copies}}});
+            self.store.merge(VOLUMES, "", &format!("pvc-{name}"), &patch);
+        }
+        self
+    }
+
+    pub fn disk(&mut self, node: &str) -> &mut Disk {
+        self.disks.entry(node.to_owned()).or_default()
+    }
+
+    pub fn volume(&self, name: &str) -> Volume {
+        let object = self.store.get(VOLUMES, &format!("pvc-{name}")).unwrap().clone();
+        let request = self.store.get("persistentvolumeclaims", name).unwrap().clone();
+        Volume::new(serde_json::from_value(object).unwrap(), serde_json::from_value(request).unwrap()).unwrap()
+    }
+
+    pub fn pod_node(&self) -> Option<String> {
+        self.store.get("pods", POD)?["spec"]["nodeName"].as_str().map(str::to_owned)
+    }
+
+    /// Returns the body of the response, or the code of its failure.
+    pub fn serve(&mut self, method: &str, uri: &http::Uri, body: &[u8]) -> Result<Vec<u8>, u16> {
+        let segments: Vec<&str> = uri.path().split_once("/v1/").unwrap().1.split('/').collect();
+        let workspace = uri.query().unwrap_or_default().trim_start_matches("workspace=");
+        let response = match segments[..] {
+            ["nodes", node, "proxy", .., WORK] => {
+                let reply = self.disk(node).perform(serde_json::from_slice(body).unwrap());
+                let reply = reply.unwrap_or_else(|kind| Reply::Failed { kind, message: format!("{kind:?}") });
+                Ok(serde_json::to_vec(&reply).unwrap())
+            }
+            ["nodes", node, "proxy", .., READ] => Ok(self.disk(node).read_part(workspace)),
+            ["nodes", node, "proxy", .., WRITE] => {
+                self.disk(node).write_part(workspace, body);
+                Ok(Vec::new())
+            }
+            ["namespaces", _, "jobs"] => Ok(self.run_job(&serde_json::from_slice(body).unwrap()).into_bytes()),
+            ["namespaces", _, "pods", name, "log"] => Ok(self.logs[name].clone().into_bytes()),
+            ["namespaces", namespace, resource, name] => self.serve_object(method, resource, namespace, name, body),
+            [resource, name] => self.serve_object(method, resource, "", name, body),
+            _ => panic!("unexpected request: {method} {uri}"),
+        };
+        self.run_pod();
+        response
+    }
+
+    /// A pod that is being deleted keeps writing until this is called.
+    pub fn end_grace_period(&mut self) {
+        if self.store.get("pods", POD).is_some_and(|pod| pod["metadata"]["deletionTimestamp"].is_string()) {
+            self.store.remove("pods", POD);
+            self.disks.values_mut().for_each(|disk| disk.mounted.clear());
+        }
+    }
+
+    fn serve_object(
+        &mut self,
+        method: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+        body: &[u8],
+    ) -> Result<Vec<u8>, u16> {
+        let body: Value = serde_json::from_slice(body).unwrap_or_default();
+        let stored = self.store.get(resource, name).ok_or(404_u16);
+        let text = match (method, resource) {
+            ("GET", _) => stored?.to_string(),
+            ("PATCH", _) => {
+                let required = &body["metadata"]["resourceVersion"];
+                if required.is_string() && *required != stored?["metadata"]["resourceVersion"] {
+                    return Err(409);
+                }
+                self.store.merge(resource, namespace, name, &body)
+            }
+            ("DELETE", "jobs") => {
+                self.store.remove("jobs", name);
+                self.store.remove("pods", name);
+                String::new()
+            }
+            ("DELETE", "pods") => {
+                stored?;
+                let grace = body["gracePeriodSeconds"].as_u64();
+                if grace == Some(0) {
+                    self.violations.insert("the pod was given up while it ran".to_owned());
+                }
+                let patch = json!({"metadata": {"deletionTimestamp": PAST, "deletionGracePeriodSeconds": grace}});
+                self.store.merge(resource, namespace, name, &patch)
+            }
+            _ => panic!("unexpected request: {method} {resource}/{name}"),
+        };
+        Ok(text.into_bytes())
+    }
+
+    fn run_job(&mut self, job: &Value) -> String {
+        let name = job["metadata"]["name"].as_str().unwrap();
+        let spec = &job["spec"]["template"]["spec"];
+        let disk = self.disks.entry(spec["nodeName"].as_str().unwrap().to_owned()).or_default();
+        let log = self.snapshots.run(spec, disk).to_string();
+        self.logs.insert(name.to_owned(), log);
+        let status = json!({"phase": "Succeeded", "containerStatuses": [{"state": {"terminated": {"exitCode": 0}}}]});
+        self.store.merge("pods", NAMESPACE, name, &json!({"metadata": controlled_by("Job", name), "status": status}));
+        self.store.merge(
+            "jobs",
+            NAMESPACE,
+            name,
+            &json!({"metadata": {"uid": name, "labels": job["metadata"]["labels"]}}),
+        )
+    }
+
+    fn run_pod(&mut self) {
+        let Some(node) = self.pod_node().or_else(|| self.start_pod()) else { return };
+        let disk = self.disks.entry(node).or_default();
+        let lineage = disk.read(&in_base(CLAIMS[0])).map_or(Lineage::Present, |data| data.lineage);
+        let writes = self.writes.entry(lineage).or_default();
+        for name in CLAIMS {
+            let path = in_base(name);
+            let current = Data { writes: *writes, ..unwritten(name, lineage) };
+            if disk.read(&path).as_ref() == Some(&current) {
+                disk.write(&path, Some(Data { writes: *writes + 1, ..current }));
+            } else {
+                self.violations.insert(format!("the pod ran on a missing, outdated or mismatched copy of {name}"));
+            }
+        }
+        *writes += 1;
+    }
+
+    fn start_pod(&mut self) -> Option<String> {
+        let mut nodes = BTreeSet::new();
+        for volume in self.store.all(VOLUMES) {
+            let annotations = &volume["metadata"]["annotations"];
+            if annotations[HELD_BY].is_string() {
+                return None;
+            }
+            nodes.insert(annotations["local.path.provisioner/selected-node"].as_str().unwrap().to_owned());
+        }
+        if nodes.len() > 1 {
+            return None;
+        }
+        let node = nodes.pop_first()?;
+        let spec = pod_spec(Some(node.as_str()));
+        let pod = json!({"metadata": controlled_by("ReplicaSet", POD), "spec": spec, "status": {"phase": "Running"}});
+        self.store.merge("pods", "shop", POD, &pod);
+        self.disk(&node).mounted = CLAIMS.map(in_base).to_vec();
+        Some(node)
+    }
+}
+
+pub fn claim(name: &str) -> Claim {
+    Claim { namespace: "shop".to_owned(), name: name.to_owned() }
+}
+
+fn unwritten(claim: &str, lineage: Lineage) -> Data {
+    Data { claim: claim.to_owned(), lineage, writes: 0 }
+}
+
+fn pod_spec(node: Option<&str>) -> Value {
+    let volumes = CLAIMS.map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    json!({"nodeName": node, "containers": [], "volumes": volumes})
+}
+
+fn controlled_by(kind: &str, name: &str) -> Value {
+    json!({"ownerReferences": [{"apiVersion": "v1", "kind": kind, "name": name, "uid": name, "controller": true}]})
+}
