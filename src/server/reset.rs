@@ -87,6 +87,9 @@ pub async fn run(settings: &Settings) -> anyhow::Result<()> {
         "This server is now a single-server cluster. Start it as usual, without --cluster-reset; the other servers \
          rejoin automatically when they come back, and keep their own state as a snapshot."
     );
+    println!(
+        "If a majority of them is still running and accepts writes, `coracle status` will ask you which side to keep."
+    );
     if let Some(kept) = aside::list(&db).pop().filter(|kept| !copies.contains(kept)) {
         println!("{}", undo(data_dir, &kept.path));
     }
