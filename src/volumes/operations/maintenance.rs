@@ -14,6 +14,7 @@ use crate::job::Invocation;
 use crate::locks::LOCK_STALE;
 use crate::record::{Maintenance, State};
 use crate::refusal::Refusal;
+use crate::restic::Exit;
 use crate::run::Run;
 
 const INTERVAL: SignedDuration = SignedDuration::from_hours(24);
@@ -28,11 +29,23 @@ impl State {
         self.needs_listing || (self.listing_failed.is_some() && is_older(self.listing_failed, RETRY_INTERVAL, now))
     }
 
+    /// A repair downloads the whole repository, so the schedule does that once a day, whatever the result.
+    fn is_repair_paused(&self, now: Timestamp) -> bool {
+        self.needs_repair && !is_older(self.read_in_full, INTERVAL, now)
+    }
+
+    /// The interval counts from here, so that backups get their turn after a run of any length.
+    fn end_maintenance(&mut self, failure: Option<String>, now: Timestamp) {
+        self.maintained = Some(now);
+        self.failure = failure.filter(|_| self.node.is_some());
+    }
+
     pub(crate) fn is_maintenance_due(&self, now: Timestamp) -> bool {
         let is_repairable = self.needs_repair && !self.has_broken_packs;
         let is_urgent = is_repairable || (self.postponed.is_some() && self.failure.is_none());
         let interval = if is_urgent { RETRY_INTERVAL } else { INTERVAL };
-        self.is_listing_due(now) || (self.node.is_some() && is_older(self.maintained.or(self.since), interval, now))
+        let has_elapsed = self.node.is_some() && is_older(self.maintained.or(self.since), interval, now);
+        self.is_listing_due(now) || (has_elapsed && !self.is_repair_paused(now))
     }
 }
 
@@ -61,7 +74,7 @@ impl Run {
         cluster.update_state(&|state| state.maintained = Some(Timestamp::now())).await?;
         let result = self.attempts(&|| self.check_and_prune(order).boxed()).await;
         let failure = result.as_ref().err().map(Failure::to_string);
-        cluster.update_state(&|state| state.failure = failure.clone().filter(|_| state.node.is_some())).await?;
+        cluster.update_state(&|state| state.end_maintenance(failure.clone(), Timestamp::now())).await?;
         result
     }
 
@@ -112,11 +125,11 @@ impl Run {
         } else {
             (format!("--read-data-subset={part}"), format!("part {part}"))
         };
-        if state.needs_repair && !order.must_check {
-            // While no repair is possible, the hourly attempt must fail before it reads all data.
-            Box::pin(self.rebuild_index(node)).await?;
-        }
-        let report = self.check(node, &[option.as_str()]).await?;
+        let report = if state.needs_repair && !order.must_check {
+            Box::pin(self.check_unattended(node, state)).await?
+        } else {
+            self.check(node, &[option.as_str()]).await?
+        };
         self.cluster
             .update_state(&|state| {
                 state.checked = Some(Timestamp::now());
@@ -134,6 +147,20 @@ impl Run {
             Box::pin(self.salvage(node, &[])).await?;
         }
         Ok(())
+    }
+
+    /// Reads all data. Further attempts and leaders of the same operation count against the daily limit too.
+    async fn check_unattended(&self, node: &str, state: &State) -> Outcome<Option<Exit>> {
+        if state.is_repair_paused(Timestamp::now()) {
+            return Err(Refusal::ReadRecently.into());
+        }
+        // While no repair is possible, the hourly attempt must fail before it reads all data.
+        Box::pin(self.rebuild_index(node)).await?;
+        let stamp = |state: &mut State| state.read_in_full = Some(Timestamp::now());
+        self.cluster.update_state(&stamp).await?;
+        let report = self.check(node, &["--read-data"]).await;
+        self.cluster.update_state(&stamp).await?;
+        report
     }
 
     /// It does not wait for a lock, since backups would wait for it.
@@ -210,5 +237,19 @@ mod tests {
         assert!(state.is_maintenance_due(then + RETRY_INTERVAL));
         state.has_broken_packs = true;
         assert!(!state.is_maintenance_due(then + RETRY_INTERVAL));
+    }
+
+    #[test]
+    fn a_long_repair_leaves_time_for_backups_and_reads_all_data_once_a_day() {
+        let begun = at("2026-01-01T00:00:00Z");
+        let ended = at("2026-01-01T03:00:00Z");
+        let mut state =
+            State { node: Some("s1".into()), maintained: Some(begun), needs_repair: true, ..State::default() };
+        state.end_maintenance(Some("locked".into()), ended);
+        assert!(!state.is_maintenance_due(ended));
+        assert!(state.is_maintenance_due(ended + RETRY_INTERVAL));
+        state.read_in_full = Some(ended);
+        assert!(!state.is_maintenance_due(ended + INTERVAL - RETRY_INTERVAL));
+        assert!(state.is_maintenance_due(ended + INTERVAL));
     }
 }

@@ -183,6 +183,9 @@ pub struct State {
     pub since: Option<Timestamp>,
     /// The node that last wrote to it. From then on, a missing repository is an error.
     pub node: Option<String>,
+    /// When the schedule last began or ended to read all data.
+    pub read_in_full: Option<Timestamp>,
+    /// When a maintenance last began or ended.
     pub maintained: Option<Timestamp>,
     pub checked: Option<Timestamp>,
     /// Each check reads another part of the data.

@@ -164,6 +164,8 @@ pub(crate) enum Refusal {
          replica; or keep a copy of them and run `coracle volume check --read-data`, which deletes their unreadable parts for \
          good. Until then, new backups count as incomplete", Vec::len(.0), first_of(.0))]
     BrokenPacks(Vec<String>),
+    #[error("the repair was interrupted, and is repeated only after a day because it reads all data")]
+    ReadRecently,
     #[error(
         "backup {backup} is damaged; `coracle volume check --read-data` repairs it or salvages its other files: {cause}"
     )]
