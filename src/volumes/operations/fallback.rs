@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 
-use crate::cluster::Failure;
+use crate::cluster::{Failure, Outcome};
+use crate::record::{Claim, Status};
 use crate::refusal::Refusal;
 
 /// The delay after so many failed downloads of a volume. Each reads the whole backup again.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(30), Duration::from_secs(600), Duration::from_secs(3600)];
 const RETRY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 const SILENCE_INTERVAL: Duration = Duration::from_secs(10);
+/// Claims whose downloads a status records.
+const COUNTED_MAX: usize = 500;
 
 /// What is known about the node of a volume that was not found.
 #[derive(Clone, Copy, Default)]
@@ -47,6 +50,26 @@ impl Evidence {
             Self { is_given_up: true, .. } => Some(Loss::GivenUp),
             _ => None,
         }
+    }
+}
+
+impl Status {
+    pub(crate) fn downloads_of(&self, claim: &Claim) -> usize {
+        self.downloads.iter().find(|(other, _)| other == claim).map_or(0, |(_, count)| *count)
+    }
+
+    /// Refuses a download beyond the last.
+    pub(crate) fn count_download(&mut self, claim: &Claim) -> Outcome {
+        let count = self.downloads_of(claim);
+        if count >= RETRY_DELAYS.len() {
+            return Err(Refusal::TooManyDownloads(count).into());
+        }
+        self.downloads.retain(|(other, _)| other != claim);
+        if self.downloads.len() >= COUNTED_MAX {
+            self.downloads.remove(0);
+        }
+        self.downloads.push((claim.clone(), count + 1));
+        Ok(())
     }
 }
 
@@ -103,5 +126,18 @@ mod tests {
         assert_eq!(delays, [Some(30), Some(600), Some(3600), None]);
         let damaged = Failure::from(Refusal::BackupDamaged { backup: String::new(), cause: String::new() });
         assert_eq!(retry_delay(&damaged, 1, Duration::ZERO), None);
+    }
+
+    #[test]
+    fn the_count_of_downloads_outlasts_a_leader() {
+        let claim = crate::testing::claim();
+        let mut status = Status::default();
+        for _ in 0..3 {
+            status.count_download(&claim).unwrap();
+            status = serde_json::from_value(serde_json::json!(status)).unwrap();
+        }
+        let failure = status.count_download(&claim).unwrap_err();
+        assert_eq!(retry_delay(&failure, status.downloads_of(&claim), Duration::ZERO), None);
+        status.count_download(&Claim { name: "other".into(), ..claim }).unwrap();
     }
 }

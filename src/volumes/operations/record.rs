@@ -145,6 +145,9 @@ pub struct Status {
     /// The claims that a recovery still waits for after its first round. The next leader touches no others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pending: Option<Vec<Claim>>,
+    /// How often a recovery has begun to download each of its latest claims, under all leaders.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub downloads: Vec<(Claim, usize)>,
     /// It has failed after it began to read a backup, so a repetition is costly.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_lost_download: bool,

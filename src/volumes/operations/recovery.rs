@@ -68,7 +68,10 @@ impl Run {
         let mut left: Vec<_> = resumed
             .unwrap_or_else(|| claims_of(&cluster.all_volumes()))
             .into_iter()
-            .map(|claim| Pending { claim, due: begun, downloads: 0, failing_since: begun, cause: String::new() })
+            .map(|claim| {
+                let downloads = self.status.lock().downloads_of(&claim);
+                Pending { claim, due: begun, downloads, failing_since: begun, cause: String::new() }
+            })
             .collect();
         self.status.lock().unrestored.retain(|(claim, _)| is_resumed && left.iter().all(|it| it.claim != *claim));
         let mut failures: Vec<_> = self.status.lock().unrestored.iter().map(|(claim, _)| claim.clone()).collect();
@@ -103,6 +106,15 @@ impl Run {
             tokio::time::sleep_until(next).await;
         }
         if failures.is_empty() { Ok(()) } else { Err(Refusal::Unrecovered(failures).into()) }
+    }
+
+    /// Precedes the download, which may end the leader's term. The attempts of one round count once.
+    pub async fn record_download(&self, claim: &Claim) -> Outcome {
+        if !self.has_downloaded.load(Ordering::Relaxed) {
+            self.status.lock().count_download(claim)?;
+            self.has_downloaded.store(true, Ordering::Relaxed);
+        }
+        self.save().await
     }
 
     async fn record_pending(&self, left: &[Pending]) -> Outcome {

@@ -166,6 +166,8 @@ pub(crate) enum Refusal {
     BrokenPacks(Vec<String>),
     #[error("the repair was interrupted, and is repeated only after a day because it reads all data")]
     ReadRecently,
+    #[error("the download of its backup was begun {0} times without success; run `coracle volume restore`")]
+    TooManyDownloads(usize),
     #[error(
         "backup {backup} is damaged; `coracle volume check --read-data` repairs it or salvages its other files: {cause}"
     )]

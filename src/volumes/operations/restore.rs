@@ -125,6 +125,9 @@ impl Run {
             for one in &mut all {
                 let blank = one.target.blank(&one.volume, one.backup.as_ref().map_or(0, |backup| backup.bytes));
                 let workspace = self.open(&one.target.site.node, vec![blank]).await?;
+                if is_recovery {
+                    Box::pin(self.record_download(&one.volume.claim)).await?;
+                }
                 Box::pin(self.download(&workspace, one.backup.as_ref())).await?;
                 one.content = Content::Prepared { workspace, is_same: false };
             }
