@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 
 use crate::cluster::{is_ready, listed};
-use crate::record::{Claim, Operation, Order, Phase, STATE, State};
+use crate::record::{Claim, Operation, Order, Phase, STATE, State, Status, Whereabouts};
 use crate::settings::{Destination, Settings};
 use crate::volume::{Outcome, Volume};
 
@@ -203,21 +203,65 @@ impl Snapshot<'_> {
         }
     }
 
+    /// The claims that the recovery `name` has left to the administrator.
+    fn of_unrestored(&self, name: &str, status: &Status, all: &mut Vec<Finding>) {
+        let mut lacking = Vec::new();
+        for volume in &self.volumes {
+            let claim = &volume.claim;
+            let is_unchanged =
+                status.unrestored.iter().any(|(it, last)| it == claim && last.as_deref() == volume.switched_by());
+            let stranded = status.stranded.iter().find(|it| it.claim == *claim);
+            if !is_unchanged || stranded.is_some_and(|it| it.uid != volume.request.metadata.uid) {
+                continue;
+            }
+            match stranded.map(|it| &it.data) {
+                Some(Whereabouts::LeftBehind { others }) => all.extend(self.of_left_behind(volume, others)),
+                Some(Whereabouts::Deleted { id, node, until }) if self.now < *until => {
+                    let what = format!(
+                        "{claim} was deleted after the snapshot; node {node} keeps its newest data until {until:.0}"
+                    );
+                    let finding = Finding::coded(
+                        Code::VolumeRecoveryFailed,
+                        what,
+                        "stop its pods, delete the claim, and bring the data back",
+                    );
+                    all.push(about(finding.with_command(format!("coracle volume undelete {id}")), &[volume]));
+                }
+                _ => lacking.push(volume),
+            }
+        }
+        if !lacking.is_empty() {
+            let what = format!("the restored snapshot has volumes without data: {}", named(&lacking));
+            let remedy = format!(
+                "`coracle volume ls` shows the causes; use `coracle volume restore`, with --empty for a claim without a backup, or \
+                 dismiss this with `coracle volume cancel {name}`"
+            );
+            all.push(about(Finding::coded(Code::VolumeRecoveryFailed, what, remedy), &lacking));
+        }
+    }
+
+    /// `None` once the volumes are on one node again.
+    fn of_left_behind(&self, volume: &Volume, others: &[Claim]) -> Option<Finding> {
+        let (claim, own) = (&volume.claim, &volume.site.node);
+        let apart: Vec<_> =
+            self.volumes.iter().filter(|it| others.contains(&it.claim) && it.site.node != *own).collect();
+        let node = &apart.first()?.site.node;
+        let what = format!(
+            "{claim} has its newest data on node {own}, but its pods also use {} on node {node}",
+            named(&apart)
+        );
+        let remedy = format!(
+            "return to the data on node {own} with `coracle volume restore {} --undo`, or give up the changes since the \
+             last backup with `coracle volume restore {claim} --node {node}`",
+            arguments(&apart)
+        );
+        Some(about(Finding::coded(Code::VolumeRecoveryFailed, what, remedy), &[volume]))
+    }
+
     fn of_operations(&self, all: &mut Vec<Finding>) {
         for Operation { name, order, status, .. } in self.config_maps.iter().filter_map(Operation::of) {
             let message = status.message.lines().next().unwrap_or_default();
-            let is_lacking = |it: &&Volume| {
-                status.unrestored.iter().any(|(claim, last)| *claim == it.claim && last.as_deref() == it.switched_by())
-            };
-            let lacking: Vec<_> = self.volumes.iter().filter(is_lacking).collect();
-            if !lacking.is_empty() {
-                let what = format!("the restored snapshot has volumes without data: {}", named(&lacking));
-                let remedy = format!(
-                    "`coracle volume ls` shows the causes; use `coracle volume restore`, with --empty for a claim without a backup, or \
-                     dismiss this with `coracle volume cancel {name}`"
-                );
-                all.push(about(Finding::coded(Code::VolumeRecoveryFailed, what, remedy), &lacking));
-            }
+            self.of_unrestored(&name, &status, all);
             all.push(match (order, status.phase) {
                 (Order::Recover { .. }, Phase::Running) if status.obstacle.is_some() => {
                     let what = format!(
@@ -363,5 +407,44 @@ mod tests {
         let (findings, _) = report(&[status], false);
         assert!(findings.len() == 1 && findings[0].what.ends_with("its last backup is 5 h old"), "{findings:?}");
         assert_eq!(findings[0].command.as_deref(), Some("coracle volume restore shop/v0 --node n2"));
+    }
+
+    /// The remedies for `shop/data` on `n1`, which had the `uid` during the recovery, while `shop/log` is on `node`.
+    fn remedies(data: &Value, uid: &str, node: &str) -> String {
+        let mut volumes = ["data", "log"].map(|name| volume(name, &json!({}), &json!({})));
+        volumes[1].site.node = node.into();
+        let claim = crate::testing::claim();
+        let status = json!({"unrestored": [[claim, null]], "stranded": [{"claim": claim, "uid": uid, "data": data}]});
+        let status: Status = serde_json::from_value(status).unwrap();
+        let settings = settings();
+        let snapshot = Snapshot {
+            settings: &settings,
+            is_drill: false,
+            volumes: volumes.into(),
+            nodes: Vec::new(),
+            config_maps: Vec::new(),
+            now: at(NOW),
+        };
+        let mut all = Vec::new();
+        snapshot.of_unrestored("recover-1", &status, &mut all);
+        all.into_iter().map(|finding| finding.remedy).collect()
+    }
+
+    #[test]
+    fn a_claim_that_was_left_behind_gets_the_undo_until_the_others_return() {
+        let data = json!({"leftBehind": {"others": [{"namespace": "shop", "name": "log"}]}});
+        let text = remedies(&data, "data", "n2");
+        assert!(text.contains("restore shop/log --undo") && !text.contains("--empty"), "{text}");
+        assert_eq!(remedies(&data, "data", "n1"), "");
+    }
+
+    #[test]
+    fn a_deleted_claim_gets_the_undelete_until_it_is_replaced_or_its_data_expires() {
+        let data = |until: &str| json!({"deleted": {"id": "abc", "node": "n1", "until": until}});
+        let kept = data("2026-03-11T00:00:00Z");
+        let text = remedies(&kept, "data", "n1");
+        assert!(text.contains("undelete abc") && !text.contains("--empty"), "{text}");
+        assert_eq!(remedies(&kept, "earlier", "n1"), "");
+        assert!(remedies(&data(NOW), "data", "n1").contains("--empty"));
     }
 }

@@ -139,6 +139,9 @@ pub struct Status {
     pub obstacle: Option<String>,
     /// The claims that a recovery has left without data, each with the last operation that had given it some.
     pub unrestored: Vec<(Claim, Option<String>)>,
+    /// Those of them whose newest data still exists. It is a list of its own, since earlier releases read the other.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stranded: Vec<Stranded>,
     /// The silent nodes that a recovery counts as lost. It decides that once, since it may outlast other outages and leaders.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_nodes: Option<Vec<String>>,
@@ -164,6 +167,25 @@ pub struct Status {
     pub starts: u32,
     /// That of the cluster which first saw it. One from a snapshot must not run again.
     pub incarnation: Option<String>,
+}
+
+/// A claim whose data is newer than any backup, but cannot be used where it is.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Stranded {
+    pub claim: Claim,
+    /// A later claim of the same name is not concerned.
+    pub uid: Option<String>,
+    pub data: Whereabouts,
+}
+
+/// Where the data of a [`Stranded`] claim is.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Whereabouts {
+    /// On its own node, while the `others` of its pods were restored elsewhere.
+    LeftBehind { others: Vec<Claim> },
+    /// Among the deleted volumes of a node.
+    Deleted { id: String, node: String, until: Timestamp },
 }
 
 /// An operation.

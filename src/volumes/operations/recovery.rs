@@ -12,6 +12,7 @@ use coracle_controllers::local_path::Site;
 use coracle_volume_types::Place;
 use futures::FutureExt;
 use futures::future::join_all;
+use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Failure, Outcome, listed};
@@ -19,7 +20,7 @@ use crate::fallback::{Evidence, have_coexisted, retry_delay};
 use crate::former::Scope;
 use crate::node::{bounded, probe};
 use crate::pods::{Tie, claims_of};
-use crate::record::{Choice, Claim, Restore, Source};
+use crate::record::{Choice, Claim, Restore, Source, Stranded, Whereabouts};
 use crate::refusal::Refusal;
 use crate::run::{INTERVAL, Run};
 use crate::switch::Content;
@@ -75,6 +76,7 @@ impl Run {
             .collect();
         self.status.lock().unrestored.retain(|(claim, _)| is_resumed && left.iter().all(|it| it.claim != *claim));
         let mut failures: Vec<_> = self.status.lock().unrestored.iter().map(|(claim, _)| claim.clone()).collect();
+        self.status.lock().stranded.retain(|it| failures.contains(&it.claim));
         for round in 0.. {
             let due: Vec<_> = left.extract_if(.., |it| it.due <= Instant::now()).collect();
             for mut pending in due {
@@ -175,12 +177,29 @@ impl Run {
     }
 
     fn record_unrestored(&self, volume: &Volume, failure: &Failure) {
-        let is_left_behind = matches!(failure, Failure::Refused(Refusal::LeftBehind { .. }));
-        let state = if is_left_behind { "is not usable" } else { "has no data" };
-        self.result(format!("{} {state}: {failure}", volume.claim));
-        let unrestored = &mut self.status.lock().unrestored;
-        if unrestored.len() < UNRESTORED_MAX {
-            unrestored.push((volume.claim.clone(), volume.switched_by().map(str::to_owned)));
+        let data = self.whereabouts(failure);
+        let state = if data.is_some() { "is not usable" } else { "has no data" };
+        let claim = &volume.claim;
+        self.result(format!("{claim} {state}: {failure}"));
+        let mut status = self.status.lock();
+        if status.unrestored.len() < UNRESTORED_MAX {
+            status.unrestored.push((claim.clone(), volume.switched_by().map(str::to_owned)));
+            let uid = volume.request.metadata.uid.clone();
+            status.stranded.extend(data.map(|data| Stranded { claim: claim.clone(), uid, data }));
+        }
+    }
+
+    fn whereabouts(&self, failure: &Failure) -> Option<Whereabouts> {
+        match failure {
+            Failure::Refused(Refusal::LeftBehind { claim, .. }) => {
+                let others = BTreeSet::from_iter(claims_of(&self.followed_volumes(std::slice::from_ref(claim))));
+                Some(Whereabouts::LeftBehind { others: others.into_iter().collect() })
+            }
+            Failure::Refused(Refusal::DeletedSince { id, node, minutes }) => {
+                let until = Timestamp::now().checked_add(Duration::from_secs(minutes * 60)).ok()?;
+                Some(Whereabouts::Deleted { id: id.clone(), node: node.clone(), until })
+            }
+            _ => None,
         }
     }
 

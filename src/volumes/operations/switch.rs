@@ -123,9 +123,15 @@ impl Run {
 
     /// The node of a volume that shares a pod with the claims and that this operation has switched. They must follow it.
     pub fn followed_node(&self, claims: &[Claim]) -> Option<String> {
-        let pods = self.cluster.pods_in(&claims.first()?.namespace, Tie::Node);
-        let mut volumes = pods.iter().filter(|pod| uses(pod, claims)).flat_map(|pod| self.cluster.local_volumes(pod));
-        volumes.find(|volume| self.has_switched(volume)).map(|volume| volume.site.node)
+        self.followed_volumes(claims).into_iter().next().map(|volume| volume.site.node)
+    }
+
+    /// The volumes of the claims' pods that this operation has switched, once for each pod.
+    pub fn followed_volumes(&self, claims: &[Claim]) -> Vec<Volume> {
+        let Some(first) = claims.first() else { return Vec::new() };
+        let pods = self.cluster.pods_in(&first.namespace, Tie::Node);
+        let volumes = pods.iter().filter(|pod| uses(pod, claims)).flat_map(|pod| self.cluster.local_volumes(pod));
+        volumes.filter(|volume| self.has_switched(volume)).collect()
     }
 
     /// Refuses volumes that a failed restore has left in a mixed state.
