@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 
-use super::replicas::{Replicas, lacks_quota, mark};
+use super::replicas::{Replicas, STABLE_SECONDS, lacks_quota, mark};
 use crate::node::condition;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ pub(super) fn judge(set: &ReplicaSet, replicas: &Replicas, moving: &Object, age:
     if age > MOVE_SECONDS || lacks_quota(set) {
         return Move::Abandon;
     }
-    let min_ready_seconds = set.spec.min_ready_seconds.unwrap_or(0);
+    let min_ready_seconds = set.spec.min_ready_seconds.unwrap_or(0).max(STABLE_SECONDS);
     if replicas.counted.iter().filter(|pod| pod.is_available(min_ready_seconds, now)).count() < replicas.wanted {
         return Move::Wait;
     }

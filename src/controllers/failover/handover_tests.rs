@@ -19,7 +19,8 @@ fn pods(descriptions: &[&str]) -> Vec<Arc<Object>> {
         let mut conditions = Vec::new();
         for word in words {
             match word {
-                "ready" => conditions.push(json!({"type": "Ready", "status": "True"})),
+                "ready" => conditions.push(json!({"type": "Ready", "status": "True",
+                    "lastTransitionTime": metadata["creationTimestamp"]})),
                 "fenced" => metadata["annotations"] = json!({"coracle.io/fence": "true"}),
                 "data" => spec["volumes"] = json!([{"name": "data", "emptyDir": {}}]),
                 reason => conditions.push(json!({"type": Handover::CONDITION, "status": "True", "reason": reason})),
@@ -51,8 +52,20 @@ fn a_lost_pod_goes_when_its_replacement_is_ready_or_needs_its_quota() {
         (2, &["a NodeLost", "a NodeLost", "b"], true, true),
         (2, &["a NodeLost", "b"], true, false),
     ] {
-        assert_eq!(divided(wanted, described).can_spare_lost(lacks_quota), expected, "{described:?}");
+        assert_eq!(
+            divided(wanted, described).can_spare_lost(lacks_quota, 0, Timestamp::now()),
+            expected,
+            "{described:?}"
+        );
     }
+}
+
+#[test]
+fn a_replacement_that_was_ready_for_a_moment_replaces_nothing() {
+    let replicas = divided(1, &["a NodeLost", "b ready"]);
+    let spares =
+        |(least, age): (i32, i64)| replicas.can_spare_lost(false, least, Timestamp::from_second(11 + age).unwrap());
+    assert_eq!([(0, 3), (0, 11), (30, 11), (30, 31)].map(spares), [false, true, false, true]);
 }
 
 #[test]

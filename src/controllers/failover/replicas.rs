@@ -13,6 +13,9 @@ use serde_json::json;
 
 use super::requests_fence;
 
+/// A pod without a probe is Ready for a moment even if it cannot run on its node, and keeping the old pod costs little.
+pub(super) const STABLE_SECONDS: i32 = 10;
+
 /// The active pods of a set.
 #[derive(Default)]
 pub(crate) struct Replicas {
@@ -48,10 +51,12 @@ impl Replicas {
         Self::new(set.spec.replicas.unwrap_or(1), pods.iter())
     }
 
-    /// Whether a lost pod can go: its replacement is ready, or needs its quota.
-    pub(super) fn can_spare_lost(&self, lacks_quota: bool) -> bool {
+    /// Whether a lost pod can go: its replacement has stayed ready, or needs its quota.
+    pub(super) fn can_spare_lost(&self, lacks_quota: bool, min_ready_seconds: i32, now: Timestamp) -> bool {
+        // Without quota, waiting keeps the next replacement from starting.
+        let seconds = if lacks_quota { 0 } else { min_ready_seconds.max(STABLE_SECONDS) };
         let attainable = if lacks_quota { self.wanted.min(self.counted.len()) } else { self.wanted };
-        self.lost.len() + self.counted.iter().filter(|pod| pod.pod.ready).count() > attainable
+        self.lost.len() + self.counted.iter().filter(|pod| pod.is_available(seconds, now)).count() > attainable
     }
 
     /// The pods that were created for pods that stay after all: first those that are not ready, then the youngest.

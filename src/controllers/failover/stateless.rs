@@ -7,6 +7,7 @@ use coracle_apimachinery::client::{ApiError, Object};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::Handover;
 use coracle_controller_runtime::EventType;
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 
 use super::replicas::{Replicas, lacks_quota, mark};
@@ -43,7 +44,10 @@ impl Failover {
         let set: ReplicaSet = set.decode()?;
         // Unlike the inventory, the cache has the evictions of this round.
         let replicas = Replicas::cached(&set, &self.api.informers().of(&PODS));
-        if replicas.lost.iter().any(|lost| lost.uid == pod.uid) && replicas.can_spare_lost(lacks_quota(&set)) {
+        let min_ready_seconds = set.spec.min_ready_seconds.unwrap_or(0);
+        if replicas.lost.iter().any(|lost| lost.uid == pod.uid)
+            && replicas.can_spare_lost(lacks_quota(&set), min_ready_seconds, Timestamp::now())
+        {
             crate::eviction::evict(&self.api, pod, "Failover: no node reaches the machine").await?;
         }
         Ok(())
