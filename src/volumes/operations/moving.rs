@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Failure, Outcome, listed};
 use crate::former::Scope;
 use crate::node::{Workspace, unexpected};
-use crate::pods::{Tie, claims_of, require_controllers};
+use crate::pods::{Tie, claims_of, require_controllers, uses};
 use crate::record::Claim;
 use crate::refusal::Refusal;
 use crate::run::Run;
@@ -50,6 +50,7 @@ impl Run {
         if let Some(from) = from.filter(|_| left.is_empty()) {
             self.result(format!("Node {from} has no volumes of claims"));
         }
+        left.extend(self.left_behind());
         let mut failures = Vec::new();
         while let Some(first) = left.first().cloned() {
             let group = cluster.group(&first, Tie::Node, &|_| true);
@@ -63,6 +64,18 @@ impl Run {
             failures.extend(moved.err().map(|failure| (claims.clone(), failure)));
         }
         if failures.is_empty() { Ok(()) } else { Err(Failure::Refused(Refusal::Groups(failures))) }
+    }
+
+    /// The claims that share a pod with a volume that an earlier leader has moved. They are no longer in that volume's group.
+    fn left_behind(&self) -> Vec<Claim> {
+        let mut claims = Vec::new();
+        for moved in self.cluster.all_volumes().iter().filter(|volume| self.has_switched(volume)) {
+            let mut pods = self.cluster.pods_in(&moved.claim.namespace, Tie::Node);
+            pods.retain(|pod| uses(pod, std::slice::from_ref(&moved.claim)));
+            let others = pods.iter().flat_map(|pod| self.cluster.local_volumes(pod));
+            claims.extend(others.filter(|other| other.site.node != moved.site.node).map(|other| other.claim));
+        }
+        claims
     }
 
     async fn move_group(&self, claims: &[Claim], to: Option<&str>, force: bool) -> Outcome {
