@@ -14,6 +14,8 @@ use crate::refusal::Refusal;
 
 /// Of requests that do little. The others end with their workspace.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node gets to dial a broken link again.
+const REDIAL_DELAY: Duration = Duration::from_secs(3);
 /// Characters of a node's message that are kept.
 const MESSAGE_MAX: usize = 1000;
 
@@ -94,6 +96,18 @@ impl Cluster {
     /// The condition Ready lags behind a node's death, and is that of the snapshot after a restore.
     pub async fn responds(&self, node: &str) -> bool {
         self.inspect(node, probe()).await.is_ok()
+    }
+
+    /// One failed request does not show that a ready node is lost.
+    pub async fn is_silent(&self, node: &str) -> bool {
+        if self.responds(node).await {
+            return false;
+        }
+        if !self.is_ready(node) {
+            return true;
+        }
+        tokio::time::sleep(REDIAL_DELAY).await;
+        !self.responds(node).await
     }
 
     /// The first of the `preferred` nodes that responds, or else any.

@@ -374,7 +374,7 @@ impl Run {
         };
         let (target, old) = (self.target(&volume, node, Some(base)).await?, &volume.site.node);
         self.hold(claims).await?;
-        let is_lost = !cluster.responds(old).await;
+        let is_lost = cluster.is_silent(old).await;
         cluster.stop(claims, is_lost.then_some(old), &|user| user.object.node.as_deref() == Some(node)).await?;
         Box::pin(self.switch(&volume, &target, &Content::Found)).await?;
         self.result(format!("{claim} was found on node {node}"));
@@ -395,7 +395,7 @@ impl Run {
             let is_server =
                 cluster.nodes.get(&Key::new("", node)).is_some_and(|node| node.labels.get(SERVER_LABEL).is_some());
             let pods: Vec<_> = cluster.pods.read().on_node(node).cloned().collect();
-            let is_lost = !cluster.responds(node).await;
+            let is_lost = cluster.is_silent(node).await;
             let may_run = self.evidence(node, false, census).loss().is_none();
             for pod in pods.iter().filter(|pod| is_lost && !pod.is_finished()) {
                 // It may still be writing to its volume.

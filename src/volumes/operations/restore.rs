@@ -143,7 +143,7 @@ impl Run {
         self.hold(&claims).await?;
         for Prepared { volume, target, .. } in &all {
             let node = &volume.site.node;
-            let is_lost = !target.is_in_place && !cluster.responds(node).await;
+            let is_lost = !target.is_in_place && cluster.is_silent(node).await;
             cluster.stop(std::slice::from_ref(&volume.claim), is_lost.then_some(node), &is_spared).await?;
         }
         self.is_switching.store(true, Ordering::Relaxed);

@@ -165,7 +165,7 @@ impl Run {
                 continue;
             }
             let is_dispensable = !volume.site.is_shared && destination.is_some_and(|node| node != copy.node);
-            if is_dispensable && !self.cluster.responds(&copy.node).await {
+            if is_dispensable && self.cluster.is_silent(&copy.node).await {
                 continue;
             }
             // That attempt may still be syncing, and exchange afterwards.
