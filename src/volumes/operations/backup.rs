@@ -71,7 +71,8 @@ impl Run {
 
     async fn back_up_group(&self, claims: &[Claim], refusal: Option<Failure>, may_init: bool) -> Outcome {
         let (_reservation, begun) = (self.reserve(claims).await, Timestamp::now());
-        self.update(claims, &|status| status.attempted = Some(begun)).await?;
+        let begin = |status: &mut BackupStatus| status.attempted = Some(begun);
+        self.attempts(&|| self.update(claims, &begin).boxed()).await?;
         let result = match refusal {
             Some(failure) => Err(failure),
             None => self.attempts(&|| Attempt::run(self, claims, may_init).boxed()).await,
@@ -93,7 +94,7 @@ impl Run {
             status.parent = own
                 .filter(|_| result.as_ref().is_ok_and(|it| it.flaw.is_none() && !it.is_of_copy))
                 .map(|it| it.id.clone());
-            self.cluster.record_status(&volume, &status).await?;
+            self.attempts(&|| self.cluster.record_status(&volume, &status).boxed()).await?;
             self.announce(claim, own, &result);
         }
         let stored = result?;

@@ -8,7 +8,7 @@ use coracle_apimachinery::defaults::NAMESPACE_PATH;
 use coracle_apimachinery::migration;
 use coracle_controller_runtime::EventType;
 use coracle_volume_types::{Action, READ, Reply, WRITE};
-use futures::FutureExt;
+use futures::{FutureExt, TryFutureExt};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Failure, Outcome, listed};
@@ -40,7 +40,9 @@ impl Run {
     /// Moves the claims, or all of the node `from`, each with those that share its pods. Continues after a group has failed.
     pub async fn move_all(&self, named: &[Claim], from: Option<&str>, to: Option<&str>, force: bool) -> Outcome {
         let (cluster, mut left) = (&self.cluster, named.to_vec());
-        let system: serde_json::Value = cluster.api.client().get(NAMESPACE_PATH).await?;
+        let system = self
+            .attempts(&|| cluster.api.client().get::<serde_json::Value>(NAMESPACE_PATH).map_err(Failure::Api).boxed())
+            .await?;
         if system["metadata"]["annotations"][migration::FROM].is_string() {
             return Err(Failure::Refused(Refusal::MigrationOpen));
         }
@@ -89,7 +91,7 @@ impl Run {
         };
         let result = self.attempts(&attempt).await;
         self.is_switching.store(false, Ordering::Relaxed);
-        self.end_holds().await?;
+        self.attempts(&|| self.end_holds().boxed()).await?;
         let volumes = claims.iter().filter_map(|claim| self.cluster.volume(claim).ok());
         // The records of a volume that a failed restore holds show how far that restore came.
         for volume in volumes.filter(|volume| volume.holder().is_none()) {
