@@ -237,6 +237,15 @@ pub fn taints(node: &Node, evict: bool, now: Timestamp) -> Option<Vec<Taint>> {
     (result != present).then_some(result)
 }
 
+/// Whether the node is not ready and has no taint that evicts yet.
+fn needs_turn(node: &Node) -> bool {
+    let present = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    let tainted =
+        present.iter().any(|taint| taint.effect == "NoExecute" && (taint.key == UNREACHABLE || taint.key == NOT_READY));
+    let ready = condition(node, "Ready").is_none_or(|ready| ready.status == "True");
+    !tainted && !ready
+}
+
 impl Reconcile for NodeLifecycle {
     fn reconcile<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Next, ReconcileError>> {
         self.sync(key).boxed()
@@ -277,7 +286,11 @@ impl NodeLifecycle {
                 "metadata": {"uid": &*object.uid, "resourceVersion": object.resource_version.to_string()},
                 "spec": {"taints": taints},
             });
-            self.api.patch(&NODES, key, "", PatchKind::Merge, &patch).await?;
+            let patched = self.api.patch(&NODES, key, "", PatchKind::Merge, &patch).await;
+            if evict && needs_turn(&node) && patched.as_ref().is_err_and(ApiError::is_conflict) {
+                self.turns.lock().give_back(&Zone::of(&object.labels));
+            }
+            patched?;
         } else if ready.as_deref() == Some("True")
             && !is_pending(&node)
             && let Some(seen) = self.seen.lock().get_mut(key)
@@ -355,12 +368,7 @@ impl NodeLifecycle {
         if turns.is_halted() {
             return false;
         }
-        let present = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-        let tainted = present
-            .iter()
-            .any(|taint| taint.effect == "NoExecute" && (taint.key == UNREACHABLE || taint.key == NOT_READY));
-        let ready = condition(node, "Ready").is_none_or(|ready| ready.status == "True");
-        tainted || ready || turns.take(&zone, own, Instant::now())
+        !needs_turn(node) || turns.take(&zone, own, Instant::now())
     }
 
     async fn mark_pods_not_ready(&self, node: &str) -> Result<(), ReconcileError> {

@@ -80,6 +80,11 @@ impl EvictionRateLimiter {
         self.next.insert(zone.clone(), now + pace);
         true
     }
+
+    /// Returns the turn of a node whose taint was refused.
+    pub fn give_back(&mut self, zone: &Zone) {
+        self.next.remove(zone);
+    }
 }
 
 #[cfg(test)]
@@ -90,6 +95,8 @@ mod tests {
     fn nodes_of_a_zone_take_turns_and_a_disrupted_zone_stops() {
         let (mut turns, zone, now) = (EvictionRateLimiter::default(), Zone::default(), Instant::now());
         let count = |ready, silent| Count { ready, silent };
+        assert!(turns.take(&zone, count(5, 1), now));
+        turns.give_back(&zone);
         assert!(turns.take(&zone, count(5, 1), now));
         assert!(!turns.take(&zone, count(5, 2), now + EVICTION_INTERVAL / 2));
         assert!(turns.take(&Zone("other".to_owned()), count(5, 2), now));
