@@ -116,7 +116,9 @@ fn the_youngest_pods_move_until_the_set_is_even_and_no_more_than_were_displaced(
         }
         add(&mut inventory, &REPLICA_SETS, "web", json!({"spec": {"template": {"spec": {"containers": []}}}}));
         inventory.add(&PODS, pods(described));
-        names(&spread::choose(&inventory, "n1", &(from..=20)).unwrap())
+        // The later reboot of n0 has displaced nothing.
+        let absences = [("n1".to_owned(), from..=20), ("n0".to_owned(), 30..=40)];
+        names(&spread::choose(&inventory, &absences).unwrap())
     };
     assert_eq!(chosen(&["n0"; 5], 11, json!({})), "p3 p4");
     assert_eq!(chosen(&["n0"; 5], 14, json!({})), "p4");

@@ -1,5 +1,5 @@
 //! Chooses the pods that move to a machine which has returned soon. They are chosen once for each return, so moves cannot loop.
-//! A set moves no more pods than it created during the absence. They may be older ones, which an earlier reboot has displaced.
+//! A set moves no more pods than it created during recent absences. Earlier ones count, because the next reboot can spoil a move.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -37,14 +37,19 @@ pub(super) fn start(term: &Term, failover: Arc<Failover>) {
     let queue = Arc::new(Queue::default());
     let subscriptions = vec![enqueue_self(&queue, &term.informers.of(&NODES))];
     let needs = failover.informers.clone();
-    let reconcile = Arc::new(Spread { failover, returns: Mutex::default() });
+    let reconcile = Arc::new(Spread { failover, returns: Mutex::default(), recent: Mutex::default() });
     term.start(Controller { name: "failover-spread", queue, concurrency: 1, needs, subscriptions, reconcile });
 }
+
+/// A node, and the seconds during which it was away.
+pub(super) type Absence = (String, RangeInclusive<i64>);
 
 struct Spread {
     failover: Arc<Failover>,
     /// When this leader first saw an absent node ready. All times are seconds since the epoch.
     returns: Mutex<HashMap<Key, i64>>,
+    /// The last absence of each node that has returned within [`ABSENCE_SECONDS`].
+    recent: Mutex<Vec<Absence>>,
 }
 
 impl Reconcile for Spread {
@@ -70,9 +75,9 @@ impl Spread {
         if absence.end().abs_diff(*absence.start()) > ABSENCE_SECONDS || self.failover.delay().is_none() {
             return Ok(Next::Done);
         }
+        let absences = self.add_recent(key.name(), absence, now);
         let informers = informers.clone();
-        let chosen =
-            coracle_tasks::spawn_blocking(move || choose(&Inventory::cached(&informers), node.key.name(), &absence));
+        let chosen = coracle_tasks::spawn_blocking(move || choose(&Inventory::cached(&informers), &absences));
         let chosen = chosen.await.ok().transpose()?.unwrap_or_default();
         // In the order in which a set takes them, so that its moving pod does not change.
         for pod in chosen.into_iter().rev() {
@@ -83,6 +88,13 @@ impl Spread {
             }
         }
         Ok(Next::Done)
+    }
+
+    fn add_recent(&self, node: &str, absence: RangeInclusive<i64>, now: i64) -> Vec<Absence> {
+        let mut recent = self.recent.lock();
+        recent.retain(|(other, time)| other != node && now.abs_diff(*time.end()) <= ABSENCE_SECONDS);
+        recent.push((node.to_owned(), absence));
+        recent.clone()
     }
 
     /// Takes in the state of a node, and returns its absence once it is ready again.
@@ -108,29 +120,30 @@ impl Spread {
         self.failover.api.patch(&NODES, node, "", PatchKind::Merge, &patch).await.map(drop)
     }
 
-    /// Whether taints or old pods would distort the choice.
+    /// Whether taints, old pods or unfinished moves would distort the choice.
     fn is_recovering(&self, node: &Object) -> bool {
         let pods = self.failover.api.informers().of(&PODS);
         let is_unsettled = |pod: &Arc<Object>| {
             !pod.is_finished() && (pod.deleting.is_some() || pod.pod.handover.is_some_and(|it| it != Handover::Moving))
         };
+        let is_moving =
+            |pod: &Arc<Object>| pod.is_active() && pod.pod.handover.is_some_and(|it| it != Handover::NodeLost);
+        if pods.read().iter().any(is_moving) {
+            return true;
+        }
         node.mentions(UNREACHABLE) || node.mentions(NOT_READY) || pods.read().on_node(node.key.name()).any(is_unsettled)
     }
 }
 
 /// The pods whose move makes their set more even, and whose replacement the scheduler would put on an emptier node.
-pub(super) fn choose(
-    inventory: &Inventory,
-    returned: &str,
-    absence: &RangeInclusive<i64>,
-) -> Result<Vec<Arc<Object>>, serde_json::Error> {
+pub(super) fn choose(inventory: &Inventory, absences: &[Absence]) -> Result<Vec<Arc<Object>>, serde_json::Error> {
     let mut counts: HashMap<(&str, Box<str>), usize> = HashMap::new();
     let mut allowances: HashMap<&str, usize> = HashMap::new();
     let mut candidates = Vec::new();
     for pod in inventory.all(&PODS).filter(|pod| pod.is_active() && pod.pod.handover.is_none()) {
         let (Some(set), Some(node)) = (inventory.controller(&REPLICA_SETS, pod), &pod.node) else { continue };
         *counts.entry((&*set.uid, node.clone())).or_default() += 1;
-        if absence.contains(&pod.created) && set.created < *absence.start() {
+        if absences.iter().any(|(_, time)| time.contains(&pod.created) && set.created < *time.start()) {
             *allowances.entry(&*set.uid).or_default() += 1;
         }
         candidates.push((pod, &*set.uid, node));
@@ -147,8 +160,8 @@ pub(super) fn choose(
         let is_emptier = |other: &str| count(other) + 1 < count(node);
         let is_stateless = matches!(mobility::of(inventory, &Node::default(), None, pod), Ok(Mobility::Stateless(_)));
         // An older pod may have gathered data that the outage did not cost it.
-        let has_data = pod.created < *absence.start() && pod.mentions("emptyDir");
-        if !is_stateless || has_data || !is_emptier(returned) {
+        let has_data = absences.iter().all(|(_, time)| pod.created < *time.start()) && pod.mentions("emptyDir");
+        if !is_stateless || has_data || !absences.iter().any(|(returned, _)| is_emptier(returned)) {
             continue;
         }
         let Some(destination) = rehearsal.relocate(&pod.uid, &is_emptier) else { continue };
