@@ -48,7 +48,7 @@ struct Spread {
     failover: Arc<Failover>,
     /// When this leader first saw an absent node ready. All times are seconds since the epoch.
     returns: Mutex<HashMap<Key, i64>>,
-    /// The last absence of each node that has returned within [`ABSENCE_SECONDS`].
+    /// The absences that have ended within [`ABSENCE_SECONDS`].
     recent: Mutex<Vec<Absence>>,
 }
 
@@ -92,7 +92,7 @@ impl Spread {
 
     fn add_recent(&self, node: &str, absence: RangeInclusive<i64>, now: i64) -> Vec<Absence> {
         let mut recent = self.recent.lock();
-        recent.retain(|(other, time)| other != node && now.abs_diff(*time.end()) <= ABSENCE_SECONDS);
+        recent.retain(|(_, time)| now.abs_diff(*time.end()) <= ABSENCE_SECONDS);
         recent.push((node.to_owned(), absence));
         recent.clone()
     }
