@@ -67,7 +67,8 @@ fn migration<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
 fn unreachable(node: &Node) -> Fault<'_> {
     let ready = node.status.conditions.iter().find(|one| &*one.kind == "Ready");
     let what = format!("is not ready{}", detail(ready.map_or("", |one| &one.message)));
-    let remedy = "start that machine and its service, and check its network and the server's; if it is permanently gone";
+    let remedy =
+        "start that machine and its service, and check its network and the server's; if it is permanently gone";
     let command = kubectl("", "delete node {}", &[&node.metadata.name]);
     Fault::new(Code::NodeUnreachable, node.id(), what, remedy).command(command).critical()
 }
