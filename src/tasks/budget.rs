@@ -22,7 +22,7 @@ use std::time::Duration;
 
 pub use self::lazy::Lazy;
 pub(crate) use self::meter::Account;
-pub use self::meter::{allocated, allow_input, checkpoint, commit, count, on_overrun, owner, renew, reserve};
+pub use self::meter::{allocated, allow_input, allow_streamed, checkpoint, commit, count, owner, renew, reserve};
 pub use self::pool::Owner;
 pub use crate::injection::{is_lifted, liftable};
 pub use crate::workers::off_workers;

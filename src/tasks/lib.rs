@@ -9,6 +9,9 @@
 //! | `supervisor` | catches panics and restarts with back-off |
 //! | `spawning` | starts tasks with little machine code |
 //! | [`budget`], [`cpu_clock`] | meters memory and CPU time, and ends work that exceeds them |
+//! | [`memory`] | which component holds how much memory |
+//! | [`capacity`] | how much memory the process may use |
+//! | [`fair`] | lanes and queues in which namespaces, users or nodes take turns |
 //! | [`workers`] | moves long computations off the async workers |
 //! | [`disk`] | moves slow syncs off the async workers |
 //! | [`watchdog`] | names what blocks an async worker |
@@ -17,10 +20,13 @@
 #![forbid(unsafe_code)]
 
 pub mod budget;
+pub mod capacity;
 pub mod cpu_clock;
 pub mod disk;
 pub mod failures;
+pub mod fair;
 pub mod injection;
+pub mod memory;
 mod registry;
 mod spawning;
 mod supervisor;

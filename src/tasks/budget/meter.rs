@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,8 +16,6 @@ use crate::workers;
 const CLOCK_INTERVAL: u8 = 64;
 /// Growth in bytes after which the next checkpoint is a full one.
 const MEMORY_INTERVAL: i64 = 256 << 10;
-
-static RELEASE_MEMORY: OnceLock<fn()> = OnceLock::new();
 
 /// Has no destructor, so the allocator can use it at any time in the life of a thread.
 struct Counters {
@@ -41,6 +39,8 @@ struct Usage {
     budget: Budget,
     /// Bytes of the largest input.
     input: usize,
+    /// Bytes of the longest scan.
+    streamed: usize,
     memory: i64,
     cpu: Duration,
     /// Permanent, so that code which catches the unwinding cannot resume the unit.
@@ -62,8 +62,9 @@ impl Usage {
         if memory.saturating_add(bytes) > limit.memory {
             return Err(Exceeded::Memory(limit.memory));
         }
-        if (self.cpu / SLOWDOWN).saturating_add(cpu) >= limit.cpu {
-            return Err(Exceeded::Cpu(limit.cpu));
+        let cpu_limit = self.budget.with_input(self.input.max(self.streamed)).cpu;
+        if (self.cpu / SLOWDOWN).saturating_add(cpu) >= cpu_limit {
+            return Err(Exceeded::Cpu(cpu_limit));
         }
         let Some(share) = &mut self.share else { return Ok(()) };
         let pooled = memory.saturating_sub(EXEMPT.with_input(self.input).memory);
@@ -78,8 +79,8 @@ impl Usage {
 impl Drop for Usage {
     fn drop(&mut self) {
         // Before the share is free: the next unit may allocate in another arena, which cannot reuse these pages.
-        if let (Some(_), Some(release)) = (self.exceeded, RELEASE_MEMORY.get()) {
-            release();
+        if self.exceeded.is_some() {
+            crate::memory::release();
         }
     }
 }
@@ -95,7 +96,16 @@ impl Account {
     }
 
     fn open(budget: Budget, is_inherited: bool, share: Option<Share>) -> Self {
-        let usage = Usage { budget, input: 0, memory: 0, cpu: Duration::ZERO, exceeded: None, is_inherited, share };
+        let usage = Usage {
+            budget,
+            input: 0,
+            streamed: 0,
+            memory: 0,
+            cpu: Duration::ZERO,
+            exceeded: None,
+            is_inherited,
+            share,
+        };
         Self(Arc::new(Mutex::new(usage)))
     }
 
@@ -202,6 +212,12 @@ pub fn allow_input(bytes: usize) {
     with_usage(|usage| usage.input = usage.input.max(bytes));
 }
 
+/// A [`checkpoint`] in a scan that has read `bytes` so far. They add CPU time but no memory, so a unit cannot keep them all.
+pub fn allow_streamed(bytes: usize) {
+    with_usage(|usage| usage.streamed = usage.streamed.max(bytes));
+    checkpoint();
+}
+
 /// The last checkpoint of the current unit, before an effect that must be completed and reported.
 pub fn commit() {
     reserve(0, Duration::ZERO);
@@ -218,9 +234,4 @@ pub fn renew() {
 #[must_use]
 pub fn owner() -> Option<Owner> {
     with_usage(|usage| usage.share.as_ref().map(|share| share.owner)).flatten()
-}
-
-/// Sets the function that returns the allocator's free pages to the kernel after a unit was ended.
-pub fn on_overrun(release_memory: fn()) {
-    RELEASE_MEMORY.get_or_init(|| release_memory);
 }

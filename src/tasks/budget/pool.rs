@@ -26,6 +26,12 @@ impl Owner {
         let name = if namespace.is_empty() { (false, otherwise) } else { (true, namespace) };
         Self(BuildHasherDefault::<DefaultHasher>::default().hash_one(name))
     }
+
+    /// A client that is known only by its address.
+    #[must_use]
+    pub fn of_address(address: std::net::IpAddr) -> Self {
+        Self(BuildHasherDefault::<DefaultHasher>::default().hash_one(address.to_canonical()))
+    }
 }
 
 /// The bytes of one unit that count for its owner.

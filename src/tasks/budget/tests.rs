@@ -50,6 +50,19 @@ fn shared_updates_nested_units_and_committed_work_do_not_end_a_unit() {
 }
 
 #[test]
+fn a_scan_adds_time_but_no_memory() {
+    let scan = |bytes, memory| {
+        SMALL.run(|| {
+            allow_streamed(bytes);
+            reserve(memory, Duration::from_secs(1000));
+        })
+    };
+    assert_eq!(scan(0, 0), Err(Exceeded::Cpu(SMALL.cpu)));
+    assert_eq!(scan(1 << 30, 0), Ok(()));
+    assert_eq!(scan(1 << 30, 30 << 20), Err(Exceeded::Memory(SMALL.memory)));
+}
+
+#[test]
 fn only_the_largest_input_adds_room() {
     let read = |_| {
         allow_input(1 << 20);
