@@ -69,7 +69,9 @@ impl Voter<'_> {
     /// A pre-vote changes nothing, so it need not wait for an engine that is writing.
     pub fn pre_vote(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
         let refusal = refusal(self.raft);
-        if self.has_leader(&refusal.vote) || self.peers.disk.is_election_pending() {
+        // A stopped engine cannot vote. Its pre-vote would let a member with a short log disrupt the one that can win.
+        let has_stopped = self.raft.metrics().borrow_watched().running_state.is_err();
+        if has_stopped || self.has_leader(&refusal.vote) || self.peers.disk.is_election_pending() {
             return refusal;
         }
         let is_granted = request.last_log_id >= refusal.last_log_id && request.vote >= refusal.vote;

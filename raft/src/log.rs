@@ -6,7 +6,9 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
+use coracle_tasks::memory::{Charge, Component, Shrink};
 use futures::Stream;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
@@ -21,6 +23,8 @@ use crate::wal::{Done, Wal};
 
 /// Entries kept in memory after they are written, in bytes.
 const CACHE: usize = 1 << 20;
+/// After a pause of this length, followers and the state machine have read the cached entries.
+const CACHE_TIME: Duration = Duration::from_secs(1);
 /// Bytes of entries handed out at once when the reader need not have them all.
 const CHUNK: usize = 1 << 20;
 
@@ -98,11 +102,19 @@ impl Growth {
 }
 
 /// The tail of the log in memory: what is not on disk yet, and some more.
-#[derive(Default)]
 struct Cache {
     first: u64,
     entries: VecDeque<Entry>,
     bytes: usize,
+    appended_at: Instant,
+    charge: Charge,
+}
+
+impl Default for Cache {
+    fn default() -> Self {
+        let charge = Component::RaftLog.charge(0);
+        Cache { first: 0, entries: VecDeque::new(), bytes: 0, appended_at: Instant::now(), charge }
+    }
 }
 
 impl Cache {
@@ -132,12 +144,15 @@ impl Cache {
     }
 
     fn evict(&mut self, wal: &Wal) {
-        while self.bytes > CACHE
+        let limit = if self.appended_at.elapsed() < CACHE_TIME { CACHE } else { 0 };
+        while self.bytes > limit
             && let Some(oldest) = self.entries.front()
             && wal.is_placed(oldest.log_id.index)
         {
             self.pop_front();
         }
+        self.entries.shrink_if_sparse();
+        self.charge.set(self.bytes);
     }
 
     fn truncate_from(&mut self, index: u64) {
@@ -171,6 +186,11 @@ impl Log {
 
     pub fn wal(&self) -> &Wal {
         &self.shared.wal
+    }
+
+    /// Frees the cached entries if nothing was appended lately.
+    pub fn trim_cache(&self) {
+        self.shared.cache.lock().evict(&self.shared.wal);
     }
 
     /// Returns when all earlier writes are durable.
@@ -349,6 +369,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             let mut cache = self.shared.cache.lock();
             entries.into_iter().for_each(|entry| cache.push(entry));
             cache.evict(&self.shared.wal);
+            cache.appended_at = Instant::now();
         }
         self.shared.wal.append(records, Box::new(|result| callback.io_completed(result)))
     }
@@ -396,5 +417,21 @@ mod tests {
         log.purge(to_raft_id(LogId { term: 1, index: 7 })).await.unwrap();
         let found = read(&mut log).await;
         assert!(found.len() == 1 && found[0].is_err(), "{found:?}");
+    }
+
+    #[tokio::test]
+    async fn an_idle_log_frees_its_cache_and_reads_from_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let wal = Wal::open(dir.path(), WalOptions::new(1 << 20)).unwrap();
+        let mut log = Log::new(wal, Arc::default(), None);
+        let blank = |index| Entry { log_id: to_raft_id(LogId { term: 1, index }), payload: EntryPayload::Blank };
+        log.append((0..10).map(blank), IOFlushed::noop()).await.unwrap();
+        log.flush().await.unwrap();
+        assert_eq!(log.shared.cache.lock().entries.len(), 10);
+        log.shared.cache.lock().appended_at -= CACHE_TIME;
+        log.trim_cache();
+        assert_eq!(log.shared.cache.lock().entries.len(), 0);
+        let found: Vec<_> = log.entries_stream(0..10).await.collect().await;
+        assert_eq!(found.iter().flatten().count(), 10);
     }
 }

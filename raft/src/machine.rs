@@ -8,23 +8,26 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use bytes::Bytes;
-use coracle_store::{Pinned, StoreError, Writer};
-use futures::{Stream, StreamExt};
-use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
+use coracle_store::writer::BATCH_BYTES;
+use coracle_store::{Pinned, StoreError, Writer, idle};
+use futures::{Stream, StreamExt, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftLogReader, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::applied::Applied;
 use crate::entry::{Proposal, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig, from_raft_id, to_raft_id};
-use crate::log::Growth;
+use crate::log::{Growth, Log};
 use crate::member::Identity;
 use crate::pending::Pending;
 use crate::snapshot::{self, Reader, SnapshotError, SnapshotFile};
+use crate::wal::LogId;
 
 /// Commands in one batch, about: more means fewer writes to the engine, fewer means answers sooner.
 const BATCH: usize = 1024;
@@ -75,10 +78,28 @@ impl Snapshots {
     }
 }
 
+/// Consecutive entries. Only the last one may change the membership.
+struct Batch {
+    before: Applied,
+    proposals: Vec<(LogId, Proposal)>,
+    /// The encoded position after all entries.
+    after: Bytes,
+}
+
+impl Batch {
+    /// The encoded position after the first `count` proposals.
+    fn position(&self, count: usize) -> Bytes {
+        if count == self.proposals.len() {
+            return self.after.clone();
+        }
+        let last = self.proposals[..count].last().map(|(id, _)| *id).or(self.before.last);
+        Applied { last, ..self.before.clone() }.encode()
+    }
+}
+
 enum Job {
     Apply {
-        proposals: Vec<Proposal>,
-        meta: Bytes,
+        batch: Box<Batch>,
         done: oneshot::Sender<io::Result<()>>,
     },
     Pin(oneshot::Sender<Pinned>),
@@ -150,22 +171,30 @@ impl ApplyThread {
 
 fn serve(mut writer: Writer, pending: &Pending, jobs: &Receiver<Job>) -> io::Result<()> {
     let mut compacting = false;
+    let mut next_release = Instant::now() + idle::INTERVAL;
     loop {
+        let now = Instant::now();
+        if now >= next_release {
+            next_release = now + idle::INTERVAL;
+            writer.release_idle_memory().map_err(io::Error::other)?;
+            coracle_tasks::memory::release();
+        }
         let job = match jobs.try_recv() {
             Ok(job) => job,
             Err(TryRecvError::Empty) if compacting => {
                 compacting = writer.compact_step(COMPACT_STEP);
                 continue;
             }
-            Err(TryRecvError::Empty) => match jobs.recv() {
+            Err(TryRecvError::Empty) => match jobs.recv_timeout(next_release - now) {
                 Ok(job) => job,
-                Err(_) => return Ok(()),
+                Err(RecvTimeoutError::Timeout) => continue,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
             },
             Err(TryRecvError::Disconnected) => return Ok(()),
         };
         match job {
-            Job::Apply { proposals, meta, done } => {
-                let applied = apply(&mut writer, pending, &proposals, meta);
+            Job::Apply { batch, done } => {
+                let applied = apply(&mut writer, pending, &batch);
                 let failed = applied.is_err();
                 // Nobody waits when the node is being stopped.
                 let _ = done.send(applied);
@@ -186,19 +215,27 @@ fn serve(mut writer: Writer, pending: &Pending, jobs: &Receiver<Job>) -> io::Res
     }
 }
 
-/// Applies and answers.
-fn apply(writer: &mut Writer, pending: &Pending, proposals: &[Proposal], meta: Bytes) -> io::Result<()> {
-    let commands = proposals.iter().flat_map(Proposal::decoded);
-    let commands = commands.collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
-    let mut responses = writer.apply(commands, meta).map_err(io::Error::other)?.into_iter();
-    for proposal in proposals {
-        let mut own = responses.by_ref().take(proposal.commands.len());
-        if let Some(ticket) = proposal.ticket {
-            pending.answer(ticket, own.by_ref());
+/// Applies and answers, in as many steps as the size of the values requires.
+fn apply(writer: &mut Writer, pending: &Pending, batch: &Batch) -> io::Result<()> {
+    let decoded = batch.proposals.iter().map(|(_, proposal)| proposal.decoded().collect::<Result<Vec<_>, _>>());
+    let mut entries = decoded.collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?.into_iter();
+    let mut start = 0;
+    loop {
+        let responses = writer.apply_some(&mut entries, &|taken| batch.position(start + taken));
+        let mut responses = responses.map_err(io::Error::other)?.into_iter();
+        let end = batch.proposals.len() - entries.len();
+        for (_, proposal) in &batch.proposals[start..end] {
+            let mut own = responses.by_ref().take(proposal.commands.len());
+            if let Some(ticket) = proposal.ticket {
+                pending.answer(ticket, own.by_ref());
+            }
+            own.for_each(drop);
         }
-        own.for_each(drop);
+        if end == batch.proposals.len() {
+            return Ok(());
+        }
+        start = end;
     }
-    Ok(())
 }
 
 /// Replaces the state by a snapshot.
@@ -227,6 +264,13 @@ impl StateMachine {
     ) -> Self {
         StateMachine { _in_use: thread.machine.subscribe(), thread, snapshots, pending, identity, applied }
     }
+
+    /// Applies the entries that were committed before the start. openraft would read 64 at once, whatever their size.
+    pub async fn replay(&mut self, mut log: Log) -> io::Result<()> {
+        let after = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
+        let entries = log.entries_stream(after(self.applied.last)..after(log.wal().committed())).await;
+        self.apply(entries.map_ok(|entry| (entry, None)).boxed()).await
+    }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -246,32 +290,36 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let (mut proposals, mut responders, mut commands, mut any) = (Vec::new(), Vec::new(), 0, false);
             let mut applied = Applied { cluster: self.identity.cluster(), ..self.applied.clone() };
             let mut comparisons = Vec::new();
-            while commands < BATCH && comparisons.is_empty() {
+            let mut bytes = 0;
+            while commands < BATCH && bytes < BATCH_BYTES && comparisons.is_empty() {
                 let Some(next) = entries.next().await else {
                     ended = true;
                     break;
                 };
                 let (entry, responder) = next?;
                 any = true;
+                responders.extend(responder);
                 applied.last = Some(from_raft_id(entry.log_id));
                 match entry.payload {
                     EntryPayload::Blank => {}
                     EntryPayload::Normal(proposal) => {
                         commands += proposal.commands.len();
                         comparisons = self.pending.markers.reached(&proposal);
-                        proposals.push(proposal);
+                        bytes += proposal.size();
+                        proposals.push((from_raft_id(entry.log_id), proposal));
                     }
                     EntryPayload::Membership(membership) => {
                         applied.membership = StoredMembership::new(Some(entry.log_id), membership);
+                        break;
                     }
                 }
-                responders.extend(responder);
             }
             if !any {
                 break;
             }
-            let meta = applied.encode();
-            self.thread.submit(|done| Job::Apply { proposals, meta, done }).await??;
+            let before = Applied { cluster: applied.cluster, ..self.applied.clone() };
+            let batch = Box::new(Batch { before, proposals, after: applied.encode() });
+            self.thread.submit(|done| Job::Apply { batch, done }).await??;
             for comparison in comparisons {
                 // Queued before the next batch, which reports a thread that has exited.
                 let _ = self.thread.jobs.send(Job::PinForHash(comparison));
@@ -360,7 +408,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
-    use coracle_store::{Options, Store};
+    use coracle_store::{Command, Op, Options, Response, Store, Txn};
 
     use super::*;
 
@@ -415,12 +463,35 @@ mod tests {
                 .unwrap()
         };
         let unknown = Bytes::from_static(&[2, 0, 0, 0, 77, 0]);
-        let proposals = vec![Proposal { ticket: None, commands: Arc::new([unknown]) }];
-        let job = |done| Job::Apply { proposals, meta: Bytes::new(), done };
+        let proposals = vec![(LogId { term: 1, index: 0 }, Proposal { ticket: None, commands: Arc::new([unknown]) })];
+        let batch = Box::new(Batch { before: Applied::default(), proposals, after: Bytes::new() });
+        let job = |done| Job::Apply { batch, done };
         let error = thread.submit(job).await.unwrap().unwrap_err();
         assert!(error.to_string().contains("newer version"), "{error}");
         assert!(thread.submit(Job::Pin).await.is_err());
         assert!(thread.stop().is_err());
         assert!(broken.load(Ordering::SeqCst));
+    }
+
+    #[test]
+    fn a_batch_that_is_split_answers_each_client_and_has_a_position_after_each_step() {
+        let (_store, mut writer) = Store::open(Options::memory()).unwrap();
+        let pending = Pending::new(1, None);
+        let mut batch = Batch { before: Applied::default(), proposals: Vec::new(), after: "end".into() };
+        let mut answers = Vec::new();
+        for index in 1..=5_u64 {
+            let put = Op::Put { key: index.to_string().into(), value: vec![0; BATCH_BYTES / 2].into(), lease: 0 };
+            let command = crate::entry::frame_command(&Command::Txn(Txn { then: vec![put], ..Txn::default() }));
+            let (reply, answer) = oneshot::channel();
+            let ticket = Some(pending.register(vec![reply]).0);
+            batch.proposals.push((LogId { term: 1, index }, Proposal { ticket, commands: Arc::new([command]) }));
+            answers.push((index, answer));
+        }
+        apply(&mut writer, &pending, &batch).unwrap();
+        for (index, mut answer) in answers {
+            assert!(matches!(answer.try_recv(), Ok(Ok(Response::Txn(txn))) if txn.revision == index));
+        }
+        assert_eq!(writer.meta(), "end");
+        assert_eq!(Applied::decode(batch.position(2)).unwrap().last, Some(LogId { term: 1, index: 2 }));
     }
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_store::{Command, Response, Store};
+use coracle_store::{Command, Compare, Op, Response, Store, Txn};
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, watch};
 
@@ -16,6 +16,8 @@ use crate::propose::{ProposeError, Proposer};
 
 /// With leases about, their deadlines are checked this often at least.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Passes over the keys of an expired lease. A group is left to the next pass if one of its keys has changed its lease.
+const OVERFLOW_PASSES: usize = 8;
 /// Parts of the time between two compactions after which the newest revision is noted.
 const NOTES: u32 = 10;
 
@@ -76,7 +78,7 @@ pub(crate) async fn expire_leases(
         }
         let now = Instant::now();
         for id in store.expired_leases(now) {
-            if let Err(error) = proposer.propose(&Command::LeaseRevoke { id }).await {
+            if let Err(error) = revoke(&store, &proposer, id).await {
                 tracing::warn!(%error, lease = id, "failed to expire a lease; retrying");
                 tokio::time::sleep(LEASE_CHECK_INTERVAL).await;
                 break;
@@ -92,6 +94,24 @@ pub(crate) async fn expire_leases(
     }
 }
 
+/// Ends a lease in steps whose values fit into memory. The next leader continues an interrupted one.
+async fn revoke(store: &Store, proposer: &Proposer, id: u64) -> Result<(), ProposeError> {
+    for _ in 0..OVERFLOW_PASSES {
+        let store = store.clone();
+        // The revocation also removes the keys that could not be read here.
+        let Ok(Ok(groups)) = coracle_tasks::spawn_blocking(move || store.lease_overflow(id)).await else { break };
+        if groups.is_empty() {
+            break;
+        }
+        for keys in groups {
+            let compare = keys.iter().map(|key| Compare::Lease { key: key.clone(), equals: id }).collect();
+            let then = keys.into_iter().map(|key| Op::Delete { key }).collect();
+            proposer.propose(&Command::Txn(Txn { compare, then, or_else: Vec::new() })).await?;
+        }
+    }
+    proposer.propose(&Command::LeaseRevoke { id }).await.map(drop)
+}
+
 /// Writes a snapshot whenever the log has grown enough, and then purges the log behind it; with peers, all but the last
 /// `kept` bytes of it.
 pub(crate) async fn snapshots(raft: Engine, log: Log, snapshots: Arc<Snapshots>, kept: u64) {
@@ -100,6 +120,10 @@ pub(crate) async fn snapshots(raft: Engine, log: Log, snapshots: Arc<Snapshots>,
         tokio::select! {
             // Also one that was asked for, or came from the leader.
             () = growth.taken.notified() => {}
+            () = tokio::time::sleep(coracle_store::idle::INTERVAL) => {
+                log.trim_cache();
+                continue;
+            }
             () = growth.due.notified(), if !growth.is_due() => continue,
             () = std::future::ready(()), if growth.is_due() => {
                 if raft.trigger().snapshot().await.is_err() {

@@ -4,7 +4,7 @@ use super::metrics;
 use coracle_apimachinery::budget;
 use coracle_apimachinery::status::Status;
 use coracle_raft::ProposeError;
-use coracle_store::{Command, KeyValue, RangeRequest, RangeResponse, Response, Store, StoreError, Txn, TxnResponse};
+use coracle_store::{Command, KeyValue, Response, Store, StoreError, Txn, TxnResponse};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Instant;
@@ -108,22 +108,6 @@ impl StoreHandle {
     /// See [`Log::is_stale`].
     pub fn is_stale(&self, key: &[u8]) -> bool {
         self.log.is_stale(key)
-    }
-
-    /// A range of keys.
-    ///
-    /// # Errors
-    /// 410 for a compacted revision, 504 for one from the future.
-    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Status> {
-        let begin = Instant::now();
-        let response = self.store.range(request);
-        metrics::observe("list", begin, response.is_err());
-        response.map_err(|error| match error {
-            StoreError::FutureRevision { revision } => {
-                Status::too_large_resource_version(request.revision.unwrap_or(0), revision)
-            }
-            other => store_status(&other),
-        })
     }
 
     /// Runs a transaction.

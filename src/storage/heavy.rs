@@ -10,9 +10,9 @@
 mod lane;
 mod shares;
 
-use coracle_apimachinery::budget;
 use coracle_apimachinery::json::{CONTAINERS_MAX, Shape};
 use coracle_apimachinery::workers::{can_leave, off_workers, off_workers_with, stay_responsive};
+use coracle_apimachinery::{budget, fair};
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
@@ -25,7 +25,6 @@ use std::pin::Pin;
 use std::sync::LazyLock;
 use std::task::{Context, Poll, ready};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 
 /// Decoding, checking and encoding so many bytes takes about a millisecond.
 pub const LONG: usize = 32 * 1024;
@@ -152,11 +151,11 @@ pub fn without_turn<T>(work: impl FnOnce() -> T) -> T {
     off_workers(work)
 }
 
-/// Waits for `work` in synchronous code, while another thread takes over this worker. None when it has to wait and there is no permit
+/// Waits for `work` in synchronous code, while another thread takes over this worker. None when it has to wait and `owner` has no turn
 /// left in `threads`.
-pub fn block_on<F: Future + Unpin>(threads: &Semaphore, mut work: F) -> Option<F::Output> {
+pub fn block_on<F: Future + Unpin>(threads: &fair::Lane, owner: fair::Owner, mut work: F) -> Option<F::Output> {
     futures::FutureExt::now_or_never(&mut work).or_else(|| {
-        let _thread = threads.try_acquire().ok().filter(|_| can_leave())?;
+        let _thread = threads.try_enter(owner).filter(|_| can_leave())?;
         Some(off_workers(|| Handle::current().block_on(work)))
     })
 }

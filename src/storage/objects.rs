@@ -1,17 +1,24 @@
 //! Reads of stored API objects that authentication, authorization and admission need. Always the newest acknowledged
 //! state: there is no cache in between that could lag behind a write.
 
-use bytes::Bytes;
-use coracle_apimachinery::budget;
-use coracle_store::{KeyValue, RangeRequest, Store, StoreError, prefix_end};
+use std::sync::Arc;
+
+use coracle_apimachinery::client::Resource;
+use coracle_apimachinery::reading::{Partial, Unreadable};
+use coracle_apimachinery::status::Status;
+use coracle_store::{KeyValue, Reader, Store, StoreError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+
+use crate::collection::Scan;
 
 /// A read that failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ObjectError {
     #[error("reading the store")]
     Store(#[from] StoreError),
+    #[error(transparent)]
+    Unreadable(#[from] Box<Unreadable>),
     #[error("the stored object {key} cannot be read")]
     Damaged {
         key: String,
@@ -41,6 +48,7 @@ pub struct Metadata {
 #[derive(Clone)]
 pub struct Objects {
     store: Store,
+    pinned: Option<Arc<Reader>>,
 }
 
 /// The key prefix of a resource, or of a namespace of it: `/registry/<group or core>/<plural>/[<namespace>/]`.
@@ -51,7 +59,26 @@ pub fn prefix(group: &str, plural: &str, namespace: &str) -> String {
 
 impl Objects {
     pub fn new(store: Store) -> Objects {
-        Objects { store }
+        Objects { store, pinned: None }
+    }
+
+    /// A handle whose scans all show the current revision. Reads of one object still show the newest. See [`Reader`] for the cost.
+    pub fn pinned(&self) -> Result<Objects, ObjectError> {
+        Ok(Objects { store: self.store.clone(), pinned: Some(self.reader()?) })
+    }
+
+    pub(crate) fn reader(&self) -> Result<Arc<Reader>, StoreError> {
+        self.pinned.clone().map_or_else(|| self.store.reader().map(Arc::new), Ok)
+    }
+
+    /// Prepares a pass over the objects of a resource in `namespace`, or everywhere if that is empty.
+    pub fn scan<'a>(&'a self, group: &'a str, plural: &'a str, namespace: &'a str) -> Scan<'a> {
+        Scan { objects: self, group, plural, namespace }
+    }
+
+    /// As [`Objects::scan`].
+    pub fn scan_of<'a>(&'a self, resource: &'a Resource, namespace: &'a str) -> Scan<'a> {
+        self.scan(&resource.group, &resource.plural, namespace)
     }
 
     pub fn store(&self) -> &Store {
@@ -76,31 +103,18 @@ impl Objects {
         self.row(group, plural, namespace, name)?.map(|row| decode(&row)).transpose()
     }
 
-    /// All objects of the resource, in `namespace` or (empty) everywhere.
-    pub fn list<T: DeserializeOwned>(&self, group: &str, plural: &str, namespace: &str) -> Result<Vec<T>, ObjectError> {
-        self.rows(&prefix(group, plural, namespace))?.iter().map(decode).collect()
+    /// Coracle's own records under a key prefix. The server writes them, and they are short: one for a node, member or port.
+    pub fn records(&self, prefix: &'static str) -> Result<Vec<KeyValue>, ObjectError> {
+        debug_assert!(!prefix.starts_with("/registry"), "API objects are read with `scan`");
+        let reader = self.reader()?;
+        let rows: Result<_, StoreError> = reader.rows(prefix.as_bytes()).collect();
+        Ok(rows?)
     }
+}
 
-    /// All objects of a resource with `metadata.resourceVersion`, fit to be sent back to the API.
-    pub fn list_versioned(&self, group: &str, plural: &str) -> Result<Vec<serde_json::Value>, ObjectError> {
-        let rows = self.rows(&prefix(group, plural, ""))?;
-        rows.iter()
-            .map(|row| {
-                let mut object: serde_json::Value = decode(row)?;
-                object["metadata"]["resourceVersion"] = row.mod_revision.to_string().into();
-                Ok(object)
-            })
-            .collect()
-    }
-
-    /// All rows under a key prefix.
-    pub fn rows(&self, prefix: &str) -> Result<Vec<KeyValue>, ObjectError> {
-        let start = Bytes::copy_from_slice(prefix.as_bytes());
-        let end = prefix_end(prefix.as_bytes());
-        let rows = self.store.range(&RangeRequest { start, end, ..RangeRequest::default() })?.kvs;
-        budget::allow_input(rows.iter().map(|row| row.value.len()).sum());
-        Ok(rows)
-    }
+/// The result of a scan for a request that needs every object. An unreadable one fails the request, and is named in the response.
+pub fn required<T>(read: Result<Partial<T>, ObjectError>) -> Result<T, Status> {
+    read.map_err(Status::internal)?.complete().map_err(Status::internal)
 }
 
 /// Decodes a stored row.
@@ -115,6 +129,7 @@ pub mod testing {
     //! A store with objects in it, for tests of everything that reads through [`Objects`].
 
     use super::*;
+    use bytes::Bytes;
     use coracle_store::{Command, Op, Options, Txn, Writer};
     use serde_json::Value;
 

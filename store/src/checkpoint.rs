@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
@@ -23,10 +24,12 @@ use crate::view::{Core, Pin, View};
 const PACK: usize = 1 << 20;
 /// A checkpoint that is wanted does not wait for more rounds of packing.
 const ROUNDS: usize = 16;
-/// History may take this part of the size of the state.
+/// History may take this part of the size of the state, but no more of the memory.
 const HISTORY_SHARE: usize = 16;
 /// Keys checked under one lock.
 const STEP: usize = 256;
+/// After this time without work the thread returns the memory that it has freed.
+const RELEASE_DELAY: Duration = Duration::from_secs(2);
 
 /// When what is in memory has to go somewhere, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +45,7 @@ pub(crate) struct Limits {
 impl Limits {
     /// For a state of `volume` bytes. A large cluster changes faster and takes longer to list, so it gets more history.
     pub fn new(least: usize, volume: usize) -> Self {
-        let memory = least.max(volume / HISTORY_SHARE);
+        let memory = least.max(volume.min(coracle_tasks::capacity::memory()) / HISTORY_SHARE);
         Limits { superseded: PACK.min(memory / 8), unsettled: memory / 3, all: memory }
     }
 }
@@ -159,12 +162,22 @@ impl Drop for View {
 impl Core {
     fn serve(&self) {
         let mut control = self.control.lock();
+        let mut has_worked = false;
         while !control.stop {
             let (pack, cut) = (std::mem::take(&mut control.pack), control.cut.take());
             if !pack && cut.is_none() {
-                self.changed.wait(&mut control);
+                if !has_worked {
+                    self.changed.wait(&mut control);
+                } else if self.changed.wait_for(&mut control, RELEASE_DELAY).timed_out() {
+                    has_worked = false;
+                    MutexGuard::unlocked(&mut control, || {
+                        crate::engine::sled::free_replaced_nodes();
+                        coracle_tasks::memory::release();
+                    });
+                }
                 continue;
             }
+            has_worked = true;
             control.busy = true;
             let (failed, settled) = MutexGuard::unlocked(&mut control, || {
                 let settled = cut.as_ref().map(|cut| cut.pin.revision);

@@ -31,7 +31,8 @@ impl Store {
             .is_some_and(|decoder| start < &decoder.end[..] && (end.is_empty() || end > decoder.prefix))
     }
 
-    pub(crate) fn decode(&self, kv: &mut KeyValue) -> Result<(), StoreError> {
+    /// Turns a stored row into the one that readers get.
+    pub fn decode(&self, kv: &mut KeyValue) -> Result<(), StoreError> {
         if let Some(decoder) = self.shared.decoder.get()
             && kv.key.starts_with(decoder.prefix)
             && !kv.value.is_empty()

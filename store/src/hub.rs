@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_tasks::memory::Shrink;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
@@ -198,6 +199,7 @@ impl Hub {
         filed.retain(|watched| !watched.groups.is_empty());
         if filed.is_empty() {
             scopes.remove(&anchor);
+            scopes.shrink_if_sparse();
         }
     }
 

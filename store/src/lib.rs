@@ -10,7 +10,9 @@
 //! | [`codec`] | the byte form of commands (what the consensus log carries) |
 //! | [`writer`] | [`Writer`]: the only one that changes state; applies commands in order |
 //! | [`compact`] | the end of history, and what is done when memory runs short |
+//! | [`idle`] | returns memory after a burst of writes |
 //! | [`store`] | [`Store`]: the read handle; ranges, leases, pinned snapshots |
+//! | `reader` | [`Reader`]: any number of rows at one revision, in pages of bytes |
 //! | [`watch`] | [`Watcher`]s |
 //! | [`index`] | watchers grouped by something in the values |
 //! | `hub` | routes events to the rings of those who watch them |
@@ -19,6 +21,7 @@
 //! | `view` | reads at a revision: memory over the engine |
 //! | `recent` | what changed lately: all versions that can still be read, and the events |
 //! | `block` | superseded values, packed |
+//! | `spill` | versions that only a pin keeps, in temporary files |
 //! | `checkpoint` | the newest versions on their way to the engine |
 //! | `rows` | how keys and values are laid out as rows of the engine |
 //! | [`engine`] | the ordered byte map underneath: `memory`, or `pages` of rows in `sled` and its file of `values` |
@@ -45,10 +48,13 @@ pub mod compact;
 pub mod decoder;
 pub mod engine;
 mod hub;
+pub mod idle;
 pub mod index;
 pub mod observer;
+mod reader;
 mod recent;
 mod rows;
+mod spill;
 pub mod store;
 pub mod types;
 mod view;
@@ -58,6 +64,7 @@ pub mod writer;
 pub use engine::EngineKind;
 pub use index::WatchIndex;
 pub use observer::KeyObserver;
+pub use reader::Reader;
 pub use store::{Options, Pinned, SnapshotMeta, Store, StoreError};
 pub use types::{
     Command, Compare, Event, EventKind, KeyValue, Op, OpResponse, RangeRequest, RangeResponse, Response, Txn,

@@ -6,6 +6,7 @@
 use std::collections::btree_map::{Entry, Range};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, RangeInclusive};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -13,6 +14,7 @@ use crate::block::Slot;
 use crate::hub::Scope;
 use crate::index::{Tag, Tags};
 use crate::rows;
+use crate::spill::{self, Spilled};
 use crate::types::KeyValue;
 
 /// What a key, a version, an event and a tag cost beside their bytes.
@@ -42,11 +44,26 @@ pub(crate) enum Value {
     Plain(Bytes),
     /// The same, packed with others.
     Packed(Slot),
+    /// The same, in a file.
+    Spilled(Arc<Spilled>),
 }
 
 impl Value {
     fn bytes(&self) -> usize {
         if let Value::Plain(row) = self { row.len() } else { 0 }
+    }
+
+    /// The length of the row, wherever it is.
+    fn length(&self) -> usize {
+        match self {
+            Value::Gone | Value::Plain(_) => self.bytes(),
+            Value::Packed(slot) => slot.length(),
+            Value::Spilled(spilled) => spilled.length,
+        }
+    }
+
+    fn is_spillable(&self) -> bool {
+        !matches!(self, Value::Spilled(_)) && self.length() >= spill::SHORTEST
     }
 
     /// Bytes that a checkpoint of this value frees. A deletion stays as long as its history, whatever the engine has.
@@ -139,6 +156,8 @@ pub(crate) struct Recent {
     /// Keys with versions that only a pin keeps, and the last one that was checked again.
     held: BTreeSet<Bytes>,
     last_held: Bytes,
+    /// Revision and key of those versions that are worth moving to a file.
+    spillable: BTreeSet<(u64, Bytes)>,
     /// Values superseded up to this revision were packed, or are too short for it.
     packed: u64,
     /// Bytes of superseded values that may be packed.
@@ -163,6 +182,17 @@ impl Recent {
 
     pub fn graves(&self) -> usize {
         self.graves
+    }
+
+    /// Whether some versions are here only because of a pin.
+    pub fn holds_for_pins(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Counts the keys that are here only for their history.
+    pub fn deleted_keys(&self) -> usize {
+        let newest = self.keys.values().filter_map(|versions| versions.list.back());
+        newest.filter(|version| matches!(version.value, Value::Gone)).count()
     }
 
     /// A checkpoint begins, which removes the rows of all graves so far.
@@ -300,7 +330,8 @@ impl Recent {
         if self.events.capacity() > SPARE.max(4 * self.events.len()) {
             self.events.shrink_to(2 * self.events.len());
         }
-        self.events.front().is_some_and(|event| event.revision <= floor)
+        let has_released_keys = self.holds_for_pins() && pins.range(..floor).next().is_none();
+        has_released_keys || self.events.front().is_some_and(|event| event.revision <= floor)
     }
 
     fn prune_key(&mut self, key: Bytes, floor: u64, pins: &Pins) {
@@ -313,9 +344,15 @@ impl Recent {
                 self.superseded -= old.value.bytes();
             }
             if pins.range(old.revision..next).next().is_some() {
+                if old.value.is_spillable() {
+                    self.spillable.insert((old.revision, key.clone()));
+                }
                 held = true;
                 at += 1;
             } else if let Some(old) = versions.list.remove(at) {
+                if !self.spillable.is_empty() {
+                    self.spillable.remove(&(old.revision, key.clone()));
+                }
                 self.weight -= VERSION + old.value.bytes();
             }
         }
@@ -333,6 +370,21 @@ impl Recent {
             Some(only) if only.revision == settled => self.remove(&key),
             _ => {}
         }
+    }
+
+    /// Key, revision and value of a version that only a pin keeps. Unless it is spilled, a later [`Recent::prune`] offers it again.
+    pub fn take_spillable(&mut self) -> Option<(Bytes, u64, Value)> {
+        let (revision, key) = self.spillable.pop_first()?;
+        let value = self.at(&key, revision)??;
+        Some((key, revision, value))
+    }
+
+    /// Frees the memory of a version from [`Recent::take_spillable`].
+    pub fn spill(&mut self, key: &[u8], revision: u64, spilled: Spilled) {
+        let Some(versions) = self.keys.get_mut(key) else { return };
+        let Some(version) = versions.list.iter_mut().find(|version| version.revision == revision) else { return };
+        self.weight -= version.value.bytes();
+        version.value = Value::Spilled(Arc::new(spilled));
     }
 
     fn remove(&mut self, key: &Bytes) {
@@ -398,7 +450,7 @@ impl Recent {
             let buried = gone && versions.list.len() == 1;
             if (versions.settled != version.revision || buried) && (versions.settled != 0 || !gone) {
                 let value = version.value.clone();
-                bytes += if let Value::Packed(slot) = &value { slot.length() } else { value.bytes() };
+                bytes += value.length();
                 out.push(Unsettled { key: key.clone(), revision: version.revision, value, buried });
             }
         }

@@ -17,9 +17,10 @@ use crate::hub::Hub;
 use crate::index::WatchIndex;
 use crate::observer::KeyObserver;
 use crate::rows;
+use crate::spill::Spill;
 use crate::types::{KeyValue, RangeRequest, RangeResponse};
 use crate::view::{Pin, View};
-use crate::writer::Writer;
+use crate::writer::{BATCH_BYTES, Writer};
 
 /// How to open a store.
 #[derive(Debug, Clone)]
@@ -169,7 +170,7 @@ impl Store {
         if let Some(observer) = options.observer {
             (observer.observe)(store.get(observer.key)?.as_ref().map(|kv| &kv.value[..]));
         }
-        Ok((store.clone(), Writer::new(store, meta.unwrap_or_default())))
+        Ok((store.clone(), Writer::new(store, Spill::new(&options.backend), meta.unwrap_or_default())))
     }
 
     /// The newest revision that reads see; 0 before the first write.
@@ -264,6 +265,8 @@ impl Store {
             bytes = bytes.saturating_sub(kv.value.len());
             if request.keys_only {
                 kv.value = Bytes::new();
+                // A part of a page would keep the values of that page in memory.
+                kv.key = Bytes::copy_from_slice(&kv.key);
             }
             if answer.kvs.is_empty() && request.bytes != 0 {
                 answer.kvs.reserve_exact((bytes / kv.value.len().max(1) + 2).min(limit).min(RESERVED_ROWS));
@@ -284,6 +287,28 @@ impl Store {
     pub fn expired_leases(&self, now: Instant) -> Vec<u64> {
         let leases = self.shared.leases.lock();
         leases.iter().filter(|(_, lease)| lease.deadline <= now).map(|(id, _)| *id).collect()
+    }
+
+    /// Keys of a lease, in groups whose values fill a batch. A revocation holds all values of its lease in memory at once, so
+    /// these must be deleted before it. The rest are less than a batch, or in memory already.
+    pub fn lease_overflow(&self, id: u64) -> Result<Vec<Vec<Bytes>>, StoreError> {
+        let (start, end) = rows::lease_key_bounds(id);
+        let prefix = start.len();
+        let mut groups = Vec::new();
+        let mut keys = Vec::new();
+        let mut bytes = 0;
+        for row in self.shared.view.core.engine.scan(start, end) {
+            let found = self.shared.view.get(&row?.0[prefix..], self.revision())?;
+            let Some(kv) = found.filter(|kv| kv.lease == id) else { continue };
+            // A transaction names each key twice, and must fit into a log entry.
+            bytes += kv.value.len().max(8 * kv.key.len());
+            keys.push(kv.key);
+            if bytes >= BATCH_BYTES {
+                groups.push(std::mem::take(&mut keys));
+                bytes = 0;
+            }
+        }
+        Ok(groups)
     }
 
     /// When the next lease runs out.

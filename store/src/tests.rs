@@ -433,3 +433,37 @@ fn an_event_is_freed_when_the_last_watcher_has_read_it() {
         assert_eq!(revisions(&mut f.watch(Some(1)).unwrap()), [1], "the history still has it");
     }
 }
+
+fn large_value() -> Bytes {
+    vec![0; writer::BATCH_BYTES / 2].into()
+}
+
+#[test]
+fn deletions_of_large_values_come_in_bounded_batches() {
+    let mut fixture = Fixture::all().remove(0);
+    let keys = ["a", "b", "c", "d", "e"].map(Bytes::from);
+    fixture.apply(Command::LeaseGrant { id: 7, ttl_seconds: 60 });
+    for key in keys.clone() {
+        fixture.txn(vec![], vec![Op::Put { key, value: large_value(), lease: 7 }]);
+    }
+    fixture.writer.flush().unwrap();
+    assert_eq!(fixture.store.lease_overflow(7).unwrap(), [&keys[..2], &keys[2..4]]);
+    let deletion = |key| vec![Command::Txn(Txn { then: vec![Op::Delete { key }], ..Txn::default() })];
+    let mut entries = keys.map(deletion).into_iter();
+    for expected in ["2", "2", "1"] {
+        fixture.writer.apply_some(&mut entries, &|taken| taken.to_string().into()).unwrap();
+        assert_eq!(fixture.writer.meta(), expected);
+    }
+}
+
+#[test]
+fn a_restore_writes_large_values_before_it_reads_more() {
+    let (store, mut writer) = Store::open(Options::memory()).unwrap();
+    let kvs = ["a", "b", "c"].into_iter().map(|key| {
+        let first = store.shared.view.core.engine.get(b"v/a")?;
+        assert_eq!(first.is_some(), key == "c");
+        let value = large_value();
+        Ok(KeyValue { key: key.into(), value, create_revision: 1, mod_revision: 1, version: 1, lease: 0 })
+    });
+    writer.restore::<StoreError>(SnapshotMeta { revision: 1, leases: Vec::new(), meta: Bytes::new() }, kvs).unwrap();
+}

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use coracle_tasks::memory::{Charge, Component};
 
 /// One key at one revision, as etcd's `mvccpb.KeyValue`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,11 +152,13 @@ pub struct Event {
     /// The key before, if it existed.
     pub prev: Option<KeyValue>,
     cache: OnceLock<Arc<dyn Any + Send + Sync>>,
+    charge: Charge,
 }
 
 impl Event {
     pub(crate) fn new(kind: EventKind, kv: KeyValue, prev: Option<KeyValue>) -> Self {
-        Event { kind, kv, prev, cache: OnceLock::new() }
+        let weight = 192 + kv.key.len() + kv.value.len() + prev.as_ref().map_or(0, |prev| prev.value.len());
+        Event { kind, kv, prev, cache: OnceLock::new(), charge: Component::WatchEvents.charge(weight) }
     }
 
     /// The same change of other values: what a reader made of them.
@@ -174,8 +177,7 @@ impl Event {
 
     /// Memory that the event holds, in bytes, roughly.
     pub(crate) fn weight(&self) -> usize {
-        let prev = self.prev.as_ref().map_or(0, |p| p.value.len());
-        192 + self.kv.key.len() + self.kv.value.len() + prev
+        self.charge.bytes()
     }
 }
 

@@ -90,6 +90,11 @@ impl View {
 }
 
 impl Core {
+    /// Bytes of recent changes, packed or not.
+    pub fn history_bytes(&self) -> usize {
+        self.recent.read().weight() + self.blocks.bytes()
+    }
+
     /// What memory has of a key at a revision; the outer `None` when it is the engine's.
     fn recent_at(&self, key: &[u8], revision: u64) -> Option<Result<Option<Bytes>, StoreError>> {
         let found = self.recent.read().at(key, revision)?;
@@ -101,6 +106,7 @@ impl Core {
         match value {
             Value::Gone => Ok(None),
             Value::Plain(row) => Ok(Some(row)),
+            Value::Spilled(spilled) => Ok(Some(spilled.read()?)),
             Value::Packed(slot) => {
                 let source = "out of memory".into();
                 let failed = EngineError { doing: "unpacking a superseded value", source };

@@ -2,17 +2,19 @@
 //! view, then events to the watchers, then the new revision to the readers.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use coracle_tasks::memory::{Charge, Component};
 
 use crate::checkpoint::Cut;
 use crate::engine::Batch;
 use crate::index::Tags;
 use crate::recent::{Change, Value};
 use crate::rows;
+use crate::spill::Spill;
 use crate::store::{Lease, Pinned, SnapshotMeta, Store, StoreError};
 use crate::types::{
     Command, Compare, Event, EventKind, KeyValue, Op, OpResponse, Refusal, Response, Txn, TxnResponse, in_range,
@@ -20,6 +22,8 @@ use crate::types::{
 
 /// Rows written at once while a snapshot is restored.
 const RESTORE_BATCH: usize = 1000;
+/// A batch ends once the values that it reads and writes have this many bytes.
+pub const BATCH_BYTES: usize = 4 << 20;
 
 /// The exclusive right to write. An error of [`Writer::apply`] means that the engine failed: the state must be rebuilt.
 pub struct Writer {
@@ -32,19 +36,53 @@ pub struct Writer {
     pub(crate) added: usize,
     /// A checkpoint was wanted while another was under way.
     pub(crate) due: bool,
+    /// The revisions at the last calls of [`Writer::release_idle_memory`] between which little was written, oldest first.
+    pub(crate) quiet_since: VecDeque<u64>,
+    pub(crate) charge: Charge,
+    pub(crate) spill: Spill,
 }
 
 impl Writer {
-    pub(crate) fn new(store: Store, meta: Bytes) -> Self {
-        Writer { store, meta, bound: BTreeMap::new(), added: 0, due: false }
+    pub(crate) fn new(store: Store, spill: Spill, meta: Bytes) -> Self {
+        Writer {
+            store,
+            meta,
+            bound: BTreeMap::new(),
+            added: 0,
+            due: false,
+            quiet_since: VecDeque::new(),
+            charge: Component::StoreHistory.charge(0),
+            spill,
+        }
     }
 
     /// Applies commands in order, atomically together with `meta` (opaque; [`Writer::meta`] returns it), and returns one
     /// response for each.
     pub fn apply(&mut self, commands: Vec<Command>, meta: Bytes) -> Result<Vec<Response>, StoreError> {
+        self.apply_some(&mut std::iter::once(commands), &|_| meta.clone())
+    }
+
+    /// Applies the commands of the next log entries as one batch of about [`BATCH_BYTES`], and leaves the other entries in the
+    /// iterator. The caller cannot choose that batch, because a short command may delete a large value. `meta` gets the
+    /// number of applied entries.
+    pub fn apply_some(
+        &mut self,
+        entries: &mut dyn Iterator<Item = Vec<Command>>,
+        meta: &dyn Fn(usize) -> Bytes,
+    ) -> Result<Vec<Response>, StoreError> {
         let revision = self.store.revision();
         let mut pending = Pending::new(&self.store, &self.bound, revision);
-        let responses = commands.into_iter().map(|c| pending.command(c)).collect::<Result<Vec<_>, _>>()?;
+        let mut responses = Vec::new();
+        let mut taken = 0;
+        while pending.bytes < BATCH_BYTES
+            && let Some(commands) = entries.next()
+        {
+            taken += 1;
+            responses.reserve(commands.len());
+            for command in commands {
+                responses.push(pending.command(command)?);
+            }
+        }
         let Pending { changes, events, revision: after, compacted, leases, restarted, .. } = pending;
         for change in &changes {
             if let Value::Plain(row) = &change.value
@@ -59,7 +97,7 @@ impl Writer {
             let mut recent = shared.view.core.recent.write();
             changes.into_iter().for_each(|change| recent.push(change));
         }
-        self.meta = meta;
+        self.meta = meta(taken);
         if let Some(compacted) = compacted {
             shared.compacted.fetch_max(compacted, Ordering::AcqRel);
         }
@@ -116,6 +154,7 @@ impl Writer {
         batch.put(rows::UNFINISHED, Bytes::new());
         engine.write(std::mem::take(&mut batch)).map_err(StoreError::from)?;
         let mut observed = None;
+        let mut bytes = 0;
         for kv in kvs {
             let kv = kv?;
             if shared.observer.is_some_and(|observer| kv.key[..] == *observer.key) {
@@ -125,7 +164,9 @@ impl Writer {
                 batch.put(rows::lease_key_row(kv.lease, &kv.key), Bytes::new());
             }
             batch.put(rows::key_row(&kv.key), rows::encode(&kv));
-            if batch.rows.len() >= RESTORE_BATCH {
+            bytes += kv.value.len();
+            if batch.rows.len() >= RESTORE_BATCH || bytes >= BATCH_BYTES {
+                bytes = 0;
                 engine.write_rows(std::mem::take(&mut batch)).map_err(StoreError::from)?;
             }
         }
@@ -187,6 +228,8 @@ struct Pending<'a> {
     changes: Vec<Change>,
     events: Vec<(Arc<Event>, Tags)>,
     restarted: bool,
+    /// The size of the values that were read and written.
+    bytes: usize,
 }
 
 impl<'a> Pending<'a> {
@@ -202,6 +245,7 @@ impl<'a> Pending<'a> {
             changes: Vec::new(),
             events: Vec::new(),
             restarted: false,
+            bytes: 0,
         }
     }
 
@@ -277,7 +321,11 @@ impl<'a> Pending<'a> {
     fn head(&mut self, key: &Bytes) -> Result<Option<KeyValue>, StoreError> {
         Ok(match self.heads.entry(key.clone()) {
             Entry::Occupied(known) => known.get().clone(),
-            Entry::Vacant(unknown) => unknown.insert(self.store.shared.view.get(key, self.base)?).clone(),
+            Entry::Vacant(unknown) => {
+                let found = self.store.shared.view.get(key, self.base)?;
+                self.bytes += found.as_ref().map_or(0, |kv| kv.value.len());
+                unknown.insert(found).clone()
+            }
         })
     }
 
@@ -343,8 +391,9 @@ impl<'a> Pending<'a> {
                 return Err(Refusal::DuplicateKey);
             }
         }
+        let ranges: Vec<&Op> = ops.iter().filter(|op| matches!(op, Op::DeleteRange { .. })).collect();
         let deleted = |key: &Bytes| {
-            ops.iter().any(|op| matches!(op, Op::DeleteRange { start, end } if in_range(key, start, end)))
+            ranges.iter().any(|op| matches!(op, Op::DeleteRange { start, end } if in_range(key, start, end)))
         };
         if written.into_iter().any(deleted) { Err(Refusal::DuplicateKey) } else { Ok(()) }
     }
@@ -404,6 +453,7 @@ impl<'a> Pending<'a> {
 
     fn change(&mut self, kind: EventKind, kv: KeyValue, prev: Option<KeyValue>, value: Value, write: &mut Write) {
         write.events += 1;
+        self.bytes += kv.value.len();
         let tags = self.store.shared.watch_index.map(|index| index.tags(&kv, prev.as_ref())).unwrap_or_default();
         self.changes.push(Change { key: kv.key.clone(), revision: write.revision, prev: prev.clone(), value, tags });
         self.events.push((Arc::new(Event::new(kind, kv, prev)), tags));

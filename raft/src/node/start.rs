@@ -92,7 +92,9 @@ impl Node {
         let broken = view.clone();
         let apply = ApplyThread::start(writer, pending.clone(), move || broken.distrust());
         let apply = Arc::new(apply.map_err(data_dir("starting a thread", &options.data_dir))?);
-        let machine = StateMachine::new(apply.clone(), snapshots.clone(), pending.clone(), identity.clone(), applied);
+        let mut machine =
+            StateMachine::new(apply.clone(), snapshots.clone(), pending.clone(), identity.clone(), applied);
+        machine.replay(log.clone()).await.map_err(engine)?;
         let own = Contact { name: options.name.clone(), address: options.address.clone() };
         let holders = Holders::new(identity.clone(), WeakLog::new(&log), &options);
         let peers =

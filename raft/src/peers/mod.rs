@@ -12,6 +12,7 @@
 //! | [`client`] | openraft's calls to a peer |
 //! | [`shortcut`] | the first of those calls after an election |
 //! | [`server`] | what peers ask of this member |
+//! | [`window`] | how many bytes of entries may wait for the disk |
 //! | [`heartbeat`] | the response to a heartbeat |
 //! | [`transfer`] | snapshots on their way |
 
@@ -23,6 +24,7 @@ pub(crate) mod link;
 pub(crate) mod server;
 mod shortcut;
 pub(crate) mod transfer;
+mod window;
 pub(crate) mod wire;
 
 use std::collections::HashMap;

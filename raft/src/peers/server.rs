@@ -10,6 +10,7 @@ use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_http::Io;
 use coracle_http::server::{self, Service};
+use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -18,6 +19,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 
+use super::window::Window;
 use super::wire::{self, Forwarded, answer_frame, append_request, frames};
 use super::{Hello, NOT_A_MEMBER, Peers, RefusalBody, SUPERSEDED, heartbeat, keep_alive, transfer};
 use crate::elections::Contacts;
@@ -309,15 +311,15 @@ impl Serving {
         membership.membership().get_node(&peer).is_some()
     }
 
-    /// The requests in the body, for as long as this member may follow their sender.
+    /// The requests in the frames, for as long as this member may follow their sender.
     fn requests(
         &self,
         peer: u64,
         epoch: u64,
-        body: Body,
+        frames: BoxStream<'static, io::Result<Bytes>>,
     ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + use<> {
         let (contacts, peers) = (self.contacts.clone(), self.peers.clone());
-        let requests = frames(body).map(|frame| frame.and_then(append_request));
+        let requests = frames.map(|frame| frame.and_then(append_request));
         let requests = requests.take_while(move |request| {
             match request {
                 Ok(request) if !peers.holders.may_follow(epoch, request.vote.leader_id.term) => {
@@ -334,7 +336,7 @@ impl Serving {
     fn heartbeat(&self, peer: u64, epoch: u64, body: Incoming) -> Body {
         let raft = self.raft.clone();
         let log = self.log.clone();
-        let requests = self.requests(peer, epoch, Body::new(body));
+        let requests = self.requests(peer, epoch, frames(Body::new(body)).boxed());
         let responses = requests.filter_map(move |request| heartbeat::respond(raft.clone(), log.clone(), request));
         Body::stream(responses.map(|result| Ok(answer_frame(&result))))
     }
@@ -348,8 +350,9 @@ impl Serving {
             contacts.record_data(peer);
             frame
         });
-        let answers = self.raft.stream_append(self.requests(peer, epoch, Body::new(body)));
-        let answers = answers.map(|result| match result {
+        let (mut window, frames) = Window::over(frames(Body::new(body)));
+        let answers = self.raft.stream_append(self.requests(peer, epoch, frames.boxed()));
+        let answers = answers.inspect(move |_| window.advance()).map(|result| match result {
             Ok(result) => Ok(Frame::data(answer_frame(&result))),
             Err(fatal) => Err(io::Error::other(fatal)),
         });

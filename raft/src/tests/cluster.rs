@@ -176,7 +176,16 @@ impl Cluster {
             join: member.join,
             ..self.options.clone()
         };
-        let node = Node::start_on(options, member.disk.sync_file()).await.unwrap();
+        // The lock outlasts a stop while the log's last sync runs, or while another test's new child process has the descriptor.
+        let mut retries = 0..200;
+        let node = loop {
+            match Node::start_on(options.clone(), member.disk.sync_file()).await {
+                Err(crate::StartError::InUse(_)) if retries.next().is_some() => {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+                result => break result.unwrap(),
+            }
+        };
         self.network.listen(&member.address, &node);
         member.node = Some(node);
     }

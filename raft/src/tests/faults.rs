@@ -256,6 +256,21 @@ async fn a_broken_disk_stops_its_member_and_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_stopped_member_grants_no_pre_vote() {
+    let cluster = Cluster::of(2).await;
+    let leader = cluster.leader().await;
+    cluster.put(leader, "/a", "1").await;
+    cluster.members[leader].disk.break_down();
+    let _ = tokio::time::timeout(WAIT_TIMEOUT, cluster.node(leader).txn(put("/lost", "x"))).await.unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, cluster.node(leader).stopped()).await.unwrap();
+    let survivor = cluster.node(1 - leader);
+    let term = survivor.term().await;
+    tokio::time::sleep(4 * crate::lease::LEASE).await;
+    assert_eq!(survivor.term().await, term);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_slow_network_is_borne() {
     let cluster = Cluster::of(3).await;
     cluster.network.set_delay(Duration::from_millis(200));

@@ -143,6 +143,25 @@ async fn leases_end_by_themselves() {
     node.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_with_large_values_ends_in_several_revisions() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(options(&dir, sled())).await.unwrap();
+    node.propose(Command::LeaseGrant { id: 5, ttl_seconds: 3600 }).await.unwrap();
+    for n in 0..9 {
+        let op = Op::Put { key: format!("/{n}").into(), value: vec![b'x'; 1 << 20].into(), lease: 5 };
+        node.txn(Txn { then: vec![op], ..Txn::default() }).await.unwrap();
+    }
+    // The stop takes a checkpoint.
+    node.shutdown().await;
+    let node = Node::start(options(&dir, sled())).await.unwrap();
+    node.propose(Command::LeaseGrant { id: 5, ttl_seconds: 1 }).await.unwrap();
+    eventually("the lease has ended", || value(&node, "/8").is_none()).await;
+    assert_eq!(value(&node, "/0"), None);
+    assert_eq!(node.store().revision(), 9 + 3);
+    node.shutdown().await;
+}
+
 fn put_n(n: usize) -> Txn {
     put(&format!("/n/{n}"), &"x".repeat(1000))
 }

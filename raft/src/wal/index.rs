@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use coracle_tasks::memory::Shrink;
+
 use super::record::{Kind, LogId, View, Vote};
 use super::segment::{Segment, SegmentStartState};
 
@@ -141,6 +143,7 @@ impl Index {
             self.slots.pop_front();
             self.first += 1;
         }
+        self.slots.shrink_if_sparse();
         self.purged = Some(upto);
         if self.next.is_none_or(|next| next <= upto.index) {
             self.next = Some(upto.index + 1);

@@ -81,6 +81,7 @@ impl LogThread {
                 fail_all(&error, requests);
                 return;
             }
+            coracle_tasks::memory::release_if_due();
         }
         // Nobody waits for these; a loss costs a little more replay at the next start.
         if !waiting.is_empty()

@@ -92,6 +92,8 @@ pub trait Engine: Send + Sync + 'static {
     }
     /// Frees the rows that are cached.
     fn drop_cache(&self) {}
+    /// Frees the cached rows that were not read since the last call.
+    fn age_cache(&self) {}
     /// Hands everything to the operating system, for a clean stop. No promise of durability.
     fn flush(&self) -> Result<(), EngineError>;
 }

@@ -10,6 +10,7 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
+use coracle_tasks::memory::{Charge, Component};
 use parking_lot::{Mutex, RwLock};
 use zstd::bulk::{Compressor, Decompressor};
 
@@ -38,6 +39,7 @@ struct Page {
     raw: Bytes,
     /// Where each row's key and value begin and end, in order.
     rows: Vec<[usize; 4]>,
+    _charge: Charge,
 }
 
 /// Pages read lately. When the young half is full it becomes the old one, whose pages go unless they are read again.
@@ -61,12 +63,17 @@ impl Cache {
     }
 
     fn insert(&mut self, name: Bytes, page: Arc<Page>) {
-        self.bytes += page.raw.len();
-        if self.bytes > self.capacity.max(self.volume / CACHED_SHARE) / 2 {
-            self.bytes = page.raw.len();
-            self.old = std::mem::take(&mut self.young);
+        let share = self.volume.min(coracle_tasks::capacity::memory()) / CACHED_SHARE;
+        if self.bytes + page.raw.len() > self.capacity.max(share) / 2 {
+            self.age();
         }
+        self.bytes += page.raw.len();
         self.young.insert(name, page);
+    }
+
+    fn age(&mut self) {
+        self.bytes = 0;
+        self.old = std::mem::take(&mut self.young);
     }
 
     fn remove(&mut self, name: &Bytes) {
@@ -116,7 +123,7 @@ impl Page {
             let (Some(key), Some(value)) = (part(), part()) else { return Err(damaged()) };
             rows.push([key.0, key.1, value.0, value.1]);
         }
-        Ok(Page { raw, rows })
+        Ok(Page { _charge: Component::StoreCache.charge(raw.len() + size_of_val(&rows[..])), raw, rows })
     }
 
     fn key(&self, at: usize) -> &[u8] {
@@ -342,6 +349,10 @@ impl<E: Engine> Engine for Pages<E> {
         self.cache.lock().clear();
     }
 
+    fn age_cache(&self) {
+        self.cache.lock().age();
+    }
+
     fn flush(&self) -> Result<(), EngineError> {
         self.below.flush()
     }
@@ -414,5 +425,21 @@ mod tests {
             put(at as u32 * 37 % 400 / 2 * 2 + 1, 3000);
         }
         assert_eq!(even, 200);
+    }
+
+    #[test]
+    fn only_pages_that_are_read_outlast_the_aging_of_the_cache() {
+        let pages = Pages::open(Memory::default(), 1 << 20).unwrap();
+        let mut batch = Batch::default();
+        batch.put("a", "hot");
+        batch.put("b", "cold");
+        pages.write(batch).unwrap();
+        pages.get(b"b").unwrap();
+        for _ in 0..2 {
+            pages.get(b"a").unwrap();
+            pages.age_cache();
+        }
+        assert!(pages.cache.lock().get(&"a".into()).is_some());
+        assert!(pages.cache.lock().get(&"b".into()).is_none());
     }
 }

@@ -21,6 +21,8 @@ use crate::rows::UNFINISHED;
 const LEAST: u64 = if cfg!(test) { 1 << 20 } else { 8 << 20 };
 /// Bytes of a segment of sled's log, and of each of its write buffers. sled refuses a directory written with another size.
 const SEGMENT: usize = 64 << 10;
+/// Rounds of [`free_replaced_nodes`]. Garbage expires after two, and each frees up to 512 items.
+const COLLECTION_ROUNDS: usize = 64;
 
 /// The newest tree of a directory.
 pub struct Sled {
@@ -48,6 +50,13 @@ impl Drop for Tree {
             // What is left is removed at the next opening.
             let _ = fs::remove_dir_all(&self.path);
         }
+    }
+}
+
+/// Frees the copies of tree nodes that this thread's writes have replaced. sled does so only during later operations.
+pub(crate) fn free_replaced_nodes() {
+    for _ in 0..COLLECTION_ROUNDS {
+        sled::crossbeam_pin().flush();
     }
 }
 
