@@ -69,8 +69,8 @@ fn no_crate_lies_among_the_modules_of_another() {
     }
 }
 
-#[test]
-fn only_coracle_itself_inherits_the_whole_environment() {
+/// The product's source files whose code, without its tests, matches. They are sorted.
+fn files_where(matches: impl Fn(&str) -> bool) -> Vec<String> {
     let (mut pending, mut found) = (["agent", "raft/src", "src", "store/src"].map(PathBuf::from).to_vec(), Vec::new());
     while let Some(path) = pending.pop() {
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -80,14 +80,43 @@ fn only_coracle_itself_inherits_the_whole_environment() {
         if path.is_dir() {
             pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
         } else if name.ends_with(".rs") {
-            let text = std::fs::read_to_string(&path).unwrap().replace("clap::Command", "");
-            let code = text.split("mod tests {").next().unwrap();
-            if code.matches("Command::new(").count() > code.matches(".env_clear()").count() {
+            let text = std::fs::read_to_string(&path).unwrap();
+            if matches(text.split("mod tests {").next().unwrap()) {
                 found.push(path.display().to_string());
             }
         }
     }
     found.sort();
+    found
+}
+
+/// A semaphore serves in order of arrival, so one tenant or node can hold all its permits.
+#[test]
+fn each_semaphore_has_a_reason_not_to_be_a_fair_lane() {
+    let listed = [
+        ("agent/kubelet/src/server/node_logs/services.rs", "only administrators read the logs of a node"),
+        ("agent/proxy/src/traefik/series.rs", "scrapers are anonymous, and delay only each other"),
+        ("raft/src/peers/window.rs", "it is the window of one stream between servers"),
+        ("src/controller-runtime/isolation.rs", "it is held for one poll, behind a fair work queue"),
+        ("src/dashboard/shares.rs", "each user also has a smaller one"),
+        ("src/dashboard/streams.rs", "it is the window of one stream"),
+        ("src/ingress/state/queue.rs", "a namespace needs one of its own turns to wait for the common bytes"),
+        ("src/node/metrics/port.rs", "the port's connections are shared fairly, and each makes one review"),
+        ("src/storage/heavy/lane.rs", "they are behind a fair lane"),
+    ];
+    let found = files_where(|code| code.contains("Semaphore::"));
+    assert_eq!(
+        found,
+        listed.map(|(file, _reason)| file),
+        "use coracle_tasks::fair::Lane, and add it to docs/sharing.md"
+    );
+}
+
+#[test]
+fn only_coracle_itself_inherits_the_whole_environment() {
+    let found = files_where(|code| {
+        code.replace("clap::Command", "").matches("Command::new(").count() > code.matches(".env_clear()").count()
+    });
     let expected = [
         "src/cli/install.rs",
         "src/common/child.rs",
@@ -143,4 +172,63 @@ fn each_loop_of_the_leader_is_a_controller_or_is_listed() {
     listed.sort_unstable();
     found.sort();
     assert_eq!(found, listed, "use Term::start, which gives each key a budget and the quarantine");
+}
+
+/// The ways to read a collection that a scan does not bound, each with the texts that reveal it in code without white space.
+/// Whichever method requests a list, its reader has to name the member `items`.
+const SIGNS: [(&str, &[&str]); 5] = [
+    ("range", &["RangeRequest{", "RangeRequest::default();", "range(&RangeRequest::", "range(&Default::"]),
+    ("rows", &[".reader()"]),
+    ("list", &["\"items\"]", "\"items\")", "\"/items", "items:Vec<", "items:Option<Vec<", "k8s_openapi::List"]),
+    ("paging", &["continue=", ".list_metadata(", ".metadata_page(", ".next_object("]),
+    ("whole", &[".project(Some", ".project::<"]),
+];
+
+fn signs_in(source: &str) -> Vec<(&'static str, usize)> {
+    let lines = source.split("mod tests {").next().unwrap().lines().filter(|line| !line.trim_start().starts_with("//"));
+    let code: String = lines.flat_map(str::split_whitespace).collect();
+    let code = code.replace("letitems:", "").replace("letmutitems:", "");
+    let counts = SIGNS.map(|(sign, texts)| (sign, texts.iter().map(|text| code.matches(*text).count()).sum::<usize>()));
+    counts.into_iter().filter(|(_, count)| *count > 0).collect()
+}
+
+#[test]
+fn reads_of_whole_collections_are_recognized() {
+    for (sign, source) in [
+        ("range", "store.range(&RangeRequest { start, end, ..RangeRequest::default() })"),
+        ("rows", "store.reader()?.rows(prefix).collect()"),
+        ("list", r#"client.get::<Value>(&path).await?["items"]"#),
+        ("list", "struct Pods {\n    items: Vec<Pod>,\n}"),
+        ("paging", r#"format!("{path}?limit=500&continue={token}")"#),
+        ("whole", "objects.scan_of(&PODS, namespace)\n    .project(Some)"),
+    ] {
+        assert_eq!(signs_in(source), [(sign, 1)], "{source}");
+    }
+}
+
+#[test]
+fn collections_are_read_by_scans() {
+    // In these, `items` is a keyword of schemas.
+    let schemas = ["src/apiserver/openapi", "src/cel", "src/schema"].map(PathBuf::from);
+    let mut pending = vec![PathBuf::from("agent"), PathBuf::from("src")];
+    let mut found = BTreeSet::new();
+    while let Some(path) = pending.pop() {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if ["tests", "testing", "interruptions"].iter().any(|part| name.contains(part)) || schemas.contains(&path) {
+            continue;
+        }
+        if path.is_dir() {
+            pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if name.ends_with(".rs") {
+            let signs = signs_in(&std::fs::read_to_string(&path).unwrap());
+            found.extend(signs.iter().map(|(sign, count)| format!("{sign} {count} {}", path.display())));
+        }
+    }
+    let table = std::fs::read_to_string("src/architecture_reads.txt").unwrap();
+    let rows = table.lines().filter(|line| !line.starts_with('#'));
+    let listed: BTreeSet<String> = rows.map(|row| row.split_once(": ").unwrap().0.to_owned()).collect();
+    let unlisted: Vec<_> = found.difference(&listed).collect();
+    assert!(unlisted.is_empty(), "use a scan, or state the bound in src/architecture_reads.txt: {unlisted:#?}");
+    let outdated: Vec<_> = listed.difference(&found).collect();
+    assert!(outdated.is_empty(), "remove from src/architecture_reads.txt: {outdated:#?}");
 }

@@ -24,6 +24,14 @@ pub fn parse_range(text: &str) -> Option<IpNet> {
     IpNet::new(parse_ip(ip)?, bits.parse().ok().filter(|_| is_number)?).ok()
 }
 
+/// Whether unrelated networks may each have this address (RFC 1918, RFC 6598, RFC 4193).
+pub fn is_private(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..=127, ..]),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}
+
 /// Why an address can be no endpoint; empty when it can.
 pub fn not_endpoint(ip: IpAddr) -> Vec<String> {
     let ip = ip.to_canonical();

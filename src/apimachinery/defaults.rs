@@ -49,6 +49,8 @@ pub enum WiderDefault {
     StrictValidation,
     /// Permission to read from a kubelet also covers the logs of its machine.
     NodeLogs,
+    /// Servers relay pod traffic between nodes that have no direct path, which passes firewalls between those nodes.
+    Relay,
 }
 
 impl WiderDefault {
@@ -71,6 +73,7 @@ impl WiderDefault {
         Self::Failover,
         Self::StrictValidation,
         Self::NodeLogs,
+        Self::Relay,
     ];
 
     /// The key, whose value `true` turns it on.
@@ -94,6 +97,7 @@ impl WiderDefault {
             Self::Failover => "defaults.coracle.io/failover",
             Self::StrictValidation => "defaults.coracle.io/strict-validation",
             Self::NodeLogs => "defaults.coracle.io/node-logs",
+            Self::Relay => "defaults.coracle.io/relay",
         }
     }
 

@@ -76,6 +76,11 @@ pub enum Sighting {
         /// Since its last response.
         seconds: u64,
     },
+    /// As `Lost`, but the probes pass through the relay, which also needs the node's agent and a server.
+    RelayLost {
+        /// Since its last response.
+        seconds: u64,
+    },
     /// It never has, which a firewall may cause.
     Unheard,
 }

@@ -1,10 +1,14 @@
 //! JSON documents: access to members, the shape that determines the cost of decoding, and decoding of documents that
-//! nest too deep for `serde_json`.
+//! nest too deep for `serde_json` or hold values that Rust's types refuse.
 
+mod adapt;
+
+use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::de::StrRead;
 use serde_json::{Deserializer, Map, Value};
 
+pub use self::adapt::{canonical_base64, has_substitutes, restore_times};
 use crate::scan;
 
 /// Levels that `serde_json` decodes.
@@ -89,6 +93,7 @@ pub fn end_of_string(json: &[u8], mut at: usize) -> usize {
 
 /// Decodes stored objects and responses that contain them. Earlier versions stored objects deeper than [`DECODER_DEPTH`], and lists
 /// add levels; both must stay readable. Not for requests: each level beyond the decoder's takes another pass.
+/// Values that the API accepts and `T` cannot hold are replaced, as the module `adapt` lists.
 ///
 /// # Errors
 /// The document is malformed, or is no `T`.
@@ -99,13 +104,38 @@ pub fn from_slice<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
     }
     // One check of the encoding costs less than one for each string.
     let text = std::str::from_utf8(json).map_err(<serde_json::Error as serde::de::Error>::custom)?;
-    match decode(Deserializer::from_str(text)) {
-        Err(_) if Shape::of(json).depth > DECODER_DEPTH => {
+    decode(Deserializer::from_str(text)).or_else(|error| {
+        let shape = Shape::of(json);
+        if shape.depth > DECODER_DEPTH {
             check(text)?;
-            from_value(&by_level(text, READ_DEPTH)?)
+            return from_value(&by_level(text, READ_DEPTH)?);
         }
-        result => result,
+        if !error.is_data() || shape.containers > CONTAINERS_MAX {
+            return Err(error);
+        }
+        decode_adapted(serde_json::from_str(text)?, error)
+    })
+}
+
+#[cold]
+fn decode_adapted<T: DeserializeOwned>(mut document: Value, mut error: serde_json::Error) -> serde_json::Result<T> {
+    for stage in adapt::STAGES {
+        if stage(&mut document) {
+            match decode_value(&document) {
+                Err(remaining) => error = remaining,
+                decoded => return decoded,
+            }
+        }
     }
+    Err(error)
+}
+
+/// For `deserialize_with` on a scalar that the API validates less than its Rust type does. A value that does not fit is absent.
+///
+/// # Errors
+/// The document is malformed.
+pub fn if_valid<'de, D: serde::Deserializer<'de>, T: DeserializeOwned>(source: D) -> Result<Option<T>, D::Error> {
+    Ok(T::deserialize(Value::deserialize(source)?).ok())
 }
 
 /// Checks the syntax, at any depth, so that [`scan`] can read the text.
@@ -121,6 +151,10 @@ pub fn check(text: &str) -> serde_json::Result<()> {
 /// # Errors
 /// The value is no `T`.
 pub fn from_value<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
+    decode_value(value).or_else(|error| decode_adapted(value.clone(), error))
+}
+
+fn decode_value<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
     let text = serde_json::to_string(value)?;
     let mut deserializer = Deserializer::from_str(&text);
     // The depth of a value was limited when it was read.

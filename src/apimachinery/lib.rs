@@ -14,6 +14,8 @@
 //! | [`ingress_ports`] | which Services precede the ingress proxy on a port | |
 //! | [`load_balancer`] | the pool of load balancers' addresses, and what nodes announce of it | |
 //! | [`failover`] | sightings of other machines, and the lease of fenced pods | |
+//! | [`metered`] | the marks and times of a node on a metered link | |
+//! | [`traffic`] | the bytes that a node exchanges with its cluster | |
 //! | [`helm`] | the kinds and the namespace of the Helm controller | |
 //! | [`taint`] | taints and tolerations | `component-helpers/scheduling/corev1` |
 //! | [`node_features`] | what pods need of a kubelet, and what it can do | `component-helpers/nodedeclaredfeatures` |
@@ -34,12 +36,14 @@
 //! | [`mirror`] | second copies of small state files | |
 //! | [`metrics`] | counters and the text format of Prometheus | `component-base/metrics` |
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
+//! | [`reading`] | results of scans, and the objects that cannot be decoded | |
 //! | [`quarantine`] | sets aside objects whose processing ends the process or exceeds its [`budget`] | |
 //! | [`defaults`] | wider defaults that only new clusters get | |
 //! | [`kubernetes`] | the version of Kubernetes | `component-base/version` |
 //! | [`statusz`] | the page `/statusz` | `apiserver/pkg/server/statusz` |
 //! | [`release`] | which release this binary is, and the cluster versions that it supports | |
 //! | [`ordering`], `instances` | sorts and decoders that are compiled once for all crates | |
+//! | [`intern`] | one allocation for equal values | `unique` |
 //! | [`error_chain`] | an error with its causes as one line | |
 //! | [`body`] | the one type of request and answer bodies | |
 #![forbid(unsafe_code)]
@@ -61,9 +65,11 @@ pub mod helm;
 pub mod ingress_ports;
 #[doc(hidden)]
 pub mod instances;
+pub mod intern;
 pub mod json;
 pub mod kubernetes;
 pub mod load_balancer;
+pub mod metered;
 pub mod metrics;
 pub mod migration;
 pub mod mirror;
@@ -76,6 +82,7 @@ pub mod qos;
 pub mod quantity;
 pub mod quarantine;
 pub mod quota;
+pub mod reading;
 pub mod regexp;
 pub mod release;
 pub mod resource;
@@ -87,6 +94,7 @@ pub mod statusz;
 pub mod taint;
 pub mod time;
 pub mod timezone;
+pub mod traffic;
 pub mod volume;
 
-pub use coracle_tasks::{budget, workers};
+pub use coracle_tasks::{budget, fair, memory, workers};

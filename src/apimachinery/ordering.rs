@@ -2,6 +2,8 @@
 //! time, and `collect` into a `BTreeMap` or `BTreeSet` contains such a sort.
 
 use std::cmp::Ordering;
+use std::collections::HashMap;
+use std::hash::Hash;
 
 /// Stable sorts that share one compiled algorithm, at the cost of an indirect call for each comparison.
 pub trait Order<T> {
@@ -12,6 +14,9 @@ pub trait Order<T> {
     fn order_by_key<K: Ord>(&mut self, mut key: impl FnMut(&T) -> K) {
         self.order_by(|a, b| key(a).cmp(&key(b)));
     }
+
+    /// Puts the first item of each group first, then the second of each, and so on. No group can then fill a shortened list.
+    fn take_turns<G: Eq + Hash>(&mut self, group: impl FnMut(&T) -> G);
 }
 
 impl<T> Order<T> for [T] {
@@ -20,6 +25,14 @@ impl<T> Order<T> for [T] {
             let sources = sorted_positions(self.len(), &mut |a, b| compare(&self[a], &self[b]));
             permute(sources, &mut |a, b| self.swap(a, b));
         }
+    }
+
+    fn take_turns<G: Eq + Hash>(&mut self, mut group: impl FnMut(&T) -> G) {
+        let mut counts = HashMap::new();
+        let turn = |item: &T| *counts.entry(group(item)).and_modify(|count| *count += 1).or_insert(0_usize);
+        let turns: Vec<usize> = self.iter().map(turn).collect();
+        let sources = sorted_positions(self.len(), &mut |a, b| turns[a].cmp(&turns[b]));
+        permute(sources, &mut |a, b| self.swap(a, b));
     }
 }
 

@@ -69,6 +69,11 @@ impl<'a> Members<'a> {
         Members::at(json, 0)
     }
 
+    /// The members of the object at `key`, without a pass to find its end.
+    pub fn of_member(json: &'a [u8], key: &str) -> Option<Members<'a>> {
+        Members::at(json, Members::new(json)?.seek(key)?)
+    }
+
     fn at(json: &'a [u8], at: usize) -> Option<Members<'a>> {
         let at = skip_blank(json, at);
         (json.get(at)? == &b'{').then_some(Members { json, at: at + 1 })

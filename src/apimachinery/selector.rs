@@ -10,6 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
+use crate::intern::Interned;
+use crate::memory::Component;
 use crate::ordering::Order;
 
 /// Where labels are looked up.
@@ -40,30 +42,47 @@ impl Lookup for Map<String, Value> {
     }
 }
 
-/// Labels, sorted by key. Several caches hold those of each pod, so they take two allocations, whatever their number.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Labels {
+/// Labels, sorted by key. Equal sets share their memory, among objects and among caches.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Labels(Option<Interned<Packed>>);
+
+/// At least one label.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Packed {
     /// All keys and values.
     text: Box<str>,
     /// Where each key begins, where its value begins, and where that ends. Objects are far smaller than 4 GiB.
     offsets: Box<[[u32; 3]]>,
 }
 
-impl Labels {
-    /// Value of a label.
-    pub fn get(&self, key: &str) -> Option<&str> {
-        let key_of = |&[key, value, _]: &[u32; 3]| &self.text.as_bytes()[key as usize..value as usize];
-        let index = self.offsets.binary_search_by(|offsets| key_of(offsets).cmp(key.as_bytes())).ok()?;
-        Some(self.pair(self.offsets[index]).1)
+impl Drop for Packed {
+    fn drop(&mut self) {
+        Component::Interned.subtract(self.memory());
     }
+}
 
-    /// All labels, ordered by key.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.offsets.iter().map(|offsets| self.pair(*offsets))
+impl Packed {
+    fn memory(&self) -> usize {
+        self.text.len() + size_of_val(&*self.offsets)
     }
 
     fn pair(&self, [key, value, end]: [u32; 3]) -> (&str, &str) {
         (&self.text[key as usize..value as usize], &self.text[value as usize..end as usize])
+    }
+}
+
+impl Labels {
+    /// Value of a label.
+    pub fn get(&self, key: &str) -> Option<&str> {
+        let packed = self.0.as_deref()?;
+        let key_of = |&[key, value, _]: &[u32; 3]| &packed.text.as_bytes()[key as usize..value as usize];
+        let index = packed.offsets.binary_search_by(|offsets| key_of(offsets).cmp(key.as_bytes())).ok()?;
+        Some(packed.pair(packed.offsets[index]).1)
+    }
+
+    /// All labels, ordered by key.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().flat_map(|packed| packed.offsets.iter().map(move |offsets| packed.pair(*offsets)))
     }
 
     /// Labels from pairs.
@@ -73,6 +92,9 @@ impl Labels {
     }
 
     fn pack(mut pairs: Vec<(&str, &str)>) -> Labels {
+        if pairs.is_empty() {
+            return Labels(None);
+        }
         pairs.sort_unstable();
         let mut text = String::with_capacity(pairs.iter().map(|(key, value)| key.len() + value.len()).sum());
         let mut append = |part: &str| {
@@ -80,7 +102,9 @@ impl Labels {
             u32::try_from(text.len()).unwrap_or(u32::MAX)
         };
         let offsets = pairs.iter().map(|(key, value)| [append(""), append(key), append(value)]).collect();
-        Labels { text: text.into(), offsets }
+        let packed = Packed { text: text.into(), offsets };
+        Component::Interned.add(packed.memory());
+        Labels(Some(Interned::new(packed)))
     }
 
     /// The labels of decoded metadata.

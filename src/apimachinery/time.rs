@@ -1,12 +1,19 @@
 //! `metav1.Time` and `metav1.MicroTime`: RFC 3339 with Go's error texts, stored in UTC.
 
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
+
+use jiff::Timestamp;
+use serde::de::{Deserialize, Deserializer, Visitor};
 
 use crate::field::quote;
 
 const LAYOUT: &str = "2006-01-02T15:04:05Z07:00";
 /// `metav1.MicroTime` demands six digits of fraction.
 const MICRO_LAYOUT: &str = "2006-01-02T15:04:05.000000Z07:00";
+/// The last second that a [`Timestamp`] holds. The API accepts 26 more hours.
+pub const LATEST: &str = "9999-12-30T22:00:00Z";
+/// Go's zero time, which `null` stands for.
+pub const ZERO: &str = "0001-01-01T00:00:00Z";
 
 /// The stored spelling of a time: UTC, whole seconds. Errors are Go's (`parsing time "x" as ...`).
 pub fn canonical(text: &str) -> Result<String, String> {
@@ -23,7 +30,7 @@ pub fn canonical_micro(text: &str) -> Result<String, String> {
 
 /// The stored spelling of the current time.
 pub fn now() -> String {
-    format!("{:.0}", jiff::Timestamp::now())
+    format!("{:.0}", Timestamp::now())
 }
 
 /// Seconds since 1970 and microseconds of a stored time.
@@ -34,6 +41,56 @@ pub fn epoch(text: &str) -> Option<(i64, u32)> {
 /// The stored spelling of seconds since 1970, with microseconds if given.
 pub fn from_epoch(seconds: i64, micros: Option<u32>) -> String {
     format(&Parsed { seconds, micros: micros.unwrap_or(0) }, micros.is_some())
+}
+
+/// The substitute for a stored time that is no [`Timestamp`]. Data from another cluster may have any year, as protobuf allows.
+pub(crate) fn clamp(text: &str) -> Option<&'static str> {
+    if text.parse::<Timestamp>().is_ok() {
+        return None;
+    }
+    match year(text)? {
+        ..0 => Some(ZERO),
+        9999.. => Some(LATEST),
+        _ => None,
+    }
+}
+
+/// Whether the text is a time whose year RFC 3339 cannot express. Protobuf and the conversion to UTC can produce one.
+pub fn has_year_out_of_range(text: &str) -> bool {
+    year(text).is_some_and(|year| !(0..=9999).contains(&year))
+}
+
+/// The year of a time, with any sign and number of digits.
+fn year(text: &str) -> Option<i64> {
+    let (year, rest) = text.split_at(text.get(1..)?.find('-')? + 1);
+    // A leap year has every date.
+    parse(&format!("2000{rest}"), LAYOUT).ok()?;
+    year.parse().ok()
+}
+
+/// Any stored time, for projections that borrow from their input and so cannot use [`crate::json::from_slice`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Clamped(pub Timestamp);
+
+impl<'de> Deserialize<'de> for Clamped {
+    fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
+        source.deserialize_str(ClampedVisitor)
+    }
+}
+
+struct ClampedVisitor;
+
+impl Visitor<'_> for ClampedVisitor {
+    type Value = Clamped;
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("a time")
+    }
+
+    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Clamped, E> {
+        let time = text.parse::<Timestamp>().or_else(|_| clamp(text).unwrap_or(text).parse::<Timestamp>());
+        time.map(Clamped).map_err(E::custom)
+    }
 }
 
 struct Parsed {
@@ -226,6 +283,22 @@ mod tests {
             ("2024-01-01T00:00:00Zx", r#"parsing time "2024-01-01T00:00:00Zx": extra text: "x""#),
         ] {
             assert_eq!(canonical(input).unwrap_err(), expected);
+        }
+    }
+
+    #[test]
+    fn every_second_that_protobuf_can_carry_is_read() {
+        let last = Timestamp::MAX.as_second();
+        for (seconds, expected) in [
+            (i64::MIN, ZERO),
+            (-62_167_219_201, ZERO),
+            (0, "1970-01-01T00:00:00Z"),
+            (last, LATEST),
+            (last + 1, LATEST),
+            (i64::MAX, LATEST),
+        ] {
+            let read: Clamped = serde_json::from_value(from_epoch(seconds, None).into()).unwrap();
+            assert_eq!(read.0.to_string(), expected);
         }
     }
 }

@@ -6,7 +6,7 @@ use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 
 use super::node::{Schema, TypeId};
-use super::{proto, syntax, typed, yaml};
+use super::{lossy, proto, syntax, typed, yaml};
 
 /// How a body is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,8 +189,10 @@ impl Document<'_> {
         let prefix = |e: String| format!("couldn't get version/kind; json parse error: {e}");
         let found = match self {
             Document::Json(body) => {
-                let mut source = serde_json::Deserializer::from_slice(body);
-                let found = MetaSeed.deserialize(&mut source).and_then(|found| source.end().map(|()| found));
+                let found = lossy::read(body, &|json| {
+                    let mut source = serde_json::Deserializer::from_slice(json);
+                    MetaSeed.deserialize(&mut source).and_then(|found| source.end().map(|()| found))
+                });
                 found.map_err(|e| prefix(syntax::describe(body, &e)))?
             }
             Document::Yaml(value, _) => MetaSeed.deserialize(value).map_err(|e| prefix(e.to_string()))?,
@@ -201,8 +203,10 @@ impl Document<'_> {
     fn typed(&self, schema: &Schema, id: TypeId, strict: bool) -> Result<(Value, typed::Findings), String> {
         match self {
             Document::Json(body) => {
-                let mut source = serde_json::Deserializer::from_slice(body);
-                typed::decode(schema, id, strict, &mut source).map_err(|e| syntax::describe(body, &e))
+                let decoded = lossy::read(body, &|json| {
+                    typed::decode(schema, id, strict, &mut serde_json::Deserializer::from_slice(json))
+                });
+                decoded.map_err(|e| syntax::describe(body, &e))
             }
             Document::Yaml(value, _) => typed::decode(schema, id, strict, value).map_err(|e| e.to_string()),
         }

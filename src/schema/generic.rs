@@ -6,8 +6,8 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use super::syntax;
 use super::typed::{MAX_STRICT_ERRORS, MAX_STRICT_TEXT};
+use super::{lossy, syntax};
 use coracle_apimachinery::field::quote;
 
 /// The document and `duplicate field "a.b"` for each field that stands twice; the last one wins.
@@ -15,9 +15,11 @@ use coracle_apimachinery::field::quote;
 /// # Errors
 /// Go's text for malformed JSON.
 pub fn parse(body: &[u8]) -> Result<(Value, Vec<String>), String> {
-    let mut source = serde_json::Deserializer::from_slice(body);
-    let read = read(&mut source).and_then(|read| source.end().map(|()| read));
-    read.map_err(|e| syntax::describe(body, &e))
+    let parsed = lossy::read(body, &|json| {
+        let mut source = serde_json::Deserializer::from_slice(json);
+        read(&mut source).and_then(|read| source.end().map(|()| read))
+    });
+    parsed.map_err(|e| syntax::describe(body, &e))
 }
 
 /// The same from any source.

@@ -15,6 +15,7 @@
 //! | [`table`] | reads `table.txt` (written by `tests/generators/schema/generate.py`, reviewable) into that graph, once for each served version, about 1 ms |
 //! | [`decode`] | request bodies (JSON, YAML) to values: group, version and kind, strict fields, upstream's error texts |
 //! | [`syntax`] | Go's texts for malformed JSON |
+//! | [`lossy`] | JSON with unpaired surrogates or invalid UTF-8 |
 //! | [`text`] | files that people write: encodings, line ends, errors with file and line |
 //! | [`yaml`] | the one reader of YAML, for request bodies and files; the writer of responses |
 //! | [`typed`] | the walk under it: what Go's decoder and encoder make of a value of a type |
@@ -34,6 +35,7 @@ pub mod default;
 mod generic;
 mod hooks;
 mod keys;
+pub mod lossy;
 pub mod managed;
 pub mod node;
 pub mod patch;

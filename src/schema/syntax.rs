@@ -10,7 +10,7 @@ pub fn describe(body: &[u8], error: &serde_json::Error) -> String {
         Err(Fault::End) => "unexpected end of JSON input".to_owned(),
         Err(Fault::Byte(context)) => format!("invalid character {} {context}", quote(body[scanner.at])),
         Err(Fault::Depth) => TOO_DEEP.to_owned(),
-        // Go accepts what serde_json does not: lone surrogates, invalid UTF-8.
+        // Go's scanner accepts more than serde_json, such as numbers out of range.
         Ok(()) => error.to_string(),
     }
 }

@@ -12,6 +12,7 @@ use super::keys::{FieldKey, Key, base64_error};
 use super::node::{Field, Kind, Schema, TypeId};
 use super::structural;
 use coracle_apimachinery::field::quote;
+use coracle_apimachinery::json::canonical_base64;
 use coracle_apimachinery::{quantity, time};
 
 /// Upstream stops collecting strict errors here.
@@ -331,9 +332,20 @@ impl Seed<'_, '_> {
         quantity::canonical(text).map(Value::String).map_err(|e| self.walk.fatal(e.to_string()))
     }
 
+    /// Go's message names no field, and for a year out of range it would quote a text that the client has not sent.
+    #[cold]
+    fn time_error<E: serde::de::Error>(&self, text: &str, message: String) -> E {
+        if !time::has_year_out_of_range(text) {
+            return self.walk.fatal(message);
+        }
+        let mut field = String::new();
+        self.path.strict(self.walk.schema, &mut field);
+        self.walk.fatal(format!("{field}: Invalid value: {}: must be in the years 0000 to 9999 in UTC", quote(text)))
+    }
+
     /// Scalars with a form of their own. Plain strings never come here.
     fn text<E: serde::de::Error>(&self, text: &str) -> Result<Value, E> {
-        let own = |r: Result<String, String>| r.map(Value::String).map_err(|e| self.walk.fatal(e));
+        let own = |r: Result<String, String>| r.map(Value::String).map_err(|e| self.time_error(text, e));
         match self.kind() {
             Kind::String | Kind::IntOrString => Ok(Value::String(text.to_owned())),
             Kind::Time => own(time::canonical(text)),
@@ -341,9 +353,9 @@ impl Seed<'_, '_> {
             Kind::Quantity => self.quantity(text),
             Kind::Bytes => {
                 match base64_error(text) {
-                    None => return Ok(Value::String(text.to_owned())),
+                    None => return Ok(canonical_base64(text).into()),
                     Some(0) if text.contains(['\n', '\r']) => {
-                        return Ok(Value::String(text.replace(['\n', '\r'], "")));
+                        return self.text(&text.replace(['\n', '\r'], ""));
                     }
                     Some(at) => self.walk.save(format!("illegal base64 data at input byte {at}")),
                 }

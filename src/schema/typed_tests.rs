@@ -174,3 +174,25 @@ fn only_what_decoding_would_not_change_is_taken_for_normal() {
     }
     assert!(normal > 1000, "{normal}");
 }
+
+#[test]
+fn the_refusal_of_a_year_out_of_range_names_the_field() {
+    let schema = builtin();
+    let id = schema.by_gvk("", "v1", "Event").unwrap();
+    // A write is normalized when it is decoded, and again before it is stored.
+    let write = |event| normalize(schema, id, event).and_then(|event| normalize(schema, id, event));
+    for (event, start) in [
+        (
+            json!({"lastTimestamp": "9999-12-31T23:59:59-01:00"}),
+            r#"lastTimestamp: Invalid value: "10000-01-01T00:59:59Z""#,
+        ),
+        (
+            json!({"series": {"lastObservedTime": "0000-01-01T00:00:00.000000+14:00"}}),
+            r#"series.lastObservedTime: Invalid value: "-001-12-31T10:00:00.000000Z""#,
+        ),
+    ] {
+        assert_eq!(write(event).unwrap_err(), format!("{start}: must be in the years 0000 to 9999 in UTC"));
+    }
+    assert!(write(json!({"lastTimestamp": "9999-12-31T23:59:59Z"})).is_ok());
+    assert!(write(json!({"lastTimestamp": "9999-02-29T00:00:00Z"})).unwrap_err().ends_with("day out of range"));
+}

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::informer::Informers;
-use super::object::{Key, Object, parse};
+use super::object::{Key, Object, parse_or_salvage};
 use super::resource::Resource;
 use super::{Client, JSON, PatchKind};
 
@@ -87,8 +87,24 @@ impl Api {
     ) -> Result<Arc<Object>, ApiError> {
         let body = serde_json::to_vec(object)?;
         let path = subresource_path(resource, key, subresource);
+        let body = self.with_stored_times(resource, key, body).await?;
         let bytes = self.send(Method::PUT, &path, JSON, body).await?;
         self.written(resource, &bytes)
+    }
+
+    /// Undoes the substitution of times by decoding. It would change the user's object, and be refused for an immutable field.
+    async fn with_stored_times(&self, resource: &Resource, key: &Key, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
+        if !crate::json::has_substitutes(&body) {
+            return Ok(body);
+        }
+        let stored: Value = match self.get(resource, key).await {
+            // Some roles may update what they may not get.
+            Err(error) if error.code() == Some(403) => return Ok(body),
+            stored => stored?,
+        };
+        let mut written: Value = crate::json::from_slice(&body)?;
+        crate::json::restore_times(&mut written, &stored);
+        Ok(serde_json::to_vec(&written)?)
     }
 
     /// Replaces the status of a cached object; a conflict says that the cache was behind.
@@ -98,9 +114,11 @@ impl Api {
         object: &Object,
         status: &impl Serialize,
     ) -> Result<Arc<Object>, ApiError> {
-        let mut body: Value = crate::json::from_slice(&object.bytes)?;
+        let mut body: Value = object.decode()?;
         if let Some(fields) = body.as_object_mut() {
-            fields.insert("status".to_owned(), serde_json::to_value(status)?);
+            let mut status = serde_json::to_value(status)?;
+            crate::json::restore_times(&mut status, fields.get("status").unwrap_or(&Value::Null));
+            fields.insert("status".to_owned(), status);
             fields.entry("apiVersion").or_insert_with(|| resource.api_version().into());
             fields.entry("kind").or_insert_with(|| resource.kind.as_ref().into());
         }
@@ -159,11 +177,11 @@ impl Api {
             Err(error) if error.is_not_found() => return Ok(Deleted::NotFound),
             Err(error) => return Err(error),
         };
-        match parse(resource, &bytes, false) {
+        match parse_or_salvage(resource, &bytes, false) {
             Ok(object)
                 if object.deleting.is_some() && !is_removed(&bytes) && (*object.uid == *uid || uid.is_empty()) =>
             {
-                self.informers.observe(resource, &bytes);
+                self.informers.observe_object(resource, &Arc::new(object));
                 Ok(Deleted::Terminating)
             }
             _ => {
@@ -174,7 +192,7 @@ impl Api {
     }
 
     fn written(&self, resource: &Resource, bytes: &Bytes) -> Result<Arc<Object>, ApiError> {
-        let object = Arc::new(parse(resource, bytes, false)?);
+        let object = Arc::new(parse_or_salvage(resource, bytes, false)?);
         self.informers.observe_object(resource, &object);
         Ok(object)
     }

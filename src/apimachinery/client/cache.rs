@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::object::{Key, Object};
+use super::resource::Resource;
+use super::usage::Usage;
 use crate::budget::CACHED_OBJECTS;
+use crate::memory::Shrink;
 use crate::ordering::Order;
 
 /// A change of one object. `new` is `None` when it is gone.
@@ -39,9 +42,10 @@ pub struct Cache {
     orphans: BTreeSet<Key>,
     by_node: HashMap<Box<str>, HashSet<Key>>,
     /// Objects that we deleted and whose deletion has not arrived on the watch yet.
-    tombstones: HashSet<Box<str>>,
+    tombstones: BTreeSet<Box<str>>,
     /// All changes up to this revision have been seen on the watch.
     watched: u64,
+    usage: Usage,
 }
 
 impl Drop for Cache {
@@ -51,6 +55,13 @@ impl Drop for Cache {
 }
 
 impl Cache {
+    /// An empty cache whose memory counts for `resource`.
+    pub(super) fn of(resource: &Resource) -> Cache {
+        let mut cache = Cache::default();
+        cache.usage = Usage::new(resource.to_string());
+        cache
+    }
+
     /// The object with this key.
     pub fn get(&self, key: &str) -> Option<&Arc<Object>> {
         self.objects.get(key)
@@ -116,17 +127,25 @@ impl Cache {
         self.put(object)
     }
 
-    fn put(&mut self, object: Arc<Object>) -> Option<Delta> {
+    fn put(&mut self, mut object: Arc<Object>) -> Option<Delta> {
         if self.tombstones.contains(&object.uid) {
             return None;
         }
-        if let Some(current) = self.objects.get(&object.key)
-            && current.resource_version >= object.resource_version
-        {
-            return None;
+        if let Some(current) = self.objects.get(&object.key) {
+            if current.resource_version >= object.resource_version {
+                return None;
+            }
+            // Indexes and subscribers hold the earlier key, so a new one would be a second copy.
+            if let Some(object) = Arc::get_mut(&mut object) {
+                object.key = current.key.clone();
+            }
         }
         let old = self.objects.insert(object.key.clone(), object.clone());
         CACHED_OBJECTS.fetch_add(usize::from(old.is_none()), Ordering::Relaxed);
+        self.usage.add(&object);
+        if let Some(old) = &old {
+            self.usage.remove(old);
+        }
         if old.as_ref().is_none_or(|old| old.controller() != object.controller() || old.node != object.node) {
             old.iter().for_each(|old| self.unindex(old));
             self.index(&object);
@@ -168,6 +187,7 @@ impl Cache {
     fn remove(&mut self, key: &Key) -> Option<Delta> {
         let old = self.objects.remove(key)?;
         CACHED_OBJECTS.fetch_sub(1, Ordering::Relaxed);
+        self.usage.remove(&old);
         self.unindex(&old);
         Some(Delta { old: Some(old), new: None })
     }
@@ -175,11 +195,11 @@ impl Cache {
     fn index(&mut self, object: &Object) {
         if let Some(owner) = object.controller() {
             self.by_controller.entry(owner.uid.as_str().into()).or_default().insert(object.key.clone());
-        } else if !object.bytes.is_empty() {
+        } else if object.size() > 0 {
             self.orphans.insert(object.key.clone());
         }
         if let Some(node) = &object.node {
-            self.by_node.entry(node.clone()).or_default().insert(object.key.clone());
+            self.by_node.entry(Box::from(&**node)).or_default().insert(object.key.clone());
         }
     }
 
@@ -203,8 +223,10 @@ fn keys_of(namespace: &str) -> Range<Key> {
 fn unindex(index: &mut HashMap<Box<str>, HashSet<Key>>, value: &str, key: &Key) {
     if let Some(keys) = index.get_mut(value) {
         keys.remove(key);
+        keys.shrink_if_sparse();
         if keys.is_empty() {
             index.remove(value);
+            index.shrink_if_sparse();
         }
     }
 }

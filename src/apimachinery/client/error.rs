@@ -3,6 +3,7 @@
 use serde::Deserialize;
 
 use crate::body::BoxError;
+use crate::reading::Unreadable;
 
 /// Result of a request to the API.
 pub type ApiResult<T> = Result<T, ApiError>;
@@ -72,6 +73,12 @@ impl Failure {
             };
         }
         failure
+    }
+}
+
+impl From<Box<Unreadable>> for ApiError {
+    fn from(object: Box<Unreadable>) -> Self {
+        Self::Json(serde::de::Error::custom(object))
     }
 }
 

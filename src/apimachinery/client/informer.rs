@@ -16,10 +16,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::cache::{Cache, Delta};
-use super::object::{Key, Object, parse};
+use super::object::{Key, Object, parse_or_salvage};
 use super::resource::{NAMESPACES, Resource};
 use super::watch::{Event, RawObject, Target, Watcher};
 use super::{Backoff, Client};
+use crate::reading::Unreadable;
+use crate::scan;
 
 /// Objects that a new subscriber receives before changes of the cache get their turn.
 const REPLAY_BATCH: usize = 512;
@@ -72,9 +74,9 @@ impl Drop for Subscription {
 impl Informer {
     fn new(resource: Resource, metadata_only: bool) -> Arc<Informer> {
         Arc::new(Informer {
+            cache: RwLock::new(Cache::of(&resource)),
             resource,
             metadata_only,
-            cache: RwLock::default(),
             handlers: Mutex::default(),
             next_handler: AtomicU64::new(0),
             synced: watch::Sender::new(None),
@@ -169,11 +171,9 @@ impl Informer {
             match event {
                 Event::Restarted => listed = Some(HashSet::new()),
                 Event::Applied(raw) => {
+                    let key = self.apply(&raw);
                     if let Some(listed) = &mut listed {
-                        listed.insert(Key::new(&raw.namespace, &raw.name));
-                    }
-                    if let Some(object) = self.decode(&raw, self.metadata_only) {
-                        self.change(|cache| cache.watched(Arc::new(object)));
+                        listed.insert(key);
                     }
                 }
                 Event::Deleted(raw) => {
@@ -191,12 +191,22 @@ impl Informer {
         }
     }
 
+    /// Takes in a listed or watched state, and returns the cache's copy of its key.
+    fn apply(&self, raw: &RawObject) -> Key {
+        let key = Key::new(&raw.namespace, &raw.name);
+        // The echo of one of our writes, and most of a second list, need no decoding.
+        let revision = || scan::text(&raw.json, &["metadata", "resourceVersion"])?.parse::<u64>().ok();
+        let cached = self.get(&key).filter(|cached| revision() == Some(cached.resource_version));
+        let Some(object) = cached.or_else(|| self.decode(raw, self.metadata_only).map(Arc::new)) else { return key };
+        let key = object.key.clone();
+        self.change(|cache| cache.watched(object));
+        key
+    }
+
     fn decode(&self, raw: &RawObject, metadata_only: bool) -> Option<Object> {
-        parse(&self.resource, &raw.json, metadata_only)
-            .inspect_err(
-                |error| tracing::warn!(resource = %self.resource, name = raw.name, %error, "failed to decode an object"),
-            )
-            .ok()
+        let report =
+            |error: &serde_json::Error| Unreadable::new(&self.resource, &raw.namespace, &raw.name, 0, error).report();
+        parse_or_salvage(&self.resource, &raw.json, metadata_only).inspect_err(report).ok()
     }
 
     fn relisted(&self, seen: &HashSet<Key>, revision: u64) {
@@ -212,12 +222,12 @@ fn notify(handler: &Handler, delta: &Delta) {
     Task::InformerHandler.contain(&"", || handler(delta));
 }
 
-/// All informers of one period of leadership, started when they are first used.
+/// All informers of the control loops, started when they are first used.
 pub struct Informers {
     client: Client,
     cancel: CancellationToken,
     tasks: TaskTracker,
-    full: Mutex<BTreeMap<Resource, Arc<Informer>>>,
+    full: Mutex<BTreeMap<Resource, (Arc<Informer>, CancellationToken)>>,
     metadata: Mutex<BTreeMap<Resource, (Arc<Informer>, CancellationToken)>>,
 }
 
@@ -230,19 +240,42 @@ impl Informers {
     /// The informer of a resource, with the objects' bytes.
     pub fn of(&self, resource: &Resource) -> Arc<Informer> {
         let mut full = self.full.lock();
-        if let Some(informer) = full.get(resource) {
+        if let Some((informer, _)) = full.get(resource) {
             return informer.clone();
         }
         let informer = Informer::new(resource.clone(), false);
-        full.insert(resource.clone(), informer.clone());
-        self.tasks.spawn(informer.supervise(&self.client, &self.cancel));
+        let cancel = self.cancel.child_token();
+        full.insert(resource.clone(), (informer.clone(), cancel.clone()));
+        self.tasks.spawn(informer.supervise(&self.client, &cancel));
         informer
+    }
+
+    /// As [`Informers::of`], but starts no informer.
+    pub fn existing(&self, resource: &Resource) -> Option<Arc<Informer>> {
+        self.full.lock().get(resource).map(|(informer, _)| informer.clone())
+    }
+
+    /// Ends the informers that [`Informers::catch_up`] cannot wait for: unfilled ones, and those of metadata, which may follow an
+    /// aggregated API. They must have no users.
+    pub fn keep_only_filled(&self) {
+        let mut ended = std::mem::take(&mut *self.metadata.lock()).into_iter().collect::<Vec<_>>();
+        ended.extend(self.full.lock().extract_if(.., |_, (informer, _)| informer.synced.borrow().is_none()));
+        for (_, (_, cancel)) in ended {
+            cancel.cancel();
+        }
+    }
+
+    /// Ends all informers, and waits for their tasks.
+    pub async fn end(&self) {
+        self.cancel.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
     }
 
     /// An informer that knows at least the metadata: the full one when there is one, else one that keeps no bytes.
     pub fn metadata_of(&self, resource: &Resource) -> Arc<Informer> {
-        if let Some(informer) = self.full.lock().get(resource) {
-            return informer.clone();
+        if let Some(informer) = self.existing(resource) {
+            return informer;
         }
         let mut metadata = self.metadata.lock();
         if let Some((informer, _)) = metadata.get(resource) {
@@ -263,7 +296,7 @@ impl Informers {
     }
 
     fn all(&self) -> Vec<Arc<Informer>> {
-        let mut all: Vec<Arc<Informer>> = self.full.lock().values().cloned().collect();
+        let mut all: Vec<Arc<Informer>> = self.full.lock().values().map(|(informer, _)| informer.clone()).collect();
         all.extend(self.metadata.lock().values().map(|(informer, _)| informer.clone()));
         all
     }
@@ -302,7 +335,7 @@ impl Informers {
 
     /// Stores the answer to a write, as bytes.
     pub fn observe(&self, resource: &Resource, bytes: &[u8]) {
-        match parse(resource, bytes, false) {
+        match parse_or_salvage(resource, bytes, false) {
             Ok(object) => self.observe_object(resource, &Arc::new(object)),
             Err(error) => tracing::debug!(%resource, %error, "the response to a write is not an object"),
         }
@@ -310,16 +343,14 @@ impl Informers {
 
     /// Stores the answer to a write.
     pub fn observe_object(&self, resource: &Resource, object: &Arc<Object>) {
-        let informer = self.full.lock().get(resource).cloned();
-        if let Some(informer) = informer {
+        if let Some(informer) = self.existing(resource) {
             informer.change(|cache| cache.written(object.clone()));
         }
     }
 
     /// Removes an object whose deletion took effect at once.
     pub fn forget(&self, resource: &Resource, key: &Key, uid: &str) {
-        let informer = self.full.lock().get(resource).cloned();
-        if let Some(informer) = informer {
+        if let Some(informer) = self.existing(resource) {
             informer.change(|cache| cache.forget(key, uid));
         }
     }
@@ -330,6 +361,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::client::object::parse;
     use crate::client::resource::PODS;
     use crate::client::testing::scripted;
 
@@ -387,6 +419,20 @@ mod tests {
         ])
         .await;
         assert_eq!(received, ["+a", "+b", "~b", "+c", "-a"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_malformed_object_is_reported_and_exists_until_it_is_deleted() {
+        let malformed = |revision| {
+            let mut pod = pod("bad", revision);
+            pod["metadata"]["namespace"] = json!("informer");
+            pod["metadata"]["creationTimestamp"] = json!("yesterday");
+            pod
+        };
+        let changes = events(&[("MODIFIED", malformed(6)), ("DELETED", malformed(7))]);
+        let received = received(vec![list(&[malformed(1), pod("good", 2)], 5), changes]).await;
+        assert_eq!(received, ["+bad", "+good", "~bad", "-bad"]);
+        assert!(crate::reading::unreadable::recorded().iter().any(|object| object.namespace == "informer"));
     }
 
     #[test]

@@ -6,8 +6,12 @@
 //! | [`Client`] | requests of one identity, over any transport | `rest` |
 //! | [`error`], [`backoff`] | why a request failed, when to try again | `rest`, `util/flowcontrol` |
 //! | [`resource`] | names, group, version and scope of a resource | `restmapper` |
+//! | [`list`], `splitter` | one collection, read once in bounded memory | `tools/pager` |
 //! | [`watch`] | one collection, listed and followed for ever | `tools/cache` (reflector) |
+//! | [`versions`] | lists that omit what a watcher knows | |
 //! | [`object`], [`cache`], [`informer`] | the objects of a resource as last seen, with subscribers | `tools/cache` (informer) |
+//! | `document` | the JSON of a cached object, compressed against a similar one | |
+//! | [`usage`] | the memory of the caches, by resource | |
 //! | [`metrics`] | counts and latencies of requests | `tools/metrics` |
 //! | [`api`] | writes that show in the caches at once | |
 //!
@@ -16,11 +20,16 @@
 pub mod api;
 pub mod backoff;
 pub mod cache;
+mod document;
 pub mod error;
 pub mod informer;
+pub mod list;
 pub mod metrics;
 pub mod object;
 pub mod resource;
+mod splitter;
+pub mod usage;
+pub mod versions;
 pub mod watch;
 
 use std::sync::Arc;
@@ -39,13 +48,18 @@ use crate::body::{Body, BoxError};
 
 pub use self::api::{Api, Deleted};
 pub use self::backoff::Backoff;
+pub use self::document::SizeEstimator;
 pub use self::error::{ApiError, ApiResult, Failure};
 pub use self::informer::{Informer, Informers, Subscription};
 pub use self::object::{Key, Object};
 pub use self::resource::Resource;
+pub use self::splitter::ListMeta;
+pub use self::watch::Target;
 
 /// The media type of nearly everything.
 pub const JSON: &str = "application/json";
+/// The header, with its value, by which a node declines the body of a successful response (RFC 7240).
+pub const PREFER_MINIMAL: (&str, &str) = ("prefer", "return=minimal");
 
 /// A request with this extension waits until a server can be reached, however long that takes.
 #[derive(Debug, Clone, Copy)]
@@ -86,6 +100,18 @@ pub struct Client {
     transport: Arc<dyn Fn(Request<Body>) -> Exchange + Send + Sync>,
     user_agent: Option<HeaderValue>,
     metrics: Option<&'static metrics::ClientMetrics>,
+    cost: ByteCost,
+}
+
+/// What the bytes between a client and its server cost. Unless they are free, the transport must decode gzip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ByteCost {
+    /// No CPU time or memory is spent to save them.
+    Free,
+    /// A watcher that has to list again requests only the changes, compressed.
+    Ordinary,
+    /// Also, all lists are compressed, and idle watches are silent.
+    Metered,
 }
 
 impl Client {
@@ -96,8 +122,18 @@ impl Client {
         S::Future: Send + 'static,
         S::Error: Into<BoxError>,
     {
-        let transport = move |request| service.clone().oneshot(request).map_err(Into::into).boxed();
-        Client { transport: Arc::new(transport), user_agent: None, metrics: None }
+        Client::from_fn(move |request| service.clone().oneshot(request).map_err(Into::into).boxed())
+    }
+
+    /// As [`Client::new`], over a function.
+    pub fn from_fn(transport: impl Fn(Request<Body>) -> Exchange + Send + Sync + 'static) -> Client {
+        Client { transport: Arc::new(transport), user_agent: None, metrics: None, cost: ByteCost::Free }
+    }
+
+    /// The same client, which saves bytes according to their cost.
+    #[must_use]
+    pub fn with_cost(self, cost: ByteCost) -> Client {
+        Client { cost, ..self }
     }
 
     /// The same with a `User-Agent`, whose first part names the manager of the fields that are written.
@@ -206,7 +242,7 @@ impl Client {
         Ok(crate::json::from_slice(&self.send(method, path, content_type, body).await?)?)
     }
 
-    /// GET of an object or list.
+    /// GET of an object. Collections are read with [`Client::scan`].
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
         self.exchange(Method::GET, path, JSON, Vec::new()).await
     }
@@ -216,7 +252,7 @@ impl Client {
         self.send(Method::GET, path, JSON, Bytes::new()).await
     }
 
-    /// GET of a list whose items hold nothing but their metadata.
+    /// GET of one page of a list, whose items hold nothing but their metadata.
     pub async fn list_metadata(&self, path: &str) -> ApiResult<Bytes> {
         self.get_as(path, watch::LIST_METADATA).await
     }
@@ -249,6 +285,17 @@ impl Client {
         body: &B,
     ) -> ApiResult<T> {
         self.exchange(Method::PATCH, path, kind.media_type(), serde_json::to_vec(body)?).await
+    }
+
+    /// As [`Client::patch`], without the object in the response.
+    pub async fn patch_minimal(&self, path: &str, kind: PatchKind, body: &serde_json::Value) -> ApiResult<()> {
+        let request = Request::patch(path)
+            .header(header::ACCEPT, JSON)
+            .header(header::CONTENT_TYPE, kind.media_type())
+            .header(PREFER_MINIMAL.0, PREFER_MINIMAL.1)
+            .body(Body::full(serde_json::to_vec(body)?))
+            .map_err(ApiError::transport)?;
+        read(self.open(request).await?).await.map(drop)
     }
 
     /// DELETE of an object; `options` are `metav1.DeleteOptions`, or `()` for none.

@@ -1,19 +1,24 @@
 //! One cached object: its stored bytes and the few facts that controllers read without decoding it.
 
+mod salvage;
+
 use std::borrow::{Borrow, Cow};
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
+use super::document::{Document, Family};
 use super::resource::Resource;
 use crate::failover::Handover;
+use crate::intern::Interned;
+use crate::reading::Unreadable;
 use crate::scan;
 use crate::selector::{Labels, Selector};
+use crate::time::Clamped;
 
 /// `namespace/name`, or `name` for cluster-scoped objects; cheap to clone, ordered by namespace.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -86,35 +91,51 @@ pub struct Object {
     /// `metadata.labels`.
     pub labels: Labels,
     /// `metadata.ownerReferences`.
-    pub owners: Box<[OwnerReference]>,
+    pub owners: Interned<[OwnerReference]>,
     /// `metadata.finalizers`.
-    pub finalizers: Box<[Box<str>]>,
+    pub finalizers: Interned<[Box<str>]>,
     /// `metadata.creationTimestamp`, seconds since the epoch.
     pub created: i64,
     /// `metadata.deletionTimestamp`.
     pub deleting: Option<Timestamp>,
     /// `spec.nodeName`.
-    pub node: Option<Box<str>>,
+    pub node: Option<Interned<str>>,
     /// `status.phase`.
-    pub phase: Option<Box<str>>,
+    pub phase: Option<Interned<str>>,
     /// `spec.selector`, parsed once.
     pub selector: Option<Box<Selector>>,
     /// Pods only.
     pub pod: PodFacts,
-    /// The object as the API sent it, with `null` for its `managedFields`: they are half of a pod, no controller reads them, and an
-    /// update without them leaves them as they are. Empty in caches of metadata.
-    pub bytes: Bytes,
+    /// Some of the fields above could not be read, so a missing label or owner proves nothing.
+    pub is_partial: bool,
+    pub(super) document: Document,
 }
 
 impl Object {
+    /// The object as the API sent it, with `null` for its `managedFields`: they are half of a pod, no controller reads them, and an
+    /// update without them leaves them as they are. Empty in caches of metadata. Each call may decompress it.
+    pub fn json(&self) -> Cow<'_, [u8]> {
+        self.document.json()
+    }
+
+    /// The length of [`Object::json`].
+    pub fn size(&self) -> usize {
+        self.document.size()
+    }
+
     /// Decodes the whole object.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
-        crate::json::from_slice(&self.bytes)
+        crate::json::from_slice(&self.json())
     }
 
     /// Whether the JSON contains a text: a cheap test for a rare field before [`Object::decode`].
     pub fn mentions(&self, text: &str) -> bool {
-        std::str::from_utf8(&self.bytes).is_ok_and(|json| json.contains(text))
+        self.mentions_any(&[text])
+    }
+
+    /// Whether the JSON contains one of the texts.
+    pub fn mentions_any(&self, texts: &[&str]) -> bool {
+        std::str::from_utf8(&self.json()).is_ok_and(|json| texts.iter().any(|text| json.contains(text)))
     }
 
     /// The owner reference with `controller: true`.
@@ -163,14 +184,45 @@ pub fn parse(resource: &Resource, json: &[u8], metadata_only: bool) -> Result<Ob
         let raw: RawMetadataOnly<'_> = serde_json::from_str(json)?;
         return Ok(raw.metadata.into_object());
     }
-    let raw: RawFull<'_> = serde_json::from_str(json)?;
+    let raw: RawFull<'_> = match serde_json::from_str(json) {
+        Ok(raw) => raw,
+        // The groups of custom resources have a dot. Their `spec` and `status` may have any shape.
+        Err(error) if resource.group.contains('.') => {
+            serde_json::from_str::<RawMetadataOnly<'_>>(json)?;
+            salvage::fields(json).ok_or(error)?
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(with_document(resource, json, raw))
+}
+
+/// As [`parse`], but an object with malformed fields is reported and keeps its other facts. Left out of a cache, it would look
+/// deleted to its owner and its dependents.
+///
+/// # Errors
+/// Not even its name can be read.
+pub(super) fn parse_or_salvage(
+    resource: &Resource,
+    json: &[u8],
+    metadata_only: bool,
+) -> Result<Object, serde_json::Error> {
+    parse(resource, json, metadata_only).or_else(|error| {
+        let json = String::from_utf8_lossy(json);
+        let Some(raw) = salvage::fields(&json) else { return Err(error) };
+        let object = if metadata_only { raw.metadata.into_object() } else { with_document(resource, &json, raw) };
+        Unreadable::new(resource, object.key.namespace(), object.key.name(), object.resource_version, &error).report();
+        Ok(Object { is_partial: true, ..object })
+    })
+}
+
+fn with_document(resource: &Resource, json: &str, raw: RawFull<'_>) -> Object {
     let kept = match raw.metadata.managed_fields.and_then(|_| scan::find_str(json, &["metadata", "managedFields"])) {
-        Some(fields) => with_null(json, fields),
-        None => json.to_owned(),
+        Some(fields) => Cow::Owned(with_null(json, fields)),
+        None => Cow::Borrowed(json),
     };
     let mut object = raw.metadata.into_object();
     if let Some(spec) = raw.spec {
-        object.node = spec.node_name.filter(|name| !name.is_empty()).map(|name| name.into_owned().into());
+        object.node = spec.node_name.filter(|name| !name.is_empty()).map(|name| Interned::from(&*name));
         if let Some(selector) = spec.selector.and_then(|_| scan::find_str(&kept, &["spec", "selector"])) {
             object.selector = match &*resource.kind {
                 "Service" | "ReplicationController" => Selector::of_map_json(selector).map(Box::new),
@@ -182,15 +234,17 @@ pub fn parse(resource: &Resource, json: &[u8], metadata_only: bool) -> Result<Ob
         }
     }
     if let Some(status) = raw.status {
-        object.phase = status.phase.filter(|phase| !phase.is_empty()).map(|phase| phase.into_owned().into());
+        object.phase = status.phase.filter(|phase| !phase.is_empty()).map(|phase| Interned::from(&*phase));
         if resource.kind == "Pod" {
             let conditions = status.conditions.and_then(|_| scan::find_str(&kept, &["status", "conditions"]));
             object.pod = conditions.map(pod_facts).unwrap_or_default();
             object.pod.ip = status.pod_ip.filter(|ip| !ip.is_empty()).map(|ip| ip.into_owned().into());
         }
     }
-    object.bytes = kept.into();
-    Ok(object)
+    let controller = object.controller().map(|owner| owner.uid.as_str());
+    let family = Family { kind: &resource.kind, namespace: object.key.namespace(), controller };
+    object.document = Document::new(kept.as_bytes(), family);
+    object
 }
 
 /// A copy of `json` with `null` in the place of `part`, which is a slice of it.
@@ -200,11 +254,12 @@ fn with_null(json: &str, part: &str) -> String {
 }
 
 fn pod_facts(conditions: &str) -> PodFacts {
-    let conditions: Vec<RawCondition<'_>> = serde_json::from_str(conditions).unwrap_or_default();
+    let conditions: Vec<RawCondition<'_>> = serde_json::from_str(conditions)
+        .unwrap_or_else(|_| scan::items(conditions).filter_map(|one| serde_json::from_str(one).ok()).collect());
     let ready = conditions.iter().find(|condition| condition.kind == "Ready");
     PodFacts {
         ready: ready.is_some_and(|ready| ready.status == "True"),
-        ready_since: ready.and_then(|ready| ready.last_transition_time).map_or(0, Timestamp::as_second),
+        ready_since: ready.and_then(|ready| ready.last_transition_time).map_or(0, |time| time.0.as_second()),
         ip: None,
         handover: conditions.iter().find_map(|condition| Handover::of(&condition.kind, condition.reason.as_deref())),
     }
@@ -246,29 +301,34 @@ struct RawMetadata<'a> {
     #[serde(default)]
     finalizers: Option<Vec<Box<str>>>,
     #[serde(default)]
-    creation_timestamp: Option<Timestamp>,
+    creation_timestamp: Option<Clamped>,
     #[serde(default)]
-    deletion_timestamp: Option<Timestamp>,
+    deletion_timestamp: Option<Clamped>,
     managed_fields: Option<IgnoredAny>,
 }
 
 impl RawMetadata<'_> {
     fn into_object(self) -> Object {
+        let owners = self.owner_references.unwrap_or_default();
         Object {
             key: Key::new(&self.namespace, &self.name),
             uid: self.uid.into_owned().into(),
             resource_version: self.resource_version.parse().unwrap_or(0),
             generation: self.generation,
             labels: self.labels.unwrap_or_default(),
-            owners: self.owner_references.unwrap_or_default().into(),
-            finalizers: self.finalizers.unwrap_or_default().into(),
-            created: self.creation_timestamp.map_or(0, Timestamp::as_second),
-            deleting: self.deletion_timestamp,
+            owners: Interned::by_key(
+                owners.first().map(|owner| (owner.uid.clone(), owner.controller, owners.len())),
+                owners,
+            ),
+            finalizers: Interned::new(self.finalizers.unwrap_or_default()),
+            created: self.creation_timestamp.map_or(0, |time| time.0.as_second()),
+            deleting: self.deletion_timestamp.map(|time| time.0),
             node: None,
             phase: None,
             selector: None,
             pod: PodFacts::default(),
-            bytes: Bytes::new(),
+            is_partial: false,
+            document: Document::default(),
         }
     }
 }
@@ -298,7 +358,7 @@ struct RawCondition<'a> {
     #[serde(borrow)]
     status: Cow<'a, str>,
     #[serde(default)]
-    last_transition_time: Option<Timestamp>,
+    last_transition_time: Option<Clamped>,
     #[serde(borrow, default)]
     reason: Option<Cow<'a, str>>,
 }
@@ -322,7 +382,37 @@ mod tests {
         assert!(pod.is_available(0, Timestamp::UNIX_EPOCH));
         assert!(!pod.is_available(5, "1970-01-01T00:00:14Z".parse().unwrap()));
         assert!(pod.is_available(5, "1970-01-01T00:00:15Z".parse().unwrap()));
-        assert_eq!(&pod.bytes[..], json);
+        assert_eq!(&pod.json()[..], json);
+    }
+
+    #[test]
+    fn extreme_times_and_incomplete_conditions_cost_no_facts() {
+        let json = br#"{"metadata":{"name":"a","deletionTimestamp":"9999-12-31T23:59:59Z"},"status":{"conditions":[
+            {"type":"Other"},{"type":"Ready","status":"True","lastTransitionTime":"9999-12-31T23:59:59Z"}]}}"#;
+        let pod = parse(&PODS, json, false).unwrap();
+        assert!(pod.deleting.is_some());
+        assert!(pod.pod.ready);
+    }
+
+    #[test]
+    fn a_custom_resource_may_have_any_spec_and_status() {
+        let custom = Resource { group: "example.com".into(), ..SERVICES.clone() };
+        let json = br#"{"metadata":{"name":"a"},"spec":7,"status":{"phase":{}}}"#;
+        assert_eq!(&parse(&custom, json, false).unwrap().json()[..], json);
+        assert!(parse(&SERVICES, json, false).is_err());
+    }
+
+    #[test]
+    fn a_malformed_field_costs_only_itself() {
+        let json = br#"{"metadata":{"name":"a","namespace":"salvage","uid":"u","resourceVersion":"7","generation":"x",
+            "labels":{"a":1,"b":"2"},"finalizers":[1,"f"],"ownerReferences":[{"name":1,"uid":"o","controller":true}]},
+            "spec":{"nodeName":"node"},"status":{"phase":"Running","podIP":1}}"#;
+        let pod = parse_or_salvage(&PODS, json, false).unwrap();
+        assert!(pod.is_partial);
+        assert!(pod.is_controlled_by("o"));
+        assert_eq!((&*pod.uid, pod.resource_version, pod.finalizers.len()), ("u", 7, 1));
+        assert_eq!((pod.labels.get("b"), pod.node.as_deref(), pod.phase()), (Some("2"), Some("node"), "Running"));
+        assert!(parse_or_salvage(&PODS, br#"{"kind":"Status","metadata":{},"status":"Success"}"#, false).is_err());
     }
 
     #[test]
@@ -330,7 +420,7 @@ mod tests {
         let pod =
             |fields| format!(r#"{{"metadata":{{"managedFields":{fields},"name":"ä"}},"spec":{{"managedFields":1}}}}"#);
         let parsed = parse(&PODS, pod(r#"[{"manager":"ö"}]"#).as_bytes(), false).unwrap();
-        assert_eq!(parsed.bytes, pod("null"));
+        assert_eq!(&*parsed.json(), pod("null").as_bytes());
     }
 
     #[test]
@@ -338,6 +428,6 @@ mod tests {
         let json = br#"{"metadata":{"name":"s","namespace":"n"},"spec":{"selector":{"app":"web"}}}"#;
         let service = parse(&SERVICES, json, false).unwrap();
         assert!(service.selector.unwrap().matches(&Labels::from_pairs([("app", "web")])));
-        assert!(parse(&SERVICES, json, true).unwrap().bytes.is_empty());
+        assert!(parse(&SERVICES, json, true).unwrap().json().is_empty());
     }
 }

@@ -4,6 +4,7 @@
 //! connection ends, and backs off when the server cannot be reached. Objects stay bytes; only the few metadata fields that a
 //! cache needs are read. There is not one watcher per type: a type is a path.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,25 +13,31 @@ use bytes::{Bytes, BytesMut};
 use http::{Request, header};
 use http_body_util::BodyExt;
 use serde::Deserialize;
-use serde::de::{Error as _, IgnoredAny};
+use serde::de::Error as _;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::backoff::Backoff;
 use super::error::{ApiError, Failure};
-use super::{Client, JSON, WaitForServer, query_escape, read};
+use super::list::{Identity, PAGE_OBJECTS, Scan};
+use super::splitter::OBJECT_MAX;
+use super::versions::{Changes, Versions};
+use super::{ByteCost, Client, JSON, WaitForServer, query_escape};
 use crate::body::{Body, BoxError};
+use crate::reading::without_managed_fields;
 use crate::scan;
 
-/// Objects per page of a list.
-const PAGE: u32 = 500;
-/// The longest object line that a watch may carry; longer ones end the connection and force a new list.
-const MAX_LINE: usize = 16 << 20;
+/// A longer object loses its `managedFields` before it enters a queue or a cache.
+const UNTRIMMED_MAX: usize = 16 << 10;
+/// The fewest objects that a request asks for after responses were cut short.
+const PAGE_OBJECTS_MIN: u32 = 8;
 /// Seconds after which the server ends a watch, at least and (exclusively) at most: upstream's.
 const WATCH_SECONDS: std::ops::Range<u32> = 300..600;
+/// The same on a metered link, where a watch has no bookmarks and so is followed by a list of the changes.
+const METERED_WATCH_SECONDS: std::ops::Range<u32> = 10_800..21_600;
 /// A watch that ends earlier than this without any event counts as failed.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
-/// Room for events that is kept after a list or a burst.
+/// Room for events that is kept after a burst.
 const READY_KEPT: usize = 16;
 /// Delays between attempts.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
@@ -49,7 +56,7 @@ pub struct RawObject {
     pub name: String,
     /// `metadata.uid`.
     pub uid: String,
-    /// The whole object as JSON.
+    /// The object as JSON, which may be undecodable. Its `managedFields` may have been replaced by `null`.
     pub json: Bytes,
 }
 
@@ -116,7 +123,17 @@ impl Target {
         self
     }
 
-    fn uri(&self, more: &[(&str, &str)]) -> String {
+    /// The name of the resource as kubectl takes it.
+    pub(super) fn resource(&self) -> String {
+        let path = self.path.split('?').next().unwrap_or_default();
+        let plural = path.rsplit('/').next().unwrap_or_default();
+        match path.strip_prefix("/apis/").and_then(|rest| rest.split_once('/')) {
+            Some((group, _)) => format!("{plural}.{group}"),
+            None => plural.to_owned(),
+        }
+    }
+
+    pub(super) fn uri(&self, more: &[(&str, &str)]) -> String {
         let mut uri = format!("{}{}", self.path, if self.path.contains('?') { '&' } else { '?' });
         let selectors = [("labelSelector", self.labels.as_str()), ("fieldSelector", self.fields.as_str())];
         for (key, value) in selectors.iter().chain(more).filter(|(_, value)| !value.is_empty()) {
@@ -132,6 +149,8 @@ pub struct Watcher {
     client: Client,
     target: Target,
     state: State,
+    /// Objects in one response of a list.
+    limit: u32,
     backoff: Backoff,
     /// No request before this time, after a failure.
     retry_at: Option<Instant>,
@@ -143,13 +162,15 @@ pub struct Watcher {
     awaited: Option<u64>,
     /// The last input was an event, so more of the same revision may follow.
     is_mid_revision: bool,
+    /// It stays empty if bytes are free.
+    versions: Versions,
 }
 
 enum State {
     /// Nothing is known: list.
     List,
-    /// In the middle of a list.
-    Page { token: String },
+    /// In the middle of a list. [`Event::Restarted`] waits until the server has responded.
+    Listing { scan: Box<Scan>, is_announced: bool, changes: Changes },
     /// Everything up to the revision was seen; no connection.
     Idle { revision: String },
     /// Connected.
@@ -166,7 +187,7 @@ enum WatchError {
     Json(#[from] serde_json::Error),
     #[error("the server closed the watch immediately")]
     Short,
-    #[error("a line of more than {MAX_LINE} bytes")]
+    #[error("a line of more than {OBJECT_MAX} bytes")]
     LongLine,
 }
 
@@ -189,39 +210,9 @@ impl WatchError {
 }
 
 #[derive(Deserialize)]
-struct RawList {
-    #[serde(default)]
-    metadata: ListMeta,
-    items: Option<Vec<IgnoredAny>>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "camelCase", default)]
-struct ListMeta {
-    resource_version: String,
-    #[serde(rename = "continue")]
-    token: Option<String>,
-}
-
-#[derive(Deserialize)]
 struct RawEvent<'a> {
     #[serde(rename = "type")]
     kind: &'a str,
-}
-
-#[derive(Deserialize)]
-struct Partial {
-    #[serde(default)]
-    metadata: Meta,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "camelCase", default)]
-struct Meta {
-    namespace: String,
-    name: String,
-    uid: String,
-    resource_version: String,
 }
 
 impl Watcher {
@@ -233,12 +224,14 @@ impl Watcher {
             client,
             target,
             state: State::List,
+            limit: PAGE_OBJECTS,
             backoff,
             retry_at: None,
             ready: VecDeque::new(),
             bookmarks: None,
             awaited: None,
             is_mid_revision: false,
+            versions: Versions::default(),
         }
     }
 
@@ -259,7 +252,7 @@ impl Watcher {
     pub fn revision(&self) -> u64 {
         match &self.state {
             State::Idle { revision } | State::Watching { revision, .. } => revision.parse().unwrap_or(0),
-            State::List | State::Page { .. } => 0,
+            State::List | State::Listing { .. } => 0,
         }
     }
 
@@ -269,6 +262,9 @@ impl Watcher {
         tokio::task::coop::consume_budget().await;
         loop {
             if let Some(event) = self.ready.pop_front() {
+                if self.client.cost != ByteCost::Free {
+                    self.versions.record(&event);
+                }
                 return event;
             }
             self.ready.shrink_to(READY_KEPT);
@@ -287,6 +283,11 @@ impl Watcher {
                     State::Watching { revision, .. } | State::Idle { revision } if !error.needs_list() => {
                         State::Idle { revision }
                     }
+                    // A server ends a response after a minute, which a slow link or consumer would exceed each time.
+                    State::Listing { scan, .. } if scan.is_mid_response() => {
+                        self.limit = (self.limit / 4).max(PAGE_OBJECTS_MIN);
+                        State::List
+                    }
                     _ => State::List,
                 };
                 let error = &error as &dyn std::error::Error;
@@ -295,20 +296,58 @@ impl Watcher {
         }
     }
 
+    fn list_everything(&mut self) {
+        self.versions.distrust();
+        self.state = State::List;
+    }
+
     /// One request or one chunk. Cancel safe: state changes only after the await.
     async fn step(&mut self) -> Result<(), WatchError> {
         match &mut self.state {
-            State::List => self.page(String::new()).await,
-            State::Page { token } => {
-                let token = token.clone();
-                self.page(token).await
+            State::List => {
+                let mut scan = Box::new(self.client.scan(self.target.clone()));
+                scan.limit = self.limit;
+                scan.waits_for_server = true;
+                scan.changed_since = self.versions.latest();
+                scan.is_compressed |= !self.versions.is_empty();
+                self.state = State::Listing { scan, is_announced: false, changes: Changes::default() };
+                Ok(())
+            }
+            State::Listing { scan, is_announced, changes } => {
+                let json = scan.next_object().await?;
+                let listed = json.map(|json| object(json).0);
+                let is_whole = scan.changed_since.is_none();
+                if is_whole && !std::mem::replace(is_announced, true) {
+                    self.ready.push_back(Event::Restarted);
+                }
+                if let Some(listed) = listed {
+                    if is_whole {
+                        self.ready.push_back(Event::Applied(listed));
+                    } else if !changes.add(listed) {
+                        self.list_everything();
+                    }
+                    return Ok(());
+                }
+                if is_whole {
+                    self.ready.push_back(Event::Synced);
+                } else if self.versions.agree(changes, scan.omitted) {
+                    self.ready.extend(std::mem::take(changes).into_events());
+                } else {
+                    self.list_everything();
+                    return Ok(());
+                }
+                self.limit = PAGE_OBJECTS;
+                self.state = State::Idle { revision: scan.revision().to_owned() };
+                Ok(())
             }
             State::Idle { revision } => {
                 let revision = revision.clone();
-                let seconds = rand::random_range(WATCH_SECONDS).to_string();
+                let is_metered = self.client.cost == ByteCost::Metered;
+                let seconds =
+                    rand::random_range(if is_metered { METERED_WATCH_SECONDS } else { WATCH_SECONDS }).to_string();
                 let uri = self.target.uri(&[
                     ("watch", "true"),
-                    ("allowWatchBookmarks", "true"),
+                    ("allowWatchBookmarks", if is_metered { "" } else { "true" }),
                     ("resourceVersion", &revision),
                     ("timeoutSeconds", &seconds),
                 ]);
@@ -321,7 +360,12 @@ impl Watcher {
                 Ok(())
             }
             State::Watching { revision, body, buffer, since, has_events } => {
-                let Some(frame) = body.frame().await else {
+                let frame = body.frame().await;
+                // Without bookmarks, only its age shows that an idle watch has worked.
+                if !*has_events && since.elapsed() > RETRY.1 {
+                    self.backoff.reset();
+                }
+                let Some(frame) = frame else {
                     let is_short = !*has_events && since.elapsed() < MIN_WATCH_DURATION;
                     let revision = std::mem::take(revision);
                     self.state = State::Idle { revision };
@@ -339,29 +383,6 @@ impl Watcher {
                 Ok(())
             }
         }
-    }
-
-    async fn page(&mut self, token: String) -> Result<(), WatchError> {
-        let limit = PAGE.to_string();
-        let uri = self.target.uri(&[("limit", &limit), ("continue", &token)]);
-        let accept = if self.target.metadata_only { LIST_METADATA } else { JSON };
-        let bytes = read(get(&self.client, &uri, accept).await?).await?;
-        let list: RawList = serde_json::from_slice(&bytes)?;
-        let items = if list.items.is_some() { member(&bytes, "items")? } else { "[]" };
-        let objects = scan::items(items).map(|item| Ok(Event::Applied(object(item)?.0)));
-        let objects = objects.collect::<Result<Vec<Event>, serde_json::Error>>()?;
-        if token.is_empty() {
-            self.ready.push_back(Event::Restarted);
-        }
-        self.ready.extend(objects);
-        self.state = match list.metadata.token.filter(|token| !token.is_empty()) {
-            Some(token) => State::Page { token },
-            None => {
-                self.ready.push_back(Event::Synced);
-                State::Idle { revision: list.metadata.resource_version }
-            }
-        };
-        Ok(())
     }
 }
 
@@ -400,19 +421,19 @@ fn take_lines(
         // It is as large as the largest burst so far.
         *buffer = BytesMut::new();
     }
-    if buffer.len() > MAX_LINE { Err(WatchError::LongLine) } else { Ok(found) }
+    if buffer.len() > OBJECT_MAX { Err(WatchError::LongLine) } else { Ok(found) }
 }
 
 /// The type of the event on a line, and its [`object`].
 fn read_event(line: &[u8]) -> Result<(&str, (RawObject, String)), WatchError> {
-    // In the layout that API servers write, finding the object takes no pass over it.
+    // In the layout that API servers write, the event needs no decoding.
     if let Ok(text) = std::str::from_utf8(line)
         && let Some((kind, rest)) = text.strip_prefix(r#"{"type":""#).and_then(|rest| rest.split_once('"'))
         && matches!(kind, "ADDED" | "MODIFIED" | "DELETED")
         && let Some(json) = rest.strip_prefix(r#","object":"#).and_then(|rest| rest.strip_suffix("}\n"))
-        && let Ok(object) = object(json)
+        && scan::skip_value(json.as_bytes(), 0) == Some(json.len())
     {
-        return Ok((kind, object));
+        return Ok((kind, object(Bytes::copy_from_slice(json.as_bytes()))));
     }
     let event: RawEvent<'_> = serde_json::from_slice(line)?;
     let json = member(line, "object")?;
@@ -420,7 +441,7 @@ fn read_event(line: &[u8]) -> Result<(&str, (RawObject, String)), WatchError> {
         let code = serde_json::from_str::<Failure>(json).map_or(0, |failure| failure.code);
         return Err(ApiError::Status(Box::new(Failure::parse(code, json.as_bytes()))).into());
     }
-    Ok((event.kind, object(json)?))
+    Ok((event.kind, object(Bytes::copy_from_slice(json.as_bytes()))))
 }
 
 /// A member of a valid document, as raw JSON.
@@ -430,11 +451,15 @@ fn member<'a>(json: &'a [u8], name: &'static str) -> Result<&'a str, serde_json:
 }
 
 /// The object and its resourceVersion.
-fn object(json: &str) -> Result<(RawObject, String), serde_json::Error> {
-    let Partial { metadata } = serde_json::from_str(json)?;
-    let json = Bytes::copy_from_slice(json.as_bytes());
-    let object = RawObject { namespace: metadata.namespace, name: metadata.name, uid: metadata.uid, json };
-    Ok((object, metadata.resource_version))
+fn object(mut json: Bytes) -> (RawObject, String) {
+    if json.len() > UNTRIMMED_MAX
+        && let Cow::Owned(trimmed) = without_managed_fields(&json)
+    {
+        json = trimmed.into();
+    }
+    let Identity { namespace, name, uid, resource_version } = Identity::of(&json);
+    let revision = resource_version.into_owned();
+    (RawObject { namespace: namespace.into_owned(), name: name.into_owned(), uid: uid.into_owned(), json }, revision)
 }
 
 #[cfg(test)]
@@ -503,6 +528,31 @@ mod tests {
         assert!((5..20).contains(&count), "{count} requests in 10 s");
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn an_undecodable_object_causes_no_new_list() {
+        let bad = r#"{"metadata":{"name":"bad","namespace":null,"uid":{}}}"#;
+        let list = format!(r#"{{"items":[{bad},{A}]}}"#);
+        let events = [bad, A].map(|object| format!("{{\"type\":\"DELETED\",\"object\":{object}}}\n")).concat();
+        let (client, _) = scripted(vec![(200, list), (200, events)]);
+        let mut watcher = Watcher::new(client, Target::all("/api/v1/pods"));
+        assert_eq!(take(&mut watcher, 6).await, ["restarted", "+/bad", "+n/a", "synced", "-/bad", "-n/a"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_list_that_is_cut_short_is_repeated_in_smaller_pages() {
+        let (client, requests) =
+            scripted(vec![(200, format!(r#"{{"items":[{A}"#)), (200, r#"{"items":[]}"#.to_owned())]);
+        let mut watcher = Watcher::new(client, Target::all("/p"));
+        assert_eq!(take(&mut watcher, 2).await, ["restarted", "synced"]);
+        assert_eq!(*requests.lock(), ["GET /p?limit=500", "GET /p?limit=125"]);
+    }
+
+    #[test]
+    fn large_managed_fields_reach_no_consumer() {
+        let json = format!(r#"{{"metadata":{{"managedFields":["{}"],"name":"a"}}}}"#, "x".repeat(UNTRIMMED_MAX));
+        assert_eq!(object(json.into()).0.json, r#"{"metadata":{"managedFields":null,"name":"a"}}"#);
+    }
+
     #[test]
     fn lines_split_anywhere_are_put_together() {
         let text = format!("{{\"type\":\"ADDED\",\"object\":{A}}}\n{{\"type\":\"DELETED\",\"object\":{A}}}\n");
@@ -537,5 +587,16 @@ mod tests {
             let (kind, (object, revision)) = read_event(line.as_bytes()).unwrap();
             assert_eq!((kind, &*object.json, &*revision), ("ADDED", json.as_bytes(), "7"), "{layout}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_cannot_omit_objects_is_listed_once() {
+        let list = (200, format!(r#"{{"items":[{A}]}}"#));
+        let (client, requests) = scripted(vec![list.clone(), (410, String::new()), list]);
+        let mut watcher = Watcher::new(client.with_cost(ByteCost::Metered), Target::all("/p"));
+        assert_eq!(take(&mut watcher, 6).await, ["restarted", "+n/a", "synced"].repeat(2));
+        let requests = requests.lock();
+        assert!(!requests[1].contains("Bookmarks"), "{requests:?}");
+        assert_eq!(requests[2], "GET /p?limit=500&coracle-changed-since=5");
     }
 }

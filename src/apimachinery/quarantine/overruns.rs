@@ -13,6 +13,8 @@ use crate::budget::Exceeded;
 
 /// First and longest delay before an unchanged object is retried.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(3600));
+/// How long retries yield to postponed work. It exceeds the longest backoff of controllers and pod workers.
+const YIELD_TIME: Duration = Duration::from_secs(180);
 /// Objects of one component; the one that is retried next is forgotten first.
 const REMEMBERED: usize = 4096;
 
@@ -25,6 +27,7 @@ struct Overrun {
     version: String,
     message: String,
     delay: Duration,
+    added_at: Instant,
     retry_at: Instant,
 }
 
@@ -58,7 +61,8 @@ pub(super) fn add(work: Work<'_>, version: String, exceeded: Exceeded) -> String
     tracing::warn!(component, key, %exceeded, "work exceeded its budget");
     let message = format!("{component} has set {key} aside: processing it needs {exceeded}");
     let delay = get(work).map_or(RETRY_DELAY.0, |last| (last.delay * 2).min(RETRY_DELAY.1));
-    let overrun = Overrun { version, message, delay, retry_at: Instant::now() + delay };
+    let added_at = Instant::now();
+    let overrun = Overrun { version, message, delay, added_at, retry_at: added_at + delay };
     update(component, &mut |own| {
         if own.len() >= REMEMBERED {
             let next = own.values().map(|other| other.retry_at).min();
@@ -77,6 +81,24 @@ pub(super) fn holds(work: Work<'_>, version: &dyn Fn() -> String) -> bool {
         release(work);
     }
     is_unchanged && Instant::now() < overrun.retry_at
+}
+
+/// Delays the retries that compete with `postponed` for its owner's memory. Each takes a whole budget and is likely to fail again, so
+/// together they could starve work that has not had its turn.
+pub(super) fn yield_to(postponed: Work<'_>) {
+    if get(postponed).is_some() {
+        return;
+    }
+    let owner = postponed.owner();
+    let earliest = Instant::now() + YIELD_TIME;
+    for (component, own) in BY_COMPONENT.write().iter_mut() {
+        for (key, overrun) in own {
+            let work = Work { component, key };
+            if work.owner() == owner {
+                overrun.retry_at = overrun.retry_at.max(earliest).min(overrun.added_at + RETRY_DELAY.1);
+            }
+        }
+    }
 }
 
 pub(super) fn release(work: Work<'_>) {

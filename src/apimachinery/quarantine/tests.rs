@@ -50,3 +50,33 @@ async fn work_past_its_budget_waits_for_a_change_or_a_growing_delay() {
     assert_eq!(attempt("2", 100), Ok(()));
     assert!(super::set_aside("metered").is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn retries_yield_to_postponed_work_of_their_namespace() {
+    let [retried, neighbour] = ["crowded/a", "calm/a"].map(|key| Work { component: "yielding", key });
+    let is_due = |work: Work<'_>| matches!(work.check(String::new), Verdict::Admitted);
+    let allocate = || {
+        poll_fn(|_| {
+            budget::count(100 << 20);
+            std::task::Poll::<()>::Pending
+        })
+    };
+    for work in [retried, neighbour] {
+        work.overran(String::new(), budget::Exceeded::Memory(1));
+    }
+    tokio::time::advance(Duration::from_secs(121)).await;
+    let mut largest = Budget::OBJECT.drive_for(Some(retried.owner()), allocate());
+    assert_eq!(futures::FutureExt::now_or_never(&mut largest), None);
+    assert_eq!(retried.attempt_future(Budget::OBJECT, &String::new, allocate()).await, Err(Unfinished::Postponed));
+    assert!(is_due(retried), "retries do not delay each other");
+
+    let new = Work { component: "waiting", key: "crowded/b" };
+    assert_eq!(new.attempt_future(Budget::OBJECT, &String::new, allocate()).await, Err(Unfinished::Postponed));
+    assert_eq!([retried, neighbour].map(is_due), [false, true]);
+    tokio::time::advance(Duration::from_secs(181)).await;
+    assert!(is_due(retried));
+
+    tokio::time::advance(Duration::from_secs(3600)).await;
+    assert_eq!(new.attempt_future(Budget::OBJECT, &String::new, allocate()).await, Err(Unfinished::Postponed));
+    assert!(is_due(retried), "the longest delay still applies");
+}

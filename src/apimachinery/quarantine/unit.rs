@@ -49,13 +49,20 @@ impl Work<'_> {
         work: F,
     ) -> Result<F::Output, Unfinished> {
         self.admit(version).map_err(Unfinished::SetAside)?;
-        let (namespace, _) = self.key.split_once('/').unwrap_or_default();
-        let mut work = budget.drive_for(Some(Owner::new(namespace, self.component)), work);
+        let mut work = budget.drive_for(Some(self.owner()), work);
         let outcome = poll_fn(|context| self.run(|| Pin::new(&mut work).poll(context))).await;
         outcome.inspect(|_| self.finished()).map_err(|exceeded| match exceeded {
-            Exceeded::Pool => Unfinished::Postponed,
+            Exceeded::Pool => {
+                overruns::yield_to(self);
+                Unfinished::Postponed
+            }
             Exceeded::Memory(_) | Exceeded::Cpu(_) => Unfinished::SetAside(self.overran(version(), exceeded)),
         })
+    }
+
+    pub(super) fn owner(self) -> Owner {
+        let (namespace, _) = self.key.split_once('/').unwrap_or_default();
+        Owner::new(namespace, self.component)
     }
 
     fn admit(self, version: &dyn Fn() -> String) -> Result<(), SetAside> {

@@ -2,15 +2,30 @@
 
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorTerm, PodSpec};
 
-use super::{Labels, Operator, Requirement, Selector};
+use super::{Labels, Lookup, Operator, Requirement, Selector};
 
 /// One term of a node selector: all requirements must hold.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeTerm {
     labels: Selector,
     fields: Selector,
     empty: bool,
     weight: i32,
+}
+
+/// What `matchFields` can select by.
+struct Fields<'a> {
+    name: &'a str,
+}
+
+impl Lookup for Fields<'_> {
+    fn lookup(&self, key: &str) -> Option<&str> {
+        (key == "metadata.name").then_some(self.name)
+    }
+
+    fn all(&self, check: &mut dyn FnMut(&str, &str) -> bool) -> bool {
+        check("metadata.name", self.name)
+    }
 }
 
 impl NodeTerm {
@@ -41,9 +56,7 @@ impl NodeTerm {
 
     /// Whether a node matches. An empty term matches none.
     pub fn matches(&self, name: &str, labels: &Labels) -> bool {
-        !self.empty
-            && self.labels.matches(labels)
-            && self.fields.matches(&Labels::from_pairs([("metadata.name", name)]))
+        !self.empty && self.labels.matches(labels) && self.fields.matches(&Fields { name })
     }
 
     /// Weight of a preferred term.

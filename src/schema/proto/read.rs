@@ -230,7 +230,7 @@ impl<'s> Decoder<'s> {
             _ => match text.filter(|t| !t.is_empty()) {
                 Some(text) => {
                     self.count(Shape::of(text).containers)?;
-                    serde_json::from_slice(text).map_err(|e| ProtoError::Value(format!("{name}: {e}")))?
+                    crate::lossy::from_slice(text).map_err(|e| ProtoError::Value(format!("{name}: {e}")))?
                 }
                 None => Value::Null,
             },

@@ -6,6 +6,7 @@ use serde_json::{Map, Value};
 
 use super::wire::Writer;
 use crate::node::{Kind, Schema, Text, TypeId};
+use coracle_apimachinery::json::canonical_base64;
 use coracle_apimachinery::time;
 
 pub fn message(schema: &Schema, id: TypeId, value: &Value) -> Vec<u8> {
@@ -57,7 +58,9 @@ impl Encoder<'_> {
             (Kind::Bool, Value::Bool(on)) => out.varint(number, i64::from(*on)),
             (Kind::Int32 | Kind::Int64, Value::Number(n)) => out.varint(number, n.as_i64().unwrap_or_default()),
             (Kind::Float64, Value::Number(n)) => out.double(number, n.as_f64().unwrap_or_default()),
-            (Kind::Bytes, Value::String(text)) => out.bytes(number, &STANDARD.decode(text).unwrap_or_default()),
+            (Kind::Bytes, Value::String(text)) => {
+                out.bytes(number, &STANDARD.decode(&*canonical_base64(text)).unwrap_or_default())
+            }
             (Kind::List, Value::Array(items)) => {
                 if node.name != Text::default() && self.schema.kind(node.item) == Kind::String {
                     let mut below = Writer::default();
