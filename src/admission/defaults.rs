@@ -7,7 +7,8 @@ use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::selector::Lookup;
 use coracle_apimachinery::status::Status;
 use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE};
-use coracle_storage::objects::Objects;
+use coracle_storage::collection::Scan;
+use coracle_storage::objects::{Objects, required};
 use coracle_storage::scan::RawLabels;
 use serde_json::{Value, json};
 
@@ -96,12 +97,15 @@ pub fn protect_storage(request: &mut Request<'_>) {
 }
 
 /// Of several defaults the newest counts, then the first by name.
-fn default_of(classes: Vec<Value>, annotations: &[&str]) -> Option<Value> {
-    let marked = |class: &Value| annotations.iter().any(|a| class["metadata"]["annotations"][*a] == "true");
-    classes.into_iter().filter(marked).reduce(|best, next| {
-        let created = |class: &Value| text(&class["metadata"], "creationTimestamp").to_owned();
-        if created(&next) > created(&best) { next } else { best }
-    })
+fn default_of(classes: Scan<'_>, annotations: &[&str]) -> Result<Option<String>, Status> {
+    let defaults = required(classes.project(|class: Value| {
+        let metadata = &class["metadata"];
+        let is_marked = annotations.iter().any(|annotation| metadata["annotations"][*annotation] == "true");
+        is_marked.then(|| {
+            (std::cmp::Reverse(text(metadata, "creationTimestamp").to_owned()), text(metadata, "name").to_owned())
+        })
+    }))?;
+    Ok(defaults.into_iter().min().map(|(_, name)| name))
 }
 
 /// The class that a claim gets when it names none.
@@ -109,10 +113,10 @@ fn default_of(classes: Vec<Value>, annotations: &[&str]) -> Option<Value> {
 /// # Errors
 /// The classes cannot be read.
 pub fn default_storage_class(objects: &Objects) -> Result<Option<String>, Status> {
-    let classes = objects.list("storage.k8s.io", "storageclasses", "").map_err(Status::internal)?;
+    let classes = objects.scan("storage.k8s.io", "storageclasses", "");
     let annotations =
         ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-    Ok(default_of(classes, &annotations).map(|class| text(&class["metadata"], "name").to_owned()))
+    default_of(classes, &annotations)
 }
 
 /// DefaultStorageClass: a claim that names no class gets the default one, if there is one.
@@ -139,9 +143,9 @@ pub fn ingress_class(world: &World, request: &mut Request<'_>) -> Result<(), Sta
     if !names_none {
         return Ok(());
     }
-    let classes = world.list("networking.k8s.io", "ingressclasses", "")?;
-    if let Some(class) = default_of(classes, &["ingressclass.kubernetes.io/is-default-class"]) {
-        request.object["spec"]["ingressClassName"] = class["metadata"]["name"].clone();
+    let classes = world.authorizer.objects().scan("networking.k8s.io", "ingressclasses", "");
+    if let Some(name) = default_of(classes, &["ingressclass.kubernetes.io/is-default-class"])? {
+        request.object["spec"]["ingressClassName"] = name.into();
     }
     Ok(())
 }
@@ -200,6 +204,10 @@ mod tests {
         let classes = classes.map(|(name, created, default)| {
             json!({ "metadata": { "name": name, "creationTimestamp": created, "annotations": { "default": default } } })
         });
-        assert_eq!(default_of(classes.into(), &["default"]).unwrap()["metadata"]["name"], "b");
+        let mut world = coracle_storage::objects::testing::World::new();
+        for class in classes {
+            world.put("", "classes", class);
+        }
+        assert_eq!(default_of(world.objects.scan("", "classes", ""), &["default"]).unwrap().unwrap(), "b");
     }
 }

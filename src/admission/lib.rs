@@ -75,7 +75,7 @@ use coracle_auth::Authorizer;
 use coracle_common::dns::resolve::Resolver;
 use coracle_storage::backend::StoreHandle;
 use coracle_storage::live::{Facts, Live};
-use coracle_storage::objects::prefix;
+use coracle_storage::objects::{prefix, required};
 use coracle_webhook::{Dialer, PodNetwork};
 use plugins::{Plugin, Plugins};
 use serde::de::DeserializeOwned;
@@ -127,9 +127,17 @@ impl World {
         self.authorizer.objects().get(group, plural, namespace, name).map_err(Status::internal)
     }
 
-    /// All objects of a resource, in `namespace` or (empty) everywhere.
-    pub fn list<T: DeserializeOwned>(&self, group: &str, plural: &str, namespace: &str) -> Result<Vec<T>, Status> {
-        self.authorizer.objects().list(group, plural, namespace).map_err(Status::internal)
+    /// Shows each object of a resource in `namespace`, or everywhere if that is empty, until `visit` fails. An unreadable object
+    /// fails the request, because it might have forbidden it.
+    pub fn try_each(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: &str,
+        visit: &mut dyn FnMut(serde_json::Value) -> Result<(), Status>,
+    ) -> Result<(), Status> {
+        let scan = self.authorizer.objects().scan(group, plural, namespace);
+        required(scan.find(|item| Ok(visit(item.decode()?).err())))?.map_or(Ok(()), Err)
     }
 }
 

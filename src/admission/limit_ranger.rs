@@ -5,7 +5,6 @@ use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::resource::{PodResources, Requirements, ResourceList, from_json};
 use coracle_apimachinery::status::Status;
-use coracle_storage::objects::{decode, prefix};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -30,12 +29,11 @@ pub fn mutate(world: &World, request: &mut Request<'_>) -> Result<(), Status> {
         return Ok(());
     }
     let mut pairs = 0;
-    for range in ranges(world, request.namespace)? {
-        let range = range?;
+    world.try_each("", "limitranges", request.namespace, &mut |range| {
         count_pairs(request, &range, &mut pairs)?;
         apply_defaults(request.object, &range);
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 /// Refuses what is out of bounds.
@@ -44,8 +42,7 @@ pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
         return Ok(());
     }
     let mut pairs = 0;
-    for range in ranges(world, request.namespace)? {
-        let range = range?;
+    world.try_each("", "limitranges", request.namespace, &mut |range| {
         count_pairs(request, &range, &mut pairs)?;
         let problems = if request.resource == "pods" {
             pod_problems(&request.object["spec"], &range)
@@ -53,18 +50,11 @@ pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
             claim_problems(&request.object["spec"], &range)
         };
         match problems.as_slice() {
-            [] => {}
-            [one] => return Err(request.forbidden(one)),
-            many => return Err(request.forbidden(format_args!("[{}]", many.join(", ")))),
+            [] => Ok(()),
+            [one] => Err(request.forbidden(one)),
+            many => Err(request.forbidden(format_args!("[{}]", many.join(", ")))),
         }
-    }
-    Ok(())
-}
-
-/// The LimitRanges of a namespace, decoded one at a time.
-fn ranges(world: &World, namespace: &str) -> Result<impl Iterator<Item = Result<Value, Status>> + use<>, Status> {
-    let rows = world.authorizer.objects().rows(&prefix("", "limitranges", namespace)).map_err(Status::internal)?;
-    Ok(rows.into_iter().map(|row| decode(&row).map_err(Status::internal)))
+    })
 }
 
 fn for_containers(range: &Value) -> impl Iterator<Item = &Value> {

@@ -3,6 +3,7 @@
 use super::{Operation, Request, World};
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
+use coracle_storage::objects::required;
 use serde_json::Value;
 
 const GROUP: &str = "scheduling.k8s.io";
@@ -82,6 +83,7 @@ pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
 }
 
 fn default_class(world: &World) -> Result<Option<Value>, Status> {
-    let classes: Vec<Value> = world.list(GROUP, "priorityclasses", "")?;
-    Ok(classes.into_iter().filter(|c| c["globalDefault"] == true).min_by_key(|c| c["value"].as_i64().unwrap_or(0)))
+    let classes = world.authorizer.objects().scan(GROUP, "priorityclasses", "");
+    let defaults = required(classes.project(|class: Value| (class["globalDefault"] == true).then_some(class)))?;
+    Ok(defaults.into_iter().min_by_key(|c| c["value"].as_i64().unwrap_or(0)))
 }

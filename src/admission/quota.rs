@@ -3,13 +3,15 @@
 //! usage, so a charge for a write that then failed does not stay.
 
 use super::{Operation, Request, World};
+use bytes::Bytes;
 use coracle_apimachinery::quota::{Evaluator, devices};
+use coracle_apimachinery::reading::Item;
 use coracle_apimachinery::resource::{ResourceList, add, from_json, to_json};
 use coracle_apimachinery::status::Status;
 use coracle_auth::Attributes;
 use coracle_storage::object;
-use coracle_storage::objects::{decode, prefix};
-use coracle_store::{Compare, KeyValue, Op, Txn};
+use coracle_storage::objects::{prefix, required};
+use coracle_store::{Compare, Op, Txn};
 use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,6 +19,8 @@ use tokio::sync::Mutex;
 
 /// Attempts against concurrent writers.
 const ATTEMPTS: usize = 10;
+/// Bytes of the quotas that one write charges. They are stored in one transaction, which cannot be longer.
+const CHARGED_MAX: usize = 8 << 20;
 /// What upstream says when somebody else was always faster.
 const BUSY: &str = "object updated concurrently";
 const DEVICES_GROUP: &str = "resource.k8s.io";
@@ -56,15 +60,7 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
     }
     let mut guard = None;
     for _ in 0..ATTEMPTS {
-        let rows = world
-            .authorizer
-            .objects()
-            .rows(&prefix("", "resourcequotas", request.namespace))
-            .map_err(Status::internal)?;
-        if rows.is_empty() {
-            return Ok(());
-        }
-        let charges = plan(&evaluator, request, &asked, &rows)?;
+        let charges = plan(world, &evaluator, request, &asked)?;
         if charges.is_empty() || request.dry_run {
             return Ok(());
         }
@@ -74,7 +70,6 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
             if guard.is_none() {
                 // Its holder is about to change the quotas.
                 drop(charges);
-                drop(rows);
                 guard = Some(lock.lock_owned().await);
                 continue;
             }
@@ -116,63 +111,89 @@ impl devices::Lookup for Stored<'_, '_> {
 }
 
 /// A quota with its new status.
-struct Charge<'a> {
-    row: &'a KeyValue,
-    quota: Value,
+struct Charge {
+    key: String,
+    revision: u64,
+    stored: Bytes,
 }
 
-fn plan<'a>(
+fn plan(
+    world: &World,
     evaluator: &Evaluator,
     request: &Request<'_>,
     asked: &ResourceList,
-    rows: &'a [KeyValue],
-) -> Result<Vec<Charge<'a>>, Status> {
-    let object = &*request.object;
+) -> Result<Vec<Charge>, Status> {
     let mut charges = Vec::new();
-    for row in rows {
-        let mut quota: Value = decode(row).map_err(Status::internal)?;
-        let name = quota["metadata"]["name"].as_str().unwrap_or("").to_owned();
-        let hard = from_json(Some(&quota["status"]["hard"]));
-        let counted: Vec<&String> = hard.keys().filter(|resource| evaluator.counts(resource)).collect();
-        if counted.is_empty() || !evaluator.in_scope(&quota["spec"], object) {
-            continue;
-        }
-        if let Some(why) = evaluator.unspecified(&counted, object) {
-            return Err(request.forbidden(format_args!("failed quota: {name}: {why}")));
-        }
-        let used = from_json(Some(&quota["status"]["used"]));
-        if counted.iter().any(|resource| !used.contains_key(*resource)) {
-            let mut names: Vec<&str> = counted.iter().map(|resource| resource.as_str()).collect();
-            names.sort_unstable();
-            return Err(
-                request.forbidden(format_args!("status unknown for quota: {name}, resources: {}", names.join(",")))
-            );
-        }
-        let before = request.old.filter(|old| request.updates() && evaluator.in_scope(&quota["spec"], old));
-        let more = delta(asked, before.map(|old| evaluator.usage(old)), &hard);
-        if more.is_empty() {
-            continue;
-        }
-        let mut total = used.clone();
-        add(&mut total, &more);
-        let exceeded: Vec<&String> =
-            more.keys().filter(|resource| total.get(*resource) > hard.get(*resource)).collect();
-        if !exceeded.is_empty() {
-            let show = |list: &ResourceList| {
-                let entry = |resource: &&String| Some(format!("{resource}={}", list.get(*resource)?));
-                exceeded.iter().filter_map(entry).collect::<Vec<_>>().join(",")
-            };
+    let head = object::head("v1", "ResourceQuota");
+    let mut bytes = 0;
+    let mut keep = |item: &Item<'_>, quota: Value| -> Result<(), Status> {
+        let Some(quota) = charged(evaluator, request, asked, quota)? else { return Ok(()) };
+        // The encoder's buffer is many times as long as a small quota.
+        let stored = Bytes::copy_from_slice(&object::encode(&head, &quota)?);
+        bytes += stored.len();
+        if bytes > CHARGED_MAX {
             return Err(request.forbidden(format_args!(
-                "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
-                show(&more),
-                show(&used),
-                show(&hard)
+                "the ResourceQuotas that count it have more than {} MiB together; delete or shorten some of them",
+                CHARGED_MAX >> 20
             )));
         }
-        quota["status"]["used"] = to_json(&total);
-        charges.push(Charge { row, quota });
+        let key = prefix("", "resourcequotas", item.namespace) + item.name;
+        charges.push(Charge { key, revision: item.revision, stored });
+        Ok(())
+    };
+    let refusal = world.authorizer.objects().scan("", "resourcequotas", request.namespace).find(|item| {
+        // It is written back to the store, so it needs its `managedFields`.
+        let quota = coracle_apimachinery::json::from_slice(item.json)?;
+        Ok(keep(&item, quota).err())
+    });
+    required(refusal)?.map_or(Ok(charges), Err)
+}
+
+/// The quota with the request's usage added, or `None` if that does not change it.
+fn charged(
+    evaluator: &Evaluator,
+    request: &Request<'_>,
+    asked: &ResourceList,
+    mut quota: Value,
+) -> Result<Option<Value>, Status> {
+    let object = &*request.object;
+    let name = quota["metadata"]["name"].as_str().unwrap_or("").to_owned();
+    let hard = from_json(Some(&quota["status"]["hard"]));
+    let counted: Vec<&String> = hard.keys().filter(|resource| evaluator.counts(resource)).collect();
+    if counted.is_empty() || !evaluator.in_scope(&quota["spec"], object) {
+        return Ok(None);
     }
-    Ok(charges)
+    if let Some(why) = evaluator.unspecified(&counted, object) {
+        return Err(request.forbidden(format_args!("failed quota: {name}: {why}")));
+    }
+    let used = from_json(Some(&quota["status"]["used"]));
+    if counted.iter().any(|resource| !used.contains_key(*resource)) {
+        let mut names: Vec<&str> = counted.iter().map(|resource| resource.as_str()).collect();
+        names.sort_unstable();
+        return Err(request.forbidden(format_args!("status unknown for quota: {name}, resources: {}", names.join(","))));
+    }
+    let before = request.old.filter(|old| request.updates() && evaluator.in_scope(&quota["spec"], old));
+    let more = delta(asked, before.map(|old| evaluator.usage(old)), &hard);
+    if more.is_empty() {
+        return Ok(None);
+    }
+    let mut total = used.clone();
+    add(&mut total, &more);
+    let exceeded: Vec<&String> = more.keys().filter(|resource| total.get(*resource) > hard.get(*resource)).collect();
+    if !exceeded.is_empty() {
+        let show = |list: &ResourceList| {
+            let entry = |resource: &&String| Some(format!("{resource}={}", list.get(*resource)?));
+            exceeded.iter().filter_map(entry).collect::<Vec<_>>().join(",")
+        };
+        return Err(request.forbidden(format_args!(
+            "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
+            show(&more),
+            show(&used),
+            show(&hard)
+        )));
+    }
+    quota["status"]["used"] = to_json(&total);
+    Ok(Some(quota))
 }
 
 /// What is asked for beyond `before`, of the resources in `hard`, without what is not more.
@@ -191,13 +212,11 @@ fn delta(asked: &ResourceList, before: Option<ResourceList>, hard: &ResourceList
 }
 
 /// Writes the charges; false when somebody else wrote one of the quotas first.
-async fn commit(world: &World, charges: Vec<Charge<'_>>) -> Result<bool, Status> {
-    let head = object::head("v1", "ResourceQuota");
+async fn commit(world: &World, charges: Vec<Charge>) -> Result<bool, Status> {
     let mut txn = Txn::default();
-    for Charge { row, quota } in charges {
-        txn.compare.push(Compare::ModRevision { key: row.key.clone(), equals: row.mod_revision });
-        let value = object::encode(&head, &quota)?;
-        txn.then.push(Op::Put { key: row.key.clone(), value, lease: 0 });
+    for Charge { key, revision, stored } in charges {
+        txn.compare.push(Compare::ModRevision { key: key.clone().into(), equals: revision });
+        txn.then.push(Op::Put { key: key.into(), value: stored, lease: 0 });
     }
     Ok(world.backend.txn(txn).await?.succeeded)
 }
@@ -213,7 +232,7 @@ mod tests {
     use serde_json::json;
 
     async fn put(backend: &StoreHandle, quota: Value) {
-        let key = "/registry/core/resourcequotas/a/q".into();
+        let key = format!("/registry/core/resourcequotas/a/{}", quota["metadata"]["name"].as_str().unwrap()).into();
         let op = Op::Put { key, value: quota.to_string().into(), lease: 0 };
         backend.txn(Txn { then: vec![op], ..Txn::default() }).await.unwrap();
     }
@@ -280,5 +299,13 @@ mod tests {
             ask(pod(json!({ "cpu": "1" }))).await,
             Err("pods \"p\" is forbidden: status unknown for quota: q, resources: pods,requests.cpu".into())
         );
+        for number in 0..8 {
+            let metadata =
+                json!({ "name": format!("large{number}"), "annotations": { "a": "x".repeat(CHARGED_MAX / 8) } });
+            let status = json!({ "hard": { "pods": "2" }, "used": { "pods": "0" } });
+            put(&backend, json!({ "metadata": metadata, "status": status })).await;
+        }
+        let refusal = ask(pod(json!({ "cpu": "1" }))).await.unwrap_err();
+        assert!(refusal.contains("more than 8 MiB together"), "{refusal}");
     }
 }

@@ -11,7 +11,7 @@
 //! | [`encoding`] | request and response bodies |
 //! | [`failures`] | the log of server-side request failures |
 //! | [`flowcontrol`] | API Priority and Fairness (KEP-1040) |
-//! | [`footprint`] | the limit on what the objects of a namespace occupy in memory |
+//! | [`footprint`] | the limit on what the objects of a namespace occupy in memory and in the store |
 //! | [`health`] | `/livez`, `/readyz`, `/healthz`, `/ping`, `/version` |
 //! | [`kinds`] | the kinds that are served |
 //! | [`metrics`] | request metrics |

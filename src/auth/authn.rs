@@ -9,11 +9,14 @@ use super::service_account::{ServiceAccountTokens, TokenError};
 use super::webhooks::token::TokenWebhook;
 use super::{Identity, UserInfo, jwt, x509};
 use coracle_apimachinery::clock;
+use coracle_http::places::network;
 use coracle_storage::objects::Objects;
+use coracle_tasks::fair::Owner;
 use coracle_webhook::Dialer;
 use http::{HeaderMap, HeaderValue, header};
 use parking_lot::RwLock;
 use rustls_pki_types::CertificateDer;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -83,6 +86,7 @@ impl External {
         token: &str,
         wanted: &[String],
         api: &[String],
+        sender: Owner,
     ) -> Result<Option<AcceptedToken>, String> {
         let audiences: Vec<String> = api.iter().filter(|audience| wanted.contains(audience)).cloned().collect();
         let issuer = jwt::unverified_issuer(token).filter(|_| !audiences.is_empty());
@@ -95,7 +99,10 @@ impl External {
             }
         }
         let Some(webhook) = &self.webhook else { return refusal };
-        webhook.authenticate(token, wanted, api, &self.dialer).await?.map_or(refusal, |accepted| Ok(Some(accepted)))
+        webhook
+            .authenticate(token, wanted, api, &self.dialer, sender)
+            .await?
+            .map_or(refusal, |accepted| Ok(Some(accepted)))
     }
 }
 
@@ -167,6 +174,7 @@ impl Authenticator {
     pub async fn authenticate(
         &self,
         peer: &PeerCertificate,
+        address: IpAddr,
         headers: &HeaderMap,
         path: &str,
         now: SystemTime,
@@ -178,7 +186,9 @@ impl Authenticator {
         }
         match bearer_token(headers)? {
             Some(token) => {
-                let accepted = Box::pin(self.review_token(&token, &[])).await.map_err(|error| {
+                // The user is known only afterwards.
+                let sender = Owner::of_address(network(address));
+                let accepted = Box::pin(self.review_token(&token, &[], sender)).await.map_err(|error| {
                     tracing::debug!(error, "bearer token refused");
                     Unauthenticated::Invalid
                 })?;
@@ -202,17 +212,23 @@ impl Authenticator {
     }
 
     /// Whom `token` speaks for; `None` when it is of no kind that we know. `audiences` empty means the API server.
+    /// A call of the webhook takes a turn of `sender`.
     ///
     /// # Errors
     /// Why the token was refused. One that names this cluster as its issuer is never sent to the webhook.
-    pub async fn review_token(&self, token: &str, audiences: &[String]) -> Result<Option<AcceptedToken>, String> {
+    pub async fn review_token(
+        &self,
+        token: &str,
+        audiences: &[String],
+        sender: Owner,
+    ) -> Result<Option<AcceptedToken>, String> {
         if let Some(accepted) = self.authenticate_token(token, audiences).map_err(|error| error.to_string())? {
             return Ok(Some(accepted));
         }
         let Some(external) = self.external.read().clone() else { return Ok(None) };
         let api = self.service_accounts.api_audiences();
         let wanted = if audiences.is_empty() { &api } else { audiences };
-        let mut accepted = Box::pin(external.authenticate(token, wanted, &api)).await?;
+        let mut accepted = Box::pin(external.authenticate(token, wanted, &api, sender)).await?;
         if let Some(AcceptedToken { user, .. }) = &mut accepted
             && user.name != SYSTEM_ANONYMOUS
             && !user.in_group(SYSTEM_AUTHENTICATED)
@@ -320,6 +336,8 @@ mod tests {
     use serde_json::json;
     use std::time::Duration;
 
+    const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
     struct Scene {
         keys: Arc<ClusterKeys>,
         authenticator: Authenticator,
@@ -348,7 +366,7 @@ mod tests {
         let Scene { authenticator, .. } = scene(&world);
         let ask = |path| {
             let identity = authenticator
-                .authenticate(&PeerCertificate::None, &HeaderMap::new(), path, SystemTime::now())
+                .authenticate(&PeerCertificate::None, CLIENT, &HeaderMap::new(), path, SystemTime::now())
                 .now_or_never()
                 .unwrap();
             identity.map(|identity| identity.user().name.clone())
@@ -368,7 +386,7 @@ mod tests {
         let Scene { authenticator, tokens, .. } = scene(&world);
         let ask = |peer: &PeerCertificate, value: &str| {
             authenticator
-                .authenticate(peer, &authorization(value), "/livez", SystemTime::now())
+                .authenticate(peer, CLIENT, &authorization(value), "/livez", SystemTime::now())
                 .now_or_never()
                 .unwrap()
                 .map(|i| i.user().name.clone())
@@ -413,7 +431,7 @@ mod tests {
         let leaf = keys.client_ca.issue(&request, now).unwrap();
         let judged = authenticator.judge(Some(std::slice::from_ref(&leaf.certificate)), now);
         let ask = |peer: &PeerCertificate, now| {
-            authenticator.authenticate(peer, &HeaderMap::new(), "/api", now).now_or_never().unwrap()
+            authenticator.authenticate(peer, CLIENT, &HeaderMap::new(), "/api", now).now_or_never().unwrap()
         };
         let identity = ask(&judged, now).unwrap();
         assert_eq!(identity.user().name, "jane");

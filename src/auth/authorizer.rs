@@ -8,10 +8,10 @@ use super::{Attributes, Decision, Identity, UserInfo, identity, impersonation};
 use coracle_storage::live::Live;
 use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::Store;
+use coracle_tasks::fair::Lane;
 use coracle_webhook::Dialer;
 use parking_lot::{RwLock, RwLockReadGuard};
 use std::sync::Arc;
-use tokio::sync::Semaphore;
 
 /// The `system:node` rules apply to kubelets without a binding, as upstream's node authorizer has them built in.
 const NODE_ROLE: &str = "system:node";
@@ -30,7 +30,7 @@ struct Inner {
     graph: Live<NodeGraph>,
     /// None unless there are webhooks: Node and RBAC only allow, so their own order changes nothing.
     chain: RwLock<Option<(Arc<AuthorizationConfig>, Dialer)>>,
-    blocked: Semaphore,
+    blocked: Lane,
 }
 
 impl Authorizer {
@@ -38,7 +38,7 @@ impl Authorizer {
     pub fn new(store: Store) -> Authorizer {
         let rbac = Live::new(store.clone(), rbac::index::PREFIX);
         let graph = Live::new(store.clone(), node::PREFIX);
-        let (chain, blocked) = (RwLock::default(), Semaphore::new(MAX_BLOCKED));
+        let (chain, blocked) = (RwLock::default(), Lane::new(MAX_BLOCKED));
         Authorizer { inner: Arc::new(Inner { objects: Objects::new(store), rbac, graph, chain, blocked }) }
     }
 
@@ -91,7 +91,7 @@ impl Authorizer {
     pub fn authorize_user(&self, user: &UserInfo, attributes: &Attributes<'_>) -> Decision {
         let Some((config, dialer)) = self.chain_for(user) else { return self.built_in(user, attributes) };
         let decision = std::pin::pin!(self.by_chain(&config, &dialer, user, attributes));
-        coracle_storage::heavy::block_on(&self.inner.blocked, decision)
+        coracle_storage::heavy::block_on(&self.inner.blocked, user.owner(), decision)
             .unwrap_or_else(|| Decision::deny("too many requests are waiting for authorization webhooks"))
     }
 

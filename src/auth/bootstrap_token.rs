@@ -67,12 +67,12 @@ impl BootstrapTokens {
 
     /// Names of the Secrets whose tokens expired before that time.
     pub fn expired_before(&self, time: jiff::Timestamp) -> Result<Vec<String>, ObjectError> {
-        let secrets: Vec<Secret> = self.objects.list("", "secrets", "kube-system")?;
+        let secrets = self.objects.scan("", "secrets", "kube-system");
         let over = |secret: &Secret| {
             let at = secret.text("expiration").and_then(|at| at.parse::<jiff::Timestamp>().ok());
             secret.kind == SECRET_TYPE && at.is_some_and(|at| at < time)
         };
-        Ok(secrets.into_iter().filter(over).map(|secret| secret.metadata.name).collect())
+        Ok(secrets.project(|secret: Secret| over(&secret).then_some(secret.metadata.name))?.skip_unreadable())
     }
 
     /// The token that is stored under an id, whether or not it is valid.

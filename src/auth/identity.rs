@@ -2,6 +2,7 @@
 //! its own tasks. The public constructors are for those tasks and must never receive a name from a request.
 
 use crate::impersonation::Mode;
+use coracle_tasks::fair::Owner;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,6 +87,13 @@ impl UserInfo {
     pub fn as_service_account(&self) -> Option<(&str, &str)> {
         let (namespace, name) = self.name.strip_prefix("system:serviceaccount:")?.split_once(':')?;
         (!namespace.is_empty() && !name.is_empty() && !name.contains(':')).then_some((namespace, name))
+    }
+
+    /// Whose share the user's requests take. A tenant can create any number of ServiceAccounts, so those of a namespace are one
+    /// owner. The controllers' stay separate.
+    pub fn owner(&self) -> Owner {
+        let home = self.as_service_account().map(|(home, _)| home).filter(|home| *home != "kube-system");
+        Owner::new(home.unwrap_or_default(), &self.name)
     }
 
     /// Name of the node when the caller is a kubelet (`system:node:<name>` in group `system:nodes`).

@@ -11,7 +11,7 @@
 //! | [`service_account`], [`jwt`] | service-account tokens and their form |
 //! | [`token_nodes`] | connections that end with the revocation of a node or a kubeconfig |
 //! | [`legacy_token`] | service-account tokens that are kept in Secrets |
-//! | [`bootstrap_token`] | tokens for joining machines |
+//! | [`bootstrap_token`], [`expiring_secret`] | tokens for joining machines |
 //! | [`authn_config`], [`oidc`] | the AuthenticationConfiguration; tokens of other issuers |
 //! | [`webhooks`] | authentication and authorization by another server |
 //! | `expression` | CEL in both configurations |
@@ -36,6 +36,7 @@ pub mod authz_config;
 pub mod bootstrap_token;
 pub mod certificates;
 pub mod component_config;
+pub mod expiring_secret;
 mod expression;
 pub mod front_proxy;
 pub mod identity;

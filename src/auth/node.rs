@@ -3,18 +3,23 @@
 use super::rbac::PolicyRule;
 use super::routes::{self, Callers, Entrance};
 use super::{Attributes, Decision};
+use coracle_apimachinery::intern::Interned;
 use coracle_apimachinery::json::items;
 use coracle_apimachinery::kubernetes;
 use coracle_storage::live::Fold;
 use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::KeyValue;
+use coracle_tasks::memory::{Component, Shrink};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 
 /// Key prefix of what the graph is built from.
 pub const PREFIX: &str = "/registry/core/pods/";
 const MIRROR: &str = "kubernetes.io/config.mirror";
+/// The memory of a typical pod in the graph: its key, and its places in two tables.
+const POD_BYTES: usize = 150;
 
 /// What a pod may refer to, by name in its namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -30,17 +35,31 @@ type Reference = (Referent, Box<str>);
 
 /// A pod on a node.
 struct Pod {
-    node: Box<str>,
-    references: Box<[Reference]>,
+    node: Interned<str>,
+    references: Interned<[Reference]>,
+}
+
+impl Pod {
+    fn new(node: &str, references: BTreeSet<Reference>) -> Pod {
+        let references: Vec<Reference> = references.into_iter().collect();
+        Component::NodeAuthorizer.add(POD_BYTES);
+        Pod { node: node.into(), references: Interned::new(references) }
+    }
+}
+
+impl Drop for Pod {
+    fn drop(&mut self) {
+        Component::NodeAuthorizer.subtract(POD_BYTES);
+    }
 }
 
 /// Which node's pods refer to what.
 #[derive(Default)]
 pub struct NodeGraph {
     /// By `namespace/name`.
-    pods: HashMap<Box<str>, Pod>,
+    pods: HashMap<Arc<str>, Pod>,
     /// By node: `namespace/name` of its pods.
-    nodes: HashMap<Box<str>, HashSet<Box<str>>>,
+    nodes: HashMap<Interned<str>, HashSet<Arc<str>>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -68,10 +87,13 @@ struct PodMeta {
 impl NodeGraph {
     fn remove(&mut self, key: &str) {
         let Some(pod) = self.pods.remove(key) else { return };
+        self.pods.shrink_if_sparse();
         if let Some(pods) = self.nodes.get_mut(&pod.node) {
             pods.remove(key);
+            pods.shrink_if_sparse();
             if pods.is_empty() {
                 self.nodes.remove(&pod.node);
+                self.nodes.shrink_if_sparse();
             }
         }
     }
@@ -120,8 +142,10 @@ impl Fold for NodeGraph {
         // A mirror pod is made by its node: it must not give that node anything.
         let mirror = pod.metadata.annotations.contains_key(MIRROR);
         let references = if mirror { BTreeSet::new() } else { references(&pod) };
-        self.nodes.entry(node.into()).or_default().insert(key.into());
-        self.pods.insert(key.into(), Pod { node: node.into(), references: references.into_iter().collect() });
+        let pod = Pod::new(node, references);
+        let key: Arc<str> = key.into();
+        self.nodes.entry(pod.node.clone()).or_default().insert(key.clone());
+        self.pods.insert(key, pod);
     }
 
     fn delete(&mut self, key: &str) {
@@ -304,8 +328,11 @@ impl NodeRequest<'_> {
     }
 
     fn secret_of_volume(&self) -> Result<bool, ObjectError> {
-        let volumes: Vec<Value> = self.objects.list("", "persistentvolumes", "")?;
-        Ok(volumes.iter().any(|volume| self.bound_here(volume) && self.volume_names_secret(volume)))
+        let granting = self.objects.scan("", "persistentvolumes", "").find(|item| {
+            let volume: Value = item.decode()?;
+            Ok((self.bound_here(&volume) && self.volume_names_secret(&volume)).then_some(()))
+        })?;
+        Ok(granting.skip_unreadable().is_some())
     }
 
     fn volume_names_secret(&self, volume: &Value) -> bool {

@@ -294,7 +294,7 @@ async fn release(node: &coracle_raft::Node, name: &str) -> Result<(), Status> {
 /// # Errors
 /// The store cannot be read; 503 without a leader.
 pub async fn migrate(node: &coracle_raft::Node) -> Result<(), Status> {
-    for row in Objects::new(node.store().clone()).rows(PREFIX).map_err(Status::internal)? {
+    for row in Objects::new(node.store().clone()).records(PREFIX).map_err(Status::internal)? {
         let name = String::from_utf8_lossy(&row.key[PREFIX.len()..]);
         let claim: Claim = serde_json::from_slice(&row.value).map_err(Status::internal)?;
         if !claim.tracked && exists(node.store(), &node_key(&name))? {

@@ -166,6 +166,12 @@ impl Finding {
         self.severity != Severity::Advice
     }
 
+    /// The namespace of its object, which is empty if there is none.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        self.object.as_ref().map_or("", |object| &object.namespace)
+    }
+
     /// A finding from another machine, within the limits of a local one.
     #[must_use]
     pub fn sanitized(self) -> Self {

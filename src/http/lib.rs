@@ -17,6 +17,7 @@
 //! | [`client`] | the client side of one connection |
 //! | [`addresses`] | loopback, and the addresses that untrusted input must not lead to |
 //! | [`proxy`] | which proxy a request goes through |
+//! | [`race`] | the first success of several ways to connect |
 //! | [`connect`] | from a URL to a stream: TCP, proxy tunnels, TLS |
 //! | [`pool`] | a client for URLs that keeps its connections |
 //! | [`kubeconfig_file`], [`kubeconfig`] | the entries of kubeconfig files; the server, trust and credential of a context |
@@ -34,6 +35,7 @@ pub mod places;
 pub mod pool;
 pub mod progress;
 pub mod proxy;
+pub mod race;
 pub mod server;
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, reason = "for tests")]

@@ -6,7 +6,7 @@
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -32,13 +32,14 @@ pub struct ConnectionLimits {
     pub members: usize,
 }
 
-/// Addresses that are one subscriber: an IPv4 address, or a /64 of IPv6.
-type Network = (bool, u64);
+/// A result of [`network`].
+type Network = IpAddr;
 
-fn network(address: IpAddr) -> Network {
-    match address {
-        IpAddr::V4(address) => (false, u64::from(address.to_bits())),
-        IpAddr::V6(address) => (true, (address.to_bits() >> 64) as u64),
+/// What limits count a client by: its IPv4 address, or its IPv6 /64, because one subscriber commonly has all of that.
+pub fn network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        address => address,
     }
 }
 
@@ -245,5 +246,13 @@ mod tests {
         assert_eq!(at("2001:db8::1"), at("2001:db8::ffff:1"));
         assert_ne!(at("2001:db8::1"), at("2001:db8:0:1::1"));
         assert_ne!(at("0.0.0.1"), at("0.0.0.2"));
+    }
+
+    #[test]
+    fn a_network_is_an_ipv4_address_or_an_ipv6_prefix() {
+        let of = |address: &str| network(address.parse().unwrap()).to_string();
+        assert_eq!(of("2001:db8:0:1:ffff::7"), "2001:db8:0:1::");
+        assert_eq!(of("192.0.2.1"), "192.0.2.1");
+        assert_eq!(of("::ffff:192.0.2.2"), "192.0.2.2");
     }
 }

@@ -10,7 +10,7 @@ use super::field::Field;
 use super::value::{each_mut, list, object_mut, truth};
 use super::{Context, Strategy, warnings};
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::json::{canonical_base64, text_at};
 use coracle_apimachinery::names::{self, config_key};
 
 /// Bytes that a ConfigMap or Secret may hold.
@@ -63,7 +63,16 @@ fn frozen(new: &Value, old: &Value, fields: &[&str]) -> ErrorList {
     if !truth(new, "/immutable") {
         errors.push(FieldError::forbidden("immutable", IMMUTABLE));
     }
-    let content = |object: &Value, field: &str| object[field].as_object().filter(|m| !m.is_empty()).cloned();
+    let content = |object: &Value, field: &str| {
+        let mut entries = object[field].as_object().cloned().unwrap_or_default();
+        // Earlier versions stored base64 as it was sent. Only a Secret has a type.
+        if field == "binaryData" || old["type"].is_string() {
+            for entry in entries.values_mut() {
+                *entry = Value::from(canonical_base64(entry.as_str().unwrap_or_default()));
+            }
+        }
+        entries
+    };
     for field in fields {
         if content(new, field) != content(old, field) {
             errors.push(FieldError::forbidden(*field, IMMUTABLE));
@@ -250,6 +259,8 @@ mod tests {
             ["data: Forbidden: field is immutable when `immutable` is set"]
         );
         assert!(frozen(&old, &old, &["data"]).is_empty());
+        let secret = |data: &str| json!({"immutable": true, "type": "Opaque", "data": {"a": data}});
+        assert!(frozen(&secret("QQ=="), &secret("QR=="), &["data"]).is_empty());
     }
 
     #[test]

@@ -7,15 +7,18 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::{Client, Target};
 use coracle_apimachinery::ordering::Gather;
+use coracle_common::join::protocol::{ALIASES_ANNOTATION, ServerAliases};
 use coracle_controller_runtime::Term;
 use coracle_raft::Node;
 use coracle_raft::id_text::{from_text, to_text};
-use coracle_store::{Op, RangeRequest, Txn, WatchRequest, prefix_end};
+use coracle_storage::objects::{Metadata, Objects};
+use coracle_store::{Op, Txn, WatchRequest, prefix_end};
 use serde_json::{Value, json};
 
 use crate::objects::{delete, get, put};
+use crate::server_aliases;
 
 /// How often the members are compared with the endpoints.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -63,9 +66,7 @@ pub async fn set_absence(node: &Node, absence: Option<Absence>) -> Result<(), co
 
 /// The servers that take no clients, by id.
 pub fn absent(node: &Node) -> BTreeMap<u64, Absence> {
-    let start = Bytes::from_static(LEAVING.as_bytes());
-    let rows = node.store().range(&RangeRequest { end: prefix_end(&start), start, ..RangeRequest::default() });
-    let rows = rows.map(|response| response.kvs).unwrap_or_default();
+    let rows = Objects::new(node.store().clone()).records(LEAVING).unwrap_or_default();
     let id = |key: &[u8]| std::str::from_utf8(key.strip_prefix(LEAVING.as_bytes())?).ok().and_then(from_text);
     let absence = |value: &[u8]| if value == Absence::Witness.record() { Absence::Witness } else { Absence::Leaving };
     rows.iter().filter_map(|row| Some((id(&row.key)?, absence(&row.value)))).gather()
@@ -92,7 +93,7 @@ struct Servers {
     client: Client,
     /// When each member last answered.
     seen: HashMap<u64, Instant>,
-    written: Option<BTreeSet<SocketAddr>>,
+    written: Option<(BTreeSet<SocketAddr>, ServerAliases)>,
     rounds: u32,
 }
 
@@ -100,13 +101,14 @@ impl Servers {
     async fn step(&mut self) {
         let alive = self.alive(Instant::now());
         self.rounds = self.rounds.wrapping_add(1);
-        let same = self.written.as_ref() == Some(&alive);
+        let aliases = server_aliases::for_agents(&self.node);
+        let same = self.written.as_ref().is_some_and(|written| written.0 == alive && written.1 == aliases);
         if alive.is_empty() || (same && !self.rounds.is_multiple_of(READ_EVERY)) {
             return;
         }
         let own = self.node.members().iter().find(|m| m.id == self.node.id()).and_then(|m| m.address.parse().ok());
-        match reconcile(&self.client, &alive, own).await {
-            Ok(()) => self.written = Some(alive),
+        match reconcile(&self.client, &alive, own, &aliases).await {
+            Ok(()) => self.written = Some((alive, aliases)),
             Err(error) => {
                 tracing::warn!(
                     error = coracle_apimachinery::error_chain::explain(error.as_ref()),
@@ -162,8 +164,17 @@ pub async fn exists(client: &Client) -> anyhow::Result<bool> {
 ///
 /// # Errors
 /// The API does not answer.
-pub async fn reconcile(client: &Client, alive: &BTreeSet<SocketAddr>, own: Option<SocketAddr>) -> anyhow::Result<()> {
-    let (endpoints, slices) = desired(alive, own);
+pub async fn reconcile(
+    client: &Client,
+    alive: &BTreeSet<SocketAddr>,
+    own: Option<SocketAddr>,
+    aliases: &ServerAliases,
+) -> anyhow::Result<()> {
+    let (endpoints, mut slices) = desired(alive, own);
+    let aliases = serde_json::to_string(aliases)?;
+    for slice in &mut slices {
+        slice["metadata"]["annotations"] = json!({ ALIASES_ANNOTATION: aliases });
+    }
     for (collection, object) in std::iter::once((ENDPOINTS, &endpoints)).chain(slices.iter().map(|s| (SLICES, s))) {
         let name = object["metadata"]["name"].as_str().unwrap_or_default();
         let stored = get(client, &format!("{collection}/{name}")).await?;
@@ -171,12 +182,12 @@ pub async fn reconcile(client: &Client, alive: &BTreeSet<SocketAddr>, own: Optio
             put(client, collection, object.clone()).await?;
         }
     }
-    let listed = get(client, &format!("{SLICES}?labelSelector={SERVICE_NAME}%3Dkubernetes")).await?.unwrap_or_default();
+    let listed = client.scan(Target::all(SLICES).with_labels(format!("{SERVICE_NAME}=kubernetes")));
+    let names = listed.project(|slice: Metadata| Some(slice.metadata.name)).await?.skip_unreadable();
     let wanted: BTreeSet<&str> = slices.iter().filter_map(|slice| slice["metadata"]["name"].as_str()).gather();
-    for slice in listed["items"].as_array().into_iter().flatten() {
-        let name = slice["metadata"]["name"].as_str().unwrap_or_default();
+    for name in names {
         let ours = name == "kubernetes" || name.starts_with("kubernetes-");
-        if ours && !wanted.contains(name) {
+        if ours && !wanted.contains(name.as_str()) {
             delete(client, &format!("{SLICES}/{name}")).await?;
         }
     }

@@ -11,6 +11,7 @@ use coracle_apiserver::ApiServer;
 use coracle_apiserver::flowcontrol::maintenance::{Change, conditions, plan_levels, plan_schemas};
 use coracle_apiserver::flowcontrol::{GROUP, view};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
+use coracle_storage::object::set_revision;
 use coracle_storage::objects::Objects;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
 use http::Request;
@@ -39,7 +40,14 @@ pub fn attach(api: &ApiServer) {
 /// The API refuses or does not answer.
 pub async fn ensure(client: &Client, objects: &Objects) -> anyhow::Result<()> {
     for (plural, plan) in [(LEVELS, plan_levels as fn(&[Value]) -> Vec<Change>), (SCHEMAS, plan_schemas)] {
-        let changes = plan(&objects.list_versioned(GROUP, plural)?);
+        let mut stored = Vec::new();
+        let read = objects.scan(GROUP, plural, "").raw(|item| {
+            let mut object = item.decode()?;
+            set_revision(&mut object, item.revision);
+            stored.push(object);
+            Ok(())
+        })?;
+        let changes = plan(&read.with(stored).skip_unreadable());
         try_join_all(changes.into_iter().map(|change| make(client, plural, change))).await?;
     }
     Ok(())

@@ -15,7 +15,7 @@ pub(crate) type Orphans = HashSet<(Bytes, u64)>;
 /// A record precedes its Node, so it is deleted only if the `previous` sweep has returned it too.
 pub(crate) async fn sweep(node: &coracle_raft::Node, previous: &Orphans) -> anyhow::Result<Orphans> {
     let mut orphans = Orphans::new();
-    for row in Objects::new(node.store().clone()).rows(PREFIX)? {
+    for row in Objects::new(node.store().clone()).records(PREFIX)? {
         let node_key = Bytes::from([prefix("", "nodes", "").as_bytes(), &row.key[PREFIX.len()..]].concat());
         if node.store().get(&node_key)?.is_some() {
             continue;

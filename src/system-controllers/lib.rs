@@ -5,7 +5,6 @@
 //! | --- | --- |
 //! | [`aggregation`] | the controllers of APIServices |
 //! | [`api_endpoints`] | the endpoints of `default/kubernetes` |
-//! | [`finished_pods`] | deletes finished pods before they fill their namespace |
 //! | [`flow_objects`] | the objects of API Priority and Fairness |
 //! | [`holder_records`] | deletes the holder records of deleted Nodes |
 //! | [`housekeeping`] | periodic tasks of the leader |
@@ -13,6 +12,7 @@
 //! | [`metrics_services`] | the Services by which kube-prometheus finds schedulers and controller managers |
 //! | [`objects`] | reads and writes of the objects that the server itself maintains |
 //! | [`pod_requests`] | deletes old PodCertificateRequests |
+//! | [`server_aliases`] | the external addresses of the servers |
 //! | [`serving_bundle`] | publishes the CAs of the API as a ClusterTrustBundle |
 //! | [`signer`] | the built-in certificate signers |
 //! | [`token_secrets`] | fills and deletes service account token Secrets |
@@ -20,7 +20,6 @@
 
 pub mod aggregation;
 pub mod api_endpoints;
-pub mod finished_pods;
 pub mod flow_objects;
 pub mod holder_records;
 pub mod housekeeping;
@@ -28,6 +27,7 @@ pub mod manifests;
 pub mod metrics_services;
 pub mod objects;
 pub mod pod_requests;
+pub mod server_aliases;
 pub mod serving_bundle;
 pub mod signer;
 pub mod token_secrets;

@@ -4,7 +4,7 @@ use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::POD_CERTIFICATE_REQUESTS;
 use coracle_apimachinery::time::epoch;
-use coracle_storage::objects::{ObjectError, Objects, prefix};
+use coracle_storage::objects::{ObjectError, Objects};
 use coracle_storage::scan;
 
 /// Seconds for which a request is kept, whatever its state.
@@ -29,14 +29,15 @@ pub async fn sweep(client: &Client, objects: &Objects, now: i64) -> anyhow::Resu
 fn expired(objects: &Objects, now: i64) -> Result<Vec<(String, String)>, ObjectError> {
     let resource = &POD_CERTIFICATE_REQUESTS;
     let mut found = Vec::new();
-    for row in objects.rows(&prefix(&resource.group, &resource.plural, ""))? {
-        let meta = |field: &str| scan::text(&row.value, &["metadata", field]).unwrap_or_default().into_owned();
+    let read = objects.scan_of(resource, "").raw(|item| {
+        let meta = |field: &str| scan::text(item.json, &["metadata", field]).unwrap_or_default().into_owned();
         let is_old = epoch(&meta("creationTimestamp")).is_some_and(|(created, _)| created + KEPT <= now);
         if is_old && meta("deletionTimestamp").is_empty() {
-            found.push((resource.object(&meta("namespace"), &meta("name")), meta("uid")));
+            found.push((resource.object(item.namespace, item.name), meta("uid")));
         }
-    }
-    Ok(found)
+        Ok(())
+    })?;
+    Ok(read.with(found).skip_unreadable())
 }
 
 #[cfg(test)]

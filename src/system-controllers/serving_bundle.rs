@@ -7,8 +7,8 @@ use std::time::Duration;
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::CLUSTER_TRUST_BUNDLES;
 use coracle_apimachinery::client::watch::{Target, Watcher};
-use coracle_apimachinery::client::{ApiResult, Backoff, Client, PatchKind, query_escape};
-use coracle_apimachinery::json::{items, text_at};
+use coracle_apimachinery::client::{ApiResult, Backoff, Client, PatchKind};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::kubernetes;
 use coracle_controller_runtime::Term;
 use serde::de::IgnoredAny;
@@ -55,10 +55,10 @@ async fn run(client: Client, mut root_ca_pem: watch::Receiver<Arc<str>>) {
 async fn publish(client: &Client, pem: &str) -> ApiResult<()> {
     let name = format!("{}:{}", SIGNER.replace('/', ":"), hex::encode(&Sha256::digest(pem)[..12]));
     let collection = CLUSTER_TRUST_BUNDLES.collection("");
-    let selector = query_escape(&format!("spec.signerName={SIGNER}"));
-    let list: Value = client.get(&format!("{collection}?fieldSelector={selector}")).await?;
+    let bundles = client.scan(Target::all(&collection).with_fields(format!("spec.signerName={SIGNER}")));
+    let bundles = bundles.project(Some::<Value>).await?.skip_unreadable();
     let (own, others): (Vec<&Value>, Vec<&Value>) =
-        items(&list["items"]).partition(|bundle| text_at(bundle, "/metadata/name") == name);
+        bundles.iter().partition(|bundle| text_at(bundle, "/metadata/name") == name);
     let spec = json!({"signerName": SIGNER, "trustBundle": pem});
     match own.first() {
         Some(bundle) if bundle["spec"] == spec => {}
@@ -87,6 +87,7 @@ mod tests {
     use coracle_auth::pki::ClusterKeys;
 
     use super::*;
+    use coracle_apimachinery::json::items;
 
     #[tokio::test]
     async fn one_bundle_follows_the_authorities_through_a_rotation() {

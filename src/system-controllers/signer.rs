@@ -2,14 +2,14 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::client::resource::CERTIFICATE_SIGNING_REQUESTS;
-use coracle_apimachinery::client::{Api, Informer, Key};
-use coracle_apimachinery::clock;
+use coracle_apimachinery::client::{Api, Informer, Key, Object};
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::time::from_epoch;
+use coracle_apimachinery::{clock, scan};
 use coracle_auth::certificates::{self, CertificateRequest, KUBELET_CLIENT, KUBELET_SERVING};
 use coracle_auth::pki::{ClusterKeys, LiveKeys, revocations, sign};
 use coracle_auth::{Attributes, Authorizer, UserInfo, node_claims};
-use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
+use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self_for};
 use futures::future::{BoxFuture, FutureExt};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -23,11 +23,17 @@ const LIFETIME: (Duration, Duration) = (Duration::from_secs(365 * 24 * 60 * 60),
 pub fn start(term: &Term, signer: Signer) {
     let queue = Arc::new(Queue::default());
     let requests = term.informers.of(&CERTIFICATE_SIGNING_REQUESTS);
-    let subscriptions = vec![enqueue_self(&queue, &requests)];
+    let subscriptions = vec![enqueue_self_for(&queue, &requests, requester)];
     let api = term.api("certificate-controller");
     let reconcile = Arc::new(Requests { signer, api, requests: requests.clone() });
     let needs = vec![requests];
     term.start(Controller { name: "certificates", queue, concurrency: 4, needs, subscriptions, reconcile });
+}
+
+/// The API server writes this field, whatever the client sends.
+fn requester(request: &Object) -> Option<String> {
+    let name = scan::text(&request.json(), &["spec", "username"])?.into_owned();
+    Some(UserInfo { name, ..UserInfo::default() }.owner().0.to_string())
 }
 
 struct Requests {

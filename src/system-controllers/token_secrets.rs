@@ -19,7 +19,6 @@ use coracle_controller_runtime::{
     Controller, INFORMER_USER, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
 use coracle_storage::object::{decode_kv, meta};
-use coracle_storage::objects::prefix;
 use coracle_storage::scan;
 use futures::future::{BoxFuture, FutureExt};
 use jiff::Timestamp;
@@ -105,9 +104,10 @@ impl TokenSecrets {
 
     /// Any mention counts: a false positive only keeps a token.
     fn is_named_by_a_pod(&self, key: &Key) -> Result<bool, ReconcileError> {
-        let pods = self.tokens.objects().rows(&prefix("", "pods", key.namespace())).map_err(retry)?;
+        let pods = self.tokens.objects().scan("", "pods", key.namespace());
         let quoted = format!("\"{}\"", key.name());
-        Ok(pods.iter().any(|pod| String::from_utf8_lossy(&pod.value).contains(&quoted)))
+        let user = pods.find(|pod| Ok(String::from_utf8_lossy(pod.json).contains(&quoted).then_some(())));
+        Ok(user.map_err(retry)?.complete().map_err(retry)?.is_some())
     }
 }
 

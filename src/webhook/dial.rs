@@ -10,7 +10,7 @@ use coracle_storage::objects::Objects;
 use futures::future::BoxFuture;
 use rand::seq::SliceRandom;
 use rustls::ClientConfig;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -34,6 +34,11 @@ pub enum Target {
 pub trait PodNetwork: Send + Sync {
     /// Whether this machine is in the pods' network.
     fn is_here(&self) -> bool;
+
+    /// Where this machine reaches an address of a pod. The two differ for a `hostNetwork` pod behind NAT.
+    fn resolve(&self, _pod: &Pod, ip: IpAddr) -> IpAddr {
+        ip
+    }
 
     /// Connects to a port of a pod.
     fn connect<'a>(&'a self, pod: &'a Pod, port: u16) -> BoxFuture<'a, Result<Io, String>>;
@@ -136,7 +141,10 @@ impl Dialer {
 /// # Errors
 /// Nobody takes the connection.
 pub async fn reach(network: Option<&dyn PodNetwork>, address: SocketAddr, pod: Option<&Pod>) -> Result<Io, String> {
-    match (network.filter(|pods| !pods.is_here()), pod) {
+    match (network, pod) {
+        (Some(pods), Some(pod)) if pods.is_here() => {
+            connect(SocketAddr::new(pods.resolve(pod, address.ip()), address.port())).await
+        }
         (Some(pods), Some(pod)) => pods.connect(pod, address.port()).await,
         _ => connect(address).await,
     }

@@ -1,10 +1,16 @@
 //! Ready endpoints of Services, read from the store.
 
 use coracle_apimachinery::address::not_endpoint;
-use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
+use coracle_storage::objects::{ObjectError, Objects};
 use coracle_storage::scan;
 use serde::Deserialize;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::ControlFlow;
+
+/// The endpoints of one Service that are used. An Endpoints object holds no more either.
+const READY_MAX: usize = 1000;
+/// The longest name of a pod or a node. The API does not limit the name in a `targetRef`.
+const NAME_MAX: usize = 253;
 
 /// A ready endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,6 +55,8 @@ struct ServiceSpec {
 #[serde(default)]
 struct Port {
     name: Option<String>,
+    /// An EndpointSlice may have any number here.
+    #[serde(deserialize_with = "coracle_apimachinery::json::if_valid")]
     port: Option<u16>,
 }
 
@@ -114,12 +122,8 @@ pub fn of_service(objects: &Objects, namespace: &str, name: &str, port: u16) -> 
     }
     let wanted = spec.ports.into_iter().find(|own| own.port == Some(port));
     let wanted = wanted.ok_or_else(|| NoEndpoints::Port { service: service(), port })?;
-    let slices = slices(objects, namespace, name)?;
-    if slices.is_empty() {
-        return Err(NoEndpoints::Slices(service()));
-    }
     let port_name = wanted.name.unwrap_or_default();
-    let found = ready(slices, namespace, &port_name);
+    let found = in_slices(objects, namespace, name, &port_name)?.ok_or_else(|| NoEndpoints::Slices(service()))?;
     if found.is_empty() {
         Err(NoEndpoints::Ready { service: service(), port_name })
     } else {
@@ -133,34 +137,40 @@ pub fn of_service(objects: &Objects, namespace: &str, name: &str, port: u16) -> 
 /// # Errors
 /// The store cannot be read.
 pub fn behind(objects: &Objects, namespace: &str, name: &str, wanted: &str) -> Result<Vec<Ready>, ObjectError> {
-    Ok(ready(slices(objects, namespace, name)?, namespace, wanted))
+    Ok(in_slices(objects, namespace, name, wanted)?.unwrap_or_default())
 }
 
-/// The EndpointSlices of a Service.
-fn slices(objects: &Objects, namespace: &str, name: &str) -> Result<Vec<Slice>, ObjectError> {
-    let rows = objects.rows(&prefix("discovery.k8s.io", "endpointslices", namespace))?;
+/// The first [`READY_MAX`] ready endpoints. `None` if the Service has no EndpointSlice.
+fn in_slices(objects: &Objects, namespace: &str, name: &str, wanted: &str) -> Result<Option<Vec<Ready>>, ObjectError> {
+    let mut found: Option<Vec<Ready>> = None;
     let label = ["metadata", "labels", "kubernetes.io/service-name"];
-    let own = rows.iter().filter(|row| scan::text(&row.value, &label).as_deref() == Some(name));
-    own.map(decode).collect()
+    let read = objects.scan("discovery.k8s.io", "endpointslices", namespace).visit(&mut |slice| {
+        if scan::text(slice.json, &label).as_deref() != Some(name) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let more = ready(slice.decode()?, namespace, wanted);
+        let found = found.get_or_insert_default();
+        found.extend(more);
+        found.truncate(READY_MAX);
+        Ok(if found.len() == READY_MAX { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(read.with(found).skip_unreadable())
 }
 
-fn ready(slices: Vec<Slice>, namespace: &str, wanted: &str) -> Vec<Ready> {
-    let mut found = Vec::new();
-    for slice in slices {
-        let ports = slice.ports.unwrap_or_default();
-        let port = ports.iter().find(|own| own.name.as_deref().unwrap_or_default() == wanted).and_then(|own| own.port);
-        let Some(port) = port else { continue };
-        let ready = slice.endpoints.into_iter().flatten().filter(|endpoint| endpoint.conditions.ready != Some(false));
-        found.extend(ready.filter_map(|endpoint| {
-            // Endpoints are anybody's to write: nothing of this machine itself is behind a Service.
-            let address = endpoint.addresses.first()?.parse().ok().filter(is_reachable)?;
-            let target = endpoint.target.filter(|target| target.kind == "Pod");
-            let node = endpoint.node.unwrap_or_default();
-            let pod = target.map(|target| Pod { node, namespace: namespace.to_owned(), name: target.name });
-            Some(Ready { address: SocketAddr::new(address, port), pod })
-        }));
-    }
-    found
+fn ready(slice: Slice, namespace: &str, wanted: &str) -> Vec<Ready> {
+    let ports = slice.ports.unwrap_or_default();
+    let port = ports.iter().find(|own| own.name.as_deref().unwrap_or_default() == wanted).and_then(|own| own.port);
+    let Some(port) = port else { return Vec::new() };
+    let ready = slice.endpoints.into_iter().flatten().filter(|endpoint| endpoint.conditions.ready != Some(false));
+    let found = ready.filter_map(|endpoint| {
+        // Endpoints are anybody's to write: nothing of this machine itself is behind a Service.
+        let address = endpoint.addresses.first()?.parse().ok().filter(is_reachable)?;
+        let target = endpoint.target.filter(|target| target.kind == "Pod" && target.name.len() <= NAME_MAX);
+        let node = endpoint.node.unwrap_or_default();
+        let pod = target.map(|target| Pod { node, namespace: namespace.to_owned(), name: target.name });
+        Some(Ready { address: SocketAddr::new(address, port), pod })
+    });
+    found.collect()
 }
 
 /// Whether an address can be a pod's: never this server itself, nor what only its own link reaches.
@@ -203,5 +213,20 @@ mod tests {
         assert!(matches!(find(&world, 80), Err(NoEndpoints::Ready { port_name, .. }) if port_name == "metrics"));
         assert_eq!(why(&world, 1), "no service port 1 found for service \"hook\"");
         assert_eq!(of_service(&world.objects, "a", "x", 1).unwrap_err().to_string(), "service \"x\" not found");
+    }
+
+    #[test]
+    fn neither_the_number_of_endpoints_nor_their_names_grow_without_a_bound() {
+        let mut world = World::new();
+        let endpoint = json!({ "addresses": ["10.42.0.5"], "targetRef": { "kind": "Pod", "name": "p".repeat(254) } });
+        for name in ["s1", "s2"] {
+            let metadata =
+                json!({ "namespace": "a", "name": name, "labels": { "kubernetes.io/service-name": "hook" } });
+            let slice = json!({ "metadata": metadata, "ports": [{ "port": 1 }], "endpoints": vec![&endpoint; 600] });
+            world.put("discovery.k8s.io", "endpointslices", slice);
+        }
+        let found = behind(&world.objects, "a", "hook", "").unwrap();
+        assert_eq!(found.len(), READY_MAX);
+        assert_eq!(found[0].pod, None);
     }
 }

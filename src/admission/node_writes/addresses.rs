@@ -8,7 +8,7 @@ use coracle_apimachinery::address::{parse_ip, parse_range};
 use coracle_apimachinery::json::{from_slice, items};
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_apimachinery::status::Status;
-use coracle_storage::objects::prefix;
+use coracle_storage::objects::required;
 use coracle_storage::scan;
 use ipnet::IpNet;
 use serde_json::Value;
@@ -71,8 +71,9 @@ impl Write<'_> {
     }
 
     fn unreserved(&self, network: &NodeNetwork, field: &str, ip: IpAddr) -> Checked {
-        let added: Vec<Value> = self.world.list("networking.k8s.io", "servicecidrs", "")?;
-        let added = added.iter().flat_map(|one| ranges(&one["spec"]["cidrs"]));
+        let mut added = Vec::new();
+        let cidrs = self.world.authorizer.objects().scan("networking.k8s.io", "servicecidrs", "");
+        required(cidrs.each(|one: Value| added.extend(ranges(&one["spec"]["cidrs"]))))?;
         let special = SPECIAL.into_iter().filter_map(parse_range);
         let mut reserved = network.pods.iter().chain(&network.services).copied().chain(added).chain(special);
         let has_machines = |range: &IpNet| network.own_address.is_some_and(|own| range.contains(&own));
@@ -90,9 +91,9 @@ impl Write<'_> {
     }
 
     fn is_load_balancer(&self, ip: IpAddr) -> Result<bool, Status> {
-        let services = self.world.authorizer.objects().rows(&prefix("", "services", "")).map_err(Status::internal)?;
+        let services = self.world.authorizer.objects().scan("", "services", "");
         let has_it = |json: &[u8]| parsed(&field(json, &["status", "loadBalancer", "ingress"]), "ip").contains(&ip);
-        Ok(services.iter().any(|row| has_it(&row.value)))
+        Ok(required(services.find(|service| Ok(has_it(service.json).then_some(()))))?.is_some())
     }
 
     /// A field of the writer's Node. Every start of a pod needs one, so the rest is not decoded.

@@ -10,7 +10,7 @@ pub use addresses::NodeNetwork;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::migration::PENDING;
 use coracle_apimachinery::status::Status;
-use coracle_storage::objects::prefix;
+use coracle_storage::objects::required;
 use coracle_storage::scan;
 use serde_json::{Value, json};
 
@@ -161,9 +161,10 @@ impl Write<'_> {
         path: &[&str],
         matches: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Option<String>, Status> {
-        let rows = self.world.authorizer.objects().rows(&prefix(group, plural, "")).map_err(Status::internal)?;
-        let found = rows.iter().find(|row| matches(&row.value) && !holds(&row.value, path, self.node));
-        Ok(found.map(|row| scan::text(&row.value, path).unwrap_or_default().into_owned()))
+        required(self.world.authorizer.objects().scan(group, plural, "").find(|item| {
+            let is_other = matches(item.json) && !holds(item.json, path, self.node);
+            Ok(is_other.then(|| scan::text(item.json, path).unwrap_or_default().into_owned()))
+        }))
     }
 }
 

@@ -134,12 +134,11 @@ fn validate_namespace(world: &World, request: &Request<'_>) -> Result<Warnings, 
     if !stricter || (before.enforce.level >= policy.enforce.level && before.enforce.minor == policy.enforce.minor) {
         return Ok(Warnings::new());
     }
-    let pods: Vec<Value> = world.list("", "pods", request.name)?;
     let mut found: Vec<(String, String, usize)> = Vec::new();
-    for pod in pods.iter().filter(|pod| !config.exempts_runtime_of(pod)) {
-        let problems = checks::reasons(policy.enforce, pod);
-        if problems.is_empty() {
-            continue;
+    let read = world.authorizer.objects().scan("", "pods", request.name).each(|pod: Value| {
+        let problems = checks::reasons(policy.enforce, &pod);
+        if problems.is_empty() || config.exempts_runtime_of(&pod) {
+            return;
         }
         let problems = problems.join(", ");
         match found.iter_mut().find(|(_, known, _)| *known == problems) {
@@ -149,7 +148,9 @@ fn validate_namespace(world: &World, request: &Request<'_>) -> Result<Warnings, 
                 found.push((name, problems, 1));
             }
         }
-    }
+    });
+    // These are only warnings, and a pod must not prevent a stricter level.
+    read.map_err(Status::internal)?.skip_unreadable();
     if found.is_empty() {
         return Ok(Warnings::new());
     }

@@ -4,6 +4,7 @@ use super::documents::Documents;
 use coracle_apimachinery::clock;
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_auth::front_proxy::FrontProxy;
+use coracle_tasks::fair::Lane;
 use coracle_webhook::tls::{self, OwnCertificate, Trust};
 use coracle_webhook::{Connections, ServiceReference, Target};
 use parking_lot::Mutex;
@@ -11,10 +12,9 @@ use rustls_pki_types::ServerName;
 use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
 
-/// Requests that one server works on at once, watches and the like not counted.
-const UNDER_WAY_MAX: usize = 200;
+/// Requests that one server works on at once, watches and the like not counted. One user gets half of them.
+const UNDER_WAY_MAX: usize = 400;
 
 /// An APIService as requests need it.
 pub struct ApiService {
@@ -39,7 +39,7 @@ pub struct Remote {
 pub struct Server {
     route: Route,
     connections: Mutex<Option<(Arc<OwnCertificate>, Arc<Connections>)>>,
-    pub under_way: Arc<Semaphore>,
+    pub under_way: Lane,
     pub documents: Documents,
 }
 
@@ -89,7 +89,7 @@ impl Server {
         Server {
             route,
             connections: Mutex::default(),
-            under_way: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
+            under_way: Lane::new(UNDER_WAY_MAX),
             documents: Documents::default(),
         }
     }

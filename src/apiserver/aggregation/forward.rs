@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | time to the begin of an answer | that of the request, 60 s at most; 5 s for what discovery asks |
 //! | time to its end | the same, but for watches and the like |
-//! | requests that one server works on | 200, watches and the like not counted |
+//! | requests that one server works on | 400, and 200 of one user; watches and the like not counted |
 //! | an answer to a caller in this process, which keeps it in memory | 32 MiB |
 //! | time that the request keeps its seat in flow control | half a second: a slow server keeps nobody out |
 
@@ -23,6 +23,7 @@ use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::status::Status;
 use coracle_auth::{Identity, front_proxy};
+use coracle_tasks::fair::Turn;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body::{Body as HttpBody, Frame, SizeHint};
@@ -30,7 +31,6 @@ use hyper::upgrade::OnUpgrade;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep};
 
 /// The longest answer that a caller in this process reads whole.
@@ -96,7 +96,7 @@ impl Aggregator {
             let exchange = connections.send_alone(&self.dialer, Request::from_parts(head, body));
             tokio::time::timeout_at(end, exchange).await
         } else {
-            turn = server.under_way.clone().try_acquire_owned().ok();
+            turn = server.under_way.try_enter(identity.user().owner());
             if turn.is_none() {
                 let text = "Too many requests, please try again later.";
                 return Ok(plain_error(StatusCode::TOO_MANY_REQUESTS, text));
@@ -132,7 +132,7 @@ struct Bounded {
     end: Option<Pin<Box<Sleep>>>,
     /// In bytes.
     left: u64,
-    _turn: Option<OwnedSemaphorePermit>,
+    _turn: Option<Turn>,
 }
 
 impl HttpBody for Bounded {

@@ -98,7 +98,7 @@ impl Payload {
             Format::Yaml if !bytes.starts_with(b"{") => {
                 serde_json::from_value(coracle_schema::decode::configuration(&bytes).ok()?.0).ok()
             }
-            Format::Json | Format::Yaml => serde_json::from_slice(&bytes).ok(),
+            Format::Json | Format::Yaml => coracle_schema::lossy::from_slice(&bytes).ok(),
         }
     }
 
@@ -182,5 +182,17 @@ impl<G: Unpin> HttpBody for Recorded<G> {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unpaired_surrogate_does_not_hide_a_request() {
+        let payload = Payload::json(r#"{"\ud800": 1, "metadata": {"name": "a"}, "data": {"b": "\ud800"}}"#);
+        assert_eq!(payload.metadata().unwrap().name.as_deref(), Some("a"));
+        assert_eq!(payload.to_value(false).unwrap()["data"]["b"], "\u{fffd}");
     }
 }

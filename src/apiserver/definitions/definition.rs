@@ -36,6 +36,15 @@ impl Definition {
         (Definition { stored, shape, revision, schema, rules, converter }, value)
     }
 
+    /// Frees all but the `spec`. Client-side apply repeats the whole schema in an annotation.
+    #[must_use]
+    pub fn without_metadata(self) -> Definition {
+        let Some(spec) = coracle_apimachinery::scan::find(&self.stored, &["spec"]) else { return self };
+        let parts: [&[u8]; 3] = [br#"{"spec":"#, spec, b"}"];
+        let stored = parts.concat().into();
+        Definition { stored, ..self }
+    }
+
     fn read(&self) -> Value {
         coracle_apimachinery::json::from_slice(&self.stored).unwrap_or_default()
     }
@@ -88,4 +97,15 @@ impl Definition {
 /// The versions of a definition.
 pub fn versions(definition: &Value) -> impl Iterator<Item = &Value> {
     definition["spec"]["versions"].as_array().into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_spec_stays_in_memory() {
+        let stored = r#"{"metadata":{"annotations":{"spec":"copy"}},"spec":{"group":"g"},"status":{}}"#;
+        assert_eq!(Definition::new(stored.into(), 1).0.without_metadata().stored, r#"{"spec":{"group":"g"}}"#);
+    }
 }

@@ -69,7 +69,7 @@ impl Fold for Index {
         // Objects keep their form, and schemas stay compiled, when something else changed.
         let definition = match before.filter(|before| before.shape == definition.shape) {
             Some(before) => before.clone(),
-            None => Arc::new(definition),
+            None => Arc::new(definition.without_metadata()),
         };
         let rows = row::rows(&definition, &value);
         self.kinds.insert(key.to_owned(), (definition, rows));

@@ -236,7 +236,7 @@ pub fn to_yaml(json: &[u8]) -> Result<Vec<u8>, Status> {
 /// 400 when it does not decode.
 pub fn decode_delete_options(body: &[u8], format: BodyFormat) -> Result<Value, Status> {
     let mut value: Value = match format {
-        BodyFormat::Json => serde_json::from_slice(body).map_err(|e| Status::bad_request(e.to_string()))?,
+        BodyFormat::Json => schema::lossy::from_slice(body).map_err(|e| Status::bad_request(e.to_string()))?,
         BodyFormat::Yaml => schema::yaml::to_json(body).map_err(Status::bad_request)?.0,
         BodyFormat::Protobuf => {
             let node = schema::builtin().by_name(&format!("{META_TYPES}.DeleteOptions"));

@@ -23,7 +23,7 @@ const THRESHOLD: u64 = 128 * 1024;
 /// Bytes that are deflated in one step, in about a millisecond.
 const SLICE: usize = 128 * 1024;
 /// A shorter slice is not worth setting up a compressor.
-const SLICE_MIN: usize = 4 * 1024;
+const SLICE_MIN: usize = 2 * 1024;
 /// Deflate, without a name or a time (RFC 1952).
 const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 /// The final block, stored and empty (RFC 1951).
@@ -33,13 +33,19 @@ const LAST_BLOCK: [u8; 5] = [1, 0, 0, 0xff, 0xff];
 #[derive(Clone)]
 pub struct Compressible {
     meter: Meter,
+    /// A node accepts gzip only where bytes cost more than time.
+    is_for_node: bool,
     is_stopped: Arc<AtomicBool>,
 }
 
 impl Compressible {
     /// None when the client does not accept gzip.
     pub fn of(call: &Call<'_>) -> Option<Compressible> {
-        accepts_gzip(call.headers).then(|| Compressible { meter: Meter::of(call), is_stopped: Arc::default() })
+        accepts_gzip(call.headers).then(|| Compressible {
+            meter: Meter::of(call),
+            is_for_node: is_of_node(call),
+            is_stopped: Arc::default(),
+        })
     }
 
     /// Sends the rest in stored blocks. After its initial events a watch shares its lines with all others, and compressing them would
@@ -49,6 +55,10 @@ impl Compressible {
     }
 }
 
+fn is_of_node(call: &Call<'_>) -> bool {
+    call.identity.user().as_node().is_some()
+}
+
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     let accepted = headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     accepted.is_some_and(|accepted| accepted.split(',').any(|coding| coding.trim() == "gzip"))
@@ -56,8 +66,9 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 
 /// Marks the response of a verb if it is large. A list is streamed only when it has several pieces.
 pub fn mark(call: &Call<'_>, response: &mut Response<Body>) {
+    let threshold = if is_of_node(call) { SLICE_MIN as u64 } else { THRESHOLD };
     let is_large = match response.body().size_hint().exact() {
-        Some(length) => length > THRESHOLD,
+        Some(length) => length > threshold,
         None => call.info.verb == "list",
     };
     if is_large && let Some(compressible) = Compressible::of(call) {
@@ -107,7 +118,8 @@ impl Encoder {
         let meter = self.compressible.meter;
         let mut blocks = None;
         if slice.len() >= SLICE_MIN && !self.compressible.is_stopped.load(Ordering::Relaxed) {
-            let work = async { Ok::<_, Status>(heavy::run(heavy::LONG, pin!(async { deflate(&slice) })).await) };
+            let level = if self.compressible.is_for_node { Compression::default() } else { Compression::fast() };
+            let work = async { Ok::<_, Status>(heavy::run(heavy::LONG, pin!(async { deflate(&slice, level) })).await) };
             blocks = meter.part(Box::pin(work)).await.map_err(|status| BoxError::from(status.to_string()))?;
         }
         Ok(Some(meter.backlog.hold(blocks.unwrap_or_else(|| store(&slice)).into())))
@@ -115,8 +127,8 @@ impl Encoder {
 }
 
 /// Blocks that end at a byte boundary; none if the compressor needs more room than incompressible data does.
-fn deflate(slice: &[u8]) -> Option<Vec<u8>> {
-    let mut compressor = Compress::new(Compression::fast(), false);
+fn deflate(slice: &[u8], level: Compression) -> Option<Vec<u8>> {
+    let mut compressor = Compress::new(level, false);
     let mut blocks = Vec::with_capacity(slice.len() + slice.len() / 4);
     compressor.compress_vec(slice, &mut blocks, FlushCompress::Sync).ok()?;
     let is_complete = compressor.total_in() == slice.len() as u64 && blocks.len() < blocks.capacity();

@@ -99,7 +99,7 @@ type Objects = BTreeMap<Key, Value>;
 fn objects(h: &Harness) -> Objects {
     let start = bytes::Bytes::from_static(b"/registry/");
     let end = prefix_end(&start);
-    let rows = h.server.backend().range(&RangeRequest { start, end, ..RangeRequest::default() }).unwrap();
+    let rows = h.server.backend().store().range(&RangeRequest { start, end, ..RangeRequest::default() }).unwrap();
     let key = |row: &coracle_store::KeyValue| {
         let text = std::str::from_utf8(&row.key).unwrap();
         let parts: Vec<&str> = text.split('/').skip(2).collect();

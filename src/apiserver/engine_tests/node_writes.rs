@@ -127,6 +127,8 @@ async fn a_mirror_pod_joins_a_workload_only_with_the_consent_of_its_service() {
     };
     let service = json!({"metadata": {"name": "web"}, "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}});
     create(&h, &format!("{DEFAULT}/services"), service).await;
+    h.post("/api/v1/namespaces", json!({"metadata": {"name": "coracle-volumes"}})).await;
+    expect(&h, "POST", "/api/v1/namespaces/coracle-volumes/pods", mirror("a-own"), "choose another namespace").await;
     expect(&h, "POST", &pods, mirror("db-0"), "must end in").await;
     expect(&h, "POST", &pods, mirror("a-own"), "").await;
     let subset = json!({"addresses": [{"ip": "10.42.1.5", "targetRef": {"name": "p"}}], "ports": [{"port": 80}]});
@@ -136,4 +138,19 @@ async fn a_mirror_pod_joins_a_workload_only_with_the_consent_of_its_service() {
     let consent = json!({"metadata": {"annotations": {"coracle.io/allow-static-pods": "true"}}});
     assert_eq!(h.send("PATCH", &format!("{DEFAULT}/services/web"), &[MERGE], consent).await.0, 200);
     expect(&h, "POST", &pods, mirror("b-own"), "").await;
+}
+
+#[tokio::test]
+async fn a_mirror_pod_does_not_join_the_built_in_dns() {
+    const SYSTEM: &str = "/api/v1/namespaces/kube-system";
+    let h = cluster(&[]).await;
+    h.post("/api/v1/namespaces", json!({"metadata": {"name": "kube-system"}})).await;
+    let labels = json!({"k8s-app": "kube-dns"});
+    let service = json!({"metadata": {"name": "dns"}, "spec": {"selector": labels, "ports": [{"port": 53}]}});
+    create(&h, &format!("{SYSTEM}/services"), service).await;
+    let uid = h.get(OWN).await.1["metadata"]["uid"].clone();
+    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "own", "uid": uid, "controller": true});
+    let mirror = json!({"spec": pod("")["spec"], "metadata": {"name": "dns-own", "labels": labels,
+        "annotations": {"kubernetes.io/config.mirror": "x"}, "ownerReferences": [owner]}});
+    expect(&h, "POST", &format!("{SYSTEM}/pods"), mirror, "allow-static-pods").await;
 }

@@ -225,7 +225,8 @@ impl FlowControl {
     fn reload(&self) {
         let objects = Objects::new(self.store.clone());
         let read = || -> Result<_, ObjectError> {
-            Ok((objects.list(GROUP, "flowschemas", "")?, objects.list(GROUP, "prioritylevelconfigurations", "")?))
+            let all = |plural| objects.scan(GROUP, plural, "").project(Some::<serde_json::Value>);
+            Ok((all("flowschemas")?.skip_unreadable(), all("prioritylevelconfigurations")?.skip_unreadable()))
         };
         match read() {
             Ok((schemas, levels)) => {

@@ -4,7 +4,7 @@ use crate::kinds::resources::Resource;
 use crate::routing::query::Query;
 use crate::routing::request::RequestInfo;
 use bytes::Bytes;
-use coracle_store::{RangeRequest, Store, prefix_end};
+use coracle_store::Store;
 use coracle_strategy::flow::rules::{LevelKind, LevelSpec};
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -88,9 +88,7 @@ impl Estimator {
         {
             return *count;
         }
-        let (start, end) = (prefix.clone(), prefix_end(&prefix));
-        let request = RangeRequest { start, end, limit: COUNT_MAX, keys_only: true, ..RangeRequest::default() };
-        let count = self.store.range(&request).map_or(0, |range| range.kvs.len());
+        let count = self.store.reader().map_or(0, |reader| reader.rows(&prefix).take(COUNT_MAX).count());
         let mut counts = self.counts.write();
         if counts.len() >= COUNTS_MAX {
             counts.clear();
@@ -189,8 +187,13 @@ mod tests {
             assert_eq!(estimate(Method::GET, url), Work::seats(seats), "{url}");
         }
         let key = pods.collection_key("");
-        let watch =
-            || estimator.store.watch(WatchRequest { start: key.clone(), end: prefix_end(&key), from_revision: None });
+        let watch = || {
+            estimator.store.watch(WatchRequest {
+                start: key.clone(),
+                end: coracle_store::prefix_end(&key),
+                from_revision: None,
+            })
+        };
         let watchers: Vec<_> = (0..200).map(|_| watch().unwrap()).collect();
         let write = estimate(Method::POST, "/api/v1/namespaces/small/pods");
         assert_eq!(write, Work { seats: 1, extra_seats: 10, extra_time: EVENT_TIME * 2 });

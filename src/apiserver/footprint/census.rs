@@ -1,25 +1,24 @@
 //! Reads the weight of a namespace's objects, and its limit, from the store.
 
 use super::account::Count;
-use super::weight::Form;
+use super::finished::FinishedPods;
+use super::weight::{Form, Weight};
 use bytes::Bytes;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::status::Status;
 use coracle_storage::objects::prefix;
 use coracle_storage::scan;
-use coracle_store::{RangeRequest, Store, StoreError, key_after, prefix_end};
+use coracle_store::{KeyValue, RangeRequest, Store, StoreError, prefix_end};
 use std::collections::BTreeMap;
 
-/// The namespace of administrators, which has no limit.
+/// The namespace of administrators, whose limit applies only to nodes.
 pub const SYSTEM: &str = "kube-system";
 /// The ConfigMap in `kube-system` that sets other limits. A Role can allow a tenant to annotate its own Namespace.
 pub const OVERRIDES: &str = "coracle-namespace-limits";
 const BASE_LIMIT: u64 = 256 << 20;
 const LIMIT_PER_NODE: u64 = 8 << 20;
 const MIN_LIMIT: u64 = 4 << 20;
-/// Bytes of rows that are read at once.
-const PAGE: usize = 256 << 10;
 
 /// The objects of one account.
 pub struct Census {
@@ -28,45 +27,72 @@ pub struct Census {
     pub kinds: BTreeMap<Bytes, Form>,
     /// The account's limit is the namespace's divided by this.
     pub divisor: u64,
+    pub may_delete_pods: bool,
 }
 
 impl Census {
     /// Blocks for as long as it takes to read all of the objects.
-    pub fn count(&self, store: &Store) -> Result<Count, StoreError> {
-        let mut weight = 0;
-        for (start, form) in &self.kinds {
-            let mut page = RangeRequest { bytes: PAGE, ..below(start.clone()) };
-            loop {
-                let rows = match store.range(&page) {
-                    // An unavailable KMS must not stop the writes of other kinds.
-                    Err(StoreError::Undecodable { .. }) => break,
-                    rows => rows?,
-                };
-                weight += rows.kvs.iter().map(|row| form.weigh(&row.value)).sum::<u64>();
-                let Some(last) = rows.kvs.last().filter(|_| rows.more) else { break };
-                page.start = key_after(&last.key);
-            }
+    pub fn count(&self, store: &Store) -> Result<(Count, FinishedPods), StoreError> {
+        let mut weight = Weight::ZERO;
+        let mut finished = FinishedPods::default();
+        for (prefix, form) in &self.kinds {
+            visit(store, prefix, &mut |row| weight += self.weigh(*form, row, &mut finished))?;
         }
-        Ok(Count { weight, limit: limit(store, &self.namespace, weight * self.divisor)? / self.divisor })
+        let limit = limit(store, &self.namespace, weight)?.divided_by(self.divisor);
+        finished.keep_latest(limit.memory);
+        Ok((Count { weight, limit, reclaimable: finished.weight() }, finished))
+    }
+
+    fn weigh(&self, form: Form, row: &KeyValue, finished: &mut FinishedPods) -> Weight {
+        let weight = form.weigh(&row.value);
+        if !form.is_finished_pod(&row.value) {
+            return weight;
+        }
+        // Finished pods may take the whole limit of the namespace, whoever has created them.
+        let weight = weight.divided_by(self.divisor);
+        if self.may_delete_pods {
+            finished.offer(&row.value, row.mod_revision, weight);
+        }
+        weight
     }
 }
 
-/// The limit of a namespace. The part for nodes is omitted while `weight` is far below it.
-pub fn limit(store: &Store, namespace: &str, weight: u64) -> Result<u64, StoreError> {
+/// Passes each row under `prefix` to `each`. Blocks.
+pub fn visit(store: &Store, prefix: &[u8], each: &mut dyn FnMut(&KeyValue)) -> Result<(), StoreError> {
+    let reader = store.reader()?;
+    // An unavailable KMS must not stop the writes of other kinds. Encrypted rows then count by their length.
+    let mut decrypts = true;
+    for row in reader.rows(prefix) {
+        let mut row = row?;
+        decrypts = decrypts && store.decode(&mut row).is_ok();
+        each(&row);
+    }
+    Ok(())
+}
+
+/// The limit that [`OVERRIDES`] has under `key`.
+pub fn configured(store: &Store, key: &str) -> Result<Option<u64>, StoreError> {
     let overrides = match store.get((prefix("", "configmaps", SYSTEM) + OVERRIDES).as_bytes()) {
         Err(StoreError::Undecodable { .. }) => None,
         overrides => overrides?,
     };
-    let text = overrides.as_ref().and_then(|row| scan::text(&row.value, &["data", namespace]));
-    if let Some(limit) = text.and_then(|text| parse_limit(&text)) {
-        return Ok(limit);
+    let text = overrides.as_ref().and_then(|row| scan::text(&row.value, &["data", key]));
+    Ok(text.and_then(|text| parse_limit(&text)))
+}
+
+/// The limit of a namespace. The part for nodes is omitted while `weight` is far below that of any account.
+pub fn limit(store: &Store, namespace: &str, weight: Weight) -> Result<Weight, StoreError> {
+    let base = Weight::allowance(BASE_LIMIT);
+    if let Some(limit) = configured(store, namespace)? {
+        // A low limit saves memory. It must not take the room for Helm's releases, which are only on disk.
+        return Ok(Weight { memory: limit, ..Weight::allowance(limit.max(BASE_LIMIT)) });
     }
     // Counting thousands of nodes costs more than counting a small namespace.
-    if weight < BASE_LIMIT / 4 {
-        return Ok(BASE_LIMIT);
+    if base.divided_by(16).covers(weight) {
+        return Ok(base);
     }
     let nodes = store.range(&RangeRequest { limit: 1, count: true, ..below(prefix("", "nodes", "").into()) })?;
-    Ok(BASE_LIMIT + LIMIT_PER_NODE * nodes.count)
+    Ok(base + Weight::allowance(LIMIT_PER_NODE * nodes.count))
 }
 
 fn below(start: Bytes) -> RangeRequest {

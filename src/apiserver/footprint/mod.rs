@@ -1,4 +1,4 @@
-//! The footprint of a namespace: the memory that its objects occupy in the caches of servers and nodes.
+//! The footprint of a namespace: the bytes that it stores, and the memory that its objects occupy in caches.
 //!
 //! Informers, the scheduler, the indexes of RBAC, and the nodes' copies of Services and policies all grow in proportion to stored
 //! objects, so one limit on the path of every write bounds them all, and whatever a control loop derives. Clients write against the
@@ -12,17 +12,25 @@
 //! | `weight` | what one object counts |
 //! | `account` | when an account is full, and when it is counted again |
 //! | `census` | counting in the store; the limit |
+//! | `finished` | deleting finished pods to make room |
+//! | `total` | the limit of all objects together, which follows the server's memory |
 
 mod account;
 mod census;
+mod finished;
+#[cfg(test)]
+mod finished_tests;
 #[cfg(test)]
 mod tests;
+mod total;
 mod weight;
 
-use self::account::{Account, Growth, SMALL_GROWTH};
+use self::account::{Account, Ceiling, Growth, Limit, SMALL_GROWTH};
 pub use self::census::OVERRIDES;
 use self::census::{Census, SYSTEM};
+use self::total::Total;
 use self::weight::Form;
+pub use self::weight::Weight;
 use crate::kinds::resources::Resource;
 use crate::routing::call::Call;
 use bytes::Bytes;
@@ -31,12 +39,14 @@ use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_common::findings::{Code, Finding};
+use coracle_storage::scan;
 use coracle_store::{Store, StoreError};
 use coracle_tasks::budget;
 use parking_lot::Mutex;
 use serde_json::json;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
@@ -46,10 +56,17 @@ const ACCOUNT_TTL: Duration = Duration::from_secs(600);
 /// How long a refusal remains a finding; control loops retry sooner.
 const FINDING_TTL: Duration = Duration::from_secs(90);
 const MAX_FINDINGS: usize = 10;
+/// An object with a usual status is at most this long, which includes a pod's termination messages, plus a multiple of its `spec`.
+const USUAL_LENGTH: usize = 16 << 10;
+const USUAL_SPEC_FACTOR: usize = 8;
 
 /// The accounts of this server, by key prefix or, for a whole namespace, by its name. Clones share them.
 #[derive(Clone, Default)]
-pub struct Footprints(Arc<Mutex<HashMap<Bytes, Entry>>>);
+pub struct Footprints {
+    entries: Arc<Mutex<HashMap<Bytes, Entry>>>,
+    keeps_finished_pods: Arc<AtomicBool>,
+    total: Arc<Total>,
+}
 
 struct Entry {
     /// Locked while it is counted.
@@ -69,16 +86,23 @@ enum Scope {
 }
 
 impl Footprints {
+    /// Makes a full namespace refuse writes instead of losing finished pods.
+    pub fn keep_finished_pods(&self) {
+        self.keeps_finished_pods.store(true, Ordering::Relaxed);
+    }
+
     /// The limits at which this server has refused writes lately.
     pub fn findings(&self) -> Vec<Finding> {
-        let entries = self.0.lock();
+        let entries = self.entries.lock();
         let recent =
             entries.values().filter_map(|entry| entry.refused.as_ref()).filter(|(at, _)| at.elapsed() < FINDING_TTL);
-        recent.take(MAX_FINDINGS).map(|(_, what)| Finding::coded(Code::NamespaceLimit, what, remedy())).collect()
+        let of_namespaces =
+            recent.take(MAX_FINDINGS).map(|(_, what)| Finding::coded(Code::NamespaceLimit, what, remedy()));
+        of_namespaces.chain(self.total.finding()).collect()
     }
 
     fn account(&self, key: &Bytes, now: Instant) -> Arc<tokio::sync::Mutex<Account>> {
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         if let Some(entry) = entries.get_mut(key) {
             entry.used = now;
             return entry.account.clone();
@@ -92,26 +116,48 @@ impl Footprints {
     }
 }
 
-/// Charges the namespace for storing `value` in place of `stored`.
+/// Charges the namespace and the cluster for storing `value` in place of `stored`.
 ///
 /// # Errors
-/// 403 when the namespace is at its limit.
+/// 403 when either is at its limit.
 pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_run: bool) -> Result<(), Status> {
     let (resource, namespace) = (call.resource, call.namespace());
     if namespace == SYSTEM && resource.group.is_empty() && resource.kind == "ConfigMap" {
         return census::check_overrides(value);
     }
-    let Some(scope) = scope(call) else { return Ok(()) };
-    let form = Form::of(resource);
-    let weight = form.weigh(value).saturating_sub(stored.map_or(0, |stored| form.weigh(stored)));
-    if weight == 0 || (weight <= SMALL_GROWTH && call.identity.is_control_loop()) {
+    let scope = scope(call);
+    // Most of these are heartbeats, which are not worth weighing.
+    if scope.is_none() && stored.is_some_and(|stored| value.len() <= stored.len()) {
         return Ok(());
     }
-    let growth = Growth { weight, is_update: stored.is_some() };
-    let mut account = open(call, scope, growth, dry_run).await?;
-    let is_shared = matches!(scope, Scope::Kind) && is_multiplied(resource) && account.is_beyond_guarantee();
-    let shared = if is_shared { Some(open(call, Scope::Multiplied, growth, dry_run).await?) } else { None };
-    if !dry_run {
+    let form = Form::of(resource);
+    if is_report(call) && stored.is_some_and(|stored| is_usual_report(form, value, stored)) {
+        return Ok(());
+    }
+    let weight = form.weigh(value).saturating_sub(stored.map_or(Weight::ZERO, |stored| form.weigh(stored)));
+    let is_small = SMALL_GROWTH.covers(weight);
+    if weight == Weight::ZERO || (is_small && call.identity.is_control_loop()) {
+        return Ok(());
+    }
+    let Some(scope) = scope else { return total::charge(call, weight, value.len(), stored.is_none(), dry_run).await };
+    let ceiling = match stored {
+        None => Ceiling::Limit,
+        Some(_) if is_small || is_report(call) => Ceiling::Double,
+        Some(_) => Ceiling::QuarterMore,
+    };
+    // Updates reclaim too: the Jobs and finished pods of control loops alone can take a namespace beyond the ceiling for updates.
+    let may_reclaim = call.identity.user().as_node().is_none();
+    let growth = Growth { weight, ceiling, is_dry_run: dry_run, may_reclaim };
+    let created = stored.is_none().then_some(value);
+    charge_namespace(call, scope, growth, created).await?;
+    total::charge(call, weight, value.len(), stored.is_none(), dry_run).await
+}
+
+async fn charge_namespace(call: &Call<'_>, scope: Scope, growth: Growth, created: Option<&[u8]>) -> Result<(), Status> {
+    let mut account = open(call, scope, growth, created).await?;
+    let is_shared = matches!(scope, Scope::Kind) && is_multiplied(call.resource) && account.is_beyond_guarantee();
+    let shared = if is_shared { Some(open(call, Scope::Multiplied, growth, created).await?) } else { None };
+    if !growth.is_dry_run {
         account.take(growth);
         if let Some(mut shared) = shared {
             shared.take(growth);
@@ -121,29 +167,24 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
 }
 
 /// The footprint of a stored object.
-pub fn of_object(resource: &Resource, json: &[u8]) -> u64 {
+pub fn of_object(resource: &Resource, json: &[u8]) -> Weight {
     Form::of(resource).weigh(json)
-}
-
-/// The footprint of a pod's JSON.
-pub fn of_pod(json: &[u8]) -> u64 {
-    Form::Encoded.weigh(json)
 }
 
 /// The limit of a namespace whose objects weigh at least `weight`, if it has one. Blocks.
 ///
 /// # Errors
 /// The store cannot be read.
-pub fn limit_of(store: &Store, namespace: &str, weight: u64) -> Result<Option<u64>, StoreError> {
+pub fn limit_of(store: &Store, namespace: &str, weight: Weight) -> Result<Option<Weight>, StoreError> {
     (namespace != SYSTEM).then(|| census::limit(store, namespace, weight)).transpose()
 }
 
-/// Locks the account of `scope`, if it has room for `growth`.
+/// Locks the account of `scope`, if it has room for `growth`. `created` is the object, if it is new.
 async fn open(
     call: &Call<'_>,
     scope: Scope,
     growth: Growth,
-    dry_run: bool,
+    created: Option<&[u8]>,
 ) -> Result<OwnedMutexGuard<Account>, Status> {
     let (resource, namespace) = (call.resource, call.namespace());
     let (key, objects) = match scope {
@@ -155,33 +196,65 @@ async fn open(
     let mut account = footprints.account(&key, now).lock_owned().await;
     if account.needs_count(growth, now) {
         // Its cost depends on the namespace, not on this write.
-        account = budget::unmetered(Box::pin(recount(call, scope, account))).await?;
+        account = budget::unmetered(Box::pin(recount(call, scope, growth, created, account))).await?;
     }
     let Some(limit) = account.exceeded(growth) else { return Ok(account) };
+    let limit = match limit {
+        Limit::Memory(bytes) => format!("{} MiB", bytes >> 20),
+        Limit::Stored(bytes) => format!("{} MiB of stored data", bytes >> 20),
+    };
     // Controllers copy the text into conditions, so a generated name or the current weight would trigger another pass each time.
-    let what = format!("namespace {namespace} has reached its limit of {} MiB for {objects}", limit >> 20);
-    let status = Status::forbidden(&resource.group, &resource.plural, "", format!("{what}; {}", remedy()));
-    let cause = json!({"reason": ApiError::NAMESPACE_FULL, "field": "metadata.namespace", "message": what});
-    if let Some(entry) = footprints.0.lock().get_mut(&key).filter(|_| !dry_run) {
+    let what = format!("namespace {namespace} has reached its limit of {limit} for {objects}");
+    let status = refusal(resource, &what, &remedy());
+    if let Some(entry) = footprints.entries.lock().get_mut(&key).filter(|_| !growth.is_dry_run) {
         entry.refused = Some((now, what));
     }
-    Err(status.with_causes(vec![cause]))
+    Err(status)
+}
+
+/// Its cause makes controllers wait for room.
+fn refusal(resource: &Resource, what: &str, remedy: &str) -> Status {
+    let cause = json!({"reason": ApiError::NAMESPACE_FULL, "field": "metadata.namespace", "message": what});
+    Status::forbidden(&resource.group, &resource.plural, "", format!("{what}; {remedy}")).with_causes(vec![cause])
 }
 
 fn remedy() -> String {
     format!("delete some of them, or raise the namespace's limit in the ConfigMap {SYSTEM}/{OVERRIDES}")
 }
 
-/// `None` for a write that is never refused.
+/// `None` for a write that no limit of a namespace applies to.
 fn scope(call: &Call<'_>) -> Option<Scope> {
     let (user, is_loop) = (call.identity.user(), call.identity.is_control_loop());
     let is_administrator = user.in_group(SYSTEM_MASTERS) && !is_loop;
-    let is_system = is_loop || user.as_node().is_some();
-    let is_report = is_system && call.subresource_name() == "status";
-    if is_administrator || matches!(call.namespace(), "" | SYSTEM) || is_report {
+    let is_node = user.as_node().is_some();
+    if is_administrator || call.namespace().is_empty() || (call.namespace() == SYSTEM && !is_node) {
         return None;
     }
-    Some(if is_system || expires(call.resource) { Scope::Kind } else { Scope::Namespace })
+    // What administrators store there must not stop the reports of nodes.
+    if call.namespace() == SYSTEM {
+        return Some(Scope::Kind);
+    }
+    let is_derived = (is_loop || is_node) && !is_report(call);
+    Some(if is_derived || expires(call.resource) { Scope::Kind } else { Scope::Namespace })
+}
+
+fn is_report(call: &Call<'_>) -> bool {
+    call.subresource_name() == "status" && (call.identity.is_control_loop() || call.identity.user().as_node().is_some())
+}
+
+/// Whether a status is in proportion to what was admitted. It then never waits for an account, and shows in the next count.
+fn is_usual_report(form: Form, value: &[u8], stored: &[u8]) -> bool {
+    if value.len() <= USUAL_LENGTH {
+        return true;
+    }
+    let usual = USUAL_LENGTH + USUAL_SPEC_FACTOR * scan::find(stored, &["spec"]).map_or(0, <[u8]>::len);
+    // A pod of any size must be able to end, or it could not be deleted.
+    if form.is_finished_pod(value) && !form.is_finished_pod(stored) {
+        return value.len() <= stored.len() + usual;
+    }
+    let [annotations, before] = [value, stored].map(|json| scan::find(json, &["metadata", "annotations"]));
+    let unchanged = if annotations == before { before.map_or(0, <[u8]>::len) } else { 0 };
+    value.len() - unchanged <= usual
 }
 
 fn is_multiplied(resource: &Resource) -> bool {
@@ -193,21 +266,39 @@ fn expires(resource: &Resource) -> bool {
     resource.ttl_seconds > 0
 }
 
-/// The count owns the lock, so that a client cannot start several by abandoning its requests.
+/// Counts, and makes room for `growth` if finished pods are in its way. The task owns the lock, so
+/// that a client cannot start several by abandoning its requests.
 async fn recount(
     call: &Call<'_>,
     scope: Scope,
+    growth: Growth,
+    created: Option<&[u8]>,
     mut account: OwnedMutexGuard<Account>,
 ) -> Result<OwnedMutexGuard<Account>, Status> {
     if let Some(end) = account.paused_until() {
         tokio::time::sleep_until(end).await;
     }
-    let (census, store) = (census_of(call, scope), call.server.backend().store().clone());
-    let counted = coracle_tasks::spawn_blocking(move || {
+    let census = census_of(call, scope);
+    let name = created.and_then(|json| scan::text(json, &["metadata", "name"]));
+    let key = name.map(|name| call.resource.key(call.namespace(), &name));
+    let server = call.server.clone();
+    let counted = coracle_tasks::spawn(async move {
+        if !growth.is_dry_run {
+            // A follower that is behind would delete pods for objects that are gone.
+            server.backend().barrier().await?;
+        }
+        let namespace = census.namespace.clone();
+        let store = server.backend().store().clone();
         let begin = Instant::now();
-        let count = census.count(&store).map_err(Status::internal)?;
+        let counted = coracle_tasks::spawn_blocking(move || census.count(&store)).await;
+        let (count, finished) = counted.map_err(Status::internal)?.map_err(Status::internal)?;
         account.set_count(count, begin.elapsed(), Instant::now());
-        Ok(account)
+        let is_name_taken = key.is_some_and(|key| matches!(server.backend().get(&key), Ok(Some(_))));
+        if !is_name_taken && let Some(needed) = account.to_reclaim(growth) {
+            let freed = finished.delete(&server, &namespace, needed).await;
+            account.reclaim(needed, freed, Instant::now());
+        }
+        Ok::<_, Status>(account)
     });
     counted.await.map_err(Status::internal)?
 }
@@ -221,9 +312,11 @@ fn census_of(call: &Call<'_>, scope: Scope) -> Census {
         all.filter(|resource| resource.is_namespaced() && is_counted(resource)).map(kind).collect()
     };
     let (kinds, divisor) = match scope {
-        Scope::Kind => (vec![kind(call.resource)], if Form::of(call.resource) == Form::Encoded { 2 } else { 4 }),
+        Scope::Kind if matches!(Form::of(call.resource), Form::Encoded | Form::Pod) => (vec![kind(call.resource)], 2),
+        Scope::Kind => (vec![kind(call.resource)], 4),
         Scope::Multiplied => (all(is_multiplied), 2),
         Scope::Namespace => (all(|resource| !expires(resource)), 1),
     };
-    Census { namespace: namespace.to_owned(), kinds: kinds.into_iter().gather(), divisor }
+    let may_delete_pods = namespace != SYSTEM && !call.server.footprints().keeps_finished_pods.load(Ordering::Relaxed);
+    Census { namespace: namespace.to_owned(), kinds: kinds.into_iter().gather(), divisor, may_delete_pods }
 }

@@ -7,14 +7,33 @@ use serde_json::Value;
 
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
-const MERGE: [(&str, &str); 1] = [("content-type", "application/merge-patch+json")];
+pub(super) const PODS: &str = "/api/v1/namespaces/default/pods";
+pub(super) const MERGE: [(&str, &str); 1] = [("content-type", "application/merge-patch+json")];
 
-async fn with_limit(limit: &str) -> (Harness, u16) {
+pub(super) async fn with_limit(limit: &str) -> (Harness, u16) {
     let h = Harness::new();
     h.post("/api/v1/namespaces", json!({"metadata": {"name": SYSTEM}})).await;
     let overrides = json!({"metadata": {"name": OVERRIDES}, "data": {"default": limit}});
     let (code, _) = h.post("/api/v1/namespaces/kube-system/configmaps", overrides).await;
     (h, code)
+}
+
+/// Gives a user all rights.
+pub(super) async fn allow(h: &Harness, name: &str) {
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}]);
+    h.post(&format!("{rbac}/clusterroles"), json!({"metadata": {"name": "all"}, "rules": rules})).await;
+    let binding = json!({"metadata": {"name": name}, "roleRef": {"kind": "ClusterRole", "name": "all"},
+        "subjects": [{"kind": "User", "name": name}]});
+    assert_eq!(h.post(&format!("{rbac}/clusterrolebindings"), binding).await.0, 201);
+}
+
+fn creation(memory: u64) -> Growth {
+    Growth { weight: Weight { memory, stored: memory }, ceiling: Ceiling::Limit, is_dry_run: false, may_reclaim: true }
+}
+
+fn count(weight: u64, limit: u64) -> Count {
+    Count { weight: creation(weight).weight, limit: Weight::allowance(limit), reclaimable: Weight::ZERO }
 }
 
 /// A claim or a ServiceAccount that weighs a little more than 50 kB.
@@ -61,12 +80,8 @@ async fn a_full_kind_stops_only_its_own_growth_until_an_object_is_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_is_limited_by_all_kinds_of_its_namespace_and_an_administrator_is_not() {
-    let ((h, _), rbac) = (with_limit("4Mi").await, "/apis/rbac.authorization.k8s.io/v1/namespaces/default");
-    let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}]);
-    h.post(&format!("{rbac}/roles"), json!({"metadata": {"name": "all"}, "rules": rules})).await;
-    let (role, user) = (json!({"kind": "Role", "name": "all"}), json!({"kind": "User", "name": "ann"}));
-    h.post(&format!("{rbac}/rolebindings"), json!({"metadata": {"name": "all"}, "roleRef": role, "subjects": [user]}))
-        .await;
+    let (h, _) = with_limit("4Mi").await;
+    allow(&h, "ann").await;
     for number in 0..40 {
         assert_eq!(h.post(CLAIMS, object(number)).await.0, 201);
     }
@@ -108,8 +123,8 @@ async fn kinds_that_multiply_share_a_limit_but_each_keeps_some_room() {
 #[test]
 fn an_old_count_is_repeated_only_if_the_account_grows() {
     let (mut account, now) = (Account::default(), Instant::now());
-    let (growth, later) = (Growth { weight: 1 << 20, is_update: false }, now + Duration::from_secs(60));
-    account.set_count(Count { weight: 0, limit: 256 << 20 }, Duration::from_millis(10), now);
+    let (growth, later) = (creation(1 << 20), now + Duration::from_secs(60));
+    account.set_count(count(0, 256 << 20), Duration::from_millis(10), now);
     assert!(!account.needs_count(growth, later));
     account.take(growth);
     assert!(!account.needs_count(growth, now) && account.needs_count(growth, later));
@@ -129,17 +144,22 @@ async fn the_limit_grows_with_the_nodes() {
     let nodes = (0..500).map(|n| put(format!("/registry/core/nodes/{n}"), "{}".to_owned()));
     let pods = (0..10).map(|n| put(format!("/pods/{n}"), format!("\"{}\"", "x".repeat(1 << 20))));
     backend.txn(Txn { then: nodes.chain(pods).collect(), ..Txn::default() }).await.unwrap();
-    let census = Census { namespace: "a".to_owned(), kinds: [("/pods/".into(), Form::Encoded)].into(), divisor: 2 };
-    assert_eq!(census.count(backend.store()).unwrap().limit >> 20, 128 + 500 * 4);
+    let census = Census {
+        namespace: "a".to_owned(),
+        kinds: [("/pods/".into(), Form::Encoded)].into(),
+        divisor: 2,
+        may_delete_pods: false,
+    };
+    assert_eq!(census.count(backend.store()).unwrap().0.limit, Weight::allowance((128 + 500 * 4) << 20));
 }
 
 #[test]
 fn churn_below_the_limit_is_never_refused_and_seldom_counted() {
     let (mut account, mut counts, now) = (Account::default(), 0, Instant::now());
-    let growth = Growth { weight: 5000, is_update: false };
+    let growth = creation(5000);
     for _ in 0..100_000 {
         if account.needs_count(growth, now) {
-            account.set_count(Count { weight: 90 << 20, limit: 100 << 20 }, Duration::from_secs(1), now);
+            account.set_count(count(90 << 20, 100 << 20), Duration::from_secs(1), now);
             counts += 1;
         }
         assert_eq!(account.exceeded(growth), None);
@@ -150,14 +170,98 @@ fn churn_below_the_limit_is_never_refused_and_seldom_counted() {
 
 #[test]
 fn weight_follows_what_caches_keep() {
-    let weigh = |form: Form, object: Value| form.weigh(object.to_string().as_bytes());
+    let weigh = |form: Form, object: Value| form.weigh(object.to_string().as_bytes()).memory;
     let text = ",{".repeat(5000);
     assert!(weigh(Form::Metadata, json!({"metadata": {}, "data": text})) < 1000);
     assert!(weigh(Form::Metadata, json!({"metadata": {"finalizers": vec!["a"; 1000]}})) > 48_000);
-    assert!(weigh(Form::Decoded, json!({"metadata": {"managedFields": [text]}})) < 1000);
+    assert!(weigh(Form::Decoded, json!({"metadata": {"managedFields": [text]}})) > 8000);
+    assert!(weigh(Form::Decoded, json!({"metadata": {"managedFields": [text, text]}, "spec": text})) < 11_000);
     assert!((10_000..11_000).contains(&weigh(Form::Decoded, json!({"spec": text}))));
     let tolerating = |count| weigh(Form::Encoded, json!({"spec": {"tolerations": vec![json!({"key": "a"}); count]}}));
     assert!(tolerating(10) < 1100 && tolerating(200) > 200 * 200);
     let config = json!([{"opaque": {"parameters": {"a": vec![json!({"a": 1}); 50]}}}]);
     assert!(weigh(Form::Claim, json!({"spec": {"devices": {"config": config}}})) > 50 * 640);
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_counts_against_a_limit_of_stored_bytes_that_a_low_limit_of_memory_does_not_lower() {
+    let (h, _) = with_limit("4Mi").await;
+    allow(&h, "ann").await;
+    let ann = Identity::in_process("ann", &[]);
+    let url = "/api/v1/namespaces/default/configmaps";
+    let release = json!({"metadata": {"generateName": "release-"}, "data": {"a": "x".repeat(1_000_000)}});
+    for _ in 0..6 {
+        assert_eq!(h.send_as(&ann, "POST", url, &[], release.clone()).await.0, 201);
+    }
+    // This stands for 2,140 more of them, and leaves room for one.
+    let others = Weight { memory: 0, stored: (2 << 30) - 7_500_000 };
+    let account = h.server.footprints().account(&"default".into(), Instant::now());
+    let adding = |stored| Growth { weight: others + Weight { memory: 0, stored }, ..creation(0) };
+    assert_eq!(account.lock().await.exceeded(adding(1_000_000)), None);
+    assert_eq!(account.lock().await.exceeded(adding(2_000_000)), Some(Limit::Stored(2 << 30)));
+
+    let full = Count { weight: Weight { memory: 0, stored: 2 << 30 }, ..count(0, 256 << 20) };
+    account.lock().await.set_count(full, Duration::ZERO, Instant::now());
+    assert_eq!(h.send_as(&ann, "POST", url, &[], release).await.0, 403);
+    assert!(h.server.footprints().findings()[0].what.ends_with("2048 MiB of stored data for objects"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_status_out_of_proportion_is_limited_and_a_usual_one_never() {
+    let (h, _) = with_limit("4Mi").await;
+    for name in ["a", "b"] {
+        let pod = json!({"metadata": {"name": name, "annotations": {"a": "x".repeat(50_000)}},
+            "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        assert_eq!(h.post(PODS, pod).await.0, 201);
+    }
+    let report = async |caller: &Identity, name: &str, status: Value| {
+        h.send_as(caller, "PATCH", &format!("{PODS}/{name}/status"), &MERGE, json!({"status": status})).await.0
+    };
+    let controller = Identity::task("system:apiserver");
+    let message = |length| json!({"message": "x".repeat(length)});
+    assert_eq!(report(&controller, "a", message(1_200_000)).await, 200);
+    assert_eq!(report(&controller, "b", message(1_200_000)).await, 403);
+
+    let mut large = object(0);
+    large["secrets"] = json!([{"name": "x".repeat(600_000)}]);
+    for name in ["a", "b"] {
+        large["metadata"]["name"] = json!(name);
+        assert_eq!(h.post(ACCOUNTS, large.clone()).await.0, 201);
+    }
+    tokio::time::advance(FINDING_TTL).await;
+    assert_eq!(report(&controller, "b", message(1_200_000)).await, 403);
+    assert_eq!(report(&controller, "b", message(40_000)).await, 403);
+    assert_eq!(report(&controller, "b", message(12_000)).await, 200);
+    assert_eq!(report(&controller, "a", json!({"phase": "Failed", "reason": "x".repeat(5000)})).await, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn in_the_system_namespace_only_nodes_are_limited() {
+    let (h, _) = with_limit("4Mi").await;
+    let overrides = format!("/api/v1/namespaces/{SYSTEM}/configmaps/{OVERRIDES}");
+    assert_eq!(h.send("PATCH", &overrides, &MERGE, json!({"data": {SYSTEM: "4Mi"}})).await.0, 200);
+    allow(&h, "system:node:n").await;
+    allow(&h, "ann").await;
+    let event = json!({"metadata": {"generateName": "e"}, "involvedObject": {"namespace": SYSTEM},
+        "message": "x".repeat(600_000)});
+    for (caller, code) in [(Identity::node("n"), 403), (Identity::in_process("ann", &[]), 201)] {
+        assert_eq!(
+            h.send_as(&caller, "POST", "/api/v1/namespaces/kube-system/events", &[], event.clone()).await.0,
+            code
+        );
+    }
+    assert!(h.server.footprints().findings()[0].what.ends_with("2 MiB for events"));
+}
+
+#[test]
+fn finished_pods_make_no_room_for_a_node_and_stay_for_an_update_within_its_ceiling() {
+    let mut account = Account::default();
+    let full = Count { reclaimable: creation(900).weight, ..count(1000, 1000) };
+    account.set_count(full, Duration::ZERO, Instant::now());
+    let outcome = |growth: Growth| (account.to_reclaim(growth).map(|weight| weight.memory), account.exceeded(growth));
+    assert_eq!(outcome(creation(100)), (Some(100), None));
+    assert_eq!(outcome(Growth { may_reclaim: false, ..creation(100) }), (None, Some(Limit::Memory(1000))));
+    assert_eq!(outcome(Growth { may_reclaim: false, ceiling: Ceiling::Double, ..creation(100) }), (None, None));
+    assert_eq!(outcome(Growth { ceiling: Ceiling::QuarterMore, ..creation(250) }), (None, None));
+    assert_eq!(outcome(Growth { ceiling: Ceiling::QuarterMore, ..creation(300) }), (Some(50), None));
 }

@@ -1,7 +1,8 @@
-//! An estimate of the memory that caches keep for a stored object.
+//! What a stored object costs: its bytes, and an estimate of the memory that caches keep for it.
 
 use crate::kinds::resources::Resource;
 use coracle_storage::scan;
+use std::ops::{Add, AddAssign};
 
 /// Keys, indexes and queue entries of any object.
 const OBJECT: u64 = 512;
@@ -9,6 +10,8 @@ const OBJECT: u64 = 512;
 const DECODED_VALUE: u64 = 48;
 /// A value of a kind that is decoded only in part.
 const ENCODED_VALUE: u64 = 16;
+/// A value of a finished pod, which the scheduler drops.
+const FINISHED_VALUE: u64 = 4;
 /// The parts of such a kind that informers and the scheduler do decode.
 const DECODED_PARTS: [&[u8]; 8] = [
     b"labels",
@@ -28,8 +31,58 @@ const OPAQUE_MAP: u64 = 320;
 const OPAQUE_DEPTH: usize = 7;
 /// Weight beyond this counts four times: each pass over a large object holds several copies of it.
 const LARGE: u64 = 64 << 10;
+/// Caches drop `managedFields`, but each reader receives them first. Those of one manager are shorter than the weight of the fields
+/// that they name, so they count as memory only beyond this multiple of that weight.
+const USUAL_MANAGERS: u64 = 4;
 /// The groups of the custom resources that the ingress keeps whole.
 const ROUTING_GROUPS: [&str; 3] = ["gateway.networking.k8s.io", "traefik.io", "traefik.containo.us"];
+
+/// Bytes of two resources, each of which has its own limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Weight {
+    pub memory: u64,
+    pub stored: u64,
+}
+
+impl Weight {
+    pub const ZERO: Weight = Weight { memory: 0, stored: 0 };
+
+    /// `memory`, with the stored bytes that are allowed beside it.
+    pub(super) const fn allowance(memory: u64) -> Weight {
+        Weight { memory, stored: memory.saturating_mul(8) }
+    }
+
+    /// Whether neither part of `other` is larger.
+    pub fn covers(self, other: Weight) -> bool {
+        self.memory >= other.memory && self.stored >= other.stored
+    }
+
+    pub(super) fn combine(self, other: Weight, each: fn(u64, u64) -> u64) -> Weight {
+        Weight { memory: each(self.memory, other.memory), stored: each(self.stored, other.stored) }
+    }
+
+    pub(super) fn saturating_sub(self, other: Weight) -> Weight {
+        self.combine(other, u64::saturating_sub)
+    }
+
+    pub(super) fn divided_by(self, divisor: u64) -> Weight {
+        Weight { memory: self.memory / divisor, stored: self.stored / divisor }
+    }
+}
+
+impl Add for Weight {
+    type Output = Weight;
+
+    fn add(self, other: Weight) -> Weight {
+        self.combine(other, u64::saturating_add)
+    }
+}
+
+impl AddAssign for Weight {
+    fn add_assign(&mut self, other: Weight) {
+        *self = *self + other;
+    }
+}
 
 /// What is kept of the objects of a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +91,8 @@ pub enum Form {
     Metadata,
     /// The JSON. These kinds accumulate as history.
     Encoded,
+    /// As [`Form::Encoded`], and less once it has finished.
+    Pod,
     /// Structs. It is assumed for a kind that is not listed.
     Decoded,
     /// The JSON, and structs with opaque parameters.
@@ -50,20 +105,24 @@ impl Form {
             _ if ROUTING_GROUPS.contains(&&*resource.group) => Form::Decoded,
             _ if resource.definition().is_some() => Form::Metadata,
             "ConfigMap" | "Secret" => Form::Metadata,
-            "Pod" | "Job" | "ReplicaSet" | "Event" => Form::Encoded,
+            "Pod" => Form::Pod,
+            "Job" | "ReplicaSet" | "Event" => Form::Encoded,
             "ResourceClaim" => Form::Claim,
             _ => Form::Decoded,
         }
     }
 
-    /// The weight of a stored object, in bytes.
-    pub fn weigh(self, json: &[u8]) -> u64 {
-        let whole = |value: u64, map: u64| match scan::find(json, &["metadata", "managedFields"]) {
-            Some(fields) => {
-                let (before, rest) = json.split_at(fields.as_ptr().addr() - json.as_ptr().addr());
-                measure(&[before, &rest[fields.len()..]], value, map)
-            }
-            None => measure(&[json], value, map),
+    pub fn is_finished_pod(self, json: &[u8]) -> bool {
+        self == Form::Pod && matches!(scan::text(json, &["status", "phase"]).as_deref(), Some("Succeeded" | "Failed"))
+    }
+
+    /// The weight of a stored object.
+    pub fn weigh(self, json: &[u8]) -> Weight {
+        let whole = |value: u64, map: u64| {
+            let parts = around_managed_fields(json);
+            let weight = measure(&parts, value, map);
+            let fields = json.len() - parts[0].len() - parts[1].len();
+            weight + (fields as u64).saturating_sub(USUAL_MANAGERS * (OBJECT + weight))
         };
         let weight = match self {
             Form::Metadata => {
@@ -71,15 +130,22 @@ impl Form {
                 let kept = fields.filter(|(name, _)| matches!(*name, b"labels" | b"ownerReferences" | b"finalizers"));
                 kept.map(|(_, value)| measure(&[value], DECODED_VALUE, 0)).sum::<u64>()
             }
-            Form::Encoded => {
-                let weight = whole(ENCODED_VALUE, 0);
+            Form::Encoded | Form::Pod => {
+                let weight = whole(if self.is_finished_pod(json) { FINISHED_VALUE } else { ENCODED_VALUE }, 0);
                 weight + if weight > USUAL_DECODED { decoded_parts(json).saturating_sub(USUAL_DECODED) } else { 0 }
             }
             Form::Decoded => whole(DECODED_VALUE, 0),
             Form::Claim => 2 * whole(DECODED_VALUE / 2, OPAQUE_MAP),
         };
-        OBJECT + weight + 3 * weight.saturating_sub(LARGE)
+        Weight { memory: OBJECT + weight + 3 * weight.saturating_sub(LARGE), stored: json.len() as u64 }
     }
+}
+
+/// What precedes and what follows the `managedFields` of an object.
+pub fn around_managed_fields(json: &[u8]) -> [&[u8]; 2] {
+    let Some(fields) = scan::find(json, &["metadata", "managedFields"]) else { return [json, &[]] };
+    let (before, rest) = json.split_at(fields.as_ptr().addr() - json.as_ptr().addr());
+    [before, &rest[fields.len()..]]
 }
 
 fn decoded_parts(json: &[u8]) -> u64 {

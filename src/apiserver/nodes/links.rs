@@ -2,14 +2,16 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
+use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::clock;
 use coracle_common::link::NodeLink;
 use coracle_common::link::Tunnel;
 use coracle_http::Io;
+use coracle_http::progress::Progress;
 use coracle_webhook::{Pod, PodNetwork};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -23,6 +25,11 @@ use crate::transport::protocols::Handler;
 
 /// Links that are kept for one node.
 const MAX_LINKS: usize = 4;
+/// Beyond this many nodes without a link, their last tunnels are forgotten.
+const MAX_ABSENT: usize = 5000;
+
+/// Gets the name of a node and an address on it, and returns the address that leads there.
+pub type AddressResolver = Box<dyn Fn(&str, IpAddr) -> IpAddr + Send + Sync>;
 
 /// The registry. Clones are one registry.
 #[derive(Clone, Default)]
@@ -34,6 +41,9 @@ pub struct NodeLinks {
 struct Inner {
     /// The last entry of a name is used. Earlier ones take over when it ends, as that of a refused copy of the node does.
     nodes: RwLock<HashMap<String, Vec<Entry>>>,
+    /// The latest tunnel of each node, also after it has ended.
+    latest: RwLock<HashMap<String, LatestTunnel>>,
+    resolver: OnceLock<AddressResolver>,
     next: AtomicU64,
     streams: NodeStreams,
     /// Changes when a node comes or goes.
@@ -48,6 +58,11 @@ struct Entry {
     number: u64,
 }
 
+struct LatestTunnel {
+    source: IpAddr,
+    progress: Progress,
+}
+
 impl NodeLinks {
     /// The way to a node.
     #[must_use]
@@ -59,6 +74,25 @@ impl NodeLinks {
     #[must_use]
     pub fn connects_from(&self, node: &str, ip: IpAddr) -> bool {
         self.inner.nodes.read().get(node).is_some_and(|all| all.iter().any(|entry| entry.source == Some(ip)))
+    }
+
+    /// Whether the latest tunnel of the node has ended in silence. A running kernel closes that of an agent that exits.
+    #[must_use]
+    pub fn has_timed_out(&self, node: &str) -> bool {
+        self.inner.latest.read().get(node).is_some_and(|tunnel| tunnel.progress.has_timed_out())
+    }
+
+    /// The public address from which a node last connected, if its own `address` is private.
+    #[must_use]
+    pub fn nat_address(&self, node: &str, address: IpAddr) -> Option<IpAddr> {
+        let source = self.inner.latest.read().get(node)?.source;
+        let is_public = !is_private(source) && !source.is_loopback();
+        (is_private(address) && is_public && source.is_ipv4() == address.is_ipv4()).then_some(source)
+    }
+
+    /// Sets how the node of this process reaches the addresses of others. Only the first call counts.
+    pub fn set_resolver(&self, resolver: AddressResolver) {
+        let _ = self.inner.resolver.set(resolver);
     }
 
     /// The streams that are open to pods.
@@ -94,10 +128,28 @@ impl NodeLinks {
         if matches!(entries.last(), Some(Entry { link: NodeLink::Pipe(_), .. })) {
             return None;
         }
+        let progress = link.progress();
         entries.push(Entry { link, source, number });
         entries.drain(..entries.len().saturating_sub(MAX_LINKS));
+        if let Some(source) = source {
+            let mut latest = self.inner.latest.write();
+            latest.insert(node.to_owned(), LatestTunnel { source, progress });
+            if latest.len() > nodes.len() + MAX_ABSENT {
+                latest.retain(|name, _| nodes.contains_key(name));
+            }
+        }
         self.inner.changes.send_modify(|count| *count = count.wrapping_add(1));
         Some(Registration { links: self.clone(), node: node.to_owned(), number })
+    }
+
+    /// As [`NodeLinks::handler`], for metered agents.
+    #[must_use]
+    pub fn metered_handler(&self) -> Handler {
+        let handler = self.handler();
+        Arc::new(move |stream, progress, peer, address| {
+            progress.keep_alive(coracle_common::link::METERED_SERVER_PING);
+            handler(stream, progress, peer, address)
+        })
     }
 
     /// Takes over tunnels that agents dial: the client certificate says whose node it is.
@@ -136,6 +188,10 @@ impl NodeLinks {
 impl PodNetwork for NodeLinks {
     fn is_here(&self) -> bool {
         self.inner.nodes.read().values().flatten().any(|entry| matches!(entry.link, NodeLink::Pipe(_)))
+    }
+
+    fn resolve(&self, pod: &Pod, ip: IpAddr) -> IpAddr {
+        self.inner.resolver.get().map_or(ip, |resolver| resolver(&pod.node, ip))
     }
 
     fn connect<'a>(&'a self, pod: &'a Pod, port: u16) -> BoxFuture<'a, Result<Io, String>> {
@@ -212,5 +268,23 @@ mod tests {
         assert!(matches!(links.get("a"), Some(NodeLink::Pipe(_))));
         drop(own);
         assert!(links.get("a").is_none());
+    }
+
+    #[tokio::test]
+    async fn the_address_of_a_nodes_nat_outlasts_its_tunnel() {
+        let links = NodeLinks::default();
+        for (own, source, is_behind_nat) in [
+            ("192.168.1.10", "198.51.100.1", true),
+            ("100.64.0.10", "198.51.100.1", true),
+            ("192.168.1.10", "10.0.0.1", false),
+            ("192.168.1.10", "127.0.0.1", false),
+            ("192.168.1.10", "2001:db8::1", false),
+            ("198.51.100.2", "198.51.100.1", false),
+        ] {
+            let source: IpAddr = source.parse().unwrap();
+            drop(links.register_from("a", tunnel().await, Some(source)));
+            assert_eq!(links.nat_address("a", own.parse().unwrap()), is_behind_nat.then_some(source), "{own} {source}");
+            assert!(!links.has_timed_out("a"));
+        }
     }
 }

@@ -4,10 +4,11 @@
 use crate::ApiServer;
 use crate::kinds::resources::Resource;
 use crate::routing::call::Call;
-use crate::routing::negotiate;
+use crate::routing::negotiate::{self, Format};
 use crate::routing::options::ListOptions;
 use crate::subresource::connect;
-use coracle_apimachinery::body::Body;
+use bytes::Bytes;
+use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::selector::Labels;
 use coracle_apimachinery::status::Status;
 use coracle_http::server::respond;
@@ -156,20 +157,41 @@ pub async fn answer(call: &Call<'_>) -> Result<Response<Body>, Status> {
     }
     let nodes = found.iter().map(|object| if is_node { &*object.metadata.name } else { &*object.spec.node_name });
     let usage = call.server.usage().of_all(call.server, nodes.filter(|node| !node.is_empty()).collect()).await;
-    let mut items: Vec<Value> = found.iter().filter_map(|object| metrics(object, is_node, &usage)).collect();
+    let mut items = found.into_iter().filter_map(move |object| metrics(&object, is_node, &usage));
     let api_version = call.resource.api_version(call.info.version);
     if is_list {
         let kind = format!("{}List", call.resource.kind);
-        let list = json!({ "kind": kind, "apiVersion": api_version, "metadata": {}, "items": items });
-        return call.format(StatusCode::OK, accepted, &list);
+        // These kinds have no protobuf encoding here.
+        if accepted.format != Format::Yaml {
+            return Ok(respond(StatusCode::OK, "application/json", list_body(&kind, &api_version, items)));
+        }
+        return Ok(respond(StatusCode::OK, Format::Yaml.media_type(), yaml_list_body(&kind, &api_version, items)));
     }
-    let mut item = items.pop().ok_or_else(|| call.not_found())?;
+    let mut item = items.next().ok_or_else(|| call.not_found())?;
     item["kind"] = json!(call.resource.kind);
     item["apiVersion"] = json!(api_version);
     call.format(StatusCode::OK, accepted, &item)
 }
 
-/// The nodes or pods that are asked for.
+/// Encodes each item only when the client takes it, as it repeats the labels of its pod.
+fn list_body(kind: &str, api_version: &str, items: impl Iterator<Item = Value> + Send + 'static) -> Body {
+    let head = format!(r#"{{"kind":"{kind}","apiVersion":"{api_version}","metadata":{{}},"items":["#);
+    let items = items.enumerate().map(|(at, item)| if at == 0 { item.to_string() } else { format!(",{item}") });
+    streamed([head].into_iter().chain(items).chain(["]}\n".to_owned()]))
+}
+
+fn yaml_list_body(kind: &str, api_version: &str, items: impl Iterator<Item = Value> + Send + 'static) -> Body {
+    let mut items = items.map(|item| coracle_schema::yaml::to_string(&json!([item]))).peekable();
+    let empty = if items.peek().is_none() { " []" } else { "" };
+    let head = format!("apiVersion: {api_version}\nkind: {kind}\nmetadata: {{}}\nitems:{empty}\n");
+    streamed([head].into_iter().chain(items))
+}
+
+fn streamed(parts: impl Iterator<Item = String> + Send + 'static) -> Body {
+    Body::stream(futures::stream::iter(parts.map(|part| Ok::<_, BoxError>(Bytes::from(part)))))
+}
+
+/// The nodes or pods that are asked for. Their labels are interned, and so shared with the caches.
 fn objects(call: &Call<'_>, is_list: bool) -> Result<Vec<Object>, Status> {
     let objects: &Objects = call.server.authorizer().objects();
     let plural = &*call.resource.plural;
@@ -178,12 +200,14 @@ fn objects(call: &Call<'_>, is_list: bool) -> Result<Vec<Object>, Status> {
         return Ok(vec![found.ok_or_else(|| call.not_found())?]);
     }
     let options = ListOptions::new(call.query, call.resource, false)?;
-    let mut found: Vec<Object> = objects.list("", plural, call.namespace()).map_err(Status::internal)?;
-    found.retain(|Object { metadata, .. }| {
+    let found = objects.scan("", plural, call.namespace()).project(|object: Object| {
+        let metadata = &object.metadata;
         let field = |name: &str| Cow::from(if name == "metadata.name" { &metadata.name } else { &metadata.namespace });
-        options.labels.matches(&metadata.labels) && options.fields.matches(field)
+        let is_selected = options.labels.matches(&metadata.labels) && options.fields.matches(field);
+        let is_measured = !call.resource.is_namespaced() || !object.spec.node_name.is_empty();
+        (is_selected && is_measured).then_some(object)
     });
-    Ok(found)
+    Ok(found.map_err(Status::internal)?.skip_unreadable())
 }
 
 fn metrics(object: &Object, is_node: bool, usage: &HashMap<String, Arc<NodeUsage>>) -> Option<Value> {
@@ -228,5 +252,17 @@ mod tests {
         assert_eq!(found["metadata"]["labels"], json!({"app": "web"}));
         assert_eq!(found["containers"][0]["name"], "c");
         assert_eq!(metrics(&pod("two"), false, &usage), None);
+    }
+
+    #[tokio::test]
+    async fn a_streamed_list_is_valid_at_any_length() {
+        for count in 0..3 {
+            let items = vec![json!({"window": "1s"}); count];
+            let expected = json!({"kind": "L", "apiVersion": "g/v", "metadata": {}, "items": items});
+            let yaml = yaml_list_body("L", "g/v", items.clone().into_iter()).collect(1000).await.unwrap();
+            assert_eq!(serde_yaml::from_slice::<Value>(&yaml).unwrap(), expected);
+            let body = list_body("L", "g/v", items.into_iter()).collect(1000).await.unwrap();
+            assert_eq!(serde_json::from_slice::<Value>(&body).unwrap(), expected);
+        }
     }
 }

@@ -262,6 +262,28 @@ pub struct Page {
     pub remaining: Option<u64>,
 }
 
+impl Page {
+    /// As [`Cursor::next`], for a caller whose own deletions can push the page's revision out of the history. It then continues at
+    /// the newest revision, without the objects that were created meanwhile.
+    ///
+    /// # Errors
+    /// The store's, or those of a conversion.
+    pub async fn next_across_compactions(&mut self) -> Result<Option<Vec<KeyValue>>, ReadError> {
+        loop {
+            match self.objects.next().await {
+                Err(ReadError::Store(StoreError::Compacted { .. })) => {
+                    self.objects.revision = Some(self.objects.store.revision());
+                }
+                Ok(Some(mut kvs)) => {
+                    kvs.retain(|kv| kv.create_revision <= self.revision);
+                    return Ok(Some(kvs));
+                }
+                other => return other,
+            }
+        }
+    }
+}
+
 /// The selected objects of a range of keys as they are now; all are of the kind, which selectors read in this version.
 ///
 /// # Errors

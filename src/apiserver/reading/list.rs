@@ -1,6 +1,8 @@
 //! The verb list. The answer is made while it is sent: a client that does not read holds one piece of it.
 
 use super::collection::{self, Cursor, Page, STRETCH};
+use super::node_summary;
+use super::omission::Omission;
 use super::pod_network;
 use crate::definitions::conversion;
 use crate::encoding::codec;
@@ -16,6 +18,7 @@ use crate::table;
 use bytes::{Bytes, BytesMut};
 use coracle_admission::defaults::default_storage_class;
 use coracle_apimachinery::body::{Body, BoxError};
+use coracle_apimachinery::client::versions::CHANGED_SINCE;
 use coracle_apimachinery::status::Status;
 use coracle_http::server::respond;
 use coracle_schema::{self as schema, proto, yaml};
@@ -42,6 +45,7 @@ pub async fn list(call: &Call<'_>) -> Result<Response<Body>, Status> {
         accepted.format = Format::Json;
     }
     let deadline = Instant::now() + deadline::of(call.query)?;
+    let omission = Omission::of(call, accepted)?;
     let page = collection::page(call, &options).await?;
     let is_classes = call.resource.plural == "storageclasses" && call.resource.definition().is_none();
     let default_class = if is_classes && accepted.view == View::Table {
@@ -51,13 +55,15 @@ pub async fn list(call: &Call<'_>) -> Result<Response<Body>, Status> {
     };
     let shape = Shape {
         default_class,
+        // A first list is copied, which is cheaper for the server when all nodes start at once.
+        has_summaries: node_summary::is_requested(call, accepted) && call.query.get(CHANGED_SINCE).is_some(),
         resource: call.resource.clone(),
         version: call.info.version.to_owned(),
         accepted,
         include: table::Include::of(call.query)?,
         dialer: call.dialer().clone(),
     };
-    let mut pieces = ListEncoder { shape, head: Vec::new(), page, first: true, done: false, deadline };
+    let mut pieces = ListEncoder { shape, head: Vec::new(), page, first: true, done: false, deadline, omission };
     let first = pieces.begin().await?;
     let body = if pieces.done {
         Body::full(first)
@@ -77,7 +83,11 @@ pub async fn list(call: &Call<'_>) -> Result<Response<Body>, Status> {
         Body::stream(pieces.flat_map(move |piece| futures::stream::iter(frames(piece, meter.backlog))))
             .holding(call.take_seat())
     };
-    Ok(respond(StatusCode::OK, accepted.format.media_type(), body))
+    let mut response = respond(StatusCode::OK, accepted.format.media_type(), body);
+    if let Some(omission) = omission {
+        response.headers_mut().insert(CHANGED_SINCE, omission.since.into());
+    }
+    Ok(response)
 }
 
 /// Copies a piece with a large object into parts that are freed as they are sent. A connection requests the next piece while the end
@@ -108,13 +118,15 @@ struct Shape {
     include: table::Include,
     /// In a table of StorageClasses, the one that claims get. Others may have the annotation too.
     default_class: Option<String>,
+    /// See [`node_summary`].
+    has_summaries: bool,
     dialer: Dialer,
 }
 
 impl Shape {
     /// Whether stored bytes are copied.
     fn copies(&self) -> bool {
-        codec::copies(&self.resource, &self.version, self.accepted)
+        !self.has_summaries && codec::copies(&self.resource, &self.version, self.accepted)
     }
 
     /// The version that items in the metadata view name. Items of a list in protobuf have none, and client-go's metadata client
@@ -193,6 +205,7 @@ impl Shape {
         let mut item = object::decode_kv(kv)?;
         codec::from_storage(&self.resource, &self.version, &mut item);
         let shown = match self.accepted.view {
+            View::Object if self.has_summaries => node_summary::summarize(item, None).unwrap_or_default(),
             View::Object => as_item(&self.resource, item),
             View::Metadata => {
                 let mut partial = partial_metadata(&self.resource, &item, self.accepted.meta_version);
@@ -263,6 +276,7 @@ struct ListEncoder {
     first: bool,
     done: bool,
     deadline: Instant,
+    omission: Option<Omission>,
 }
 
 impl ListEncoder {
@@ -291,10 +305,18 @@ impl ListEncoder {
                 return Err(Status::timeout("request did not complete within the allotted timeout", 0));
             }
             let Some(mut kvs) = self.page.objects.next().await? else {
-                out.extend_from_slice(self.shape.tail(self.first));
+                match &self.omission {
+                    Some(omission) => out.extend_from_slice(omission.tail(self.first).as_bytes()),
+                    None => out.extend_from_slice(self.shape.tail(self.first)),
+                }
                 self.done = true;
                 break;
             };
+            if let Some(omission) = &mut self.omission {
+                omission.apply(&mut kvs);
+                // A piece may never fill up, so the list would not wait for its client.
+                tokio::task::yield_now().await;
+            }
             self.shape.open(&mut kvs).await?;
             let bytes: usize = kvs.iter().map(|kv| kv.value.len()).sum();
             // Once for the whole piece when there is more: growing copies what is there.

@@ -3,6 +3,7 @@
 
 use super::collection::{self, Cursor, ReadError};
 use super::node_index;
+use super::node_summary;
 use super::pod_network;
 use super::read::{self, fresh};
 use crate::definitions::changes::Changes;
@@ -26,8 +27,9 @@ use coracle_apimachinery::status::Status;
 use coracle_http::server::respond;
 use coracle_storage::heavy;
 use coracle_storage::object;
-use coracle_store::{Event, EventKind, StoreError, WatchError, WatchRequest, Watcher, key_after, prefix_end};
+use coracle_store::{Event, EventKind, StoreError, WatchError, WatchRequest, Watcher, idle, key_after, prefix_end};
 use coracle_tasks::budget;
+use coracle_tasks::memory::{Charge, Component, Shrink};
 use coracle_webhook::Dialer;
 use futures::future::OptionFuture;
 use http::{Response, StatusCode};
@@ -41,12 +43,15 @@ use tokio::time::Instant;
 
 /// Time between bookmarks.
 const BOOKMARK_PERIOD: Duration = Duration::from_secs(60);
+const _: () = assert!(BOOKMARK_PERIOD.as_secs() < idle::INTERVAL.as_secs() * idle::BOOKMARK_INTERVALS as u64);
 /// A bookmark comes this long before the end, so that the next watch starts there.
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
 /// Shortest time that a watch without `timeoutSeconds` lasts; up to twice as long, so that not all end at once.
 const TIMEOUT_MIN: u64 = 1800;
 /// A watch may wait for a revision up to this far ahead. A later one belongs to a history that a restore has replaced.
 const MAX_REVISIONS_AHEAD: u64 = 1000;
+/// The measured memory of a watch that waits for events.
+const WATCH_BYTES: usize = 4608;
 /// Lines gathered into one frame, in bytes.
 const FRAME: usize = 64 * 1024;
 /// From this many watchers of the same events on, each batches events between two frames, so that all of them together get about
@@ -71,6 +76,8 @@ struct Shared {
     line: OnceLock<Option<Bytes>>,
     /// Every node watches all pods in this view.
     network_line: OnceLock<Option<Bytes>>,
+    /// Every node watches all Nodes in this one.
+    summary_line: OnceLock<Option<Bytes>>,
 }
 
 /// What a watcher sees of an event.
@@ -110,6 +117,8 @@ struct Client {
     include: table::Include,
     /// Whether the column definitions of a Table have been sent.
     columns_sent: bool,
+    /// See [`node_summary`].
+    wants_summaries: bool,
     dialer: Dialer,
 }
 
@@ -126,7 +135,7 @@ impl Client {
 
     /// Whether an event costs it one copy at most, which needs no budget. A custom resource may gain defaults when it is read.
     fn shares_lines(&self) -> bool {
-        self.is_plain() && !self.options.selects() && self.resource.definition().is_none()
+        self.is_plain() && !self.wants_summaries && !self.options.selects() && self.resource.definition().is_none()
     }
 
     /// The events with objects in the client's version where only a webhook can make it.
@@ -148,6 +157,11 @@ impl Client {
         let now = event.kind == EventKind::Put;
         let before = event.prev.is_some();
         let natural = seen(now, before)?;
+        if self.wants_summaries
+            && let Some(shared) = event.derived(|_| Shared::default())
+        {
+            return shared.summary_line.get_or_init(|| summary_line(event, natural)).clone();
+        }
         if self.is_plain() && !self.options.selects() {
             return self.shared_line(event, natural);
         }
@@ -295,6 +309,17 @@ fn network_line(event: &Event, seen: Seen) -> Option<Bytes> {
     (before.as_ref() != Some(&shown)).then(|| object_line(seen.name(), &shown))
 }
 
+/// A line of [`node_summary`]; none for a heartbeat.
+fn summary_line(event: &Event, seen: Seen) -> Option<Bytes> {
+    let decode = |value: &[u8]| object::decode(value, event.kv.mod_revision).ok();
+    let before = match &event.prev {
+        Some(prev) if seen == Seen::Modified => decode(&prev.value),
+        _ => None,
+    };
+    let summary = node_summary::summarize(decode(value_of(event, seen)?)?, before)?;
+    Some(object_line(seen.name(), &summary))
+}
+
 fn plain_line(resource: &Resource, kind: &str, value: &[u8], revision: u64) -> Option<Bytes> {
     let mut out = line_head(kind, value.len());
     if !(resource.is_current(revision) && object::splice(resource.head(), value, revision, &mut out)) {
@@ -353,6 +378,7 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         accepted,
         include,
         columns_sent: false,
+        wants_summaries: node_summary::is_requested(call, accepted) && !options.selects(),
         dialer: call.dialer().clone(),
     };
     let (from, initial) = if initial {
@@ -413,6 +439,7 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         bookmark_requests: bookmark_requests.clone(),
         batch_until: now,
         ended: false,
+        _charge: Component::Connections.charge(WATCH_BYTES),
     };
     let shutdown = call.server.shutdown();
     let is_watch_list = options.send_initial_events == Some(true) && options.bookmarks && kubernetes::serves(37);
@@ -474,6 +501,7 @@ struct Stream {
     /// No frame is made of new events before this.
     batch_until: Instant,
     ended: bool,
+    _charge: Charge,
 }
 
 impl Stream {
@@ -609,6 +637,7 @@ impl Stream {
     }
 
     fn tick(&mut self) {
+        self.pending.shrink_if_sparse();
         let now = Instant::now();
         if now >= self.deadline {
             self.ended = true;

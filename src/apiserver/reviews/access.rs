@@ -39,7 +39,7 @@ impl Answers {
     ) -> Result<Value, Status> {
         match what {
             Virtual::SelfSubjectReview => Ok(who_am_i(caller.user(), review)),
-            Virtual::TokenReview => self.token_review(review).await,
+            Virtual::TokenReview => self.token_review(caller.user(), review).await,
             Virtual::SelfSubjectAccessReview => self.access_review(caller.user(), "", review).await,
             Virtual::SubjectAccessReview | Virtual::LocalSubjectAccessReview => {
                 self.access_review(&UserInfo::of_spec(&review["spec"]), namespace, review).await
@@ -97,13 +97,13 @@ impl Answers {
         Ok(review)
     }
 
-    async fn token_review(&self, mut review: Value) -> Result<Value, Status> {
+    async fn token_review(&self, caller: &UserInfo, mut review: Value) -> Result<Value, Status> {
         let token = review["spec"]["token"].as_str().unwrap_or("").to_owned();
         if token.is_empty() {
             return Err(Status::bad_request("token is required for TokenReview in authentication"));
         }
         let wanted = strings(&review["spec"]["audiences"]);
-        review["status"] = match self.authenticator.review_token(&token, &wanted).await {
+        review["status"] = match self.authenticator.review_token(&token, &wanted, caller.owner()).await {
             Ok(Some(accepted)) => {
                 json!({ "authenticated": true, "user": accepted.user.to_value(), "audiences": accepted.audiences })
             }

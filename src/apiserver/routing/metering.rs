@@ -74,10 +74,8 @@ impl Meter {
         Meter::new(call.identity.user(), call.namespace(), call.has_backlog)
     }
 
-    /// A tenant can create any number of ServiceAccounts, so those of a namespace are one user. The controllers' stay separate.
     fn new(user: &UserInfo, namespace: &str, has_backlog: bool) -> Meter {
-        let home = user.as_service_account().map(|(home, _)| home).filter(|home| *home != "kube-system");
-        let user = Owner::new(home.unwrap_or_default(), &user.name);
+        let user = user.owner();
         let owner = if namespace.is_empty() { user } else { Owner::new(namespace, "") };
         Meter { owner, sender: user.0.rotate_left(1) ^ owner.0, backlog: Backlog(has_backlog.then_some(user)) }
     }

@@ -16,7 +16,7 @@ use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::status::Status;
 use coracle_storage::object::{self, meta, metadata_mut};
-use coracle_store::{RangeRequest, prefix_end};
+use coracle_storage::objects::required;
 use http::{Response, StatusCode};
 use serde_json::{Map, Value, json};
 
@@ -123,26 +123,21 @@ async fn spend(call: &Call<'_>, pod: &Value, options: &DeleteOptions) -> Result<
 }
 
 fn budgets_of(call: &Call<'_>, pod: &Value) -> Result<Vec<Value>, Status> {
-    let snapshot = call.server.registry().snapshot();
-    let resource = snapshot.find("policy", "v1", "poddisruptionbudgets").ok_or_else(Status::no_such_resource)?;
-    let start = resource.collection_key(call.namespace());
-    let end = prefix_end(&start);
-    let range = call.server.backend().range(&RangeRequest { start, end, ..RangeRequest::default() })?;
+    let all = call.server.authorizer().objects().scan("policy", "poddisruptionbudgets", call.namespace());
     let none = Map::new();
     let labels = pod.pointer("/metadata/labels").and_then(Value::as_object).unwrap_or(&none);
     let mut budgets = Vec::new();
-    for kv in &range.kvs {
-        let budget = object::decode_kv(kv)?;
+    required(all.find(|item| {
+        let mut budget: Value = coracle_apimachinery::json::from_slice(item.json)?;
+        object::set_revision(&mut budget, item.revision);
         // No selector selects nothing, an empty one everything.
         let selector = budget.pointer("/spec/selector").and_then(Selector::from_json);
         if selector.is_some_and(|s| s.matches(labels)) {
             budgets.push(budget);
         }
         // A second one already fails the eviction.
-        if budgets.len() > 1 {
-            break;
-        }
-    }
+        Ok((budgets.len() > 1).then_some(()))
+    }))?;
     Ok(budgets)
 }
 

@@ -19,6 +19,7 @@ use crate::routing::deadline;
 use crate::routing::query::{self, Query};
 use crate::routing::request::RequestInfo;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::client::PREFER_MINIMAL;
 use coracle_apimachinery::clock;
 use coracle_apimachinery::status::Status;
 use coracle_auth::authn::{self, KeyChanges, Unauthenticated};
@@ -27,12 +28,15 @@ use coracle_auth::pki::{PkiError, ServerLeaf};
 use coracle_auth::token_nodes::TokenNodes;
 use coracle_auth::{Authenticator, Authorizer, Identity, PeerCertificate, UserInfo, impersonation};
 use coracle_common::join::exchange::SessionBinding;
+use coracle_http::Io;
 use coracle_http::listener::{Connections, when_woken};
-use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
+use coracle_http::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
 use coracle_http::progress::{KeepAlive, PING_TIMEOUT, Progress};
 use coracle_http::server;
 use coracle_http::tls::{self, ServerStream};
+use coracle_tasks::memory::Component;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version, header};
 use http_body::Body as _;
 use std::convert::Infallible;
@@ -61,6 +65,8 @@ const MAX_STREAMS: u32 = 1000;
 const MAX_UNSENT: usize = 64 * 1024;
 /// The same after encryption: a piece of a list is a little longer than 64 KiB, and should take one system call.
 const MAX_ENCRYPTED: usize = 80 * 1024;
+/// The measured memory of a connection in use. Most of it is the fixed buffers of h2 and rustls.
+const CONNECTION_BYTES: usize = 45 * 1024;
 /// How often an idle HTTP/2 peer is asked whether it lives, and how long it may take to answer.
 const PING: KeepAlive = KeepAlive { interval: Duration::from_secs(30), timeout: Duration::from_secs(15) };
 /// Connections that may wait in the kernel, up to `net.core.somaxconn`: when a server is lost, all its clients come at once.
@@ -88,6 +94,9 @@ impl Default for Limits {
 /// What the listener serves: [`crate::ApiServer`], or a fake in tests.
 pub type ApiService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 
+/// Serves a stream, given its local and its remote address, as if the listener had accepted it. See [`Listener::acceptor`].
+pub type Acceptor = Arc<dyn Fn(Io, Progress, SocketAddr, SocketAddr) -> BoxFuture<'static, ()> + Send + Sync>;
+
 /// Address of the caller; a request extension of everything that came over the network.
 #[derive(Clone, Copy, Debug)]
 pub struct RemoteAddress(pub SocketAddr);
@@ -112,8 +121,11 @@ pub struct Listener {
     socket: TcpListener,
     shared: Arc<Shared>,
     tls: Arc<rustls::ServerConfig>,
+    /// Ends the connections of acceptors together with those of the socket.
+    closed: CancellationToken,
 }
 
+#[derive(Clone)]
 struct Shared {
     authenticator: Authenticator,
     authorizer: Authorizer,
@@ -146,7 +158,7 @@ impl Listener {
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         let socket = listen(address).map_err(|source| ListenError::Bind { address, source })?;
         let shared = Shared { authenticator, authorizer, limits, protocols, draining: TaskTracker::new() };
-        Ok(Listener { socket, shared: Arc::new(shared), tls: Arc::new(config) })
+        Ok(Listener { socket, shared: Arc::new(shared), tls: Arc::new(config), closed: CancellationToken::new() })
     }
 
     /// Where it listens; reports the port when 0 was asked for.
@@ -154,9 +166,39 @@ impl Listener {
         self.socket.local_addr()
     }
 
+    /// An entrance for streams that this machine has dialled. They get the same handshake and checks as all others.
+    pub fn acceptor(&self, service: ApiService, protocols: Protocols, shutdown: CancellationToken) -> Acceptor {
+        let shared = Arc::new(Shared { protocols, ..Shared::clone(&self.shared) });
+        let slots = ConnectionSlots::new(shared.limits.room);
+        let tls = self.tls.clone();
+        let closed = self.closed.clone();
+        Arc::new(move |stream, progress, local, address: SocketAddr| {
+            let place = Arc::new(slots.enter(address.ip()));
+            let connection = Connection {
+                shared: shared.clone(),
+                tls: tls.clone(),
+                address,
+                place: place.clone(),
+                shutdown: shutdown.clone(),
+                draining: shared.draining.token(),
+            };
+            let served = connection.serve(stream, progress, local, service.clone()).boxed();
+            let closed = closed.clone();
+            async move {
+                tokio::select! {
+                    () = served => {}
+                    () = place.evicted().cancelled() => {}
+                    () = closed.cancelled() => {}
+                }
+            }
+            .boxed()
+        })
+    }
+
     /// Serves until `shutdown`; then takes nothing new, lets open requests finish for [`Limits::drain`], cuts connections of
     /// other protocols and returns.
     pub async fn serve(self, service: ApiService, shutdown: CancellationToken) {
+        let _close_dialled = self.closed.clone().drop_guard();
         let mut open = Connections::new(self.shared.limits.room);
         let serve = |stream, address, place| {
             let connection = Connection {
@@ -209,7 +251,12 @@ impl Connection {
             return tracing::debug!(address = %self.address, "closing a connection that sent no data");
         }
         let Ok(local) = stream.local_addr() else { return };
-        let handshake = progress.within(HANDSHAKE_TIMEOUT, tls::accept(self.tls.clone(), progress.attach(stream)));
+        let stream = progress.attach(stream);
+        self.serve(stream, progress, local, service).await;
+    }
+
+    async fn serve(self, stream: Io, progress: Progress, local: SocketAddr, service: ApiService) {
+        let handshake = progress.within(HANDSHAKE_TIMEOUT, tls::accept(self.tls.clone(), stream));
         let mut tls = tokio::select! {
             () = self.shutdown.cancelled() => return,
             result = handshake => match result {
@@ -222,6 +269,7 @@ impl Connection {
             let alpn = alpn.to_vec();
             return self.hand_over(&alpn, tls, progress, local).await;
         }
+        let _charge = Component::Connections.charge(CONNECTION_BYTES);
         tls.set_buffer_limit(MAX_ENCRYPTED);
         let changes = self.shared.authenticator.key_changes();
         let peer = self.judge(&tls);
@@ -433,8 +481,10 @@ impl Gate {
             // The API gives this answer, and records it.
             request.extensions_mut().insert(refused);
         }
+        let is_minimal = declines_body(&request);
         // A panic in a handler ends that request alone.
         match AssertUnwindSafe(async { service.call(request).await }).catch_unwind().await {
+            Ok(Ok(response)) if is_minimal && response.status().is_success() => response.map(|_| Body::empty()),
             Ok(Ok(response)) => compression::encode(response),
             Ok(Err(never)) => match never {},
             Err(_) => {
@@ -449,7 +499,7 @@ impl Gate {
     async fn enter(&self, request: &mut Request<Body>, now: SystemTime) -> Result<(), Refused> {
         // Extensions are ours alone: hyper puts its upgrade handle there and nothing of the peer's.
         let (headers, path) = (request.headers(), request.uri().path());
-        let caller = self.shared.authenticator.authenticate(&self.peer, headers, path, now).await;
+        let caller = self.shared.authenticator.authenticate(&self.peer, self.address.ip(), headers, path, now).await;
         let caller = caller.map_err(|why| unauthenticated(why, request))?;
         self.token_nodes.note(caller.user());
         if caller.user().name != SYSTEM_ANONYMOUS {
@@ -498,6 +548,13 @@ fn unauthenticated(why: Unauthenticated, request: &Request<Body>) -> Refused {
         Status::unauthorized()
     };
     Refused { caller: None, status }
+}
+
+/// Whether a node does not want the object that it patches. For other users the header is ignored, as in upstream.
+fn declines_body(request: &Request<Body>) -> bool {
+    request.method() == Method::PATCH
+        && request.headers().get(PREFER_MINIMAL.0).is_some_and(|value| value == PREFER_MINIMAL.1)
+        && request.extensions().get::<Identity>().is_some_and(|identity| identity.user().as_node().is_some())
 }
 
 /// What `Content-Length` says.

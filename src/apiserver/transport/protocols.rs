@@ -21,10 +21,16 @@ use std::time::SystemTime;
 
 /// Raft between servers.
 pub const PEER: &[u8] = b"coracle-peer/1";
+/// Connections of a server that its peers cannot dial.
+pub const CALLBACK: &[u8] = b"coracle-callback/1";
 /// An agent's tunnel, on which the agent serves and we ask.
 pub const LINK: &[u8] = b"coracle-link/1";
-/// What TLS offers beside HTTP.
-pub const ALL: [&[u8]; 2] = [PEER, LINK];
+/// Datagrams between nodes.
+pub const RELAY: &[u8] = b"coracle-relay/1";
+/// The tunnel of a metered agent, which offers [`LINK`] too.
+pub const METERED_LINK: &[u8] = coracle_common::link::METERED_ALPN;
+/// What TLS offers beside HTTP, in the order of preference.
+pub const ALL: [&[u8]; 5] = [PEER, CALLBACK, METERED_LINK, LINK, RELAY];
 
 /// Takes a connection over; it is cut when the returned future ends, and the future is dropped when the server stops (after
 /// the API has drained).
@@ -94,6 +100,11 @@ impl Protocols {
         let mut handlers = self.handlers.write();
         handlers.retain(|(known, _)| *known != alpn);
         handlers.push((alpn, handler));
+    }
+
+    /// A registry with the same paths and the same filter, whose only protocol beside HTTP is this one.
+    pub fn with_only(&self, alpn: &'static [u8], handler: Handler) -> Protocols {
+        Protocols { handlers: Arc::new(RwLock::new(vec![(alpn, handler)])), ..self.clone() }
     }
 
     /// Closes new connections of the servers and agents that `filter` rejects, whatever their protocol.

@@ -383,7 +383,7 @@ pub async fn delete_collection(call: &Call<'_>, body: Body) -> Result<Response<B
     options.check_for_collection()?;
     let mut page = collection::page(call, &list).await?;
     let (mut items, mut listed, mut omitted) = (Vec::new(), 0, 0_usize);
-    while let Some(kvs) = page.objects.next().await? {
+    while let Some(kvs) = page.next_across_compactions().await? {
         for kv in &kvs {
             let (namespace, name) = names_of(call.resource, kv);
             let cost = heavy::cost_of_json(kv.value.len(), Shape::of(&kv.value));

@@ -9,12 +9,16 @@ use coracle_common::join::token::{AGENT_USER, CaHash, Login, SERVER_USER, Token}
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 /// A kubeconfig is written anew when its certificate ends within this time.
 const RENEW_BEFORE: Duration = Duration::from_secs(120 * 24 * 60 * 60);
 /// It is also written anew when it was issued by a clock that was further ahead than this.
 const MAX_SKEW: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// Numbers the temporary files, because the start and a rotation can write the same file at once.
+static WRITES: AtomicU64 = AtomicU64::new(0);
 
 fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> PkiError + '_ {
     move |source| PkiError::File { path: path.to_owned(), source }
@@ -35,7 +39,8 @@ fn replace(
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed(dir))?;
     let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!(".{}.tmp", std::process::id()));
+    let number = WRITES.fetch_add(1, Ordering::Relaxed);
+    temporary.push(format!(".{}.{number}.tmp", std::process::id()));
     let temporary = PathBuf::from(temporary);
     let written = (|| {
         let _ = std::fs::remove_file(&temporary);
@@ -266,6 +271,19 @@ mod tests {
 
     fn mode(path: &Path) -> u32 {
         std::fs::metadata(path).unwrap().permissions().mode() & 0o777
+    }
+
+    #[test]
+    fn concurrent_writes_of_one_file_all_succeed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("kubeconfig");
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| (0..10).for_each(|_| write_durably(&path, b"whole", 0o600).unwrap()));
+            }
+        });
+        assert_eq!(std::fs::read(&path).unwrap(), b"whole");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]

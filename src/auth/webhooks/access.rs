@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_apimachinery::field_selector::{FieldSelector, Term};
 use coracle_apimachinery::selector::{Operator, Requirement};
 use coracle_cel::types::Type;
+use coracle_tasks::fair::Owner;
 use coracle_webhook::Dialer;
 use serde_json::{Value, json};
 
@@ -76,7 +77,7 @@ impl AccessWebhook {
     }
 
     pub(crate) async fn authorize(&self, user: &UserInfo, attributes: &Attributes<'_>, dialer: &Dialer) -> Decision {
-        self.call(spec(user, attributes), dialer).await.unwrap_or_else(|error| Decision {
+        self.call(user.owner(), spec(user, attributes), dialer).await.unwrap_or_else(|error| Decision {
             allowed: false,
             // Flooding the server must not be a way around the webhook.
             denied: self.denies_on_failure || matches!(error, CallError::Overloaded),
@@ -84,7 +85,7 @@ impl AccessWebhook {
         })
     }
 
-    async fn call(&self, mut spec: Value, dialer: &Dialer) -> Result<Decision, CallError> {
+    async fn call(&self, owner: Owner, mut spec: Value, dialer: &Dialer) -> Result<Decision, CallError> {
         // A condition that is false outweighs one that fails.
         let results: Vec<_> = self.conditions.iter().map(|condition| condition.holds(&spec)).collect();
         if results.contains(&Ok(false)) {
@@ -100,7 +101,7 @@ impl AccessWebhook {
             spec["group"] = spec.as_object_mut().and_then(|spec| spec.remove("groups")).unwrap_or_default();
         }
         let ttl = |status: &Value| if status["allowed"] == true { self.authorized_ttl } else { self.unauthorized_ttl };
-        let status = self.reviewer.review(dialer, spec, &ttl).await?;
+        let status = self.reviewer.review(dialer, owner, spec, &ttl).await?;
         Ok(decision(&status))
     }
 }

@@ -17,16 +17,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_http::kubeconfig::Kubeconfig;
+use coracle_tasks::fair::{Lane, Owner};
 use coracle_webhook::{Client, Dialer};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
-use tokio::sync::Semaphore;
 
 /// The versions of both reviews.
 pub const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
-/// Calls of one webhook at once.
-const MAX_CALLS: usize = 64;
+/// Calls of one webhook at once. One user gets half of them.
+const MAX_CALLS: usize = 128;
 /// Bytes of one response.
 const MAX_RESPONSE: usize = 256 * 1024;
 /// Bytes of the responses that one webhook's cache holds, and what an entry counts besides.
@@ -50,7 +50,7 @@ struct Reviewer {
     api_version: String,
     kind: &'static str,
     timeout: Duration,
-    calls: Semaphore,
+    calls: Lane,
     cache: Mutex<Cache>,
     logged: Mutex<Option<Instant>>,
 }
@@ -79,7 +79,7 @@ impl Reviewer {
             api_version,
             kind,
             timeout,
-            calls: Semaphore::new(MAX_CALLS),
+            calls: Lane::new(MAX_CALLS),
             cache: Mutex::default(),
             logged: Mutex::default(),
         })
@@ -89,6 +89,7 @@ impl Reviewer {
     async fn review(
         &self,
         dialer: &Dialer,
+        owner: Owner,
         spec: Value,
         ttl: &(dyn Fn(&Value) -> Duration + Sync),
     ) -> Result<Arc<Value>, CallError> {
@@ -98,7 +99,7 @@ impl Reviewer {
             return Ok(status.clone());
         }
         let _turn =
-            tokio::time::timeout(self.timeout, self.calls.acquire()).await.map_err(|_| CallError::Overloaded)?;
+            tokio::time::timeout(self.timeout, self.calls.enter(owner)).await.map_err(|_| CallError::Overloaded)?;
         let response = self.client.post(dialer, request.into(), self.timeout).await.map_err(|why| self.failed(why))?;
         let status = Arc::new(read_status(&response).ok_or_else(|| {
             self.failed(format!("expected a {} with a status, of at most {MAX_RESPONSE} bytes", self.kind))

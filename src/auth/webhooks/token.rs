@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use coracle_tasks::fair::Owner;
 use coracle_webhook::Dialer;
 use serde_json::{Value, json};
 
@@ -35,9 +36,11 @@ impl TokenWebhook {
         wanted: &[String],
         api: &[String],
         dialer: &Dialer,
+        sender: Owner,
     ) -> Result<Option<AcceptedToken>, String> {
         let spec = json!({ "token": token, "audiences": wanted });
-        let status = self.reviewer.review(dialer, spec, &|_| self.ttl).await.map_err(|error| error.to_string())?;
+        let status =
+            self.reviewer.review(dialer, sender, spec, &|_| self.ttl).await.map_err(|error| error.to_string())?;
         accepted(&status, wanted, api)
     }
 }

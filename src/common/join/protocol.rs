@@ -3,7 +3,8 @@
 //! `POST` [`AGENT_PATH`] with an [`AgentRequest`] answers an [`AgentResponse`]. What joining servers exchange at [`SERVER_PATH`]
 //! only servers know.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -50,6 +51,25 @@ pub struct AgentResponse {
     /// `host:port` of all servers.
     #[serde(default)]
     pub servers: Vec<String>,
+    /// How they are reached from other networks.
+    #[serde(default)]
+    pub aliases: ServerAliases,
+}
+
+/// The annotation of the EndpointSlices of `default/kubernetes` that holds [`ServerAliases`] as JSON.
+pub const ALIASES_ANNOTATION: &str = "coracle.io/servers";
+
+/// The aliases by each server's own `host:port`.
+pub type ServerAliases = BTreeMap<String, ServerAlias>;
+
+/// How a server is found and recognized at other addresses than its own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerAlias {
+    /// The DNS name that only this server's certificate has.
+    pub name: String,
+    /// The addresses of its `--node-external-ip`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub external: Vec<SocketAddr>,
 }
 
 /// What every node of a cluster must agree on.

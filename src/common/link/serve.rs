@@ -39,11 +39,11 @@ where
             if switches { to_http2(response) } else { response }
         }
     });
-    progress.keep_alive(PING);
+    let ping = progress.keep_alive(PING);
     let mut options = server::http2_options();
     options
         .enable_connect_protocol()
-        .keep_alive_interval(PING.interval)
+        .keep_alive_interval(ping.interval)
         .keep_alive_timeout(PING_TIMEOUT)
         .max_concurrent_streams(MAX_STREAMS)
         .max_send_buf_size(SEND_BUFFER)

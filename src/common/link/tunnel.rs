@@ -23,10 +23,10 @@ impl Tunnel {
     /// # Errors
     /// The agent does not speak HTTP/2.
     pub async fn over(stream: Io, progress: Progress) -> Result<(Tunnel, Driver), NodeLinkError> {
-        progress.keep_alive(PING);
+        let ping = progress.keep_alive(PING);
         let mut options = client::http2_options(Executor::default());
         options
-            .keep_alive_interval(PING.interval)
+            .keep_alive_interval(ping.interval)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(WINDOW.0)

@@ -9,10 +9,12 @@ mod stream;
 mod tests;
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
+use coracle_apimachinery::traffic::Traffic;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
@@ -52,6 +54,8 @@ struct Shared {
     addresses: Mutex<Option<(SocketAddr, SocketAddr)>>,
     received: Mutex<Received>,
     keep_alive: OnceLock<KeepAlive>,
+    traffic: OnceLock<&'static Traffic>,
+    has_timed_out: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -88,8 +92,19 @@ impl Progress {
     }
 
     /// Makes the attached stream fail when its peer is silent. The caller has hyper send the pings, with [`PING_TIMEOUT`].
-    pub fn keep_alive(&self, keep_alive: KeepAlive) {
-        self.0.keep_alive.get_or_init(|| keep_alive);
+    /// The times of the first call stay in force, and are returned.
+    pub fn keep_alive(&self, keep_alive: KeepAlive) -> KeepAlive {
+        *self.0.keep_alive.get_or_init(|| keep_alive)
+    }
+
+    /// Whether the stream has failed because its peer was silent, which does not happen to one that the peer closes.
+    pub fn has_timed_out(&self) -> bool {
+        self.0.has_timed_out.load(Ordering::Relaxed)
+    }
+
+    /// Adds the bytes of the attached stream to `traffic` from now on. Only the first call counts.
+    pub fn count_in(&self, traffic: &'static Traffic) {
+        self.0.traffic.get_or_init(|| traffic);
     }
 
     /// The recent round trip, which is zero if it is unknown.
@@ -114,6 +129,11 @@ impl Progress {
         work: F,
     ) -> impl Future<Output = Option<F::Output>> + use<F> {
         until(self.clone().stalled(limit), work)
+    }
+
+    /// Whether the attached stream has received anything within `period`.
+    pub fn has_received_within(&self, period: Duration) -> bool {
+        self.received().at.is_some_and(|at| at.elapsed() < period)
     }
 
     /// Whether data waits to be delivered to the peer.
@@ -161,12 +181,20 @@ impl Progress {
             };
             self.unless_stalled(keep_alive.timeout, arrival).await;
             if self.received().bytes == last.bytes {
+                self.0.has_timed_out.store(true, Ordering::Relaxed);
                 return;
             }
         }
     }
 
+    fn count(&self, bytes: usize) {
+        if let Some(traffic) = self.0.traffic.get() {
+            traffic.add_segments(bytes);
+        }
+    }
+
     fn record(&self, bytes: usize) {
+        self.count(bytes);
         let mut received = self.0.received.lock();
         received.bytes += bytes as u64;
         received.at = Some(Instant::now());

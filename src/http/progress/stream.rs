@@ -22,6 +22,13 @@ impl<S> Measured<S> {
         Self { stream, progress, silence: None }
     }
 
+    fn after_write(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(bytes)) = &polled {
+            self.progress.count(*bytes);
+        }
+        self.unless_silent(cx, polled)
+    }
+
     /// HTTP/2 reads and writes in one task, so one waker serves both directions.
     fn unless_silent<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if polled.is_ready() {
@@ -47,7 +54,7 @@ impl<S: Stream> AsyncRead for Measured<S> {
 impl<S: Stream> AsyncWrite for Measured<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.unless_silent(cx, polled)
+        self.after_write(cx, polled)
     }
 
     fn poll_write_vectored(
@@ -56,7 +63,7 @@ impl<S: Stream> AsyncWrite for Measured<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.unless_silent(cx, polled)
+        self.after_write(cx, polled)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -38,6 +38,7 @@ async fn a_stream_fails_once_its_peer_has_been_silent_for_the_interval_and_the_t
     let error = trickle(&progress, 1).read_to_end(&mut Vec::new()).await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
     assert_eq!(begin.elapsed().as_secs(), 59 + 9);
+    assert!(progress.has_timed_out());
 }
 
 #[test]

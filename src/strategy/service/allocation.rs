@@ -12,8 +12,8 @@ use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_apimachinery::status::Status;
 use coracle_storage::backend::StoreHandle;
-use coracle_storage::objects::prefix;
-use coracle_store::{Op, RangeRequest, Txn, prefix_end};
+use coracle_storage::objects::{Objects, decode, prefix};
+use coracle_store::{Op, Txn};
 use futures::future::BoxFuture;
 use ipnet::IpNet;
 use rand::RngExt;
@@ -144,19 +144,18 @@ async fn named_address(context: &Context<'_>, ips: &[String], i: usize, ranges: 
 /// The ranges that the server was started with, then those of ServiceCIDRs that are not being deleted.
 fn ranges(context: &Context<'_>) -> Result<Vec<IpNet>, Status> {
     let mut ranges = context.services.ranges.clone();
-    let start = Bytes::from(prefix("networking.k8s.io", "servicecidrs", ""));
-    let request = RangeRequest { end: prefix_end(&start), start, ..RangeRequest::default() };
-    for kv in context.backend.range(&request)?.kvs {
-        let Ok(object) = serde_json::from_slice::<Value>(&kv.value) else { continue };
+    let objects = Objects::new(context.backend.store().clone());
+    let read = objects.scan("networking.k8s.io", "servicecidrs", "").each(|object: Value| {
         if !text_at(&object, "/metadata/deletionTimestamp").is_empty() {
-            continue;
+            return;
         }
         for range in list(&object, "/spec/cidrs").iter().filter_map(|cidr| cidr.as_str()?.parse::<IpNet>().ok()) {
             if !ranges.contains(&range) {
                 ranges.push(range);
             }
         }
-    }
+    });
+    read.map_err(Status::internal)?.skip_unreadable();
     Ok(ranges)
 }
 
@@ -325,23 +324,26 @@ pub(super) fn reservations(service: &Value, now: &str) -> Reservations {
 /// Deletes reservations whose Service does not exist or does not have them: an `IPAddress` restored without its Service, or what
 /// a refused write left on an older server. Run by the leader now and then; `suspects` are the orphans of the last run.
 pub async fn sweep(backend: &StoreHandle, suspects: &mut Vec<Bytes>) -> Result<(), Status> {
-    let all = |start: Bytes| backend.range(&RangeRequest { end: prefix_end(&start), start, ..RangeRequest::default() });
+    let objects = Objects::new(backend.store().clone());
     let mut by_owner: HashMap<String, Vec<Bytes>> = HashMap::new();
-    for kv in all(address_key(""))?.kvs {
-        let Ok(object) = serde_json::from_slice::<Value>(&kv.value) else { continue };
+    let read = objects.scan("networking.k8s.io", "ipaddresses", "").raw(|item| {
+        let object: Value = item.decode()?;
         if object["metadata"]["labels"][MANAGED_BY].is_string() {
             let parent = &object["spec"]["parentRef"];
             let owner = format!("{}/{}", text_at(parent, "/namespace"), text_at(parent, "/name"));
-            by_owner.entry(owner).or_default().push(kv.key);
+            by_owner.entry(owner).or_default().push(address_key(item.name));
         }
-    }
-    for kv in all(NODE_PORTS.into())?.kvs {
+        Ok(())
+    });
+    read.map_err(Status::internal)?.skip_unreadable();
+    for kv in objects.records(NODE_PORTS).map_err(Status::internal)? {
         by_owner.entry(String::from_utf8_lossy(&kv.value).into_owned()).or_default().push(kv.key);
     }
     let mut orphans = Vec::new();
     for (owner, keys) in by_owner {
         let stored = backend.get((prefix("", "services", "") + &owner).as_bytes())?;
-        let service = stored.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default();
+        // An unreadable Service keeps what it has.
+        let Ok(service) = stored.as_ref().map_or(Ok(Value::Null), decode) else { continue };
         let held = reservations(&service, "");
         orphans.extend(keys.into_iter().filter(|key| !held.contains_key(key)));
     }

@@ -49,7 +49,8 @@ fn enqueue_users(
         let (namespace, name) = (object.key.namespace(), name(object));
         for service in services.read().iter() {
             // Endpoints change all the time: nothing is decoded for them.
-            let part = |key: &str| scan::text(&service.bytes, &["spec", "service", key]);
+            let json = service.json();
+            let part = |key: &str| scan::text(&json, &["spec", "service", key]);
             if part("name").is_some_and(|known| known == name) && part("namespace").as_deref() == Some(namespace) {
                 queue.add(service.key.clone());
             }
@@ -74,7 +75,7 @@ impl Availability {
         let Some(object) = self.services.get(key) else { return Ok(Next::Done) };
         let before: Value = object.decode()?;
         let mut after = before.clone();
-        let Some(Remote { server, .. }) = ApiService::read(&object.bytes, None).remote else {
+        let Some(Remote { server, .. }) = ApiService::read(&object.json(), None).remote else {
             set_local(&mut after);
             self.write(&object, &before, &after).await?;
             return Ok(Next::Done);

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::client::{Backoff, Client, Target};
 use coracle_apimachinery::defaults::{NAMESPACE_PATH, WiderDefault};
 use coracle_apimachinery::names;
 use coracle_apiserver::{ApiServer, client};
@@ -324,9 +324,10 @@ impl Manifests {
     /// Carries out [`pruning::decide`] for each object in the file's record.
     async fn prune(&mut self, name: &str, path: &Path, reading: Reading) -> anyhow::Result<()> {
         let before = self.absences.remove(path).unwrap_or_default();
-        let list = objects::get(&self.client, &format!("{CONFIG_MAPS}?labelSelector={LABEL}%3Dtrue")).await?;
-        let records = list.as_ref().and_then(|list| list["items"].as_array()).into_iter().flatten();
-        let (own, others): (Vec<&Value>, Vec<&Value>) = records.partition(|record| record["metadata"]["name"] == name);
+        let records = self.client.scan(Target::all(CONFIG_MAPS).with_labels(format!("{LABEL}=true")));
+        let records = records.project(Some::<Value>).await?.complete()?;
+        let (own, others): (Vec<&Value>, Vec<&Value>) =
+            records.iter().partition(|record| record["metadata"]["name"] == name);
         let declared = [reading.objects.clone(), self.declared(&others)].concat();
         let left_behind = self.left_behind(&others);
         let (own, others) = (objects_of(&own), objects_of(&others));

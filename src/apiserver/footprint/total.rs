@@ -1,0 +1,419 @@
+//! The footprint of all objects together, which must fit into the memory of a server.
+//!
+//! It is counted in the store and not measured in this process: a follower has few caches until it leads, a cache may start only
+//! with the next restart, and the allocator keeps memory after a deletion. Counts run beside the writes, which wait for one only
+//! if they outrun it or would be refused.
+
+use super::account::{self, SMALL_GROWTH};
+use super::census::{self, OVERRIDES, SYSTEM};
+use super::weight::{Form, Weight, around_managed_fields};
+use super::{FINDING_TTL, expires, is_report};
+use crate::kinds::resources::Resource;
+use crate::routing::call::Call;
+use crate::service::ApiServer;
+use bytes::Bytes;
+use coracle_apimachinery::client::SizeEstimator;
+use coracle_apimachinery::ordering::Gather;
+use coracle_apimachinery::status::Status;
+use coracle_auth::identity::SYSTEM_MASTERS;
+use coracle_common::findings::{Code, Finding};
+use coracle_store::StoreError;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// The key in [`OVERRIDES`] that replaces the limit. No namespace can have this name.
+pub const KEY: &str = "_total";
+/// The memory of a busy server without objects.
+const BASE_MEMORY: u64 = 64 << 20;
+/// How often [`KEY`] is read while objects grow.
+const LIMIT_TTL: Duration = Duration::from_secs(2);
+/// The most that an ordinary write adds. Only such writes may use the reserve beyond the limit.
+const ORDINARY: u64 = 64 << 10;
+/// The longest Lease whose renewal is essential.
+const LEASE_LENGTH: usize = 2 << 10;
+/// A namespace is large from the limit divided by this.
+const LARGE_DIVISOR: u64 = 32;
+/// A count begins when the limit divided by this has been admitted.
+const STEP_DIVISOR: u64 = 16;
+/// The same before the first count, and beyond the limit.
+const SHORT_STEP_DIVISOR: u64 = 64;
+/// Writes wait for the count when the limit divided by this has been admitted.
+const CREDIT_DIVISOR: u64 = 8;
+
+/// This server's account of the whole cluster.
+#[derive(Default)]
+pub struct Total {
+    state: Mutex<State>,
+    counted: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    limit: u64,
+    limit_read: Option<Instant>,
+    count: Count,
+    /// The end and the duration of the last count.
+    counted: Option<(Instant, Duration)>,
+    is_counting: bool,
+    /// Since the last count began. Ordinary writes have their own credit, so that a flood of large ones does not delay them.
+    admitted_ordinary: u64,
+    admitted_large: u64,
+    refused: Option<Instant>,
+}
+
+#[derive(Default)]
+struct Count {
+    weight: u64,
+    /// The large namespaces. The empty name stands for cluster-scoped objects.
+    large: BTreeMap<String, u64>,
+}
+
+/// What a write adds.
+#[derive(Clone, Copy)]
+struct Growth<'a> {
+    namespace: &'a str,
+    weight: u64,
+    change: Change,
+    is_dry_run: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Change {
+    Creation,
+    Update,
+    /// A small update, or a status.
+    Upkeep,
+    /// What a node writes to join and to stay. It is essential unless such objects are what fills the cluster.
+    Registration,
+    /// What the cluster needs to stay up or to be repaired. It is never refused, and never waits.
+    Essential,
+}
+
+enum Decision {
+    Admit,
+    AwaitCount,
+    Refuse,
+}
+
+impl Total {
+    /// Present if this server has refused a write lately.
+    pub fn finding(&self) -> Option<Finding> {
+        let state = self.state.lock();
+        if state.refused?.elapsed() >= FINDING_TTL {
+            return None;
+        }
+        let largest = match state.count.large.iter().max_by_key(|(_, weight)| **weight) {
+            Some((name, weight)) if name.is_empty() => format!("; cluster-scoped objects take {} MiB", weight >> 20),
+            Some((name, weight)) => format!("; namespace {name} takes {} MiB", weight >> 20),
+            None => String::new(),
+        };
+        Some(Finding::coded(Code::MemoryLimit, state.problem() + largest.as_str(), remedy()))
+    }
+
+    /// Decides, records the decision, and starts a count if one is needed.
+    fn try_take(&self, server: &ApiServer, growth: Growth<'_>) -> Decision {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        if state.limit_read.is_none_or(|at| now >= at + LIMIT_TTL) {
+            let default = limit_for(coracle_tasks::capacity::memory() as u64);
+            if state.limit_read.replace(now).is_none() {
+                state.limit = default;
+            }
+            // Decrypting the ConfigMap may wait for a KMS.
+            let read = MutexGuard::unlocked(&mut state, || census::configured(server.backend().store(), KEY));
+            if let Ok(configured) = read {
+                state.limit = configured.unwrap_or(default);
+            }
+        }
+        let decision = state.decide(growth, now);
+        match decision {
+            _ if growth.is_dry_run => {}
+            Decision::Admit if growth.weight <= ORDINARY => state.admitted_ordinary += growth.weight,
+            Decision::Admit => state.admitted_large += growth.weight,
+            Decision::Refuse => state.refused = Some(now),
+            Decision::AwaitCount => {}
+        }
+        if !state.is_counting && (matches!(decision, Decision::AwaitCount) || state.is_count_due()) {
+            state.is_counting = true;
+            coracle_tasks::spawn(recount(server.clone()));
+        }
+        decision
+    }
+}
+
+impl State {
+    fn admitted(&self) -> u64 {
+        self.admitted_ordinary + self.admitted_large
+    }
+
+    fn is_count_due(&self) -> bool {
+        let has_room = self.counted.is_some() && self.count.weight + self.admitted() < self.limit;
+        self.admitted() >= self.limit / if has_room { STEP_DIVISOR } else { SHORT_STEP_DIVISOR }
+    }
+
+    fn decide(&self, growth: Growth<'_>, now: Instant) -> Decision {
+        let is_ordinary = growth.weight <= ORDINARY;
+        let taken = self.count.large.get(growth.namespace).copied().unwrap_or(0);
+        let is_large = taken > 0;
+        // Large namespaces stop first, so that none can use up the reserve of the others.
+        let reserve = match growth.change {
+            Change::Essential => return Decision::Admit,
+            Change::Registration if taken < self.limit / 2 => return Decision::Admit,
+            Change::Registration | Change::Upkeep if is_large => self.limit / 8,
+            Change::Registration | Change::Upkeep => self.limit / 2,
+            _ if !is_ordinary => 0,
+            Change::Creation if is_large => 0,
+            Change::Update if is_large => self.limit / 16,
+            Change::Creation | Change::Update => self.limit / 4,
+        };
+        if self.count.weight + self.admitted() + growth.weight > self.limit + reserve {
+            let is_recent = self.counted.is_some_and(|(end, took)| now < end + account::recount_delay(took));
+            return if is_recent && !self.is_count_due() { Decision::Refuse } else { Decision::AwaitCount };
+        }
+        let admitted = if is_ordinary { self.admitted_ordinary } else { self.admitted_large };
+        // A full server must not gain much with each restart.
+        let divisor = if self.counted.is_some() { CREDIT_DIVISOR } else { SHORT_STEP_DIVISOR / 2 };
+        if admitted < self.limit / divisor { Decision::Admit } else { Decision::AwaitCount }
+    }
+
+    /// Tenants read it, so it names no namespace.
+    fn problem(&self) -> String {
+        format!(
+            "the cluster's objects have reached the limit of {} MiB that fits this server's memory",
+            self.limit >> 20
+        )
+    }
+}
+
+/// Charges the cluster for a write that adds `weight` and leaves an object of `length` bytes.
+///
+/// # Errors
+/// 403 when the cluster is at its limit.
+pub async fn charge(
+    call: &Call<'_>,
+    weight: Weight,
+    length: usize,
+    is_new: bool,
+    is_dry_run: bool,
+) -> Result<(), Status> {
+    let cost = cost(call.resource, weight);
+    if cost == 0 || expires(call.resource) {
+        return Ok(());
+    }
+    let growth =
+        Growth { namespace: call.namespace(), weight: cost, change: change(call, weight, length, is_new), is_dry_run };
+    let total = &call.server.footprints().total;
+    loop {
+        let counted = total.counted.notified();
+        match total.try_take(call.server, growth) {
+            Decision::Admit => return Ok(()),
+            Decision::AwaitCount => counted.await,
+            Decision::Refuse => break,
+        }
+    }
+    let problem = total.state.lock().problem();
+    Err(super::refusal(call.resource, &problem, &remedy()))
+}
+
+fn change(call: &Call<'_>, weight: Weight, length: usize, is_new: bool) -> Change {
+    let user = call.identity.user();
+    let is_trusted = call.identity.is_control_loop() || user.in_group(SYSTEM_MASTERS);
+    let is_system = matches!(call.namespace(), "" | SYSTEM | "kube-node-lease") && weight.memory <= ORDINARY;
+    let kind = if call.resource.definition().is_none() { &*call.resource.kind } else { "" };
+    let is_for_node = matches!(kind, "Node" | "CSINode" | "Lease" | "CertificateSigningRequest");
+    let is_small_update = !is_new && SMALL_GROWTH.covers(weight);
+    let is_renewal = !is_new && kind == "Lease" && length <= LEASE_LENGTH;
+    if is_renewal || (is_trusted && (is_system || is_small_update)) {
+        Change::Essential
+    } else if is_system && is_for_node {
+        Change::Registration
+    } else if is_small_update || is_report(call) {
+        Change::Upkeep
+    } else if is_new {
+        Change::Creation
+    } else {
+        Change::Update
+    }
+}
+
+/// The other half is for the reserve, for the store, and for the work on the objects.
+fn limit_for(memory: u64) -> u64 {
+    (memory.saturating_sub(BASE_MEMORY) / 2).max(memory / 4)
+}
+
+fn remedy() -> String {
+    format!(
+        "delete objects, or restart the server with more memory; {KEY} in the ConfigMap {SYSTEM}/{OVERRIDES} overrides the limit"
+    )
+}
+
+/// Definitions are large in ordinary clusters, and most of their text is descriptions, of which no cache has a second copy.
+fn cost(resource: &Resource, weight: Weight) -> u64 {
+    if &*resource.group == "apiextensions.k8s.io" { weight.stored } else { weight.memory }
+}
+
+async fn recount(server: ApiServer) {
+    let total = server.footprints().total.clone();
+    let last = total.state.lock().counted;
+    if let Some((end, took)) = last {
+        tokio::time::sleep_until(end + account::pause(took)).await;
+    }
+    let (limit, ordinary, large) = {
+        let state = total.state.lock();
+        (state.limit, state.admitted_ordinary, state.admitted_large)
+    };
+    // Writes that are still on their way to the store show in the next count.
+    let begin = Instant::now();
+    let counted = coracle_tasks::spawn_blocking(move || count(&server, limit)).await;
+    let mut state = total.state.lock();
+    // A failed count is no reason to stop writes.
+    match counted {
+        Ok(Ok(count)) => state.count = count,
+        Ok(Err(error)) => tracing::warn!(%error, "failed to count the footprint of the cluster"),
+        Err(error) => tracing::warn!(%error, "the count of the cluster's footprint has ended early"),
+    }
+    state.admitted_ordinary -= ordinary;
+    state.admitted_large -= large;
+    state.counted = Some((Instant::now(), begin.elapsed()));
+    state.is_counting = false;
+    total.counted.notify_waiters();
+}
+
+/// Blocks for as long as it takes to read all objects.
+fn count(server: &ApiServer, limit: u64) -> Result<Count, StoreError> {
+    let registry = server.registry().snapshot();
+    let resources = registry.groups().flat_map(|group| &group.resources).filter(|resource| !expires(resource));
+    let kinds: BTreeMap<Bytes, _> = resources.map(|resource| (resource.collection_key(""), resource)).gather();
+    let mut namespaces = BTreeMap::<String, u64>::new();
+    for (prefix, resource) in kinds {
+        let form = Form::of(resource);
+        let mut sizes = SizeEstimator::default();
+        census::visit(server.backend().store(), &prefix, &mut |row| {
+            let name = String::from_utf8_lossy(&row.key[prefix.len()..]);
+            let namespace = name.split_once('/').map_or("", |(namespace, _)| namespace);
+            let mut weight = cost(resource, form.weigh(&row.value));
+            // They are the most numerous objects of a small cluster, and only their compressed JSON is kept.
+            if form.is_finished_pod(&row.value) {
+                let json = around_managed_fields(&row.value).concat();
+                weight = weight.saturating_sub(sizes.saving(namespace, json) as u64);
+            }
+            *namespaces.entry(namespace.to_owned()).or_default() += weight;
+        })?;
+    }
+    let weight = namespaces.values().sum();
+    namespaces.retain(|_, weight| *weight >= limit / LARGE_DIVISOR);
+    Ok(Count { weight, large: namespaces })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{MERGE, PODS, allow};
+    use super::*;
+    use crate::testing::Harness;
+    use coracle_auth::Identity;
+    use coracle_store::{Op, Txn};
+    use serde_json::{Value, json};
+
+    const LIMITS: &str = "/api/v1/namespaces/kube-system/configmaps";
+
+    async fn small_cluster() -> Harness {
+        let h = Harness::new();
+        for name in [SYSTEM, "a", "b", "quiet"] {
+            h.post("/api/v1/namespaces", json!({"metadata": {"name": name}})).await;
+        }
+        allow(&h, "ann").await;
+        assert_eq!(h.post(LIMITS, json!({"metadata": {"name": OVERRIDES}, "data": {KEY: "4Mi"}})).await.0, 201);
+        tokio::time::advance(LIMIT_TTL).await;
+        h
+    }
+
+    fn accounts(namespace: &str) -> String {
+        format!("/api/v1/namespaces/{namespace}/serviceaccounts")
+    }
+
+    fn object(number: usize) -> Value {
+        json!({"metadata": {"name": format!("o{number}"), "annotations": {"a": "x".repeat(50_000)}}})
+    }
+
+    /// Stores 10 MB of pods as another server would, and lets this one notice them.
+    async fn store_pods(h: &Harness, phase: &str) {
+        let mut pod = object(0);
+        pod["status"] = json!({"phase": phase});
+        let put =
+            |n| Op::Put { key: format!("/registry/core/pods/a/{n}").into(), value: pod.to_string().into(), lease: 0 };
+        h.server.backend().txn(Txn { then: (0..200).map(put).collect(), ..Txn::default() }).await.unwrap();
+        recount(h.server.clone()).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_namespaces_stop_together_at_the_total_and_a_small_one_continues() {
+        let h = small_cluster().await;
+        let mut created = 0;
+        while h.post(&accounts(["a", "b"][created % 2]), object(created)).await.0 == 201 {
+            created += 1;
+            assert!(created < 86);
+        }
+        assert!(created > 75, "{created}");
+        let finding = h.server.footprints().findings().remove(0);
+        assert!(finding.what.contains("limit of 4 MiB that fits this server's memory; namespace "), "{finding:?}");
+        let ann = Identity::in_process("ann", &[]);
+        assert_eq!(h.send_as(&ann, "POST", &accounts("quiet"), &[], object(0)).await.0, 201);
+
+        assert_eq!(h.send_as(&ann, "DELETE", &accounts("a"), &[], Value::Null).await.0, 200);
+        tokio::time::advance(FINDING_TTL).await;
+        assert_eq!(h.post(&accounts("b"), object(100)).await.0, 201);
+        assert_eq!(h.server.footprints().findings(), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cluster_far_beyond_the_total_stays_up_and_can_be_repaired() {
+        let h = small_cluster().await;
+        let ann = Identity::in_process("ann", &[]);
+        let leases = "/apis/coordination.k8s.io/v1/namespaces/a/leases";
+        assert_eq!(h.post(leases, json!({"metadata": {"name": "l"}})).await.0, 201);
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        assert_eq!(h.post(PODS, pod).await.0, 201);
+        store_pods(&h, "Pending").await;
+        assert_eq!(h.post(&accounts("quiet"), object(0)).await.0, 403);
+
+        let holder = json!({"spec": {"holderIdentity": "ann"}});
+        assert_eq!(h.send_as(&ann, "PATCH", &format!("{leases}/l"), &MERGE, holder).await.0, 200);
+        let controller = Identity::task("system:apiserver");
+        let status = json!({"status": {"message": "x".repeat(5000)}});
+        assert_eq!(h.send_as(&controller, "PATCH", &format!("{PODS}/p/status"), &MERGE, status).await.0, 200);
+        assert_eq!(h.send_as(&ann, "POST", "/api/v1/nodes", &[], json!({"metadata": {"name": "n"}})).await.0, 201);
+        assert_eq!(h.post(&accounts(SYSTEM), object(0)).await.0, 201);
+
+        let raised = json!({"data": {KEY: "1Gi"}});
+        assert_eq!(h.send_as(&ann, "PATCH", &format!("{LIMITS}/{OVERRIDES}"), &MERGE, raised).await.0, 200);
+        tokio::time::advance(LIMIT_TTL).await;
+        assert_eq!(h.post(&accounts("quiet"), object(0)).await.0, 201);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn finished_pods_count_as_they_are_compressed() {
+        let h = small_cluster().await;
+        store_pods(&h, "Succeeded").await;
+        assert_eq!(h.post(&accounts("a"), object(0)).await.0, 201);
+    }
+
+    #[test]
+    fn no_kind_of_write_lets_a_large_namespace_take_the_reserve_of_the_others() {
+        let now = Instant::now();
+        let count = Count { weight: 1200, large: [("full".to_owned(), 1200)].into() };
+        let state = State { limit: 1000, count, counted: Some((now, Duration::ZERO)), ..State::default() };
+        for change in [Change::Creation, Change::Update, Change::Upkeep, Change::Registration] {
+            let growth = Growth { namespace: "full", weight: 1, change, is_dry_run: false };
+            assert!(matches!(state.decide(growth, now), Decision::Refuse));
+            assert!(matches!(state.decide(Growth { namespace: "quiet", ..growth }, now), Decision::Admit));
+        }
+    }
+
+    #[test]
+    fn the_limit_follows_the_memory() {
+        assert_eq!([64, 256, 4096].map(|mebibytes| limit_for(mebibytes << 20) >> 20), [16, 96, 2016]);
+    }
+}
