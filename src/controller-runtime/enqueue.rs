@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_apimachinery::client::{Informer, Key, Resource, Subscription};
+use coracle_apimachinery::client::{Informer, Key, Object, Resource, Subscription};
 
 use crate::queue::Queue;
 
@@ -42,6 +42,20 @@ pub fn enqueue_self(queue: &Arc<Queue>, informer: &Arc<Informer>) -> Subscriptio
     informer.subscribe(move |delta| {
         if let Some(object) = delta.latest() {
             queue.add(object.key.clone());
+        }
+    })
+}
+
+/// As [`enqueue_self`], for cluster-scoped objects that take turns by an owner, such as their node.
+pub fn enqueue_self_for(
+    queue: &Arc<Queue>,
+    informer: &Arc<Informer>,
+    owner: fn(&Object) -> Option<String>,
+) -> Subscription {
+    let queue = queue.clone();
+    informer.subscribe(move |delta| {
+        if let Some(object) = delta.latest() {
+            queue.add_for(&owner(object).unwrap_or_default(), object.key.clone());
         }
     })
 }

@@ -1,22 +1,24 @@
 //! Events: what loops report to people. Repeats of an event raise its count instead of making a new one.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::hash::BuildHasher;
 
 use coracle_apimachinery::client::resource::EVENTS;
 use coracle_apimachinery::client::{Api, Key, Object, PatchKind, Resource};
 use coracle_tasks::Task;
+use coracle_tasks::fair::{self, Lane, Owner};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::mpsc;
 
 /// Events that may wait to be written; more are dropped.
 const BACKLOG: usize = 4096;
 /// Those of one namespace, so that its flood does not drop the events of others.
 const SHARE: usize = 1024;
+/// Namespaces whose events are written at once: a write may wait for a webhook.
+const WRITERS: usize = 8;
 /// Events whose repeats are recognised.
 const REMEMBERED: usize = 2048;
 
@@ -38,7 +40,7 @@ impl EventType {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Hash)]
 struct Identity {
     component: &'static str,
     uid: Box<str>,
@@ -52,40 +54,12 @@ struct Record {
     about: ObjectReference,
     identity: Identity,
     at: Timestamp,
-    _share: Share,
-}
-
-/// How many events of each namespace wait.
-type Waiting = Arc<Mutex<HashMap<Option<String>, usize>>>;
-
-/// The place of one event among those of its namespace.
-struct Share {
-    waiting: Waiting,
-    namespace: Option<String>,
-}
-
-impl Share {
-    fn take(waiting: &Waiting, namespace: Option<String>) -> Option<Share> {
-        let count = *waiting.lock().entry(namespace.clone()).and_modify(|count| *count += 1).or_insert(1);
-        Some(Share { waiting: waiting.clone(), namespace }).filter(|_| count <= SHARE)
-    }
-}
-
-impl Drop for Share {
-    fn drop(&mut self) {
-        let mut waiting = self.waiting.lock();
-        match waiting.get_mut(&self.namespace) {
-            Some(count) if *count > 1 => *count -= 1,
-            _ => drop(waiting.remove(&self.namespace)),
-        }
-    }
 }
 
 /// Takes events of all loops to the API, in the background.
 #[derive(Clone)]
 pub struct Recorder {
-    queue: mpsc::Sender<Record>,
-    waiting: Waiting,
+    queue: fair::Sender<Record>,
 }
 
 /// A loop's way to record events: its identity and its component name.
@@ -99,9 +73,9 @@ pub struct Events {
 impl Recorder {
     /// A recorder and the task that writes what it is given.
     pub fn new() -> (Recorder, impl Future<Output = ()> + Send) {
-        let (queue, records) = mpsc::channel(BACKLOG);
+        let (queue, records) = backlog();
         let task = Task::EventRecorder.owned().run_with(records, |records| Box::pin(write_all(records)));
-        (Recorder { queue, waiting: Waiting::default() }, task)
+        (Recorder { queue }, task)
     }
 
     /// A loop's own view of the recorder.
@@ -120,13 +94,16 @@ impl Events {
     pub fn record_about(&self, about: ObjectReference, kind: EventType, reason: &'static str, message: String) {
         let uid = about.uid.clone().unwrap_or_default().into();
         let identity = Identity { component: self.component, uid, kind, reason, message: truncated(message) };
-        let share = Share::take(&self.recorder.waiting, about.namespace.clone());
-        let record =
-            share.map(|_share| Record { api: self.api.clone(), about, identity, at: Timestamp::now(), _share });
-        if record.is_none_or(|record| self.recorder.queue.try_send(record).is_err()) {
+        let owner = Owner::new(about.namespace.as_deref().unwrap_or_default(), "");
+        let record = Record { api: self.api.clone(), about, identity, at: Timestamp::now() };
+        if !self.recorder.queue.try_send(owner, record) {
             tracing::debug!(reason, "an event was dropped");
         }
     }
+}
+
+fn backlog<T>() -> (fair::Sender<T>, fair::Receiver<T>) {
+    fair::channel(Lane::with_share(BACKLOG, SHARE))
 }
 
 /// A reference to a cached object.
@@ -152,26 +129,36 @@ fn truncated(mut message: String) -> String {
     message
 }
 
-async fn write_all(records: &mut mpsc::Receiver<Record>) {
-    let mut known: HashMap<Identity, (Key, i32)> = HashMap::new();
-    while let Some(record) = records.recv().await {
-        if known.len() >= REMEMBERED {
-            known.clear();
-        }
-        if let Err(error) = write(&record, &mut known).await {
+/// The first time and the count of each recent event, by a keyed hash of its identity. Strings that outlive a burst of pods
+/// would each keep a page of the allocator resident.
+type Known = Mutex<HashMap<u64, (Timestamp, i32)>>;
+
+async fn write_all(records: &mut fair::Receiver<Record>) {
+    let known = &Known::default();
+    let handle = |record: Record| async move {
+        if let Err(error) = write(&record, known).await {
             tracing::debug!(error = &error as &dyn std::error::Error, "an event could not be written");
         }
-    }
+    };
+    records.serve(WRITERS, handle).await;
 }
 
-async fn write(
-    record: &Record,
-    known: &mut HashMap<Identity, (Key, i32)>,
-) -> Result<(), coracle_apimachinery::client::ApiError> {
-    if let Some((key, count)) = known.get_mut(&record.identity) {
-        *count += 1;
-        let patch = json!({"count": *count, "lastTimestamp": Time(record.at)});
-        match record.api.patch(&EVENTS, key, "", PatchKind::Merge, &patch).await {
+fn count_repeat(known: &Known, hash: u64) -> Option<(Timestamp, i32)> {
+    let mut known = known.lock();
+    if known.len() >= REMEMBERED {
+        known.clear();
+    }
+    let (first, count) = known.get_mut(&hash)?;
+    *count += 1;
+    Some((*first, *count))
+}
+
+async fn write(record: &Record, known: &Known) -> Result<(), coracle_apimachinery::client::ApiError> {
+    let hash = known.lock().hasher().hash_one((&record.identity, &record.about.namespace, &record.about.name));
+    if let Some((first, count)) = count_repeat(known, hash) {
+        let key = event_key(&record.about, first);
+        let patch = json!({"count": count, "lastTimestamp": Time(record.at)});
+        match record.api.patch(&EVENTS, &key, "", PatchKind::Merge, &patch).await {
             Ok(_) => return Ok(()),
             Err(error) if !error.is_not_found() => return Err(error),
             Err(_expired) => {}
@@ -179,15 +166,21 @@ async fn write(
     }
     let event = new_event(record);
     let namespace = event.metadata.namespace.clone().unwrap_or_default();
-    let written = record.api.create(&EVENTS, &namespace, &event).await?;
-    known.insert(record.identity.clone(), (written.key.clone(), 1));
+    record.api.create(&EVENTS, &namespace, &event).await?;
+    known.lock().insert(hash, (record.at, 1));
     Ok(())
+}
+
+fn event_key(about: &ObjectReference, first: Timestamp) -> Key {
+    let name = format!("{}.{:x}", about.name.as_deref().unwrap_or_default(), first.as_nanosecond());
+    Key::new(about.namespace.as_deref().unwrap_or("default"), &name)
 }
 
 fn new_event(record: &Record) -> Event {
     let about = &record.about;
-    let name = format!("{}.{:x}", about.name.as_deref().unwrap_or_default(), record.at.as_nanosecond());
-    let namespace = about.namespace.clone().unwrap_or_else(|| "default".to_owned());
+    let key = event_key(about, record.at);
+    let name = key.name().to_owned();
+    let namespace = key.namespace().to_owned();
     Event {
         metadata: ObjectMeta { name: Some(name), namespace: Some(namespace), ..ObjectMeta::default() },
         involved_object: about.clone(),
@@ -206,6 +199,9 @@ fn new_event(record: &Record) -> Event {
 
 #[cfg(test)]
 mod tests {
+    use coracle_apimachinery::client::Informers;
+    use coracle_apimachinery::client::testing::scripted;
+
     use super::*;
 
     #[test]
@@ -217,11 +213,32 @@ mod tests {
 
     #[test]
     fn a_flood_of_events_drops_only_those_of_its_namespace() {
-        let waiting = Waiting::default();
-        let take = |namespace: &str| Share::take(&waiting, Some(namespace.to_owned()));
-        let flood: Vec<Share> = std::iter::from_fn(|| take("busy")).collect();
-        assert!(flood.len() == 1024 && take("quiet").is_some());
-        drop(flood);
-        assert!(waiting.lock().is_empty());
+        let (sender, _receiver) = backlog();
+        let send = |namespace| sender.try_send(Owner::new(namespace, ""), ());
+        assert_eq!((0..BACKLOG).filter(|_| send("busy")).count(), 1024);
+        assert!(send("quiet"));
+    }
+
+    #[tokio::test]
+    async fn a_repeat_patches_the_first_event_until_that_expires() {
+        let body = json!({"metadata": {"name": "event"}}).to_string();
+        let (client, requests) = scripted([201, 200, 201, 404, 201, 200].map(|code| (code, body.clone())).into());
+        let api = Api::new(client, Informers::new(scripted(Vec::new()).0, Default::default(), Default::default()));
+        let known = Known::default();
+        for (time, name) in [(1, "a"), (2, "a"), (3, "b"), (4, "a"), (5, "a")] {
+            let about = ObjectReference { name: Some(name.into()), ..ObjectReference::default() };
+            let identity = Identity {
+                component: "test",
+                uid: "".into(),
+                kind: EventType::Normal,
+                reason: "Test",
+                message: "".into(),
+            };
+            let record = Record { api: api.clone(), about, identity, at: Timestamp::from_nanosecond(time).unwrap() };
+            write(&record, &known).await.unwrap();
+        }
+        let requests: Vec<_> =
+            requests.lock().iter().map(|line| line.replace(" /api/v1/namespaces/default/events", "")).collect();
+        assert_eq!(requests, ["POST", "PATCH/a.1", "POST", "PATCH/a.1", "POST", "PATCH/a.4"]);
     }
 }

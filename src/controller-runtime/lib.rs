@@ -1,7 +1,7 @@
 //! The runtime of control loops: the scheduler and all controllers are built from it.
 //!
 //! Everything here acts only while this server leads: gaining leadership starts a [`Term`] (informers, controllers,
-//! scheduler), losing it ends the term and drops its caches. All reads come from informers' caches, all writes go through the
+//! scheduler), losing it ends the term. All reads come from informers' caches, all writes go through the
 //! API under the controller's own service account.
 //!
 //! # Layout
@@ -12,6 +12,7 @@
 //! | [`queue`], [`runner`] | keys to work on, who works on them |
 //! | `parked` | keys that wait for room in their namespace |
 //! | `isolation` | keeps the long reconciles of one namespace from delaying others |
+//! | [`pass_writer`] | the writes of a pass over all namespaces |
 //! | [`enqueue`] | which keys a change concerns |
 //! | [`event`] | events for people |
 //! | [`metrics`] | what queues count |
@@ -20,7 +21,7 @@
 //! | task | owns | starts | ends |
 //! | --- | --- | --- | --- |
 //! | leadership | the term | [`run`] | shutdown |
-//! | informer, one per resource | its cache | first use in a term | end of the term |
+//! | informer, one per resource | its cache | first use in a term | end of the term, unless [`standby`] keeps it |
 //! | controller | keys in work | begin of a term | end of the term |
 //! | event recorder | counts of known events | begin of a term | end of the term |
 #![forbid(unsafe_code)]
@@ -31,6 +32,7 @@ pub mod event;
 mod isolation;
 pub mod metrics;
 mod parked;
+pub mod pass_writer;
 pub mod queue;
 pub mod runner;
 pub mod standby;
@@ -48,7 +50,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use self::discovery::{Discovery, Served};
-pub use self::enqueue::{enqueue_owner, enqueue_self, same_group};
+pub use self::enqueue::{enqueue_owner, enqueue_self, enqueue_self_for, same_group};
 pub use self::event::{EventType, Events, Recorder};
 pub use self::queue::Queue;
 pub use self::runner::{Controller, Next, Reconcile, ReconcileError};
@@ -95,10 +97,9 @@ pub struct Term {
 }
 
 impl Term {
-    fn new(context: &Context) -> Term {
+    fn new(context: &Context, informers: Arc<Informers>) -> Term {
         let cancel = context.shutdown.child_token();
         let tasks = TaskTracker::new();
-        let informers = Informers::new((context.client_for)(INFORMER_USER), cancel.clone(), tasks.clone());
         let (recorder, write_events) = Recorder::new();
         let (active, queues) = (CancellationToken::new(), Mutex::default());
         let term = Term { context: context.clone(), informers, recorder, cancel, active, tasks, queues };
@@ -106,10 +107,16 @@ impl Term {
         term
     }
 
-    async fn end(self) {
+    /// Ends everything but the caches.
+    async fn stop(self) -> Arc<Informers> {
         self.cancel.cancel();
         self.tasks.close();
         self.tasks.wait().await;
+        self.informers
+    }
+
+    async fn end(self) {
+        self.stop().await.end().await;
     }
 
     /// Resolves when this server leads and no cache is older than the start of its leadership.
@@ -182,8 +189,8 @@ pub fn run(context: Context, start: impl Fn(&Term) + Send + 'static) -> JoinHand
 /// As [`run`], with terms that `standby` has prepared.
 pub fn run_with_standby(context: Context, standby: Standby, start: impl Fn(&Term) + Send + 'static) -> JoinHandle<()> {
     coracle_tasks::spawn(Critical::Leadership.run(Box::pin(async move {
+        let mut prepared = None;
         loop {
-            let mut prepared = None;
             let leads = tokio::select! {
                 biased;
                 leads = context.leadership_is(true) => leads,
@@ -200,7 +207,8 @@ pub fn run_with_standby(context: Context, standby: Standby, start: impl Fn(&Term
                         }
                         is_current = standby::catch_up(&term) => is_current,
                     };
-                if is_current { prepared = Some(term) } else { term.end().await }
+                // A term that was never active can still serve the next leadership.
+                if is_current || (leads && has_ended) { prepared = Some(term) } else { term.end().await }
             }
             if !leads {
                 return;
@@ -208,12 +216,12 @@ pub fn run_with_standby(context: Context, standby: Standby, start: impl Fn(&Term
             if has_ended {
                 continue;
             }
-            let term = prepared.unwrap_or_else(|| standby.new_term(&context));
+            let term = prepared.take().unwrap_or_else(|| standby.new_term(&context));
             start(&term);
             term.active.cancel();
             context.leadership_is(false).await;
             tracing::info!("stopping the controllers: this server no longer leads");
-            term.end().await;
+            prepared = standby.succeed(term).await;
         }
     })))
 }

@@ -1,11 +1,12 @@
 //! A work queue of keys: each key waits at most once and is never worked on twice at the same time. Namespaces take turns, so
 //! that the keys of one do not delay those of another. The keys that a term begins with are a backlog, which new keys overtake.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use std::ops::Bound;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use coracle_apimachinery::client::{Backoff, Key};
+use coracle_tasks::fair::Rotation;
+use coracle_tasks::memory::Shrink;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -23,33 +24,16 @@ pub struct Queue {
     pub(crate) parked: crate::parked::Parked,
 }
 
-/// The keys that wait for a worker.
+/// The keys that wait for a worker, by owner, each with the time at which it became ready.
+type Ready = Rotation<Box<str>, (Key, Instant)>;
+
+/// The owners of those keys that do not belong to their namespace.
 #[derive(Default)]
-struct Ready {
-    /// By namespace, each with the time at which it became ready. No list is empty.
-    keys: BTreeMap<Box<str>, VecDeque<(Key, Instant)>>,
-    /// The namespace that had the last turn.
-    last: Box<str>,
-    len: usize,
-}
+struct Owners(HashMap<Key, Box<str>>);
 
-impl Ready {
-    fn push(&mut self, key: Key) {
-        self.len += 1;
-        self.keys.entry(key.namespace().into()).or_default().push_back((key, Instant::now()));
-    }
-
-    fn pop(&mut self, is_eligible: impl Fn(&str) -> bool) -> Option<(Key, Instant)> {
-        let later = self.keys.range::<str, _>((Bound::Excluded(&*self.last), Bound::Unbounded));
-        self.last =
-            later.chain(&self.keys).map(|(namespace, _)| namespace).find(|namespace| is_eligible(namespace))?.clone();
-        let keys = self.keys.get_mut(&self.last)?;
-        let next = keys.pop_front();
-        if keys.is_empty() {
-            self.keys.remove(&self.last);
-        }
-        self.len -= 1;
-        next
+impl Owners {
+    fn of<'a>(&'a self, key: &'a Key) -> &'a str {
+        self.0.get(key).map_or(key.namespace(), |owner| owner)
     }
 }
 
@@ -66,7 +50,7 @@ struct Backlog {
 impl Backlog {
     fn pop(&mut self, is_eligible: impl Fn(&str) -> bool) -> Option<(Key, Instant)> {
         loop {
-            let (key, _) = self.order.pop(&is_eligible)?;
+            let (key, _) = self.order.pop(|owner| is_eligible(owner))?;
             if self.keys.remove(&key) {
                 return Some((key, self.since));
             }
@@ -85,23 +69,39 @@ struct Inner {
     /// When each delayed key is due.
     due: HashMap<Key, Instant>,
     failures: HashMap<Key, Backoff>,
+    owners: Owners,
 }
 
 impl Inner {
     /// The next key and the time at which it became ready.
     fn pop(&mut self, only_idle: bool) -> Option<(Key, Instant)> {
         self.backlog.take_if(|backlog| backlog.keys.is_empty());
-        let Inner { ready, backlog, running, .. } = self;
-        let is_eligible = |namespace: &str| !only_idle || running.iter().all(|key| key.namespace() != namespace);
-        let Some(backlog) = backlog else { return ready.pop(is_eligible) };
+        let Inner { ready, backlog, running, owners, .. } = self;
+        let is_eligible = |owner: &str| !only_idle || running.iter().all(|key| owners.of(key) != owner);
+        let Some(backlog) = backlog else { return ready.pop(|owner| is_eligible(owner)) };
         if !backlog.has_turn
-            && let Some(new) = ready.pop(is_eligible)
+            && let Some(new) = ready.pop(|owner| is_eligible(owner))
         {
             backlog.has_turn = true;
             return Some(new);
         }
         backlog.has_turn = false;
-        backlog.pop(is_eligible).or_else(|| ready.pop(is_eligible))
+        backlog.pop(is_eligible).or_else(|| ready.pop(|owner| is_eligible(owner)))
+    }
+
+    fn make_ready(&mut self, key: Key) {
+        self.ready.push(self.owners.of(&key).into(), (key, Instant::now()));
+    }
+
+    /// Frees what a key that is neither ready nor running has needed.
+    fn release(&mut self, key: &Key) {
+        if !self.due.contains_key(key) {
+            self.owners.0.remove(key);
+        }
+        self.owners.0.shrink_if_sparse();
+        self.dirty.shrink_if_sparse();
+        self.due.shrink_if_sparse();
+        self.failures.shrink_if_sparse();
     }
 
     fn backlog_len(&self) -> usize {
@@ -113,7 +113,7 @@ impl Inner {
             backlog.keys.remove(&key);
         }
         if self.dirty.insert(key.clone()) && !self.running.contains(&key) {
-            self.ready.push(key);
+            self.make_ready(key);
         }
     }
 
@@ -139,6 +139,15 @@ impl Queue {
     /// Asks for the key to be worked on.
     pub fn add(&self, key: Key) {
         self.inner.lock().add(key);
+        self.changed.notify_one();
+    }
+
+    /// As [`Queue::add`], for a cluster-scoped key. It takes turns as if `owner` were its namespace, also when it is retried.
+    pub fn add_for(&self, owner: &str, key: Key) {
+        let mut inner = self.inner.lock();
+        inner.owners.0.insert(key.clone(), owner.into());
+        inner.add(key);
+        drop(inner);
         self.changed.notify_one();
     }
 
@@ -187,7 +196,7 @@ impl Queue {
     /// How many keys are ready and wait.
     pub fn len(&self) -> usize {
         let inner = self.inner.lock();
-        inner.ready.len + inner.backlog_len()
+        inner.ready.len() + inner.backlog_len()
     }
 
     /// How many keys are ready or delayed.
@@ -251,7 +260,7 @@ impl Queue {
         let lost: Vec<Key> = inner.running.drain().collect();
         for key in lost {
             inner.dirty.insert(key.clone());
-            inner.ready.push(key);
+            inner.make_ready(key);
         }
     }
 
@@ -260,9 +269,11 @@ impl Queue {
         let mut inner = self.inner.lock();
         inner.running.remove(key);
         if inner.dirty.contains(key) {
-            inner.ready.push(key.clone());
+            inner.make_ready(key.clone());
             drop(inner);
             self.changed.notify_one();
+        } else {
+            inner.release(key);
         }
     }
 }
@@ -362,5 +373,39 @@ mod tests {
             assert_eq!(taken(&queue).await, Some(key(expected)));
         }
         assert_eq!((taken(&queue).await, queue.has_backlog()), (None, false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cluster_scoped_keys_take_turns_by_owner_also_when_retried() {
+        use futures::FutureExt;
+        let queue = Queue::default();
+        ["a", "b"].into_iter().for_each(|name| queue.add_for("busy", key(name)));
+        queue.add_for("quiet", key("c"));
+        for expected in ["a", "c", "b"] {
+            assert_eq!(taken(&queue).await, Some(key(expected)));
+        }
+        for name in ["b", "c"] {
+            queue.retry(key(name));
+            queue.done(&key(name));
+        }
+        tokio::time::sleep(RETRY_CAP).await;
+        assert_eq!(queue.next_of(true).await.0, key("c"));
+        assert!(queue.next_of(true).now_or_never().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_empty_queue_gives_its_memory_back() {
+        let queue = Queue::default();
+        for key in (0..5000).map(|n| key(&n.to_string())) {
+            queue.add_for("owner", key.clone());
+            queue.retry(key);
+        }
+        while let Some(key) = taken(&queue).await {
+            queue.succeeded(&key);
+            queue.done(&key);
+        }
+        let inner = queue.inner.lock();
+        let left = [inner.dirty.capacity(), inner.due.capacity(), inner.failures.capacity(), inner.owners.0.capacity()];
+        assert!(left.iter().all(|capacity| *capacity < 256), "{left:?}");
     }
 }

@@ -7,10 +7,14 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use coracle_apimachinery::client::Informers;
 use coracle_apimachinery::client::resource::PODS;
+use coracle_tasks::workers::off_workers;
+use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio_util::task::TaskTracker;
 
-use crate::{Context, Term};
+use crate::{Context, INFORMER_USER, Term};
 
 /// From this many pods on, a faster takeover is worth the memory of the caches on every server.
 pub const STANDBY_PODS: usize = 5000;
@@ -19,6 +23,8 @@ const RELEASE_PODS: usize = STANDBY_PODS * 4 / 5;
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Caches that take longer to catch up are discarded.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a new leader checks whether the remaining caches have been filled.
+const FILL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// When and how a follower prepares its next term.
 pub struct Standby {
@@ -36,17 +42,37 @@ impl Standby {
     }
 
     pub(crate) fn new_term(&self, context: &Context) -> Term {
-        let term = Term::new(context);
+        let client = (context.client_for)(INFORMER_USER);
+        let term = Term::new(context, Informers::new(client, context.shutdown.child_token(), TaskTracker::new()));
         (self.prepare)(&term);
         term
+    }
+
+    /// Ends an active term. In a large cluster, it prepares the next one with the same caches, because the clients of a lost server
+    /// reconnect all at once, and that load can interrupt the new leader's lease several times.
+    pub(crate) async fn succeed(&self, term: Term) -> Option<Term> {
+        let context = term.context.clone();
+        let informers = term.stop().await;
+        informers.keep_only_filled();
+        let is_large = informers.existing(&PODS).is_some_and(|pods| pods.read().len() >= STANDBY_PODS);
+        if !is_large || context.shutdown.is_cancelled() {
+            informers.end().await;
+            return None;
+        }
+        let next = Term::new(&context, informers);
+        // Each subscriber receives all cached objects at once.
+        off_workers(|| (self.prepare)(&next));
+        Some(next)
     }
 
     /// Keeps a term in `prepared` while the cluster is large. Cancel safe.
     pub(crate) async fn maintain(&self, context: &Context, prepared: &mut Option<Term>) -> Infallible {
         loop {
-            (self.needed)().await;
-            tracing::info!("loading standby caches for controllers and scheduler");
-            let term = prepared.insert(self.new_term(context));
+            if prepared.is_none() {
+                (self.needed)().await;
+                tracing::info!("loading standby caches for controllers and scheduler");
+            }
+            let term = prepared.get_or_insert_with(|| self.new_term(context));
             tokio::time::sleep(CHECK_INTERVAL).await;
             while is_worth_keeping(term) {
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -67,10 +93,19 @@ fn is_worth_keeping(term: &Term) -> bool {
 
 /// Whether the caches of a prepared term now hold everything that was written before this call.
 pub(crate) async fn catch_up(term: &Term) -> bool {
-    if !term.informers.are_synced() {
+    let pods = term.informers.of(&PODS);
+    // An exhausted task budget would make a filled cache look unfilled.
+    if tokio::task::coop::unconstrained(pods.synced()).now_or_never().is_none() {
         return false;
     }
-    let is_current = tokio::time::timeout(CATCH_UP_TIMEOUT, term.informers.catch_up()).await.is_ok();
+    let caught_up = async {
+        // After a brief lapse of the lease, the caches of metadata have only begun to list.
+        while !term.informers.are_synced() {
+            tokio::time::sleep(FILL_INTERVAL).await;
+        }
+        term.informers.catch_up().await;
+    };
+    let is_current = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await.is_ok();
     if is_current {
         tracing::info!("taking over with standby caches");
     } else {
@@ -84,8 +119,9 @@ mod tests {
     use std::sync::Arc;
 
     use coracle_apimachinery::body::{Body, BoxError};
+    use coracle_apimachinery::client::resource::CONFIG_MAPS;
     use coracle_apimachinery::client::{Client, Informer, Key};
-    use futures::{FutureExt, StreamExt};
+    use futures::StreamExt;
     use parking_lot::Mutex;
     use serde_json::{Value, json};
     use tokio::sync::{broadcast, watch};
@@ -130,7 +166,7 @@ mod tests {
                 let items: Vec<Value> = (0..pods).map(|number| pod(number, 5)).collect();
                 Body::full(json!({"metadata": {"resourceVersion": "5"}, "items": items}).to_string())
             } else {
-                Body::full(json!({"metadata": {"resourceVersion": "9"}}).to_string())
+                Body::full(json!({"metadata": {"resourceVersion": "9"}, "items": []}).to_string())
             };
             std::future::ready(Ok::<_, BoxError>(http::Response::new(body)))
         }))
@@ -201,6 +237,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_cache_that_has_just_started_does_not_cost_the_cache_of_pods() {
+        let events = broadcast::Sender::new(8);
+        let client = api(1, events.clone());
+        let client_for = Arc::new(move |_: &str| client.clone());
+        let context = Context { client_for, leadership: watch::channel(true).1, shutdown: CancellationToken::new() };
+        let term = Standby::never().new_term(&context);
+        term.informers.of(&PODS);
+        assert!(!catch_up(&term).await, "the pods are not listed yet");
+        sleep(Duration::from_secs(1)).await;
+        events.send(json!({"type": "BOOKMARK", "object": pod(0, 9)}).to_string() + "\n").unwrap();
+        term.informers.metadata_of(&CONFIG_MAPS);
+        assert!(catch_up(&term).await);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_cache_that_does_not_catch_up_is_replaced() {
         let follower = Follower::start(1, true).await;
         follower.lead().await;
@@ -216,6 +267,22 @@ mod tests {
         sleep(2 * CATCH_UP_TIMEOUT).await;
         follower.send("BOOKMARK", pod(0, 9)).await;
         assert!(follower.reconciled.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_cluster_keeps_its_caches_while_the_lease_lapses() {
+        let follower = Follower::start(STANDBY_PODS, true).await;
+        follower.lead().await;
+        // A new list would lack this pod.
+        follower.send("ADDED", pod(STANDBY_PODS, 7)).await;
+        follower.send("BOOKMARK", pod(0, 9)).await;
+        follower.leadership.send_replace(false);
+        sleep(Duration::from_secs(1)).await;
+        follower.reconciled.lock().clear();
+        follower.send("ADDED", pod(STANDBY_PODS + 1, 10)).await;
+        assert!(follower.reconciled.lock().is_empty());
+        follower.lead().await;
+        assert_eq!(*follower.reconciled.lock(), [STANDBY_PODS + 2; STANDBY_PODS + 2]);
     }
 
     #[tokio::test(start_paused = true)]

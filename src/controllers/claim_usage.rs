@@ -1,6 +1,6 @@
 //! The condition `Unused` of bound PersistentVolumeClaims, which says since when no pod has needed one (KEP-5541).
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::cache::Delta;
@@ -47,7 +47,7 @@ async fn enqueue_once_served(queue: Arc<Queue>, claims: Arc<Informer>) {
 
 /// How many volumes of pods that have not ended name each claim, whether or not those pods have a node.
 #[derive(Default)]
-struct Users(HashMap<Key, usize>);
+struct Users(BTreeMap<Key, usize>);
 
 impl Users {
     /// Takes in a change of a pod, and returns the claims that have gained their first user or lost their last.
@@ -77,7 +77,7 @@ impl Users {
 }
 
 fn claims_of(object: &Object) -> Vec<Key> {
-    if !object.mentions("\"claimName\"") && !object.mentions("\"volumeClaimTemplate\"") {
+    if !object.mentions_any(&["\"claimName\"", "\"volumeClaimTemplate\""]) {
         return Vec::new();
     }
     let Ok(pod) = object.decode::<Pod>() else { return Vec::new() };

@@ -40,8 +40,7 @@ pub fn start(term: &Term) {
 
 /// Cheaper than decoding every role: the field's name is in the bytes.
 fn is_aggregate(role: &Object) -> bool {
-    let needle = b"\"clusterRoleSelectors\"";
-    role.bytes.windows(needle.len()).any(|window| window == needle)
+    role.mentions("\"clusterRoleSelectors\"")
 }
 
 struct Aggregation {

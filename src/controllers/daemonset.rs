@@ -258,7 +258,7 @@ impl DaemonSets {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
         let Some(object) = self.sets.get(key) else { return Ok(Next::Done) };
         let Some(selector) = object.selector.as_deref() else { return Ok(Next::Done) };
-        let set: DaemonSet = object.decode()?;
+        let set: DaemonSet = crate::isolation::decode(&DAEMON_SETS, &object)?;
         let spec = &set.spec;
         if selector.is_empty() {
             let message = "This daemon set is selecting all pods. A non-empty selector is required.".to_owned();
@@ -273,7 +273,7 @@ impl DaemonSets {
         let collisions = status.collision_count.unwrap_or(0);
         let history = history::sync(&self.api, &DAEMON_SETS, &object, &self.revisions, collisions).await?;
         let template = dressed(spec, &set, &history.update.hash);
-        let nodes = self.takes(&template)?;
+        let nodes = self.takes(&template);
         let hash = &history.update.hash;
         let began = Timestamp::now();
         let first = plan(&nodes, &self.daemons(&object, spec, hash)?, rolling(spec, &nodes));
@@ -298,23 +298,26 @@ impl DaemonSets {
     }
 
     /// What every node makes of a pod of the template.
-    fn takes(&self, template: &PodTemplateSpec) -> Result<BTreeMap<String, NodeEligibility>, serde_json::Error> {
+    fn takes(&self, template: &PodTemplateSpec) -> BTreeMap<String, NodeEligibility> {
         let info = PodInfo::new(&Pod { spec: template.spec.clone(), ..Pod::default() });
         let nodes: Vec<Arc<Object>> = self.nodes.read().iter().cloned().collect();
         nodes
             .iter()
             .map(|object| {
-                let node: Node = object.decode()?;
+                let Ok(node) = crate::isolation::decode::<Node>(&NODES, object) else {
+                    return (object.key.name().to_owned(), NodeEligibility { should_run: false, may_stay: true });
+                };
                 let taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
                 let labels: &Labels = &object.labels;
                 let named = info.node.as_deref().is_none_or(|name| name == object.key.name());
                 let admitted = named && info.admits_node(object.key.name(), labels);
-                let tolerates = |effects: &[&str]| find_untolerated(&taints, &info.tolerations, effects).is_none();
+                let tolerates =
+                    |effects: &[&str]| find_untolerated(&taints, &info.template.tolerations, effects).is_none();
                 let takes = NodeEligibility {
                     should_run: admitted && tolerates(&SCHEDULING),
                     may_stay: admitted && tolerates(&["NoExecute"]),
                 };
-                Ok((object.key.name().to_owned(), takes))
+                (object.key.name().to_owned(), takes)
             })
             .collect()
     }
@@ -329,7 +332,7 @@ impl DaemonSets {
                     name: pod.key.name().to_owned(),
                     node: match &pod.node {
                         Some(node) => node.to_string(),
-                        None => target(&pod.decode()?).unwrap_or_default(),
+                        None => target(&crate::isolation::decode(&PODS, pod)?).unwrap_or_default(),
                     },
                     bound: pod.node.is_some(),
                     updated: pod.labels.get(REVISION_HASH) == Some(hash),
@@ -572,5 +575,18 @@ mod tests {
             daemon("c1", "c", false, true),
         ];
         assert_eq!(plan(&nodes, &both, Some(surge)).delete, ["a1"]);
+    }
+
+    #[tokio::test]
+    async fn an_undecodable_node_keeps_its_pod_and_gets_no_new_one() {
+        use serde_json::json;
+        let (api, events, _) = crate::testing::scripted(Vec::new());
+        let [sets, pods, nodes, revisions] =
+            [&DAEMON_SETS, &PODS, &NODES, &CONTROLLER_REVISIONS].map(|resource| api.informers().of(resource));
+        crate::testing::cache(&api, &NODES, "bad", json!({"spec": {"unschedulable": "yes"}}));
+        crate::testing::cache(&api, &NODES, "good", json!({}));
+        let controller = DaemonSets { api, events, sets, pods, nodes, revisions };
+        let expected = BTreeMap::from([("bad".to_owned(), STAYS), ("good".to_owned(), YES)]);
+        assert_eq!(controller.takes(&PodTemplateSpec::default()), expected);
     }
 }

@@ -253,10 +253,13 @@ impl Cleanup {
         if namespaces.is_empty() {
             return Ok(true);
         }
+        // A refusal in one namespace must not keep the objects of the others.
+        let mut result = Ok(());
         for namespace in namespaces {
             let path = resource.collection(&namespace);
-            self.api.send(Method::DELETE, &path, "application/json", Vec::new()).await?;
+            result = result.and(self.api.send(Method::DELETE, &path, "application/json", Vec::new()).await.map(drop));
         }
+        result?;
         Ok(list_metadata(&self.api, resource, "").await?.is_empty())
     }
 

@@ -1,6 +1,6 @@
 //! Pods leave nodes with NoExecute taints: at once, or as long after as their tolerations allow.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub fn start(term: &Term) {
     let (pods, nodes) = (term.informers.of(&PODS), term.informers.of(&NODES));
     // Upstream's policy has no role of its own for this loop.
     let api = term.api("node-controller");
-    let subscriptions = vec![enqueue_placed(&queue, &pods), enqueue_on_taints(&queue, &pods, &nodes)];
+    let subscriptions = vec![enqueue_placed(&queue, &pods, &nodes), enqueue_on_taints(&queue, &pods, &nodes)];
     let reconcile = Arc::new(TaintEviction {
         events: term.recorder.events(&api, "taint-eviction-controller"),
         api,
@@ -34,18 +34,22 @@ pub fn start(term: &Term) {
     term.start(Controller { name: "taint-eviction", queue, concurrency: 8, needs, subscriptions, reconcile });
 }
 
-fn enqueue_placed(queue: &Arc<Queue>, pods: &Arc<Informer>) -> Subscription {
-    let queue = queue.clone();
-    pods.subscribe(move |delta| match (&delta.old, &delta.new) {
-        (_, None) => delta.old.iter().for_each(|old| queue.add(old.key.clone())),
-        (old, Some(new)) if new.node.is_some() => {
-            // Tolerations can only be added, which raises the generation.
-            let same = old.as_ref().is_some_and(|old| old.node == new.node && old.generation == new.generation);
-            if !same {
-                queue.add(new.key.clone());
-            }
+/// Leaves out the pods of untainted nodes, or a follower's queue would hold every pod. A later taint enqueues them.
+fn enqueue_placed(queue: &Arc<Queue>, pods: &Arc<Informer>, nodes: &Arc<Informer>) -> Subscription {
+    let (queue, nodes) = (queue.clone(), nodes.clone());
+    pods.subscribe(move |delta| {
+        // Tolerations can only be added, which raises the generation.
+        if let (Some(old), Some(new)) = (&delta.old, &delta.new)
+            && (&old.uid, &old.node, old.generation) == (&new.uid, &new.node, new.generation)
+        {
+            return;
         }
-        _ => {}
+        // A node that is listed later enqueues its pods itself. One that is gone may have left a planned eviction.
+        let is_gone = delta.new.is_none();
+        let may_be_tainted = |name: &str| nodes.read().get(name).map_or(is_gone, |node| node.mentions("NoExecute"));
+        if let Some(pod) = delta.states().find(|pod| pod.node.as_deref().is_some_and(may_be_tainted)) {
+            queue.add(pod.key.clone());
+        }
     })
 }
 
@@ -98,7 +102,7 @@ struct TaintEviction {
     pods: Arc<Informer>,
     nodes: Arc<Informer>,
     /// Since when each pod has to go, by its key; with the uid.
-    planned: Mutex<HashMap<Key, (Box<str>, Instant)>>,
+    planned: Mutex<BTreeMap<Key, (Box<str>, Instant)>>,
 }
 
 impl Reconcile for TaintEviction {
@@ -197,5 +201,24 @@ mod tests {
         assert_eq!(stay(&[taint("a"), taint("b")], &[toleration("a", Some(9)), toleration("b", Some(5))]), seconds(5));
         assert_eq!(stay(&[taint("a"), taint("b")], &[toleration("a", Some(9))]), seconds(0));
         assert_eq!(stay(&[taint("a")], &[toleration("a", Some(-1))]), seconds(0));
+    }
+
+    #[tokio::test]
+    async fn only_the_pods_of_tainted_nodes_are_enqueued() {
+        let (api, ..) = crate::testing::scripted(Vec::new());
+        let [pods, nodes] = [&PODS, &NODES].map(|resource| api.informers().of(resource));
+        let queue = Arc::new(Queue::default());
+        let _subscriptions = [enqueue_placed(&queue, &pods, &nodes), enqueue_on_taints(&queue, &pods, &nodes)];
+        for (resource, name, revision, spec, queued) in [
+            (&PODS, "first", "1", json!({"nodeName": "unlisted"}), 0),
+            (&NODES, "node", "1", json!({}), 0),
+            (&PODS, "early", "2", json!({"nodeName": "node"}), 0),
+            (&NODES, "node", "3", json!({"taints": [{"key": "k", "effect": "NoExecute"}]}), 1),
+            (&PODS, "late", "4", json!({"nodeName": "node"}), 2),
+        ] {
+            let object = json!({"metadata": {"name": name, "resourceVersion": revision}, "spec": spec});
+            api.informers().observe(resource, object.to_string().as_bytes());
+            assert_eq!(queue.len(), queued, "revision {revision}");
+        }
     }
 }

@@ -33,7 +33,7 @@ pub fn start(term: &Term, source: &LoadBalancers) {
     term.start(Controller {
         name: "k3s-finalizers",
         queue,
-        concurrency: 1,
+        concurrency: 4,
         needs: vec![services.clone(), nodes.clone()],
         subscriptions: subscriptions.into(),
         reconcile: Arc::new(Finalizers {

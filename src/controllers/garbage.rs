@@ -4,7 +4,9 @@
 //! A graph over all resources that the API serves, metadata only. An object is checked again when its owners change,
 //! one of them goes, or it is itself being deleted; whatever is done is decided on the object as the API has it.
 
+use std::borrow::Borrow;
 use std::collections::{HashMap, HashSet};
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS};
 use coracle_apimachinery::client::{Api, ApiError, Informers, Key, Object, PatchKind, Resource, Subscription};
+use coracle_apimachinery::memory::{Charge, Component, Shrink};
 use coracle_controller_runtime::{Controller, Discovery, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
 use http::Method;
@@ -32,32 +35,71 @@ const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Uid = Box<str>;
 
-/// An object that owns, is owned or is being deleted.
+/// The typical bytes of an object's entries in the tables of the graph.
+const NODE_BYTES: usize = 64;
+
+/// An object in an informer's cache, identified by its uid.
 #[derive(Clone, Debug)]
 struct Node {
     resource: Arc<Resource>,
-    key: Key,
-    owners: Box<[OwnerReference]>,
-    deleting: bool,
-    foreground: bool,
-    orphans: bool,
+    object: Arc<Object>,
 }
 
-/// Who owns whom.
+impl Node {
+    fn is_deleting(&self) -> bool {
+        self.object.deleting.is_some()
+    }
+
+    fn is_finalizing(&self, finalizer: &str) -> bool {
+        self.is_deleting() && self.object.finalizers.iter().any(|candidate| **candidate == *finalizer)
+    }
+
+    fn is_foreground(&self) -> bool {
+        self.is_finalizing(FOREGROUND)
+    }
+
+    /// Whether its deletion waits for this controller.
+    fn awaits_collector(&self) -> bool {
+        self.is_foreground() || self.is_finalizing(ORPHAN)
+    }
+}
+
+impl Borrow<str> for Node {
+    fn borrow(&self) -> &str {
+        &self.object.uid
+    }
+}
+
+impl PartialEq for Node {
+    fn eq(&self, other: &Node) -> bool {
+        self.object.uid == other.object.uid
+    }
+}
+
+impl Eq for Node {}
+
+impl Hash for Node {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.object.uid.hash(state);
+    }
+}
+
+/// Who owns whom. Both tables hold the latest state of each object, so the graph keeps nothing alive beside the caches.
 #[derive(Default)]
 struct Graph {
     /// All objects there are.
-    nodes: HashMap<Uid, Node>,
+    nodes: HashSet<Node>,
     /// Dependents by their owner's uid, whether or not that exists.
-    dependents: HashMap<Uid, HashSet<Uid>>,
+    dependents: HashMap<Uid, HashSet<Node>>,
     /// Everything has been listed: who is not in `nodes` does not exist, as far as is known.
     complete: bool,
+    memory: Option<Charge>,
 }
 
 impl Graph {
     /// A key is the uid of an object in its namespace, so that namespaces take turns.
     fn enqueue(&self, queue: &Queue, uids: &[Uid]) {
-        let keys = uids.iter().filter_map(|uid| Some(Key::new(self.nodes.get(uid)?.key.namespace(), uid)));
+        let keys = uids.iter().filter_map(|uid| Some(Key::new(self.nodes.get(&**uid)?.object.key.namespace(), uid)));
         keys.for_each(|key| queue.add(key));
     }
 
@@ -80,81 +122,77 @@ impl Graph {
         wake
     }
 
-    fn put(&mut self, resource: &Arc<Resource>, object: &Object, wake: &mut Vec<Uid>) {
-        let node = Node {
-            resource: resource.clone(),
-            key: object.key.clone(),
-            owners: object.owners.clone(),
-            deleting: object.deleting.is_some(),
-            foreground: object.deleting.is_some() && has(object, FOREGROUND),
-            orphans: object.deleting.is_some() && has(object, ORPHAN),
-        };
-        let acts = node.foreground || node.orphans;
-        let old = self.nodes.insert(object.uid.clone(), node);
-        let same_owners = old.as_ref().is_some_and(|old| old.owners == object.owners);
-        if !same_owners {
-            for owner in old.iter().flat_map(|old| &old.owners) {
-                self.unlink(&owner.uid, &object.uid);
-                // A foreground deletion may have waited for this one.
-                if self.nodes.get(owner.uid.as_str()).is_some_and(|owner| owner.foreground) {
-                    wake.push(owner.uid.as_str().into());
-                }
-            }
-            for owner in &object.owners {
-                self.dependents.entry(owner.uid.as_str().into()).or_default().insert(object.uid.clone());
-            }
+    fn put(&mut self, resource: &Arc<Resource>, object: &Arc<Object>, wake: &mut Vec<Uid>) {
+        let node = Node { resource: resource.clone(), object: object.clone() };
+        let old = self.nodes.replace(node.clone());
+        let same_owners = old.as_ref().is_some_and(|old| old.object.owners == object.owners);
+        if !same_owners && let Some(old) = old {
+            self.unlink(&old.object, wake);
         }
-        let unsettled = object.owners.iter().any(|owner| self.is_unsettled(&owner.uid));
-        if acts || (unsettled && !same_owners) {
+        for owner in &object.owners {
+            self.dependents.entry(owner.uid.as_str().into()).or_default().replace(node.clone());
+        }
+        if node.awaits_collector() || (!same_owners && self.has_unsettled_owner(object)) {
             wake.push(object.uid.clone());
         }
+        self.report_memory();
     }
 
-    /// Missing, or about to go in the foreground.
-    fn is_unsettled(&self, uid: &str) -> bool {
-        self.nodes.get(uid).is_none_or(|owner| owner.foreground)
+    /// Whether an owner is missing, or about to go in the foreground.
+    fn has_unsettled_owner(&self, object: &Object) -> bool {
+        object.owners.iter().any(|owner| self.nodes.get(owner.uid.as_str()).is_none_or(Node::is_foreground))
     }
 
     fn remove(&mut self, uid: &str, wake: &mut Vec<Uid>) {
-        for owner in self.nodes.remove(uid).into_iter().flat_map(|node| node.owners) {
-            self.unlink(&owner.uid, uid);
-            if self.nodes.get(owner.uid.as_str()).is_some_and(|owner| owner.foreground) {
-                wake.push(owner.uid.as_str().into());
-            }
+        if let Some(node) = self.nodes.take(uid) {
+            self.unlink(&node.object, wake);
         }
-        wake.extend(self.dependents.get(uid).into_iter().flatten().cloned());
+        self.nodes.shrink_if_sparse();
+        self.report_memory();
+        wake.extend(self.dependents.get(uid).into_iter().flatten().map(|node| node.object.uid.clone()));
+    }
+
+    fn report_memory(&mut self) {
+        self.memory.get_or_insert_with(|| Component::GarbageCollector.charge(0)).set(self.nodes.len() * NODE_BYTES);
     }
 
     /// Removes the objects of a resource that is no longer served. Another version may list them again, so the graph is incomplete.
     fn remove_resource(&mut self, resource: &Resource) {
-        let gone = self.nodes.iter().filter(|(_, node)| *node.resource == *resource);
-        let gone: Vec<Uid> = gone.map(|(uid, _)| uid.clone()).collect();
+        let gone = self.nodes.iter().filter(|node| *node.resource == *resource);
+        let gone: Vec<Uid> = gone.map(|node| node.object.uid.clone()).collect();
         for uid in &gone {
             self.remove(uid, &mut Vec::new());
             self.complete = false;
         }
     }
 
-    fn unlink(&mut self, owner: &str, dependent: &str) {
-        if let Some(dependents) = self.dependents.get_mut(owner) {
-            dependents.remove(dependent);
-            if dependents.is_empty() {
-                self.dependents.remove(owner);
+    fn unlink(&mut self, dependent: &Object, wake: &mut Vec<Uid>) {
+        for owner in dependent.owners.iter().map(|owner| owner.uid.as_str()) {
+            if let Some(dependents) = self.dependents.get_mut(owner) {
+                dependents.remove(&*dependent.uid);
+                dependents.shrink_if_sparse();
+                if dependents.is_empty() {
+                    self.dependents.remove(owner);
+                }
+            }
+            // A foreground deletion may have waited for this one.
+            if self.nodes.get(owner).is_some_and(Node::is_foreground) {
+                wake.push(owner.into());
             }
         }
+        self.dependents.shrink_if_sparse();
     }
 
     /// A reference from outside the owner's namespace is invalid, and must not hold up the owner's deletion.
-    fn dependents_of(&self, uid: &str) -> Vec<(Uid, Node)> {
+    fn dependents_of(&self, uid: &str) -> Vec<Node> {
         self.referrers(uid, true)
     }
 
     /// The objects that name this owner from inside its scope, or those that do from outside.
-    fn referrers(&self, uid: &str, is_inside: bool) -> Vec<(Uid, Node)> {
-        let namespace = self.nodes.get(uid).map_or("", |owner| owner.key.namespace());
-        let is_wanted = |node: &&Node| is_inside == (namespace.is_empty() || node.key.namespace() == namespace);
-        let uids = self.dependents.get(uid).into_iter().flatten();
-        uids.filter_map(|uid| Some((uid.clone(), self.nodes.get(uid).filter(is_wanted)?.clone()))).collect()
+    fn referrers(&self, uid: &str, is_inside: bool) -> Vec<Node> {
+        let namespace = self.nodes.get(uid).map_or("", |owner| owner.object.key.namespace());
+        let is_wanted = |node: &&Node| is_inside == (namespace.is_empty() || node.object.key.namespace() == namespace);
+        self.dependents.get(uid).into_iter().flatten().filter(is_wanted).cloned().collect()
     }
 
     /// Everything is listed: whose owners are missing is to be checked.
@@ -162,15 +200,10 @@ impl Graph {
         if std::mem::replace(&mut self.complete, true) {
             return Vec::new();
         }
-        let unsettled = self.nodes.iter().filter(|(_, node)| {
-            node.foreground || node.orphans || node.owners.iter().any(|owner| self.is_unsettled(&owner.uid))
-        });
-        unsettled.map(|(uid, _)| uid.clone()).collect()
+        let unsettled =
+            self.nodes.iter().filter(|node| node.awaits_collector() || self.has_unsettled_owner(&node.object));
+        unsettled.map(|node| node.object.uid.clone()).collect()
     }
-}
-
-fn has(object: &Object, finalizer: &str) -> bool {
-    object.finalizers.iter().any(|candidate| **candidate == *finalizer)
 }
 
 /// Starts the loop and the task that follows discovery.
@@ -329,10 +362,10 @@ impl Reconcile for Garbage {
 impl Garbage {
     async fn reconcile_owner(&self, uid: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.graph.lock().nodes.get(uid).cloned() else { return Ok(Next::Done) };
-        if node.deleting && !node.foreground && !node.orphans {
+        if node.is_deleting() && !node.awaits_collector() {
             return Ok(Next::Done);
         }
-        let live = self.api.get::<Live>(&node.resource, &node.key).await?.metadata;
+        let live = self.api.get::<Live>(&node.resource, &node.object.key).await?.metadata;
         // The completion of the graph wakes the object again.
         if live.uid.as_deref() != Some(uid) || !self.graph.lock().complete {
             return Ok(Next::Done);
@@ -368,7 +401,7 @@ impl Garbage {
         if !owners.waiting.is_empty() && !dependents.is_empty() {
             // Two that wait for each other would wait for ever.
             let blocks = owners.waiting.iter().any(|owner| owner.block_owner_deletion == Some(true));
-            if blocks && dependents.iter().any(|(_, dependent)| dependent.foreground) {
+            if blocks && dependents.iter().any(Node::is_foreground) {
                 let mut references = live.owner_references.clone().unwrap_or_default();
                 references.iter_mut().for_each(|owner| owner.block_owner_deletion = Some(false));
                 self.set_owners(node, live, &references).await?;
@@ -392,7 +425,7 @@ impl Garbage {
     async fn classify(&self, node: &Node, references: Vec<OwnerReference>) -> Result<Option<Owners>, ApiError> {
         let mut owners = Owners::default();
         for reference in references {
-            let known = self.graph.lock().nodes.get(reference.uid.as_str()).map(|owner| owner.foreground);
+            let known = self.graph.lock().nodes.get(reference.uid.as_str()).map(Node::is_foreground);
             match known {
                 Some(false) => owners.solid.push(reference),
                 // The graph may lag behind a change from foreground to orphan deletion.
@@ -411,11 +444,11 @@ impl Garbage {
     async fn fetch_owner(&self, node: &Node, owner: &OwnerReference) -> Result<Option<Option<bool>>, ApiError> {
         let catalog = self.discovery.catalog().await?;
         let Some(resource) = catalog.kind(&owner.api_version, &owner.kind) else { return Ok(None) };
-        if resource.namespaced && node.key.namespace().is_empty() {
+        if resource.namespaced && node.object.key.namespace().is_empty() {
             // A cluster-scoped object cannot have an owner in a namespace; upstream leaves it alone.
             return Ok(None);
         }
-        let namespace = if resource.namespaced { node.key.namespace() } else { "" };
+        let namespace = if resource.namespaced { node.object.key.namespace() } else { "" };
         match self.api.get::<Live>(resource, &Key::new(namespace, &owner.name)).await {
             Ok(live) if live.metadata.uid.as_deref() == Some(&owner.uid) => {
                 let waits = live.metadata.deletion_timestamp.is_some()
@@ -432,19 +465,19 @@ impl Garbage {
     async fn wait_for_dependents(&self, uid: &str, node: &Node, live: &ObjectMeta) -> Result<Next, ReconcileError> {
         let dependents = self.graph.lock().dependents_of(uid);
         let blocks = |dependent: &Node| {
-            let mut references = dependent.owners.iter().filter(|owner| owner.uid == uid);
+            let mut references = dependent.object.owners.iter().filter(|owner| owner.uid == uid);
             references.any(|owner| owner.block_owner_deletion == Some(true))
         };
-        let blocking = dependents.iter().filter(|(_, dependent)| blocks(dependent)).count();
+        let blocking = dependents.iter().filter(|dependent| blocks(dependent)).count();
         if blocking == 0 {
             self.remove_finalizer(node, live, FOREGROUND).await?;
             return Ok(Next::Done);
         }
         // One that cannot be read or deleted must not hold up the others.
         let mut result = Ok(Next::After(RESYNC_INTERVAL));
-        for (dependent_uid, dependent) in &dependents {
-            if !dependent.deleting {
-                match Box::pin(self.reconcile_dependent(dependent_uid)).await {
+        for dependent in &dependents {
+            if !dependent.is_deleting() {
+                match Box::pin(self.reconcile_dependent(&dependent.object.uid)).await {
                     Err(ReconcileError::Api(error)) if error.is_not_found() => {}
                     Err(error) => result = Err(error),
                     Ok(_) => {}
@@ -456,7 +489,7 @@ impl Garbage {
 
     async fn reconcile_dependent(&self, uid: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.graph.lock().nodes.get(uid).cloned() else { return Ok(Next::Done) };
-        let live = self.api.get::<Live>(&node.resource, &node.key).await?.metadata;
+        let live = self.api.get::<Live>(&node.resource, &node.object.key).await?.metadata;
         if live.uid.as_deref() != Some(uid) || live.deletion_timestamp.is_some() {
             return Ok(Next::Done);
         }
@@ -466,17 +499,17 @@ impl Garbage {
     /// Lets the dependents go, then the object.
     async fn orphan(&self, uid: &str, node: &Node, live: &ObjectMeta) -> Result<Next, ReconcileError> {
         let dependents = self.graph.lock().dependents_of(uid);
-        for (dependent_uid, dependent) in dependents {
-            optional(self.release(uid, &dependent_uid, &dependent).await)?;
+        for dependent in dependents {
+            optional(self.release(uid, &dependent).await)?;
         }
         // These would be deleted with the owner too, but one that refuses the change must not hold it up.
         let outsiders = self.graph.lock().referrers(uid, false);
-        for (dependent_uid, dependent) in outsiders {
+        for dependent in outsiders {
             for _ in 0..RELEASE_ATTEMPTS {
-                match optional(self.release(uid, &dependent_uid, &dependent).await) {
+                match optional(self.release(uid, &dependent).await) {
                     Ok(_) => break,
                     Err(error) => {
-                        tracing::warn!(%error, object = %dependent.key, "failed to remove an owner reference")
+                        tracing::warn!(%error, object = %dependent.object.key, "failed to remove an owner reference")
                     }
                 }
             }
@@ -486,9 +519,9 @@ impl Garbage {
     }
 
     /// Removes the references of an object to `owner`.
-    async fn release(&self, owner: &str, uid: &str, node: &Node) -> Result<(), ApiError> {
-        let current = self.api.get::<Live>(&node.resource, &node.key).await?.metadata;
-        if current.uid.as_deref() != Some(uid) {
+    async fn release(&self, owner: &str, node: &Node) -> Result<(), ApiError> {
+        let current = self.api.get::<Live>(&node.resource, &node.object.key).await?.metadata;
+        if current.uid.as_deref() != Some(&*node.object.uid) {
             return Ok(());
         }
         let mut owners = current.owner_references.clone().unwrap_or_default();
@@ -515,7 +548,7 @@ impl Garbage {
 
     /// A patch may be the end of the object, and the answer of that is no state to remember: it is not written through.
     async fn patch(&self, node: &Node, patch: &serde_json::Value) -> Result<(), ApiError> {
-        let path = node.resource.object(node.key.namespace(), node.key.name());
+        let path = node.resource.object(node.object.key.namespace(), node.object.key.name());
         let kind = PatchKind::Merge.media_type();
         self.api.send(Method::PATCH, &path, kind, serde_json::to_vec(patch)?).await.map(drop)
     }
@@ -530,13 +563,13 @@ impl Garbage {
             }),
             ..DeleteOptions::default()
         };
-        let mut result = self.api.delete_with(&node.resource, &node.key, uid, &options).await;
+        let mut result = self.api.delete_with(&node.resource, &node.object.key, uid, &options).await;
         // As upstream: frequent updates of other fields must not starve the deletion.
         if result.as_ref().is_err_and(ApiError::is_conflict) {
-            let current = self.api.get::<Live>(&node.resource, &node.key).await?.metadata;
+            let current = self.api.get::<Live>(&node.resource, &node.object.key).await?.metadata;
             if current.owner_references == live.owner_references && current.finalizers == live.finalizers {
                 options.preconditions = Some(Preconditions { uid: Some(uid.to_owned()), resource_version: None });
-                result = self.api.delete_with(&node.resource, &node.key, uid, &options).await;
+                result = self.api.delete_with(&node.resource, &node.object.key, uid, &options).await;
             }
         }
         result?;

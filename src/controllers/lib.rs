@@ -24,6 +24,7 @@
 //! | [`servicelb`] | addresses for Services of type LoadBalancer, and who announces them |
 //! | `node`, `nodecidr`, `eviction`, `disruption` | nodes and what has to leave them |
 //! | [`failover`] | pods that leave a dead machine early |
+//! | `isolation` | passes that continue after an unreadable object or a refused write |
 #![forbid(unsafe_code)]
 
 mod attachment;
@@ -43,6 +44,7 @@ mod eviction;
 mod exported;
 pub mod failover;
 mod garbage;
+mod isolation;
 mod job;
 pub mod local_path;
 mod migration;

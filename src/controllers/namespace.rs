@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{NAMESPACES, PODS};
-use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource, query_escape};
-use coracle_apimachinery::helm;
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource, Target, query_escape};
+use coracle_apimachinery::{helm, scan};
 use coracle_controller_runtime::{
     Controller, Discovery, Next, Queue, Reconcile, ReconcileError, Served, Term, enqueue_self,
 };
@@ -145,12 +145,6 @@ pub fn conditions(present: &[NamespaceCondition], remaining: &Remaining, now: Ti
 }
 
 #[derive(Deserialize)]
-struct MetadataList {
-    #[serde(default)]
-    items: Option<Vec<MetadataItem>>,
-}
-
-#[derive(Deserialize)]
 struct MetadataItem {
     metadata: Listed,
 }
@@ -166,11 +160,9 @@ pub struct Listed {
 
 /// The metadata of what a resource has in a namespace, or in all; nothing when it is not served.
 pub async fn list_metadata(api: &Api, resource: &Resource, namespace: &str) -> Result<Vec<Listed>, ApiError> {
-    match api.client().list_metadata(&resource.collection(namespace)).await {
-        Ok(bytes) => {
-            let list: MetadataList = coracle_apimachinery::json::from_slice(&bytes)?;
-            Ok(list.items.into_iter().flatten().map(|item| item.metadata).collect())
-        }
+    let scan = api.client().scan(Target::all(resource.collection(namespace))).metadata_only();
+    match scan.project(|item: MetadataItem| Some(item.metadata)).await {
+        Ok(listed) => Ok(listed.complete()?),
         Err(error) if error.is_not_found() || error.code() == Some(405) => Ok(Vec::new()),
         Err(error) => Err(error),
     }
@@ -298,9 +290,8 @@ impl Namespaces {
             let page = format!("{path}?limit={DELETE_PAGE}&continue={}", query_escape(&token));
             let response =
                 self.api.send(Method::DELETE, &page, "application/json", serde_json::to_vec(options)?).await?;
-            let list: serde_json::Value = serde_json::from_slice(&response)?;
-            match list["metadata"]["continue"].as_str() {
-                Some(next) if !next.is_empty() && next != token => next.clone_into(&mut token),
+            match scan::text(&response, &["metadata", "continue"]) {
+                Some(next) if !next.is_empty() && next != token => token = next.into_owned(),
                 _ => return Ok(()),
             }
         }

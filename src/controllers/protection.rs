@@ -6,12 +6,11 @@ use std::sync::Arc;
 use coracle_apimachinery::client::resource::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, VOLUME_ATTRIBUTES_CLASSES,
 };
-use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind, Subscription};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription, Target};
 use coracle_apimachinery::volume::claim_names;
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
-use serde::Deserialize;
 use serde_json::json;
 
 use crate::local_path::{awaited_source, predates};
@@ -135,17 +134,6 @@ fn holds_claims(pod: &Pod) -> bool {
     placed && !is_shut_down(pod)
 }
 
-/// The claims that a listed pod uses. All pods of a namespace, decoded, could exceed the budget and so block a deletion.
-#[derive(Deserialize)]
-#[serde(from = "Pod")]
-struct UsedClaims(Vec<String>);
-
-impl From<Pod> for UsedClaims {
-    fn from(pod: Pod) -> UsedClaims {
-        UsedClaims(if holds_claims(&pod) { claim_names(&pod).collect() } else { Vec::new() })
-    }
-}
-
 /// Who may use what is protected.
 enum User {
     /// Claims: pods, and `local-path` clones that are being made of them.
@@ -203,19 +191,16 @@ impl Protection {
                 }
                 let cached: Vec<Arc<Object>> = pods.read().namespace(object.key.namespace()).cloned().collect();
                 for pod in cached.iter().filter(|pod| pod.node.is_some()) {
-                    if uses(&pod.decode()?, object.key.name()) {
+                    if uses(&crate::isolation::decode(&PODS, pod)?, object.key.name()) {
                         return Ok(true);
                     }
                 }
                 // Data is at stake: the last word has the API, not the cache.
-                #[derive(Deserialize)]
-                struct Pods {
-                    items: Vec<UsedClaims>,
-                }
-                let list: Pods = coracle_apimachinery::json::from_slice(
-                    &api.get_path(&PODS.collection(object.key.namespace())).await?,
-                )?;
-                Ok(list.items.iter().flat_map(|used| &used.0).any(|name| name == object.key.name()))
+                let scan = api.client().scan(Target::all(PODS.collection(object.key.namespace())));
+                let mut is_used = false;
+                let scanned = scan.each(|pod: Pod| is_used |= uses(&pod, object.key.name())).await?;
+                scanned.complete().map_err(ApiError::from)?;
+                Ok(is_used)
             }
             User::Storage { claims, volumes } => {
                 let name = object.key.name();

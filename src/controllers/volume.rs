@@ -10,6 +10,7 @@ use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind, Subscr
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
+use coracle_tasks::fair::{Lane, Owner};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -42,6 +43,7 @@ pub fn start(term: &Term) {
         volumes: volumes.clone(),
         classes: classes.clone(),
         nodes: nodes.clone(),
+        choices: Lane::new(1),
     });
     let needs = vec![claims.clone(), volumes.clone(), classes.clone(), nodes, term.informers.of(&NAMESPACES)];
     let subscriptions = vec![
@@ -52,8 +54,7 @@ pub fn start(term: &Term) {
     term.start(Controller {
         name: "persistentvolume-claims",
         queue: claim_queue,
-        // Two claims at once could choose the same volume.
-        concurrency: 1,
+        concurrency: 4,
         needs: needs.clone(),
         subscriptions,
         reconcile: Arc::new(Claims(binder.clone())),
@@ -117,6 +118,9 @@ struct Binder {
     volumes: Arc<Informer>,
     classes: Arc<Informer>,
     nodes: Arc<Informer>,
+    /// Its turn lasts from the choice of a volume until the cached volume names its claim, so no two claims choose the same.
+    /// A claim is never written in a turn, because that may wait for a webhook of its namespace.
+    choices: Lane,
 }
 
 struct Claims(Arc<Binder>);
@@ -136,8 +140,9 @@ impl Reconcile for Volumes {
 
 impl Binder {
     async fn sync_claim(&self, key: &Key) -> Result<Next, ReconcileError> {
+        let turn = self.choices.enter(Owner::new(key.namespace(), "")).await;
         let Some(object) = self.claims.get(key) else { return Ok(Next::Done) };
-        let claim: PersistentVolumeClaim = object.decode()?;
+        let claim: PersistentVolumeClaim = crate::isolation::decode(&PERSISTENT_VOLUME_CLAIMS, &object)?;
         let class: Option<StorageClass> = match self.classes.get(&Key::new("", class_of(&claim))) {
             Some(class) => Some(class.decode()?),
             None => None,
@@ -146,8 +151,18 @@ impl Binder {
         let node = claim.metadata.annotations.as_ref().and_then(|all| all.get(SELECTED_NODE));
         let node = node.and_then(|name| self.nodes.get(&Key::new("", name)));
         let place = node.as_ref().map(|node| NodeTopology { name: node.key.name(), labels: &node.labels });
-        match plan_claim(&claim, &self.candidates(&claim)?, place.as_ref(), waits) {
-            ClaimPlan::Bind(volume) => self.bind(&object, &claim, &volume).await?,
+        let plan = plan_claim(&claim, &self.candidates(&claim)?, place.as_ref(), waits);
+        let reserved = match &plan {
+            ClaimPlan::Bind(volume) => self.bind_volume(&object, &claim, volume).await?,
+            _ => None,
+        };
+        drop(turn);
+        match plan {
+            ClaimPlan::Bind(name) => {
+                if let Some(volume) = reserved {
+                    self.bind_claim(&object, &claim, &name, &volume).await?;
+                }
+            }
             ClaimPlan::Pending => self.set_claim_phase(&object, "Pending").await?,
             ClaimPlan::Waits(warns, reason, message) => {
                 let kind = if warns { EventType::Warning } else { EventType::Normal };
@@ -175,7 +190,17 @@ impl Binder {
             return self.volumes.get(&Key::new("", chosen)).iter().map(|volume| volume.decode()).collect();
         }
         let all: Vec<Arc<Object>> = self.volumes.read().iter().cloned().collect();
-        all.iter().map(|volume| volume.decode()).collect()
+        let quoted_name = json!(claim.metadata.name).to_string();
+        let mut candidates = Vec::new();
+        for volume in &all {
+            match crate::isolation::decode(&PERSISTENT_VOLUMES, volume) {
+                Ok(volume) => candidates.push(volume),
+                // It may be reserved for this claim, which must not get an empty volume instead.
+                Err(error) if volume.mentions(&quoted_name) => return Err(error),
+                Err(_) => {}
+            }
+        }
+        Ok(candidates)
     }
 
     async fn set_claim_phase(&self, object: &Object, phase: &str) -> Result<(), ReconcileError> {
@@ -187,9 +212,14 @@ impl Binder {
         Ok(())
     }
 
-    /// Ties both sides together, each step repeatable: reference, phase of the volume, name, phase of the claim.
-    async fn bind(&self, object: &Object, claim: &PersistentVolumeClaim, name: &str) -> Result<(), ReconcileError> {
-        let Some(mut volume_object) = self.volumes.get(&Key::new("", name)) else { return Ok(()) };
+    /// Writes the reference and the phase of a volume, unless it is gone. Each step of a binding is repeatable.
+    async fn bind_volume(
+        &self,
+        object: &Object,
+        claim: &PersistentVolumeClaim,
+        name: &str,
+    ) -> Result<Option<Box<PersistentVolume>>, ReconcileError> {
+        let Some(mut volume_object) = self.volumes.get(&Key::new("", name)) else { return Ok(None) };
         let volume: PersistentVolume = volume_object.decode()?;
         let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
         let uid = claim.metadata.uid.as_deref().unwrap_or_default();
@@ -208,6 +238,17 @@ impl Binder {
             volume_object = self.api.patch(&PERSISTENT_VOLUMES, &key, "", PatchKind::Merge, &patch).await?;
         }
         self.set_volume_phase(&volume_object, "Bound", None).await?;
+        Ok(Some(Box::new(volume)))
+    }
+
+    /// Completes a binding with the volume's name and the phase of the claim.
+    async fn bind_claim(
+        &self,
+        object: &Object,
+        claim: &PersistentVolumeClaim,
+        name: &str,
+        volume: &PersistentVolume,
+    ) -> Result<(), ReconcileError> {
         let chosen = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
         let mut claim_object = None;
         if chosen != name || !annotated(&claim.metadata, BIND_COMPLETED) {
@@ -224,7 +265,7 @@ impl Binder {
         }
         let object = claim_object.as_deref().unwrap_or(object);
         if object.phase() != "Bound" {
-            let spec = volume.spec.unwrap_or_default();
+            let spec = volume.spec.clone().unwrap_or_default();
             let mut status = status_of(object)?;
             status["phase"] = json!("Bound");
             status["accessModes"] = json!(spec.access_modes);
@@ -233,7 +274,7 @@ impl Binder {
                 status["currentVolumeAttributesClassName"] = json!(class);
             }
             self.api.update_status(&PERSISTENT_VOLUME_CLAIMS, object, &status).await?;
-        } else if grows(claim) && !local_path::is_ours(&volume) {
+        } else if grows(claim) && !local_path::is_ours(volume) {
             let message = "waiting for an external controller to expand this PVC".to_owned();
             let kind = EventType::Normal;
             self.events.record(&PERSISTENT_VOLUME_CLAIMS, object, kind, "ExternalExpanding", message);
@@ -279,7 +320,7 @@ impl Binder {
 
     async fn sync_volume(&self, key: &Key) -> Result<Next, ReconcileError> {
         let Some(object) = self.volumes.get(key) else { return Ok(Next::Done) };
-        let volume: PersistentVolume = object.decode()?;
+        let volume: PersistentVolume = crate::isolation::decode(&PERSISTENT_VOLUMES, &object)?;
         let claim: Option<PersistentVolumeClaim> = match claim_of(&object).and_then(|claim| self.claims.get(&claim)) {
             Some(claim) => Some(claim.decode()?),
             None => None,
@@ -401,4 +442,37 @@ fn status_of(object: &Object) -> Result<Value, serde_json::Error> {
     let mut whole: Value = object.decode()?;
     let status = whole["status"].take();
     Ok(if status.is_object() { status } else { json!({}) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{cache, scripted};
+
+    #[tokio::test]
+    async fn an_undecodable_volume_delays_only_the_claim_that_it_may_belong_to() {
+        let (api, events, requests) = scripted(vec![(409, "{}".to_owned()); 3]);
+        let binder = Binder {
+            api: api.clone(),
+            events,
+            claims: api.informers().of(&PERSISTENT_VOLUME_CLAIMS),
+            volumes: api.informers().of(&PERSISTENT_VOLUMES),
+            classes: api.informers().of(&STORAGE_CLASSES),
+            nodes: api.informers().of(&NODES),
+            choices: Lane::new(1),
+        };
+        let size = json!({"storage": "1Gi"});
+        let bad = json!({"volumeMode": 1, "claimRef": {"namespace": "n", "name": "reserved"}});
+        let empty = json!({"accessModes": ["ReadWriteOnce"], "capacity": size});
+        for (name, spec) in [("bad", bad), ("empty", empty)] {
+            cache(&api, &PERSISTENT_VOLUMES, name, json!({"spec": spec, "status": {"phase": "Available"}}));
+        }
+        for (name, volume, waits) in [("reserved", None, true), ("naming", Some("bad"), true), ("other", None, false)] {
+            let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": size}, "volumeName": volume});
+            cache(&api, &PERSISTENT_VOLUME_CLAIMS, name, json!({"spec": spec}));
+            let result = binder.sync_claim(&Key::new("n", name)).await;
+            assert_eq!(matches!(result, Err(ReconcileError::Decode(_))), waits, "{name}");
+        }
+        assert_eq!(*requests.lock(), ["PATCH /api/v1/persistentvolumes/empty"]);
+    }
 }

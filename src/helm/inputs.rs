@@ -6,7 +6,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use coracle_apimachinery::json::{items, text, text_at};
+use coracle_apimachinery::json::{canonical_base64, items, text, text_at};
 use coracle_apimachinery::ordering::Gather;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -212,7 +212,10 @@ fn secret_key(referenced: &Referenced, field: &str, name: &str, key: &str) -> Re
     let missing = |what: String| Refusal::missing(format!("spec.{field}: Secret {name:?} {what}"));
     let data = referenced.get(&Reference::Secret(name.to_owned()));
     let data = data.ok_or_else(|| missing("does not exist in the namespace of the HelmChart".to_owned()))?;
-    data[key].as_str().and_then(|text| STANDARD.decode(text).ok()).ok_or_else(|| missing(format!("has no key {key:?}")))
+    data[key]
+        .as_str()
+        .and_then(|text| STANDARD.decode(&*canonical_base64(text)).ok())
+        .ok_or_else(|| missing(format!("has no key {key:?}")))
 }
 
 /// `base64` wraps its output in lines.

@@ -190,4 +190,31 @@ mod tests {
         assert!(job.to_string().contains("HTTPS_PROXY") && !job.to_string().contains("hunter2"));
         assert_eq!(secret["data"]["HTTPS_PROXY"], STANDARD.encode("http://u:hunter2@p"));
     }
+
+    /// A definition in the store may have a more lenient schema than ours, so each field also gets values of other types.
+    #[test]
+    fn any_value_of_any_field_gives_a_job_or_a_refusal() {
+        let definition = include_str!("../apiserver/definitions/bundled/helmcharts.json");
+        let definition: Value = serde_json::from_str(definition).unwrap();
+        let fields = definition.pointer("/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties").unwrap();
+        let values = json!([null, true, i64::MIN, i64::MAX, 1e300, "", "\"\n\0\u{10ffff}", "2562047h", "http://r", "QR==", [], [null],
+            [{"name": "s", "keys": [1]}], {}, {"name": 1}, {"": null, "a": [{}]}]);
+        for field in fields.as_object().unwrap().keys() {
+            let mut jobs = 0;
+            for value in values.as_array().unwrap() {
+                let mut spec = json!({"chart": "c", "repo": "https://r"});
+                spec[field] = value.clone();
+                let chart = Chart { config: spec.clone(), ..chart(spec.clone()) };
+                let commands = chart.check().and_then(|()| {
+                    let inputs = crate::inputs::tests::inputs(&chart, &[])?;
+                    crate::command::install(&chart, &crate::source::Source::of(&chart)?, &inputs, true, true)
+                });
+                jobs += usize::from(commands.is_ok());
+                // A refused chart still needs a Job to be uninstalled.
+                let (job, _) = job_and_secret(spec, &[]);
+                assert_eq!(job["spec"]["template"]["spec"]["containers"][0]["name"], "helm", "{field}: {value}");
+            }
+            assert!(jobs > 0, "every value of {field} is refused");
+        }
+    }
 }

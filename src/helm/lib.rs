@@ -43,7 +43,7 @@ use coracle_apimachinery::release::stamp;
 use coracle_controller_runtime::{Controller, Queue, Term};
 
 pub use self::chart::{adopt, refusal};
-pub use self::status::{Snapshot, problems};
+pub use self::status::Problems;
 
 /// k3s's image, of which only `helm` is used. It exists for all our architectures. `.ci/release` reads this constant.
 const IMAGE: &str = "docker.io/rancher/klipper-helm:v0.13.3-build20260727";

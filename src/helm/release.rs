@@ -5,8 +5,8 @@ use std::io::Read;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
-use coracle_apimachinery::client::{ApiResult, Client, query_escape};
-use coracle_apimachinery::json::{self, items, text_at};
+use coracle_apimachinery::client::{ApiResult, Client, Target};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::time::epoch;
 use serde_json::Value;
 
@@ -47,10 +47,10 @@ impl Location {
     /// Reads from the API, because a cache may not have what a Job wrote just before it ended.
     pub async fn latest(&self, client: &Client, release: &str) -> ApiResult<Option<Revision>> {
         let resource = if self.in_config_maps { &CONFIG_MAPS } else { &SECRETS };
-        let selector = query_escape(&format!("owner=helm,name={release}"));
-        let path = format!("{}?labelSelector={selector}", resource.collection(&self.namespace));
-        let list: Value = json::from_slice(&client.list_metadata(&path).await?)?;
-        let revisions = items(&list["items"]).filter_map(|record| {
+        let target =
+            Target::all(resource.collection(&self.namespace)).with_labels(format!("owner=helm,name={release}"));
+        let revisions = client.scan(target).metadata_only().project(|record: Value| {
+            let record = &record;
             Some(Revision {
                 number: text_at(record, "/metadata/labels/version").parse().ok()?,
                 status: text_at(record, "/metadata/labels/status").to_owned(),
@@ -59,7 +59,7 @@ impl Location {
                 uid: text_at(record, "/metadata/uid").to_owned(),
             })
         });
-        Ok(revisions.max_by_key(|revision| revision.number))
+        Ok(revisions.await?.complete()?.into_iter().max_by_key(|revision| revision.number))
     }
 }
 

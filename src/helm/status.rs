@@ -1,10 +1,12 @@
 //! What administrators see: the conditions of a chart, and the problems in `coracle status`.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use coracle_apimachinery::conditions::{find_json, is_true_json, set_json};
 use coracle_apimachinery::helm::JOB_NAMESPACE;
 use coracle_apimachinery::json::{text, text_at};
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::time::epoch;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use serde_json::{Value, json};
@@ -130,40 +132,31 @@ pub const ORPHANED_CONFIG: (&str, &str) = (
 /// The ingress controller reads this HelmChartConfig, and reports on it.
 pub const INGRESS_CONFIG: &str = "kube-system/traefik";
 
-/// The objects of both kinds, as `coracle status` reads them.
-pub struct Snapshot {
-    /// All HelmCharts.
-    pub charts: Vec<Value>,
-    /// All HelmChartConfigs.
-    pub configs: Vec<Value>,
-    /// Whether the store has a CustomResourceDefinition of HelmCharts.
-    pub has_definition: bool,
-    /// Whether this server runs the controller when it leads.
-    pub is_enabled: bool,
+/// Collects the findings for `coracle status` from all HelmCharts, and then from all HelmChartConfigs.
+pub struct Problems {
+    has_definition: bool,
+    is_enabled: bool,
+    now: i64,
+    /// The charts so far, as `NAMESPACE/NAME`.
+    charts: HashSet<String>,
+    findings: Vec<Finding>,
 }
 
-/// Causes and remedies; `now` is in seconds since the epoch.
-pub fn problems(snapshot: Snapshot, now: i64) -> Vec<Finding> {
-    let reference = |kind: &str, object: &Value| {
-        Reference::new(
-            "helm.cattle.io/v1",
-            kind,
-            text_at(object, "/metadata/namespace"),
-            text_at(object, "/metadata/name"),
-        )
-    };
-    let name =
-        |object: &Value| format!("{}/{}", text_at(object, "/metadata/namespace"), text_at(object, "/metadata/name"));
-    let is_settled = |object: &Value| {
-        epoch(text_at(object, "/metadata/creationTimestamp")).is_none_or(|(created, _)| now - created >= SETTLED)
-    };
-    let names: Vec<String> = snapshot.charts.iter().map(name).collect();
-    let mut problems = Vec::new();
-    for (object, name) in snapshot.charts.into_iter().zip(&names) {
+impl Problems {
+    /// The arguments say whether the store has a CustomResourceDefinition of HelmCharts, and whether this server runs the
+    /// controller when it leads. `now` is in seconds since the epoch.
+    pub fn new(has_definition: bool, is_enabled: bool, now: i64) -> Problems {
+        Problems { has_definition, is_enabled, now, charts: HashSet::new(), findings: Vec::new() }
+    }
+
+    /// Examines a HelmChart, and keeps only its name.
+    pub fn add_chart(&mut self, object: Value) {
+        let name = full_name(&object);
+        self.charts.insert(name.clone());
         let chart = Chart { object, config: Value::Null };
         let kubectl = format!("coracle kubectl -n {}", chart.namespace());
-        let finding = match chart.manager(snapshot.has_definition) {
-            Manager::Coracle if !snapshot.is_enabled => Finding::coded(
+        let finding = match chart.manager(self.has_definition) {
+            Manager::Coracle if !self.is_enabled => Finding::coded(
                 Code::ChartUnmanaged,
                 format!("helmchart {name} is not managed: the Helm controller is disabled"),
                 "remove --disable-helm-controller, or remove the HelmChart's finalizer and delete it",
@@ -175,7 +168,7 @@ pub fn problems(snapshot: Snapshot, now: i64) -> Vec<Finding> {
                     .with_command(format!("{kubectl} edit helmchart {}", chart.name()))
             }
             Manager::Unclaimed
-                if snapshot.is_enabled && is_settled(&chart.object) && chart.object["status"].is_null() =>
+                if self.is_enabled && self.is_settled(&chart.object) && chart.object["status"].is_null() =>
             {
                 let why = "the cluster has its own CustomResourceDefinition of the kind";
                 let command = format!("{kubectl} annotate helmchart {} {MANAGED_BY}={CONTROLLER}", chart.name());
@@ -186,29 +179,47 @@ pub fn problems(snapshot: Snapshot, now: i64) -> Vec<Finding> {
                 )
                 .with_command(command)
             }
-            _ => continue,
+            _ => return,
         };
-        problems.push(finding.about(reference("HelmChart", &chart.object)));
+        self.findings.push(finding.about(reference("HelmChart", &chart.object)));
     }
-    for config in snapshot
-        .configs
-        .iter()
-        .filter(|config| is_settled(config) && name(config) != INGRESS_CONFIG && !names.contains(&name(config)))
-    {
-        let (what, remedy) = ORPHANED_CONFIG;
-        let finding =
-            Finding::coded(Code::ChartConfigUnused, format!("helmchartconfig {} {what}", name(config)), remedy);
-        problems.push(finding.about(reference("HelmChartConfig", config)));
+
+    /// Examines a HelmChartConfig.
+    pub fn add_config(&mut self, config: &Value) {
+        let name = full_name(config);
+        if self.is_settled(config) && name != INGRESS_CONFIG && !self.charts.contains(&name) {
+            let (what, remedy) = ORPHANED_CONFIG;
+            let finding = Finding::coded(Code::ChartConfigUnused, format!("helmchartconfig {name} {what}"), remedy);
+            self.findings.push(finding.about(reference("HelmChartConfig", config)));
+        }
     }
-    if problems.len() > SHOWN {
-        let more = problems.drain(SHOWN..).count();
-        let command = "coracle kubectl get helmcharts,helmchartconfigs -A".to_owned();
-        problems.push(
-            Finding::coded(Code::MoreFindings, format!("{more} more Helm objects have problems"), "")
-                .with_command(command),
-        );
+
+    /// Returns the findings. If there are too many, namespaces take turns.
+    pub fn finish(self) -> Vec<Finding> {
+        let mut problems = self.findings;
+        if problems.len() > SHOWN {
+            problems.take_turns(|finding| finding.namespace().to_owned());
+            let more = problems.drain(SHOWN..).count();
+            let command = "coracle kubectl get helmcharts,helmchartconfigs -A".to_owned();
+            problems.push(
+                Finding::coded(Code::MoreFindings, format!("{more} more Helm objects have problems"), "")
+                    .with_command(command),
+            );
+        }
+        problems
     }
-    problems
+
+    fn is_settled(&self, object: &Value) -> bool {
+        epoch(text_at(object, "/metadata/creationTimestamp")).is_none_or(|(created, _)| self.now - created >= SETTLED)
+    }
+}
+
+fn reference(kind: &str, object: &Value) -> Reference {
+    Reference::new("helm.cattle.io/v1", kind, text_at(object, "/metadata/namespace"), text_at(object, "/metadata/name"))
+}
+
+fn full_name(object: &Value) -> String {
+    format!("{}/{}", text_at(object, "/metadata/namespace"), text_at(object, "/metadata/name"))
 }
 
 #[cfg(test)]
@@ -217,9 +228,10 @@ mod tests {
     use crate::chart::tests::chart;
 
     fn causes(charts: &[&Value], configs: &[&Value], has_definition: bool, is_enabled: bool) -> Vec<String> {
-        let owned = |objects: &[&Value]| objects.iter().copied().cloned().collect();
-        let snapshot = Snapshot { charts: owned(charts), configs: owned(configs), has_definition, is_enabled };
-        problems(snapshot, 0).into_iter().map(|finding| finding.what).collect()
+        let mut problems = Problems::new(has_definition, is_enabled, 0);
+        charts.iter().for_each(|chart| problems.add_chart(Value::clone(chart)));
+        configs.iter().for_each(|config| problems.add_config(config));
+        problems.finish().into_iter().map(|finding| finding.what).collect()
     }
 
     #[test]
@@ -230,9 +242,9 @@ mod tests {
         object["status"] = refused.status(&object, None);
         assert!(refused.is_known(&object) && refused.status(&object, None) == object["status"]);
         assert_eq!(causes(&[&object], &[], false, true), ["helmchart charts/shop has failed: bad"]);
-        let snapshot =
-            Snapshot { charts: vec![object.clone()], configs: vec![], has_definition: false, is_enabled: true };
-        let Finding { code, object: about, .. } = problems(snapshot, 0).remove(0);
+        let mut problems = Problems::new(false, true, 0);
+        problems.add_chart(object.clone());
+        let Finding { code, object: about, .. } = problems.finish().remove(0);
         assert_eq!((&*code, about.unwrap().to_string().as_str()), ("chart-failed", "helmchart charts/shop"));
         let deployed =
             Report::of(&Step::Done, false, None, Some(&Revision { status: "deployed".into(), ..Revision::default() }));
@@ -252,6 +264,10 @@ mod tests {
         assert!(causes(&[&object], &[], true, true)[0].contains("has no controller"));
         assert!(causes(&[&object], &[], true, false).is_empty());
         assert_eq!(causes(&[], &[&object; 13], false, true)[SHOWN], "3 more Helm objects have problems");
+        let other = json!({"metadata": {"namespace": "other", "name": "x"}});
+        let mut configs = vec![&object; 13];
+        configs.push(&other);
+        assert!(causes(&[], &configs, false, true)[1].contains("other/x"));
     }
 
     #[test]

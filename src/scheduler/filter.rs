@@ -106,7 +106,7 @@ pub fn check(world: &ClusterSnapshot, state: &PodState, pod: &PodInfo, node: &No
     if let Some(devices) = &state.devices {
         devices.check(&world.devices, pod, node)?;
     }
-    features(pod.features, node)
+    features(pod.template.features, node)
 }
 
 /// Whether the node's kubelet has these features.
@@ -128,7 +128,7 @@ fn unschedulable(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
         effect: "NoSchedule".to_owned(),
         ..Taint::default()
     };
-    if node.unschedulable && !is_tolerated(&pod.tolerations, &taint()) {
+    if node.unschedulable && !is_tolerated(&pod.template.tolerations, &taint()) {
         return Err(Rejection::new(Plugin::NodeUnschedulable, "node(s) were unschedulable", true));
     }
     Ok(())
@@ -144,7 +144,7 @@ fn name(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
 }
 
 fn taints(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
-    if find_untolerated(&node.taints, &pod.tolerations, &SCHEDULING).is_none() {
+    if find_untolerated(&node.taints, &pod.template.tolerations, &SCHEDULING).is_none() {
         return Ok(());
     }
     Err(Rejection::new(Plugin::TaintToleration, "node(s) had untolerated taint(s)", true))
@@ -158,8 +158,8 @@ fn affinity(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
 }
 
 fn ports(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
-    let mut taken = node.pods.iter().flat_map(|other| &other.host_ports);
-    if !pod.host_ports.is_empty() && taken.any(|port| port.conflicts_with_any(&pod.host_ports)) {
+    let mut taken = node.pods.iter().flat_map(|other| &other.template.host_ports);
+    if !pod.template.host_ports.is_empty() && taken.any(|port| port.conflicts_with_any(&pod.template.host_ports)) {
         let reason = "node(s) didn't have free ports for the requested pod ports";
         return Err(Rejection::new(Plugin::NodePorts, reason, false));
     }
@@ -178,7 +178,7 @@ fn resources(pod: &PodInfo, node: &Node, devices: Option<&Attempt>) -> Result<()
             unresolvable |= wanted > all;
         }
     };
-    let (wanted, used, all) = (&pod.requests, &node.requested, &node.allocatable);
+    let (wanted, used, all) = (&pod.template.requests, &node.requested, &node.allocatable);
     need("cpu", wanted.milli_cpu, used.milli_cpu, all.milli_cpu);
     need("memory", wanted.memory, used.memory, all.memory);
     need("ephemeral-storage", wanted.ephemeral_storage, used.ephemeral_storage, all.ephemeral_storage);

@@ -1,16 +1,19 @@
 //! A pod as the scheduler sees it: read once, small, shared.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use coracle_apimachinery::budget::Lazy;
-use coracle_apimachinery::client::Key;
+use coracle_apimachinery::client::{Key, Object};
 use coracle_apimachinery::device_claim::{self, PodClaim};
 use coracle_apimachinery::failover::Handover;
+use coracle_apimachinery::intern::Interned;
 use coracle_apimachinery::node_features::Features;
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::resource::{PodResources, ResourceList};
+use coracle_apimachinery::scan;
 pub use coracle_apimachinery::selector::node::NodeTerm;
 use coracle_apimachinery::selector::{Labels, Operator, Requirement, Selector};
 use jiff::Timestamp;
@@ -89,7 +92,7 @@ impl HostPort {
         (self.port, &self.protocol, &self.ip)
     }
 
-    /// Whether it conflicts with one of a pod's [`PodInfo::host_ports`].
+    /// Whether it conflicts with one of a pod's [`Template::host_ports`].
     pub fn conflicts_with_any(&self, sorted: &[HostPort]) -> bool {
         // The first with the same port conflicts with a wildcard; the others are those that conflict with one address.
         ["", &self.ip, "0.0.0.0", "::"].into_iter().any(|ip| {
@@ -108,7 +111,7 @@ impl HostPort {
 }
 
 /// One term of pod (anti-)affinity.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct PodTerm {
     selector: Option<Selector>,
     namespaces: Vec<Box<str>>,
@@ -162,7 +165,7 @@ fn with_label_keys(
 }
 
 /// One topology spread constraint.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Spread {
     /// Largest allowed difference.
     pub max_skew: i32,
@@ -196,7 +199,7 @@ impl Spread {
 }
 
 /// What only few pods have.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rules {
     /// Required node affinity; `Some` and empty admits no node.
     pub node_required: Option<Vec<NodeTerm>>,
@@ -220,31 +223,15 @@ pub struct Rules {
     pub exceeded: Option<String>,
 }
 
-/// A pod as the scheduler sees it.
-#[derive(Clone, Debug)]
-pub struct PodInfo {
-    /// Namespace and name.
-    pub key: Key,
-    /// `metadata.uid`.
-    pub uid: Box<str>,
-    /// `metadata.resourceVersion` of the state this was read from.
-    pub resource_version: u64,
-    /// `metadata.generation`, 0 when there is none.
-    pub generation: i64,
-    /// Labels.
-    pub labels: Labels,
+/// What the pods of one controller usually have in common.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Template {
     /// Uid of the controller, for spreading.
     pub owner: Option<Box<str>>,
-    /// `spec.priority`.
-    pub priority: i32,
     /// `spec.preemptionPolicy` is `Never`.
     pub never_preempts: bool,
     /// `spec.schedulerName`.
     pub scheduler: Box<str>,
-    /// `spec.nodeName`.
-    pub node: Option<Box<str>>,
-    /// `status.nominatedNodeName`.
-    pub nominated: Option<Box<str>>,
     /// What it requests of its node.
     pub requests: Resources,
     /// What its node must be able to do.
@@ -260,6 +247,34 @@ pub struct PodInfo {
     pub host_ports: Vec<HostPort>,
     /// Images of its containers and volumes.
     pub images: Vec<Box<str>>,
+}
+
+impl Template {
+    fn intern(self) -> Interned<Template> {
+        let key = BuildHasherDefault::<DefaultHasher>::default().hash_one((&self.owner, &self.images, self.estimated));
+        Interned::by_key(key, self)
+    }
+}
+
+/// A pod as the scheduler sees it.
+#[derive(Clone, Debug)]
+pub struct PodInfo {
+    /// Namespace and name.
+    pub key: Key,
+    /// `metadata.uid`.
+    pub uid: Box<str>,
+    /// `metadata.resourceVersion` of the state this was read from.
+    pub resource_version: u64,
+    /// `metadata.generation`, 0 when there is none.
+    pub generation: i64,
+    /// Labels.
+    pub labels: Labels,
+    /// `spec.priority`.
+    pub priority: i32,
+    /// `spec.nodeName`.
+    pub node: Option<Box<str>>,
+    /// `status.nominatedNodeName`.
+    pub nominated: Option<Box<str>>,
     /// Names of scheduling gates.
     pub gated: bool,
     /// Being deleted, or waiting on a lost node for its replacement, which it must not keep out of its topology domain.
@@ -268,8 +283,10 @@ pub struct PodInfo {
     pub preempted: bool,
     /// When it started (or was created).
     pub started: Timestamp,
-    /// What only few pods have.
-    pub rules: Option<Box<Rules>>,
+    /// What it shares with its siblings.
+    pub template: Interned<Template>,
+    /// What only few pods have. Siblings may differ in their claims and their node affinity.
+    pub rules: Option<Interned<Rules>>,
 }
 
 impl PodInfo {
@@ -298,6 +315,19 @@ impl PodInfo {
             requests.scalars.remove(mapping.resource_name.as_str());
         }
         let owned = |text: &Option<String>| text.as_deref().filter(|text| !text.is_empty()).map(Box::from);
+        let family = (&metadata.namespace, owner.map(|owner| &owner.uid));
+        let template = Template {
+            owner: owner.map(|owner| owner.uid.as_str().into()),
+            never_preempts: spec.preemption_policy.as_deref() == Some("Never"),
+            scheduler: spec.scheduler_name.as_deref().unwrap_or("default-scheduler").into(),
+            requests,
+            features: Features::of_pod(pod),
+            estimated: (estimated.milli_cpu, estimated.memory),
+            node_selector: spec.node_selector.as_ref().filter(|map| !map.is_empty()).map(Selector::of_map),
+            tolerations: spec.tolerations.clone().unwrap_or_default(),
+            host_ports: host_ports(spec),
+            images: images(spec),
+        };
         Arc::new(PodInfo {
             key: Key::new(
                 metadata.namespace.as_deref().unwrap_or_default(),
@@ -307,30 +337,69 @@ impl PodInfo {
             resource_version: metadata.resource_version.as_deref().and_then(|v| v.parse().ok()).unwrap_or(0),
             generation: metadata.generation.unwrap_or(0),
             labels: Labels::from_map(metadata.labels.as_ref()),
-            owner: owner.map(|owner| owner.uid.as_str().into()),
             priority: spec.priority.unwrap_or(0),
-            never_preempts: spec.preemption_policy.as_deref() == Some("Never"),
-            scheduler: spec.scheduler_name.as_deref().unwrap_or("default-scheduler").into(),
             node: owned(&spec.node_name),
             nominated: status.and_then(|status| owned(&status.nominated_node_name)),
-            requests,
-            features: Features::of_pod(pod),
-            estimated: (estimated.milli_cpu, estimated.memory),
-            node_selector: spec.node_selector.as_ref().filter(|map| !map.is_empty()).map(Selector::of_map),
-            host_ports: host_ports(spec),
-            images: images(spec),
             gated: spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
             deleting: metadata.deletion_timestamp.is_some() || handover == Some(Handover::NodeLost),
             preempted,
             started: started.map_or(Timestamp::UNIX_EPOCH, |time| time.0),
-            rules: rules(spec, pod).map(Box::new),
-            tolerations: spec.tolerations.clone().unwrap_or_default(),
+            template: template.intern(),
+            rules: rules(spec, pod).map(|rules| Interned::by_key(family, rules)),
         })
+    }
+
+    /// Reads a cached pod, and shares its key.
+    ///
+    /// # Errors
+    /// It cannot be decoded.
+    pub fn of(object: &Object) -> Result<Arc<PodInfo>, serde_json::Error> {
+        let mut pod = PodInfo::new(&object.decode::<Pod>()?);
+        Arc::make_mut(&mut pod).key = object.key.clone();
+        Ok(pod)
+    }
+
+    /// What an undecodable pod holds on its node: a place, and the demands of its spec, or else of its containers, if they can be read.
+    pub fn of_undecodable(object: &Object) -> Arc<PodInfo> {
+        use coracle_apimachinery::json::from_slice;
+
+        let json = object.json();
+        let spec = scan::find(&json, &["spec"]).unwrap_or_default();
+        let field = |name: &str| scan::find(&json, &["spec", name]).unwrap_or_default();
+        let spec = from_slice::<PodSpec>(spec).unwrap_or_else(|_| PodSpec {
+            containers: from_slice(field("containers")).unwrap_or_default(),
+            init_containers: from_slice(field("initContainers")).ok(),
+            overhead: from_slice(field("overhead")).ok(),
+            resources: from_slice(field("resources")).ok(),
+            priority: from_slice(field("priority")).ok(),
+            ..PodSpec::default()
+        });
+        let mut pod = Pod { spec: Some(spec), ..Pod::default() };
+        pod.metadata.namespace = Some(object.key.namespace().to_owned());
+        Arc::new(PodInfo {
+            key: object.key.clone(),
+            uid: object.uid.clone(),
+            resource_version: object.resource_version,
+            // No pod has this generation, so its next version is read again.
+            generation: -1,
+            labels: object.labels.clone(),
+            node: object.node.as_ref().map(|node| Box::from(&**node)),
+            deleting: object.deleting.is_some(),
+            ..Arc::unwrap_or_clone(PodInfo::new(&pod))
+        })
+    }
+
+    /// The same pod, but it takes no resources and no ports.
+    #[must_use]
+    pub fn without_demands(self) -> PodInfo {
+        let template =
+            Template { requests: Resources::default(), host_ports: Vec::new(), ..Template::clone(&self.template) };
+        PodInfo { template: template.intern(), ..self }
     }
 
     /// Whether the node's labels satisfy selector and required affinity.
     pub fn admits_node(&self, name: &str, labels: &Labels) -> bool {
-        let selected = self.node_selector.as_ref().is_none_or(|selector| selector.matches(labels));
+        let selected = self.template.node_selector.as_ref().is_none_or(|selector| selector.matches(labels));
         let required = self.rules.as_ref().and_then(|rules| rules.node_required.as_ref());
         selected && required.is_none_or(|terms| terms.iter().any(|term| term.matches(name, labels)))
     }
@@ -361,7 +430,9 @@ fn rules(spec: &PodSpec, pod: &Pod) -> Option<Rules> {
         let required = apart.required_during_scheduling_ignored_during_execution.iter().flatten();
         rules.anti_affinity = required.map(|term| PodTerm::new(term, pod, 0)).collect();
         let preferred = apart.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-        rules.preferred.extend(preferred.map(|term| PodTerm::new(&term.pod_affinity_term, pod, -term.weight)));
+        rules
+            .preferred
+            .extend(preferred.map(|term| PodTerm::new(&term.pod_affinity_term, pod, term.weight.saturating_neg())));
     }
     let spread = spec.topology_spread_constraints.iter().flatten();
     rules.spread = spread.filter_map(|constraint| Spread::new(constraint, pod)).collect();
@@ -420,6 +491,8 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -437,5 +510,21 @@ mod tests {
         let taken = |ip, number| port(ip, number).conflicts_with_any(&sorted);
         assert!(taken("10.0.0.3", 80) && taken("0.0.0.0", 80) && taken("10.0.0.2", 81));
         assert!(!taken("10.0.0.2", 80) && !taken("0.0.0.0", 79) && !taken("::", 82));
+    }
+
+    #[test]
+    fn siblings_share_what_is_equal_and_nothing_else() {
+        let sibling = |name, tolerated: &str| {
+            let owner = json!({"apiVersion": "v1", "kind": "K", "name": "n", "uid": "of siblings", "controller": true});
+            let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}});
+            let spec = json!({"tolerations": [{"key": tolerated}], "volumes": [volume]});
+            crate::testing::pod(name, json!({"metadata": {"ownerReferences": [owner]}, "spec": spec}))
+        };
+        let [first, second, changed] = [sibling("a", "x"), sibling("b", "x"), sibling("c", "y")];
+        assert!(std::ptr::eq(&*first.template, &*second.template));
+        assert!(std::ptr::eq(first.rules.as_deref().unwrap(), changed.rules.as_deref().unwrap()));
+        assert_eq!(changed.template.tolerations[0].key.as_deref(), Some("y"));
+        // With its reference counts it fills a size class of the allocator.
+        assert!(size_of::<PodInfo>() <= 144);
     }
 }

@@ -37,7 +37,7 @@ pub fn plan(
     state: &PodState,
     rejections: &BTreeMap<Box<str>, Rejection>,
 ) -> Result<Preemption, String> {
-    if pod.never_preempts {
+    if pod.template.never_preempts {
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
     if awaits_victims(world, pod, rejections) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Key;
+use coracle_apimachinery::memory::Shrink;
 use tokio::time::Instant;
 
 use super::devices::{extended, pod_claims};
@@ -16,6 +17,8 @@ const BACKOFF_BASE: Duration = Duration::from_secs(1);
 const BACKOFF_CAP: Duration = Duration::from_secs(10);
 /// No pod waits longer than this without another try.
 const MAX_UNSCHEDULABLE_DELAY: Duration = Duration::from_secs(300);
+/// The memory of a typical waiting pod, without what it shares.
+const POD_BYTES: usize = 670;
 
 /// What happened in the cluster, as far as it can make a pod schedulable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,6 +170,7 @@ impl Order {
                 self.rejected.retain(|plugin, uids| {
                     if plugins.contains(plugin) {
                         uids.remove(&entry.pod.uid);
+                        uids.shrink_if_sparse();
                     }
                     !uids.is_empty()
                 });
@@ -216,6 +220,7 @@ impl SchedulingQueue {
     /// The pod needs no node any more.
     pub fn remove(&mut self, uid: &str) -> bool {
         let Some(entry) = self.entries.remove(uid) else { return false };
+        self.entries.shrink_if_sparse();
         self.order.remove(&entry);
         true
     }
@@ -290,6 +295,11 @@ impl SchedulingQueue {
         [("active", active), ("unschedulable", waiting), ("backoff", rest)]
     }
 
+    /// An estimate of its memory.
+    pub fn bytes(&self) -> usize {
+        self.entries.len() * POD_BYTES
+    }
+
     /// Number of pods.
     pub fn len(&self) -> usize {
         self.entries.len()
@@ -324,10 +334,10 @@ impl SchedulingQueue {
 /// Whether an update of a waiting pod can change where it fits. Of its status, only the names of generated claims do.
 fn relevant(old: &PodInfo, new: &PodInfo) -> bool {
     old.labels != new.labels
-        || old.requests != new.requests
-        || old.tolerations != new.tolerations
+        || old.template.requests != new.template.requests
+        || old.template.tolerations != new.template.tolerations
         || old.gated != new.gated
-        || old.node_selector != new.node_selector
+        || old.template.node_selector != new.template.node_selector
         || pod_claims(old) != pod_claims(new)
 }
 

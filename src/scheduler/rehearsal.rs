@@ -7,10 +7,11 @@ use coracle_apimachinery::client::resource::{
     CSI_DRIVERS, CSI_NODES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Object, Resource};
+use coracle_apimachinery::intern::Interned;
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
 use super::decide::{Decision, Nominations, decide};
-use super::pod_info::PodInfo;
+use super::pod_info::{PodInfo, Rules};
 use super::volumes;
 use super::world::ClusterSnapshot;
 
@@ -137,7 +138,9 @@ impl Rehearsal {
 
 fn replacement(pod: &PodInfo) -> PodInfo {
     let mut new = PodInfo { uid: format!("{}+", pod.uid).into(), node: None, deleting: false, ..pod.clone() };
-    new.rules.iter_mut().for_each(|rules| rules.device_claims.clear());
+    if let Some(rules) = new.rules.as_mut().filter(|rules| !rules.device_claims.is_empty()) {
+        *rules = Interned::by_key(&pod.uid, Rules { device_claims: Vec::new(), ..Rules::clone(rules) });
+    }
     new
 }
 

@@ -20,7 +20,7 @@ pub fn scores(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Vec<i6
     add(2, normalized(&nodes.iter().map(|node| preferred(pod, node)).collect::<Vec<_>>()));
     add(1, nodes.iter().map(|node| least_allocated(pod, node)).collect());
     // Pods that request nothing would all prefer the same node.
-    if pod.requests.milli_cpu > 0 || pod.requests.memory > 0 {
+    if pod.template.requests.milli_cpu > 0 || pod.template.requests.memory > 0 {
         add(1, nodes.iter().map(|node| balanced(pod, node)).collect());
     }
     if let Some(free) = volumes::scores(world, pod, nodes) {
@@ -28,7 +28,7 @@ pub fn scores(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Vec<i6
     }
     // Images that no node or every node has favour none.
     let some_nodes = 1..i64::try_from(world.node_count()).unwrap_or(i64::MAX);
-    if pod.images.iter().any(|image| some_nodes.contains(&world.nodes_with_image(image))) {
+    if pod.template.images.iter().any(|image| some_nodes.contains(&world.nodes_with_image(image))) {
         add(1, nodes.iter().map(|node| images(world, pod, node)).collect());
     }
     if let Some(crowding) = spread::crowding(world, pod, nodes) {
@@ -66,7 +66,8 @@ fn between(scores: &[i64], less_is_better: bool) -> Vec<i64> {
 
 fn intolerable(pod: &PodInfo, node: &Node) -> i64 {
     let preferences = node.taints.iter().filter(|taint| taint.effect == "PreferNoSchedule");
-    i64::try_from(preferences.filter(|taint| !is_tolerated(&pod.tolerations, taint)).count()).unwrap_or(i64::MAX)
+    i64::try_from(preferences.filter(|taint| !is_tolerated(&pod.template.tolerations, taint)).count())
+        .unwrap_or(i64::MAX)
 }
 
 fn preferred(pod: &PodInfo, node: &Node) -> i64 {
@@ -76,15 +77,19 @@ fn preferred(pod: &PodInfo, node: &Node) -> i64 {
 
 fn least_allocated(pod: &PodInfo, node: &Node) -> i64 {
     let free = |used: i64, all: i64| if all == 0 || !(0..=all).contains(&used) { 0 } else { (all - used) * MAX / all };
-    let cpu = free(node.estimated.0.saturating_add(pod.estimated.0), node.allocatable.milli_cpu);
-    let memory = free(node.estimated.1.saturating_add(pod.estimated.1), node.allocatable.memory);
+    let cpu = free(node.estimated.0.saturating_add(pod.template.estimated.0), node.allocatable.milli_cpu);
+    let memory = free(node.estimated.1.saturating_add(pod.template.estimated.1), node.allocatable.memory);
     (cpu + memory) / 2
 }
 
 /// From 50 to 100, by how much the pod improves the balance of the node; 75 if it changes nothing.
 fn balanced(pod: &PodInfo, node: &Node) -> i64 {
     let (cpu, memory) = (node.requested.milli_cpu, node.requested.memory);
-    let after = balance(cpu.saturating_add(pod.requests.milli_cpu), memory.saturating_add(pod.requests.memory), node);
+    let after = balance(
+        cpu.saturating_add(pod.template.requests.milli_cpu),
+        memory.saturating_add(pod.template.requests.memory),
+        node,
+    );
     MAX / 2 + (MAX / 2 + after - balance(cpu, memory, node)) / 2
 }
 
@@ -103,9 +108,9 @@ fn balance(milli_cpu: i64, memory: i64, node: &Node) -> i64 {
 fn images(world: &ClusterSnapshot, pod: &PodInfo, node: &Node) -> i64 {
     const MIB: i64 = 1 << 20;
     let all = i64::try_from(world.node_count()).unwrap_or(i64::MAX).max(1);
-    let present = pod.images.iter().filter_map(|image| Some((image, *node.images.get(image)?)));
+    let present = pod.template.images.iter().filter_map(|image| Some((image, *node.images.get(&**image)?)));
     let sum: i64 = present.map(|(image, size)| size * world.nodes_with_image(image) / all).sum();
-    let (low, high) = (23 * MIB, 1000 * MIB * i64::try_from(pod.images.len()).unwrap_or(1).max(1));
+    let (low, high) = (23 * MIB, 1000 * MIB * i64::try_from(pod.template.images.len()).unwrap_or(1).max(1));
     MAX * (sum.clamp(low, high) - low) / (high - low)
 }
 

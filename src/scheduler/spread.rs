@@ -34,7 +34,7 @@ fn matching(spread: &Spread, pod: &PodInfo, node: &Node) -> i64 {
 /// Whether a node takes part in a constraint.
 fn eligible(spread: &Spread, pod: &PodInfo, node: &Node) -> bool {
     (!spread.honor_affinity || pod.admits_node(&node.name, &node.labels))
-        && (!spread.honor_taints || find_untolerated(&node.taints, &pod.tolerations, &SCHEDULING).is_none())
+        && (!spread.honor_taints || find_untolerated(&node.taints, &pod.template.tolerations, &SCHEDULING).is_none())
 }
 
 impl SpreadState {
@@ -106,7 +106,7 @@ pub fn crowding(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Opti
         if constraints(pod, true).next().is_some() {
             return None;
         }
-        let owner = pod.owner.as_deref()?;
+        let owner = pod.template.owner.as_deref()?;
         return Some(replicas_nearby(world, owner, nodes));
     }
     let keys: Vec<&str> = soft.iter().map(|spread| &*spread.topology_key).collect();

@@ -2,11 +2,15 @@
 //!
 //! One task owns it and is the only one that changes it.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{Hash, Hasher};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Key;
+use coracle_apimachinery::intern::Interned;
+use coracle_apimachinery::memory::Shrink;
 use coracle_apimachinery::node_features::Kubelet;
 use coracle_apimachinery::quantity::value;
 use coracle_apimachinery::resource;
@@ -21,6 +25,13 @@ use super::csi::Drivers;
 use super::devices::inventory::Inventory;
 use super::pod_info::{NodeTerm, PodInfo, Resources};
 use super::spread;
+
+/// The memory of a typical placed pod with its places in the indexes, without what it shares.
+const POD_BYTES: usize = 290;
+/// The same for a node.
+const NODE_BYTES: usize = 700;
+/// The same for a claim or a volume.
+const STORAGE_BYTES: usize = 400;
 
 /// A node and what is on it.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +53,7 @@ pub struct Node {
     /// What it can do.
     pub kubelet: Kubelet,
     /// Image names and their sizes in bytes.
-    pub images: HashMap<Box<str>, i64>,
+    pub images: HashMap<Interned<str>, i64>,
     /// Sum of the pods' requests.
     pub requested: Resources,
     /// Sum of the pods' estimated CPU (milli) and memory (bytes).
@@ -75,9 +86,9 @@ impl Node {
 
     /// Puts a pod on the node.
     pub fn add(&mut self, pod: Arc<PodInfo>) {
-        self.requested.add(&pod.requests);
-        self.estimated.0 = self.estimated.0.saturating_add(pod.estimated.0);
-        self.estimated.1 = self.estimated.1.saturating_add(pod.estimated.1);
+        self.requested.add(&pod.template.requests);
+        self.estimated.0 = self.estimated.0.saturating_add(pod.template.estimated.0);
+        self.estimated.1 = self.estimated.1.saturating_add(pod.template.estimated.1);
         self.pods.push(pod);
     }
 
@@ -85,9 +96,10 @@ impl Node {
     pub fn remove(&mut self, uid: &str) -> Option<Arc<PodInfo>> {
         let index = self.pods.iter().position(|pod| *pod.uid == *uid)?;
         let pod = self.pods.swap_remove(index);
-        self.requested.subtract(&pod.requests);
-        self.estimated.0 = self.estimated.0.saturating_sub(pod.estimated.0);
-        self.estimated.1 = self.estimated.1.saturating_sub(pod.estimated.1);
+        self.pods.shrink_if_sparse();
+        self.requested.subtract(&pod.template.requests);
+        self.estimated.0 = self.estimated.0.saturating_sub(pod.template.estimated.0);
+        self.estimated.1 = self.estimated.1.saturating_sub(pod.template.estimated.1);
         Some(pod)
     }
 }
@@ -154,7 +166,7 @@ pub struct Budget {
 
 /// Counts by name; names whose count is zero take no room.
 #[derive(Default)]
-pub(crate) struct Tally(HashMap<Box<str>, i64>);
+pub(crate) struct Tally(HashMap<Interned<str>, i64>);
 
 impl Tally {
     pub(crate) fn get(&self, name: &str) -> i64 {
@@ -166,9 +178,33 @@ impl Tally {
         *count += by;
         if *count == 0 {
             self.0.remove(name);
+            self.0.shrink_if_sparse();
         }
     }
 }
+
+/// A pod in a set, where it is found by its uid without a copy of that.
+struct ByUid(Arc<PodInfo>);
+
+impl Borrow<str> for ByUid {
+    fn borrow(&self) -> &str {
+        &self.0.uid
+    }
+}
+
+impl Hash for ByUid {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.uid.hash(state);
+    }
+}
+
+impl PartialEq for ByUid {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.uid == other.0.uid
+    }
+}
+
+impl Eq for ByUid {}
 
 /// The cluster, with the indexes that keep the cost of placing an ordinary pod independent of the number of pods.
 #[derive(Default)]
@@ -181,9 +217,9 @@ pub struct ClusterSnapshot {
     /// By the uid of a controller: how many of its pods, but for those being deleted, each node has.
     replicas: HashMap<Box<str>, Tally>,
     /// The placed pods with inter-pod affinity or anti-affinity, by uid.
-    with_affinity: HashMap<Box<str>, Arc<PodInfo>>,
+    with_affinity: HashSet<ByUid>,
     /// Pods on nodes by uid; the node may not be known (yet).
-    placed: HashMap<Box<str>, Arc<PodInfo>>,
+    placed: HashSet<ByUid>,
     /// Uids of pods that are bound by us, but not yet by the API's word.
     assumed: HashSet<Box<str>>,
     /// Labels of namespaces.
@@ -206,6 +242,12 @@ impl ClusterSnapshot {
     /// All nodes that exist, by name.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values().filter(|node| !node.name.is_empty())
+    }
+
+    /// An estimate of its memory.
+    pub fn bytes(&self) -> usize {
+        let storage = self.claims.len() + self.volumes.len();
+        self.placed.len() * POD_BYTES + self.nodes.len() * NODE_BYTES + storage * STORAGE_BYTES
     }
 
     /// How many nodes exist.
@@ -236,7 +278,7 @@ impl ClusterSnapshot {
         if all {
             return Box::new(self.nodes().flat_map(|node| node.pods.iter().map(move |pod| (node, pod))));
         }
-        Box::new(self.with_affinity.values().filter_map(|pod| Some((self.node(pod.node.as_deref()?)?, pod))))
+        Box::new(self.with_affinity.iter().filter_map(|ByUid(pod)| Some((self.node(pod.node.as_deref()?)?, pod))))
     }
 
     /// A node.
@@ -279,7 +321,7 @@ impl ClusterSnapshot {
 
     /// Whether a pod of this uid is on a node, assumed or confirmed.
     pub fn placed(&self, uid: &str) -> Option<&Arc<PodInfo>> {
-        self.placed.get(uid)
+        self.placed.get(uid).map(|pod| &pod.0)
     }
 
     /// Whether we have bound the pod and wait for the API's word.
@@ -312,14 +354,14 @@ impl ClusterSnapshot {
             .flat_map(|rules| [&rules.affinity, &rules.anti_affinity, &rules.preferred])
             .any(|terms| !terms.is_empty())
         {
-            self.with_affinity.insert(pod.uid.clone(), pod.clone());
+            self.with_affinity.insert(ByUid(pod.clone()));
         }
         self.count_replica(&pod, 1);
-        self.placed.insert(pod.uid.clone(), pod);
+        self.placed.insert(ByUid(pod));
     }
 
     fn count_replica(&mut self, pod: &PodInfo, by: i64) {
-        let (Some(owner), Some(node), false) = (&pod.owner, &pod.node, pod.deleting) else { return };
+        let (Some(owner), Some(node), false) = (&pod.template.owner, &pod.node, pod.deleting) else { return };
         let tally = self.replicas.entry(owner.clone()).or_default();
         tally.add(node, by);
         if tally.0.is_empty() {
@@ -328,7 +370,7 @@ impl ClusterSnapshot {
     }
 
     fn unplace(&mut self, uid: &str) -> Option<Arc<PodInfo>> {
-        let pod = self.placed.remove(uid)?;
+        let ByUid(pod) = self.placed.take(uid)?;
         self.with_affinity.remove(uid);
         self.count_replica(&pod, -1);
         let name = pod.node.as_deref().unwrap_or_default();
@@ -344,7 +386,12 @@ impl ClusterSnapshot {
     /// Takes in that a pod is gone, has ended or could not be bound.
     pub fn remove_pod(&mut self, uid: &str) -> bool {
         self.assumed.remove(uid);
-        self.unplace(uid).is_some()
+        let was_placed = self.unplace(uid).is_some();
+        self.assumed.shrink_if_sparse();
+        self.placed.shrink_if_sparse();
+        self.with_affinity.shrink_if_sparse();
+        self.replicas.shrink_if_sparse();
+        was_placed
     }
 
     /// Takes in a claim.
@@ -433,5 +480,14 @@ mod tests {
         assert!(world.node("a").is_none());
         world.set_node(&node("a", json!({})));
         assert_eq!(world.node("a").unwrap().pods.len(), 1);
+    }
+
+    #[test]
+    fn removed_pods_leave_no_capacity_behind() {
+        let pods: Vec<_> = (0..500).map(|n| pod(&format!("p{n}"), json!({"spec": {"nodeName": "a"}}))).collect();
+        let mut world = crate::testing::world(&[node("a", json!({}))], &pods);
+        pods.iter().for_each(|pod| assert!(world.remove_pod(&pod.uid)));
+        assert!(world.placed.capacity() <= 16);
+        assert!(world.node("a").unwrap().pods.capacity() <= 16);
     }
 }

@@ -2,6 +2,8 @@
 //! attacher carries out. Keys are nodes; what to do is decided in [`plan`].
 
 mod plan;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -26,6 +28,7 @@ use tokio::time::Instant;
 use self::plan::{Health, Observed, State};
 use super::binding::is_for;
 use super::podgc::is_out_of_service;
+use crate::isolation;
 
 /// How long a node that is not ready may keep a volume that no pod there needs; upstream's.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(360);
@@ -101,7 +104,7 @@ impl Reconcile for Attachments {
 }
 
 fn needs_claims(pod: &Object) -> bool {
-    !pod.is_finished() && (pod.mentions("\"claimName\"") || pod.mentions("\"volumeClaimTemplate\""))
+    !pod.is_finished() && pod.mentions_any(&["\"claimName\"", "\"volumeClaimTemplate\""])
 }
 
 impl Attachments {
@@ -130,9 +133,13 @@ impl Attachments {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
         // Before the caches are read, so that no change in between is missed.
         self.blocked.lock().insert(key.clone());
-        let node = self.nodes.get(key).map(|node| node.decode::<Box<Node>>()).transpose()?;
-        let (wanted, mut complete) = self.wanted(key.name())?;
-        let observed = self.observe(key.name(), node.as_deref(), &wanted)?;
+        let node = self.nodes.get(key).map(|node| isolation::decode::<Box<Node>>(&NODES, &node)).transpose()?;
+        let (wanted, are_bound) = self.wanted(key.name());
+        if are_bound.is_err() {
+            // The node reports the unknown volumes as in use, and without a deadline they stay attached.
+            self.deadlines.lock().remove(key);
+        }
+        let observed = self.observe(key.name(), node.as_deref(), &wanted);
         let (now, known) = (Instant::now(), self.deadlines.lock().remove(key).unwrap_or_default());
         let deadline = |name: &str| known.get(name).copied().unwrap_or(now + UNMOUNT_TIMEOUT);
         let plan = plan::plan(&observed, |name| deadline(name) <= now);
@@ -142,41 +149,65 @@ impl Attachments {
         if let Some(node) = &node {
             self.write_attached(key, node, &plan.attached, &wanted).await?;
         }
+        // A node has the volumes of many namespaces, so a refusal concerns only its own volume.
+        let mut result: Result<(), ReconcileError> = Ok(());
         for name in &plan.detach {
             if let Some(attachment) = self.attachments.get(&Key::new("", name)) {
-                self.api.delete(&VOLUME_ATTACHMENTS, &attachment.key, &attachment.uid).await?;
+                let deleted = self.api.delete(&VOLUME_ATTACHMENTS, &attachment.key, &attachment.uid).await;
+                result = result.and(deleted.map(drop).map_err(ReconcileError::from));
             }
         }
+        let mut are_requested = true;
         for name in &plan.attach {
-            complete &= self.attach(name, key.name(), &wanted[*name]).await?;
+            match self.attach(name, key.name(), &wanted[*name]).await {
+                Ok(is_requested) => are_requested &= is_requested,
+                Err(error) => result = Err(error),
+            }
         }
-        if complete {
+        result?;
+        // The error causes retries, because the correction of a pod does not enqueue its node.
+        if are_bound? && are_requested {
             self.blocked.lock().remove(key);
         }
         Ok(plan.stuck.iter().map(|name| deadline(name) - now).min().map_or(Next::Done, Next::After))
     }
 
-    /// What the pods of a node need, and whether all their claims are bound.
-    fn wanted(&self, node: &str) -> Result<(WantedVolumes, bool), serde_json::Error> {
+    /// What the pods of a node need, and whether all their claims are bound. An error means that they may need more.
+    fn wanted(&self, node: &str) -> (WantedVolumes, serde_json::Result<bool>) {
         let pods: Vec<_> = self.pods.read().on_node(node).cloned().collect();
-        let (mut wanted, mut complete) = (WantedVolumes::new(), true);
+        let mut wanted = WantedVolumes::new();
+        let mut are_bound = true;
+        let mut failure = None;
         for pod in pods.iter().filter(|pod| needs_claims(pod)) {
-            for claim in claim_names(&pod.decode()?) {
-                let volume = self.bound_volume(&Key::new(pod.key.namespace(), &claim));
-                complete &= volume.is_some();
-                if let Some(volume) = volume.and_then(|volume| self.attachable(volume)) {
-                    wanted.entry(attachment_name(&volume.unique_name, node)).or_insert(volume).pods.push(pod.clone());
+            let decoded = match isolation::decode(&PODS, pod) {
+                Ok(decoded) => decoded,
+                Err(error) => {
+                    failure = Some(error);
+                    continue;
+                }
+            };
+            for claim in claim_names(&decoded) {
+                match self.bound_volume(&Key::new(pod.key.namespace(), &claim)) {
+                    Ok(Some(volume)) => {
+                        let Some(volume) = self.attachable(volume) else { continue };
+                        let name = attachment_name(&volume.unique_name, node);
+                        wanted.entry(name).or_insert(volume).pods.push(pod.clone());
+                    }
+                    Ok(None) => are_bound = false,
+                    Err(error) => failure = Some(error),
                 }
             }
         }
-        Ok((wanted, complete))
+        (wanted, failure.map_or(Ok(are_bound), Err))
     }
 
-    fn bound_volume(&self, claim: &Key) -> Option<PersistentVolume> {
-        let claim: PersistentVolumeClaim =
-            self.claims.get(claim).filter(|claim| claim.phase() == "Bound")?.decode().ok()?;
-        let volume = self.volumes.get(&Key::new("", claim.spec.as_ref()?.volume_name.as_ref()?))?;
-        volume.decode().ok().filter(|volume| is_for(volume, &claim))
+    fn bound_volume(&self, claim: &Key) -> serde_json::Result<Option<PersistentVolume>> {
+        let Some(claim) = self.claims.get(claim).filter(|claim| claim.phase() == "Bound") else { return Ok(None) };
+        let claim: PersistentVolumeClaim = isolation::decode(&PERSISTENT_VOLUME_CLAIMS, &claim)?;
+        let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+        let Some(volume) = name.and_then(|name| self.volumes.get(&Key::new("", name))) else { return Ok(None) };
+        let volume: PersistentVolume = isolation::decode(&PERSISTENT_VOLUMES, &volume)?;
+        Ok(is_for(&volume, &claim).then_some(volume))
     }
 
     fn attachable(&self, volume: PersistentVolume) -> Option<Wanted> {
@@ -194,12 +225,13 @@ impl Attachments {
     }
 
     /// Also passes the attachers' errors on to the pods.
-    fn observe(&self, name: &str, node: Option<&Node>, wanted: &WantedVolumes) -> Result<Observed, serde_json::Error> {
+    fn observe(&self, name: &str, node: Option<&Node>, wanted: &WantedVolumes) -> Observed {
         let mut attachments = BTreeMap::new();
         // Attachments under other names than `attachment_name` gives are somebody else's.
         let is_ours = |name: &str| name.strip_prefix("csi-").is_some_and(|hash| hash.len() == 64);
         for object in self.attachments.read().on_node(name).filter(|object| is_ours(object.key.name())) {
-            let status = object.decode::<VolumeAttachment>()?.status.unwrap_or_default();
+            let attachment = isolation::decode::<VolumeAttachment>(&VOLUME_ATTACHMENTS, object);
+            let status = attachment.unwrap_or_default().status.unwrap_or_default();
             if let (Some(error), Some(volume)) = (status.attach_error, wanted.get(object.key.name())) {
                 let why = error.message.unwrap_or_default();
                 self.warn(volume, &format!("AttachVolume.Attach failed for volume {:?} : {why}", volume.name));
@@ -213,7 +245,7 @@ impl Attachments {
         }
         let status = node.and_then(|node| node.status.as_ref());
         let in_use = status.iter().flat_map(|status| status.volumes_in_use.iter().flatten());
-        Ok(Observed {
+        Observed {
             health: match node {
                 None => Health::Missing,
                 Some(node) if is_out_of_service(node) => Health::OutOfService,
@@ -223,7 +255,7 @@ impl Attachments {
             wanted: wanted.iter().map(|(name, volume)| (name.clone(), volume.unique_name.clone())).collect(),
             in_use: in_use.map(|volume| (attachment_name(volume, name), volume.clone())).collect(),
             attachments,
-        })
+        }
     }
 
     /// Fails if the Node has changed: its kubelet may have begun to use a volume that is about to be detached.

@@ -1,7 +1,7 @@
 //! Where samples come from: the APIs for resource, custom and external metrics.
 
 use coracle_apimachinery::client::resource::segment_escape;
-use coracle_apimachinery::client::{Client, query_escape};
+use coracle_apimachinery::client::{ApiError, ApiResult, Client, Target, query_escape};
 use coracle_apimachinery::selector;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{CrossVersionObjectReference, MetricIdentifier};
@@ -18,11 +18,6 @@ const CUSTOM: [&str; 2] = ["/apis/custom.metrics.k8s.io/v1beta2", "/apis/custom.
 const EXTERNAL: &str = "/apis/external.metrics.k8s.io/v1beta1";
 /// What custom metrics are measured over when they do not say it.
 const CUSTOM_WINDOW: SignedDuration = SignedDuration::from_secs(60);
-
-#[derive(Deserialize)]
-struct List<T> {
-    items: Vec<T>,
-}
 
 #[derive(Deserialize)]
 struct PodMetrics {
@@ -70,9 +65,15 @@ impl Metrics {
         Metrics { client }
     }
 
-    async fn get<T: DeserializeOwned>(&self, what: &str, path: &str) -> Result<T, String> {
-        let failed = |error| format!("unable to fetch metrics from {what} metrics API: {error}");
-        self.client.get(path).await.map_err(failed)
+    /// Shows each item of a list, and returns their number.
+    async fn each<T: DeserializeOwned>(&self, path: String, visit: &mut (dyn FnMut(T) + Send)) -> ApiResult<usize> {
+        let mut count = 0;
+        let read = self.client.scan(Target::all(path)).each(|item: T| {
+            count += 1;
+            visit(item);
+        });
+        read.await?.complete()?;
+        Ok(count)
     }
 
     /// What the pods of a selector use of a resource: all their containers, or the one of that name.
@@ -87,28 +88,31 @@ impl Metrics {
         container: Option<&str>,
     ) -> Result<Samples, String> {
         let path = format!("{RESOURCE}/namespaces/{namespace}/pods?labelSelector={}", query_escape(selector));
-        let list: List<PodMetrics> = self.get("resource", &path).await?;
-        if list.items.is_empty() {
-            return Err("no metrics returned from resource metrics API".to_owned());
-        }
-        let samples = list.items.into_iter().filter_map(|pod| {
-            let sample = sample(&pod, resource, container)?;
-            Some((pod.metadata.name, sample))
-        });
-        Ok(samples.collect())
+        let mut samples = Samples::new();
+        let mut keep = |pod: PodMetrics| {
+            if let Some(sample) = sample(&pod, resource, container) {
+                samples.insert(pod.metadata.name, sample);
+            }
+        };
+        require_any("resource", self.each::<PodMetrics>(path, &mut keep).await)?;
+        Ok(samples)
     }
 
-    async fn custom(&self, path: &str, metric: &MetricIdentifier) -> Result<List<MetricValue>, String> {
+    async fn custom(
+        &self,
+        path: &str,
+        metric: &MetricIdentifier,
+        visit: &mut (dyn FnMut(MetricValue) + Send),
+    ) -> Result<(), String> {
         let labels = metric.selector.as_ref().map(selector::format).filter(|labels| !labels.is_empty());
-        let labels = labels.map(|labels| format!("metricLabelSelector={}", query_escape(&labels))).unwrap_or_default();
         let join = if path.contains('?') { "&" } else { "?" };
-        let newest = self.client.get(&format!("{}{path}{join}{labels}", CUSTOM[0])).await;
-        match newest {
-            Err(error) if error.is_not_found() => {
-                self.get("custom", &format!("{}{path}{join}{labels}", CUSTOM[1])).await
-            }
-            answer => answer.map_err(|error| format!("unable to fetch metrics from custom metrics API: {error}")),
+        let labels =
+            labels.map(|labels| format!("{join}metricLabelSelector={}", query_escape(&labels))).unwrap_or_default();
+        let mut count = self.each(format!("{}{path}{labels}", CUSTOM[0]), &mut *visit).await;
+        if count.as_ref().is_err_and(ApiError::is_not_found) {
+            count = self.each(format!("{}{path}{labels}", CUSTOM[1]), visit).await;
         }
+        require_any("custom", count)
     }
 
     /// A custom metric of the pods of a selector.
@@ -121,15 +125,14 @@ impl Metrics {
             segment_escape(&metric.name),
             query_escape(selector)
         );
-        let list = self.custom(&path, metric).await?;
-        if list.items.is_empty() {
-            return Err("no metrics returned from custom metrics API".to_owned());
-        }
-        let sample = |item: MetricValue| {
+        let mut samples = Samples::new();
+        let mut keep = |item: MetricValue| {
             let window = item.window_seconds.map_or(CUSTOM_WINDOW, SignedDuration::from_secs);
-            (item.described_object.name, Sample { value: milli(&item.value), at: item.timestamp, window })
+            samples
+                .insert(item.described_object.name, Sample { value: milli(&item.value), at: item.timestamp, window });
         };
-        Ok(list.items.into_iter().map(sample).collect())
+        self.custom(&path, metric, &mut keep).await?;
+        Ok(samples)
     }
 
     /// A custom metric of one object, whose resource is `plural.group`; in thousandths.
@@ -152,9 +155,9 @@ impl Metrics {
                 segment_escape(&metric.name)
             ),
         };
-        let list = self.custom(&path, metric).await?;
-        let first = list.items.first().ok_or("no metrics returned from custom metrics API")?;
-        Ok(milli(&first.value))
+        let mut first: Option<i64> = None;
+        self.custom(&path, metric, &mut |item: MetricValue| first = first.or(Some(milli(&item.value)))).await?;
+        Ok(first.unwrap_or_default())
     }
 
     /// The sum of an external metric, in thousandths.
@@ -168,11 +171,19 @@ impl Metrics {
             segment_escape(&metric.name),
             query_escape(&labels)
         );
-        let list: List<ExternalValue> = self.get("external", &path).await?;
-        if list.items.is_empty() {
-            return Err("no metrics returned from external metrics API".to_owned());
-        }
-        Ok(list.items.iter().fold(0i64, |sum, item| sum.saturating_add(milli(&item.value))))
+        let mut sum = 0_i64;
+        let mut add = |item: ExternalValue| sum = sum.saturating_add(milli(&item.value));
+        require_any("external", self.each::<ExternalValue>(path, &mut add).await)?;
+        Ok(sum)
+    }
+}
+
+/// The errors have upstream's words.
+fn require_any(api: &str, count: ApiResult<usize>) -> Result<(), String> {
+    match count {
+        Ok(0) => Err(format!("no metrics returned from {api} metrics API")),
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("unable to fetch metrics from {api} metrics API: {error}")),
     }
 }
 
@@ -214,6 +225,21 @@ mod tests {
         assert_eq!(samples["a"].window, SignedDuration::from_millis(15_500));
         let one = metrics.resource("n", "app=web", "cpu", Some("x")).await.unwrap();
         assert_eq!(one["b"].value, 1000);
-        assert_eq!(requests.lock()[0], "GET /apis/metrics.k8s.io/v1beta1/namespaces/n/pods?labelSelector=app%3Dweb");
+        assert_eq!(
+            requests.lock()[0],
+            "GET /apis/metrics.k8s.io/v1beta1/namespaces/n/pods?labelSelector=app%3Dweb&limit=500"
+        );
+    }
+
+    #[tokio::test]
+    async fn custom_metrics_fall_back_on_the_older_version_and_must_not_be_empty() {
+        let item = json!({"describedObject": {"name": "a"}, "timestamp": "2026-01-01T00:00:00Z", "value": "2"});
+        let [one, none] = [json!({"items": [item]}), json!({"items": []})].map(|list| (200, list.to_string()));
+        let (client, requests) = scripted(vec![(404, String::new()), one, none]);
+        let metrics = Metrics::new(client);
+        let metric = MetricIdentifier { name: "m".to_owned(), selector: None };
+        assert_eq!(metrics.pods("n", "x", &metric).await.unwrap()["a"].value, 2000);
+        assert_eq!(requests.lock()[1], format!("GET {}/namespaces/n/pods/*/m?labelSelector=x&limit=500", CUSTOM[1]));
+        assert_eq!(metrics.pods("n", "x", &metric).await.err().unwrap(), "no metrics returned from custom metrics API");
     }
 }

@@ -212,14 +212,9 @@ struct PodIp {
 
 /// The pods that a Service's selector finds and that have an address and have not ended, ordered by name; and whether
 /// some were left out for [`MAX_PORTS`].
-pub fn backends(
-    service: &Object,
-    spec: &ServiceSpec,
-    pods: &Informer,
-    nodes: &Informer,
-) -> Result<(Vec<ServicePod>, bool), serde_json::Error> {
+pub fn backends(service: &Object, spec: &ServiceSpec, pods: &Informer, nodes: &Informer) -> (Vec<ServicePod>, bool) {
     let Some(selector) = service.selector.as_deref().filter(|selector| !selector.is_empty()) else {
-        return Ok((Vec::new(), false));
+        return (Vec::new(), false);
     };
     let found: Vec<Arc<Object>> = pods
         .read()
@@ -228,14 +223,20 @@ pub fn backends(
         .cloned()
         .collect();
     let mut lists = PortLists::new(spec);
-    let all = found.iter().filter_map(|pod| backend(service, &mut lists, pod).transpose());
-    let mut backends: Vec<ServicePod> = all.collect::<Result<_, _>>()?;
-    let is_cut = backends.len() < found.len();
+    let mut backends = Vec::new();
+    let mut is_cut = false;
+    for pod in &found {
+        match backend(service, &mut lists, pod) {
+            Ok(Some(backend)) => backends.push(backend),
+            Ok(None) => is_cut = true,
+            Err(error) => crate::isolation::report(pods.resource(), pod, &error),
+        }
+    }
     if found.is_empty() {
         backends.extend(super::dns::for_pending_nodes(service, spec, nodes));
     }
     backends.extend(super::dns::responders(service, spec, nodes));
-    Ok((backends, is_cut))
+    (backends, is_cut)
 }
 
 fn backend(
@@ -311,7 +312,7 @@ pub fn enqueue_services(queue: &Arc<Queue>, services: &Arc<Informer>, pods: &Arc
 mod tests {
     use super::*;
     use coracle_apimachinery::client::object::parse;
-    use coracle_apimachinery::client::resource::{PODS, SERVICES};
+    use coracle_apimachinery::client::resource::{NODES, PODS, SERVICES};
     use serde_json::json;
 
     #[test]
@@ -347,5 +348,21 @@ mod tests {
             [Some(2), Some(3), Some(4), Some(5), None]
         );
         assert!(Arc::ptr_eq(&first.0, &of(1).unwrap().0));
+    }
+
+    #[tokio::test]
+    async fn an_undecodable_pod_gets_no_traffic_and_hides_no_other() {
+        let (api, ..) = crate::testing::scripted(Vec::new());
+        let [pods, nodes] = [&PODS, &NODES].map(|resource| api.informers().of(resource));
+        for (name, hostname) in [("a", json!("a")), ("b", json!(1)), ("c", json!("c"))] {
+            let pod = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"hostname": hostname},
+                "status": {"podIP": "10.42.0.2"}});
+            crate::testing::cache(&api, &PODS, name, pod);
+        }
+        let service = json!({"metadata": {"namespace": "n", "name": "web"}, "spec": {"selector": {"app": "web"}}});
+        let service = parse(&SERVICES, service.to_string().as_bytes(), false).unwrap();
+        let (found, is_cut) = backends(&service, &ServiceSpec::default(), &pods, &nodes);
+        assert_eq!(Vec::from_iter(found.iter().map(|pod| pod.name.as_str())), ["a", "c"]);
+        assert!(!is_cut);
     }
 }

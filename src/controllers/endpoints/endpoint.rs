@@ -145,7 +145,7 @@ impl EndpointsOfServices {
         if spec.kind == "ExternalName" {
             return Ok(Next::Done);
         }
-        let (backends, is_cut) = backends(&service, &spec, &self.pods, &self.nodes)?;
+        let (backends, is_cut) = backends(&service, &spec, &self.pods, &self.nodes);
         let (subsets, truncated) = subsets(key.namespace(), &spec, &backends);
         let stored: Option<Endpoints> = current.as_ref().map(|current| current.decode()).transpose()?;
         let mut wanted = stored.clone().unwrap_or_else(|| Endpoints {

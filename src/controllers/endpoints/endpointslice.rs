@@ -217,7 +217,7 @@ impl EndpointSlices {
         if spec.kind == "ExternalName" {
             return Ok(Next::Done);
         }
-        let (backends, is_cut) = backends(&service, &spec, &self.pods, &self.nodes)?;
+        let (backends, is_cut) = backends(&service, &spec, &self.pods, &self.nodes);
         let warn = |message| self.events.record(&SERVICES, &service, EventType::Warning, "EndpointsLeftOut", message);
         if is_cut {
             warn(format!("some pods are omitted: their distinct port lists exceed the limit of {MAX_PORTS} ports"));

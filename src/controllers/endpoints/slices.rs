@@ -61,11 +61,11 @@ impl Slices {
 
     /// Writes the changes; new slices first, so that no endpoint is missing in between.
     pub async fn apply(&self, namespace: &str, changes: Changes) -> Result<(), ApiError> {
-        // Endpoints that are gone must leave their slices in a full namespace too.
+        // Endpoints that are gone must leave their slices also when a quota or a policy refuses another slice.
         let mut result = Ok(());
         for slice in &changes.create {
             match self.api.create(&ENDPOINT_SLICES, namespace, slice).await {
-                Err(error) if error.is_namespace_full() => {
+                Err(error) if error.is_namespace_full() || matches!(error.code(), Some(400 | 403 | 422)) => {
                     result = Err(error);
                     break;
                 }

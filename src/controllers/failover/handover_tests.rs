@@ -118,7 +118,7 @@ fn the_youngest_pods_move_until_the_set_is_even_and_no_more_than_were_displaced(
         inventory.add(&PODS, pods(described));
         // The later reboot of n0 has displaced nothing.
         let absences = [("n1".to_owned(), from..=20), ("n0".to_owned(), 30..=40)];
-        names(&spread::choose(&inventory, &absences).unwrap())
+        names(&spread::choose(&inventory, &absences))
     };
     assert_eq!(chosen(&["n0"; 5], 11, json!({})), "p3 p4");
     assert_eq!(chosen(&["n0"; 5], 14, json!({})), "p4");
@@ -149,6 +149,14 @@ impl OwnServer for Server {
     fn has_carrier(&self, _: std::net::IpAddr) -> bool {
         self.has_carrier
     }
+
+    fn has_timed_out(&self, _: &str) -> bool {
+        false
+    }
+
+    fn nat_address(&self, _: &str, _: std::net::IpAddr) -> Option<std::net::IpAddr> {
+        None
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -173,13 +181,14 @@ async fn the_only_server_is_connected_only_while_it_reaches_another_machine() {
         let mut renewals = Renewals::new();
         for (name, seconds) in ["s", "a", "b"].into_iter().zip([0].iter().chain(silences)) {
             let seen = Instant::now() - Duration::from_secs(*seconds);
-            renewals.insert(name.to_owned(), Renewal { lease: object(&LEASES, name, json!({})), seen, due: seen });
+            renewals.insert(name.to_owned(), Renewal::new(object(&LEASES, name, json!({})), seen));
         }
         let failover = Failover {
             reader: api.clone(),
             api,
             events,
             informers,
+            writer: PodWriter::default(),
             setting: None,
             monitor: NodeMonitor::default(),
             server: Some(Arc::new(Server { is_only_voter, has_carrier })),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_apimachinery::failover::{FENCE, FENCE_EXPIRED, FENCED_PODS, LEASE_NAMESPACE, RENEWAL_TIMEOUT, Sighting};
 use coracle_apimachinery::volume::unique_name;
 use coracle_controller_runtime::{Context, INFORMER_USER, Term};
-use coracle_interruptions::{Call, Process, Served, Store, Trial, interrupt_everywhere, watch_client};
+use coracle_interruptions::{Call, Process, Rejection, Served, Store, Trial, interrupt_everywhere, watch_client};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -43,6 +43,8 @@ struct World {
     trial: Trial,
     store: Store,
     returns: Return,
+    /// The methods, and the pod for which admission refuses them.
+    refused: Option<(&'static [&'static str], &'static str)>,
     lost_at: Instant,
     returned_at: Option<Instant>,
     /// The pods that the node has started again.
@@ -57,6 +59,7 @@ impl World {
             trial,
             store: Store::default(),
             returns,
+            refused: None,
             lost_at: Instant::now(),
             returned_at: None,
             restarted: BTreeSet::new(),
@@ -106,6 +109,12 @@ impl World {
             let lost = Sighting::Lost { seconds: self.lost_at.elapsed().as_secs() };
             let sighting = if self.returned_at.is_some() { Sighting::Responds } else { lost };
             return Ok(serde_json::to_vec(&sighting).unwrap());
+        }
+        if let Some((methods, pod)) = self.refused
+            && methods.contains(&call.method.as_str())
+            && call.segments().contains(&pod)
+        {
+            return Err(Rejection::Forbidden("denied by a webhook".into()));
         }
         let is_due = match self.returns {
             Return::AfterMove => false,
@@ -192,7 +201,13 @@ impl World {
             Return::BeforeMark(first) => PODS.into_iter().skip_while(|pod| *pod != first).collect(),
             Return::AfterMove | Return::BeforeDeletion => BTreeSet::new(),
         };
-        self.trial.require(self.restarted == staying, "the node has not restarted exactly its unmarked pods");
+        // The failure of one mark does not hold back the other, so an interruption can change their order.
+        let is_expected = match self.returns {
+            Return::BeforeMark(pod) if self.trial.is_interrupted() => self.restarted.contains(pod),
+            Return::BeforeDeletion if self.trial.is_interrupted() => self.restarted.len() < PODS.len(),
+            _ => self.restarted == staying,
+        };
+        self.trial.require(is_expected, "the node has not restarted exactly its unmarked pods");
         for name in PODS {
             self.trial.require(self.restarted.contains(name) || self.has_moved(name), "a pod runs nowhere");
         }
@@ -287,4 +302,29 @@ fn a_node_that_returns_between_the_marks_keeps_one_pod_despite_every_interruptio
 #[test]
 fn a_node_that_returns_after_the_marks_keeps_no_pod_despite_every_interruption() {
     interrupt(Return::BeforeDeletion);
+}
+
+/// The world after some time in which admission has refused these requests for the first pod.
+async fn refusing(methods: &'static [&'static str]) -> Arc<Mutex<World>> {
+    let world = World { refused: Some((methods, PODS[0])), ..World::new(Trial::default(), Return::AfterMove) };
+    let world = Arc::new(Mutex::new(world));
+    tokio::spawn(lead(Trial::default(), world.clone()));
+    while !world.lock().is_over() {
+        sleep(RENEWAL_INTERVAL).await;
+        world.lock().advance();
+    }
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_cannot_be_marked_keeps_its_volume_and_holds_back_no_other() {
+    let world = refusing(&["PUT", "PATCH"]).await;
+    assert!(world.lock().has_moved(PODS[1]));
+    assert_eq!(world.lock().replaced, BTreeSet::from([PODS[1]]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_cannot_be_deleted_holds_back_no_other() {
+    let world = refusing(&["DELETE"]).await;
+    assert_eq!(PODS.map(|pod| world.lock().has_moved(pod)), [false, true]);
 }

@@ -9,7 +9,10 @@ use coracle_apimachinery::client::resource::{
 use coracle_apimachinery::client::{Informer, Key, Object, Resource};
 use coracle_apimachinery::volume::{claim_names, unique_name};
 use coracle_scheduler::rehearsal::{self, Rehearsal};
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, Pod};
+
+use super::summary::Summary;
+use crate::isolation;
 
 /// Objects of [`Inventory::resources`].
 #[derive(Default)]
@@ -42,8 +45,8 @@ impl Inventory {
     pub fn add(&mut self, resource: &Resource, objects: Vec<Arc<Object>>) {
         let (known, is_pod) = (self.objects.entry(resource.clone()).or_default(), *resource == PODS);
         for object in objects {
-            if let Some(node) = object.node.as_ref().filter(|_| is_pod) {
-                self.pods_by_node.entry(node.clone()).or_default().push(object.clone());
+            if let Some(node) = object.node.as_deref().filter(|_| is_pod) {
+                self.pods_by_node.entry(node.into()).or_default().push(object.clone());
             }
             known.insert(object.key.clone(), object);
         }
@@ -73,8 +76,9 @@ impl Inventory {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let volume = |claim: String| {
             let claim = self.get(&PERSISTENT_VOLUME_CLAIMS, &Key::new(namespace, &claim))?;
-            let name = claim.decode::<PersistentVolumeClaim>().ok()?.spec?.volume_name?;
-            let volume: PersistentVolume = self.get(&PERSISTENT_VOLUMES, &Key::new("", &name))?.decode().ok()?;
+            let name = Summary::of(&PERSISTENT_VOLUME_CLAIMS, claim).ok()?.volume_name?;
+            let volume = self.get(&PERSISTENT_VOLUMES, &Key::new("", &name))?;
+            let volume: PersistentVolume = isolation::decode(&PERSISTENT_VOLUMES, volume).ok()?;
             let PersistentVolumeSpec { csi, access_modes, .. } = volume.spec?;
             let is_exclusive = !access_modes.iter().flatten().any(|mode| mode.ends_with("Many"));
             csi.map(|csi| CsiVolume { name: unique_name(&csi.driver, &csi.volume_handle), is_exclusive })
@@ -82,11 +86,18 @@ impl Inventory {
         claim_names(pod).filter_map(volume).collect()
     }
 
-    pub(super) fn rehearsal(&self) -> Result<Rehearsal, serde_json::Error> {
+    pub(super) fn rehearsal(&self) -> Rehearsal {
         let mut rehearsal = Rehearsal::default();
         for resource in rehearsal::RESOURCES {
-            self.all(resource).try_for_each(|object| rehearsal.add(resource, object))?;
+            self.all(resource).for_each(|object| rehearse(&mut rehearsal, resource, object));
         }
-        Ok(rehearsal)
+        rehearsal
+    }
+}
+
+/// Leaves out an object that cannot be decoded, as the scheduler does: such a node takes no pod, and such a claim keeps its pod.
+pub(super) fn rehearse(rehearsal: &mut Rehearsal, resource: &Resource, object: &Object) {
+    if let Err(error) = rehearsal.add(resource, object) {
+        isolation::report(resource, object, &error);
     }
 }

@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use coracle_apimachinery::client::Object;
-use coracle_apimachinery::client::resource::{DEPLOYMENTS, REPLICA_SETS};
+use coracle_apimachinery::client::resource::{DEPLOYMENTS, PODS, REPLICA_SETS};
 use coracle_apimachinery::device_claim::has_claims;
 use coracle_apimachinery::failover::{FENCE, FencedPods};
 use coracle_apimachinery::taint::UNREACHABLE;
 use coracle_apimachinery::taint::is_tolerated;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Volume};
 
 use super::Inventory;
+use super::summary::Summary;
 use crate::eviction::{TolerationPeriod, stay};
+use crate::isolation;
 use crate::workload::scaled;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,19 +28,25 @@ pub(super) enum Mobility {
     Immobile(&'static str),
 }
 
-pub(super) fn of(
+/// A pod stays if an object that decides on it cannot be decoded. That object is reported.
+pub(super) fn of(inventory: &Inventory, node: &Node, fenced: Option<&FencedPods>, pod: &Object) -> Mobility {
+    decide(inventory, node, fenced, pod).unwrap_or(Mobility::Immobile("it or its controller cannot be decoded"))
+}
+
+fn decide(
     inventory: &Inventory,
     node: &Node,
     fenced: Option<&FencedPods>,
     object: &Object,
 ) -> Result<Mobility, serde_json::Error> {
     let set = inventory.controller(&REPLICA_SETS, object);
-    let template = set.map(|set| set.decode::<ReplicaSet>()).transpose()?.and_then(|set| set.spec.template?.spec);
-    if template.as_ref().is_some_and(|template| template.node_name.as_ref().is_some_and(|name| !name.is_empty())) {
+    let template = set.map(|set| Summary::of(&REPLICA_SETS, set)).transpose()?.and_then(|set| set.template.spec);
+    if template.as_ref().is_some_and(|template| !template.node_name.is_empty()) {
         return Ok(Mobility::Immobile("its template has a nodeName"));
     }
     if let Some(fenced) = fenced.filter(|fenced| fenced.pods.contains(&*object.uid)) {
-        return Ok(Mobility::Fenced(fenced.expiry()));
+        // Its volumes must be known before it is removed.
+        return isolation::decode::<Pod>(&PODS, object).map(|_| Mobility::Fenced(fenced.expiry()));
     }
     match object.controller().map(|owner| owner.kind.as_str()) {
         None | Some("DaemonSet" | "Node") => return Ok(Mobility::Immobile("no controller replaces it")),
@@ -47,7 +54,7 @@ pub(super) fn of(
         Some("StatefulSet") => return Ok(Mobility::Immobile("a StatefulSet's pod moves only behind a fence")),
         Some(_) => {}
     }
-    let (pod, blank): (Pod, _) = (object.decode()?, PodSpec::default());
+    let (pod, blank): (Pod, _) = (isolation::decode(&PODS, object)?, PodSpec::default());
     let spec = pod.spec.as_ref().unwrap_or(&blank);
     let taint = Taint { key: UNREACHABLE.to_owned(), effect: "NoExecute".to_owned(), ..Taint::default() };
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();
@@ -62,9 +69,7 @@ pub(super) fn of(
     let reason = match set.zip(template) {
         None => "it has no ReplicaSet",
         Some((set, _)) if !may_surge(inventory, set)? => "its workload may not surge",
-        Some((_, template)) if is_tolerated(template.tolerations.as_deref().unwrap_or_default(), &taint) => {
-            "it has its own toleration"
-        }
+        Some((_, template)) if is_tolerated(&template.tolerations, &taint) => "it has its own toleration",
         _ if has_claims(&pod) => "it has a resource claim",
         _ if !spec.volumes.iter().flatten().all(is_stateless) => "it has a claim, a host path or other storage",
         _ => return Ok(Mobility::Stateless(tolerated)),
@@ -74,14 +79,15 @@ pub(super) fn of(
 
 /// Also with a mistyped value, which gets no fence but shows that two instances must not overlap.
 pub(crate) fn requests_fence(pod: &Object) -> Result<bool, serde_json::Error> {
-    let annotations = if pod.mentions(FENCE) { pod.decode::<Pod>()?.metadata.annotations } else { None };
+    let annotations =
+        if pod.mentions(FENCE) { isolation::decode::<Pod>(&PODS, pod)?.metadata.annotations } else { None };
     Ok(annotations.is_some_and(|all| all.get(FENCE).is_some_and(|value| value != "false")))
 }
 
 /// The strategy of another controller than a Deployment is unknown.
 fn may_surge(inventory: &Inventory, set: &Object) -> Result<bool, serde_json::Error> {
     let Some(deployment) = inventory.controller(&DEPLOYMENTS, set) else { return Ok(set.controller().is_none()) };
-    let rolling = deployment.decode::<Deployment>()?.spec.strategy.and_then(|strategy| strategy.rolling_update);
+    let rolling = Summary::of(&DEPLOYMENTS, deployment)?.strategy.and_then(|strategy| strategy.rolling_update);
     Ok(rolling.is_some_and(|rolling| scaled(rolling.max_surge.as_ref(), 1, true) > 0))
 }
 

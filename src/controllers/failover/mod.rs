@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | here | the task: which leases are overdue, and what follows for each node |
 //! | `inventory` | the objects that the rules read |
+//! | `summary` | the few fields of workloads and claims that they read |
 //! | `vantage` | whether the leader is on the connected side |
 //! | `machines` | the brakes, and which nodes to consult (pure) |
 //! | `mobility` | how a pod can leave its node (pure) |
@@ -29,6 +30,7 @@ pub mod outage;
 mod replicas;
 mod spread;
 mod stateless;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod vantage;
@@ -43,6 +45,7 @@ use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object};
 use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::{FencedPods, Handover, LEASE_NAMESPACE, PEERS_PATH, Sighting};
+use coracle_apimachinery::metered;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::taint::UNREACHABLE;
 use coracle_controller_runtime::{EventType, Events, Term};
@@ -52,7 +55,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
-pub use self::inventory::Inventory;
+use self::inventory::Inventory;
 use self::machines::Machines;
 use self::mobility::Mobility;
 pub(crate) use self::mobility::requests_fence;
@@ -60,6 +63,7 @@ pub(crate) use self::replicas::Replicas;
 pub use self::vantage::OwnServer;
 pub(crate) use self::vantage::{Standing, Vantage};
 use crate::Settings;
+use crate::isolation::{self, PodWriter, Written};
 use crate::node::{NodeMonitor, condition, is_out_of_sight, is_pending, mark_silent};
 
 /// The least `--failover-after`, and its default, in seconds.
@@ -95,6 +99,7 @@ pub(crate) fn start(term: &Term, settings: &Settings, vantage: Vantage) {
         api,
         reader: term.api_as("system:apiserver"),
         informers: Inventory::resources().map(|resource| term.informers.of(resource)).collect(),
+        writer: PodWriter::default(),
         setting: settings.failover_after,
         monitor: settings.node_monitor,
         server: settings.server.clone(),
@@ -112,6 +117,19 @@ struct Renewal {
     seen: Instant,
     /// When the node is examined next.
     due: Instant,
+    /// What a metered node has announced; zero for others.
+    delay: Duration,
+}
+
+impl Renewal {
+    fn new(lease: Arc<Object>, seen: Instant) -> Self {
+        let delay = metered::renewal_delay(&lease);
+        Self { lease, seen, due: seen + OVERDUE + delay, delay }
+    }
+
+    fn is_overdue(&self, now: Instant) -> bool {
+        self.seen + OVERDUE + self.delay <= now
+    }
 }
 
 type Renewals = HashMap<String, Renewal>;
@@ -120,7 +138,7 @@ fn observe(renewals: &mut Renewals, delta: &Delta) {
     let Some(lease) = delta.latest().filter(|lease| lease.key.namespace() == LEASE_NAMESPACE) else { return };
     let (name, seen) = (lease.key.name().to_owned(), Instant::now());
     match delta.new {
-        Some(_) => renewals.insert(name, Renewal { lease: lease.clone(), seen, due: seen + OVERDUE }),
+        Some(_) => renewals.insert(name, Renewal::new(lease.clone(), seen)),
         None => renewals.remove(&name),
     };
 }
@@ -129,6 +147,7 @@ struct Failover {
     api: Api,
     /// For leases and for requests to nodes, which upstream's role does not allow.
     reader: Api,
+    writer: PodWriter,
     events: Events,
     informers: Vec<Arc<Informer>>,
     setting: Option<u32>,
@@ -165,8 +184,7 @@ impl Failover {
             if due.is_empty() {
                 continue;
             }
-            let is_overdue =
-                |(name, renewal): (&String, &Renewal)| (renewal.seen + OVERDUE <= now).then(|| name.clone());
+            let is_overdue = |(name, renewal): (&String, &Renewal)| renewal.is_overdue(now).then(|| name.clone());
             let silent = renewals.lock().iter().filter_map(is_overdue).gather();
             let mut round = Round {
                 began: now,
@@ -202,18 +220,18 @@ impl Failover {
     async fn examine(&self, round: &mut Round, renewal: &Renewal, poll: Duration) -> Result<Duration, ApiError> {
         let (inventory, name, silence) = (round.inventory.clone(), renewal.lease.key.name(), renewal.seen.elapsed());
         let Some(object) = inventory.get(&NODES, &Key::new("", name)) else { return Ok(MAX_POLL_INTERVAL) };
-        let node: Node = object.decode()?;
+        let node: Node = isolation::decode(&NODES, object)?;
         if is_pending(&node) {
             return Ok(MAX_POLL_INTERVAL);
         }
-        let fenced = FencedPods::of(&renewal.lease.decode()?);
+        let fenced = FencedPods::of(&isolation::decode(&LEASES, &renewal.lease)?);
         let left = fenced.as_ref().and_then(|fenced| fenced.expiry().checked_sub(silence));
         let poll = left.map_or(poll, |left| left.min(poll));
         let (mut expired, mut stateless) = (Vec::new(), Vec::new());
         for pod in inventory.pods_on(name) {
             // Large pods must not exceed the budget of a poll, because a restart counts all leases afresh.
             tokio::task::yield_now().await;
-            match mobility::of(&inventory, &node, fenced.as_ref(), pod)? {
+            match mobility::of(&inventory, &node, fenced.as_ref(), pod) {
                 Mobility::Fenced(_) if left.is_none() => expired.push(pod),
                 Mobility::Stateless(_) if pod.is_active() => stateless.push(pod),
                 _ => {}
@@ -240,7 +258,7 @@ impl Failover {
         if expired.is_empty() && stateless.is_empty() {
             return Ok(poll);
         }
-        self.keep_placeable(round, name, [&mut expired, &mut stateless]).await?;
+        self.keep_placeable(round, name, [&mut expired, &mut stateless]).await;
         let has_marked = self.request_replacements(name, &stateless).await;
         self.remove_fenced(&inventory, object, &renewal.lease, &expired).await?;
         if has_marked {
@@ -254,12 +272,23 @@ impl Failover {
         let Some(delay) = self.delay() else { return false };
         // The standing is as old as the round, so later silence does not count.
         let delay = delay + round.began.elapsed();
-        let machines = round.machines.get_or_insert_with(|| Machines::new(&round.inventory, &round.silent));
+        let machines = round.machines.get_or_insert_with(|| self.machines(&round.inventory, &round.silent));
+        let delay = if machines.awaits_metered_leases(name) { delay + metered::RENEWAL_DELAY } else { delay };
         if !self.vantage.is_reliable() || machines.is_braked(name) {
             return false;
         }
         let sightings = join_all(machines.observers(name).into_iter().map(|peer| self.sighting(peer, name)));
-        machines::is_lost(sightings.await.into_iter().flatten(), delay)
+        let sightings = sightings.await.into_iter().flatten();
+        let has_timed_out = self.server.as_ref().is_some_and(|server| server.has_timed_out(name));
+        machines::is_lost(sightings, delay, has_timed_out)
+    }
+
+    fn machines(&self, inventory: &Inventory, silent: &BTreeSet<String>) -> Machines {
+        let mut machines = Machines::new(inventory, silent);
+        if let Some(server) = &self.server {
+            machines.split_sites(|node, address| server.nat_address(node, address));
+        }
+        machines
     }
 
     fn delay(&self) -> Option<Duration> {
@@ -274,12 +303,7 @@ impl Failover {
     }
 
     /// Leaves out the pods that no other node would take: the fenced ones, then those without state.
-    async fn keep_placeable(
-        &self,
-        round: &mut Round,
-        node: &str,
-        groups: [&mut Vec<&Arc<Object>>; 2],
-    ) -> Result<(), serde_json::Error> {
+    async fn keep_placeable(&self, round: &mut Round, node: &str, groups: [&mut Vec<&Arc<Object>>; 2]) {
         let pods = groups.iter().zip([true, false]);
         let pods: Vec<_> =
             pods.flat_map(|(pods, is_removed)| pods.iter().map(move |it| (it.uid.clone(), is_removed))).collect();
@@ -287,10 +311,11 @@ impl Failover {
         let rehearsed = coracle_tasks::spawn_blocking(move || {
             let departures =
                 Vec::from_iter(pods.iter().map(|(uid, is_removed)| Departure { uid, is_removed: *is_removed }));
-            known.map_or_else(|| inventory.rehearsal(), Ok).map(|mut it| (it.replace(&node, &departures), it))
+            let mut rehearsal = known.unwrap_or_else(|| inventory.rehearsal());
+            (rehearsal.replace(&node, &departures), rehearsal)
         });
         let obstacles;
-        (obstacles, round.rehearsal) = rehearsed.await.ok().transpose()?.unzip();
+        (obstacles, round.rehearsal) = rehearsed.await.ok().unzip();
         for pods in groups {
             pods.retain(|pod| {
                 let Some(obstacle) = obstacles.as_ref().map(|all| all.get(&pod.uid)) else { return false };
@@ -301,6 +326,16 @@ impl Failover {
                 obstacle.is_none()
             });
         }
-        Ok(())
+    }
+
+    /// Reports the pods for which a step has failed, and returns the others. The next round tries again.
+    fn without_failures<'a>(&self, written: Written<'a>) -> Vec<&'a Arc<Object>> {
+        for (pod, error) in written.failed.iter().filter(|(_, error)| !error.is_conflict()) {
+            let error = explain(error);
+            tracing::warn!(pod = %pod.key, error, "failed to replace a pod");
+            let message = format!("The pod stays on its lost node: {error}");
+            self.events.record(&PODS, pod, EventType::Warning, "FailoverBlocked", message);
+        }
+        written.done
     }
 }

@@ -1,18 +1,23 @@
 //! What would stop if a machine died now, and when it would be back.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::client::resource::{LEASES, NODES, PODS, REPLICA_SETS};
-use coracle_apimachinery::client::{Key, Object};
+use coracle_apimachinery::client::resource::{NODES, PODS, REPLICA_SETS};
+use coracle_apimachinery::client::{Object, Resource};
 use coracle_apimachinery::failover::{FencedPods, LEASE_NAMESPACE};
+use coracle_apimachinery::metered;
 use coracle_scheduler::rehearsal::{Departure, Obstacle, Rehearsal};
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use serde::{Deserialize, Serialize};
 
-use super::Inventory;
+use super::inventory::{Inventory, rehearse};
 use super::machines::Machines;
 use super::mobility::{self, Mobility};
+use super::summary;
+use crate::isolation;
 
 /// The consequences of one machine's death.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,86 +61,131 @@ pub struct Delays {
 }
 
 /// Kind, namespace and name.
-type Workload<'a> = (&'a str, &'a str, &'a str);
+type Workload = Rc<[String; 3]>;
 
-/// Predicts the outages of one cluster.
-pub struct Forecast<'a> {
-    inventory: &'a Inventory,
-    delays: Delays,
+/// Predicts the outages of one cluster. It takes in one object at a time, and keeps no pod, workload or claim whole.
+#[derive(Default)]
+pub struct Forecast {
+    /// The only machine that will be asked about.
+    only: Option<String>,
+    inventory: Inventory,
     rehearsal: Rehearsal,
-    machines: Machines,
+    machines: Option<Machines>,
+    hosts: BTreeMap<String, Host>,
     /// The ready pods of each.
-    workloads: BTreeMap<Workload<'a>, usize>,
+    workloads: BTreeMap<Workload, usize>,
+}
+
+#[derive(Default)]
+struct Host {
+    /// It has only its attached volumes. `None` if it cannot be decoded.
+    node: Option<Box<Node>>,
+    fenced: Option<FencedPods>,
+    pods: Vec<ActivePod>,
+}
+
+struct ActivePod {
+    uid: Box<str>,
+    workload: Option<Workload>,
+    mobility: Mobility,
+    is_fenced: bool,
 }
 
 /// `None` for a pod that is not ready, or serves only its own machine.
-fn workload<'a>(inventory: &'a Inventory, pod: &'a Object) -> Option<Workload<'a>> {
+fn workload(inventory: &Inventory, pod: &Object) -> Option<Workload> {
     let top = inventory.controller(&REPLICA_SETS, pod).and_then(|set| set.controller()).or(pod.controller());
     let (kind, name) = top.map_or(("Pod", pod.key.name()), |owner| (&owner.kind, &owner.name));
-    (pod.pod.ready && pod.is_active() && kind != "DaemonSet" && kind != "Node").then_some((
-        kind,
-        pod.key.namespace(),
-        name,
-    ))
+    let is_counted = pod.pod.ready && kind != "DaemonSet" && kind != "Node";
+    is_counted.then(|| Rc::new([kind, pod.key.namespace(), name].map(str::to_owned)))
 }
 
-impl<'a> Forecast<'a> {
-    /// Reads all pods.
-    ///
-    /// # Errors
-    /// An object cannot be decoded.
-    pub fn new(inventory: &'a Inventory, delays: Delays) -> Result<Self, serde_json::Error> {
-        let mut workloads = BTreeMap::new();
-        inventory
-            .all(&PODS)
-            .filter_map(|pod| workload(inventory, pod))
-            .for_each(|it| *workloads.entry(it).or_default() += 1);
-        Ok(Self {
-            inventory,
-            delays,
-            rehearsal: inventory.rehearsal()?,
-            machines: Machines::new(inventory, &Default::default()),
-            workloads,
-        })
+fn with_attached_volumes_only(node: Node) -> Box<Node> {
+    let volumes_attached = node.status.and_then(|status| status.volumes_attached);
+    Box::new(Node { status: Some(NodeStatus { volumes_attached, ..NodeStatus::default() }), ..Node::default() })
+}
+
+impl Forecast {
+    /// For all machines, or for one.
+    pub fn new(only: Option<&str>) -> Self {
+        Self { only: only.map(str::to_owned), ..Self::default() }
+    }
+
+    /// What it needs, in the order in which it must be added.
+    pub fn resources() -> impl Iterator<Item = &'static Resource> {
+        Inventory::resources().filter(|resource| **resource != PODS).chain([&PODS])
+    }
+
+    /// Takes in an object. One that cannot be decoded is reported, and has the effect that it would have on a failover.
+    pub fn add(&mut self, resource: &Resource, object: Arc<Object>) {
+        rehearse(&mut self.rehearsal, resource, &object);
+        match &*resource.kind {
+            "Pod" if object.is_active() => self.add_pod(&object),
+            "Node" => {
+                let node = isolation::decode(&NODES, &object).ok().map(with_attached_volumes_only);
+                self.hosts.insert(object.key.name().to_owned(), Host { node, ..Host::default() });
+                self.inventory.add(resource, vec![object]);
+            }
+            "Lease" if object.key.namespace() == LEASE_NAMESPACE => {
+                if let Some(host) = self.hosts.get_mut(object.key.name()) {
+                    host.fenced = isolation::decode(resource, &object).ok().as_ref().and_then(FencedPods::of);
+                }
+            }
+            "ReplicaSet" | "Deployment" | "PersistentVolumeClaim" => {
+                let reduced = summary::reduce(resource, &object).map_or(object, Arc::new);
+                self.inventory.add(resource, vec![reduced]);
+            }
+            "PersistentVolume" => self.inventory.add(resource, vec![object]),
+            _ => {}
+        }
+    }
+
+    fn add_pod(&mut self, pod: &Object) {
+        let workload = workload(&self.inventory, pod).map(|workload| {
+            let entry = self.workloads.entry(workload);
+            let shared = entry.key().clone();
+            *entry.or_default() += 1;
+            shared
+        });
+        let name = pod.node.as_deref().unwrap_or_default();
+        let Some(host) = self.hosts.get_mut(name) else { return };
+        let is_fenced = host.fenced.as_ref().is_some_and(|fenced| fenced.pods.contains(&*pod.uid));
+        if is_fenced || self.only.as_deref().is_none_or(|only| only == name) {
+            let mobility = match &host.node {
+                Some(node) => mobility::of(&self.inventory, node, host.fenced.as_ref(), pod),
+                None => Mobility::Immobile("its node cannot be decoded"),
+            };
+            host.pods.push(ActivePod { uid: pod.uid.clone(), workload, mobility, is_fenced });
+        }
     }
 
     /// The names of all nodes.
-    pub fn nodes(&self) -> impl Iterator<Item = &'a str> + use<'a> {
-        self.inventory.all(&NODES).map(|node| node.key.name())
-    }
-
-    fn fenced_on(&self, node: &str) -> Option<FencedPods> {
-        FencedPods::of(&self.inventory.get(&LEASES, &Key::new(LEASE_NAMESPACE, node))?.decode().ok()?)
+    pub fn nodes(&self) -> impl Iterator<Item = &String> {
+        self.hosts.keys()
     }
 
     /// The outage of a machine, which need not have a node.
-    ///
-    /// # Errors
-    /// An object cannot be decoded.
-    pub fn without(&mut self, name: &str, loses_majority: bool) -> Result<Outage, serde_json::Error> {
-        let inventory = self.inventory;
-        let node = inventory.get(&NODES, &Key::new("", name)).map(|node| node.decode::<Node>()).transpose()?;
-        let (node, fenced, mut pods) = (node.unwrap_or_default(), self.fenced_on(name), Vec::new());
-        for pod in inventory.pods_on(name).iter().filter(|pod| pod.is_active()) {
-            pods.push((pod, mobility::of(inventory, &node, fenced.as_ref(), pod)?));
-        }
-        for other in self.nodes().filter(|other| loses_majority && *other != name) {
-            let Some(fenced) = self.fenced_on(other) else { continue };
-            let stopped = inventory.pods_on(other).iter().filter(|pod| fenced.pods.contains(&*pod.uid));
+    pub fn without(&mut self, name: &str, delays: Delays, loses_majority: bool) -> Outage {
+        let own = self.hosts.get(name).into_iter().flat_map(|host| &host.pods);
+        let mut pods: Vec<_> = own.map(|pod| (pod, pod.mobility)).collect();
+        if loses_majority {
+            let others = self.hosts.iter().filter(|(other, _)| *other != name).flat_map(|(_, host)| &host.pods);
+            let stopped = others.filter(|pod| pod.is_fenced);
             pods.extend(stopped.map(|pod| (pod, Mobility::Immobile("fenced pods stop without a majority"))));
         }
         let leaving = pods.iter().filter(|(_, mobility)| !matches!(mobility, Mobility::Immobile(_)));
         let departures =
             leaving.map(|(pod, it)| Departure { uid: &pod.uid, is_removed: matches!(it, Mobility::Fenced(_)) });
         let obstacles = self.rehearsal.replace(name, &departures.collect::<Vec<_>>());
-        let is_braked = self.machines.is_braked(name);
-        let mut affected: BTreeMap<Workload<'_>, Affected> = BTreeMap::new();
+        let machines = self.machines.get_or_insert_with(|| Machines::new(&self.inventory, &Default::default()));
+        let is_braked = machines.is_braked(name);
+        let delays = if machines.is_metered(name) { delays.for_metered_node() } else { delays };
+        let mut affected: BTreeMap<&Workload, Affected> = BTreeMap::new();
         for (pod, mobility) in pods {
-            let Some(key @ (kind, namespace, name)) = workload(inventory, pod) else { continue };
+            let Some(key) = &pod.workload else { continue };
             let obstacle = obstacles.get(&pod.uid).cloned().or_else(|| self.rehearsal.pinned(&pod.uid));
-            let (after, reason) = self.recovery(mobility, obstacle, loses_majority, is_braked);
-            let (kind, namespace, name) = (kind.to_owned(), namespace.to_owned(), name.to_owned());
-            let (remaining, replaced_after_seconds) = (self.workloads[&key], Some(0));
+            let (after, reason) = delays.recovery(mobility, obstacle, loses_majority, is_braked);
+            let [kind, namespace, name] = (**key).clone();
+            let (remaining, replaced_after_seconds) = (self.workloads[key], Some(0));
             let new =
                 Affected { kind, namespace, name, lost: 0, remaining, replaced_after_seconds, reason: String::new() };
             let entry = affected.entry(key).or_insert(new);
@@ -146,17 +196,26 @@ impl<'a> Forecast<'a> {
             }
         }
         let workloads = affected.into_values().filter(|it| it.remaining == 0 || it.replaced_after_seconds.is_none());
-        Ok(Outage { node: name.to_owned(), loses_majority, workloads: workloads.collect() })
+        Outage { node: name.to_owned(), loses_majority, workloads: workloads.collect() }
+    }
+}
+
+impl Delays {
+    fn for_metered_node(self) -> Self {
+        Self {
+            failover: self.failover.map(|delay| delay + metered::RENEWAL_DELAY + metered::PROBE_INTERVAL),
+            grace: self.grace.saturating_add(metered::RENEWAL_DELAY),
+        }
     }
 
     fn recovery(
-        &self,
+        self,
         mobility: Mobility,
         obstacle: Option<Obstacle>,
         loses_majority: bool,
         is_braked: bool,
     ) -> (Option<u64>, String) {
-        let tainted = self.delays.failover.map_or(self.delays.grace, |delay| delay.min(self.delays.grace));
+        let tainted = self.failover.map_or(self.grace, |delay| delay.min(self.grace));
         let evicted = |tolerated: Duration| Some(tainted.saturating_add(tolerated));
         let (after, reason) = match (mobility, obstacle) {
             (_, Some(obstacle)) => return (None, obstacle.to_string()),
@@ -164,8 +223,8 @@ impl<'a> Forecast<'a> {
             _ if loses_majority => (None, "nothing is replaced without a majority"),
             (Mobility::Fenced(expiry), _) => (Some(expiry), "its fence must expire"),
             _ if is_braked => (None, "too many nodes would be silent for a failover"),
-            (Mobility::Stateless(_), _) if self.delays.failover.is_some() => {
-                (self.delays.failover, "failover-after, if nodes exchange echo requests")
+            (Mobility::Stateless(_), _) if self.failover.is_some() => {
+                (self.failover, "failover-after, if nodes exchange echo requests")
             }
             (Mobility::Stateless(tolerated), _) => (evicted(tolerated), "failover-after is off"),
             (Mobility::Tolerating(tolerated, reason), _) => (evicted(tolerated), reason),

@@ -78,7 +78,7 @@ impl Spread {
         let absences = self.add_recent(key.name(), absence, now);
         let informers = informers.clone();
         let chosen = coracle_tasks::spawn_blocking(move || choose(&Inventory::cached(&informers), &absences));
-        let chosen = chosen.await.ok().transpose()?.unwrap_or_default();
+        let chosen = chosen.await.unwrap_or_default();
         // In the order in which a set takes them, so that its moving pod does not change.
         for pod in chosen.into_iter().rev() {
             let message = format!("Moving the pod: node {key} has returned");
@@ -136,40 +136,40 @@ impl Spread {
 }
 
 /// The pods whose move makes their set more even, and whose replacement the scheduler would put on an emptier node.
-pub(super) fn choose(inventory: &Inventory, absences: &[Absence]) -> Result<Vec<Arc<Object>>, serde_json::Error> {
+pub(super) fn choose(inventory: &Inventory, absences: &[Absence]) -> Vec<Arc<Object>> {
     let mut counts: HashMap<(&str, Box<str>), usize> = HashMap::new();
     let mut allowances: HashMap<&str, usize> = HashMap::new();
     let mut candidates = Vec::new();
     for pod in inventory.all(&PODS).filter(|pod| pod.is_active() && pod.pod.handover.is_none()) {
-        let (Some(set), Some(node)) = (inventory.controller(&REPLICA_SETS, pod), &pod.node) else { continue };
-        *counts.entry((&*set.uid, node.clone())).or_default() += 1;
+        let (Some(set), Some(node)) = (inventory.controller(&REPLICA_SETS, pod), pod.node.as_deref()) else { continue };
+        *counts.entry((&*set.uid, node.into())).or_default() += 1;
         if absences.iter().any(|(_, time)| time.contains(&pod.created) && set.created < *time.start()) {
             *allowances.entry(&*set.uid).or_default() += 1;
         }
         candidates.push((pod, &*set.uid, node));
     }
     if allowances.is_empty() {
-        return Ok(Vec::new());
+        return Vec::new();
     }
-    let mut rehearsal = inventory.rehearsal()?;
+    let mut rehearsal = inventory.rehearsal();
     let mut chosen: Vec<Arc<Object>> = Vec::new();
     candidates.order_by_key(|(pod, _, _)| std::cmp::Reverse(pod.created));
     for (pod, set, node) in candidates {
         let Some(allowance) = allowances.get_mut(set).filter(|left| **left > 0) else { continue };
         let count = |node: &str| counts.get(&(set, Box::from(node))).copied().unwrap_or(0);
         let is_emptier = |other: &str| count(other) + 1 < count(node);
-        let is_stateless = matches!(mobility::of(inventory, &Node::default(), None, pod), Ok(Mobility::Stateless(_)));
+        let is_stateless = matches!(mobility::of(inventory, &Node::default(), None, pod), Mobility::Stateless(_));
         // An older pod may have gathered data that the outage did not cost it.
         let has_data = absences.iter().all(|(_, time)| pod.created < *time.start()) && pod.mentions("emptyDir");
         if !is_stateless || has_data || !absences.iter().any(|(returned, _)| is_emptier(returned)) {
             continue;
         }
         let Some(destination) = rehearsal.relocate(&pod.uid, &is_emptier) else { continue };
-        *counts.entry((set, node.clone())).or_default() -= 1;
+        *counts.entry((set, node.into())).or_default() -= 1;
         *counts.entry((set, destination)).or_default() += 1;
         *allowance -= 1;
         chosen.push(pod.clone());
     }
     chosen.order_by(|a, b| a.key.cmp(&b.key));
-    Ok(chosen)
+    chosen
 }

@@ -3,7 +3,7 @@ use coracle_apimachinery::client::object::parse;
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, REPLICA_SETS};
 use serde_json::{Value, json};
 
-use super::outage::{Delays, Forecast};
+use super::outage::{Delays, Forecast, Outage};
 use super::*;
 
 pub(super) fn object(resource: &Resource, name: &str, extra: Value) -> Arc<Object> {
@@ -32,6 +32,15 @@ pub(super) fn nodes(addresses: &[&str]) -> Inventory {
 
 pub(super) fn owned_by(kind: &str) -> Value {
     json!({"ownerReferences": [{"apiVersion": "apps/v1", "kind": kind, "name": "web", "uid": "web", "controller": true}]})
+}
+
+fn outage_of_n0(inventory: &Inventory, loses_majority: bool) -> Outage {
+    let mut forecast = Forecast::new(Some("n0"));
+    for resource in Forecast::resources() {
+        inventory.all(resource).for_each(|object| forecast.add(resource, object.clone()));
+    }
+    let delays = Delays { failover: Some(Duration::from_secs(15)), grace: Duration::from_secs(50) };
+    forecast.without("n0", delays, loses_majority)
 }
 
 /// When and why the only pod of a Deployment with this strategy and template leaves `n0`. `extra` may also hold its `status`.
@@ -68,11 +77,28 @@ fn recovery(strategy: Value, extra: Value, loses_majority: bool) -> (Option<u64>
             json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}}),
         );
     }
-    let delays = Delays { failover: Some(Duration::from_secs(15)), grace: Duration::from_secs(50) };
-    let outage = Forecast::new(&inventory, delays).unwrap().without("n0", loses_majority).unwrap();
+    let outage = outage_of_n0(&inventory, loses_majority);
     let [only] = &outage.workloads[..] else { panic!("{outage:?}") };
     assert_eq!((&*only.kind, &*only.name, only.lost, only.remaining), ("Deployment", "web", 1, 0));
     (only.replaced_after_seconds, only.reason.clone())
+}
+
+#[test]
+fn the_brake_of_a_site_waits_for_its_last_lease_if_that_is_metered() {
+    let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
+    let status = json!({"addresses": [{"type": "InternalIP", "address": "10.0.0.3"}]});
+    let node = json!({"metadata": {"annotations": {metered::ANNOTATION: "true"}}, "status": status});
+    add(&mut inventory, &NODES, "n2", node);
+    assert!(!Machines::new(&inventory, &BTreeSet::new()).awaits_metered_leases("n0"));
+    assert!(Machines::new(&inventory, &["n1".to_owned()].into()).awaits_metered_leases("n0"));
+}
+
+#[test]
+fn a_metered_node_does_not_delay_the_failover_of_others() {
+    let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
+    add(&mut inventory, &NODES, "n2", json!({"metadata": {"annotations": {metered::ANNOTATION: "true"}}}));
+    assert_eq!(Machines::new(&inventory, &BTreeSet::new()).observers("n0"), ["n1"]);
+    assert_eq!(Machines::new(&inventory, &["n1".to_owned()].into()).observers("n0"), ["n2"]);
 }
 
 #[test]
@@ -108,7 +134,7 @@ fn a_pod_that_requests_a_fence_leaves_only_behind_one() {
     let mut metadata = owned_by("ReplicaSet");
     metadata["annotations"] = json!({"coracle.io/fence": "yes"});
     let pod = object(&PODS, "web-1", json!({"metadata": metadata}));
-    let found = mobility::of(&Inventory::default(), &Node::default(), None, &pod).unwrap();
+    let found = mobility::of(&Inventory::default(), &Node::default(), None, &pod);
     assert!(matches!(found, Mobility::Immobile(_)), "{found:?}");
 }
 
@@ -122,8 +148,37 @@ fn mass_failures_and_sites_without_uplink_are_braked() {
 }
 
 #[test]
+fn homes_with_equal_subnets_are_separate_sites() {
+    let inventory = nodes(&["192.168.1.10", "192.168.1.11", "192.168.1.10", "192.168.1.11", "198.51.100.9"]);
+    let is_braked = |silent: [&str; 2]| {
+        let mut machines = Machines::new(&inventory, &silent.map(str::to_owned).into());
+        machines.split_sites(|node, _| Some([198, 51, 100, if node < "n2" { 1 } else { 2 }].into()));
+        machines.is_braked("n0")
+    };
+    assert!(is_braked(["n0", "n1"]));
+    assert!(!is_braked(["n0", "n2"]));
+}
+
+#[test]
+fn a_silent_relay_is_evidence_only_with_a_tunnel_that_timed_out() {
+    let relayed = |seconds| Sighting::RelayLost { seconds };
+    let direct = Sighting::Lost { seconds: 99 };
+    for (sightings, has_timed_out, expected) in [
+        (&[relayed(99)][..], false, false),
+        (&[relayed(99)], true, true),
+        (&[relayed(14)], true, false),
+        (&[relayed(99), Sighting::Responds], true, false),
+        (&[relayed(99), direct], false, true),
+        (&[relayed(14), direct], false, false),
+    ] {
+        let is_lost = machines::is_lost(sightings.iter().copied(), Duration::from_secs(15), has_timed_out);
+        assert_eq!(is_lost, expected, "{sightings:?} {has_timed_out}");
+    }
+}
+
+#[test]
 fn one_node_that_reaches_the_machine_outweighs_all_others() {
-    let is_lost = |sightings: &[Sighting]| machines::is_lost(sightings.iter().copied(), Duration::from_secs(15));
+    let is_lost = |sightings: &[Sighting]| machines::is_lost(sightings.iter().copied(), Duration::from_secs(15), false);
     let lost = |seconds| Sighting::Lost { seconds };
     assert!(is_lost(&[lost(15), Sighting::Unheard]));
     for sightings in [&[][..], &[Sighting::Unheard], &[lost(99), lost(14)], &[lost(99), Sighting::Responds]] {
@@ -142,4 +197,25 @@ fn the_default_applies_to_new_clusters_with_the_usual_grace_period() {
     };
     assert_eq!([seconds(None, 50, &new), seconds(None, 51, &new), seconds(None, 50, &old)], [Some(15), None, None]);
     assert_eq!([seconds(Some(0), 50, &new), seconds(Some(20), 51, &old)], [None, Some(20)]);
+}
+
+#[test]
+fn an_object_that_cannot_be_decoded_keeps_only_its_own_pods() {
+    let mut inventory = nodes(&["10.0.0.1", "10.0.0.2"]);
+    add(&mut inventory, &PERSISTENT_VOLUME_CLAIMS, "bad", json!({"spec": {"volumeName": 1}}));
+    for (name, template, priority) in [
+        ("bad-pod", json!({"spec": {}}), json!("high")),
+        ("bad-set", json!({"spec": {"tolerations": 1}}), json!(0)),
+        ("good", json!({"spec": {}}), json!(0)),
+        ("last-day", json!({"metadata": {"creationTimestamp": "9999-12-31T23:59:59Z"}, "spec": {}}), json!(0)),
+    ] {
+        add(&mut inventory, &REPLICA_SETS, name, json!({"spec": {"template": template}}));
+        let owner = json!({"kind": "ReplicaSet", "name": name, "uid": name, "controller": true});
+        let pod = json!({"metadata": {"ownerReferences": [owner]}, "spec": {"nodeName": "n0", "priority": priority},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        add(&mut inventory, &PODS, name, pod);
+    }
+    let outage = outage_of_n0(&inventory, false);
+    let found = Vec::from_iter(outage.workloads.iter().map(|it| (it.name.as_str(), it.replaced_after_seconds)));
+    assert_eq!(found, [("bad-pod", None), ("bad-set", None), ("good", Some(15)), ("last-day", Some(15))]);
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::failover::Sighting;
+use coracle_apimachinery::metered;
 use coracle_apimachinery::ordering::Order;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -29,6 +30,10 @@ pub trait OwnServer: Send + Sync {
     fn is_only_voter(&self) -> bool;
     /// Whether a link with a carrier has this address.
     fn has_carrier(&self, address: IpAddr) -> bool;
+    /// Whether the last tunnel of a node to this server has ended in silence, rather than being closed.
+    fn has_timed_out(&self, node: &str) -> bool;
+    /// The public address from which a node last connected, if its own `address` is private.
+    fn nat_address(&self, node: &str, address: IpAddr) -> Option<IpAddr>;
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +90,9 @@ fn last_contacts(renewals: &Renewals, own: &str) -> Vec<String> {
     let latest = others.clone().map(|(_, renewal)| renewal.seen).max();
     let Some(latest) = latest.filter(|latest| latest.elapsed() >= OVERDUE) else { return Vec::new() };
     let last = others.filter(|(_, renewal)| latest - renewal.seen < COINCIDENCE);
+    if !last.clone().any(|(_, renewal)| renewal.is_overdue(Instant::now())) {
+        return Vec::new();
+    }
     let mut names: Vec<String> = last.map(|(name, _)| name.clone()).collect();
     names.order_by(|a, b| (a.as_str() < own, a).cmp(&(b.as_str() < own, b)));
     names.truncate(OBSERVERS_MAX);
@@ -92,6 +100,18 @@ fn last_contacts(renewals: &Renewals, own: &str) -> Vec<String> {
 }
 
 impl Failover {
+    /// Whether the machine `name` responds now. The last ping of a metered one may precede the fault, so its agent has to respond.
+    async fn reaches(&self, own: &str, name: &str, renewals: &Mutex<Renewals>) -> bool {
+        let has_stale_ping = renewals
+            .lock()
+            .get(name)
+            .is_some_and(|renewal| !renewal.delay.is_zero() && renewal.seen.elapsed() < 2 * metered::PROBE_INTERVAL);
+        if has_stale_ping {
+            return self.sighting(name, own).await.is_some();
+        }
+        self.sighting(own, name).await == Some(Sighting::Responds)
+    }
+
     pub(super) async fn standing(&self, renewals: &Mutex<Renewals>) -> Standing {
         let Some(server) = self.server.as_ref().filter(|server| server.is_only_voter()) else {
             return Standing::Connected;
@@ -104,12 +124,33 @@ impl Failover {
         let Some(own) = self.api.informers().of(&NODES).get(&Key::new("", server.name())) else {
             return Standing::Unconfirmed;
         };
-        let sightings = join_all(contacts.iter().map(|name| self.sighting(server.name(), name))).await;
-        if sightings.contains(&Some(Sighting::Responds)) {
+        let reached = join_all(contacts.iter().map(|name| self.reaches(server.name(), name, renewals))).await;
+        if reached.contains(&true) {
             return Standing::Connected;
         }
         let own_address = own.decode().ok().as_ref().and_then(address);
         let has_carrier = own_address.is_some_and(|ip| server.has_carrier(ip));
         if has_carrier && contacts.len() == 1 { Standing::Unconfirmed } else { Standing::Isolated }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::client::resource::LEASES;
+    use serde_json::json;
+
+    use super::*;
+    use crate::failover::Renewal;
+    use crate::failover::tests::object;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pause_between_the_renewals_of_a_metered_node_is_no_silence() {
+        let time = "2026-01-01T00:00:00.000000Z";
+        let lease = json!({"metadata": {"annotations": {metered::ANNOTATION: time}}, "spec": {"renewTime": time}});
+        let renewals = Renewals::from([("a".to_owned(), Renewal::new(object(&LEASES, "a", lease), Instant::now()))]);
+        tokio::time::advance(Duration::from_secs(26)).await;
+        assert!(last_contacts(&renewals, "s").is_empty());
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(last_contacts(&renewals, "s"), ["a"]);
     }
 }

@@ -32,6 +32,18 @@ fn dependents_are_checked_when_their_owner_goes() {
 }
 
 #[test]
+fn the_graph_keeps_no_earlier_state_alive() {
+    let mut graph = Graph::default();
+    let states = ["a", "a", "b"].map(|owner| object("child", &[owner], &[]));
+    change(&mut graph, None, Some(&states[0]));
+    for (index, old) in states.iter().enumerate() {
+        change(&mut graph, Some(old), states.get(index + 1));
+        assert_eq!(Arc::strong_count(old), 1, "state {index}");
+    }
+    assert!(graph.dependents.is_empty());
+}
+
+#[test]
 fn before_everything_is_listed_nobody_is_taken_for_an_orphan() {
     let mut graph = Graph::default();
     assert!(change(&mut graph, None, Some(&object("child", &["owner"], &[]))).is_empty());
@@ -77,7 +89,9 @@ fn an_object_of_another_namespace_is_no_dependent() {
     change(&mut graph, None, Some(&object("owner", &[], &[FOREGROUND])));
     change(&mut graph, None, Some(&object("child", &["owner"], &[])));
     for (namespace, count) in [("n", 1), ("", 1), ("other", 0)] {
-        graph.nodes.get_mut("owner").unwrap().key = Key::new(namespace, "owner");
+        let mut owner = object("owner", &[], &[FOREGROUND]);
+        Arc::get_mut(&mut owner).unwrap().key = Key::new(namespace, "owner");
+        change(&mut graph, None, Some(&owner));
         assert_eq!(graph.dependents_of("owner").len(), count, "{namespace}");
         assert_eq!(graph.referrers("owner", false).len(), 1 - count, "{namespace}");
     }
@@ -96,7 +110,7 @@ fn collector(responses: Vec<(u16, String)>) -> (Garbage, Arc<Mutex<Vec<String>>>
 #[tokio::test]
 async fn a_dependent_that_fails_does_not_hold_up_the_others() {
     let (garbage, requests) = collector(vec![(500, "{}".to_owned()); 2]);
-    let node = garbage.graph.lock().nodes["owner"].clone();
+    let node = garbage.graph.lock().nodes.get("owner").unwrap().clone();
     assert!(garbage.wait_for_dependents("owner", &node, &ObjectMeta::default()).await.is_err());
     assert_eq!(requests.lock().len(), 2);
 }
@@ -107,7 +121,7 @@ async fn a_deletion_is_repeated_after_a_conflict_unless_the_owners_have_changed(
     for (owners, is_deleted) in [(json!(null), true), (adopter, false)] {
         let current = json!({"metadata": {"ownerReferences": owners}}).to_string();
         let (garbage, requests) = collector(vec![(409, "{}".to_owned()), (200, current), (200, "{}".to_owned())]);
-        let node = garbage.graph.lock().nodes["a"].clone();
+        let node = garbage.graph.lock().nodes.get("a").unwrap().clone();
         let result = garbage.delete("a", &node, &ObjectMeta::default(), "Background").await;
         assert_eq!((result.is_ok(), requests.lock().len()), (is_deleted, 2 + usize::from(is_deleted)));
     }

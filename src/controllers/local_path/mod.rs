@@ -42,7 +42,9 @@ use coracle_apimachinery::client::resource::{
 };
 use coracle_apimachinery::client::{Api, Informer, JSON, Key, Object};
 use coracle_apimachinery::conditions;
-use coracle_controller_runtime::{Controller, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
+use coracle_controller_runtime::{
+    Controller, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self, enqueue_self_for,
+};
 use futures::future::{BoxFuture, FutureExt};
 use http::Method;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -99,13 +101,21 @@ pub fn start(term: &Term) {
     let queue = Arc::new(Queue::default());
     term.start(Controller {
         name: "local-path-volumes",
-        subscriptions: vec![enqueue_self(&queue, &volumes), keeping::remember_claims(&provisioner, &namespaces)],
+        subscriptions: vec![
+            enqueue_self_for(&queue, &volumes, node_of),
+            keeping::remember_claims(&provisioner, &namespaces),
+        ],
         queue,
         // Large folders take their time.
         concurrency: 4,
         needs: vec![volumes, classes, namespaces],
         reconcile: Arc::new(Volumes(provisioner)),
     });
+}
+
+/// Volumes take turns by node, so that one that does not respond leaves workers to the others.
+fn node_of(volume: &Object) -> Option<String> {
+    coracle_apimachinery::scan::text(&volume.json(), &["metadata", "annotations", NODE]).map(String::from)
 }
 
 impl From<ConfigError> for ReconcileError {

@@ -1,6 +1,6 @@
 //! One pass over the objects of a resource. An empty patch makes the API server store an object in its current form.
 
-use coracle_apimachinery::client::{ApiError, Client, PatchKind, Resource, query_escape};
+use coracle_apimachinery::client::{ApiError, Client, ListMeta, PatchKind, Resource, query_escape};
 use futures::future::join_all;
 use http::Method;
 use serde::Deserialize;
@@ -34,21 +34,6 @@ pub enum PassError {
 }
 
 #[derive(Deserialize)]
-struct Page {
-    metadata: ListMeta,
-    items: Option<Vec<Item>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct ListMeta {
-    resource_version: String,
-    #[serde(rename = "continue")]
-    token: String,
-    remaining_item_count: u64,
-}
-
-#[derive(Deserialize)]
 struct Item {
     metadata: ItemMeta,
 }
@@ -76,7 +61,7 @@ impl Pass {
     /// Rewrites those objects of the next page that are not newer than `checkpoint`. Returns whether the pass is complete.
     pub async fn advance(&mut self, client: &Client, resource: &Resource, checkpoint: &str) -> Result<bool, PassError> {
         let checkpoint = revision(checkpoint)?;
-        let page = match list(client, resource, PAGE, &self.token).await {
+        let (items, metadata) = match list(client, resource, PAGE, &self.token).await {
             Ok(page) => page,
             // Whatever has changed since the first page is in the current form already.
             Err(error) if error.is_gone() && !self.token.is_empty() => {
@@ -85,9 +70,8 @@ impl Pass {
             }
             Err(error) => return Err(PassError::List(error)),
         };
-        let items = page.items.unwrap_or_default();
         if self.token.is_empty() {
-            (self.done, self.total) = (0, items.len() as u64 + page.metadata.remaining_item_count);
+            (self.done, self.total) = (0, items.len() as u64 + metadata.remaining_item_count.unwrap_or(0));
         }
         for batch in items.chunks(CONCURRENCY) {
             let mut patches = Vec::new();
@@ -97,7 +81,7 @@ impl Pass {
             join_all(patches).await.into_iter().collect::<Result<(), PassError>>()?;
         }
         self.done += items.len() as u64;
-        self.token = page.metadata.token;
+        self.token = metadata.token.unwrap_or_default();
         self.total = if self.token.is_empty() { self.done } else { self.total.max(self.done) };
         Ok(self.token.is_empty())
     }
@@ -119,16 +103,22 @@ impl Pass {
 
 /// The current resource version of a collection.
 pub async fn checkpoint(client: &Client, resource: &Resource) -> Result<u64, PassError> {
-    revision(&list(client, resource, 1, "").await.map_err(PassError::List)?.metadata.resource_version)
+    let (_, metadata) = list(client, resource, 1, "").await.map_err(PassError::List)?;
+    revision(&metadata.resource_version)
 }
 
 fn revision(text: &str) -> Result<u64, PassError> {
     text.parse().map_err(|_| PassError::Version(text.to_owned()))
 }
 
-async fn list(client: &Client, resource: &Resource, limit: usize, token: &str) -> Result<Page, ApiError> {
+async fn list(
+    client: &Client,
+    resource: &Resource,
+    limit: usize,
+    token: &str,
+) -> Result<(Vec<Item>, ListMeta), ApiError> {
     let path = format!("{}?limit={limit}&continue={}", resource.collection(""), query_escape(token));
-    Ok(coracle_apimachinery::json::from_slice(&client.list_metadata(&path).await?)?)
+    client.metadata_page(&path).await
 }
 
 async fn rewrite(client: &Client, resource: &Resource, object: &ItemMeta, checkpoint: u64) -> Result<(), PassError> {

@@ -10,10 +10,11 @@ use std::time::Duration;
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{LEASES, NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::{LEASE_NAMESPACE, SERVER_ISOLATED};
 use coracle_apimachinery::migration::PENDING;
 use coracle_apimachinery::taint::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
-use coracle_apimachinery::{conditions, kubernetes};
+use coracle_apimachinery::{conditions, kubernetes, metered};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
@@ -27,6 +28,7 @@ use tokio::time::Instant;
 
 use self::zone::{Count, EvictionRateLimiter, Zone};
 use crate::failover::Vantage;
+use crate::isolation::{self, PodWriter};
 
 /// Nodes with this label do not count for the brakes.
 pub(crate) const EXCLUDE_DISRUPTION: &str = "node.kubernetes.io/exclude-disruption";
@@ -68,6 +70,7 @@ pub(crate) fn start(term: &Term, monitor: NodeMonitor, vantage: Vantage) {
     let census = nodes.subscribe(move |delta| count_nodes(&mut counted.lock(), delta));
     let subscriptions = vec![census, enqueue_self(&queue, &nodes), enqueue_on_renewal(&queue, &leases)];
     let reconcile = Arc::new(NodeLifecycle {
+        writer: PodWriter::default(),
         events: term.recorder.events(&api, "node-controller"),
         api,
         nodes: nodes.clone(),
@@ -134,6 +137,7 @@ impl Seen {
 
 struct NodeLifecycle {
     api: Api,
+    writer: PodWriter,
     events: Events,
     nodes: Arc<Informer>,
     leases: Arc<Informer>,
@@ -279,9 +283,11 @@ impl NodeLifecycle {
         if self.is_still_healthy(&object) {
             return Ok(Next::After(self.monitor.period));
         }
-        let mut node: Node = object.decode()?;
+        let mut node: Node = isolation::decode(&NODES, &object)?;
         let mut silence = self.silence(&object, &node);
         let grace = if condition(&node, "Ready").is_none() { self.monitor.startup_grace } else { self.monitor.grace };
+        let lease = self.leases.get(&Key::new(LEASE_NAMESPACE, key.name()));
+        let grace = grace.saturating_add(lease.as_deref().map(metered::renewal_delay).unwrap_or_default());
         let is_reliable = self.vantage.is_reliable();
         // The role of earlier versions cannot read leases.
         if silence > grace
@@ -300,8 +306,10 @@ impl NodeLifecycle {
         let ready = condition(&node, "Ready").map(|ready| ready.status.clone());
         let lacks_evidence = !self.vantage.is_reliable() || is_out_of_sight(&node);
         let is_excused = is_pending(&node) || (ready.as_deref() == Some("Unknown") && lacks_evidence);
+        // No pod may keep the node from its taints.
+        let mut marked = Ok(());
         if ready.as_deref().is_some_and(|ready| ready != "True") && !is_excused {
-            self.mark_pods_not_ready(key.name()).await?;
+            marked = self.mark_pods_not_ready(key.name()).await;
         }
         let evict = !is_excused && self.may_evict(&object, &node);
         if let Some(taints) = taints(&node, evict, Timestamp::now()) {
@@ -320,7 +328,7 @@ impl NodeLifecycle {
         {
             seen.healthy_version = object.resource_version;
         }
-        Ok(Next::After(self.monitor.period))
+        marked.map(|()| Next::After(self.monitor.period))
     }
 
     /// Whether a node that needed nothing is unchanged and renews its lease. Most checks end here, without decoding it.
@@ -394,22 +402,31 @@ impl NodeLifecycle {
         !needs_turn(node) || turns.take(&zone, own, Instant::now())
     }
 
+    /// Fails only with a conflict. A refusal is tried again at the next check, since a backoff would delay those checks.
     async fn mark_pods_not_ready(&self, node: &str) -> Result<(), ReconcileError> {
         let pods: Vec<Arc<Object>> =
             self.pods.read().on_node(node).filter(|pod| pod.pod.ready && !pod.is_finished()).cloned().collect();
-        for object in pods {
-            let pod: Pod = object.decode()?;
-            let Some(mut status) = pod.status else { continue };
-            for condition in status.conditions.iter_mut().flatten().filter(|condition| condition.type_ == "Ready") {
-                condition.status = "False".to_owned();
-                condition.last_transition_time = Some(Time(Timestamp::now()));
+        let pods = Vec::from_iter(&pods);
+        let written = self.writer.each(&pods, &|pod| self.mark_not_ready(pod).boxed()).await;
+        let mut result = Ok(());
+        for (pod, error) in written.failed {
+            if error.is_conflict() {
+                result = Err(error.into());
+            } else {
+                tracing::warn!(pod = %pod.key, error = explain(&error), "failed to mark a pod as not ready");
             }
-            match self.api.update_status(&PODS, &object, &status).await {
-                Err(error) if !error.is_not_found() => return Err(error.into()),
-                _ => {}
-            }
-            self.events.record(&PODS, &object, EventType::Warning, "NodeNotReady", "Node is not ready".to_owned());
         }
+        result
+    }
+
+    async fn mark_not_ready(&self, object: &Object) -> Result<(), ApiError> {
+        let Some(mut status) = isolation::decode::<Pod>(&PODS, object)?.status else { return Ok(()) };
+        for condition in status.conditions.iter_mut().flatten().filter(|condition| condition.type_ == "Ready") {
+            condition.status = "False".to_owned();
+            condition.last_transition_time = Some(Time(Timestamp::now()));
+        }
+        self.api.update_status(&PODS, object, &status).await?;
+        self.events.record(&PODS, object, EventType::Warning, "NodeNotReady", "Node is not ready".to_owned());
         Ok(())
     }
 }
@@ -557,7 +574,8 @@ mod tests {
         informers.observe(&NODES, node.to_string().as_bytes());
         let pod = json!({"metadata": metadata, "spec": {"nodeName": "n"}, "status": status("True")});
         informers.observe(&PODS, pod.to_string().as_bytes());
-        for (standing, seconds, sent) in [(Isolated, 900, 0), (Connected, 44, 0), (Connected, 1, 1)] {
+        // In the end the pod is written, and the taint too although that has failed.
+        for (standing, seconds, sent) in [(Isolated, 900, 0), (Connected, 44, 0), (Connected, 1, 2)] {
             controller.vantage.record(standing);
             tokio::time::advance(Duration::from_secs(seconds)).await;
             _ = controller.sync(&Key::new("", "n")).await;
@@ -568,6 +586,7 @@ mod tests {
     fn controller(api: Api, events: Events) -> NodeLifecycle {
         let informers = api.informers().clone();
         NodeLifecycle {
+            writer: PodWriter::default(),
             api,
             events,
             nodes: informers.of(&NODES),
@@ -595,6 +614,28 @@ mod tests {
             tokio::time::advance(Duration::from_secs(seconds)).await;
             _ = controller.sync(&Key::new("", "n")).await;
             assert_eq!(requests.lock().len(), sent, "after {seconds} s");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_current_announcement_extends_the_grace_period() {
+        let renewed = "2026-01-01T00:00:10.000000Z";
+        for (announced, grace) in [(renewed, 65), ("2026-01-01T00:00:00.000000Z", 50)] {
+            let (api, events, requests) = crate::testing::scripted(vec![(503, "{}".to_owned())]);
+            let informers = api.informers().clone();
+            let controller = controller(api, events);
+            let mut metadata = json!({"name": "n", "uid": "n", "resourceVersion": "1"});
+            let node = json!({"metadata": metadata, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+            informers.observe(&NODES, node.to_string().as_bytes());
+            metadata["namespace"] = LEASE_NAMESPACE.into();
+            metadata["annotations"] = json!({metered::ANNOTATION: announced});
+            let lease = json!({"metadata": metadata, "spec": {"renewTime": renewed}});
+            informers.observe(&LEASES, lease.to_string().as_bytes());
+            for (seconds, expected) in [(0, 0), (grace, 0), (1, 1)] {
+                tokio::time::advance(Duration::from_secs(seconds)).await;
+                _ = controller.sync(&Key::new("", "n")).await;
+                assert_eq!(requests.lock().len(), expected, "{grace}");
+            }
         }
     }
 }

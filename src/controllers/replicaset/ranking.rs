@@ -23,8 +23,8 @@ pub struct Ranked {
 
 /// Ranks pods; `related` are the active pods of all sets with the same owner.
 pub fn rank<'a>(pods: Vec<Arc<Object>>, related: impl Iterator<Item = &'a Arc<Object>>) -> Vec<Ranked> {
-    let mut on_node: HashMap<Box<str>, usize> = HashMap::new();
-    for node in related.filter(|pod| pod.is_active()).filter_map(|pod| pod.node.clone()) {
+    let mut on_node: HashMap<&str, usize> = HashMap::new();
+    for node in related.filter(|pod| pod.is_active()).filter_map(|pod| pod.node.as_deref()) {
         *on_node.entry(node).or_default() += 1;
     }
     pods.into_iter()
@@ -33,7 +33,7 @@ pub fn rank<'a>(pods: Vec<Arc<Object>>, related: impl Iterator<Item = &'a Arc<Ob
             Ranked {
                 cost: details.cost(),
                 restarts: details.restarts(),
-                neighbours: pod.node.as_ref().and_then(|node| on_node.get(node)).copied().unwrap_or(0),
+                neighbours: pod.node.as_deref().and_then(|node| on_node.get(node)).copied().unwrap_or(0),
                 pod,
             }
         })

@@ -34,7 +34,7 @@ pub fn start(term: &Term) {
 
 /// Whether a pod may name a claim, in its spec or for its extended resources.
 pub fn has_claims(pod: &Object) -> bool {
-    pod.mentions("\"resourceClaims\"") || pod.mentions("\"extendedResourceClaimStatus\"")
+    pod.mentions_any(&["\"resourceClaims\"", "\"extendedResourceClaimStatus\""])
 }
 
 /// A pod that will start no container any more.

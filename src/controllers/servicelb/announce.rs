@@ -134,13 +134,10 @@ impl Worker {
     /// The addresses that are to be announced, and the nodes that may.
     fn observe(&self) -> (BTreeMap<IpAddr, Address>, BTreeSet<String>) {
         let mut wanted = BTreeMap::new();
-        let services = candidates(&self.services, &self.nodes).unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to read a Service; no new pool addresses are announced");
-            Vec::new()
-        });
+        let (services, _) = candidates(&self.services, &self.nodes);
         let slices = by_service(&self.slices);
         for (object, service) in services.iter().filter(|(_, service)| is_load_balancer(service)) {
-            let only = only_nodes(&slices, object, service).unwrap_or_default();
+            let only = only_nodes(&slices, object, service);
             for ip in ingress(service).into_iter().filter(|ip| self.pool.contains(*ip)) {
                 wanted.insert(ip, Address { service: object.key.clone(), only: only.clone() });
             }

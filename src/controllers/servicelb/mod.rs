@@ -21,20 +21,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{CUSTOM_RESOURCE_DEFINITIONS, ENDPOINT_SLICES, NODES, SERVICES};
-use coracle_apimachinery::client::{Api, Informer, Key, Object, Subscription};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Subscription};
 use coracle_apimachinery::failover::is_presumed_serving;
+use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::{AddressPool, METALLB_DEFINITION, OWN_PROVIDER};
 use coracle_apimachinery::ordering::Gather;
+use coracle_controller_runtime::pass_writer::{PassWriter, Progress};
 use coracle_controller_runtime::{Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, Service, ServiceStatus};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use self::announce::Announcers;
 use self::contest::{REWRITE_DELAY, Written};
+use crate::isolation;
 use crate::node::condition;
 
 /// Upstream's label for nodes that load balancers leave out.
@@ -45,6 +48,8 @@ pub(crate) const CLOUD_FINALIZER: &str = "service.kubernetes.io/load-balancer-cl
 const OVERLAY_PORT: (&str, i32) = ("UDP", 8472);
 /// Changes within this time are one pass.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// Between passes while writes are postponed.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where Services of type LoadBalancer get their addresses.
 #[derive(Clone)]
@@ -92,10 +97,12 @@ pub fn start(term: &Term, source: &LoadBalancers) {
             nodes,
             slices,
             definitions,
-            written: Mutex::default(),
+            written: Arc::default(),
             source: source.clone(),
             refused: Mutex::default(),
             held: Mutex::default(),
+            writer: PassWriter::default(),
+            pending: Mutex::default(),
         }),
     });
 }
@@ -114,12 +121,31 @@ struct ServiceLb {
     slices: Arc<Informer>,
     definitions: Arc<Informer>,
     /// By uid; empty with a pool, whose addresses must match what nodes announce.
-    written: Mutex<HashMap<Box<str>, Written>>,
+    written: Arc<Mutex<HashMap<Box<str>, Written>>>,
     source: LoadBalancers,
     /// The last refusal of each Service, by uid: an event is recorded when it changes.
     refused: Mutex<HashMap<Box<str>, String>>,
     /// The ports of the Services that were not refused in the last pass, by uid.
     held: Mutex<HashMap<Box<str>, Ports>>,
+    writer: PassWriter,
+    /// The writes that went into the background. Their addresses count as assigned, so that no other Service gets them meanwhile.
+    pending: Mutex<HashMap<Key, Pending>>,
+}
+
+struct Pending {
+    /// The write can only succeed at this version of the Service.
+    resource_version: u64,
+    addresses: Vec<IpAddr>,
+}
+
+fn status(addresses: &[IpAddr]) -> ServiceStatus {
+    let entry = |ip: &IpAddr| LoadBalancerIngress {
+        ip: Some(ip.to_string()),
+        ip_mode: Some("VIP".to_owned()),
+        ..LoadBalancerIngress::default()
+    };
+    let ingress = (!addresses.is_empty()).then(|| addresses.iter().map(entry).collect());
+    ServiceStatus { load_balancer: Some(LoadBalancerStatus { ingress }), conditions: None }
 }
 
 /// Whether load balancers may use a node.
@@ -164,28 +190,32 @@ pub(crate) fn is_in_cloud(node: &Object) -> bool {
     id.is_some_and(|id| !id.starts_with(OWN_PROVIDER) && !id.starts_with("k3s://"))
 }
 
-/// Services that have a load balancer or had one, unless another controller serves them.
-fn candidates(services: &Informer, nodes: &Informer) -> Result<Vec<(Arc<Object>, Service)>, serde_json::Error> {
+/// Services that have a load balancer or had one, unless another controller serves them. Also the addresses of those
+/// that cannot be decoded, which no other Service may get.
+fn candidates(services: &Informer, nodes: &Informer) -> (Vec<(Arc<Object>, Service)>, BTreeSet<IpAddr>) {
     // Most Services have none: they are not decoded.
-    let mentions = |object: &&Arc<Object>| {
-        let text = std::str::from_utf8(&object.bytes).unwrap_or_default();
-        text.contains("\"LoadBalancer\"") || text.contains("\"ingress\"")
-    };
+    let mentions = |object: &&Arc<Object>| object.mentions_any(&["\"LoadBalancer\"", "\"ingress\""]);
     let found: Vec<Arc<Object>> = services.read().iter().filter(mentions).cloned().collect();
     // One pass serves all namespaces, so the Services of one must not get it set aside.
-    coracle_apimachinery::budget::allow_input(found.iter().map(|object| object.bytes.len()).sum());
+    coracle_apimachinery::budget::allow_input(found.iter().map(|object| object.size()).sum());
     // Services that were exported from k3s have the finalizer too.
     let has_cloud = LazyCell::new(|| nodes.read().iter().any(|node| is_in_cloud(node)));
     let mut ours = Vec::new();
+    let mut reserved = BTreeSet::new();
     for object in found {
-        let service: Service = object.decode()?;
+        let Ok(service) = isolation::decode::<Service>(&SERVICES, &object) else {
+            let service: Value = object.decode().unwrap_or_default();
+            let entries = items(&service["status"]["loadBalancer"]["ingress"]);
+            reserved.extend(entries.filter_map(|entry| text(entry, "ip").parse::<IpAddr>().ok()));
+            continue;
+        };
         let spec = service.spec.as_ref();
         let is_clouds = object.finalizers.iter().any(|name| &**name == CLOUD_FINALIZER) && *has_cloud;
         if spec.is_some_and(|spec| spec.load_balancer_class.is_none()) && object.deleting.is_none() && !is_clouds {
             ours.push((object, service));
         }
     }
-    Ok(ours)
+    (ours, reserved)
 }
 
 /// EndpointSlices by the key of their Service.
@@ -202,39 +232,66 @@ fn by_service(slices: &Informer) -> Slices {
 }
 
 /// With `externalTrafficPolicy: Local` the nodes with ready endpoints, as no other may answer.
-fn only_nodes(
-    slices: &Slices,
-    object: &Object,
-    service: &Service,
-) -> Result<Option<BTreeSet<String>>, serde_json::Error> {
+fn only_nodes(slices: &Slices, object: &Object, service: &Service) -> Option<BTreeSet<String>> {
     if service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref()) != Some("Local") {
-        return Ok(None);
+        return None;
     }
     let own = slices.get(&format!("{}/{}", object.key.namespace(), object.key.name())).into_iter().flatten();
     let mut nodes = BTreeSet::new();
     for slice in own {
-        let slice: EndpointSlice = slice.decode()?;
+        let Ok(slice) = isolation::decode::<EndpointSlice>(&ENDPOINT_SLICES, slice) else { continue };
         let ready = |ready: Option<bool>| ready.unwrap_or(true);
         let endpoints =
             slice.endpoints.into_iter().flatten().filter(|one| ready(one.conditions.as_ref().and_then(|c| c.ready)));
         nodes.extend(endpoints.filter_map(|endpoint| endpoint.node_name));
     }
-    Ok(Some(nodes))
+    Some(nodes)
 }
 
 impl ServiceLb {
     async fn sync(&self) -> Result<Next, ReconcileError> {
+        self.writer.begin();
+        let result = self.pass().await;
+        if !self.writer.end() {
+            return result;
+        }
+        // The backoff of one Service must not delay those that are postponed.
+        if let Err(error) = result {
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to update a load balancer; retrying");
+        }
+        Ok(Next::After(POLL_INTERVAL))
+    }
+
+    /// A pending write may still be denied, so the addresses that it gives up are `reserved`.
+    fn assume_pending(&self, services: &mut [(Arc<Object>, Service)], reserved: &mut BTreeSet<IpAddr>) {
+        let mut pending = self.pending.lock();
+        pending.retain(|key, _| self.writer.is_postponed(key));
+        for (object, service) in services {
+            if let Some(write) = pending.get(&object.key)
+                && write.resource_version == object.resource_version
+            {
+                reserved.extend(ingress(service).into_iter().filter(|ip| !write.addresses.contains(ip)));
+                service.status = Some(status(&write.addresses));
+            }
+        }
+    }
+
+    async fn pass(&self) -> Result<Next, ReconcileError> {
+        let (mut services, mut reserved) = candidates(&self.services, &self.nodes);
+        self.assume_pending(&mut services, &mut reserved);
         let (mut balanced, others): (Vec<_>, Vec<_>) =
-            candidates(&self.services, &self.nodes)?.into_iter().partition(|(_, service)| is_load_balancer(service));
+            services.into_iter().partition(|(_, service)| is_load_balancer(service));
         // One Service that cannot be written must not keep the others waiting.
         let mut result: Result<Next, ReconcileError> = Ok(Next::Done);
         for (object, _) in others.iter().filter(|(_, service)| !ingress(service).is_empty()) {
-            if let Err(error) = self.api.update_status(&SERVICES, object, &json!({"loadBalancer": {}})).await {
+            if !self.writer.is_postponed(&object.key)
+                && let Err(error) = self.write_status(object, Vec::new()).await
+            {
                 result = Err(error.into());
             }
         }
         if self.uses_nodes() && self.definitions.get(&Key::new("", METALLB_DEFINITION)).is_some() {
-            let own = self.node_addresses()?;
+            let own = self.node_addresses();
             balanced.retain(|(_, service)| !contest::is_metallbs(service, &|ip| own.contains(ip)));
         }
         if balanced.is_empty() {
@@ -243,7 +300,7 @@ impl ServiceLb {
             return result;
         }
         balanced.sort_by_cached_key(|(object, service)| rank(object, service, self.held.lock().get(&object.uid)));
-        let assigned = self.assign(&balanced)?;
+        let assigned = self.assign(&balanced, reserved);
         let placed = balanced.iter().zip(&assigned).filter(|(_, addresses)| addresses.is_ok());
         *self.held.lock() = placed.map(|((object, service), _)| (object.uid.clone(), ports(service))).collect();
         for ((object, service), addresses) in balanced.iter().zip(assigned) {
@@ -262,21 +319,22 @@ impl ServiceLb {
         matches!(self.source, LoadBalancers::Nodes { .. })
     }
 
-    fn node_addresses(&self) -> Result<BTreeSet<IpAddr>, serde_json::Error> {
+    fn node_addresses(&self) -> BTreeSet<IpAddr> {
         let nodes: Vec<Arc<Object>> = self.nodes.read().iter().cloned().collect();
         let mut all = BTreeSet::new();
         for node in &nodes {
-            let node: Node = node.decode()?;
+            let Ok(node) = isolation::decode::<Node>(&NODES, node) else { continue };
             all.extend(["InternalIP", "ExternalIP"].into_iter().flat_map(|kind| addresses(&node, kind)));
         }
-        Ok(all)
+        all
     }
 
     /// The addresses of each Service, or why it has none.
     fn assign(
         &self,
         services: &[(Arc<Object>, Service)],
-    ) -> Result<Vec<Result<Vec<IpAddr>, String>>, serde_json::Error> {
+        mut reserved: BTreeSet<IpAddr>,
+    ) -> Vec<Result<Vec<IpAddr>, String>> {
         let nodes: Vec<Arc<Object>> = self.nodes.read().iter().cloned().collect();
         let api_port = match &self.source {
             LoadBalancers::Pool { pool, .. } => {
@@ -284,21 +342,20 @@ impl ServiceLb {
                     .iter()
                     .map(|(object, service)| pool::Request::of(object.key.to_string(), service))
                     .collect();
-                return Ok(pool::assign(pool, &self.node_addresses()?, &requests));
+                reserved.extend(self.node_addresses());
+                return pool::assign(pool, &reserved, &requests);
             }
             LoadBalancers::Nodes { api_port } => i32::from(*api_port),
-            LoadBalancers::Foreign => return Ok(Vec::new()),
+            LoadBalancers::Foreign => return Vec::new(),
         };
-        let nodes: Vec<Option<nodes::Candidate>> =
-            nodes.iter().map(|node| nodes::candidate(node)).collect::<Result<_, _>>()?;
-        let nodes: Vec<nodes::Candidate> = nodes.into_iter().flatten().collect();
+        let nodes: Vec<nodes::Candidate> = nodes.iter().filter_map(|node| nodes::candidate(node)).collect();
         let slices = by_service(&self.slices);
         let holders = holders::stored(&self.services).map(|(_, holders)| holders).unwrap_or_default();
         let request = |(object, service): &(Arc<Object>, Service)| {
-            Ok(nodes::Request::of(object, service, only_nodes(&slices, object, service)?, &holders))
+            nodes::Request::of(object, service, only_nodes(&slices, object, service), &holders)
         };
-        let requests: Vec<nodes::Request> = services.iter().map(request).collect::<Result<_, serde_json::Error>>()?;
-        Ok(nodes::assign(&requests, &nodes, api_port))
+        let requests: Vec<nodes::Request> = services.iter().map(request).collect();
+        nodes::assign(&requests, &nodes, api_port)
     }
 
     async fn write(
@@ -321,30 +378,49 @@ impl ServiceLb {
                 Vec::new()
             }
         };
+        if self.writer.is_postponed(&object.key) {
+            return Ok(Next::Done);
+        }
         let before = ingress(service);
-        let remember = || {
-            if self.uses_nodes() {
-                let written = Written { addresses: addresses.clone(), at: Instant::now() };
-                self.written.lock().insert(object.uid.clone(), written);
-            }
-        };
         if before == addresses {
-            remember();
+            if self.uses_nodes() {
+                self.written.lock().insert(object.uid.clone(), Written { addresses, at: Instant::now() });
+            }
             return Ok(Next::Done);
         }
         if self.written.lock().get(&object.uid).is_some_and(|written| written.yields(&before, &addresses)) {
             return Ok(if before.is_empty() { Next::After(REWRITE_DELAY) } else { Next::Done });
         }
-        let list: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip.to_string(), "ipMode": "VIP"})).collect();
-        let status =
-            if list.is_empty() { json!({"loadBalancer": {}}) } else { json!({"loadBalancer": {"ingress": list}}) };
-        self.api.update_status(&SERVICES, object, &status).await?;
-        remember();
-        if !addresses.is_empty() {
-            let text = format!("Ensured load balancer with addresses {addresses:?}");
-            self.events.record(&SERVICES, object, EventType::Normal, "EnsuredLoadBalancer", text);
-        }
+        self.write_status(object, addresses).await?;
         Ok(Next::Done)
+    }
+
+    async fn write_status(&self, object: &Arc<Object>, addresses: Vec<IpAddr>) -> Result<(), ApiError> {
+        match self.writer.write(&object.key, self.request(object.clone(), addresses.clone())).await {
+            Progress::Ended(result) => result,
+            Progress::InBackground => {
+                let write = Pending { resource_version: object.resource_version, addresses };
+                self.pending.lock().insert(object.key.clone(), write);
+                Ok(())
+            }
+        }
+    }
+
+    fn request(&self, object: Arc<Object>, addresses: Vec<IpAddr>) -> BoxFuture<'static, Result<(), ApiError>> {
+        let api = self.api.clone();
+        let events = self.events.clone();
+        let written = self.uses_nodes().then(|| self.written.clone());
+        Box::pin(async move {
+            api.update_status(&SERVICES, &object, &json!(status(&addresses))).await?;
+            if !addresses.is_empty() {
+                let text = format!("Ensured load balancer with addresses {addresses:?}");
+                events.record(&SERVICES, &object, EventType::Normal, "EnsuredLoadBalancer", text);
+            }
+            if let Some(written) = written {
+                written.lock().insert(object.uid.clone(), Written { addresses, at: Instant::now() });
+            }
+            Ok(())
+        })
     }
 }
 
@@ -383,5 +459,22 @@ mod tests {
         };
         assert_eq!(order(""), ["n/c-has", "n/a-later", "n/b-new"]);
         assert_eq!(order("a-later"), ["n/a-later", "n/c-has", "n/b-new"]);
+    }
+
+    #[tokio::test]
+    async fn a_service_that_cannot_be_decoded_keeps_its_address_and_hides_no_other() {
+        let (api, _, _) = crate::testing::scripted(Vec::new());
+        let [services, nodes] = [&SERVICES, &NODES].map(|resource| api.informers().of(resource));
+        for (name, ip, conditions) in
+            [("bad", "192.0.2.1", json!(1)), ("timeless", "192.0.2.2", json!([{"lastTransitionTime": null}]))]
+        {
+            let service = json!({"metadata": {"namespace": "n", "name": name, "uid": name, "resourceVersion": "1"},
+                "spec": {}, "status": {"conditions": conditions, "loadBalancer": {"ingress": [{"ip": ip}]}}});
+            let object = coracle_apimachinery::client::object::parse(&SERVICES, service.to_string().as_bytes(), false);
+            api.informers().observe_object(&SERVICES, &Arc::new(object.unwrap()));
+        }
+        let (readable, reserved) = candidates(&services, &nodes);
+        assert_eq!(Vec::from_iter(readable.iter().map(|(object, _)| object.key.name())), ["timeless"]);
+        assert_eq!(reserved, BTreeSet::from([IpAddr::from([192, 0, 2, 1])]));
     }
 }

@@ -10,6 +10,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::Object;
+use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::ingress_ports::{PortHolders, REPORT_ANNOTATION};
 use coracle_apimachinery::load_balancer::MACHINE_TCP_PORTS;
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -120,20 +121,20 @@ fn place<'a>(
     }
 }
 
-/// `None` for nodes that are not ready or left out.
-pub(super) fn candidate(object: &Object) -> Result<Option<Candidate>, serde_json::Error> {
-    let node: Node = object.decode()?;
+/// `None` for nodes that are not ready, left out or unreadable.
+pub(super) fn candidate(object: &Object) -> Option<Candidate> {
+    let node: Node = crate::isolation::decode(&NODES, object).ok()?;
     if !may_balance(object, &node) {
-        return Ok(None);
+        return None;
     }
     let external = addresses(&node, "ExternalIP");
-    Ok(Some(Candidate {
+    Some(Candidate {
         name: object.key.name().to_owned(),
         enabled: object.labels.get(ENABLED) == Some("true"),
         pools: node.metadata.labels.iter().flatten().filter_map(|(key, value)| pool_of(key, value)).collect(),
         addresses: if external.is_empty() { addresses(&node, "InternalIP") } else { external },
         has_proxy: node.metadata.annotations.is_some_and(|all| all.contains_key(REPORT_ANNOTATION)),
-    }))
+    })
 }
 
 /// The pool that a label puts a node in.
@@ -213,7 +214,7 @@ mod tests {
             let node = serde_json::json!({"metadata": {"name": "a"},
                 "status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": reason}]}});
             let node = object::parse(&NODES, &serde_json::to_vec(&node).unwrap(), false).unwrap();
-            assert_eq!(candidate(&node).unwrap().is_some(), expected, "{reason}");
+            assert_eq!(candidate(&node).is_some(), expected, "{reason}");
         }
     }
 

@@ -57,7 +57,7 @@ pub async fn sync(
     revisions: &Informer,
     mut collisions: i32,
 ) -> Result<History, ReconcileError> {
-    let body: Value = serde_json::from_slice(&owner.bytes)?;
+    let body: Value = serde_json::from_slice(&owner.json())?;
     let template = body.pointer("/spec/template").cloned().unwrap_or_default();
     let mut objects: Vec<Arc<Object>> = revisions.read().controlled_by(&owner.uid).cloned().collect();
     let mut all = read(&objects)?;
@@ -153,7 +153,7 @@ async fn create(
     };
     let mut labels = template.pointer("/metadata/labels").cloned().unwrap_or_else(|| json!({}));
     labels[label] = json!(hash);
-    let body: Value = serde_json::from_slice(&owner.bytes)?;
+    let body: Value = serde_json::from_slice(&owner.json())?;
     let name = format!("{}-{hash}", owner.key.name());
     let revision = ControllerRevision {
         metadata: ObjectMeta {

@@ -29,11 +29,11 @@ pub fn claim(owner: &Object, selector: &Selector, candidate: &Object) -> Claim {
     let matches = selector.matches(&candidate.labels);
     match candidate.controller() {
         Some(controller) if *controller.uid != *owner.uid => Claim::Ignore,
-        Some(_) if matches => Claim::Keep,
+        Some(_) if matches || candidate.is_partial => Claim::Keep,
         Some(_) if owner.deleting.is_some() => Claim::Ignore,
         Some(_) => Claim::Release,
         None if owner.deleting.is_some() || !matches => Claim::Ignore,
-        None if candidate.deleting.is_some() => Claim::Ignore,
+        None if candidate.deleting.is_some() || candidate.is_partial => Claim::Ignore,
         None => Claim::Adopt,
     }
 }
@@ -155,6 +155,12 @@ mod tests {
         assert_eq!(claim(&owner, &selector, &pod("1", None, false)), Claim::Adopt);
         assert_eq!(claim(&owner, &selector, &pod("1", None, true)), Claim::Ignore);
         assert_eq!(claim(&owner, &selector, &pod("2", None, false)), Claim::Ignore);
+        for (mut partial, expected) in
+            [(pod("2", Some("me"), false), Claim::Keep), (pod("1", None, false), Claim::Ignore)]
+        {
+            partial.is_partial = true;
+            assert_eq!(claim(&owner, &selector, &partial), expected);
+        }
         assert!(!selector.matches(&Labels::default()));
     }
 }

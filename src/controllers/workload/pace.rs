@@ -29,12 +29,12 @@ pub struct Pass {
 
 impl Pass {
     pub fn of(owner: &Object) -> Pass {
-        Pass { size: owner.bytes.len(), count: 0, bytes: 0 }
+        Pass { size: owner.size(), count: 0, bytes: 0 }
     }
 
     pub fn record(&mut self, pod: &Object) {
         self.count += 1;
-        self.size = pod.bytes.len();
+        self.size = pod.size();
         self.bytes += self.size;
     }
 
@@ -52,9 +52,9 @@ pub fn allowed(events: &Events, resource: &Resource, owner: &Object, pods: &Info
         return 0;
     }
     let is_waiting = |pod: &&Arc<Object>| pod.node.is_none() && pod.is_active();
-    let add = |(count, bytes): (usize, usize), pod: &Arc<Object>| (count + 1, bytes + pod.bytes.len());
+    let add = |(count, bytes): (usize, usize), pod: &Arc<Object>| (count + 1, bytes + pod.size());
     let waiting = pods.read().controlled_by(&owner.uid).filter(is_waiting).fold((0, 0), add);
-    let room = room(waiting, owner.bytes.len().max(waiting.1 / waiting.0.max(1)));
+    let room = room(waiting, owner.size().max(waiting.1 / waiting.0.max(1)));
     if room == 0 {
         let (count, mebibytes) = (UNSCHEDULED.0, UNSCHEDULED.1 >> 20);
         let message = format!(

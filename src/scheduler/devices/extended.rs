@@ -30,7 +30,7 @@ const NAME_MAX: usize = 200;
 pub type Mappings = Vec<ContainerExtendedResourceRequest>;
 
 /// What one container requests of one extended resource.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Demand {
     container: Box<str>,
     /// Of the container, among init containers and then the others.
@@ -143,7 +143,7 @@ impl Providers {
     /// The claim for these resources of a pod, which does not exist yet.
     pub(super) fn claim(&self, pod: &PodInfo, resources: &[Box<str>]) -> Result<(Claim, Mappings), Unallocatable> {
         // Also bounds the mappings, which can pair every init container with every request.
-        let amounts = resources.iter().filter_map(|resource| pod.requests.scalars.get(resource));
+        let amounts = resources.iter().filter_map(|resource| pod.template.requests.scalars.get(resource));
         let total = amounts.fold(0i64, |total, amount| total.saturating_add(*amount));
         if total > MAX_DEVICES as i64 {
             return Err(Unallocatable::Refused(format!(

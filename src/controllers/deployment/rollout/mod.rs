@@ -193,7 +193,7 @@ impl Rollout<'_> {
     }
 
     fn available(&self) -> i32 {
-        self.all().map(available).sum()
+        self.all().map(available).fold(0, i32::saturating_add)
     }
 
     // ---- the ReplicaSet of the current template

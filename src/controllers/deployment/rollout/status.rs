@@ -26,7 +26,8 @@ impl Rollout<'_> {
     }
 
     pub(super) fn count(&mut self) {
-        let sum = |field: fn(&SetStatus) -> i32| self.all().map(|set| field(&status_of(set))).sum::<i32>();
+        let sum =
+            |field: fn(&SetStatus) -> i32| self.all().map(|set| field(&status_of(set))).fold(0, i32::saturating_add);
         let (total, available) = (sum(|status| status.replicas), sum(|status| status.available));
         let (ready, terminating) = (sum(|status| status.ready), sum(|status| status.terminating));
         let updated = self.current.as_ref().map_or(0, |set| status_of(set).replicas);
@@ -105,7 +106,7 @@ impl Rollout<'_> {
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         let seconds = self.spec.progress_deadline_seconds?;
         let updated = self.condition(PROGRESSING)?.last_update_time.as_ref()?.0;
-        Some(updated + jiff::SignedDuration::from_secs(i64::from(seconds)))
+        updated.checked_add(jiff::SignedDuration::from_secs(i64::from(seconds))).ok()
     }
 
     pub(super) fn next_check(&self) -> Option<Duration> {

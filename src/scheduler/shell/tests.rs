@@ -1,10 +1,16 @@
 //! The scheduler past its budget, and its late reports.
 
 use coracle_apimachinery::client::object::parse;
+use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::client::testing::scripted;
+use coracle_apimachinery::kubernetes;
+use coracle_apimachinery::reading::unreadable::recorded;
 use coracle_controller_runtime::event::Recorder;
+use serde_json::json;
 
+use super::write::{report_unschedulable, unschedulable_patch};
 use super::*;
+use crate::devices::{self, Release, reserve};
 use crate::testing::node;
 
 fn no_budget() -> budget::Budget {
@@ -56,9 +62,49 @@ async fn a_pod_over_budget_gets_one_event_and_waits_for_a_change_while_others_ar
     put(scheduler, "unread", 2);
     assert_eq!(placed(scheduler).await, ["undecided", "unread", "neighbour"]);
     assert!(quarantine::set_aside(COMPONENT).is_empty());
+
+    scheduler.unit_budget = no_budget;
+    let metadata = json!({"namespace": "neighbour", "name": "p", "uid": "neighbour", "resourceVersion": "9"});
+    let bound = json!({"metadata": metadata, "spec": {"nodeName": "one", "containers": [{"name": "c"}]}});
+    let bound = Arc::new(parse(&PODS, bound.to_string().as_bytes(), false).unwrap());
+    scheduler.observe(Source::Pod, &Delta { old: None, new: Some(bound.clone()) });
+    assert!(scheduler.world.placed("neighbour").is_some(), "a running pod keeps its room");
+    scheduler.observe(Source::Pod, &Delta { old: Some(bound), new: None });
+    assert!(scheduler.world.placed("neighbour").is_none());
     for path in ["/namespaces/undecided/events", "/namespaces/unread/events"] {
         assert_eq!(requests.lock().iter().filter(|request| request.contains(path)).count(), 1, "{path}");
     }
+}
+
+fn unconnected() -> Scheduler {
+    let informers = Informers::new(scripted(Vec::new()).0, Default::default(), Default::default());
+    let api = Api::new(scripted(Vec::new()).0, informers);
+    let (events, pods) = (Recorder::new().0.events(&api, NAME), api.informers().of(&PODS));
+    Scheduler::new(api, events, pods, mpsc::unbounded_channel().0)
+}
+
+#[tokio::test]
+async fn an_undecodable_node_is_reported_and_gets_no_pods() {
+    let mut scheduler = unconnected();
+    scheduler.world.set_node(&node("odd", json!({})));
+    let odd = json!({"metadata": {"name": "odd", "uid": "o", "resourceVersion": "7"}, "spec": {"providerID": 1}});
+    let odd = Arc::new(parse(&NODES, odd.to_string().as_bytes(), false).unwrap());
+    scheduler.observe(Source::Node, &Delta { old: None, new: Some(odd) });
+    assert!(scheduler.world.node("odd").is_none());
+    assert!(recorded().iter().any(|object| object.resource == "nodes" && object.name == "odd"));
+}
+
+#[tokio::test]
+async fn an_undecodable_pod_counts_on_its_node() {
+    let mut scheduler = unconnected();
+    let container = json!({"name": "c", "resources": {"requests": {"cpu": "2"}}});
+    let pod = json!({"metadata": {"namespace": "n", "name": "p", "uid": "u", "resourceVersion": "7"},
+        "spec": {"nodeName": "one", "hostIPC": "yes", "containers": [container]}});
+    let pod = Arc::new(parse(&PODS, pod.to_string().as_bytes(), false).unwrap());
+    assert!(PodInfo::of(&pod).is_err());
+    scheduler.observe(Source::Pod, &Delta { old: None, new: Some(pod) });
+    let placed = scheduler.world.placed("u").unwrap();
+    assert_eq!((placed.node.as_deref(), placed.template.requests.milli_cpu), (Some("one"), 2000));
 }
 
 #[tokio::test]
