@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_common::findings::{Code, Finding, Reference, Severity};
-use coracle_diagnosis::Report;
+use coracle_diagnosis::{Report, Unchecked};
 use coracle_status::checks::{self, Checks};
 use serde::{Deserialize, Serialize};
 
@@ -183,11 +183,18 @@ impl Observation {
         })
     }
 
+    /// Whether objects in its namespace were skipped. Each round may skip others, so an earlier finding despite that proves nothing.
+    pub(super) fn is_in_unchecked_namespace(&self, object: &Reference) -> bool {
+        let gaps = self.local_gaps.get(&Reference::new("v1", "Namespace", "", &object.namespace));
+        gaps.into_iter().flatten().any(|subject| Unchecked::may_hide(subject, object))
+    }
+
     /// Whether this round would have found a problem that was last found despite `known_gaps`.
     pub(super) fn covers(&self, source: &Source, object: Option<&Reference>, known_gaps: &BTreeSet<String>) -> bool {
         let is_hidden = |object: &Reference| {
             self.undecided.contains(object)
                 || self.is_truncated(object)
+                || self.is_in_unchecked_namespace(object)
                 || (*source == Source::Network && self.unprobed.contains(object))
         };
         !(source.needs_objects() && object.is_some_and(is_hidden))
@@ -204,8 +211,6 @@ pub(super) fn key(finding: &Finding) -> String {
 
 #[cfg(test)]
 mod tests {
-    use coracle_diagnosis::Unchecked;
-
     use super::*;
 
     fn covers(seen: &Observation, source: &Source, object: &Reference) -> bool {

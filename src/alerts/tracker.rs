@@ -90,7 +90,13 @@ impl Tracker {
         }
         for (key, alert) in alerts.iter() {
             let timer = earlier.remove(key).unwrap_or_default();
-            if !self.timers.contains_key(key) && seen.covers(&alert.source, alert.object.as_ref(), &alert.gaps) {
+            // The fault of a webhook, for example, is found among the objects of its Service.
+            let is_cause_unchecked = alert.source == Source::Objects
+                && alert.related.as_ref().is_some_and(|it| seen.is_in_unchecked_namespace(it));
+            if !self.timers.contains_key(key)
+                && !is_cause_unchecked
+                && seen.covers(&alert.source, alert.object.as_ref(), &alert.gaps)
+            {
                 let since = timer.absent_since.unwrap_or(now);
                 self.timers.insert(key.clone(), Timer { present_for: Duration::ZERO, absent_since: Some(since) });
                 if now - since >= self.after {
@@ -138,7 +144,7 @@ fn admit<'a>(alerts: &Alerts, seen: &'a Observation) -> (Vec<(&'a String, &'a So
 #[cfg(test)]
 mod tests {
     use coracle_common::findings::Severity;
-    use coracle_diagnosis::Report;
+    use coracle_diagnosis::{Report, Unchecked};
 
     use super::*;
 
@@ -217,6 +223,25 @@ mod tests {
         let cause = Finding { affected: [*web.object.unwrap()].into(), ..Finding::coded(Code::NodeNotReady, "", "") };
         assert_eq!(world.rounds(9, &without(&["routes"], seen([cause]))), ["+node-not-ready"]);
         assert_eq!(world.rounds(9, &without(&["routes"], seen([]))), ["-crash-loop pod shop/web", "-node-not-ready"]);
+    }
+
+    #[test]
+    fn a_namespace_with_skipped_objects_ends_no_alert_about_it_and_delays_no_other() {
+        let with_gap = |findings| {
+            let objects = vec![Reference::new("v1", "Namespace", "", "odd")];
+            let unchecked = vec![Unchecked { objects, ..Unchecked::new("pods", "") }];
+            let mut seen = Observation::default();
+            seen.add_objects(Vec::new(), Report { findings, unchecked, ..Report::default() });
+            seen
+        };
+        let webhook = Finding::coded(Code::WebhookUnavailable, "", "")
+            .about(Reference::new("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration", "", "w"))
+            .related_to(Reference::new("v1", "Service", "odd", "web"));
+        let mut world = World::new();
+        let all = vec![broken("odd", "web", ""), broken("shop", "web", ""), webhook];
+        assert_eq!(world.rounds(6, &with_gap(all)).len(), 3);
+        assert_eq!(world.rounds(9, &with_gap(Vec::new())), ["-crash-loop pod shop/web"]);
+        assert_eq!(world.rounds(9, &seen([])).len(), 2);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::client::{Client, Exchange};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_common::dns::resolve::Resolver;
@@ -55,6 +56,7 @@ pub enum AccessError {
 }
 
 /// One cluster, which stays the same when the current context of its kubeconfig changes.
+#[derive(Clone)]
 pub struct Cluster {
     paths: Vec<PathBuf>,
     context: String,
@@ -63,16 +65,18 @@ pub struct Cluster {
     uses_credential: bool,
     /// Replaces the address of `server`, but not the name that its certificate must have.
     address: Option<SocketAddr>,
-    access: tokio::sync::Mutex<Option<Arc<Access>>>,
+    access: Arc<tokio::sync::Mutex<Option<Arc<Access>>>>,
 }
 
 /// A credential and its connections; the default is the kubeconfig's. Callers share no connection, because the API server closes
 /// every one that has carried a token when that is revoked.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Caller {
     token: Option<HeaderValue>,
-    connections: Mutex<Option<(Weak<Access>, HttpClient)>>,
+    connections: Arc<Mutex<Option<Connections>>>,
 }
+
+type Connections = (Weak<Access>, HttpClient);
 
 /// One reading of the kubeconfig.
 struct Access {
@@ -86,7 +90,7 @@ struct Access {
 impl Caller {
     /// `token` is a value of `Authorization`.
     pub(crate) fn with_token(token: HeaderValue) -> Caller {
-        Caller { token: Some(token), connections: Mutex::default() }
+        Caller { token: Some(token), connections: Arc::default() }
     }
 
     pub(crate) fn has_token(&self) -> bool {
@@ -107,7 +111,7 @@ impl Cluster {
     /// The files cannot be read or lack the context.
     pub fn open(paths: Vec<PathBuf>, name: Option<&str>) -> Result<Cluster, AccessError> {
         let Context { name, namespace, cluster, .. } = Context::read(&paths, name)?;
-        let access = tokio::sync::Mutex::default();
+        let access = Arc::default();
         Ok(Cluster {
             paths,
             context: name,
@@ -230,6 +234,19 @@ impl Cluster {
     ) -> Result<Response<Body>, Status> {
         let request = Request::builder().method(method).uri(target).header(header::ACCEPT, accept).body(Bytes::new());
         Ok(Box::pin(self.send(request.map_err(Status::internal)?, caller)).await?.map(Body::new))
+    }
+
+    /// A client for scans. It sends each request as a GET that accepts only one media type.
+    pub(crate) fn reader(&self, accept: &'static str, caller: &Caller) -> Client {
+        let shared = Arc::new((self.clone(), caller.clone()));
+        Client::from_fn(move |request| -> Exchange {
+            let shared = shared.clone();
+            let target = request.uri().to_string();
+            Box::pin(async move {
+                let (cluster, caller) = &*shared;
+                Ok(cluster.request(Method::GET, &target, accept, caller).await.unwrap_or_else(|it| it.into_response()))
+            })
+        })
     }
 
     /// The JSON at a path, of at most `limit` bytes.

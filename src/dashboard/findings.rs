@@ -1,6 +1,7 @@
 //! `GET /-/findings`: the diagnosis of what a session may read.
 
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
 use coracle_common::query::Query;
 use coracle_diagnosis::{Report, Unchecked};
@@ -37,11 +38,14 @@ pub(crate) async fn respond(dashboard: &Dashboard, session: &Session, query: &st
 /// What is left out must not pass for healthy, so it is reported as unchecked.
 fn bounded(mut report: Report) -> Report {
     let mut is_cut = report.findings.len() > LISTED_MAX || report.pending.len() > AFFECTED_MAX;
-    report.findings.truncate(LISTED_MAX);
-    report.pending.truncate(AFFECTED_MAX);
+    report.limit_findings(LISTED_MAX);
+    report.limit_pending(AFFECTED_MAX);
     let mut room = AFFECTED_MAX;
-    for finding in &mut report.findings {
-        let kept = finding.affected.len().min(LISTED_MAX).min(room);
+    // The shortest lists come first, and each gets an equal share of the room that is left.
+    let mut findings: Vec<_> = report.findings.iter_mut().collect();
+    findings.order_by_key(|finding| finding.affected.len());
+    for (left, finding) in (1..=findings.len()).rev().zip(findings) {
+        let kept = finding.affected.len().min(LISTED_MAX).min(room / left);
         if kept < finding.affected.len() {
             finding.affected = finding.affected[..kept].into();
             is_cut = true;
@@ -64,6 +68,19 @@ mod tests {
     use coracle_common::findings::{Finding, Reference};
 
     use super::*;
+
+    #[test]
+    fn one_namespace_does_not_fill_a_report() {
+        let finding = |namespace| {
+            let pod = Reference::new("v1", "Pod", namespace, "p");
+            Finding { affected: vec![pod.clone(); 30].into(), ..Finding::new("", "").about(pod) }
+        };
+        let mut findings = vec![finding("busy"); LISTED_MAX];
+        findings.push(finding("shop"));
+        let last = bounded(Report { findings, ..Report::default() }).findings.pop().unwrap();
+        assert_eq!(last.namespace(), "shop");
+        assert_eq!(last.affected.len(), AFFECTED_MAX / LISTED_MAX);
+    }
 
     #[test]
     fn a_report_that_is_cut_reports_that() {

@@ -5,27 +5,29 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_apimachinery::body::{Body, CollectError};
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::client::{self, ApiError};
+use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
-use coracle_apimachinery::{names, scan};
 use coracle_diagnosis::{Kind, ROUTE_FINDINGS, Scope, Snapshot, Target};
 use futures::StreamExt;
 use http::{Method, Response, StatusCode, header};
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use tokio::time::Instant;
 
 use crate::cluster::{Caller, Cluster, JSON, refusal};
 use crate::probe;
 
 const PARALLEL_LISTS: usize = 4;
-/// Objects of a page. After a page that is too large, the next size applies; the API's largest objects fit the last one.
-const PAGE_SIZES: [usize; 3] = [500, 50, 5];
-const PAGE_BYTES: usize = 16 << 20;
+/// Bytes of objects that are passed to a blocking thread at once.
+const BATCH_BYTES: usize = 256 << 10;
+const CONFIG_MAP_BYTES: usize = 16 << 20;
 const DISCOVERY_BYTES: usize = 256 << 10;
 /// Of all lists together.
 const TOTAL_BYTES: usize = 256 << 20;
+/// What one object counts at most. A snapshot limits larger ones by namespace, so they must not use up the total for others.
+const COUNTED_BYTES: usize = 16 << 10;
 const LISTS_TIMEOUT: Duration = Duration::from_secs(45);
 /// Without an alternative, so that no server responds with whole Secrets. Their annotations can still hold a copy, which is not kept.
 const METADATA: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
@@ -39,27 +41,23 @@ enum ListError {
     Failed(Status),
     #[error("the objects exceed {} MiB; select a namespace", TOTAL_BYTES >> 20)]
     TooMany,
-    #[error("a page of the list exceeds {} MiB", PAGE_BYTES >> 20)]
-    PageTooLarge,
     #[error("the response is incomplete or not a list")]
     Malformed,
     #[error("the lists took more than {} s; select a namespace", LISTS_TIMEOUT.as_secs())]
     Timeout,
 }
 
-/// What a page has besides its objects.
-#[derive(Deserialize)]
-struct Page {
-    metadata: PageMetadata,
-    /// Makes `scan` safe to use on them.
-    #[serde(rename = "items")]
-    _items: Option<Vec<IgnoredAny>>,
-}
-
-#[derive(Deserialize)]
-struct PageMetadata {
-    #[serde(rename = "continue")]
-    next: Option<String>,
+impl From<ApiError> for ListError {
+    fn from(error: ApiError) -> ListError {
+        match error.code().and_then(|code| StatusCode::from_u16(code).ok()) {
+            Some(StatusCode::FORBIDDEN) => ListError::Forbidden,
+            Some(StatusCode::UNAUTHORIZED) => {
+                ListError::Failed(Status::new(StatusCode::UNAUTHORIZED, "Unauthorized", error.to_string()))
+            }
+            Some(code) => ListError::Failed(Status::new(code, "", error.to_string())),
+            None => ListError::Malformed,
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -102,8 +100,9 @@ pub async fn gather(
     target.into_iter().for_each(|target| snapshot.set_focus(target.clone()));
     let (snapshot, deadline) = (Arc::new(Mutex::new(snapshot)), Instant::now() + LISTS_TIMEOUT);
     let gatherer = Gatherer { cluster, caller, snapshot, received: AtomicUsize::new(0), deadline };
-    // The pods come first, and alone.
-    for kinds in [&Kind::ALL[..1], &Kind::ALL[1..]] {
+    // The pods come first, and alone. Events follow the objects that they explain.
+    let events = Kind::Event as usize;
+    for kinds in [&Kind::ALL[..1], &Kind::ALL[1..events], &Kind::ALL[events..]] {
         let lists: Vec<_> = kinds.iter().map(|kind| gatherer.add_kind(*kind, namespace)).collect();
         let mut lists = futures::stream::iter(lists).buffer_unordered(PARALLEL_LISTS);
         while let Some(added) = lists.next().await {
@@ -127,7 +126,8 @@ async fn begin(cluster: &Cluster, caller: &Caller, namespace: Option<&str>) -> R
     let mut snapshot = Snapshot::new(date(&response).unwrap_or_else(jiff::Timestamp::now).as_second(), namespace);
     match response.status() {
         StatusCode::OK => {
-            if let Ok(Ok(object)) = tokio::time::timeout(LISTS_TIMEOUT, response.into_body().collect(PAGE_BYTES)).await
+            if let Ok(Ok(object)) =
+                tokio::time::timeout(LISTS_TIMEOUT, response.into_body().collect(CONFIG_MAP_BYTES)).await
             {
                 snapshot.add_route_findings(Some(&object));
             }
@@ -184,46 +184,36 @@ impl Gatherer<'_> {
     }
 
     async fn list(&self, kind: Kind, namespace: Option<&str>) -> Result<(), ListError> {
-        let (path, mut next) = (collection(kind, namespace), String::new());
-        for size in PAGE_SIZES {
-            loop {
-                let position = if next.is_empty() { String::new() } else { format!("&continue={}", escape(&next)) };
-                let target = format!("{path}?limit={size}{position}");
-                let page = tokio::time::timeout_at(self.deadline, self.page(kind, &target)).await;
-                let page = match page.unwrap_or(Err(ListError::Timeout)) {
-                    Err(ListError::PageTooLarge) => break,
-                    // The cluster does not serve the kind.
-                    Err(ListError::Failed(status)) if status.code() == 404 && next.is_empty() => return Ok(()),
-                    page => page?,
-                };
-                let added = self.with_snapshot(move |snapshot| add_page(snapshot, kind, &page)).await;
-                next = added.map_err(ListError::Failed)?.ok_or(ListError::Malformed)?;
-                if next.is_empty() {
-                    return Ok(());
-                }
+        let accept = if kind.info().is_name_only { METADATA } else { JSON };
+        let mut scan = self.cluster.reader(accept, self.caller).scan(client::Target::all(collection(kind, namespace)));
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut has_objects = false;
+        loop {
+            let next = tokio::time::timeout_at(self.deadline, scan.next_object()).await;
+            let object = match next.map_err(|_| ListError::Timeout)? {
+                Ok(Some(object)) => object,
+                Ok(None) => return self.add(kind, batch).await,
+                // The cluster does not serve the kind.
+                Err(error) if error.is_not_found() && !has_objects => return Ok(()),
+                Err(error) => return Err(error.into()),
+            };
+            if self.received.fetch_add(object.len().min(COUNTED_BYTES), Ordering::Relaxed) > TOTAL_BYTES {
+                return Err(ListError::TooMany);
+            }
+            has_objects = true;
+            bytes += object.len();
+            batch.push(object);
+            if bytes >= BATCH_BYTES {
+                self.add(kind, std::mem::take(&mut batch)).await?;
+                bytes = 0;
             }
         }
-        Err(ListError::PageTooLarge)
     }
 
-    async fn page(&self, kind: Kind, target: &str) -> Result<Bytes, ListError> {
-        if self.received.load(Ordering::Relaxed) > TOTAL_BYTES {
-            return Err(ListError::TooMany);
-        }
-        let accept = if kind.info().is_name_only { METADATA } else { JSON };
-        let response = self.cluster.request(Method::GET, target, accept, self.caller).await;
-        let response = response.map_err(ListError::Failed)?;
-        match response.status() {
-            StatusCode::OK => {}
-            StatusCode::FORBIDDEN => return Err(ListError::Forbidden),
-            _ => return Err(ListError::Failed(refusal(response).await)),
-        }
-        let page = response.into_body().collect(PAGE_BYTES).await.map_err(|error| match error {
-            CollectError::TooLarge { .. } => ListError::PageTooLarge,
-            _ => ListError::Malformed,
-        })?;
-        self.received.fetch_add(page.len(), Ordering::Relaxed);
-        Ok(page)
+    async fn add(&self, kind: Kind, objects: Vec<Bytes>) -> Result<(), ListError> {
+        let add = move |snapshot: &mut Snapshot| objects.iter().for_each(|object| snapshot.add(kind, object));
+        self.with_snapshot(add).await.map_err(ListError::Failed)
     }
 }
 
@@ -240,19 +230,4 @@ fn collection(kind: Kind, namespace: Option<&str>) -> String {
 pub(crate) fn escape(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     text.bytes().map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") }).collect()
-}
-
-/// Returns the token of the next page, which is empty after the last one; none if this is no page.
-fn add_page(snapshot: &mut Snapshot, kind: Kind, page: &[u8]) -> Option<String> {
-    let text = std::str::from_utf8(page).ok()?;
-    let Page { metadata, .. } = serde_json::from_str(text).ok()?;
-    for object in scan::items(scan::find_str(text, &["items"]).unwrap_or_default()).map(str::as_bytes) {
-        if kind.info().is_name_only {
-            let field = |name| scan::text(object, &["metadata", name]);
-            snapshot.add_name(kind, &field("namespace").unwrap_or_default(), &field("name")?);
-        } else {
-            snapshot.add(kind, object);
-        }
-    }
-    Some(metadata.next.unwrap_or_default())
 }

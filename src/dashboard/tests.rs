@@ -58,9 +58,12 @@ fn objects(path: &str, query: &str, accept: &http::HeaderValue) -> Response<Body
     let (code, body) = match (path.split_once("/namespaces/shop/").map(|(_, plural)| plural), query) {
         _ if path == "/apis/cert-manager.io/v1" => (404, Value::Null),
         (None | Some("issuers"), _) => (403, Value::Null),
-        (Some("pods"), "limit=500") => list(json!(["x".repeat(17 << 20)]), ""),
-        (Some("pods"), "limit=50") => list(Value::Null, "a+b="),
-        (Some("pods"), "limit=50&continue=a%2Bb%3D") => list(json!([pod("absent")]), ""),
+        (Some("pods"), "limit=500") => {
+            let metadata = json!({ "namespace": "shop", "name": "large", "managedFields": ["x".repeat(1 << 20)] });
+            list(vec![json!({ "metadata": metadata, "status": { "phase": "Succeeded" } }); 17].into(), "empty")
+        }
+        (Some("pods"), "limit=500&continue=empty") => list(Value::Null, "a+b="),
+        (Some("pods"), "limit=500&continue=a%2Bb%3D") => list(json!([pod("absent")]), ""),
         (Some("secrets"), _)
             if accept.to_str().unwrap().ends_with("as=PartialObjectMetadataList;g=meta.k8s.io;v=v1") =>
         {

@@ -12,7 +12,7 @@ use crate::model::other::{Claim, Event, Node, PersistentVolume};
 use crate::model::pod::Pod;
 use crate::model::routes::{Backend, Route};
 use crate::model::workload::Workload;
-use crate::model::{Metadata, Time};
+use crate::model::{Metadata, Time, digest};
 use crate::reference::Ref;
 use crate::report::Unchecked;
 use crate::snapshot::{Log, Snapshot};
@@ -32,9 +32,12 @@ pub(crate) struct Namespace<'a> {
     /// Those that no other workload controls.
     pub workloads: Vec<&'a Workload>,
     pub policies: Vec<(&'a NetworkPolicy, Selector)>,
+    /// The number of templates and of their labels.
+    pub template_labels: usize,
+    /// These two indexes have only the labels that a Service selects.
     pods_by_label: HashMap<(&'a str, &'a str), Vec<&'a Pod>>,
     workloads_by_label: HashMap<(&'a str, &'a str), Vec<&'a Workload>>,
-    comparisons: Cell<usize>,
+    pub comparisons: Cell<usize>,
 }
 
 /// What a Service selects.
@@ -61,6 +64,8 @@ pub(crate) struct Cluster<'a> {
     pub volumes: HashMap<&'a str, &'a PersistentVolume>,
     /// One log for each owner with a fault.
     pub wanted_logs: RefCell<BTreeMap<Reference, Log>>,
+    /// The namespaces in which not all pods without a workload were examined.
+    pub crowded: RefCell<HashSet<&'a str>>,
     /// By their direct controller.
     pods: HashMap<Ref<'a>, Vec<&'a Pod>>,
     existing: HashSet<Ref<'a>>,
@@ -76,7 +81,8 @@ impl<'a> Cluster<'a> {
             services: all.services.iter().map(|one| (one.id(), one)).collect(),
             claims: all.claims.iter().map(|one| (one.id(), one)).collect(),
             volumes: all.volumes.iter().map(|one| (&*one.metadata.name, one)).collect(),
-            existing: all.names.iter().map(|(kind, namespace, name)| kind.named(namespace, name)).collect(),
+            existing: HashSet::new(),
+            crowded: RefCell::default(),
             nodes: HashMap::new(),
             namespaces: HashMap::new(),
             routes: HashMap::new(),
@@ -90,10 +96,10 @@ impl<'a> Cluster<'a> {
         let host_names = all.nodes.iter().filter_map(|one| Some((one.metadata.labels.get(HOST_NAME)?, one)));
         cluster.nodes.extend(host_names.chain(all.nodes.iter().map(|one| (&*one.metadata.name, one))));
         cluster.index_namespaces();
-        for (kind, namespaces) in &all.undecodable {
-            let is_within = |name: &str| name.is_empty() || all.namespace.as_deref().is_none_or(|it| it == name);
-            for (name, reason) in namespaces.iter().filter(|(name, _)| is_within(name)) {
-                cluster.leave_unchecked(kind.info().plural, name, reason);
+        let is_within = |name: &str| name.is_empty() || all.namespace.as_deref().is_none_or(|it| it == name);
+        for (name, omitted) in all.omitted.iter().filter(|(name, _)| is_within(name)) {
+            for (subject, reason) in &omitted.reasons {
+                cluster.leave_unchecked(subject, name, reason);
             }
         }
         for route in &all.routes {
@@ -108,6 +114,12 @@ impl<'a> Cluster<'a> {
     }
 
     fn index_namespaces(&mut self) {
+        for service in &self.all.services {
+            let namespace = self.namespaces.entry(&service.metadata.namespace).or_default();
+            for label in service.spec.selector.iter() {
+                namespace.pods_by_label.entry(label).or_default();
+            }
+        }
         for pod in &self.all.pods {
             if let Some(controller) = pod.metadata.controller() {
                 self.pods.entry(controller).or_default().push(pod);
@@ -115,18 +127,23 @@ impl<'a> Cluster<'a> {
             if pod.is_active() {
                 let namespace = self.namespaces.entry(&pod.metadata.namespace).or_default();
                 namespace.pods.push(pod);
-                pod.metadata
-                    .labels
-                    .iter()
-                    .for_each(|label| namespace.pods_by_label.entry(label).or_default().push(pod));
+                for label in pod.metadata.labels.iter() {
+                    if let Some(pods) = namespace.pods_by_label.get_mut(&label) {
+                        pods.push(pod);
+                    }
+                }
             }
         }
         for workload in &self.all.workloads {
             if self.top(workload.id()) == workload.id() {
                 let namespace = self.namespaces.entry(&workload.metadata.namespace).or_default();
                 namespace.workloads.push(workload);
+                namespace.template_labels += 1;
                 for label in workload.template().into_iter().flat_map(|template| template.metadata.labels.iter()) {
-                    namespace.workloads_by_label.entry(label).or_default().push(workload);
+                    namespace.template_labels += 1;
+                    if namespace.pods_by_label.contains_key(&label) {
+                        namespace.workloads_by_label.entry(label).or_default().push(workload);
+                    }
                 }
             }
         }
@@ -151,7 +168,7 @@ impl<'a> Cluster<'a> {
 
     /// Whether all objects of the kind in that namespace are present. If not, the report lists them as unchecked.
     pub(crate) fn knows(&self, kind: Kind, namespace: &str) -> bool {
-        if self.all.undecodable.get(&kind).is_some_and(|namespaces| namespaces.contains_key(namespace)) {
+        if self.all.omitted.get(namespace).is_some_and(|omitted| omitted.kinds.contains(&kind)) {
             return false;
         }
         let reason = match (self.all.unreadable.get(&kind), self.all.listed.get(&kind)) {
@@ -169,16 +186,17 @@ impl<'a> Cluster<'a> {
 
     /// Whether it is a fact that there is no such workload, Service, claim, Gateway, class or object of a name-only kind.
     pub(crate) fn is_missing(&self, object: Ref<'_>) -> bool {
-        let exists = self.existing.contains(&object)
+        let exists = self.all.names.contains(&digest(&object))
+            || self.existing.contains(&object)
             || self.services.contains_key(&object)
             || self.claims.contains_key(&object)
             || self.workloads.contains_key(&object);
         !exists && Kind::of(object.api_version, object.kind).is_some_and(|kind| self.knows(kind, object.namespace))
     }
 
-    /// The names of the objects of a name-only kind.
+    /// The names of the IngressClasses or GatewayClasses.
     pub(crate) fn names(&self, kind: Kind) -> Vec<&'a str> {
-        self.all.names.iter().filter(|(other, ..)| *other == kind).map(|(.., name)| &**name).collect()
+        self.all.classes.iter().filter(|(other, ..)| *other == kind).map(|(.., name)| &**name).collect()
     }
 
     pub(crate) fn leave_unchecked(&self, subject: &'static str, namespace: &str, reason: &str) {
@@ -275,7 +293,7 @@ impl<'a> Cluster<'a> {
     /// Whether the pod has no node yet, and a claim that is being cloned.
     pub(crate) fn awaits_clone(&self, pod: &'a Pod) -> bool {
         let is_cloning = |claim: &Ref<'a>| self.claims.get(claim).is_some_and(|claim| self.is_cloning(claim));
-        pod.spec.node_name.is_empty() && self.claims_of(pod).iter().any(is_cloning)
+        pod.node_name.is_empty() && self.claims_of(pod).iter().any(is_cloning)
     }
 
     /// The node that holds the volume of a claim.
@@ -317,7 +335,7 @@ impl<'a> Cluster<'a> {
         let applies = |(policy, selector): &&(&NetworkPolicy, Selector)| {
             !pod.spec.host_network
                 && policy.spec.policy_types.iter().any(|kind| &**kind == direction)
-                && selector.matches(&pod.metadata.labels)
+                && selector.matches(&*pod.metadata.labels)
         };
         (self.knows(Kind::NetworkPolicy, name)
             && self.affords(name, all.len() * pod.metadata.labels.iter().count().div_ceil(8).max(1)))

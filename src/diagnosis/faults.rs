@@ -122,6 +122,10 @@ impl<'a> Faults<'a> {
         self.blame.get(&object).copied()
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.list.len()
+    }
+
     pub(crate) fn get(&self, id: FaultId) -> &Fault<'a> {
         &self.list[id.0]
     }

@@ -126,6 +126,11 @@ impl Kind {
         (Kind::Deployment..=Kind::CronJob).contains(&self)
     }
 
+    /// Whether a rule reads the events of its objects. These kinds precede [`Kind::Event`].
+    pub(crate) fn has_events(self) -> bool {
+        self.is_workload() || matches!(self, Kind::Pod | Kind::Service | Kind::PersistentVolumeClaim)
+    }
+
     /// Its objects are not judged, and only explain others.
     pub(crate) fn is_evidence(self) -> bool {
         self.info().is_name_only || matches!(self, Kind::Event | Kind::EndpointSlice | Kind::StorageClass)

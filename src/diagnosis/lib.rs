@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `kind` | the kinds to list |
 //! | `model`, `snapshot` | the fields that are kept of their objects; all objects |
+//! | `allowance` | the memory that they may take |
 //! | `cluster`, `reference` | indexes over a snapshot; names of objects, and commands about them |
 //! | `rules` | the rules that find faults |
 //! | `redact` | messages of nodes without what may be secret |
@@ -15,6 +16,7 @@
 //! | `trace`, `url` | the chain from a route to its nodes; the route of a URL |
 #![forbid(unsafe_code)]
 
+mod allowance;
 mod cluster;
 mod faults;
 mod kind;

@@ -75,7 +75,7 @@ impl Snapshot {
         }
         for pod in self.pods.iter().filter(|pod| pod.is_active()) {
             namespaces.entry(&pod.metadata.namespace).or_default().pods.count(!pod.is_starting());
-            *pods_by_node.entry(&pod.spec.node_name).or_default() += 1;
+            *pods_by_node.entry(&pod.node_name).or_default() += 1;
         }
         let mut nodes: BTreeMap<&str, &Node> = BTreeMap::new();
         match self.namespace.as_deref() {

@@ -1,6 +1,6 @@
 //! The result of a diagnosis.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use coracle_apimachinery::ordering::Order;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
@@ -16,6 +16,8 @@ use crate::rules::ports;
 /// Findings of a shortened report, and the affected objects of each.
 const FINDINGS_SHOWN: usize = 50;
 const AFFECTED_SHOWN: usize = 20;
+/// The subject for skipped pods that belong to no known workload.
+pub(crate) const FURTHER_PODS: &str = "further pods";
 
 /// What is wrong, what is not decided yet, and what was not examined.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -30,7 +32,7 @@ pub struct Report {
 /// Something that the rules needed and did not get.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unchecked {
-    /// The plural of a kind, `routes`, `ports` or `selectors`.
+    /// The plural of a kind, `routes`, `ports`, `selectors`, `large objects` or `further pods`.
     pub subject: String,
     pub reason: String,
     /// The only objects or namespaces that it concerns; all if there are none.
@@ -41,6 +43,12 @@ pub struct Unchecked {
 impl Unchecked {
     pub fn new(subject: impl Into<String>, reason: impl Into<String>) -> Unchecked {
         Unchecked { subject: subject.into(), reason: reason.into(), objects: Vec::new() }
+    }
+
+    /// Whether an entry with this subject can hide a finding about an object in its namespace.
+    #[must_use]
+    pub fn may_hide(subject: &str, object: &Reference) -> bool {
+        subject != FURTHER_PODS || Kind::of(&object.api_version, &object.kind).is_none_or(|kind| kind == Kind::Pod)
     }
 }
 
@@ -82,31 +90,42 @@ impl Report {
         }
     }
 
-    /// The report for one screen. Namespaces take turns, and so do the codes in each, so that many alike hide no other.
+    /// Keeps so many findings in their order, and returns the others. Problems are kept before advice. Namespaces take turns, and
+    /// so do the codes in each, so that many alike hide no other.
+    pub fn limit_findings(&mut self, count: usize) -> Vec<Finding> {
+        let findings = &self.findings;
+        let group = |index: usize| (findings[index].is_problem(), findings[index].namespace());
+        let mut order: Vec<usize> = (0..findings.len()).collect();
+        order.take_turns(|index| (group(*index), &findings[*index].code));
+        order.take_turns(|index| group(*index));
+        order.order_by_key(|index| !findings[*index].is_problem());
+        let shown: HashSet<usize> = order.into_iter().take(count).collect();
+        let mut hidden = Vec::new();
+        for (index, finding) in std::mem::take(&mut self.findings).into_iter().enumerate() {
+            if shown.contains(&index) {
+                self.findings.push(finding);
+            } else {
+                hidden.push(finding);
+            }
+        }
+        hidden
+    }
+
+    /// Keeps so many pending objects. Namespaces take turns.
+    pub fn limit_pending(&mut self, count: usize) {
+        limit(&mut self.pending, count);
+    }
+
+    /// The report for one screen.
     #[must_use]
     pub fn shortened(mut self) -> Report {
-        self.pending.truncate(FINDINGS_SHOWN);
-        self.unchecked.iter_mut().for_each(|one| one.objects.truncate(AFFECTED_SHOWN));
-        let namespace = |finding: &Finding| finding.object.as_ref().map(|it| it.namespace.clone()).unwrap_or_default();
-        let mut order: Vec<usize> = (0..self.findings.len()).collect();
-        for is_by_code in [true, false] {
-            let (mut counts, mut turns) = (HashMap::new(), vec![(false, 0); order.len()]);
-            for &index in &order {
-                let finding = &self.findings[index];
-                let group = (finding.is_problem(), namespace(finding), is_by_code.then_some(&finding.code));
-                turns[index] =
-                    (!finding.is_problem(), *counts.entry(group).and_modify(|it| *it += 1).or_insert(0_usize));
-            }
-            order.order_by_key(|index| turns[*index]);
+        self.limit_pending(FINDINGS_SHOWN);
+        self.unchecked.iter_mut().for_each(|one| limit(&mut one.objects, AFFECTED_SHOWN));
+        let hidden = self.limit_findings(FINDINGS_SHOWN);
+        let hidden_problems = hidden.iter().filter(|finding| finding.is_problem()).count();
+        for finding in &mut self.findings {
+            finding.affected = finding.affected.iter().take(AFFECTED_SHOWN).cloned().collect();
         }
-        let hidden: HashSet<usize> = order.iter().skip(FINDINGS_SHOWN).copied().collect();
-        let hidden_problems = hidden.iter().filter(|index| self.findings[**index].is_problem()).count();
-        let shown = self.findings.into_iter().enumerate().filter(|(index, _)| !hidden.contains(index));
-        let shorten = |(_, finding): (usize, Finding)| Finding {
-            affected: finding.affected.iter().take(AFFECTED_SHOWN).cloned().collect(),
-            ..finding
-        };
-        self.findings = shown.map(shorten).collect();
         let rest = match (hidden_problems, hidden.len()) {
             (_, 0) => None,
             (0, count) => Some((format!("{count} more pieces of advice"), Severity::Advice)),
@@ -120,9 +139,15 @@ impl Report {
     }
 }
 
+fn limit(objects: &mut Vec<Reference>, count: usize) {
+    if objects.len() > count {
+        objects.take_turns(|object| object.namespace.clone());
+        objects.truncate(count);
+    }
+}
+
 pub(crate) fn pending<'a>(cluster: &Cluster<'a>, faults: &[Fault<'a>]) -> Vec<Ref<'a>> {
     let problems = faults.iter().filter(|fault| fault.finding.is_problem());
-    let explained: HashSet<Ref> = problems.flat_map(Fault::objects).collect();
     let is_incomplete = |one: &&Workload| {
         let is_rolling =
             one.is(Kind::Deployment) && !one.spec.paused && one.status.updated_replicas < one.status.replicas;
@@ -130,6 +155,12 @@ pub(crate) fn pending<'a>(cluster: &Cluster<'a>, faults: &[Fault<'a>]) -> Vec<Re
     };
     let workloads = cluster.all.workloads.iter().filter(is_incomplete).map(|one| cluster.top(one.id()));
     let pods = cluster.all.pods.iter().filter(|pod| pod.is_starting()).map(|pod| cluster.owner(pod));
-    let mut seen = HashSet::new();
-    workloads.chain(pods).filter(|object| !explained.contains(object) && seen.insert(*object)).collect()
+    let crowded = cluster.crowded.borrow();
+    let pods = pods.filter(|owner| !crowded.contains(owner.namespace) || cluster.workloads.contains_key(owner));
+    let candidates = workloads.chain(pods);
+    let mut unexplained: HashSet<Ref> = candidates.clone().collect();
+    for object in problems.flat_map(Fault::objects) {
+        unexplained.remove(&object);
+    }
+    candidates.filter(|object| unexplained.remove(object)).collect()
 }

@@ -1,12 +1,13 @@
 //! The input of the rules: objects, what is known to be complete, and the results of probes.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use coracle_apimachinery::json::from_slice;
 use coracle_apimachinery::scan;
 use coracle_common::findings::{self, Finding, Reference};
 use serde::Deserialize;
 
+use crate::allowance::{Allowance, Omission};
 use crate::cluster::Cluster;
 use crate::kind::Kind;
 use crate::model::network::{EndpointSlice, NetworkPolicy, Service};
@@ -15,9 +16,10 @@ use crate::model::other::{
     WebhookConfiguration,
 };
 use crate::model::pod::Pod;
+use crate::model::pool::{Part, shorten};
 use crate::model::routes::{Gateway, Route};
 use crate::model::workload::Workload;
-use crate::model::{Object, Present, Text};
+use crate::model::{Object, Text, Uid, digest};
 use crate::report::Report;
 use crate::rules;
 use crate::trace::{self, Target, Trace, TraceError};
@@ -27,8 +29,10 @@ pub const ROUTE_FINDINGS: (&str, &str) = ("kube-system", "coracle-ingress-proble
 const LOGS_MAX: usize = 16;
 /// Events that are kept of one object: the latest.
 const EVENTS_MAX: usize = 8;
-/// Bytes that are kept of an event's message.
+/// Bytes that are kept of each text of an event, so that no event is too large.
 const MESSAGE_MAX: usize = 700;
+/// Conditions that are kept of a node. They are searched for each of its pods.
+const NODE_CONDITIONS_MAX: usize = 64;
 
 /// A TCP port of a pod whose state decides a rule.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -58,13 +62,21 @@ pub struct Log {
     pub is_previous: bool,
 }
 
+/// The objects of one namespace that are missing from a snapshot.
+#[derive(Default)]
+pub(crate) struct Omitted {
+    pub kinds: BTreeSet<Kind>,
+    /// The first reason for each subject of the report.
+    pub reasons: BTreeMap<&'static str, String>,
+}
+
 /// The state of a cluster, or of one namespace.
 #[derive(Default)]
 pub struct Snapshot {
     pub(crate) now: i64,
     pub(crate) namespace: Option<String>,
     pub(crate) own_node: Option<String>,
-    focus: Option<Target>,
+    pub(crate) focus: Option<Target>,
     pub(crate) pods: Vec<Pod>,
     pub(crate) workloads: Vec<Workload>,
     pub(crate) services: Vec<Service>,
@@ -79,11 +91,16 @@ pub struct Snapshot {
     pub(crate) nodes: Vec<Node>,
     pub(crate) webhooks: Vec<(Kind, WebhookConfiguration)>,
     pub(crate) conventional: Vec<Conventional>,
-    pub(crate) names: Vec<(Kind, Text, Text)>,
+    /// IngressClasses and GatewayClasses.
+    pub(crate) classes: Vec<(Kind, Text)>,
+    /// The digest of the reference to each object of a name-only kind.
+    pub(crate) names: HashSet<u64>,
     /// Namespace and name of the Services that have a ready endpoint.
     pub(crate) served: HashSet<(Text, Text)>,
     /// By their own namespace, and by the UID of their object.
-    pub(crate) events: HashMap<Text, HashMap<Text, Vec<Event>>>,
+    pub(crate) events: HashMap<Text, HashMap<Uid, Vec<Event>>>,
+    /// The objects whose events a rule may read.
+    involved: HashSet<Uid>,
     /// None if they were not read.
     pub(crate) route_findings: Option<Vec<Finding>>,
     pub(crate) outcomes: HashMap<Probe, Outcome>,
@@ -92,8 +109,9 @@ pub struct Snapshot {
     /// The namespace in which a kind was listed; none for all.
     pub(crate) listed: BTreeMap<Kind, Option<String>>,
     pub(crate) unreadable: BTreeMap<Kind, String>,
-    /// The namespaces that have an object of a kind which cannot be decoded, with the error.
-    pub(crate) undecodable: BTreeMap<Kind, BTreeMap<String, String>>,
+    /// By namespace.
+    pub(crate) omitted: BTreeMap<String, Omitted>,
+    pub(crate) allowance: Allowance,
 }
 
 impl Snapshot {
@@ -118,23 +136,62 @@ impl Snapshot {
         self.focus = Some(target);
     }
 
-    /// Adds an object. One that cannot be decoded leaves its kind unchecked in its namespace.
+    /// Adds an object. One that cannot be decoded or is too large leaves its kind unchecked in its namespace.
+    ///
+    /// Events take less memory if the kinds that precede them in [`Kind::ALL`] are complete.
     pub fn add(&mut self, kind: Kind, json: &[u8]) {
-        if let Err(error) = self.decode(kind, json) {
-            let part = |name| scan::text(json, &["metadata", name]).unwrap_or_default().into_owned();
-            let (namespace, name) = (part("namespace"), part("name"));
-            let reason = format!("{} cannot be decoded: {:.200}", kind.named(&namespace, &name), error.to_string());
-            self.undecodable.entry(kind).or_default().insert(namespace, reason);
+        let part = |name| scan::text(json, &["metadata", name]).unwrap_or_default();
+        // The report lists the error as unchecked.
+        drop(self.add_named(kind, &part("namespace"), &part("name"), json));
+    }
+
+    /// As [`Snapshot::add`], for a caller that knows the name even if the object is damaged.
+    ///
+    /// # Errors
+    /// The object cannot be decoded. The snapshot has recorded that and remains usable.
+    pub fn add_named(&mut self, kind: Kind, namespace: &str, name: &str, json: &[u8]) -> serde_json::Result<()> {
+        let object = kind.named(namespace, name);
+        match self.decode(kind, namespace, name, json) {
+            Ok(()) => {}
+            Err(Omission::TooLarge) => {
+                self.omit(kind, namespace, "large objects", &format!("they need too much memory, such as {object}"));
+            }
+            Err(Omission::Undecodable(error)) => {
+                self.mark_incomplete(
+                    kind,
+                    namespace,
+                    &format!("{object} cannot be decoded: {:.200}", error.to_string()),
+                );
+                return Err(error);
+            }
         }
+        Ok(())
+    }
+
+    /// Records that an object of the kind is missing in one namespace.
+    pub fn mark_incomplete(&mut self, kind: Kind, namespace: &str, reason: &str) {
+        self.omit(kind, namespace, kind.info().plural, reason);
+    }
+
+    fn omit(&mut self, kind: Kind, namespace: &str, subject: &'static str, reason: &str) {
+        let omitted = self.omitted.entry(namespace.to_owned()).or_default();
+        omitted.kinds.insert(kind);
+        omitted.reasons.entry(subject).or_insert_with(|| reason.to_owned());
     }
 
     /// Adds an object of which only the existence matters.
     pub fn add_name(&mut self, kind: Kind, namespace: &str, name: &str) {
-        self.names.push((kind, namespace.into(), name.into()));
+        self.names.insert(digest(&kind.named(namespace, name)));
+        if matches!(kind, Kind::IngressClass | Kind::GatewayClass) {
+            self.classes.push((kind, name.into()));
+        }
     }
 
     /// Records that all objects of the kind were added, so that an absence is a fact.
     pub fn mark_listed(&mut self, kind: Kind, namespace: Option<&str>) {
+        if kind == Kind::Pod {
+            self.pods.shrink_to_fit();
+        }
         self.listed.insert(kind, namespace.map(str::to_owned));
     }
 
@@ -195,31 +252,32 @@ impl Snapshot {
         move |object| links.as_ref().is_none_or(|links| links.iter().any(|link| link.object == *object))
     }
 
-    fn decode(&mut self, kind: Kind, json: &[u8]) -> serde_json::Result<()> {
+    fn decode(&mut self, kind: Kind, namespace: &str, name: &str, json: &[u8]) -> Result<(), Omission> {
+        let mut input = Input { kind, namespace, json, allowance: &mut self.allowance, involved: &mut self.involved };
         match kind {
-            Kind::Pod => self.pods.push(object(kind, json)?),
+            Kind::Pod => self.pods.push(input.pod(self.now)?),
             Kind::Deployment
             | Kind::ReplicaSet
             | Kind::StatefulSet
             | Kind::DaemonSet
             | Kind::ReplicationController
             | Kind::Job
-            | Kind::CronJob => self.workloads.push(object(kind, json)?),
+            | Kind::CronJob => self.workloads.push(input.object()?),
             Kind::Ingress | Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute | Kind::IngressRoute => {
-                self.routes.push(object(kind, json)?);
+                self.routes.push(input.object()?);
             }
-            Kind::Gateway => self.gateways.push(object(kind, json)?),
-            Kind::Service => self.services.push(object(kind, json)?),
+            Kind::Gateway => self.gateways.push(input.object()?),
+            Kind::Service => self.services.push(input.object()?),
             Kind::EndpointSlice => self.add_slice(from_slice(json)?),
-            Kind::NetworkPolicy => self.policies.push(object(kind, json)?),
-            Kind::PersistentVolumeClaim => self.claims.push(object(kind, json)?),
-            Kind::PersistentVolume => self.volumes.push(object(kind, json)?),
-            Kind::StorageClass => self.storage_classes.push(from_slice(json)?),
-            Kind::HorizontalPodAutoscaler => self.autoscalers.push(object(kind, json)?),
-            Kind::PodDisruptionBudget => self.budgets.push(object(kind, json)?),
-            Kind::Node => self.nodes.push(object(kind, json)?),
+            Kind::NetworkPolicy => self.policies.push(input.object()?),
+            Kind::PersistentVolumeClaim => self.claims.push(input.object()?),
+            Kind::PersistentVolume => self.volumes.push(input.object()?),
+            Kind::StorageClass => self.storage_classes.push(self.allowance.admit(namespace, from_slice(json)?)?),
+            Kind::HorizontalPodAutoscaler => self.autoscalers.push(input.object()?),
+            Kind::PodDisruptionBudget => self.budgets.push(input.object()?),
+            Kind::Node => self.nodes.push(input.node()?),
             Kind::ValidatingWebhookConfiguration | Kind::MutatingWebhookConfiguration => {
-                self.webhooks.push((kind, from_slice(json)?));
+                self.webhooks.push((kind, self.allowance.admit(namespace, from_slice(json)?)?));
             }
             Kind::Namespace
             | Kind::APIService
@@ -227,11 +285,10 @@ impl Snapshot {
             | Kind::Issuer
             | Kind::ClusterIssuer
             | Kind::HelmRelease
-            | Kind::Kustomization => self.conventional.push(object(kind, json)?),
-            Kind::Event => self.add_event(from_slice(json)?),
+            | Kind::Kustomization => self.conventional.push(input.object()?),
+            Kind::Event => self.add_event(namespace, from_slice(json)?)?,
             Kind::IngressClass | Kind::GatewayClass | Kind::Secret | Kind::ConfigMap | Kind::ServiceAccount => {
-                let metadata = object::<Present, Present>(kind, json)?.metadata;
-                self.names.push((kind, metadata.namespace, metadata.name));
+                self.add_name(kind, namespace, name);
             }
         }
         Ok(())
@@ -244,16 +301,21 @@ impl Snapshot {
         }
     }
 
-    fn add_event(&mut self, mut event: Event) {
+    fn add_event(&mut self, namespace: &str, mut event: Event) -> Result<(), Omission> {
         // Most events are these, and they explain nothing.
         if matches!(&*event.reason, "Scheduled" | "Created" | "Started" | "ScalingReplicaSet") {
-            return;
+            return Ok(());
         }
-        if event.message.len() > MESSAGE_MAX {
-            event.message = format!("{}...", &event.message[..event.message.floor_char_boundary(MESSAGE_MAX)]).into();
+        let uid = event.involved_object.uid;
+        let is_complete = |kind: &Kind| self.listed.contains_key(kind) || self.unreadable.contains_key(kind);
+        if !self.involved.contains(&uid) && Kind::ALL.iter().filter(|kind| kind.has_events()).all(is_complete) {
+            return Ok(());
         }
-        let events = self.events.entry(std::mem::take(&mut event.metadata.namespace)).or_default();
-        let events = events.entry(std::mem::take(&mut event.involved_object.uid)).or_default();
+        for text in [&mut event.message, &mut event.reason, &mut event.kind, &mut event.involved_object.field_path] {
+            shorten(text, MESSAGE_MAX);
+        }
+        let event = self.allowance.admit(namespace, event)?;
+        let events = self.events.entry(namespace.into()).or_default().entry(uid).or_default();
         // Of two in one second the warning is the later.
         let order = |event: &Event| (event.time(), event.is_warning());
         events.reserve_exact(1);
@@ -261,12 +323,49 @@ impl Snapshot {
         if events.len() > EVENTS_MAX {
             events.remove(0);
         }
+        Ok(())
     }
 }
 
-fn object<Spec, Status>(kind: Kind, json: &[u8]) -> serde_json::Result<Object<Spec, Status>>
-where
-    Object<Spec, Status>: for<'de> Deserialize<'de>,
-{
-    Ok(Object { kind: Some(kind), ..from_slice(json)? })
+/// One object on its way into a snapshot.
+struct Input<'a> {
+    kind: Kind,
+    namespace: &'a str,
+    json: &'a [u8],
+    allowance: &'a mut Allowance,
+    involved: &'a mut HashSet<Uid>,
+}
+
+impl Input<'_> {
+    fn object<Spec: Part, Status: Part>(&mut self) -> Result<Object<Spec, Status>, Omission>
+    where
+        Object<Spec, Status>: for<'de> Deserialize<'de>,
+    {
+        let object: Object<Spec, Status> = Object { kind: Some(self.kind), ..from_slice(self.json)? };
+        if self.kind.has_events() {
+            self.involved.insert(object.metadata.uid);
+        }
+        self.allowance.admit(self.namespace, object)
+    }
+
+    fn pod(&mut self, now: i64) -> Result<Pod, Omission> {
+        let pod = Pod::new(from_slice(self.json)?, now);
+        if pod.needs_events() {
+            self.involved.insert(pod.metadata.uid);
+        }
+        self.allowance.admit(self.namespace, pod)
+    }
+
+    fn node(&mut self) -> Result<Node, Omission> {
+        let mut node = Node { kind: Some(Kind::Node), ..from_slice(self.json)? };
+        let published = scan::text(self.json, &["metadata", "annotations", "coracle.io/findings"]);
+        if let Some(text) = published {
+            // Parsing applies the limits of published findings.
+            node.spec.published = serde_json::to_string(&findings::parse(&text))?;
+        }
+        let conditions = node.status.conditions.into_vec().into_iter();
+        let read = conditions.filter(|it| &*it.kind == "Ready" || it.kind.ends_with("Pressure"));
+        node.status.conditions = read.take(NODE_CONDITIONS_MAX).collect();
+        self.allowance.admit(self.namespace, node)
+    }
 }

@@ -246,8 +246,7 @@ impl<'c, 'a> Chain<'c, 'a> {
         for pod in self.pods.get(&object).cloned().unwrap_or_default() {
             self.objects.extend([pod.id(), cluster.owner(pod)]);
             if !matches!(&*pod.status.phase, "Succeeded" | "Failed") {
-                self.objects
-                    .extend(Some(Kind::Node.named("", &pod.spec.node_name)).filter(|node| !node.name.is_empty()));
+                self.objects.extend(Some(Kind::Node.named("", &pod.node_name)).filter(|node| !node.name.is_empty()));
                 cluster.claims_of(pod).into_iter().for_each(|claim| self.descend(claim));
             }
         }
@@ -257,6 +256,7 @@ impl<'c, 'a> Chain<'c, 'a> {
         let problems = || faults.iter().filter(|fault| fault.finding.is_problem());
         let broken: HashSet<Ref> = problems().map(|fault| fault.object).collect();
         let affected: HashSet<Ref> = problems().flat_map(Fault::objects).collect();
+        let pending: HashSet<Ref> = pending.iter().copied().collect();
         let untried = self.cluster.untried.borrow();
         let silent: HashSet<Ref> =
             untried.iter().filter(|(service, ..)| self.objects.contains(service)).map(|(_, pod, _)| *pod).collect();

@@ -86,7 +86,7 @@ pub fn defer_to_dispute(servers: &[Finding], objects: &mut [Finding]) {
 }
 
 /// None if the store cannot be read.
-pub async fn of_charts(server: &Server, has_helm: bool) -> Option<Vec<Finding>> {
+pub async fn of_charts(server: &Server, has_helm: bool) -> Option<Report> {
     let objects = server.objects();
     let check = move || crate::charts::problems(&objects, jiff::Timestamp::now().as_second(), has_helm);
     coracle_tasks::spawn_blocking(check).await.ok()?.ok()

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::time::epoch;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_storage::objects::Meta;
 use http::Request;
@@ -26,21 +27,23 @@ struct Lease {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct LeaseSpec {
-    renew_time: Option<Timestamp>,
+    renew_time: Option<String>,
 }
 
 /// `members` are compared elsewhere.
 pub async fn problems(server: &Server, members: &[MemberHealth]) -> Vec<Finding> {
     let objects = server.objects();
+    let read = coracle_tasks::spawn_blocking(move || {
+        objects.scan("coordination.k8s.io", "leases", "kube-node-lease").project(|lease: Lease| {
+            let (renewed, _) = epoch(&lease.spec?.renew_time?)?;
+            ((renewed - Timestamp::now().as_second()).abs() > SKEW).then_some(lease.metadata.name)
+        })
+    });
     // A store that cannot be read is reported with the workloads.
-    let list = move || objects.list::<Lease>("coordination.k8s.io", "leases", "kube-node-lease").unwrap_or_default();
-    let leases = coracle_tasks::spawn_blocking(list).await.unwrap_or_default();
+    let Ok(Ok(suspects)) = read.await else { return Vec::new() };
     let is_connected_agent =
         |name: &String| server.links.get(name).is_some() && members.iter().all(|one| one.member.name != *name);
-    let suspects = leases.into_iter().filter_map(|lease| {
-        let distance = lease.spec?.renew_time?.duration_since(Timestamp::now()).as_secs().abs();
-        Some(lease.metadata.name).filter(|name| distance > SKEW && is_connected_agent(name))
-    });
+    let suspects = suspects.skip_unreadable().into_iter().filter(is_connected_agent);
     let found = futures::future::join_all(suspects.take(NODES_MAX).map(|name| skew(server, name))).await;
     found.into_iter().flatten().collect()
 }

@@ -3,7 +3,7 @@
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::ingress_ports::SERVICE;
 use coracle_common::findings::{Code, Finding};
-use coracle_storage::objects::{ObjectError, Objects, prefix};
+use coracle_storage::objects::{ObjectError, Objects};
 use serde_json::Value;
 
 type Matters = fn(&Objects) -> Result<bool, ObjectError>;
@@ -48,11 +48,12 @@ pub fn problems(objects: &Objects) -> Result<Vec<Finding>, ObjectError> {
 /// Whether an object of these kinds contains one of the lower-case `signs`.
 fn mentions(objects: &Objects, kinds: [(&str, &str); 2], signs: &[&str]) -> Result<bool, ObjectError> {
     for (group, plural) in kinds {
-        for row in objects.rows(&prefix(group, plural, ""))? {
-            let text = String::from_utf8_lossy(&row.value).to_ascii_lowercase();
-            if signs.iter().any(|sign| text.contains(sign)) {
-                return Ok(true);
-            }
+        let found = objects.scan(group, plural, "").find(|item| {
+            let text = String::from_utf8_lossy(item.json).to_ascii_lowercase();
+            Ok(signs.iter().find(|sign| text.contains(**sign)))
+        });
+        if found?.skip_unreadable().is_some() {
+            return Ok(true);
         }
     }
     Ok(false)

@@ -12,11 +12,14 @@
 //! | [`rotation`] | who has followed a rotation of the keys |
 //! | [`disk`] | the disk of the data directory |
 //! | [`objects`] | nodes and applications, by the rules of [`coracle_diagnosis`] |
+//! | `rounds` | one diagnosis for all callers that wait |
 //! | `charts` | HelmCharts |
 //! | `defaults` | defaults that an upgraded cluster lacks |
 //! | `traefik` | Traefik's routes |
-//! | [`failover`] | fences, and what would stop if a machine died |
+//! | [`failover`] | what would stop if a machine died |
+//! | `fences` | pods that are not behind the fence they request |
 //! | [`network`] | the data path |
+//! | [`paths`] | which nodes reach each other directly or through the relay |
 //! | [`checks`] | the result of one round, which alerts and the metric share |
 //! | [`view`] | the response of `status` |
 #![forbid(unsafe_code)]
@@ -28,11 +31,14 @@ pub mod clocks;
 mod defaults;
 pub mod disk;
 pub mod failover;
+mod fences;
 pub mod member_health;
 pub mod member_latency;
 pub mod network;
 pub mod objects;
+pub mod paths;
 pub mod rotation;
+mod rounds;
 mod traefik;
 pub mod view;
 

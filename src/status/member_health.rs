@@ -142,6 +142,16 @@ pub struct MemberHealth {
     /// Version of its program; none when it is not reachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// The IDs of the servers to which it has no path.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cannot_reach: Vec<String>,
+}
+
+impl MemberHealth {
+    /// A server that has reported nothing about itself.
+    pub fn new(member: MemberView, health: Health) -> Self {
+        Self { member, health, clock_ahead: None, version: None, cannot_reach: Vec::new() }
+    }
 }
 
 /// The response was dated at some time between `sent` and `received`, so only a date outside them shows an offset.
@@ -240,6 +250,7 @@ pub fn problems(members: &[MemberHealth], own: &str, role: Role) -> Vec<Finding>
             );
         }
     }
+    problems.extend(of_pairs(members));
     problems.extend(of_versions(members));
     if voters == 2 && has_leader {
         let what = "the cluster has two servers: it stops when either of them is lost";
@@ -303,6 +314,26 @@ fn of_health(m: &MemberHealth, own: &str, has_leader: bool) -> Option<Finding> {
     Some(finding.about(Reference::node(name)))
 }
 
+/// Both servers must report it, since one alone may not have noticed that the other is back.
+fn of_pairs(members: &[MemberHealth]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (index, one) in members.iter().enumerate() {
+        for other in &members[index + 1..] {
+            if one.cannot_reach.contains(&other.member.id) && other.cannot_reach.contains(&one.member.id) {
+                let what = format!(
+                    "servers {} and {} cannot reach each other, so the loss of another server can stop the cluster",
+                    one.member.name, other.member.name
+                );
+                let remedy = "open or forward the API port of one of them; behind NAT, also set its --node-external-ip";
+                findings.push(
+                    Finding::coded(Code::ServersDisconnected, what, remedy).about(Reference::node(&other.member.name)),
+                );
+            }
+        }
+    }
+    findings
+}
+
 fn of_versions(members: &[MemberHealth]) -> Option<Finding> {
     let known: Vec<_> = members.iter().filter_map(|m| Some((&m.member.name, m.version.as_ref()?))).collect();
     let differ = known.windows(2).any(|pair| pair[0].1 != pair[1].1);
@@ -331,7 +362,19 @@ mod tests {
             health: Health::from(health.to_owned()),
             clock_ahead: Some(0),
             version: Some("1".into()),
+            cannot_reach: Vec::new(),
         }
+    }
+
+    #[test]
+    fn two_servers_without_a_path_are_reported_when_both_say_so() {
+        let mut members = [member("a", true, "ready"), member("b", false, "ready"), member("c", false, "ready")];
+        members[1].cannot_reach.push("c".into());
+        assert!(problems(&members, "a", Role::Leader).is_empty());
+        members[2].cannot_reach.push("b".into());
+        let found = problems(&members, "a", Role::Leader);
+        assert_eq!(found.len(), 1);
+        assert!(found[0].what.starts_with("servers b and c cannot reach each other"));
     }
 
     fn healthy() -> [MemberHealth; 3] {

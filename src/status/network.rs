@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::conditions::find_json;
-use coracle_apimachinery::json::items;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use coracle_network::diagnosis::{self, Failure, Firewalls, Target};
+use coracle_storage::objects::Objects;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use rand::seq::SliceRandom;
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use crate::Server;
 use crate::member_health::MemberHealth;
 use crate::member_latency::SLOW;
 
 /// Nodes that send probes at once.
-const NODES_MAX: usize = 8;
+pub(crate) const NODES_MAX: usize = 8;
 /// Probes create network namespaces and write a lock file on their nodes, so repeated checks reuse a result for this long.
 const REUSE_TIME: Duration = Duration::from_secs(300);
 /// Covers a node that has just started and repeats its probes.
@@ -66,6 +66,37 @@ pub struct Network {
     pub firewall: Option<Finding>,
 }
 
+/// What the check keeps of a Node.
+pub(crate) struct Node {
+    pub name: String,
+    pub is_ready: bool,
+    pub is_silent: bool,
+    pub address: Option<IpAddr>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct StoredNode {
+    status: NodeStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeStatus {
+    conditions: Vec<Entry>,
+    addresses: Vec<Entry>,
+}
+
+/// A condition or an address.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Entry {
+    #[serde(rename = "type")]
+    kind: String,
+    #[serde(rename = "status", alias = "address")]
+    value: String,
+}
+
 impl Results {
     /// The `available` nodes that probe now: this server's own, those that have failed, then those that have waited longest.
     fn begin<'a>(&mut self, mut available: Vec<&'a str>, own: &str, probes: Probes, now: Instant) -> Vec<&'a str> {
@@ -89,15 +120,9 @@ impl Results {
 
 pub async fn check(server: &Server, members: &[MemberHealth], probes: Probes) -> Network {
     let objects = server.objects();
-    // A store that cannot be read is reported with the workloads.
-    let nodes = coracle_tasks::spawn_blocking(move || objects.list::<Value>("", "nodes", "").unwrap_or_default());
-    let nodes = nodes.await.unwrap_or_default();
-    let with_status = |status: &str| -> BTreeSet<&str> {
-        let found = nodes.iter().filter(|node| find_json(node, "Ready").is_some_and(|ready| ready["status"] == status));
-        found.filter_map(|node| node["metadata"]["name"].as_str()).gather()
-    };
+    let nodes = coracle_tasks::spawn_blocking(move || read_nodes(&objects)).await.unwrap_or_default();
     let own = server.name.as_str();
-    let mut ready = with_status("True");
+    let mut ready: BTreeSet<&str> = nodes.iter().filter(|node| node.is_ready).map(|node| node.name.as_str()).gather();
     let count = ready.len();
     ready.retain(|name| server.links.get(name).is_none_or(|link| link.progress().round_trip() <= SLOW));
     let available = ready.iter().copied().filter(|name| server.links.get(name).is_some()).collect();
@@ -107,7 +132,7 @@ pub async fn check(server: &Server, members: &[MemberHealth], probes: Probes) ->
     {
         let mut results = server.probes.0.lock();
         results.by_node.extend(probing.iter().map(|name| (*name).to_owned()).zip(fresh));
-        for name in nodes.iter().filter_map(|node| node["metadata"]["name"].as_str()) {
+        for name in nodes.iter().map(|node| node.name.as_str()) {
             let result = results.by_node.get(name).filter(|_| probes == Probes::Reused || probing.contains(&name));
             network.findings.extend(result.into_iter().flat_map(|result| result.findings.clone()));
             if result.is_none_or(|result| !result.has_responded) {
@@ -120,12 +145,8 @@ pub async fn check(server: &Server, members: &[MemberHealth], probes: Probes) ->
         let address = one.member.address.trim_start_matches("https://").parse::<SocketAddr>();
         (one.member.name.clone(), address.ok().map(|address| address.ip()))
     });
-    let silent = with_status("Unknown");
-    let silent = nodes.iter().filter_map(|node| {
-        let name = node["metadata"]["name"].as_str().filter(|name| *name != own && silent.contains(name))?;
-        let internal = items(&node["status"]["addresses"]).find(|address| address["type"] == "InternalIP");
-        Some((name.to_owned(), internal.and_then(|address| address["address"].as_str()?.parse().ok())))
-    });
+    let silent =
+        nodes.iter().filter(|node| node.is_silent && node.name != own).map(|node| (node.name.clone(), node.address));
     let missing: Vec<_> = servers.chain(silent).take(NODES_MAX).collect();
     if !missing.is_empty() {
         let server = server.clone();
@@ -135,8 +156,28 @@ pub async fn check(server: &Server, members: &[MemberHealth], probes: Probes) ->
     network
 }
 
+/// A Node that cannot be decoded is listed too, so that it counts as unprobed.
+pub(crate) fn read_nodes(objects: &Objects) -> Vec<Node> {
+    let mut nodes = Vec::new();
+    let read = objects.scan("", "nodes", "").raw(|item| {
+        let status = item.decode::<StoredNode>().unwrap_or_default().status;
+        let ready = status.conditions.iter().find(|it| it.kind == "Ready").map(|it| it.value.as_str());
+        let internal = status.addresses.iter().find(|it| it.kind == "InternalIP");
+        nodes.push(Node {
+            name: item.name.to_owned(),
+            is_ready: ready == Some("True"),
+            is_silent: ready == Some("Unknown"),
+            address: internal.and_then(|it| it.value.parse().ok()),
+        });
+        Ok(())
+    });
+    // What cannot be read is reported with the workloads.
+    read.map(|read| read.with(nodes).skip_unreadable()).unwrap_or_default()
+}
+
 async fn probe(server: &Server, name: &str, ready: &BTreeSet<&str>) -> NodeResult {
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, request(server, name)).await;
+    let request = request::<Vec<Failure>>(server, name, diagnosis::PATH, RESPONSE_MAX);
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await;
     let has_responded = matches!(response, Ok(Some(_)));
     let attributed = |mut failure: Failure| {
         // Another machine's text must not pass for this server's.
@@ -168,11 +209,11 @@ fn closed_api(server: &Server, missing: &[(String, Option<IpAddr>)]) -> Option<F
     })
 }
 
-/// None from a node that has just lost its link, or whose version has no probes.
-async fn request(server: &Server, node: &str) -> Option<Vec<Failure>> {
-    let request = Request::get(diagnosis::PATH).header("host", "node").body(Body::empty()).ok()?;
+/// None from a node that has just lost its link, or whose version lacks the path.
+pub(crate) async fn request<T: DeserializeOwned>(server: &Server, node: &str, path: &str, limit: usize) -> Option<T> {
+    let request = Request::get(path).header("host", "node").body(Body::empty()).ok()?;
     let response = server.links.get(node)?.send(request).await.ok().filter(|one| one.status() == StatusCode::OK)?;
-    serde_json::from_slice(&Limited::new(response.into_body(), RESPONSE_MAX).collect().await.ok()?.to_bytes()).ok()
+    serde_json::from_slice(&Limited::new(response.into_body(), limit).collect().await.ok()?.to_bytes()).ok()
 }
 
 /// A node that is not Ready is a problem of its own, not one of the network.

@@ -3,34 +3,42 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
+use coracle_apimachinery::budget::Budget;
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::reading::Gaps;
 use coracle_common::findings::{Code, Finding, Reference};
 use coracle_diagnosis::{Kind, Outcome, Overview, Probe, ROUTE_FINDINGS, Report, Snapshot, Unchecked};
-use coracle_storage::objects::{ObjectError, Objects, prefix};
-use coracle_store::{RangeRequest, prefix_end};
+use coracle_storage::objects::{ObjectError, Objects};
 use coracle_webhook::{Pod, PodNetwork};
-use serde_json::Value;
 
 use crate::Server;
+use crate::fences::Fences;
+use crate::rounds::{Rounds, Turn};
 
-/// Bytes of objects that are read at once.
-const PAGE: usize = 1 << 20;
+/// This covers the largest cluster on a slow machine, whether or not the server has caches by which to count its objects.
+pub(crate) const BUDGET: Budget = Budget { cpu: Duration::from_secs(300), ..Budget::POLL };
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One runs at a time, because its memory grows with the cluster. The blocking work owns the turn, since it continues when a
+/// client disconnects.
+static DIAGNOSES: Rounds<(Report, Option<Overview>)> = Rounds::new();
 
 /// Everything that is wrong with the cluster's objects, and their counts. The findings of this server's own node are left to the
 /// caller.
 pub async fn diagnose(server: &Server) -> (Report, Option<Overview>) {
+    DIAGNOSES.share(|turn| Box::pin(run(server, turn))).await
+}
+
+async fn run(server: &Server, turn: Turn) -> (Report, Option<Overview>) {
     let objects = server.objects();
     let own_node = server.has_node.then(|| server.name.clone());
-    let read = coracle_tasks::spawn_blocking(move || {
-        let snapshot = read(&objects, own_node.as_deref())?;
-        Ok::<_, ObjectError>((snapshot.probes(), snapshot, of_coracle(&objects, own_node.as_deref())?))
+    let read = in_background(move || {
+        let (snapshot, own) = read(&objects, own_node.as_deref())?;
+        Ok((snapshot.probes(), snapshot, own, turn))
     });
-    let (probes, mut snapshot, own) = match read.await {
-        Ok(Ok(read)) => read,
-        Ok(Err(error)) => return (failed(&explain(&error)), None),
-        Err(error) => return (failed(&error.to_string()), None),
+    let (probes, mut snapshot, own, turn) = match read.await {
+        Ok(read) => read,
+        Err(report) => return (report, None),
     };
     let outcomes = futures::future::join_all(probes.iter().map(|probe| connect(server, probe))).await;
     for (probe, outcome) in probes.into_iter().zip(outcomes) {
@@ -38,14 +46,37 @@ pub async fn diagnose(server: &Server) -> (Report, Option<Overview>) {
             snapshot.observe(probe, outcome);
         }
     }
-    match coracle_tasks::spawn_blocking(move || (snapshot.diagnose(), snapshot.overview())).await {
-        Ok((mut report, overview)) => {
-            let end = report.findings.partition_point(Finding::is_problem);
-            report.findings.splice(end..end, own);
-            (report, overview)
-        }
-        Err(error) => (failed(&error.to_string()), None),
+    let diagnosed = in_background(move || {
+        let mut report = snapshot.diagnose();
+        let overview = snapshot.overview();
+        drop(snapshot);
+        drop(turn);
+        let end = report.findings.partition_point(Finding::is_problem);
+        report.findings.splice(end..end, own.findings);
+        report.unchecked.extend(own.unchecked);
+        Ok((report, overview))
+    });
+    diagnosed.await.unwrap_or_else(|report| (report, None))
+}
+
+/// The work has a budget of its own, because that of a request does not cover a large cluster.
+async fn in_background<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ObjectError> + Send + 'static,
+) -> Result<T, Report> {
+    match coracle_tasks::spawn_blocking(move || BUDGET.run(work)).await {
+        Ok(Ok(result)) => result.map_err(|error| failed(&explain(&error))),
+        Ok(Err(exceeded)) => Err(failed(&format!("that needs {exceeded}"))),
+        Err(error) => Err(failed(&error.to_string())),
     }
+}
+
+/// The entry for the objects that a check has skipped, if there are any.
+pub(crate) fn unchecked(subject: &str, gaps: &Gaps) -> Option<Unchecked> {
+    let mut entry = Unchecked::new(subject, gaps.first()?.to_string());
+    if !gaps.affects("") {
+        entry.objects.extend(gaps.namespaces().map(|name| Reference::new("v1", "Namespace", "", name)));
+    }
+    Some(entry)
 }
 
 fn failed(reason: &str) -> Report {
@@ -57,45 +88,40 @@ fn failed(reason: &str) -> Report {
     }
 }
 
-/// All kinds at one revision.
-fn read(objects: &Objects, own_node: Option<&str>) -> Result<Snapshot, ObjectError> {
+/// All kinds at one revision, and what only Coracle's own components can be wrong about.
+fn read(objects: &Objects, own_node: Option<&str>) -> Result<(Snapshot, Report), ObjectError> {
     let mut snapshot = Snapshot::new(jiff::Timestamp::now().as_second(), None);
     own_node.into_iter().for_each(|name| snapshot.set_own_node(name));
-    let revision = Some(objects.store().revision());
+    let objects = &objects.pinned()?;
+    let mut fences = Fences::default();
     for &kind in Kind::ALL {
         let info = kind.info();
-        let prefix = prefix(info.group, info.plural, "");
-        let (mut start, end) = (Bytes::from(prefix.clone()), prefix_end(prefix.as_bytes()));
-        loop {
-            let keys_only = info.is_name_only;
-            let page =
-                RangeRequest { start, end: end.clone(), revision, bytes: PAGE, keys_only, ..RangeRequest::default() };
-            let rows = objects.store().range(&page)?.kvs;
-            for row in &rows {
-                if keys_only {
-                    let key = String::from_utf8_lossy(&row.key[prefix.len()..]);
-                    let (namespace, name) = key.split_once('/').unwrap_or(("", &key));
-                    snapshot.add_name(kind, namespace, name);
-                } else {
-                    snapshot.add(kind, &row.value);
-                }
-            }
-            let Some(last) = rows.last() else { break };
-            start = [&last.key[..], b"\0"].concat().into();
+        let scan = objects.scan(info.group, info.plural, "");
+        let mut gaps = Gaps::default();
+        if info.is_name_only {
+            scan.names(|namespace, name| snapshot.add_name(kind, namespace, name))?;
+        } else {
+            let read = scan.raw(|item| {
+                snapshot.add_named(kind, item.namespace, item.name, item.json)?;
+                if kind == Kind::Pod { fences.add(item) } else { Ok(()) }
+            });
+            read?.noting(&mut gaps);
+        }
+        for namespace in gaps.namespaces() {
+            snapshot.mark_incomplete(kind, namespace, "one of them cannot be read");
         }
         snapshot.mark_listed(kind, None);
     }
     let listed = objects.row("", "configmaps", ROUTE_FINDINGS.0, ROUTE_FINDINGS.1)?;
     snapshot.add_route_findings(listed.as_ref().map(|row| &row.value[..]));
-    Ok(snapshot)
+    Ok((snapshot, of_coracle(objects, own_node, fences)?))
 }
 
-/// What only Coracle's own components can be wrong about.
-fn of_coracle(objects: &Objects, own_node: Option<&str>) -> Result<Vec<Finding>, ObjectError> {
-    let classes = objects.list::<Value>("networking.k8s.io", "ingressclasses", "")?;
-    let mut findings = crate::traefik::problems(objects, &classes)?;
+fn of_coracle(objects: &Objects, own_node: Option<&str>, fences: Fences) -> Result<Report, ObjectError> {
+    let mut gaps = Gaps::default();
+    let mut findings = crate::traefik::problems(objects, &mut gaps)?;
     findings.extend(crate::defaults::problems(objects)?);
-    findings.extend(crate::failover::problems(objects)?);
+    findings.extend(fences.problems(objects)?);
     if let Some(name) = own_node
         && objects.row("", "nodes", "", name)?.is_none()
     {
@@ -106,21 +132,64 @@ fn of_coracle(objects: &Objects, own_node: Option<&str>) -> Result<Vec<Finding>,
         );
         findings.insert(0, finding.about(Reference::node(name)));
     }
-    Ok(findings)
+    Ok(Report { findings, pending: Vec::new(), unchecked: Vec::from_iter(unchecked("Traefik's routes", &gaps)) })
 }
 
 /// A server outside the pod network connects through the pod's node, which does not report why that failed.
 async fn connect(server: &Server, probe: &Probe) -> Option<Outcome> {
     let address = probe.address.parse().ok().filter(coracle_webhook::endpoints::is_reachable)?;
     let attempt = async {
+        let pod = Pod { node: probe.node.clone(), namespace: probe.namespace.clone(), name: probe.pod.clone() };
         if !server.links.is_here() {
-            let pod = Pod { node: probe.node.clone(), namespace: probe.namespace.clone(), name: probe.pod.clone() };
             return server.links.connect(&pod, probe.port).await.ok().map(|_| Outcome::Open);
         }
-        match tokio::net::TcpStream::connect(SocketAddr::new(address, probe.port)).await {
+        match tokio::net::TcpStream::connect(SocketAddr::new(server.links.resolve(&pod, address), probe.port)).await {
             Ok(_) => Some(Outcome::Open),
             Err(error) => (error.kind() == std::io::ErrorKind::ConnectionRefused).then_some(Outcome::Refused),
         }
     };
     tokio::time::timeout(PROBE_TIMEOUT, attempt).await.ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::failover::{FENCE, LEASE_NAMESPACE};
+    use coracle_apimachinery::reading::unreadable;
+    use coracle_storage::objects::testing::World;
+    use serde_json::json;
+
+    use super::*;
+
+    fn objects_of(report: &Report) -> Vec<String> {
+        report.findings.iter().map(|it| it.object.as_ref().unwrap().to_string()).collect()
+    }
+
+    #[test]
+    fn an_undecodable_pod_or_lease_hides_no_other_finding() {
+        let mut world = World::new();
+        for (namespace, containers) in [("bank", json!([])), ("odd", json!(7)), ("shop", json!([]))] {
+            let metadata = json!({"namespace": namespace, "name": "p", "annotations": {FENCE: "true"}});
+            let spec = json!({"nodeName": "a1", "containers": containers});
+            world.put("", "pods", json!({"metadata": metadata, "spec": spec, "status": {"phase": "Running"}}));
+        }
+        let lease = json!({"metadata": {"namespace": LEASE_NAMESPACE, "name": "a1"}, "spec": 7});
+        world.put("coordination.k8s.io", "leases", lease);
+        let (snapshot, own) = read(&world.objects, None).unwrap();
+        assert_eq!(objects_of(&own), ["pod bank/p", "pod shop/p"]);
+        let unchecked = snapshot.diagnose().unchecked;
+        assert_eq!(unchecked.len(), 1);
+        assert_eq!(unchecked[0].objects, [Reference::new("v1", "Namespace", "", "odd")]);
+        assert_eq!(unreadable::recorded().iter().filter(|it| it.namespace == "odd").count(), 1);
+    }
+
+    #[test]
+    fn each_namespace_has_its_own_finding_about_traefik() {
+        let mut world = World::new();
+        world.put("networking.k8s.io", "ingressclasses", json!({"metadata": {"name": "coracle"}}));
+        for (namespace, name) in [("bank", "a"), ("bank", "b"), ("shop", "a")] {
+            world.put("traefik.io", "ingressrouteudps", json!({"metadata": {"namespace": namespace, "name": name}}));
+        }
+        let (_, own) = read(&world.objects, None).unwrap();
+        assert_eq!(objects_of(&own), ["ingressrouteudp bank/a", "ingressrouteudp shop/a"]);
+    }
 }

@@ -78,6 +78,48 @@ pub struct StatusView {
     /// The nodes and workloads, if the query has [`OVERVIEW`]. Without a majority they may be outdated, and are left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overview: Option<Overview>,
+    /// How pod traffic reaches each node.
+    #[serde(default)]
+    pub paths: PathsView,
+}
+
+/// The paths between nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct PathsView {
+    /// The worst paths come first.
+    pub rows: Vec<PathView>,
+    /// How many further rows are left out.
+    pub omitted: usize,
+}
+
+/// How some nodes reach one node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PathView {
+    /// The destination.
+    pub node: String,
+    /// The nodes that report this path.
+    pub from: Vec<String>,
+    /// What carries the traffic.
+    pub path: PathKind,
+    /// The address of the relaying server.
+    pub server: Option<String>,
+    /// The longest round trip from one of these nodes.
+    pub round_trip_microseconds: Option<u64>,
+    /// Why the path is not direct.
+    pub reason: Option<String>,
+}
+
+/// What carries pod traffic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum PathKind {
+    None,
+    Relayed,
+    Direct,
+    /// The node is still probing, or a later release has another kind of path.
+    #[serde(other)]
+    Unknown,
 }
 
 /// One API address, as the servers that responded report it.

@@ -1,13 +1,20 @@
-//! The fields of objects that the rules read. Everything else is skipped while decoding, so a pod takes about a KiB.
+//! The fields of objects that the rules read. Everything else is skipped while decoding.
+//! [`reduction`] drops more of a pod, and [`pool`] shares the rest among replicas, each of which then takes about 250 bytes.
 
 /// Structs whose fields are all optional in JSON.
 macro_rules! fields {
     ($($(#[$outer:meta])* struct $name:ident { $($(#[$inner:meta])* $field:ident: $type:ty,)* })*) => {
         $($(#[$outer])*
-        #[derive(Default, serde::Deserialize)]
+        #[derive(Default, PartialEq, serde::Deserialize)]
         #[serde(default, rename_all = "camelCase")]
         pub(crate) struct $name {
             $($(#[$inner])* pub $field: $type,)*
+        }
+
+        impl crate::model::pool::Part for $name {
+            fn compact(&mut self, _pool: &mut crate::model::pool::Pool) {
+                $(crate::model::pool::Part::compact(&mut self.$field, _pool);)*
+            }
         })*
     };
 }
@@ -15,15 +22,19 @@ macro_rules! fields {
 pub(crate) mod network;
 pub(crate) mod other;
 pub(crate) mod pod;
+pub(crate) mod pool;
+mod reduction;
 pub(crate) mod routes;
 pub(crate) mod workload;
 
 use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use coracle_apimachinery::selector::Labels;
 use coracle_apimachinery::time::epoch;
 use serde::{Deserialize, Deserializer};
 
+use self::pool::Shared;
 use crate::kind::Kind;
 use crate::reference::Ref;
 
@@ -31,8 +42,13 @@ pub(crate) type Text = Box<str>;
 pub(crate) type List<T> = Box<[T]>;
 
 /// Seconds since 1970, or 0 if it is not set.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Time(pub i64);
+
+/// The [`digest`] of a UID, which serves only to find the events of an object within its namespace.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Deserialize)]
+#[serde(from = "String")]
+pub(crate) struct Uid(u64);
 
 /// The number or the name of a port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
@@ -57,18 +73,17 @@ fields! {
     struct Metadata {
         name: Text,
         namespace: Text,
-        uid: Text,
-        labels: Labels,
-        annotations: Option<Box<Annotations>>,
+        uid: Uid,
+        labels: Shared<Labels>,
+        annotations: Option<Shared<Annotations>>,
         creation_timestamp: Time,
         deletion_timestamp: Time,
-        finalizers: List<Text>,
-        owner_references: List<OwnerReference>,
+        finalizers: Shared<List<Text>>,
+        #[serde(rename = "ownerReferences", deserialize_with = "controller")]
+        controller: Option<Shared<OwnerReference>>,
     }
 
     struct Annotations {
-        #[serde(rename = "coracle.io/findings")]
-        findings: Option<Text>,
         #[serde(rename = "coracle.io/ingress-addresses")]
         ingress_addresses: Option<Text>,
         #[serde(rename = "kubernetes.io/ingress.class")]
@@ -128,6 +143,12 @@ impl<'de> Deserialize<'de> for Time {
     }
 }
 
+impl From<String> for Uid {
+    fn from(text: String) -> Uid {
+        Uid(digest(&text))
+    }
+}
+
 impl fmt::Display for Port {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -149,7 +170,7 @@ impl<Spec, Status> Object<Spec, Status> {
 
 impl Metadata {
     pub(crate) fn controller(&self) -> Option<Ref<'_>> {
-        let owner = self.owner_references.iter().find(|owner| owner.controller)?;
+        let owner = self.controller.as_ref()?;
         Some(Ref::new(&owner.api_version, &owner.kind, &self.namespace, &owner.name))
     }
 
@@ -165,6 +186,25 @@ impl Metadata {
 /// The condition `kind`, if it has that status.
 pub(crate) fn condition<'a>(conditions: &'a [Condition], kind: &str, status: bool) -> Option<&'a Condition> {
     conditions.iter().find(|one| &*one.kind == kind && &*one.status == if status { "True" } else { "False" })
+}
+
+/// Stands for a value that is only compared. Two of a million values collide with a probability of 3 in 100 million.
+pub(crate) fn digest(value: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// As [`Vec::retain`].
+pub(crate) fn retain<T>(list: &mut List<T>, is_kept: impl FnMut(&T) -> bool) {
+    let mut items = std::mem::take(list).into_vec();
+    items.retain(is_kept);
+    *list = items.into();
+}
+
+fn controller<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Shared<OwnerReference>>, D::Error> {
+    let owners: Vec<OwnerReference> = nullable(from)?;
+    Ok(owners.into_iter().find(|owner| owner.controller).map(Shared::new))
 }
 
 /// For the members that Go writes as `null` when they are empty.

@@ -2,7 +2,7 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use super::{Condition, Conditions, List, Metadata, Object, OwnerReference, Present, Text, Time, nullable};
+use super::{Condition, Conditions, List, Metadata, Object, OwnerReference, Present, Text, Time, Uid, nullable};
 
 pub(crate) type Node = Object<NodeSpec, Conditions>;
 pub(crate) type Claim = Object<ClaimSpec, Phase>;
@@ -16,6 +16,9 @@ fields! {
     struct NodeSpec {
         unschedulable: bool,
         taints: List<Taint>,
+        /// The annotation with its findings, which is kept for no other kind.
+        #[serde(skip)]
+        published: String,
     }
 
     struct Taint {
@@ -136,12 +139,11 @@ fields! {
     }
 
     struct EventMetadata {
-        namespace: Text,
         creation_timestamp: Time,
     }
 
     struct Involved {
-        uid: Text,
+        uid: Uid,
         /// Names the container.
         field_path: Text,
     }
@@ -155,7 +157,7 @@ fields! {
     }
 
     struct RouteFindingsData {
-        problems: Text,
+        problems: String,
     }
 }
 

@@ -1,29 +1,55 @@
-//! Pods and their templates.
+//! Pods.
 
 use coracle_apimachinery::selector::Labels;
 
-use super::{Condition, List, Named, Object, Port, Present, Text, Time, condition, nullable};
+use super::pool::Shared;
+use super::{Condition, List, Metadata, Named, Port, Present, Text, Time, condition, nullable};
 use crate::kind::Kind;
+use crate::reference::Ref;
 
 /// Containers of a pod whose status is examined. Each is searched in the specification.
 const CONTAINERS_MAX: usize = 100;
+/// The condition that becomes true when the pod has a new sandbox.
+pub(crate) const SANDBOX_READY: &str = "PodReadyToStartContainers";
 
-pub(crate) type Pod = Object<PodSpec, PodStatus>;
+/// What differs between replicas is kept outside `spec` and `status`.
+pub(crate) struct Pod {
+    pub metadata: Metadata,
+    pub node_name: Text,
+    pub address: Text,
+    /// When the newest of its running containers started.
+    pub last_start: Time,
+    pub spec: Shared<PodSpec>,
+    pub status: Shared<PodStatus>,
+}
+
+/// The prefix of a container's id.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, serde::Deserialize)]
+#[serde(from = "String")]
+pub(crate) enum Runtime {
+    Coracle,
+    Containerd,
+    #[default]
+    Other,
+}
 
 fields! {
     struct PodSpec {
-        node_name: Text,
+        /// Moves to [`Pod::node_name`].
+        #[serde(rename = "nodeName")]
+        decoded_node_name: Text,
         node_selector: Labels,
         scheduler_name: Text,
         service_account_name: Text,
         restart_policy: Text,
         host_network: bool,
         #[serde(deserialize_with = "nullable")]
-        containers: List<Container>,
-        init_containers: List<Container>,
+        containers: Shared<List<Container>>,
+        init_containers: Shared<List<Container>>,
         volumes: List<Volume>,
         image_pull_secrets: List<Named>,
-        readiness_gates: List<ReadinessGate>,
+        #[serde(rename = "readinessGates")]
+        unmet_gates: List<ReadinessGate>,
         scheduling_gates: List<Present>,
     }
 
@@ -95,7 +121,7 @@ fields! {
         name: Text,
         secret: Option<Box<Source>>,
         config_map: Option<Box<Source>>,
-        projected: Option<Projected>,
+        projected: Option<Shared<Projected>>,
         persistent_volume_claim: Option<ClaimSource>,
         ephemeral: Option<Present>,
     }
@@ -117,8 +143,12 @@ fields! {
         phase: Text,
         reason: Text,
         message: Text,
+        /// Moves to [`Pod::address`].
         #[serde(rename = "podIP")]
-        pod_ip: Text,
+        decoded_address: Text,
+        /// The last change of a condition of a failed pod.
+        #[serde(skip)]
+        failed_at: Option<Time>,
         conditions: List<Condition>,
         init_container_statuses: List<ContainerStatus>,
         container_statuses: List<ContainerStatus>,
@@ -127,7 +157,7 @@ fields! {
     struct ContainerStatus {
         name: Text,
         #[serde(rename = "containerID")]
-        container_id: Text,
+        runtime: Runtime,
         ready: bool,
         started: Option<bool>,
         restart_count: i64,
@@ -151,6 +181,8 @@ fields! {
     }
 
     struct Terminated {
+        #[serde(rename = "containerID")]
+        runtime: Runtime,
         exit_code: i32,
         reason: Text,
         message: Text,
@@ -161,7 +193,7 @@ fields! {
 
 impl PodSpec {
     pub(crate) fn all_containers(&self) -> impl Iterator<Item = &Container> {
-        self.init_containers.iter().chain(&self.containers)
+        self.init_containers.iter().chain(self.containers.iter())
     }
 
     pub(crate) fn ports(&self) -> impl Iterator<Item = &ContainerPort> {
@@ -198,7 +230,27 @@ impl ContainerPort {
     }
 }
 
+impl From<String> for Runtime {
+    fn from(id: String) -> Runtime {
+        match id.split_once("://") {
+            Some(("coracle", _)) => Runtime::Coracle,
+            Some(("containerd", _)) => Runtime::Containerd,
+            _ => Runtime::Other,
+        }
+    }
+}
+
+impl PodStatus {
+    pub(crate) fn all_containers(&self) -> impl Iterator<Item = &ContainerStatus> {
+        self.init_container_statuses.iter().chain(&self.container_statuses)
+    }
+}
+
 impl Pod {
+    pub(crate) fn id(&self) -> Ref<'_> {
+        Kind::Pod.named(&self.metadata.namespace, &self.metadata.name)
+    }
+
     /// It has neither ended nor been deleted.
     pub(crate) fn is_active(&self) -> bool {
         !matches!(&*self.status.phase, "Succeeded" | "Failed") && !self.metadata.is_deleted()
@@ -217,8 +269,8 @@ impl Pod {
 
     /// Each container that has a status, the init containers first.
     pub(crate) fn containers(&self) -> impl Iterator<Item = (&Container, &ContainerStatus)> {
-        let statuses = self.status.init_container_statuses.iter().chain(&self.status.container_statuses);
-        statuses
+        self.status
+            .all_containers()
             .take(CONTAINERS_MAX)
             .filter_map(|status| Some((self.spec.all_containers().find(|it| it.name == status.name)?, status)))
     }

@@ -30,7 +30,7 @@ fields! {
         matches: List<Match>,
         /// Traefik's expression.
         #[serde(rename = "match")]
-        expression: Text,
+        expression: String,
         #[serde(alias = "services")]
         backend_refs: List<BackendRef>,
     }
@@ -75,6 +75,7 @@ fields! {
         kind: Option<Text>,
         namespace: Option<Text>,
         name: Text,
+        #[serde(deserialize_with = "coracle_apimachinery::json::if_valid")]
         port: Option<Port>,
         weight: Option<i64>,
     }
@@ -101,7 +102,7 @@ fields! {
 }
 
 /// An Ingress has a list, and an IngressRoute one entry.
-#[derive(serde::Deserialize)]
+#[derive(PartialEq, serde::Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Tls {
     Several(List<TlsEntry>),

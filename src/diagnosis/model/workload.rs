@@ -1,7 +1,9 @@
 //! What makes pods. The kinds share their structs, since their fields do not collide.
 
-use super::pod::PodSpec;
-use super::{Condition, List, Metadata, Object, Present, Text, Time, condition};
+use coracle_apimachinery::selector::Labels;
+
+use super::pool::Shared;
+use super::{Condition, List, Object, Present, Text, Time, condition, nullable};
 use crate::kind::Kind;
 
 pub(crate) type Workload = Object<WorkloadSpec, WorkloadStatus>;
@@ -12,7 +14,7 @@ fields! {
         paused: bool,
         suspend: bool,
         service_name: Text,
-        template: Option<Box<Template>>,
+        template: Option<Shared<Template>>,
         job_template: Option<Box<JobTemplate>>,
         schedule: Text,
         time_zone: Option<Text>,
@@ -36,8 +38,23 @@ fields! {
     }
 
     struct Template {
-        metadata: Metadata,
-        spec: PodSpec,
+        metadata: TemplateMetadata,
+        spec: TemplateSpec,
+    }
+
+    struct TemplateMetadata {
+        labels: Labels,
+    }
+
+    struct TemplateSpec {
+        service_account_name: Text,
+        #[serde(deserialize_with = "nullable")]
+        containers: List<TemplateContainer>,
+        init_containers: List<TemplateContainer>,
+    }
+
+    struct TemplateContainer {
+        image: Text,
     }
 
     struct JobTemplate {
@@ -63,11 +80,17 @@ fields! {
 }
 
 /// The pods of a Job, or the Jobs of a CronJob.
-#[derive(serde::Deserialize)]
+#[derive(PartialEq, serde::Deserialize)]
 #[serde(untagged)]
 pub(crate) enum Active {
     Pods(usize),
     Jobs(List<Present>),
+}
+
+impl Template {
+    pub(crate) fn images(&self) -> impl Iterator<Item = &str> {
+        self.spec.init_containers.iter().chain(&self.spec.containers).map(|container| &*container.image)
+    }
 }
 
 impl Workload {

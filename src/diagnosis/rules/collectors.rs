@@ -1,32 +1,39 @@
 //! Log collectors that choose their parser by the prefix of a container's id.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::Code;
 
 use crate::cluster::Cluster;
 use crate::faults::{Fault, Faults};
 use crate::kind::Kind;
-use crate::model::pod::Pod;
+use crate::model::pod::{Pod, Runtime};
 
 /// The images that Grafana's k8s-monitoring chart runs, in any registry.
 const IMAGES: [&str; 2] = ["grafana/alloy", "grafana/agent"];
-const OWN_PREFIX: &str = "coracle://";
 
 pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
     let collectors: Vec<&Pod> = cluster.all.pods.iter().filter(|pod| pod.is_active() && reads_log_files(pod)).collect();
     if collectors.is_empty() {
         return;
     }
-    let mut by_node: BTreeMap<&str, Vec<&Pod>> = BTreeMap::new();
+    let mut examples: BTreeMap<&str, &Pod> = BTreeMap::new();
+    let mut newest: BTreeMap<&str, &Pod> = BTreeMap::new();
     for pod in cluster.all.pods.iter().filter(|pod| pod.is_active()) {
-        by_node.entry(&*pod.spec.node_name).or_default().push(pod);
+        if has_own_prefix(pod) {
+            examples.entry(&pod.node_name).or_insert(pod);
+        }
+        let known = newest.entry(&pod.node_name).or_insert(pod);
+        if pod.last_start >= known.last_start {
+            *known = pod;
+        }
     }
-    by_node.retain(|_, pods| pods.iter().any(|pod| has_own_prefix(pod)));
-    let is_set = collectors.iter().filter_map(|pod| by_node.get(&*pod.spec.node_name)).all(|pods| shows_setting(pods));
+    let nodes: BTreeSet<&str> = collectors.iter().map(|pod| &*pod.node_name).gather();
+    let affected = nodes.into_iter().filter(|node| examples.contains_key(node));
+    let is_set = affected.filter_map(|node| newest.get(node).copied()).all(shows_setting);
     for collector in collectors {
-        let mut neighbours = by_node.get(&*collector.spec.node_name).into_iter().flatten();
-        let Some(example) = neighbours.find(|pod| has_own_prefix(pod)) else { continue };
+        let Some(example) = examples.get(&*collector.node_name) else { continue };
         let what =
             "runs Grafana's collector, which may not parse the logs of containers whose id begins with coracle://";
         let mut remedy = format!(
@@ -48,14 +55,14 @@ fn reads_log_files(pod: &Pod) -> bool {
 
 /// A container that has ended writes no more logs.
 fn has_own_prefix(pod: &Pod) -> bool {
-    pod.containers().any(|(_, status)| status.state.terminated.is_none() && status.container_id.starts_with(OWN_PREFIX))
+    pod.containers().any(|(_, status)| status.state.terminated.is_none() && status.runtime == Runtime::Coracle)
 }
 
 /// A Node does not publish the setting, but the id of its newest container shows it.
-fn shows_setting(pods: &[&Pod]) -> bool {
-    let statuses = pods.iter().flat_map(|pod| pod.containers()).map(|(_, status)| status);
+fn shows_setting(pod: &Pod) -> bool {
+    let statuses = pod.containers().map(|(_, status)| status);
     let newest = statuses.max_by_key(|status| status.state.running.as_ref().map(|it| it.started_at));
-    newest.is_some_and(|status| status.container_id.starts_with("containerd://"))
+    newest.is_some_and(|status| status.runtime == Runtime::Containerd)
 }
 
 fn is_collector(image: &str) -> bool {

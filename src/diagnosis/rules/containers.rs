@@ -7,8 +7,9 @@ use super::pods::{Subject, first_problem};
 use super::{detail, duration};
 use crate::faults::Fault;
 use crate::kind::Kind;
+use crate::model::condition;
 use crate::model::other::Event;
-use crate::model::pod::{Container, ContainerStatus, Probe, Terminated, Waiting};
+use crate::model::pod::{Container, ContainerStatus, Pod, Probe, Runtime, SANDBOX_READY, Terminated, Waiting};
 
 /// Seconds of a run after which the kubelet forgets earlier crashes.
 const STABLE_RUN: i64 = 600;
@@ -64,7 +65,7 @@ fn not_created<'a>(subject: &Subject<'_, 'a>, container: &Container, waiting: &W
                 format!("does not start: the postStart hook of container {name} fails{}", subject.output(message));
             Some(subject.to_edit(Code::ContainerCannotStart, what, "correct that hook"))
         }
-        _ if let Some(remedy) = profile_remedy(message, &subject.pod.spec.node_name) => {
+        _ if let Some(remedy) = profile_remedy(message, &subject.pod.node_name) => {
             Some(subject.fault(Code::ContainerCannotStart, what, remedy))
         }
         _ => Some(subject.to_edit(Code::ContainerCannotStart, what, "correct its command, image or mounts")),
@@ -144,6 +145,7 @@ fn crashing<'a>(subject: &Subject<'_, 'a>, container: &Container, status: &Conta
     let last_run = if end.started_at.is_set() { end.finished_at.0 - end.started_at.0 } else { 0 };
     let is_looping = is_backing_off
         || match &status.state.running {
+            Some(_) if was_stopped(pod, status, end) => false,
             Some(run) => restarts >= 2 && last_run < STABLE_RUN && cluster.since(run.started_at) < last_run * 3 / 2 + 5,
             None => restarts >= 1 && last_run < STABLE_RUN,
         };
@@ -157,6 +159,14 @@ fn crashing<'a>(subject: &Subject<'_, 'a>, container: &Container, status: &Conta
         );
     }
     is_looping.then(|| looping(subject, container, status, end))
+}
+
+/// Whether the previous run ended with its sandbox or under another runtime, as in a migration from k3s. A crash keeps both.
+fn was_stopped(pod: &Pod, status: &ContainerStatus, end: &Terminated) -> bool {
+    let sandbox = condition(&pod.status.conditions, SANDBOX_READY, true);
+    let has_new_sandbox =
+        end.finished_at.is_set() && sandbox.is_some_and(|it| it.last_transition_time >= end.finished_at);
+    has_new_sandbox || (end.runtime != Runtime::Other && end.runtime != status.runtime)
 }
 
 fn looping<'a>(

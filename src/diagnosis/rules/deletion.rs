@@ -26,7 +26,7 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
     }
     let deleted: Vec<_> =
         all.claims.iter().filter(|it| cluster.since(it.metadata.deletion_timestamp) > OVERDUE).collect();
-    let pods = all.pods.iter().filter(|pod| !deleted.is_empty() && !pod.spec.node_name.is_empty());
+    let pods = all.pods.iter().filter(|pod| !deleted.is_empty() && !pod.node_name.is_empty());
     let users: HashMap<Ref, &Pod> =
         pods.flat_map(|pod| cluster.claims_of(pod).into_iter().map(move |it| (it, pod))).collect();
     for claim in deleted {
@@ -81,7 +81,7 @@ fn finalized<'a>(cluster: &Cluster<'a>, id: Ref<'a>, metadata: &Metadata) -> Opt
 }
 
 fn unconfirmed<'a>(cluster: &Cluster<'a>, pod: &'a Pod) -> Fault<'a> {
-    let (late, node) = (duration(cluster.since(pod.metadata.deletion_timestamp)), &pod.spec.node_name);
+    let (late, node) = (duration(cluster.since(pod.metadata.deletion_timestamp)), &pod.node_name);
     let why = super::detail(cluster.warning(&pod.metadata).map_or("", |event| &event.message));
     let what =
         format!("is stuck terminating: its grace period ended {late} ago, and the node {node} has not stopped it{why}");

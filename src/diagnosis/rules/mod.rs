@@ -25,7 +25,7 @@ use crate::faults::Faults;
 /// Seconds in which the other objects of one `kubectl apply` follow, and controllers react.
 const SETTLED: i64 = 10;
 /// Seconds that a start, or the installation of a controller, may take.
-const OVERDUE: i64 = 60;
+pub(crate) const OVERDUE: i64 = 60;
 /// Seconds that slow but normal work may take, such as an image pull or the deletion of a namespace.
 const STUCK: i64 = 300;
 /// Seconds after which a failure that nothing will retry is only advice.

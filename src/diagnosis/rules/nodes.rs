@@ -86,7 +86,9 @@ fn unreachable(node: &Node) -> Fault<'_> {
 /// Another machine's text must not pass for that of the rules.
 fn published(cluster: &Cluster<'_>, node: &Node) -> Vec<Finding> {
     let name = &*node.metadata.name;
-    let text = node.metadata.annotation(|all| &all.findings).filter(|_| cluster.all.own_node.as_deref() != Some(name));
+    if cluster.all.own_node.as_deref() == Some(name) {
+        return Vec::new();
+    }
     let attributed = |found: Finding| Finding {
         what: format!("node {name} reports: {}", found.what),
         remedy: format!("node {name} suggests: {}", found.remedy),
@@ -96,5 +98,5 @@ fn published(cluster: &Cluster<'_>, node: &Node) -> Vec<Finding> {
         code: if found.code.known().is_some_and(Code::is_of_rule) { Code::Unclassified.into() } else { found.code },
         ..found
     };
-    text.map(findings::parse).unwrap_or_default().into_iter().map(attributed).collect()
+    findings::parse(&node.spec.published).into_iter().map(attributed).collect()
 }

@@ -1,5 +1,7 @@
 //! Pods that do not run or are not ready. Their faults belong to their owner, so that replicas share one.
 
+use std::collections::HashMap;
+
 use coracle_common::findings::Code;
 
 use super::{FORGOTTEN, OVERDUE, SETTLED, STUCK, containers, detail, duration, scheduling};
@@ -10,9 +12,13 @@ use crate::model::condition;
 use crate::model::other::Event;
 use crate::model::pod::{Container, ContainerStatus, Pod};
 use crate::reference::{Ref, kubectl};
+use crate::report::FURTHER_PODS;
+use crate::trace::Target;
 
 /// Seconds for which the eviction of a pod that was replaced is reported.
 const EVICTION_SHOWN: i64 = 3600;
+/// Findings about the pods of a namespace that belong to no known workload. Each takes six times the memory of its pod.
+const LONE_FAULTS_MAX: usize = 500;
 
 /// One pod under examination.
 #[derive(Clone, Copy)]
@@ -24,13 +30,36 @@ pub(super) struct Subject<'c, 'a> {
 
 pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
     // The pods of a dead node come first, since their replacements may find no place.
-    let (placed, unplaced): (Vec<&Pod>, Vec<&Pod>) =
-        cluster.all.pods.iter().partition(|it| !it.spec.node_name.is_empty());
-    for pod in placed.into_iter().chain(unplaced) {
+    let placed = cluster.all.pods.iter().filter(|it| !it.node_name.is_empty());
+    let unplaced = cluster.all.pods.iter().filter(|it| it.node_name.is_empty());
+    let mut lone_faults: HashMap<&str, usize> = HashMap::new();
+    let focus = match &cluster.all.focus {
+        Some(Target::Object { kind, namespace, name }) => Some(kind.named(namespace, name)),
+        _ => None,
+    };
+    // Pods that have ended must not use up the findings of the others.
+    let all = placed.chain(unplaced);
+    let has_failed = |pod: &&Pod| &*pod.status.phase == "Failed" && pod.metadata.controller.is_none();
+    for pod in all.clone().filter(|pod| !has_failed(pod)).chain(all.filter(has_failed)) {
         let subject = Subject { cluster, pod, owner: cluster.owner(pod) };
+        let namespace = &*pod.metadata.namespace;
+        let is_lone = !cluster.workloads.contains_key(&subject.owner);
+        let found = lone_faults.entry(namespace).or_default();
+        if is_lone && *found >= LONE_FAULTS_MAX && focus != Some(pod.id()) && focus != Some(subject.owner) {
+            if cluster.crowded.borrow_mut().insert(namespace) {
+                let reason =
+                    format!("{LONE_FAULTS_MAX} pods without a workload have findings in the namespace {namespace}");
+                cluster.leave_unchecked(FURTHER_PODS, namespace, &reason);
+            }
+            continue;
+        }
+        let before = faults.count();
         if let Some(fault) = subject.examine(faults) {
             faults.affect(fault, pod.id());
             faults.affect(fault, subject.owner);
+        }
+        if is_lone {
+            *found += faults.count() - before;
         }
     }
 }
@@ -67,8 +96,8 @@ impl<'a> Subject<'_, 'a> {
 
     fn examine(&self, faults: &mut Faults<'a>) -> Option<FaultId> {
         let Subject { cluster, pod, .. } = *self;
-        let node = cluster.nodes.get(&*pod.spec.node_name);
-        if node.is_none() && !pod.spec.node_name.is_empty() {
+        let node = cluster.nodes.get(&*pod.node_name);
+        if node.is_none() && !pod.node_name.is_empty() {
             cluster.knows(Kind::Node, "");
         }
         let of_node = node.and_then(|node| faults.of(node.id()));
@@ -96,7 +125,7 @@ impl<'a> Subject<'_, 'a> {
         {
             return Some(fault);
         }
-        if pod.spec.node_name.is_empty() {
+        if pod.node_name.is_empty() {
             return scheduling::examine(self, faults);
         }
         let own = containers::examine(self).into_iter();
@@ -201,7 +230,7 @@ impl<'a> Subject<'_, 'a> {
                 self.missing_key(&event.message).or_else(|| Some(self.to_edit(Code::MountFailing, what, remedy)))
             }
             Some(event) => {
-                let remedy = format!("correct that in the pod or on the node {}", pod.spec.node_name);
+                let remedy = format!("correct that in the pod or on the node {}", pod.node_name);
                 Some(self.fault(Code::PodNotStarting, format!("does not start: {}", event.message), remedy))
             }
             None if waited > STUCK => {
@@ -211,8 +240,7 @@ impl<'a> Subject<'_, 'a> {
                     duration(waited),
                     detail(latest.map_or("", |it| &it.message))
                 );
-                let remedy =
-                    format!("check the node {}: its log, and its connection to the registry", pod.spec.node_name);
+                let remedy = format!("check the node {}: its log, and its connection to the registry", pod.node_name);
                 let is_pulling = latest.is_some_and(|event| &*event.reason == "Pulling");
                 Some(self.fault(Code::PodNotStarting, what, remedy).advice_if(is_pulling))
             }
@@ -254,8 +282,7 @@ impl<'a> Subject<'_, 'a> {
                 return Some(self.to_edit(Code::ReadinessProbeFailing, what, remedy));
             }
         }
-        let is_unset = |gate: &&str| condition(&pod.status.conditions, gate, true).is_none();
-        if let Some(gate) = pod.spec.readiness_gates.iter().map(|gate| &*gate.condition_type).find(is_unset) {
+        if let Some(gate) = pod.spec.unmet_gates.first().map(|gate| &*gate.condition_type) {
             let what = format!("is running but not ready: nothing has set the condition of its readiness gate {gate}");
             return Some(self.to_edit(
                 Code::PodNotReady,
@@ -265,11 +292,8 @@ impl<'a> Subject<'_, 'a> {
         }
         (!is_waiting).then(|| {
             let what = "is running but not ready: its node has not confirmed that it is ready";
-            let fault = self.fault(
-                Code::PodNotReady,
-                what,
-                format!("check the node {}, or replace the pod", pod.spec.node_name),
-            );
+            let fault =
+                self.fault(Code::PodNotReady, what, format!("check the node {}, or replace the pod", pod.node_name));
             fault.command(pod.id().command("delete", ""))
         })
     }
@@ -301,8 +325,7 @@ impl<'a> Subject<'_, 'a> {
         let cron = cluster.workloads.get(&owner).filter(|it| it.is(Kind::CronJob) && fault.finding.is_problem())?;
         let job = cluster.workloads.get(&pod.metadata.controller()?).filter(|it| it.is(Kind::Job))?;
         // Admission may rewrite the images of pods, so the templates are compared.
-        let [old, new] = [job.template()?, cron.template()?].map(|it| it.spec.all_containers().map(|it| &it.image));
-        if old.eq(new) {
+        if job.template()?.images().eq(cron.template()?.images()) {
             return None;
         }
         let (code, effect) = match &*cron.spec.concurrency_policy == "Forbid" && cron.active() > 0 {
@@ -348,8 +371,7 @@ impl<'a> Subject<'_, 'a> {
     /// Jobs judge their failed pods, and other controllers replace them.
     fn failed(&self) -> Option<Fault<'a>> {
         let Subject { cluster, pod, owner } = *self;
-        let changes = pod.status.conditions.iter().map(|one| one.last_transition_time);
-        let ago = cluster.since(changes.max().unwrap_or(pod.metadata.creation_timestamp));
+        let ago = cluster.since(pod.status.failed_at.unwrap_or(pod.metadata.creation_timestamp));
         let is_alone = owner == pod.id();
         if pod.metadata.is_deleted() || pod.metadata.controller().is_some_and(|it| it.is(Kind::Job)) {
             return None;

@@ -70,7 +70,7 @@ fn matches_nothing(cluster: &Cluster<'_>, metadata: &Metadata, written: Option<&
     let (pods, workloads) =
         cluster.namespaces.get(namespace).map_or((&[][..], &[][..]), |it| (&it.pods, &it.workloads));
     let templates = workloads.iter().filter_map(|workload| Some(&workload.template()?.metadata.labels));
-    let mut all = templates.chain(pods.iter().map(|pod| &pod.metadata.labels));
+    let mut all = templates.chain(pods.iter().map(|pod| &*pod.metadata.labels));
     cluster.age(metadata) > OVERDUE
         && metadata.controller().is_none()
         && cluster.knows(Kind::Pod, namespace)
@@ -174,7 +174,7 @@ fn blocked<'a>(
     ]);
     let may_be_proxy = |peer: &Peer| match (&peer.namespace_selector, system.filter(|_| is_ours)) {
         (Some(selector), Some(system)) => Selector::of_label_selector(Some(selector))
-            .is_none_or(|it| it.matches(&system.labels) || it.matches(&nginx)),
+            .is_none_or(|it| it.matches(&*system.labels) || it.matches(&nginx)),
         _ => !is_ours || peer.is_outside() || ["kube-system", "ingress-nginx"].contains(&namespace),
     };
     let admits = |rule: &PolicyRule| {

@@ -3,7 +3,7 @@
 //! A program may listen on a port that its container does not declare, and the reverse, so a connection decides where one is
 //! possible. Databases count connections without a login against the client, so only ports that appear wrong or serve HTTP get one.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use coracle_apimachinery::ordering::Order;
 use coracle_common::findings::{Code, Reference};
@@ -40,14 +40,11 @@ pub(crate) fn probes(cluster: &Cluster<'_>, is_wanted: &dyn Fn(&Reference) -> bo
     let services = cluster.all.services.iter().filter(|service| is_wanted(&service.id().to_reference()));
     let mut checks: Vec<Check> = services.flat_map(|service| checks(cluster, service)).collect();
     checks.order_by_key(|check| (!check.is_suspect(), !check.is_routed));
-    // Namespaces take turns.
-    let (mut seen, mut counts) = (HashSet::new(), HashMap::new());
-    let probes = checks.iter().filter_map(Check::probe).filter(|probe| seen.insert(probe.clone()));
-    let mut turns: Vec<(usize, Probe)> = probes
-        .map(|it| (*counts.entry(it.namespace.clone()).and_modify(|count| *count += 1).or_insert(0), it))
-        .collect();
-    turns.order_by_key(|(turn, _)| *turn);
-    turns.into_iter().take(PROBES_MAX).map(|(_, probe)| probe).collect()
+    let mut seen = HashSet::new();
+    let mut probes: Vec<Probe> = checks.iter().filter_map(Check::probe).filter(|it| seen.insert(it.clone())).collect();
+    probes.take_turns(|probe| probe.namespace.clone());
+    probes.truncate(PROBES_MAX);
+    probes
 }
 
 /// The Services whose probes have no result. The caller does not tell why, so the reason lists what is possible.
@@ -101,7 +98,7 @@ fn checks<'a>(cluster: &Cluster<'a>, service: &'a Service) -> Vec<Check<'a>> {
     let is_settled = has_ports && !service.metadata.is_deleted() && cluster.age(&service.metadata) > SETTLED;
     let Some(selection) = is_settled.then(|| cluster.select(service)).flatten() else { return Vec::new() };
     let is_reachable = |pod: &Pod| {
-        let node = cluster.nodes.get(&*pod.spec.node_name);
+        let node = cluster.nodes.get(&*pod.node_name);
         node.is_none_or(|node| crate::model::condition(&node.status.conditions, "Ready", true).is_some())
     };
     let mut owners = HashSet::new();
@@ -112,7 +109,7 @@ fn checks<'a>(cluster: &Cluster<'a>, service: &'a Service) -> Vec<Check<'a>> {
     let routes = cluster.routes.get(&service.id()).map_or(&[][..], Vec::as_slice);
     let ports = &service.spec.ports;
     let declarations: usize =
-        pods.iter().map(|pod| 1 + pod.spec.ports().count() * (1 + pod.spec.containers.len())).sum();
+        pods.iter().map(|pod| (1 + pod.spec.ports().count()) * (1 + pod.spec.containers.len())).sum();
     if !cluster.affords(&service.metadata.namespace, ports.len() * (routes.len() + ports.len() + declarations)) {
         return Vec::new();
     }
@@ -163,11 +160,11 @@ impl<'a> Check<'a> {
         let is_http =
             [&port.name, &port.app_protocol].iter().any(|name| name.starts_with("http") || name.starts_with("web"))
                 || [number, port.port].iter().any(|number| HTTP_PORTS.contains(number));
-        ((self.is_routed || is_http || self.is_suspect()) && !pod.status.pod_ip.is_empty()).then(|| Probe {
+        ((self.is_routed || is_http || self.is_suspect()) && !pod.address.is_empty()).then(|| Probe {
             namespace: pod.metadata.namespace.to_string(),
             pod: pod.metadata.name.to_string(),
-            node: pod.spec.node_name.to_string(),
-            address: pod.status.pod_ip.to_string(),
+            node: pod.node_name.to_string(),
+            address: pod.address.to_string(),
             port: number,
         })
     }

@@ -4,7 +4,7 @@ use coracle_apimachinery::defaults::BUILT_IN_LABEL;
 use coracle_common::findings::Code;
 
 use super::{OVERDUE, SETTLED, labels};
-use crate::cluster::{Cluster, Selection};
+use crate::cluster::{Cluster, Namespace, Selection};
 use crate::faults::{Fault, FaultId, Faults};
 use crate::kind::Kind;
 use crate::model::network::Service;
@@ -98,7 +98,7 @@ fn selects_nothing<'a>(cluster: &Cluster<'a>, service: &'a Service) -> Option<Fa
 /// The workload that the Service was probably meant for: by its name, or by a part of its selector.
 fn nearest<'a>(cluster: &Cluster<'a>, service: &'a Service) -> Option<&'a Workload> {
     let (namespace, selector) = (&*service.metadata.namespace, &service.spec.selector);
-    let workloads = &cluster.namespaces.get(namespace)?.workloads;
+    let Namespace { workloads, template_labels, .. } = cluster.namespaces.get(namespace)?;
     let score = |workload: &Workload| {
         let own = workload.template().into_iter().flat_map(|template| template.metadata.labels.iter());
         let shared = own.filter(|(key, value)| {
@@ -108,12 +108,8 @@ fn nearest<'a>(cluster: &Cluster<'a>, service: &'a Service) -> Option<&'a Worklo
             + 2 * usize::from(workload.metadata.name == service.metadata.name)
             + usize::from(workloads.len() == 1)
     };
-    let scored = cluster
-        .affords(
-            namespace,
-            workloads.iter().filter_map(|it| it.template()).map(|it| 1 + it.metadata.labels.iter().count()).sum(),
-        )
-        .then(|| workloads.iter().map(|one| (score(one), *one)))?;
+    let scored =
+        cluster.affords(namespace, *template_labels).then(|| workloads.iter().map(|one| (score(one), *one)))?;
     scored.filter(|(score, _)| *score > 0).max_by_key(|(score, _)| *score).map(|(_, workload)| workload)
 }
 

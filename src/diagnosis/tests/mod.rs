@@ -1,6 +1,7 @@
 //! The rules on objects as controllers leave them, at any age. `tests/diagnosis` has the same on a real cluster.
 
 mod causes;
+mod costs;
 mod grouping;
 mod overview;
 mod situations;
@@ -132,10 +133,10 @@ impl World {
 
     fn snapshot(&self, namespace: Option<&str>) -> Snapshot {
         let mut snapshot = Snapshot::new(NOW, namespace);
-        for (kind, object) in self.objects.iter().filter(|(kind, _)| !self.forbidden.contains(kind)) {
-            snapshot.add(*kind, object.to_string().as_bytes());
-        }
         for &kind in Kind::ALL {
+            for (_, object) in self.objects.iter().filter(|(its, _)| *its == kind && !self.forbidden.contains(its)) {
+                snapshot.add(kind, object.to_string().as_bytes());
+            }
             match self.forbidden.contains(&kind) {
                 true => snapshot.mark_unreadable(kind, "forbidden"),
                 false => snapshot.mark_listed(kind, None),

@@ -369,3 +369,18 @@ fn a_service_is_not_referred_to_the_pods_of_a_built_in_component() {
         world.remove(Pod).remove(ReplicaSet).set(Deployment, "web", json!({"spec": {"template": template}}))
     });
 }
+
+#[test]
+fn the_restarts_of_a_migration_are_no_crash_loop() {
+    let pod = |earlier: &str, sandbox_age: i64| {
+        let mut pod = restarted(3, 60, 20, json!({"exitCode": 143, "containerID": earlier}));
+        pod["status"]["containerStatuses"][0]["containerID"] = "coracle://2".into();
+        let sandbox =
+            json!({"type": "PodReadyToStartContainers", "status": "True", "lastTransitionTime": ago(sandbox_age)});
+        pod["status"]["conditions"] = json!([condition("Ready", "True", "", ""), sandbox]);
+        pod
+    };
+    check(&[], "", |it| it.set(Pod, "web-0", pod("containerd://1", 900)));
+    check(&[], "", |it| it.set(Pod, "web-0", pod("coracle://1", 20)));
+    check(&["crash-loop Deployment/web"], "code 143", |it| it.set(Pod, "web-0", pod("coracle://1", 80)));
+}

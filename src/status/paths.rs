@@ -1,0 +1,284 @@
+//! The part of `coracle status` about the paths between nodes. A sample of nodes measures the path to every other node.
+//!
+//! The reports grow with the cluster and may cross metered links, so alerts do not request them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use coracle_apimachinery::address::is_private;
+use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::ordering::{Gather, Order};
+use coracle_common::findings::{Code, Finding, Severity};
+use coracle_common::overlay::OverlayBackend;
+use coracle_network::diagnosis::PEER_PATHS;
+use coracle_network::overlay::paths::{Path, PeerPath};
+use rand::seq::SliceRandom;
+
+use crate::Server;
+use crate::network::{self, NODES_MAX, Node};
+use crate::view::{PathKind, PathView, PathsView};
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Responses are untrusted: the bytes of one, and of a server's address in it.
+const RESPONSE_MAX: usize = 2 << 20;
+const SERVER_LENGTH_MAX: usize = 260;
+const ROWS_MAX: usize = 1000;
+
+/// The paths of one node, by the name of the peer.
+type Report = BTreeMap<String, PeerPath>;
+
+/// The paths, and what is wrong with them.
+#[derive(Default)]
+pub struct Paths {
+    pub view: PathsView,
+    pub findings: Vec<Finding>,
+}
+
+/// One direction between two nodes.
+struct Pair<'a> {
+    from: &'a Node,
+    to: &'a str,
+    state: &'a PeerPath,
+}
+
+/// Requests the reports. A node that is not Ready is a problem of its own, and is left out.
+pub async fn check(server: &Server, backend: OverlayBackend) -> Paths {
+    let objects = server.objects();
+    let mut nodes = coracle_tasks::spawn_blocking(move || network::read_nodes(&objects)).await.unwrap_or_default();
+    nodes.retain(|node| node.is_ready);
+    if nodes.len() < 2 || backend.port().is_none() {
+        return Paths::default();
+    }
+    nodes.shuffle(&mut rand::rng());
+    nodes.order_by_key(|node| node.name != server.name);
+    let connected: Vec<&Node> = nodes.iter().filter(|node| server.links.get(&node.name).is_some()).collect();
+    let mut requests = Vec::new();
+    for node in connected.iter().take(NODES_MAX) {
+        let request = network::request::<Report>(server, &node.name, PEER_PATHS, RESPONSE_MAX);
+        requests.push(tokio::time::timeout(RESPONSE_TIMEOUT, request));
+    }
+    let responses = futures::future::join_all(requests).await;
+    let ready: BTreeSet<&str> = nodes.iter().map(|node| node.name.as_str()).gather();
+    let mut live: BTreeSet<&str> = connected.iter().map(|node| node.name.as_str()).gather();
+    let mut reports = Vec::new();
+    for (node, response) in connected.iter().copied().zip(responses) {
+        if let Ok(report) = response {
+            reports.extend(report.map(|report| (node, report)));
+        } else {
+            live.remove(node.name.as_str());
+        }
+    }
+    reports.order_by(|(a, _), (b, _)| a.name.cmp(&b.name));
+    evaluate(&reports, &ready, &live, backend)
+}
+
+/// Adds the findings of the probes. `relay-off` stands for all pairs without a path, which the probes report in each direction.
+pub fn merge(mut findings: Vec<Finding>, mut probed: Vec<Finding>) -> Vec<Finding> {
+    if findings.iter().any(|one| one.code == Code::RelayOff) {
+        probed.retain(|one| one.code != Code::OverlayUnreachable);
+    }
+    findings.extend(probed);
+    findings
+}
+
+/// A dead node stays `ready` for a while, so only those that are known to be `live` cause findings.
+fn evaluate(
+    reports: &[(&Node, Report)],
+    ready: &BTreeSet<&str>,
+    live: &BTreeSet<&str>,
+    backend: OverlayBackend,
+) -> Paths {
+    let mut pairs = Vec::new();
+    for (from, report) in reports {
+        let peers = report.iter().filter(|(to, _)| ready.contains(to.as_str()));
+        pairs.extend(peers.map(|(to, state)| Pair { from, to, state }));
+    }
+    let mut rows = rows(&pairs);
+    let omitted = rows.len().saturating_sub(ROWS_MAX);
+    rows.truncate(ROWS_MAX);
+    pairs.retain(|pair| live.contains(pair.to));
+    let mut findings = Vec::from_iter(backend.port().and_then(|port| relay_off(&pairs, port)));
+    if backend == OverlayBackend::Vxlan {
+        findings.extend(unencrypted(&pairs));
+    }
+    Paths { view: PathsView { rows, omitted }, findings }
+}
+
+/// The nodes that reach a node in the same way share a row. The worst paths come first.
+fn rows(pairs: &[Pair]) -> Vec<PathView> {
+    let mut rows = BTreeMap::new();
+    for Pair { from, to, state } in pairs {
+        let (path, reason) = describe(state);
+        let server = state.server.clone().filter(|server| server.len() <= SERVER_LENGTH_MAX);
+        let row = rows.entry((path, *to, reason.clone(), server.clone())).or_insert_with(|| PathView {
+            node: (*to).to_owned(),
+            from: Vec::new(),
+            path,
+            server,
+            round_trip_microseconds: None,
+            reason,
+        });
+        row.from.push(from.name.clone());
+        row.round_trip_microseconds = row.round_trip_microseconds.max(state.round_trip_micros);
+    }
+    let mut rows: Vec<PathView> = rows.into_values().collect();
+    rows.order_by_key(|row| row.path == PathKind::Direct);
+    rows
+}
+
+/// The kind of a path, and why it is not direct.
+fn describe(state: &PeerPath) -> (PathKind, Option<String>) {
+    let (kind, of_relay) = match state.path {
+        Path::Direct => return (PathKind::Direct, None),
+        Path::Checking => (PathKind::Unknown, None),
+        Path::Relayed => (PathKind::Relayed, None),
+        Path::RelayOff => (PathKind::None, Some("the relay is off")),
+        Path::RelayLost | Path::Unreachable => (PathKind::None, Some("it does not respond through the relay")),
+    };
+    let reasons = state.obstacle.iter().map(ToString::to_string).chain(of_relay.map(str::to_owned));
+    (kind, reasons.reduce(|first, second| format!("{first}; {second}")))
+}
+
+fn relay_off(pairs: &[Pair], port: u16) -> Option<Finding> {
+    let nodes = name_pairs(pairs, |pair| pair.state.path == Path::RelayOff)?;
+    let what = format!("pods have no path between {nodes}, and the relay is off");
+    let remedy = format!(
+        "check that UDP port {port} passes between the nodes, or let the servers relay their traffic, which then passes \
+         any firewall between them"
+    );
+    let finding = Finding::coded(Code::RelayOff, what, remedy).with_severity(Severity::Critical);
+    Some(finding.with_command(WiderDefault::Relay.remedy()))
+}
+
+/// This is advice, because an address does not show whether the network is trusted.
+fn unencrypted(pairs: &[Pair]) -> Option<Finding> {
+    let nodes = name_pairs(pairs, |pair| {
+        let is_exposed = pair.state.address.is_some_and(|address| is_public(address, pair.from.address));
+        pair.state.path == Path::Direct && is_exposed
+    })?;
+    let what = format!("pod traffic between {nodes} crosses public addresses without encryption");
+    let remedy = "unless you trust that network, set --node-ip to addresses of a private one, or move the traffic to the \
+                  relay (docs/findings.md); a new cluster can use --flannel-backend=wireguard-native";
+    Some(Finding::coded(Code::OverlayUnencrypted, what, remedy).with_severity(Severity::Advice))
+}
+
+/// Names the first pair that matches. The reports are a sample, so the number of the others is unknown.
+fn name_pairs(pairs: &[Pair], matches: fn(&Pair) -> bool) -> Option<String> {
+    let mut matching = pairs.iter().filter(|pair| matches(pair));
+    let first = matching.next()?;
+    let has_others = matching.any(|pair| pair.from.name != first.to || pair.to != first.from.name);
+    let others = if has_others { " (among others)" } else { "" };
+    Some(format!("the nodes {} and {}{others}", first.from.name, first.to))
+}
+
+/// Whether packets from `source` to `address` may cross the Internet. With IPv6, a home network has global addresses too.
+fn is_public(address: IpAddr, source: Option<IpAddr>) -> bool {
+    match address {
+        IpAddr::V4(ip) => !(is_private(address) || ip.is_loopback() || ip.is_link_local()),
+        IpAddr::V6(ip) => {
+            let is_neighbour = matches!(source, Some(IpAddr::V6(own)) if own.segments()[..4] == ip.segments()[..4]);
+            matches!(ip.segments()[0], 0x2000..=0x3fff) && !is_neighbour
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_network::overlay::paths::Obstacle;
+    use serde_json::json;
+
+    use super::*;
+
+    fn state(path: Path, round_trip_micros: Option<u64>) -> PeerPath {
+        PeerPath {
+            path,
+            address: Some([198, 51, 100, 1].into()),
+            round_trip_micros,
+            obstacle: (path != Path::Direct).then_some(Obstacle::NoResponse),
+            server: (path == Path::Relayed).then(|| "192.0.2.1:6443".to_owned()),
+        }
+    }
+
+    /// All nodes are live, except `dead`.
+    fn evaluated(pairs: &[(&str, &str, PeerPath)], backend: OverlayBackend) -> Paths {
+        let node = |name: &str| Node { name: name.to_owned(), is_ready: true, is_silent: false, address: None };
+        let nodes: Vec<Node> = pairs.iter().map(|(from, ..)| node(from)).collect();
+        let reports = pairs.iter().map(|(_, to, state)| Report::from([((*to).to_owned(), state.clone())]));
+        let ready = pairs.iter().map(|(_, to, _)| *to).collect();
+        let live = pairs.iter().map(|(_, to, _)| *to).filter(|to| *to != "dead").collect();
+        evaluate(&nodes.iter().zip(reports).collect::<Vec<_>>(), &ready, &live, backend)
+    }
+
+    #[test]
+    fn equal_paths_share_a_row_with_their_longest_round_trip() {
+        let pairs = [
+            ("a", "b", state(Path::Direct, Some(100))),
+            ("a", "c", state(Path::Relayed, Some(900))),
+            ("b", "c", state(Path::Relayed, Some(700))),
+        ];
+        let relayed = json!({"node": "c", "from": ["a", "b"], "path": "relayed", "server": "192.0.2.1:6443",
+            "roundTripMicroseconds": 900, "reason": Obstacle::NoResponse.to_string()});
+        let direct = json!({"node": "b", "from": ["a"], "path": "direct", "server": null,
+            "roundTripMicroseconds": 100, "reason": null});
+        let view = evaluated(&pairs, OverlayBackend::Vxlan).view;
+        assert_eq!(json!(view), json!({"rows": [relayed, direct], "omitted": 0}));
+    }
+
+    #[test]
+    fn a_large_cluster_keeps_its_worst_rows() {
+        let names: Vec<String> = (0..ROWS_MAX + 9).map(|number| format!("n{number}")).collect();
+        let mut pairs: Vec<_> = names.iter().map(|name| ("a", name.as_str(), state(Path::Direct, None))).collect();
+        pairs.push(("a", "z", state(Path::RelayLost, None)));
+        pairs.push(("a", "y", state(Path::Checking, None)));
+        let view = evaluated(&pairs, OverlayBackend::Vxlan).view;
+        assert_eq!(view.rows.len(), ROWS_MAX);
+        assert_eq!(view.omitted, 11);
+        assert_eq!(view.rows[0].path, PathKind::None);
+        assert_eq!(view.rows[1].path, PathKind::Unknown);
+    }
+
+    #[test]
+    fn the_switch_is_named_once_if_live_nodes_have_no_path() {
+        let pairs = [("a", "dead"), ("a", "b"), ("b", "a"), ("b", "c")];
+        let pairs = pairs.map(|(from, to)| (from, to, state(Path::RelayOff, None)));
+        let findings = |count: usize| evaluated(&pairs[..count], OverlayBackend::Vxlan).findings;
+        assert_eq!(findings(1), []);
+        assert_eq!(findings(3)[0].what, "pods have no path between the nodes a and b, and the relay is off");
+        assert!(findings(3)[0].remedy.ends_with("defaults.coracle.io/relay=true"));
+        assert_eq!(findings(4).len(), 1);
+        assert!(findings(4)[0].what.contains("a and b (among others)"));
+    }
+
+    #[test]
+    fn the_switch_replaces_only_the_findings_that_it_explains() {
+        let found = |codes: &[Code]| codes.iter().map(|code| Finding::coded(*code, "", "")).collect::<Vec<_>>();
+        let probed = [Code::OverlayUnreachable, Code::FirewallBlocks, Code::OverlayUnreachable];
+        assert_eq!(merge(found(&[Code::RelayOff]), found(&probed)), found(&[Code::RelayOff, Code::FirewallBlocks]));
+        assert_eq!(merge(Vec::new(), found(&probed)), found(&probed));
+    }
+
+    #[test]
+    fn only_direct_vxlan_is_unencrypted() {
+        let findings = |path, backend| evaluated(&[("a", "b", state(path, None))], backend).findings;
+        assert_eq!(&*findings(Path::Direct, OverlayBackend::Vxlan)[0].code, "overlay-unencrypted");
+        assert_eq!(findings(Path::Relayed, OverlayBackend::Vxlan), []);
+        assert_eq!(findings(Path::Direct, OverlayBackend::WireguardNative), []);
+    }
+
+    #[test]
+    fn private_ranges_and_the_own_ipv6_subnet_are_not_public() {
+        let source = "2001:db8:0:1::1".parse().ok();
+        for address in ["10.0.0.1", "172.31.0.1", "192.168.1.1", "100.127.0.1", "fd00::1", "2001:db8:0:1::2"] {
+            assert!(!is_public(address.parse().unwrap(), source), "{address}");
+        }
+        for address in ["172.32.0.1", "100.128.0.1", "2001:db8:0:2::2"] {
+            assert!(is_public(address.parse().unwrap(), source), "{address}");
+        }
+    }
+
+    #[test]
+    fn a_kind_of_path_from_a_later_release_is_unknown() {
+        assert_eq!(serde_json::from_value::<PathKind>(json!("other")).unwrap(), PathKind::Unknown);
+    }
+}
