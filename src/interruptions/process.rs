@@ -41,6 +41,8 @@ pub enum Rejection {
     Forbidden(String),
     /// Nothing listens.
     Unreachable,
+    /// The response never comes.
+    Stalled,
 }
 
 impl Process {
@@ -120,7 +122,7 @@ async fn exchange(send: Arc<Sender>, request: Request<Body>) -> Result<Response<
         Ok(Err(Rejection::Unreachable)) => Err(BoxError::from("the connection was refused")),
         Err(Fault::Failure) => Ok(failure(503, "unavailable")),
         Err(Fault::LostResponse) => Err(BoxError::from("the connection was reset")),
-        Err(Fault::End) => pending().await,
+        Ok(Err(Rejection::Stalled)) | Err(Fault::End) => pending().await,
     }
 }
 

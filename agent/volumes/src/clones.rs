@@ -28,6 +28,8 @@ const MARK: &str = "trusted.coracle.clone";
 const RUNNING_MAX: usize = 2;
 /// How long a copy lasts without a request.
 const LEASE: Duration = Duration::from_secs(60);
+/// How long a namespace keeps its place without a request. The provisioner sends one every 5 s.
+const PLACE_KEPT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A failed copy is repeated after ten times as long as it took, within these bounds.
@@ -35,7 +37,14 @@ const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(20), Duration::fr
 
 /// The copies of this node, by the path of their volume.
 #[derive(Clone, Default)]
-pub(crate) struct Clones(Arc<Mutex<BTreeMap<PathBuf, Arc<Job>>>>);
+pub(crate) struct Clones {
+    jobs: Arc<Mutex<BTreeMap<PathBuf, Arc<Job>>>>,
+    queue: Arc<Mutex<Queue>>,
+}
+
+/// The namespaces that wait for a copy, in their order, each with the time of its last request.
+#[derive(Default)]
+struct Queue(Vec<(String, Instant)>);
 
 struct Job {
     /// The name of the new PersistentVolume.
@@ -112,18 +121,22 @@ pub fn cancel(host: &VolumeHost, query: &Query) {
 impl Clones {
     /// Ends those that are not being committed, and returns whether any is left.
     pub fn discard(&self) -> bool {
-        let jobs = self.0.lock();
+        let jobs = self.jobs.lock();
         jobs.values().filter(|job| job.is_running()).map(|job| job.state.lock().is_cancelled = true).count() > 0
     }
 
     fn cancel(&self, volume: &str) {
-        self.0.lock().values().filter(|job| job.volume == volume).for_each(|job| job.state.lock().is_cancelled = true);
+        self.jobs
+            .lock()
+            .values()
+            .filter(|job| job.volume == volume)
+            .for_each(|job| job.state.lock().is_cancelled = true);
     }
 
     fn request(&self, wanted: Job, is_commit: bool, node: Node) -> Result<Response, VolumeError> {
         let path = wanted.place.path()?;
         let known = {
-            let mut jobs = self.0.lock();
+            let mut jobs = self.jobs.lock();
             jobs.retain(|_, job| job.is_running() || job.is_remembered());
             jobs.get(&path).cloned()
         };
@@ -147,9 +160,10 @@ impl Clones {
         if fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some()) {
             return Err(VolumeError::Invalid(format!("{path:?} has files already, and a clone replaces none")));
         }
-        let (job, mut jobs) = (Arc::new(wanted), self.0.lock());
-        let running: Vec<_> = jobs.values().filter(|other| other.is_running()).collect();
-        if running.len() >= RUNNING_MAX || running.iter().any(|other| other.users.namespace == job.users.namespace) {
+        let (job, mut jobs) = (Arc::new(wanted), self.jobs.lock());
+        let running: Vec<_> =
+            jobs.values().filter(|it| it.is_running()).map(|it| it.users.namespace.as_str()).collect();
+        if !self.queue.lock().admits(&job.users.namespace, &running, Instant::now()) {
             return Ok(Response::Waiting);
         }
         let (own, thread) = (job.clone(), std::thread::Builder::new().name("volume-copy".into()));
@@ -157,6 +171,23 @@ impl Clones {
         jobs.insert(path.clone(), job.clone());
         drop(jobs);
         job.respond(path, false)
+    }
+}
+
+impl Queue {
+    /// Without an order, the namespace with the most requests would get every free turn.
+    fn admits(&mut self, namespace: &str, running: &[&str], now: Instant) -> bool {
+        if running.contains(&namespace) {
+            return false;
+        }
+        self.0.retain(|(_, requested)| now.duration_since(*requested) < PLACE_KEPT);
+        let ahead = self.0.iter().take_while(|(other, _)| other != namespace).count();
+        self.0.retain(|(other, _)| other != namespace);
+        let is_admitted = running.len() + ahead < RUNNING_MAX;
+        if !is_admitted {
+            self.0.insert(ahead, (namespace.to_owned(), now));
+        }
+        is_admitted
     }
 }
 
@@ -257,6 +288,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_free_turn_goes_to_the_namespace_that_has_waited_longest_and_still_requests_it() {
+        let mut queue = Queue::default();
+        let now = Instant::now();
+        assert!(!queue.admits("many", &["huge", "many"], now));
+        assert!(!queue.admits("bank", &["huge", "many"], now));
+        assert!(!queue.admits("many", &["huge"], now));
+        assert!(queue.admits("bank", &["huge"], now));
+        assert!(!queue.admits("bank", &["huge"], now));
+        assert!(queue.admits("bank", &["huge"], now + PLACE_KEPT));
+    }
+
+    #[test]
     fn a_copy_is_hidden_until_its_commit_and_goes_when_it_is_cancelled() {
         let dir = tempfile::tempdir().unwrap();
         let (source, base) = (dir.path().join("source"), dir.path().join("storage"));
@@ -284,7 +327,7 @@ mod tests {
         copy("pvc-1", "a");
         assert_eq!(request(&clones, "pvc-2", "b", false).unwrap(), Response::Waiting);
         clones.cancel("pvc-1");
-        assert!(!clones.0.lock()[&base.join("a")].state.lock().is_wanted());
+        assert!(!clones.jobs.lock()[&base.join("a")].state.lock().is_wanted());
         copy("pvc-2", "b");
         assert!(!base.join("b").exists() && fs::read_dir(&base).unwrap().count() == 1);
         for clones in [&clones, &Clones::default()] {

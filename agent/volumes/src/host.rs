@@ -68,6 +68,7 @@ pub struct VolumeHost {
     pub(crate) has_views: bool,
     pub(crate) selinux: bool,
     locks: Arc<Locks>,
+    pub(crate) pod_keys: Arc<crate::certificates::Keys>,
     pub(crate) memory_shares: MemoryShares,
     /// See [`VolumeOptions::memory_share`].
     pub(crate) memory_share: Option<usize>,
@@ -134,6 +135,7 @@ impl VolumeHost {
             workspaces: Default::default(),
             has_views: false,
             locks: Arc::default(),
+            pod_keys: Arc::default(),
             memory_shares: MemoryShares::default(),
             memory_share: options.memory_share,
         }

@@ -182,6 +182,11 @@ pub enum VolumeError {
         /// Its `signerName`.
         signer: String,
     },
+    /// A `podCertificate` source is not issued, and the pod's next RSA key has to wait.
+    #[error(
+        "credential bundle is not issued yet: the node paces the RSA keys of this pod; other key types are not paced"
+    )]
+    KeysPaced,
     /// A `podCertificate` source waits for its key or its signer.
     #[error("credential bundle is not issued yet by signer {signer:?}")]
     NotIssued {

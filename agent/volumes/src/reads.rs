@@ -41,7 +41,7 @@ struct Head {
 impl Head {
     /// `None` for a list, and for whatever has no version.
     fn of(object: &[u8]) -> Option<Self> {
-        let head: Self = serde_json::from_slice(object).ok()?;
+        let head: Self = coracle_apimachinery::json::from_slice(object).ok()?;
         (head.metadata.uid.is_some() && head.metadata.resource_version.is_some()).then_some(head)
     }
 }

@@ -3,20 +3,24 @@
 //! restic reads volumes at rest in place, and others from a copy that the node makes with their pods frozen. Either way the
 //! snapshot is tagged as consistent only afterwards, when the node has confirmed that its source did not change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use coracle_apimachinery::ordering::Order;
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::volume::LIVE_PREFIX;
 use coracle_controller_runtime::EventType;
 use coracle_controllers::local_path::class_of;
+use coracle_tasks::fair::{Lane, Owner};
 use coracle_volume_types::{Action, Blank, Hooks, Reply, Staged, Survey};
 use futures::FutureExt;
+use futures::future::join_all;
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::batch::{self, Batch};
+use crate::batch::{self, Batch, Failures};
 use crate::catalog::{self, Backup, Origin, ROOT};
 use crate::cluster::{Failure, Outcome, listed};
+use crate::exclusion::Writing;
 use crate::hooks;
 use crate::job::{Invocation, Mount};
 use crate::node::{Workspace, bounded, unexpected};
@@ -24,7 +28,8 @@ use crate::pods::{Tie, User, claims_of};
 use crate::record::Claim;
 use crate::refusal::Refusal;
 use crate::restic::{INCOMPLETE, is_id};
-use crate::run::Run;
+use crate::run::{POLL_INTERVAL, Run};
+use crate::turns::{LargeGroup, NAMESPACES_MAX};
 use crate::volume::{self, BackupStatus, STATUS, Volume};
 
 /// A volume in use that has not changed for so long is expected to stay at rest.
@@ -33,12 +38,16 @@ const QUIET_SECONDS: i64 = 60;
 /// Holes cost their tenant nothing, but other backups wait while they are read.
 const HOLES_MAX: u64 = 1 << 40;
 
+/// A copy with hooks that makes no progress in so long is taken to be waiting for them.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(120);
+
 /// The backup of one group.
 pub(crate) struct Attempt<'a> {
     run: &'a Run,
     volumes: Vec<Volume>,
     node: String,
     may_init: bool,
+    large: Option<LargeGroup<'a>>,
 }
 
 /// A snapshot in the repository.
@@ -54,6 +63,9 @@ pub(crate) struct Stored {
     pub flaw: Option<(volume::Outcome, String)>,
     is_of_copy: bool,
     pause_milliseconds: Option<u64>,
+    /// It has a flaw, and the copy of another group may have taken the disk space that its own needed.
+    was_crowded: bool,
+    _writing: Writing,
 }
 
 impl Run {
@@ -62,20 +74,44 @@ impl Run {
         if !self.cluster.settings.is_enabled() {
             return Err(Failure::Refused(Refusal::NotConfigured));
         }
-        let mut left = named.to_vec();
+        let mut all = named.to_vec();
         if named.is_empty() {
-            left.extend(self.cluster.all_volumes().into_iter().filter(Volume::is_wanted).map(|volume| volume.claim));
+            all.extend(self.cluster.all_volumes().filter(Volume::is_wanted).map(|volume| volume.claim));
         }
+        let mut namespaces = BTreeMap::<String, BTreeSet<Claim>>::new();
+        for claim in all {
+            namespaces.entry(claim.namespace.clone()).or_default().insert(claim);
+        }
+        let lane = &Lane::new(NAMESPACES_MAX);
+        let mut branches = Vec::new();
+        for (namespace, claims) in namespaces {
+            let branch = async move {
+                let owner = Owner::new(&namespace, "");
+                let others = format!("another backup in the namespace {namespace}");
+                let _namespace = self.take_turn(&self.cluster.turns.namespaces, owner, &others).await;
+                let _turn = lane.enter(owner).await;
+                Box::pin(self.branch(&namespace).back_up_namespace(&claims, may_init)).await
+            };
+            branches.push(branch.boxed());
+        }
+        let failures: Failures = join_all(branches).await.into_iter().flatten().collect();
+        if failures.is_empty() { Ok(()) } else { Err(Refusal::Groups(failures).into()) }
+    }
+
+    async fn back_up_namespace(&self, named: &BTreeSet<Claim>, may_init: bool) -> Failures {
         // A batch ends where the node changes.
-        let mut nodes = BTreeMap::new();
-        nodes.extend(self.cluster.all_volumes().into_iter().map(|volume| (volume.claim, volume.site.node)));
-        left.order_by_key(|claim| nodes.get(claim));
+        let node_of = |claim: &Claim| self.cluster.volume(claim).ok().map(|volume| volume.site.node);
+        let by_node: BTreeSet<_> = named.iter().map(|claim| (node_of(claim), claim.clone())).gather();
+        let mut done = BTreeSet::new();
         let mut batch = Batch::new(self, may_init);
-        while let Some(first) = left.first().cloned() {
+        for (_, first) in by_node {
+            if done.contains(&first) {
+                continue;
+            }
             let group =
                 self.cluster.group(&first, Tie::Moment, &|other| other.is_wanted() || named.contains(&other.claim));
             let claims = group.as_deref().map_or(vec![first], claims_of);
-            left.retain(|claim| !claims.contains(claim));
+            done.extend(claims.clone());
             Box::pin(batch.add(claims, group.err())).await;
         }
         Box::pin(batch.finish()).await
@@ -99,8 +135,8 @@ impl Run {
             let state = own.map_or(volume::Outcome::Failed, |backup| backup.state);
             let mut status = BackupStatus { outcome: Some(state), message, ..volume.status() };
             status.failures = match &result {
-                Ok(stored) => u32::from(stored.lacks_tag),
-                Err(_) => volume.status().failures_in_a_row().saturating_add(1),
+                Ok(stored) if !stored.was_crowded => u32::from(stored.lacks_tag),
+                _ => volume.status().failures_in_a_row().saturating_add(1),
             };
             status.is_quick = result.as_ref().is_ok_and(|stored| stored.is_quick);
             status.stored = own.map(|backup| backup.time).or(status.stored);
@@ -132,6 +168,9 @@ impl Run {
             }
             (_, Err(Failure::Hook(why))) => {
                 (EventType::Warning, "BackupFailed", format!("The backup has failed: {why}"))
+            }
+            (_, Err(Failure::Refused(limit @ Refusal::OverLimit { .. }))) => {
+                (EventType::Warning, "BackupFailed", format!("The backup has failed: {limit}"))
             }
             _ => (EventType::Warning, "BackupFailed", format!("The backup has failed; {SEE_STATUS}")),
         };
@@ -173,29 +212,48 @@ impl<'a> Attempt<'a> {
         }
         // Before any pod is paused in vain.
         cluster.access().await?;
-        let (local, remote): (Vec<_>, Vec<_>) =
-            users.iter().partition(|user| !site.is_shared || user.object.node.as_deref().is_none_or(|own| own == node));
-        let (hooks, warnings) = hooks::of(local.iter().map(|user| &user.pod))?;
-        if hooks::of(remote.iter().map(|user| &user.pod))?.0 != Hooks::default() {
-            return Err(Failure::Hook(format!(
-                "hooks run only on the node of the backup, {node}, but pods on others have some"
-            )));
-        }
-        let this = Self { run, node, may_init, volumes };
+        let mut this = Self { run, node, may_init, volumes, large: None };
+        // Its copy would age, and occupy the node, during a maintenance.
+        drop(this.begin_writing().await);
         this.progress("Reading");
         let watch = run.open(&this.node, Vec::new()).await?;
-        let surveys = this.survey(&watch).await?;
+        let mut surveys = this.survey(&watch).await?;
+        let surveyed = tokio::time::Instant::now();
         if surveys.iter().fold(0, |sum: u64, survey| sum.saturating_add(survey.holes)) > HOLES_MAX {
             return Err(Failure::Refused(Refusal::TooSparse { gibibytes: HOLES_MAX >> 30 }));
         }
-        let is_quick = hooks == Hooks::default() && batch::is_small(&surveys);
+        let is_small = batch::is_small(&surveys);
+        this.large = match (is_small, batch_node) {
+            (true, _) => None,
+            (false, Some(_)) => return Ok(None),
+            (false, None) => Some(LargeGroup::begin(run, &this.node).await),
+        };
+        let is_crowded = || this.large.as_ref().is_some_and(LargeGroup::is_crowded);
+        let was_crowded = is_crowded();
+        // Files and pods may have changed during the wait.
+        if surveyed.elapsed().as_secs() > QUIET_SECONDS.unsigned_abs() {
+            surveys = this.survey(&watch).await?;
+        }
+        let users = cluster.users(claims);
+        let is_remote = |user: &User| {
+            this.volumes[0].site.is_shared && user.object.node.as_deref().is_some_and(|own| own != this.node)
+        };
+        let (remote, local): (Vec<_>, Vec<_>) = users.iter().partition(|user| is_remote(user));
+        let (hooks, warnings) = hooks::of(local.iter().map(|user| &user.pod))?;
+        if hooks::of(remote.iter().map(|user| &user.pod))?.0 != Hooks::default() {
+            return Err(Failure::Hook(format!(
+                "hooks run only on the node of the backup, {}, but pods on others have some",
+                this.node
+            )));
+        }
+        let is_quick = hooks == Hooks::default() && is_small;
         if batch_node.is_some() && !is_quick {
             return Ok(None);
         }
         this.warn(&warnings);
         let mut stored = Box::pin(this.store(watch, surveys, hooks, !users.is_empty(), !remote.is_empty())).await?;
         stored.is_quick = is_quick;
-        let is_remote = |user: &User| user.object.node.as_deref().is_some_and(|own| own != this.node);
+        stored.was_crowded = stored.flaw.is_some() && (was_crowded || is_crowded());
         if !remote.is_empty() || (this.volumes[0].site.is_shared && cluster.users(claims).iter().any(is_remote)) {
             stored.flaw = Some((volume::Outcome::Inconsistent, "pods on other nodes cannot be paused".to_owned()));
         }
@@ -209,6 +267,16 @@ impl<'a> Attempt<'a> {
             backup.state = stored.flaw.as_ref().map_or(good, |(state, _)| *state);
         }
         Ok(Some(stored))
+    }
+
+    async fn begin_writing(&self) -> Writing {
+        loop {
+            if let Some(writing) = self.run.cluster.turns.exclusion.try_write(self.namespace()) {
+                return writing;
+            }
+            self.run.progress("Waiting for the maintenance of the repository".to_owned());
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     async fn store(
@@ -239,6 +307,9 @@ impl<'a> Attempt<'a> {
             (workspace, Staged::Impossible { reason }) => (workspace, bounded(&reason)),
         };
         let stored = self.in_place(&watch, self.survey(&watch).await?, reason).await?;
+        if let Some(large) = &self.large {
+            large.release_turn();
+        }
         // Only now, since they may remove a dump.
         if let Reply::Warnings(warnings) = self.run.cluster.work(&workspace, Action::Conclude).await? {
             self.warn(&warnings);
@@ -263,13 +334,32 @@ impl<'a> Attempt<'a> {
         };
         let namespace = self.namespace().to_owned();
         let claims = self.volumes.iter().map(|volume| volume.claim.name.clone()).collect();
-        let Reply::Staged { copy, warnings } =
-            self.run.cluster.work(&workspace, Action::Stage { namespace, claims, hooks }).await?
-        else {
-            return Err(unexpected());
+        let has_hooks = hooks != Hooks::default();
+        let mut staging = self.run.cluster.work(&workspace, Action::Stage { namespace, claims, hooks }).boxed();
+        let reply = tokio::select! {
+            biased;
+            reply = &mut staging => reply,
+            () = self.release_turn_when_stalled(&workspace).boxed(), if has_hooks => (&mut staging).await,
         };
+        drop(staging);
+        let Reply::Staged { copy, warnings } = reply? else { return Err(unexpected()) };
         self.warn(&warnings);
         Ok((workspace, refusal.unwrap_or(copy)))
+    }
+
+    /// The node runs the hooks in the middle of the copy, and reports only the progress of the copy.
+    async fn release_turn_when_stalled(&self, workspace: &Workspace) {
+        let Some(large) = &self.large else { return };
+        let mut reached = 0;
+        loop {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            match self.run.cluster.work(workspace, Action::Renew).await {
+                Ok(Reply::Progress { percent }) if percent > reached => reached = percent,
+                Ok(_) => return large.release_turn(),
+                // The attempt ends if the node keeps failing.
+                Err(_) => {}
+            }
+        }
     }
 
     /// Reports what has gone wrong with hooks.
@@ -302,6 +392,18 @@ impl<'a> Attempt<'a> {
 
     async fn upload(&self, folders: &[String], surveys: &[Survey], is_of_copy: bool) -> Outcome<Stored> {
         let (cluster, claims) = (&self.run.cluster, claims_of(&self.volumes));
+        let time = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
+        // Without a copy, the post hooks are still to run, so a wait could keep the application locked.
+        if is_of_copy && let Some(large) = &self.large {
+            large.regain_turn().await;
+        }
+        let writing = self.begin_writing().await;
+        let _upload = cluster.turns.begin_upload().await;
+        let _turn = if batch::is_small(surveys) {
+            Some(cluster.turns.small.enter(Owner::new("", &self.node)).await)
+        } else {
+            None
+        };
         self.progress("Uploading");
         let parents =
             claims.iter().map(|claim| Ok(cluster.volume(claim)?.status().parent)).collect::<Outcome<Vec<_>>>()?;
@@ -311,8 +413,13 @@ impl<'a> Attempt<'a> {
             .cloned()
             .flatten()
             .filter(|id| !is_of_copy && is_id(id) && parents.iter().all(|it| *it == parents[0]));
-        self.run.update(&claims, &|status| status.parent = None).await?;
-        let time = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
+        for (claim, survey) in claims.iter().zip(surveys) {
+            let begin = |status: &mut BackupStatus| {
+                status.parent = None;
+                status.bytes = survey.bytes;
+            };
+            self.run.update(std::slice::from_ref(claim), &begin).await?;
+        }
         let mut backups = self
             .volumes
             .iter()
@@ -330,7 +437,7 @@ impl<'a> Attempt<'a> {
             command.mounts.push(Mount { name, host_path: folder.clone(), path, is_writable: false });
         }
         let may_init = self.may_init || cluster.state().await?.node.is_none();
-        let exit = self.run.restic(command, may_init).await?;
+        let exit = Box::pin(self.run.upload_within_limit(self.namespace(), command, surveys, may_init)).await?;
         let id = exit.messages().map(|message| message.snapshot_id).find(|id| is_id(id));
         let (Some(id), 0 | INCOMPLETE) = (id, exit.code) else {
             if exit.is_without_repository() {
@@ -355,6 +462,8 @@ impl<'a> Attempt<'a> {
             flaw,
             is_of_copy,
             pause_milliseconds: None,
+            was_crowded: false,
+            _writing: writing,
         })
     }
 

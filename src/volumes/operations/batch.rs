@@ -16,6 +16,7 @@ use crate::backup::{Attempt, Stored};
 use crate::catalog::{Backup, CONFIRMS, CONSISTENT, OURS, ROOT};
 use crate::cluster::{Failure, Outcome, Reservation};
 use crate::job::{Invocation, TARGET};
+use crate::node::within;
 use crate::record::Claim;
 use crate::refusal::Refusal;
 use crate::restic::is_id;
@@ -26,16 +27,18 @@ use crate::volume::{self, BackupStatus};
 pub(crate) const GROUPS_MAX: usize = 20;
 /// A batch whose first snapshot has waited for so long takes no further group.
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// All uploads wait for a tag.
+const TAG_TIMEOUT: Duration = Duration::from_secs(600);
 /// The limits of a small group.
 const SMALL_BYTES: u64 = 256 << 20;
 const SMALL_FILES: u64 = 20_000;
 
-/// The groups of one operation that wait for their confirmation, and those that have failed.
+/// The groups of one namespace that wait for their confirmation, and those that have failed.
 pub(crate) struct Batch<'a> {
     run: &'a Run,
     may_init: bool,
     waiting: Vec<Waiting<'a>>,
-    failures: Vec<(Vec<Claim>, Failure)>,
+    failures: Failures,
 }
 
 /// A group whose snapshot has no flaw.
@@ -45,6 +48,9 @@ struct Waiting<'a> {
     since: Instant,
     reservation: Reservation<'a>,
 }
+
+/// The groups without a consistent backup, and the causes.
+pub(crate) type Failures = Vec<(Vec<Claim>, Failure)>;
 
 /// Maps the ID of each snapshot that was tagged to its new one.
 type NewIds = BTreeMap<String, String>;
@@ -77,10 +83,9 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Fails unless all groups have a consistent backup.
-    pub async fn finish(mut self) -> Outcome {
+    pub async fn finish(mut self) -> Failures {
         Box::pin(self.confirm()).await;
-        if self.failures.is_empty() { Ok(()) } else { Err(Refusal::Groups(self.failures).into()) }
+        self.failures
     }
 
     async fn upload(&mut self, claims: &[Claim], refusal: Option<Failure>) -> Outcome<Stored> {
@@ -108,7 +113,9 @@ impl<'a> Batch<'a> {
         let Some(node) = self.waiting.first().map(|group| group.stored.node.clone()) else { return };
         let ids: Vec<String> = self.waiting.iter().map(|group| group.stored.id().to_owned()).collect();
         run.progress("Confirming the backups".to_owned());
+        let offer = run.cluster.turns.offer(&ids);
         let tagged = run.attempts(&|| run.tag(&node, &ids).boxed()).await;
+        drop(offer);
         for Waiting { claims, mut stored, reservation, .. } in std::mem::take(&mut self.waiting) {
             let result = match &tagged {
                 Ok(new_ids) => stored.with_new_id(new_ids),
@@ -147,19 +154,37 @@ impl Stored {
 }
 
 impl Run {
-    /// `ids` must not be empty, since restic would tag all snapshots.
+    /// Also tags what the batches of other namespaces have offered, as they do with these `ids`.
     async fn tag(&self, node: &str, ids: &[String]) -> Outcome<NewIds> {
+        let turns = &self.cluster.turns;
+        let exclusive = turns.begin_tag().await;
+        let mut new_ids = NewIds::new();
+        let mut untagged = Vec::new();
+        for (id, new_id) in turns.offered.lock().clone() {
+            match new_id {
+                Some(new_id) => drop(new_ids.insert(id, new_id)),
+                None => untagged.push(id),
+            }
+        }
+        // Without any ID, restic would tag all snapshots.
+        if !ids.iter().any(|id| untagged.contains(id)) {
+            return Ok(new_ids);
+        }
         if !self.cluster.is_ready(node) {
             return Err(Refusal::NodeNotReady(node.to_owned()).into());
         }
+        let exclusive = exclusive.ok_or_else(|| Refusal::Locked { holder: "another backup".to_owned() })?;
         let mut command = Invocation::writing(node, &["tag", &format!("--add={CONSISTENT}")]);
-        command.arguments.extend_from_slice(ids);
+        command.arguments.extend(untagged);
         command.gives_way = true;
-        let exit = self.restic(command, false).await?.success("tag")?;
-        let mut new_ids = NewIds::new();
+        let exit = within(TAG_TIMEOUT, node, self.restic(command, false).boxed()).await?.success("tag")?;
         for message in exit.messages().filter(|message| is_id(&message.new_snapshot_id)) {
+            if let Some(offered) = turns.offered.lock().get_mut(&message.old_snapshot_id) {
+                *offered = Some(message.new_snapshot_id.clone());
+            }
             new_ids.insert(message.old_snapshot_id, message.new_snapshot_id);
         }
+        drop(exclusive);
         if ids.iter().all(|id| new_ids.contains_key(id)) {
             return Ok(new_ids);
         }
@@ -189,6 +214,7 @@ impl Run {
             format!("--tag={OURS},{CONFIRMS}{id}"),
             (*time - SignedDuration::from_secs(1)).strftime("--time=%F %T").to_string(),
         ]);
+        let _upload = self.cluster.turns.begin_upload().await;
         self.restic(command, false).await?.success("backup").map(drop)
     }
 }

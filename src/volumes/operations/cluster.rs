@@ -7,20 +7,23 @@ use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{
     CONFIG_MAPS, JOBS, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES,
 };
-use coracle_apimachinery::client::{Api, ApiError, Informer, Key, PatchKind};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Resource};
 use coracle_apimachinery::conditions;
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::reading::Unreadable;
 use coracle_controller_runtime::{EventType, Events, ReconcileError};
 use coracle_controllers::local_path::{Site, class_of};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::catalog::NoBackup;
 use crate::record::{self, Claim, NAMESPACE, Order, STATE, STATE_MANAGER, State};
 use crate::refusal::Refusal;
 use crate::settings::Settings;
+use crate::turns::Turns;
 use crate::volume::Volume;
 use crate::{Host, Situation};
 
@@ -74,6 +77,7 @@ pub(crate) struct Cluster {
     pub writing: tokio::sync::Mutex<()>,
     /// Restores take no lock in the repository, so they share this one with pruning.
     pub pruning: tokio::sync::RwLock<()>,
+    pub turns: Turns,
     classes: Arc<Informer>,
     namespaces: Arc<Informer>,
     events: Events,
@@ -83,6 +87,17 @@ pub(crate) struct Cluster {
 
 /// While it lives, no other operation works on its claims.
 pub(crate) struct Reservation<'a>(&'a Cluster, Vec<Claim>);
+
+/// The volumes of some claims.
+pub(crate) struct Volumes<'a>(&'a Cluster, std::vec::IntoIter<Key>);
+
+impl Iterator for Volumes<'_> {
+    type Item = Volume;
+
+    fn next(&mut self) -> Option<Volume> {
+        self.1.find_map(|key| self.0.volume(&Claim::of(&key)).ok())
+    }
+}
 
 impl Failure {
     pub fn is_transient(&self) -> bool {
@@ -132,6 +147,7 @@ impl Cluster {
             active_jobs,
             writing,
             pruning,
+            turns: Turns::default(),
             classes,
             namespaces,
             events,
@@ -145,27 +161,38 @@ impl Cluster {
 
     pub fn request(&self, claim: &Claim) -> Outcome<PersistentVolumeClaim> {
         let missing = || Failure::Refused(Refusal::NoClaim(claim.clone()));
-        Ok(self.claims.get(&claim.key()).ok_or_else(missing)?.decode()?)
+        decode(&PERSISTENT_VOLUME_CLAIMS, &*self.claims.get(&claim.key()).ok_or_else(missing)?)
     }
 
     pub fn volume(&self, claim: &Claim) -> Outcome<Volume> {
         let request = self.request(claim)?;
         let name = request.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
         let unbound = || Failure::Refused(Refusal::Unbound(claim.clone()));
-        let object = self.volumes.get(&Key::new("", name)).ok_or_else(unbound)?.decode()?;
+        let object = decode(&PERSISTENT_VOLUMES, &*self.volumes.get(&Key::new("", name)).ok_or_else(unbound)?)?;
         Volume::new(object, request).ok_or_else(|| Failure::Refused(Refusal::NotLocal(claim.clone())))
     }
 
-    pub fn all_volumes(&self) -> Vec<Volume> {
-        let claims: Vec<Claim> = self.claims.read().iter().map(|claim| Claim::of(&claim.key)).collect();
-        claims.iter().filter_map(|claim| self.volume(claim).ok()).collect()
+    /// Decodes one volume at a time, and leaves out the unreadable ones.
+    pub fn all_volumes(&self) -> Volumes<'_> {
+        let claims: Vec<Key> = self.claims.read().iter().map(|claim| claim.key.clone()).collect();
+        Volumes(self, claims.into_iter())
+    }
+
+    pub fn volumes_in(&self, namespace: &str) -> Volumes<'_> {
+        let claims: Vec<Key> = self.claims.read().namespace(namespace).map(|claim| claim.key.clone()).collect();
+        Volumes(self, claims.into_iter())
     }
 
     /// Refuses a folder that is, contains or lies in that of another volume than `own`, as a `pathPattern` allows.
     pub fn require_own_folder(&self, own: &str, node: &str, path: &str) -> Outcome {
         let others: Vec<_> = self.volumes.read().iter().filter(|other| other.key.name() != own).cloned().collect();
         for other in others {
-            let Some(site) = other.decode().ok().as_ref().and_then(Site::of) else { continue };
+            let site = match decode(&PERSISTENT_VOLUMES, &other) {
+                Ok(volume) => Site::of(&volume),
+                Err(failure) if may_overlap(&other, path) => return Err(failure),
+                Err(_) => None,
+            };
+            let Some(site) = site else { continue };
             let (ours, theirs) = (format!("{path}/"), format!("{}/{}/", site.base, site.folder));
             if (site.is_shared || site.node == node) && (ours.starts_with(&theirs) || theirs.starts_with(&ours)) {
                 return Err(Failure::Refused(Refusal::Overlap {
@@ -185,7 +212,12 @@ impl Cluster {
 
     pub fn node(&self, name: &str) -> Outcome<Node> {
         let missing = || Failure::Refused(Refusal::NoNode(name.to_owned()));
-        Ok(self.nodes.get(&Key::new("", name)).ok_or_else(missing)?.decode()?)
+        decode(&NODES, &*self.nodes.get(&Key::new("", name)).ok_or_else(missing)?)
+    }
+
+    /// An unreadable node exists too.
+    pub fn has_node(&self, name: &str) -> bool {
+        self.nodes.get(&Key::new("", name)).is_some()
     }
 
     pub fn node_names(&self) -> Vec<String> {
@@ -257,6 +289,11 @@ impl Cluster {
         Ok(Reservation(self, claims.to_vec()))
     }
 
+    pub fn filling_namespaces(&self) -> Vec<String> {
+        let busy = self.busy.lock();
+        busy.iter().filter(|(_, by)| by.starts_with("fill-")).map(|(claim, _)| claim.namespace.clone()).collect()
+    }
+
     pub fn is_reserved(&self, claim: &Claim) -> bool {
         self.busy.lock().contains_key(claim)
     }
@@ -266,6 +303,24 @@ impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.0.busy.lock().retain(|claim, _| !self.1.contains(claim));
     }
+}
+
+/// A failure also becomes the finding of that object.
+pub(crate) fn decode<T: DeserializeOwned>(kind: &Resource, object: &Object) -> Outcome<T> {
+    #[cfg(test)]
+    crate::testing::count_decoded(object.size());
+    object.decode().map_err(|error| {
+        let key = &object.key;
+        let unreadable = Unreadable::new(kind, key.namespace(), key.name(), object.resource_version, &error);
+        unreadable.report();
+        Refusal::Unreadable(Box::new(unreadable)).into()
+    })
+}
+
+/// Whether an unreadable volume names the path, one below it, or one above it.
+fn may_overlap(volume: &Object, path: &str) -> bool {
+    let is_named = |parent: &str| volume.mentions_any(&[&format!("\"{parent}\""), &format!("\"{parent}/\"")]);
+    volume.mentions(path) || path.match_indices('/').skip(1).any(|(at, _)| is_named(&path[..at]))
 }
 
 pub(crate) fn is_ready(node: &Node) -> bool {

@@ -92,7 +92,7 @@ impl Run {
         };
         let (choice, class) = (choice.ok_or_else(invalid)?, cluster.class(&request));
         let node = match annotation(&request.metadata.annotations, SELECTED_NODE) {
-            Some(node) if cluster.node(node).is_ok() => node.to_owned(),
+            Some(node) if cluster.has_node(node) => node.to_owned(),
             Some(_) => {
                 // The scheduler chooses again.
                 let patch = json!({"metadata": {"uid": uid, "annotations": {SELECTED_NODE: null}}});

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Failure, Outcome};
+use crate::cluster::{Cluster, Failure, Outcome, decode};
 use crate::node::found;
 use crate::record::{Claim, NAMESPACE, Operation};
 use crate::refusal::Refusal;
@@ -68,7 +68,7 @@ impl Cluster {
     pub async fn end_left_holds(&self) -> Outcome {
         let held: Vec<_> = self.volumes.read().iter().filter(|volume| volume.mentions(HELD_BY)).cloned().collect();
         for object in held {
-            let volume: PersistentVolume = object.decode()?;
+            let Ok(volume) = decode::<PersistentVolume>(&PERSISTENT_VOLUMES, &object) else { continue };
             let Some(holder) = annotation(&volume.metadata.annotations, HELD_BY) else { continue };
             let exists = self.config_maps.get(&Key::new(NAMESPACE, holder)).is_some();
             let operation = if exists { self.config_map(holder).await?.as_ref().and_then(Operation::of) } else { None };
@@ -116,7 +116,7 @@ impl Cluster {
         let own_node = if site.is_shared { self.any_node(&[&site.node]).await? } else { site.node.clone() };
         let own = match self.inspect(&own_node, place(&site)).await {
             Ok(own) if own.exists || is_deleted => own.path,
-            Err(_) if is_deleted && self.node(&own_node).is_err() => String::new(),
+            Err(_) if is_deleted && !self.has_node(&own_node) => String::new(),
             Ok(own) => {
                 return Err(Failure::Refused(Refusal::OwnFolderMissing(own.path)));
             }
@@ -126,9 +126,9 @@ impl Cluster {
         for copy in &before {
             let node = if site.is_shared { &own_node } else { &copy.node };
             let own = Some(own.as_str()).filter(|_| *node == own_node);
-            match self.node(node) {
+            match self.has_node(node) {
                 // It is out of reach, and left to its machine.
-                Err(_) if releases_all || is_deleted => {}
+                false if releases_all || is_deleted => {}
                 _ => match self.advance(name, copy, node, own, due(copy)).await {
                     Ok(Some(copy)) if is_doubtful => match self.inspect(node, copy.place(&copy.aside)).await {
                         Ok(found) => left.extend(found.exists.then_some(FormerCopy { exchange: None, ..copy })),
@@ -159,8 +159,10 @@ impl Cluster {
     ) -> Outcome<Option<FormerCopy>> {
         if let Some(folder) = &copy.folder {
             let path = self.inspect(node, copy.place(folder)).await?.path;
-            if own == Some(&path) || self.require_own_folder(volume, node, &path).is_err() {
-                return Ok(None);
+            match self.require_own_folder(volume, node, &path) {
+                _ if own == Some(&path) => return Ok(None),
+                Err(Failure::Refused(Refusal::Overlap { .. })) => return Ok(None),
+                checked => checked?,
             }
             let action = Action::SetAside { place: copy.place(folder), aside: copy.aside.clone() };
             if !self.call(node, "", action).await.and_then(found)?.exists {

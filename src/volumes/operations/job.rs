@@ -67,6 +67,11 @@ impl Invocation {
         }
     }
 
+    /// A reading command on the same node and with the same password.
+    pub fn sibling(&self, arguments: &[&str]) -> Self {
+        Self { is_by_previous_password: self.is_by_previous_password, ..Self::new(&self.node, arguments) }
+    }
+
     pub fn verb(&self) -> &str {
         self.arguments.first().map_or("", String::as_str)
     }

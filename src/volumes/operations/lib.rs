@@ -15,6 +15,8 @@
 //! | `repository`, `job`, `restic` | the credentials, the Job of a command, and its run |
 //! | [`catalog`] | the backups in the repository: their tags, the choice of one, retention |
 //! | `backup`, `hooks`, `maintenance` | backups; Velero's hooks; the daily check and pruning |
+//! | `turns`, `exclusion` | what concurrent backups share; how they alternate with the maintenance |
+//! | `usage`, `space` | the limit of a namespace in the repository; the free space that uploads share |
 //! | `batch` | the confirmation of several backups by one command |
 //! | `restore`, `fill`, `moving`, `recovery` | the operations that give a claim other data or another node |
 //! | `switch`, `former` | their common end; the folders that they leave |
@@ -27,7 +29,7 @@
 //! | `survivors` | data that is newer than the backup of a deleted claim |
 //! | `fallback` | when a recovery may replace a volume by its backup |
 //! | `refusal` | why an operation cannot be done |
-//! | [`problems`] | findings and metrics |
+//! | [`inventory`], [`problems`] | what reports read; findings and metrics |
 //! | `interruptions` | tests that interrupt the operations at every request |
 //!
 //! The one task waits until backups are configured or an operation exists, and then runs until the term ends.
@@ -39,12 +41,14 @@ pub mod catalog;
 mod cluster;
 mod doubt;
 mod due;
+mod exclusion;
 mod fallback;
 mod fill;
 mod former;
 mod hooks;
 #[cfg(test)]
 mod interruptions;
+pub mod inventory;
 mod job;
 mod locks;
 mod maintenance;
@@ -64,10 +68,13 @@ mod restore;
 mod run;
 mod runner;
 pub mod settings;
+mod space;
 mod survivors;
 mod switch;
 #[cfg(test)]
 mod testing;
+mod turns;
+mod usage;
 pub mod volume;
 mod workloads;
 

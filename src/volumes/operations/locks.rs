@@ -35,7 +35,7 @@ pub(crate) enum Verdict<'a> {
     Held(&'a Lock),
 }
 
-/// No Job of this cluster's `user` that takes locks runs beside the caller, unless one was `abandoned`.
+/// No Job of this cluster's `user` whose lock conflicts with the caller's runs, unless one was `abandoned`.
 pub(crate) fn judge<'a>(locks: &'a [Lock], user: &str, abandoned: Option<Timestamp>, now: Timestamp) -> Verdict<'a> {
     let live: Vec<_> = locks.iter().filter(|lock| now.duration_since(lock.time) <= LOCK_STALE).collect();
     let may_run = abandoned.is_some_and(|time| now.duration_since(time) < DEADLINE);

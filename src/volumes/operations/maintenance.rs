@@ -2,15 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use coracle_apimachinery::clock;
 use coracle_apimachinery::ordering::Gather;
 use futures::FutureExt;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
+use tokio::sync::RwLockWriteGuard;
 
 use crate::catalog::{self, Backup, CONSISTENT};
 use crate::cluster::{Failure, Outcome};
+use crate::exclusion::Obstruction;
 use crate::job::Invocation;
 use crate::locks::LOCK_STALE;
 use crate::record::{Maintenance, State};
@@ -24,6 +27,8 @@ const CHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(7 * 24);
 const PARTS: u32 = 26;
 /// The interval while the locks of others prevent the pruning, or the index needs a repair.
 const RETRY_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
+
+const DOWNLOAD_WAIT: Duration = Duration::from_secs(60);
 
 impl State {
     fn is_listing_due(&self, now: Timestamp) -> bool {
@@ -76,6 +81,7 @@ impl Run {
             return Err(Refusal::Drill.into());
         }
         cluster.create_namespace().await?;
+        self.exclude_backups().await;
         if !order.must_check && cluster.state().await?.is_listing_due(Timestamp::now()) {
             let result = self.attempts(&|| self.take_stock().boxed()).await;
             // After a failure, the next backup reports the cause.
@@ -90,6 +96,26 @@ impl Run {
         result
     }
 
+    /// It lasts until the operation ends.
+    pub async fn exclude_backups(&self) {
+        if self.maintaining.lock().is_none() {
+            self.progress("Waiting for running uploads".to_owned());
+            let maintaining = self.cluster.turns.exclusion.maintain().await;
+            *self.maintaining.lock() = Some(maintaining);
+        }
+    }
+
+    /// It gives way to a long download, since all backups and new downloads wait meanwhile.
+    pub async fn exclude_downloads(&self) -> Outcome<RwLockWriteGuard<'_, ()>> {
+        let exclusive = tokio::time::timeout(DOWNLOAD_WAIT, self.cluster.pruning.write()).await;
+        let mut obstruction = self.cluster.turns.obstruction.lock();
+        match &exclusive {
+            Ok(_) => *obstruction = Obstruction::default(),
+            Err(_) => obstruction.record(self.cluster.filling_namespaces()),
+        }
+        exclusive.map_err(|_| Refusal::Locked { holder: "a restore of this cluster".to_owned() }.into())
+    }
+
     async fn take_stock(&self) -> Outcome {
         self.progress("Listing the backups".to_owned());
         let all = self.list_whole(&self.repository_node().await?).await?;
@@ -97,6 +123,8 @@ impl Run {
     }
 
     async fn check_and_prune(&self, order: Maintenance) -> Outcome {
+        // An earlier attempt may have ended during the backups of a repair.
+        self.exclude_backups().await;
         let (cluster, now) = (&self.cluster, Timestamp::now());
         let (node, state) = (self.repository_node().await?, cluster.state().await?);
         if order.must_check
@@ -189,7 +217,7 @@ impl Run {
         let command = |verb: &str| Invocation { gives_way: true, ..Invocation::writing(node, &[verb]) };
         let (confirmed, spent) = catalog::confirmed(all, &own, &expired);
         let ids = [expired.clone(), spent].concat();
-        let _exclusive = cluster.pruning.write().await;
+        let _exclusive = self.exclude_downloads().await?;
         let mut tag = command("tag");
         tag.arguments.push(format!("--add={CONSISTENT}"));
         self.for_ids(tag, "tag", &confirmed).await?;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Failure, Outcome, listed};
 use crate::former::Scope;
 use crate::node::{Workspace, unexpected};
-use crate::pods::{Tie, claims_of, require_controllers, uses};
+use crate::pods::{Tie, claims_of, require_controllers};
 use crate::record::Claim;
 use crate::refusal::Refusal;
 use crate::run::Run;
@@ -48,7 +48,7 @@ impl Run {
         }
         from.iter().chain(&to).try_for_each(|node| cluster.node(node).map(drop))?;
         let is_there = |volume: &Volume| !volume.site.is_shared && Some(volume.site.node.as_str()) == from;
-        left.extend(cluster.all_volumes().into_iter().filter(is_there).map(|volume| volume.claim));
+        left.extend(cluster.all_volumes().filter(is_there).map(|volume| volume.claim));
         if let Some(from) = from.filter(|_| left.is_empty()) {
             self.result(format!("Node {from} has no volumes of claims"));
         }
@@ -71,9 +71,8 @@ impl Run {
     /// The claims that share a pod with a volume that an earlier leader has moved. They are no longer in that volume's group.
     fn left_behind(&self) -> Vec<Claim> {
         let mut claims = Vec::new();
-        for moved in self.cluster.all_volumes().iter().filter(|volume| self.has_switched(volume)) {
-            let mut pods = self.cluster.pods_in(&moved.claim.namespace, Tie::Node);
-            pods.retain(|pod| uses(pod, std::slice::from_ref(&moved.claim)));
+        for moved in self.cluster.all_volumes().filter(|volume| self.has_switched(volume)) {
+            let pods = self.cluster.pods_of(std::slice::from_ref(&moved.claim), Tie::Node).found;
             let others = pods.iter().flat_map(|pod| self.cluster.local_volumes(pod));
             claims.extend(others.filter(|other| other.site.node != moved.site.node).map(|other| other.claim));
         }

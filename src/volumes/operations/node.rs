@@ -7,9 +7,12 @@ use coracle_apimachinery::client::JSON;
 use coracle_apimachinery::client::resource::NODES;
 use coracle_volume_types::deleted::{self, DeletedVolume};
 use coracle_volume_types::{Action, FailureKind, Place, Reply, Request, Survey, WORK};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::Method;
 
 use crate::cluster::{Cluster, Failure, Outcome};
+use crate::job::DEADLINE;
 use crate::refusal::Refusal;
 
 /// Of requests that do little. The others end with their workspace.
@@ -34,6 +37,7 @@ pub(crate) struct Found {
     pub path: String,
     pub exists: bool,
     pub inode: Option<u64>,
+    pub free_bytes: Option<u64>,
 }
 
 impl Cluster {
@@ -67,11 +71,26 @@ impl Cluster {
     }
 
     pub async fn work(&self, workspace: &Workspace, action: Action) -> Outcome<Reply> {
-        self.call(&workspace.node, &workspace.name, action).await
+        let is_move = matches!(action, Action::Send { .. } | Action::Receive);
+        let call = self.call(&workspace.node, &workspace.name, action).boxed();
+        // An administrator attends to a move, which may take any time.
+        if is_move { call.await } else { within(DEADLINE.unsigned_abs(), &workspace.node, call).await }
     }
 
     pub async fn inspect(&self, node: &str, place: Place) -> Outcome<Found> {
         self.call(node, "", Action::Inspect { place }).await.and_then(found)
+    }
+
+    /// Fails if the node lacks the repository's directory. Returns its free bytes, which a bucket or an earlier release lacks.
+    pub async fn inspect_repository(&self, location: &str, node: &str) -> Outcome<Option<u64>> {
+        let Some((base, folder)) = location.rsplit_once('/').filter(|(base, _)| base.starts_with('/')) else {
+            return Ok(None);
+        };
+        let found = self.inspect(node, Place { base: base.to_owned(), folder: folder.to_owned() }).await?;
+        if !found.exists {
+            return Err(Refusal::NotMounted { node: node.to_owned(), path: location.to_owned() }.into());
+        }
+        Ok(found.free_bytes)
     }
 
     /// The data of deleted volumes that the node keeps. An earlier release keeps none.
@@ -122,6 +141,12 @@ impl Cluster {
     }
 }
 
+/// Bounds work by the leader's clock, since a node can report progress forever.
+pub(crate) async fn within<T>(limit: Duration, node: &str, work: BoxFuture<'_, Outcome<T>>) -> Outcome<T> {
+    let late = |_| Refusal::NodeTooSlow { node: node.to_owned(), minutes: limit.as_secs() / 60 };
+    tokio::time::timeout(limit, work).await.map_err(late)?
+}
+
 /// A place that every node can inspect.
 pub(crate) fn probe() -> Place {
     Place { base: String::new(), folder: "probe".to_owned() }
@@ -129,7 +154,7 @@ pub(crate) fn probe() -> Place {
 
 pub(crate) fn found(reply: Reply) -> Outcome<Found> {
     match reply {
-        Reply::Found { path, inode } => Ok(Found { path, exists: inode.is_some(), inode }),
+        Reply::Found { path, inode, free_bytes } => Ok(Found { path, free_bytes, exists: inode.is_some(), inode }),
         _ => Err(unexpected()),
     }
 }

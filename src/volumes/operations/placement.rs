@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::volume::claim_names;
 use coracle_scheduler::filter::{self, PodState};
-use coracle_scheduler::pod_info::{PodInfo, Resources};
+use coracle_scheduler::pod_info::PodInfo;
 use coracle_scheduler::rehearsal::{self, Rehearsal};
 use coracle_scheduler::world::ClusterSnapshot;
 use k8s_openapi::api::core::v1::Pod;
@@ -56,7 +56,7 @@ impl Cluster {
     /// Returns the planned pods of the claims, which have yet to pass admission.
     fn add_pods(&self, placement: &mut Placement, claims: &[Claim]) -> Vec<Pod> {
         let namespace = claims.first().map_or("", |claim| &claim.namespace);
-        let users = self.users_in(namespace);
+        let users = self.users_in(namespace, None).found;
         for user in users.iter().filter(|user| uses(&user.pod, claims)) {
             placement.world.remove_pod(&user.object.uid);
             let node = self.pinned_node(&user.object).map(String::into_boxed_str);
@@ -68,7 +68,7 @@ impl Cluster {
             }
         }
         let mut planned = Vec::new();
-        for Planned { pod, is_batch } in self.planned_in(namespace) {
+        for Planned { pod, is_batch } in self.planned_in(namespace, None).found {
             if users.iter().any(|user| is_running(user) && is_instance(&user.pod, &pod)) {
                 continue;
             }
@@ -76,7 +76,7 @@ impl Cluster {
                 planned.push(pod);
             } else if !is_batch && let Some(volume) = self.local_volumes(&pod).first() {
                 // A stopped replica will return to its volume, so it counts for affinities, although it takes no room.
-                let absent = PodInfo { requests: Resources::default(), host_ports: Vec::new(), ..info(&pod) };
+                let absent = info(&pod).without_demands();
                 placement.world.assume(&absent, &volume.site.node);
             }
         }
@@ -86,10 +86,13 @@ impl Cluster {
     /// Of the nodes that respond and admit the pods of the claims, that with the fewest volumes.
     pub async fn choose_node(&self, claims: &[Claim], except: &str) -> Outcome<Option<String>> {
         let mut placement = Box::pin(self.placement(claims)).await?;
-        let all = self.all_volumes();
+        let mut counts = std::collections::BTreeMap::<String, usize>::new();
+        for volume in self.all_volumes() {
+            *counts.entry(volume.site.node).or_default() += 1;
+        }
         let mut best = None;
         for name in self.node_names().into_iter().filter(|name| name != except && self.is_ready(name)) {
-            let candidate = (all.iter().filter(|volume| volume.site.node == name).count(), name);
+            let candidate = (counts.get(&name).copied().unwrap_or(0), name);
             if best.as_ref().is_none_or(|best| candidate < *best)
                 && placement.obstacle(&candidate.1).is_none()
                 && self.responds(&candidate.1).await

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Failure, Outcome};
+use crate::cluster::{Cluster, Failure, Outcome, decode};
 use crate::record::Claim;
 use crate::refusal::Refusal;
 use crate::restic::is_given_up;
@@ -39,29 +39,50 @@ pub(crate) enum Tie {
     Moment,
 }
 
+/// What was found in objects of which some may be unreadable.
+pub(crate) struct Search<T> {
+    pub found: Vec<T>,
+    pub failure: Option<Failure>,
+}
+
+impl<T> Search<T> {
+    /// For a decision about data.
+    pub fn complete(self) -> Outcome<Vec<T>> {
+        self.failure.map_or(Ok(self.found), Err)
+    }
+}
+
 impl Cluster {
-    /// The pods that use one of the claims, which are of one namespace.
+    /// The readable pods that use one of the claims, which are of one namespace.
     pub fn users(&self, claims: &[Claim]) -> Vec<User> {
-        let mut all = self.users_in(claims.first().map_or("", |claim| &claim.namespace));
-        all.retain(|user| uses(&user.pod, claims));
-        all
+        self.users_in(namespace_of(claims), Some(claims)).found
     }
 
-    pub fn users_in(&self, namespace: &str) -> Vec<User> {
-        let is_candidate = |pod: &&Arc<Object>| {
-            !pod.is_finished() && (pod.mentions("claimName") || pod.mentions("volumeClaimTemplate"))
+    /// The pods of a namespace that use one of the `claims`, or else any claim. Others are not decoded.
+    pub fn users_in(&self, namespace: &str, claims: Option<&[Claim]>) -> Search<User> {
+        let is_candidate = |pod: &Object| match claims {
+            Some(claims) => claims.iter().any(|claim| names(pod, claim) || may_generate(pod, claim)),
+            None => pod.mentions_any(&["claimName", "volumeClaimTemplate"]),
         };
-        let all: Vec<_> = self.pods.read().namespace(namespace).filter(is_candidate).cloned().collect();
-        all.into_iter()
-            .filter(|pod| !is_given_up(pod))
-            .filter_map(|object| Some(User { pod: object.decode().ok()?, object }))
-            .collect()
+        let all: Vec<_> = self.pods.read().namespace(namespace).filter(|pod| !pod.is_finished()).cloned().collect();
+        let mut search = Search { found: Vec::new(), failure: None };
+        for object in all.into_iter().filter(|pod| is_candidate(pod) && !is_given_up(pod)) {
+            match decode(&PODS, &object) {
+                Ok(pod) if claims.is_none_or(|claims| uses(&pod, claims)) => search.found.push(User { object, pod }),
+                Ok(_) => {}
+                Err(failure) => search.failure = Some(failure),
+            }
+        }
+        search
     }
 
-    /// The pods with claims that a namespace has, and those that its workloads would create.
-    pub fn pods_in(&self, namespace: &str, tie: Tie) -> Vec<Pod> {
-        let planned = self.planned_in(namespace).into_iter().filter(|it| tie == Tie::Node || !it.is_batch);
-        self.users_in(namespace).into_iter().map(|user| user.pod).chain(planned.map(|it| it.pod)).collect()
+    /// The pods that use one of the claims, and those that workloads would create for them.
+    pub fn pods_of(&self, claims: &[Claim], tie: Tie) -> Search<Pod> {
+        let users = self.users_in(namespace_of(claims), Some(claims));
+        let mut planned = self.planned_in(namespace_of(claims), Some(claims));
+        planned.found.retain(|it| (tie == Tie::Node || !it.is_batch) && uses(&it.pod, claims));
+        let pods = users.found.into_iter().map(|user| user.pod).chain(planned.found.into_iter().map(|it| it.pod));
+        Search { found: pods.collect(), failure: users.failure.or(planned.failure) }
     }
 
     /// The volumes that bind the pod to their node.
@@ -74,10 +95,12 @@ impl Cluster {
     /// The volume of the claim and those on its node that share a pod with it, directly or through others, in the order of their names.
     pub fn group(&self, claim: &Claim, tie: Tie, is_member: &dyn Fn(&Volume) -> bool) -> Outcome<Vec<Volume>> {
         let first = self.volume(claim)?;
-        let mut pods = self.pods_in(&claim.namespace, tie);
         let (mut claims, mut seen) = (vec![claim.clone()], BTreeSet::from([claim.name.clone()]));
-        while let Some(at) = pods.iter().position(|pod| uses(pod, &claims)) {
-            for name in claim_names(&pods.swap_remove(at)).filter(|name| seen.insert(name.clone())) {
+        let mut searched = 0;
+        while searched < claims.len() {
+            let pods = self.pods_of(&claims[searched..], tie).complete()?;
+            searched = claims.len();
+            for name in pods.iter().flat_map(claim_names).filter(|name| seen.insert(name.clone())) {
                 let other = Claim { namespace: claim.namespace.clone(), name };
                 let is_near = |it: &Volume| {
                     it.site.is_shared == first.site.is_shared && (it.site.is_shared || it.site.node == first.site.node)
@@ -113,7 +136,7 @@ impl Cluster {
     ) -> Outcome {
         let (begun, mut first) = (Instant::now(), None);
         loop {
-            let mut users = self.users(claims);
+            let mut users = self.users_in(namespace_of(claims), Some(claims)).complete()?;
             users.retain(|user| user.object.node.is_some() && !is_spared(user));
             // A successor whose template names the node has one at once, but cannot mount a held volume.
             let first: &Vec<_> =
@@ -148,6 +171,20 @@ impl Cluster {
             _ => Ok(()),
         }
     }
+}
+
+fn namespace_of(claims: &[Claim]) -> &str {
+    claims.first().map_or("", |claim| &claim.namespace)
+}
+
+/// Whether a pod or workload may name the claim in a volume.
+pub(crate) fn names(object: &Object, claim: &Claim) -> bool {
+    object.mentions(&format!("\"{}\"", claim.name)) && object.mentions("claimName")
+}
+
+/// Whether the claim may come from a template of the pod or StatefulSet, whose name it then contains.
+pub(crate) fn may_generate(object: &Object, claim: &Claim) -> bool {
+    claim.name.contains(object.key.name()) && object.mentions("volumeClaimTemplate")
 }
 
 pub(crate) fn uses(pod: &Pod, claims: &[Claim]) -> bool {

@@ -1,13 +1,16 @@
 //! The findings and metrics of backups, from objects alone, so that any server can report them without a leader.
 
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::metrics::Text;
 use coracle_common::findings::{Code, Finding, Reference, Severity};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{ConfigMap, Node};
 
-use crate::cluster::{is_ready, listed};
-use crate::record::{Claim, Operation, Order, Phase, STATE, State, Status, Whereabouts};
+use crate::cluster::listed;
+use crate::inventory::{ReadyNodes, Records};
+use crate::record::{Claim, Operation, Order, Phase, State, Status, Whereabouts};
 use crate::settings::{Destination, Settings};
+use crate::usage::Usage;
 use crate::volume::{Outcome, Volume};
 
 /// Claims that one finding names.
@@ -22,9 +25,9 @@ pub struct Snapshot<'a> {
     pub settings: &'a Settings,
     pub is_drill: bool,
     pub volumes: Vec<Volume>,
-    pub nodes: Vec<Node>,
-    /// Those in the namespace of the operations.
-    pub config_maps: Vec<ConfigMap>,
+    /// The metrics need none.
+    pub nodes: ReadyNodes,
+    pub records: Records,
     pub now: Timestamp,
 }
 
@@ -78,8 +81,8 @@ impl Snapshot<'_> {
         );
     }
 
-    fn state(&self) -> Option<State> {
-        self.config_maps.iter().find(|map| map.metadata.name.as_deref() == Some(STATE)).map(State::of)
+    fn state(&self) -> Option<&State> {
+        self.records.state.as_ref()
     }
 
     fn since(&self) -> Timestamp {
@@ -91,8 +94,7 @@ impl Snapshot<'_> {
     }
 
     fn is_lost(&self, volume: &Volume) -> bool {
-        let is_own = |node: &&Node| node.metadata.name.as_ref() == Some(&volume.site.node);
-        !volume.site.is_shared && !self.nodes.iter().find(is_own).is_some_and(is_ready)
+        !volume.site.is_shared && !self.nodes.contains_key(&volume.site.node)
     }
 
     fn of_repository(&self, all: &mut Vec<Finding>) {
@@ -105,6 +107,9 @@ impl Snapshot<'_> {
                 what,
                 "set it on every server, or set it to false to end the backups",
             ));
+        }
+        if self.settings.is_enabled() {
+            all.extend(self.records.usages.iter().filter_map(Usage::finding));
         }
         if let Some(claim) = state.sought_by.as_ref().filter(|_| state.node.is_none()) {
             let what =
@@ -123,19 +128,16 @@ impl Snapshot<'_> {
 
     fn of_backups(&self, all: &mut Vec<Finding>) {
         // One cause, such as an unreachable bucket, is one finding.
-        let mut causes: Vec<((Code, String), Vec<&Volume>)> = Vec::new();
+        let mut causes = BTreeMap::<String, (Code, Vec<&Volume>)>::new();
         for volume in self.wanted() {
             let late = || {
                 (volume.is_overdue(self.settings, self.since(), self.now))
                     .then(|| (Code::VolumeBackupOverdue, "is overdue".to_owned()))
             };
-            if let Some(cause) =
+            if let Some((code, cause)) =
                 flaw(volume).or_else(late).filter(|_| !self.is_lost(volume) || volume.status().stored.is_none())
             {
-                match causes.iter_mut().find(|(known, _)| *known == cause) {
-                    Some((_, volumes)) => volumes.push(volume),
-                    None => causes.push((cause, vec![volume])),
-                }
+                causes.entry(cause).or_insert((code, Vec::new())).1.push(volume);
             }
         }
         // Also of the others, since a mistyped opt-in leaves a claim out.
@@ -145,7 +147,7 @@ impl Snapshot<'_> {
                 all.push(about(Finding::coded(Code::VolumeBackupAnnotation, what, "correct it"), &[volume]));
             }
         }
-        for ((code, cause), volumes) in causes {
+        for (cause, (code, volumes)) in causes {
             let what = format!("the backup of {} {cause}", named(&volumes));
             let command = format!("coracle volume backup {}", arguments(&volumes[..volumes.len().min(NAMED_MAX)]));
             all.push(about(
@@ -157,18 +159,15 @@ impl Snapshot<'_> {
 
     /// The administrator decides whether a node is lost, so this only offers the way.
     fn of_nodes(&self, all: &mut Vec<Finding>) {
-        let mut lost: Vec<&Volume> =
-            self.volumes.iter().filter(|it| self.is_lost(it) && it.status().stored.is_some()).collect();
-        let is_open =
-            |node: &&Node| is_ready(node) && node.spec.as_ref().is_none_or(|spec| spec.unschedulable != Some(true));
-        let other = self.nodes.iter().find(is_open).and_then(|node| node.metadata.name.as_deref()).unwrap_or("NODE");
-        while let Some(&first) = lost.first() {
-            let is_near =
-                |it: &mut &Volume| it.site.node == first.site.node && it.claim.namespace == first.claim.namespace;
-            let volumes: Vec<_> = lost.extract_if(.., is_near).collect();
+        let mut lost = BTreeMap::<(&str, &str), Vec<&Volume>>::new();
+        for volume in self.volumes.iter().filter(|it| self.is_lost(it) && it.status().stored.is_some()) {
+            lost.entry((&volume.claim.namespace, &volume.site.node)).or_default().push(volume);
+        }
+        let other = self.nodes.iter().find(|(_, is_open)| **is_open).map_or("NODE", |(name, _)| name);
+        for ((_, node), volumes) in lost {
             let oldest =
                 volumes.iter().filter_map(|it| it.status().last_good.or(it.status().stored)).min().unwrap_or(self.now);
-            let (node, age) = (&first.site.node, age(self.now.duration_since(oldest)));
+            let age = age(self.now.duration_since(oldest));
             let what = format!(
                 "the data of {} is on node {node}, which is not ready; its last backup is {age} old",
                 named(&volumes)
@@ -177,7 +176,7 @@ impl Snapshot<'_> {
             let command = format!("coracle volume restore {} --node {other}", arguments(&volumes));
             all.push(about(Finding::coded(Code::VolumeNodeLost, what, remedy).with_command(command), &volumes));
         }
-        let mut recoveries: Vec<_> = self.config_maps.iter().filter_map(Operation::of).collect();
+        let mut recoveries: Vec<_> = self.records.operations.iter().collect();
         recoveries.retain(|operation| matches!(operation.order, Order::Recover { .. }));
         for volume in &self.volumes {
             let mut kept = volume.former_copies();
@@ -205,6 +204,9 @@ impl Snapshot<'_> {
 
     /// The claims that the recovery `name` has left to the administrator.
     fn of_unrestored(&self, name: &str, status: &Status, all: &mut Vec<Finding>) {
+        if status.unrestored.is_empty() {
+            return;
+        }
         let mut lacking = Vec::new();
         for volume in &self.volumes {
             let claim = &volume.claim;
@@ -259,7 +261,7 @@ impl Snapshot<'_> {
     }
 
     fn of_operations(&self, all: &mut Vec<Finding>) {
-        for Operation { name, order, status, .. } in self.config_maps.iter().filter_map(Operation::of) {
+        for Operation { name, order, status, .. } in self.records.operations.iter().cloned() {
             let message = status.message.lines().next().unwrap_or_default();
             self.of_unrestored(&name, &status, all);
             all.push(match (order, status.phase) {
@@ -352,15 +354,19 @@ mod tests {
     const NOW: &str = "2026-03-10T12:00:00Z";
 
     fn report(statuses: &[Value], is_ready: bool) -> (Vec<Finding>, String) {
-        let node = |name: &str, is_ready| {
-            let ready = json!({"type": "Ready", "status": if is_ready { "True" } else { "Unknown" }});
-            serde_json::from_value(json!({"metadata": {"name": name}, "status": {"conditions": [ready]}})).unwrap()
-        };
+        let mut nodes = ReadyNodes::from([("n2".to_owned(), true)]);
+        nodes.extend(is_ready.then(|| ("n1".to_owned(), true)));
         let volumes =
             statuses.iter().enumerate().map(|(at, status)| volume(&format!("v{at}"), &json!({}), status)).collect();
-        let (nodes, settings) = (vec![node("n1", is_ready), node("n2", true)], settings());
-        let snapshot =
-            Snapshot { settings: &settings, is_drill: false, volumes, nodes, config_maps: Vec::new(), now: at(NOW) };
+        let settings = settings();
+        let snapshot = Snapshot {
+            settings: &settings,
+            is_drill: false,
+            volumes,
+            nodes,
+            records: Records::default(),
+            now: at(NOW),
+        };
         let mut text = Text::default();
         snapshot.write_metrics(&mut text);
         (snapshot.problems(), text.finish())
@@ -395,9 +401,9 @@ mod tests {
         let (mut volume, settings) = (volume("v", &json!({"coracle.io/backup": "yes"}), &json!({})), settings());
         let owner = json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true}]);
         volume.request.metadata.owner_references = serde_json::from_value(owner).unwrap();
-        let (volumes, nodes, config_maps) = (vec![volume], Vec::new(), Vec::new());
+        let (volumes, nodes, records) = (vec![volume], ReadyNodes::new(), Records::default());
         let findings =
-            Snapshot { settings: &settings, is_drill: false, volumes, nodes, config_maps, now: at(NOW) }.problems();
+            Snapshot { settings: &settings, is_drill: false, volumes, nodes, records, now: at(NOW) }.problems();
         assert!(findings.len() == 1 && findings[0].what.contains(r#"is "yes": expected"#), "{findings:?}");
     }
 
@@ -421,8 +427,8 @@ mod tests {
             settings: &settings,
             is_drill: false,
             volumes: volumes.into(),
-            nodes: Vec::new(),
-            config_maps: Vec::new(),
+            nodes: ReadyNodes::new(),
+            records: Records::default(),
             now: at(NOW),
         };
         let mut all = Vec::new();

@@ -283,6 +283,12 @@ impl Order {
         }
     }
 
+    /// The namespace of its claims, unless it has none or several.
+    pub fn namespace(&self) -> Option<&str> {
+        let first = self.claims().first()?.namespace.as_str();
+        self.claims().iter().all(|claim| claim.namespace == first).then_some(first)
+    }
+
     fn key(&self) -> &'static str {
         match self {
             // An earlier release would replace the volumes of every silent node.
@@ -311,6 +317,11 @@ impl Operation {
         let order: Option<Order> = decode(map, ORDER).or_else(|| decode(map, ORDER_V2));
         // Admission lets others write the first.
         Some(Self { order: order.filter(|_| name != "kube-root-ca.crt")?, name, uid, status })
+    }
+
+    /// Drops the parts of its status that can be large.
+    pub(crate) fn without_results(self) -> Self {
+        Self { status: Status { backups: Vec::new(), results: Vec::new(), ..self.status }, ..self }
     }
 
     pub fn is_finished(&self) -> bool {
@@ -357,7 +368,7 @@ pub fn namespace() -> Value {
     json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE, "labels": labels}})
 }
 
-fn decode<T: DeserializeOwned>(map: &ConfigMap, key: &str) -> Option<T> {
+pub(crate) fn decode<T: DeserializeOwned>(map: &ConfigMap, key: &str) -> Option<T> {
     coracle_apimachinery::json::from_slice(map.data.as_ref()?.get(key)?.as_bytes()).ok()
 }
 

@@ -68,7 +68,7 @@ impl Run {
         let resumed = self.status.lock().pending.clone();
         let is_resumed = resumed.is_some();
         let mut left: Vec<_> = resumed
-            .unwrap_or_else(|| claims_of(&cluster.all_volumes()))
+            .unwrap_or_else(|| cluster.all_volumes().map(|volume| volume.claim).collect())
             .into_iter()
             .map(|claim| {
                 let downloads = self.status.lock().downloads_of(&claim);
@@ -261,7 +261,7 @@ impl Run {
             Ok(found) if found.exists => return Ok(()),
             Ok(_) => true,
             Err(Failure::OldNode(_)) => return Ok(()),
-            Err(failure) if census.present.contains(&own) && cluster.node(&own).is_ok() => return Err(failure),
+            Err(failure) if census.present.contains(&own) && cluster.has_node(&own) => return Err(failure),
             Err(_) => false,
         };
         let seek = || {
@@ -310,7 +310,7 @@ impl Run {
         let lost = cluster.volume(claim)?.site.node;
         let is_from_there =
             |other: &Volume| self.has_switched(other) && other.former_copies().iter().any(|copy| copy.node == lost);
-        let mut successor = cluster.all_volumes().into_iter().find(is_from_there).map(|other| other.site.node);
+        let mut successor = cluster.all_volumes().find(is_from_there).map(|other| other.site.node);
         if let Some(node) = successor.clone()
             && !matches!(cluster.obstacle(&group, &node).await, Ok(None))
         {

@@ -1,9 +1,11 @@
 //! The causes of failure that another attempt would meet again.
 
 use coracle_apimachinery::client::Key;
+use coracle_apimachinery::reading::Unreadable;
 
 use crate::cluster::{Failure, listed};
 use crate::record::Claim;
+use crate::usage::how_to_raise;
 use crate::volume::Outcome;
 
 /// How many claims or groups one message names.
@@ -22,6 +24,26 @@ pub(crate) enum Refusal {
     NodeNotReady(String),
     #[error("its files have more than {gibibytes} GiB of holes, all of which restic would read")]
     TooSparse { gibibytes: u64 },
+    #[error(
+        "the backups of its namespace would take {} MiB, but may take {} MiB; {}",
+        .needed.div_ceil(1 << 20), .limit >> 20, how_to_raise(.namespace, .needed)
+    )]
+    OverLimit { namespace: String, needed: u64, limit: u64 },
+    #[error(
+        "it needs {} MiB, but the repository has {} MiB free, of which {} MiB are left to other namespaces; enlarge its \
+         disk, or lower the retention and run `coracle volume check`",
+        .added.div_ceil(1 << 20), .free >> 20, .reserve >> 20
+    )]
+    RepositoryFull { added: u64, free: u64, reserve: u64 },
+    #[error(
+        "it needs {} MiB, but running uploads may take the free space of the repository; repeat it after them, or enlarge the disk",
+        .added.div_ceil(1 << 20)
+    )]
+    SpaceAllotted { added: u64 },
+    #[error("node {node} has not finished within {minutes} minutes")]
+    NodeTooSlow { node: String, minutes: u64 },
+    #[error("{0}")]
+    Unreadable(Box<Unreadable>),
     #[error("restic has reported no snapshot")]
     NoSnapshot,
     #[error("restic has not tagged the snapshot; another program may have removed it, or the storage refuses changes")]

@@ -92,9 +92,12 @@ impl Run {
         if !claims.is_empty() {
             // restic reports a parent that lacks data as an unreadable file.
             self.update(&claims, &|status| status.parent = None).await?;
+            // The index is sound again, and these backups take turns with all others.
+            *self.maintaining.lock() = None;
             if let Err(failure) = Box::pin(self.back_up(&claims, false)).await {
                 self.result(format!("Not all lost data was stored again: {failure}"));
             }
+            self.exclude_backups().await;
             losses = self.losses(node, &before).await?;
         }
         self.progress("Salvaging the damaged backups".to_owned());
@@ -121,7 +124,7 @@ impl Run {
     /// It does not wait for a lock, since backups and restores would wait for it.
     pub async fn rebuild_index(&self, node: &str) -> Outcome {
         self.progress("Repairing the index of the repository".to_owned());
-        let _exclusive = self.cluster.pruning.write().await;
+        let _exclusive = self.exclude_downloads().await?;
         let command = Invocation { gives_way: true, ..Invocation::writing(node, &["repair", "index"]) };
         self.restic(command, false).await?.success("repair index").map(drop)
     }
@@ -129,7 +132,7 @@ impl Run {
     async fn repair_index(&self, node: &str, report: &Exit, order: Maintenance) -> Outcome {
         self.rebuild_index(node).await?;
         let packs = packs_to_rewrite(report, order)?;
-        let _exclusive = self.cluster.pruning.write().await;
+        let _exclusive = self.exclude_downloads().await?;
         let command = Invocation { gives_way: true, ..Invocation::writing(node, &["repair", "packs"]) };
         self.for_ids(command, "repair packs", &packs).await?;
         self.cluster.update_state(&|state| (state.needs_repair, state.has_broken_packs) = (false, false)).await

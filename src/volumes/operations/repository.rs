@@ -82,7 +82,7 @@ impl Cluster {
         let mut needs_listing = false;
         if self.state().await?.location != *location {
             // Until it is listed, no backup is known to be there.
-            needs_listing = self.all_volumes().iter().any(|volume| volume.status().outcome.is_some());
+            needs_listing = self.all_volumes().any(|volume| volume.status().outcome.is_some());
             Box::pin(self.record_backups(&[])).await?;
         }
         self.update_state(&|state| {

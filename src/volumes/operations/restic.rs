@@ -1,12 +1,14 @@
 //! Runs restic in a Job, and remedies what its exit codes report: a missing repository, a changed password, stale locks.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{JOBS, PODS};
 use coracle_apimachinery::client::{Key, Object};
-use coracle_volume_types::Place;
+use coracle_tasks::fair::Owner;
+use futures::FutureExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Deserialize;
@@ -17,7 +19,7 @@ use crate::catalog::{self, Backup, OURS};
 use crate::cluster::{Cluster, Failure, Outcome};
 use crate::job::{CREDENTIALS, DEADLINE, Invocation, JOB_LABEL, Template};
 use crate::locks::{self, Lock, Verdict};
-use crate::node::bounded;
+use crate::node::{bounded, within};
 use crate::record::NAMESPACE;
 use crate::refusal::Refusal;
 use crate::repository::{Access, PASSWORD};
@@ -27,13 +29,16 @@ use crate::run::{INTERVAL, POLL_INTERVAL, Run};
 pub(crate) const FAILED: i32 = 1;
 pub(crate) const INCOMPLETE: i32 = 3;
 const NO_REPOSITORY: i32 = 10;
-const LOCKED: i32 = 11;
+pub(crate) const LOCKED: i32 = 11;
 const WRONG_PASSWORD: i32 = 12;
 const BY_SIGNAL: std::ops::Range<i32> = 129..160;
 /// The most IDs in one command.
 const IDS_MAX: usize = 500;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(35 * 60);
+/// Bounds the Jobs for which all writing commands wait. Their node has just run restic, so it has the image.
+const REMEDY_TIMEOUT: Duration = Duration::from_secs(180);
 const LOCK_INTERVAL: Duration = Duration::from_secs(20);
+const EVENTS_MAX: usize = 50;
 const LOCKS_MAX: usize = 50;
 /// How long a pod may take to start: after a failure, and without one, which includes the pull of its image.
 const START_TIMEOUT: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(1800));
@@ -62,6 +67,8 @@ pub(crate) struct Message {
     pub old_snapshot_id: String,
     pub new_snapshot_id: String,
     pub broken_packs: Option<Vec<String>>,
+    pub total_size: Option<u64>,
+    data_added_packed: Option<u64>,
     message: String,
     error: Option<Box<Message>>,
 }
@@ -76,6 +83,11 @@ impl Exit {
 
     pub fn is_without_repository(&self) -> bool {
         self.code == NO_REPOSITORY
+    }
+
+    /// What a backup has added to the repository, or would add.
+    pub fn added_bytes(&self) -> Option<u64> {
+        self.messages().find_map(|message| message.data_added_packed)
     }
 
     /// The last errors.
@@ -107,15 +119,22 @@ impl Run {
             return Err(Failure::Refused(Refusal::Drill));
         }
         let (access, node) = (cluster.access().await?, command.node.clone());
-        if let Some((base, folder)) =
-            access.folder().and_then(|folder| folder.rsplit_once('/')).filter(|(base, _)| !base.is_empty())
-            && !cluster.inspect(&node, Place { base: base.to_owned(), folder: folder.to_owned() }).await?.exists
-        {
-            return Err(Failure::Refused(Refusal::NotMounted { node, path: format!("{base}/{folder}") }));
-        }
+        cluster.inspect_repository(&access.repository.location, &node).await?;
         let (begun, mut may_init, mut has_previous) = (Instant::now(), may_init, access.previous_password.is_some());
         loop {
+            let keys = if command.writes { *cluster.turns.remedies.lock().await } else { 0 };
             let exit = self.execute(&access, &command).await?;
+            // Concurrent backups meet the same obstacle, and two runs of `restic init` would ruin the repository.
+            let mut remedy = None;
+            if command.writes && matches!(exit.code, NO_REPOSITORY | WRONG_PASSWORD) {
+                let present = remedy.insert(cluster.turns.remedies.lock().await);
+                if **present != keys {
+                    continue;
+                }
+                let adds_key =
+                    (exit.code == NO_REPOSITORY && may_init) || (exit.code == WRONG_PASSWORD && has_previous);
+                **present += u64::from(adds_key);
+            }
             match exit.code {
                 NO_REPOSITORY if std::mem::take(&mut may_init) => {
                     self.execute(&access, &Invocation::writing(&node, &["init"])).await?.success("init")?;
@@ -135,14 +154,17 @@ impl Run {
                             &node,
                             &["key", "add", &format!("--new-password-file={CREDENTIALS}/{PASSWORD}")],
                         );
-                        let added = self.execute(&access, &Invocation { is_by_previous_password: true, ..add }).await?;
+                        let add = Invocation { is_by_previous_password: true, ..add };
+                        let added = within(REMEDY_TIMEOUT, &node, self.execute(&access, &add).boxed()).await?;
                         command.is_by_previous_password = added.code != 0;
                     }
                 }
                 WRONG_PASSWORD => {
                     return Err(Failure::Refused(Refusal::WrongPassphrase));
                 }
-                LOCKED if begun.elapsed() < LOCK_TIMEOUT => Box::pin(self.clear_locks(&access, &command)).await?,
+                LOCKED if begun.elapsed() < LOCK_TIMEOUT => {
+                    within(LOCK_TIMEOUT, &node, self.clear_locks(&access, &command).boxed()).await?
+                }
                 0 if command.writes && !command.is_by_previous_password && access.previous_password.is_some() => {
                     return cluster.store(&Access { previous_password: None, ..access }).await.map(|()| exit);
                 }
@@ -203,16 +225,10 @@ impl Run {
     /// Removes the locks if that is safe, and waits otherwise. `restic unlock` runs only when no lock is in use, because it also
     /// judges by host name and pid, which mean nothing in a container.
     async fn clear_locks(&self, access: &Access, blocked: &Invocation) -> Outcome {
-        let like = |command| Invocation { is_by_previous_password: blocked.is_by_previous_password, ..command };
-        let (node, abandoned) = (&blocked.node, self.cluster.state().await?.abandoned);
-        let listed = self.execute(access, &like(Invocation::new(node, &["list", "locks"]))).await?.success("list")?;
-        let ids: Vec<_> = listed.log.lines().filter(|id| is_id(id)).collect();
-        if ids.len() > LOCKS_MAX {
-            return Err(Failure::Refused(Refusal::TooManyLocks(ids.len())));
-        }
+        let ids = Box::pin(self.list_locks(access, blocked)).await?;
         let mut all = Vec::new();
         for id in &ids {
-            let shown = self.execute(access, &like(Invocation::new(node, &["cat", "lock", id]))).await?;
+            let shown = self.execute(access, &blocked.sibling(&["cat", "lock", id])).await?;
             let text = shown.log.find('{').map_or("", |at| &shown.log[at..]);
             match coracle_apimachinery::json::from_slice::<Lock>(text.as_bytes()) {
                 Ok(lock) => all.push(lock),
@@ -220,15 +236,45 @@ impl Run {
                 Err(_) => return self.await_lock(blocked, "another restic").await,
             }
         }
-        let unlock: &[&str] = match locks::judge(&all, &self.user(), abandoned, Timestamp::now()) {
-            Verdict::Free => return Ok(()),
-            Verdict::Expired => &["unlock"],
-            Verdict::LeftExclusive => &["unlock", "--remove-all"],
-            Verdict::Held(lock) => {
-                return self.await_lock(blocked, &format!("{} on {}", lock.username, lock.hostname)).await;
+        match self.judge_locks(&all).await? {
+            Verdict::Free => Ok(()),
+            Verdict::Held(lock) => self.await_lock(blocked, &format!("{} on {}", lock.username, lock.hostname)).await,
+            Verdict::Expired | Verdict::LeftExclusive => {
+                let _turn = self.cluster.turns.unlocking.enter(Owner::new("", &blocked.node)).await;
+                let _remedy = self.cluster.turns.remedies.lock().await;
+                // After a timeout, the next command ends the Job before it starts its own.
+                within(REMEDY_TIMEOUT, &blocked.node, self.unlock(access, blocked, &ids, &all).boxed()).await
             }
+        }
+    }
+
+    /// Does nothing unless the locks are still those that were read: another backup may have removed them, and new ones are in
+    /// use. The ID of a lock is the hash of its content, so none has to be read again.
+    async fn unlock(&self, access: &Access, blocked: &Invocation, ids: &BTreeSet<String>, all: &[Lock]) -> Outcome {
+        if Box::pin(self.list_locks(access, blocked)).await? != *ids {
+            return Ok(());
+        }
+        let command = match self.judge_locks(all).await? {
+            Verdict::Expired => blocked.sibling(&["unlock"]),
+            Verdict::LeftExclusive => blocked.sibling(&["unlock", "--remove-all"]),
+            Verdict::Free | Verdict::Held(_) => return Ok(()),
         };
-        self.execute(access, &like(Invocation::writing(node, unlock))).await?.success("unlock").map(drop)
+        self.execute(access, &Invocation { writes: true, ..command }).await?.success("unlock").map(drop)
+    }
+
+    async fn list_locks(&self, access: &Access, blocked: &Invocation) -> Outcome<BTreeSet<String>> {
+        let listed = self.execute(access, &blocked.sibling(&["list", "locks"])).await?.success("list")?;
+        let mut ids = BTreeSet::new();
+        ids.extend(listed.log.lines().filter(|id| is_id(id)).map(str::to_owned));
+        if ids.len() > LOCKS_MAX {
+            return Err(Failure::Refused(Refusal::TooManyLocks(ids.len())));
+        }
+        Ok(ids)
+    }
+
+    async fn judge_locks<'a>(&self, all: &'a [Lock]) -> Outcome<Verdict<'a>> {
+        let abandoned = self.cluster.state().await?.abandoned;
+        Ok(locks::judge(all, &self.user(), abandoned, Timestamp::now()))
     }
 
     async fn await_lock(&self, blocked: &Invocation, holder: &str) -> Outcome {
@@ -257,7 +303,8 @@ impl Run {
         cluster.active_jobs.lock().insert(name.clone());
         let _active = Active(cluster, name.clone());
         let job = cluster.api.create(&JOBS, NAMESPACE, &template.job(&name, command)).await?;
-        let exit = Box::pin(self.follow(&job, command)).await?;
+        let exit = within(DEADLINE.unsigned_abs() + START_TIMEOUT.1, &command.node, self.follow(&job, command).boxed())
+            .await?;
         cluster.delete_job(&job).await.map(|()| exit)
     }
 
@@ -343,7 +390,10 @@ impl Run {
         struct Events {
             items: Vec<Event>,
         }
-        let path = format!("/api/v1/namespaces/{NAMESPACE}/events?fieldSelector=involvedObject.uid%3D{}", object.uid);
+        let path = format!(
+            "/api/v1/namespaces/{NAMESPACE}/events?limit={EVENTS_MAX}&fieldSelector=involvedObject.uid%3D{}",
+            object.uid
+        );
         let Events { items } = self.cluster.api.client().get(&path).await?;
         // Once the image is being pulled, which may be slow, earlier steps have succeeded.
         let is_pulling = items.iter().any(|event| event.reason == "Pulling");
@@ -375,7 +425,9 @@ impl Cluster {
             for job in left(&self.jobs).iter().filter(|job| job.deleting.is_none()) {
                 self.delete_job(job).await?;
             }
-            let Some(pod) = left(&self.pods).into_iter().find(|pod| !pod.is_finished() && !is_given_up(pod)) else {
+            let Some(pod) =
+                left(&self.pods).into_iter().find(|pod| !pod.is_finished() && !is_mirror(pod) && !is_given_up(pod))
+            else {
                 return Ok(());
             };
             if begun.elapsed() > STOP_TIMEOUT || !self.is_ready(pod.node.as_deref().unwrap_or_default()) {
@@ -405,6 +457,11 @@ impl Cluster {
 
 pub(crate) fn is_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// A node chooses the labels of a mirror pod, but must give it this annotation.
+fn is_mirror(pod: &Object) -> bool {
+    pod.mentions(r#""kubernetes.io/config.mirror":"#)
 }
 
 /// Deleted without waiting for its node; only a finalizer keeps it.

@@ -1,11 +1,14 @@
 //! Keeps the status of each volume in line with what the repository can restore.
 
+use std::collections::BTreeMap;
+
 use coracle_apimachinery::client::PatchKind;
 use coracle_apimachinery::client::resource::PERSISTENT_VOLUME_CLAIMS;
 use serde_json::json;
 
 use crate::catalog::Backup;
 use crate::cluster::{Cluster, Outcome};
+use crate::record::Claim;
 use crate::volume::Outcome::{Consistent, Empty, Failed, Incomplete};
 use crate::volume::{BackupStatus, STATUS, UNDELETED_FROM, Volume, annotation};
 
@@ -16,8 +19,13 @@ const BACKUP_STATE: &str = "coracle.io/backup-state";
 impl Cluster {
     /// Records that the repository has these backups, oldest first, and no others.
     pub async fn record_backups(&self, all: &[Backup]) -> Outcome {
+        let mut by_claim = BTreeMap::<&Claim, Vec<Backup>>::new();
+        for backup in all {
+            by_claim.entry(&backup.claim).or_default().push(backup.clone());
+        }
         for volume in self.all_volumes() {
-            self.record_backups_of(&volume, all).await?;
+            let named = by_claim.get(&volume.claim).cloned().unwrap_or_default();
+            self.record_backups_of(&volume, &named).await?;
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::client::{Backoff, Key, PatchKind};
+use coracle_tasks::fair::{Lane, Owner, Turn};
 use coracle_volume_types::{Action, Blank, LEASE, Reply};
 use futures::future::{BoxFuture, join_all};
 use jiff::{SignedDuration, Timestamp};
@@ -16,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::Backup;
 use crate::cluster::{Cluster, Failure, Outcome, Reservation};
+use crate::exclusion::Maintaining;
 use crate::node::{Workspace, unexpected};
 use crate::record::{Claim, NAMESPACE, Operation, STATUS, Status};
 
@@ -36,7 +38,11 @@ pub(crate) struct Run {
     pub cluster: Arc<Cluster>,
     pub name: String,
     pub uid: String,
-    pub status: Mutex<Status>,
+    pub status: Arc<Mutex<Status>>,
+    /// A maintenance has the repository to itself.
+    pub maintaining: Mutex<Option<Maintaining>>,
+    /// Begins the names of its workspaces, and of those of its branches.
+    prefix: String,
     /// Some volumes of a group may have been switched, so a cancellation waits.
     pub is_switching: AtomicBool,
     /// A download has begun since this was last cleared.
@@ -45,10 +51,10 @@ pub(crate) struct Run {
     pub has_started_job: AtomicBool,
     /// What is being done, without the percentage.
     step: Mutex<String>,
-    workspaces: Mutex<Vec<Workspace>>,
+    workspaces: Arc<Mutex<Vec<Workspace>>>,
     /// The nodes that have no workspace of an earlier attempt.
     cleared: Mutex<BTreeSet<String>>,
-    counter: AtomicU32,
+    counter: Arc<AtomicU32>,
 }
 
 impl Run {
@@ -57,8 +63,10 @@ impl Run {
         Self {
             cluster,
             name,
+            prefix: uid.clone(),
             uid,
-            status: Mutex::new(status),
+            status: Arc::new(Mutex::new(status)),
+            maintaining: Mutex::default(),
             is_switching,
             has_downloaded,
             has_started_job: AtomicBool::new(false),
@@ -67,6 +75,38 @@ impl Run {
             cleared,
             counter,
         }
+    }
+
+    /// A part of this operation that runs beside others. Its attempts leave their workspaces alone.
+    pub fn branch(&self, namespace: &str) -> Self {
+        Self {
+            cluster: self.cluster.clone(),
+            name: self.name.clone(),
+            uid: self.uid.clone(),
+            status: self.status.clone(),
+            maintaining: Mutex::default(),
+            prefix: format!("{}.{namespace}.", self.uid),
+            is_switching: AtomicBool::default(),
+            has_downloaded: AtomicBool::default(),
+            has_started_job: AtomicBool::default(),
+            step: Mutex::default(),
+            workspaces: self.workspaces.clone(),
+            cleared: Mutex::default(),
+            counter: self.counter.clone(),
+        }
+    }
+
+    fn own_workspaces(&self) -> Vec<Workspace> {
+        self.workspaces.lock().iter().filter(|it| it.name.starts_with(&self.prefix)).cloned().collect()
+    }
+
+    /// Shows the `others` that it waits for, if it must wait.
+    pub async fn take_turn(&self, lane: &Lane, owner: Owner, others: &str) -> Turn {
+        if let Some(turn) = lane.try_enter(owner) {
+            return turn;
+        }
+        self.progress(format!("Waiting for {others}"));
+        lane.enter(owner).await
     }
 
     /// Differs from all that this operation has had, under any leader.
@@ -170,16 +210,16 @@ impl Run {
         if let Err(error) = self.cluster.end_left_jobs().await {
             tracing::warn!(%error, "failed to end a Job of a volume operation");
         }
-        let all = self.workspaces.lock().clone();
+        let all = self.own_workspaces();
         join_all(all.iter().map(|workspace| self.close(workspace))).await;
         self.cleared.lock().clear();
     }
 
     pub async fn open(&self, node: &str, blanks: Vec<Blank>) -> Outcome<Workspace> {
         if self.cleared.lock().insert(node.to_owned()) {
-            self.bounded(node, &self.uid, Action::Close).await?;
+            self.bounded(node, &self.prefix, Action::Close).await?;
         }
-        let (name, count) = (format!("{}-{}.", self.uid, self.serial()), blanks.len());
+        let (name, count) = (format!("{}-{}.", self.prefix, self.serial()), blanks.len());
         match self.bounded(node, &name, Action::Open { blanks }).await? {
             Reply::Opened { places, folders } if places.len() == count && folders.len() == count => {
                 let workspace = Workspace { node: node.to_owned(), name, paths: places, folders };
@@ -204,7 +244,7 @@ impl Run {
     }
 
     async fn lost_workspace(&self) -> Option<Failure> {
-        let all = self.workspaces.lock().clone();
+        let all = self.own_workspaces();
         let replies = join_all(all.iter().map(|workspace| self.cluster.work(workspace, Action::Renew))).await;
         replies.into_iter().filter_map(Result::err).find(Failure::is_transient)
     }
@@ -214,7 +254,7 @@ impl Run {
         let mut renewed = Instant::now();
         loop {
             sleep(INTERVAL).await;
-            let all = self.workspaces.lock().clone();
+            let all = self.own_workspaces();
             let replies = join_all(all.iter().map(|workspace| self.cluster.work(workspace, Action::Renew))).await;
             let mut failure = None;
             for (workspace, reply) in all.iter().zip(replies) {

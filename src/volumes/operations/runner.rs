@@ -1,10 +1,11 @@
 //! The leader's task: starts the recorded operations in their order, and removes the records of finished ones.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::client::{Api, Informers, Key, Object, Subscription};
 use coracle_apimachinery::ordering::Order as _;
@@ -13,34 +14,40 @@ use coracle_controller_runtime::Events;
 use futures::FutureExt;
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::Host;
 use crate::cluster::{Cluster, Failure, Outcome, listed};
-use crate::due::Turns;
+use crate::due::{Agenda, FillAttempts, SCAN_INTERVAL};
 use crate::pods::claims_of;
-use crate::record::{Choice, Claim, LABEL, NAMESPACE, Operation, Order, Phase, Status};
+use crate::record::{Choice, Claim, LABEL, NAMESPACE, Operation, Order, Phase};
 use crate::refusal::Refusal;
 use crate::run::{ATTEND_INTERVAL, INTERVAL, POLL_INTERVAL, Run};
 use crate::settings::{Destination, Settings};
-use crate::volume::is_mixed;
+use crate::turns::NAMESPACES_MAX;
+use crate::volume::{STATUS, is_mixed};
 
 /// An operation that so many leaders have begun is given up.
 const STARTS_MAX: u32 = 20;
 /// Records of finished operations, beyond those of the last minute.
 const FINISHED_MAX: usize = 20;
+/// The operations of one namespace that run in a lane. Those of several namespaces count as one further namespace.
+const NAMESPACE_SHARE: usize = 2;
 const UNATTENDED_MAX: SignedDuration = SignedDuration::from_hours(1);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Whether a change of the object matters.
 type Filter = fn(&Object) -> bool;
+/// Whether a change that matters needs a scan of all claims and volumes.
+type ScanFilter = fn(&Delta) -> bool;
 
 /// Operations that compete with each other.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lane {
-    /// They lock the repository.
-    Repository,
+    /// They also take [turns](crate::turns) while they run.
+    Backups,
+    Maintenance,
     /// An administrator waits for them.
     Commands,
     /// Tenants cause them.
@@ -56,14 +63,22 @@ struct Signal {
     needs_scan: AtomicBool,
 }
 
+struct Running {
+    lane: Lane,
+    namespace: Option<String>,
+    task: AbortOnDropHandle<()>,
+}
+
 struct Runner {
     cluster: Arc<Cluster>,
     signal: Arc<Signal>,
     /// By uid, with the version that was read.
     known: HashMap<Box<str>, (u64, Option<Operation>)>,
-    running: BTreeMap<String, (Lane, AbortOnDropHandle<()>)>,
+    running: BTreeMap<String, Running>,
     tidying: Option<AbortOnDropHandle<()>>,
-    turns: Turns,
+    fills: FillAttempts,
+    agenda: Agenda,
+    next_due: Instant,
     next_scan: Instant,
     is_prepared: bool,
 }
@@ -71,7 +86,8 @@ struct Runner {
 impl Lane {
     fn of(order: &Order) -> Self {
         match order {
-            Order::Backup { .. } | Order::Maintain { .. } => Self::Repository,
+            Order::Backup { .. } => Self::Backups,
+            Order::Maintain { .. } => Self::Maintenance,
             Order::List { .. } => Self::Lists,
             Order::Fill { .. } => Self::Fills,
             _ => Self::Commands,
@@ -79,7 +95,13 @@ impl Lane {
     }
 
     fn width(self) -> usize {
-        if self == Self::Repository { 1 } else { 2 }
+        match self {
+            // The schedule leaves half of it to commands.
+            Self::Backups => 2 * NAMESPACES_MAX,
+            Self::Maintenance => 1,
+            Self::Commands | Self::Fills => 4,
+            Self::Lists => 2,
+        }
     }
 }
 
@@ -91,28 +113,41 @@ impl Signal {
 
     /// Other loops keep these caches anyway.
     fn subscribe(self: &Arc<Self>, informers: &Informers) -> [Subscription; 3] {
-        let sources: [(_, Filter, _); 3] = [
-            (informers.metadata_of(&CONFIG_MAPS), |map| map.key.namespace() == NAMESPACE, false),
+        let sources: [(_, Filter, ScanFilter); 3] = [
+            (informers.metadata_of(&CONFIG_MAPS), |map| map.key.namespace() == NAMESPACE, is_removal),
             (
                 informers.of(&PERSISTENT_VOLUME_CLAIMS),
                 |claim| claim.phase() != "Bound" && claim.mentions(BACKUP_SOURCE.1),
-                true,
+                |_| true,
             ),
             (
                 informers.of(&PERSISTENT_VOLUMES),
                 |volume| volume.mentions(FORMER_COPIES) || volume.mentions(HELD_BY),
-                true,
+                |delta| !is_backup_progress(delta),
             ),
         ];
         sources.map(|(informer, matters, needs_scan)| {
             let signal = self.clone();
             informer.subscribe(move |delta| {
                 if delta.latest().is_some_and(|object| matters(object)) {
-                    signal.raise(needs_scan || delta.new.is_none());
+                    signal.raise(needs_scan(delta));
                 }
             })
         })
     }
+}
+
+/// The removal of a record can end holds and repeat fills, unless it is that of a backup.
+fn is_removal(delta: &Delta) -> bool {
+    delta.new.is_none() && delta.states().any(|map| map.labels.get(LABEL) != Some("backup"))
+}
+
+/// The periodic scan finds whatever else has changed in the same write.
+fn is_backup_progress(delta: &Delta) -> bool {
+    let status = |volume: &Object| {
+        coracle_apimachinery::scan::find(&volume.json(), &["metadata", "annotations", STATUS]).map(<[u8]>::to_vec)
+    };
+    matches!((&delta.old, &delta.new), (Some(old), Some(new)) if status(old) != status(new))
 }
 
 pub(crate) async fn run(api: Api, events: Events, settings: Settings, host: Arc<dyn Host>) {
@@ -124,14 +159,16 @@ pub(crate) async fn run(api: Api, events: Events, settings: Settings, host: Arc<
     // Boxed, so that the waiting task stays small.
     let serve = async move {
         let cluster = Arc::new(Cluster::new(api, events, settings, host, situation).await);
-        let (known, running, turns) = Default::default();
+        let (known, running, fills, agenda) = Default::default();
         let mut runner = Runner {
             cluster,
             signal,
             known,
             running,
             tidying: None,
-            turns,
+            fills,
+            agenda,
+            next_due: Instant::now(),
             next_scan: Instant::now(),
             is_prepared: false,
         };
@@ -140,9 +177,7 @@ pub(crate) async fn run(api: Api, events: Events, settings: Settings, host: Arc<
                 tracing::warn!(%error, "failed to process the volume operations; retrying");
                 sleep(RETRY_DELAY).await;
             }
-            let _ =
-                timeout(runner.next_scan.saturating_duration_since(Instant::now()), runner.signal.changed.notified())
-                    .await;
+            let _ = timeout_at(runner.next_scan.min(runner.next_due), runner.signal.changed.notified()).await;
             sleep(POLL_INTERVAL).await;
         }
     };
@@ -156,7 +191,11 @@ impl Runner {
             self.is_prepared = true;
         }
         // Before the records are read, so that none is older than the end of its task.
-        self.running.retain(|_, (_, task)| !task.is_finished());
+        let before = self.running.len();
+        self.running.retain(|_, running| !running.task.is_finished());
+        if self.running.len() < before {
+            self.next_due = Instant::now();
+        }
         let operations = self.read().await?;
         // One failure must not keep the rest from being done, since pods may wait for it.
         let mut results = Vec::new();
@@ -173,14 +212,13 @@ impl Runner {
             }
             results.push(self.cluster.seek_backups_of_undeleted().await);
             results.push(self.expire(&operations).await);
-            results.push(self.cluster.submit_fills(&operations, &mut self.turns).await);
-            let delay = self
-                .cluster
-                .submit_due(&operations)
-                .await
-                .map_err(|error| results.push(Err(error)))
-                .unwrap_or_default();
-            self.next_scan = Instant::now() + if is_tidying { delay.min(RETRY_DELAY) } else { delay };
+            results.push(self.cluster.submit_fills(&operations, &mut self.fills).await);
+            self.next_scan = Instant::now() + if is_tidying { RETRY_DELAY } else { SCAN_INTERVAL };
+            self.next_due = Instant::now();
+        }
+        if Instant::now() >= self.next_due {
+            let next = self.cluster.submit_due(&operations, &mut self.agenda).await;
+            results.push(next.map(|time| self.next_due = time));
         }
         results.into_iter().collect::<Outcome>().inspect_err(|_| self.next_scan = Instant::now())
     }
@@ -195,7 +233,7 @@ impl Runner {
             _ => drop(cluster.access().await),
         }
         let Some(recovery) = &cluster.situation.recovery else { return Ok(()) };
-        if !cluster.all_volumes().is_empty() {
+        if cluster.all_volumes().next().is_some() {
             // The command's credentials are newer than the snapshot's.
             let is_in_bucket = cluster.stored_access().await?.is_some_and(|access| access.folder().is_none());
             if let Some(repository) = &recovery.repository
@@ -226,17 +264,16 @@ impl Runner {
         let mut maps: Vec<_> =
             self.cluster.config_maps.read().namespace(NAMESPACE).filter(is_record).cloned().collect();
         maps.order_by(|one, other| one.created.cmp(&other.created));
-        self.known.retain(|uid, _| maps.iter().any(|map| map.uid == *uid));
+        let uids: HashSet<&str> = maps.iter().map(|map| &*map.uid).collect();
+        self.known.retain(|uid, _| uids.contains(&**uid));
         for map in &maps {
             let is_current = |(version, known): &(u64, Option<Operation>)| {
                 *version == map.resource_version
                     && known.as_ref().is_none_or(|it| it.is_finished() || self.running.contains_key(&it.uid))
             };
             if !self.known.get(&map.uid).is_some_and(is_current) {
-                let mut operation = self.cluster.config_map(map.key.name()).await?.as_ref().and_then(Operation::of);
-                operation.iter_mut().for_each(|it| {
-                    it.status = Status { backups: Vec::new(), results: Vec::new(), ..it.status.clone() }
-                });
+                let operation = self.cluster.config_map(map.key.name()).await?.as_ref().and_then(Operation::of);
+                let operation = operation.map(Operation::without_results);
                 self.known.insert(map.uid.clone(), (map.resource_version, operation));
             }
         }
@@ -263,7 +300,8 @@ impl Runner {
         if operation.status.starts >= STARTS_MAX && operation.status.pending.is_none() {
             return run.finish(&Err(Failure::Refused(Refusal::TooManyStarts(STARTS_MAX)))).await;
         }
-        if self.running.values().filter(|(other, _)| *other == lane).count() >= lane.width() {
+        let namespace = order.namespace().map(str::to_owned);
+        if !self.has_room(lane, namespace.as_deref()) {
             run.progress("Waiting for other operations; `coracle volume ls` shows them".to_owned());
             return if is_new || run.is_unattended_for(ATTEND_INTERVAL) { run.save().await } else { Ok(()) };
         }
@@ -279,11 +317,17 @@ impl Runner {
             // Later, so that this task is seen to have ended.
             drop(coracle_tasks::spawn(async move {
                 sleep(POLL_INTERVAL).await;
-                signal.raise(true);
+                signal.raise(lane != Lane::Backups);
             }));
         });
-        self.running.insert(operation.uid.clone(), (lane, AbortOnDropHandle::new(task)));
+        self.running.insert(operation.uid.clone(), Running { lane, namespace, task: AbortOnDropHandle::new(task) });
         Ok(())
+    }
+
+    fn has_room(&self, lane: Lane, namespace: Option<&str>) -> bool {
+        let others = || self.running.values().filter(|other| other.lane == lane);
+        others().count() < lane.width()
+            && others().filter(|it| it.namespace.as_deref() == namespace).count() < NAMESPACE_SHARE
     }
 
     async fn expire(&self, operations: &[Operation]) -> Outcome {
@@ -376,7 +420,8 @@ impl Run {
 
     /// Ends the holds, unless the pods would then start on data of two moments.
     async fn finish(&self, result: &Outcome) -> Outcome {
-        let held = self.held_volumes();
+        // A backup holds nothing, and must not cost a pass over all volumes.
+        let held = if self.name.starts_with("backup-") { Vec::new() } else { self.held_volumes() };
         // After a failed takeover, the earlier restore may hold the rest of the group.
         let is_continuing = self.status.lock().is_holding && result.is_err() && !held.is_empty();
         let is_holding = is_continuing || (self.name.starts_with("restore-") && is_mixed(&held, &self.uid));
@@ -387,7 +432,7 @@ impl Run {
             ),
             false => failure.to_string(),
         });
-        if !is_holding {
+        if !is_holding && !held.is_empty() {
             self.end_holds().await?;
         }
         self.status.lock().is_holding = is_holding;

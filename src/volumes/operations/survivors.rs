@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use coracle_apimachinery::client::resource::PERSISTENT_VOLUMES;
 use coracle_apimachinery::volume::claim_names;
 use coracle_controllers::local_path::Site;
 use coracle_volume_types::deleted::{DeletedVolume, Origin};
@@ -9,11 +10,11 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::PersistentVolume;
 
 use crate::catalog::Backup;
-use crate::cluster::{Cluster, Failure, Outcome, listed};
+use crate::cluster::{Cluster, Failure, Outcome, decode, listed};
 use crate::fill::RESTORE_AT;
 use crate::former::owner;
 use crate::node::bounded;
-use crate::pods::{Tie, uses};
+use crate::pods::Tie;
 use crate::record::Claim;
 use crate::volume::Volume;
 
@@ -92,9 +93,11 @@ impl Cluster {
         let created = self.request(claim)?.metadata.creation_timestamp;
         let is_recent = created.is_some_and(|time| Timestamp::now().duration_since(time.0).abs() < DELETION_WAIT);
         let mut found = None;
-        let candidates: Vec<_> = self.volumes.read().iter().filter(|it| it.mentions(&claim.name)).cloned().collect();
+        let names = [&claim.namespace, &claim.name].map(|name| format!("\"{name}\""));
+        let candidates: Vec<_> =
+            self.volumes.read().iter().filter(|it| names.iter().all(|name| it.mentions(name))).cloned().collect();
         for object in candidates {
-            let Ok(volume) = object.decode::<PersistentVolume>() else { continue };
+            let volume: PersistentVolume = decode(&PERSISTENT_VOLUMES, &object)?;
             let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
             let is_reachable = Site::of(&volume).is_some_and(|site| self.is_ready(&site.node));
             if owner(&volume) != *claim || !is_reachable {
@@ -114,10 +117,8 @@ impl Cluster {
         let claim = &chosen.claim;
         let created = self.request(claim)?.metadata.creation_timestamp.map_or(Timestamp::MAX, |time| time.0);
         let mut group: BTreeSet<_> = all.iter().filter(|it| it.id == chosen.id).map(|it| it.claim.clone()).collect();
-        for pod in self.pods_in(&claim.namespace, Tie::Moment) {
-            if uses(&pod, std::slice::from_ref(claim)) {
-                group.extend(claim_names(&pod).map(|name| Claim { namespace: claim.namespace.clone(), name }));
-            }
+        for pod in self.pods_of(std::slice::from_ref(claim), Tie::Moment).complete()? {
+            group.extend(claim_names(&pod).map(|name| Claim { namespace: claim.namespace.clone(), name }));
         }
         let is_new_namespace = chosen.origin.namespace != namespace;
         group.retain(|other| self.volume(other).is_ok_and(|it| is_ahead(&it, created, is_new_namespace)));

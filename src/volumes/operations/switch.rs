@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::{Failure, Outcome};
 use crate::former::encode;
 use crate::node::{Workspace, unexpected};
-use crate::pods::{Tie, User, uses};
+use crate::pods::{Tie, User};
 use crate::record::{Claim, NAMESPACE};
 use crate::refusal::Refusal;
 use crate::run::{POLL_INTERVAL, Run};
@@ -128,9 +128,8 @@ impl Run {
 
     /// The volumes of the claims' pods that this operation has switched, once for each pod.
     pub fn followed_volumes(&self, claims: &[Claim]) -> Vec<Volume> {
-        let Some(first) = claims.first() else { return Vec::new() };
-        let pods = self.cluster.pods_in(&first.namespace, Tie::Node);
-        let volumes = pods.iter().filter(|pod| uses(pod, claims)).flat_map(|pod| self.cluster.local_volumes(pod));
+        let pods = self.cluster.pods_of(claims, Tie::Node).found;
+        let volumes = pods.iter().flat_map(|pod| self.cluster.local_volumes(pod));
         volumes.filter(|volume| self.has_switched(volume)).collect()
     }
 

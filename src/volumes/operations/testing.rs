@@ -1,5 +1,7 @@
 //! Objects for the tests of this crate.
 
+use std::cell::Cell;
+
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -7,6 +9,15 @@ use crate::catalog::{Backup, Origin};
 use crate::record::Claim;
 use crate::settings::{Destination, Settings};
 use crate::volume::{Outcome, STATUS, Volume};
+
+thread_local! {
+    /// The bytes of the cached objects that this thread has decoded.
+    pub static DECODED: Cell<usize> = const { Cell::new(0) };
+}
+
+pub fn count_decoded(bytes: usize) {
+    DECODED.set(DECODED.get() + bytes);
+}
 
 pub fn at(text: &str) -> Timestamp {
     text.parse().unwrap()

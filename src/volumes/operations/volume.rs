@@ -11,6 +11,7 @@ use coracle_volume_types::Place;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +19,10 @@ use crate::record::Claim;
 use crate::settings::Settings;
 
 /// On a claim: `false` opts out, and `true` opts an ephemeral claim in.
-const WANTED: &str = "coracle.io/backup";
-const SCHEDULE: &str = "coracle.io/backup-schedule";
+pub(crate) const WANTED: &str = "coracle.io/backup";
+pub(crate) const SCHEDULE: &str = "coracle.io/backup-schedule";
+/// A longer schedule is invalid.
+pub(crate) const SCHEDULE_MAX: usize = 200;
 
 /// On a volume: the uid of the last operation that has given it other data, or else an [`interim_mark`].
 pub(crate) const SWITCHED_BY: &str = "coracle.io/switched-by";
@@ -76,6 +79,8 @@ pub struct BackupStatus {
     pub parent: Option<String>,
     /// Its group was small and had no hooks, so the schedule backs it up together with others.
     pub is_quick: bool,
+    /// What its files took at the latest upload.
+    pub bytes: u64,
 }
 
 /// A folder with data that the volume once had, or was about to get.
@@ -120,15 +125,6 @@ impl BackupStatus {
 }
 
 impl Volume {
-    /// The volumes of the provisioner that are bound to one of the claims, in the order of those.
-    pub fn all(volumes: Vec<PersistentVolume>, claims: Vec<PersistentVolumeClaim>) -> Vec<Self> {
-        let mut by_name = BTreeMap::new();
-        by_name.extend(volumes.into_iter().map(|volume| (volume.metadata.name.clone(), volume)));
-        let pair =
-            |claim: PersistentVolumeClaim| Self::new(by_name.get(&claim.spec.as_ref()?.volume_name)?.clone(), claim);
-        claims.into_iter().filter_map(pair).collect()
-    }
-
     /// A claim can name any volume; only the volume's reference shows that it is its own.
     pub(crate) fn new(object: PersistentVolume, request: PersistentVolumeClaim) -> Option<Self> {
         let owner = object.spec.as_ref()?.claim_ref.as_ref()?;
@@ -174,7 +170,7 @@ impl Volume {
     /// Whether it is backed up without being named.
     pub fn is_wanted(&self) -> bool {
         let mut owners = self.request.metadata.owner_references.iter().flatten();
-        let is_ephemeral = owners.any(|owner| owner.kind == "Pod" && owner.controller == Some(true));
+        let is_ephemeral = owners.any(is_pod);
         let wanted = annotation(&self.request.metadata.annotations, WANTED);
         self.request.metadata.deletion_timestamp.is_none()
             && wanted.and_then(|it| it.parse().ok()).unwrap_or(!is_ephemeral)
@@ -196,7 +192,8 @@ impl Volume {
     }
 
     fn own_schedule(&self) -> Option<Schedule> {
-        let text = annotation(&self.request.metadata.annotations, SCHEDULE).filter(|text| text.len() <= 200)?;
+        let text =
+            annotation(&self.request.metadata.annotations, SCHEDULE).filter(|text| text.len() <= SCHEDULE_MAX)?;
         Schedule::parse(text, TimeZone::system()).ok().filter(|it| it.next(Timestamp::now()).is_some())
     }
 
@@ -258,11 +255,17 @@ pub(crate) fn is_mixed(held: &[Volume], uid: &str) -> bool {
         && !held.iter().all(is_switched)
 }
 
+/// Whether the owner makes a claim that of an ephemeral volume.
+pub(crate) fn is_pod(owner: &OwnerReference) -> bool {
+    owner.kind == "Pod" && owner.controller == Some(true)
+}
+
 pub(crate) fn place(site: &Site) -> Place {
     Place { base: site.base.clone(), folder: site.folder.clone() }
 }
 
-pub(crate) fn former_copies(volume: &PersistentVolume) -> Vec<FormerCopy> {
+/// The former copies that a volume records, whether or not it is bound.
+pub fn former_copies(volume: &PersistentVolume) -> Vec<FormerCopy> {
     decode(volume, FORMER_COPIES)
 }
 
@@ -307,6 +310,6 @@ mod tests {
     fn a_claim_that_names_the_volume_of_another_has_none() {
         let Volume { object, mut request, .. } = volume("data", &json!({}), &json!({}));
         request.metadata.uid = Some("other".into());
-        assert!(Volume::all(vec![object], vec![request]).is_empty());
+        assert!(Volume::new(object, request).is_none());
     }
 }

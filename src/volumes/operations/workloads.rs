@@ -15,7 +15,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, decode};
+use crate::pods::{Search, may_generate, names};
+use crate::record::Claim;
 
 pub(crate) static KINDS: [&Resource; 7] =
     [&DEPLOYMENTS, &STATEFUL_SETS, &DAEMON_SETS, &REPLICA_SETS, &REPLICATION_CONTROLLERS, &CRON_JOBS, &JOBS];
@@ -61,22 +63,37 @@ struct Condition {
 }
 
 impl Cluster {
-    /// The pods with claims that the workloads of a namespace would create.
-    pub fn planned_in(&self, namespace: &str) -> Vec<Planned> {
-        let claims: Vec<_> = self.claims.read().namespace(namespace).map(|claim| claim.key.name().to_owned()).collect();
-        let mut all = Vec::new();
+    /// The pods with claims that the workloads of a namespace would create: at least those that use the `wanted` claims, or else all.
+    pub fn planned_in(&self, namespace: &str, wanted: Option<&[Claim]>) -> Search<Planned> {
+        let mut all = Search { found: Vec::new(), failure: None };
         for (kind, informer) in KINDS.iter().zip(&self.workloads) {
             let is_batch = kind.group == JOBS.group;
             let objects: Vec<_> = informer.read().namespace(namespace).cloned().collect();
             for object in objects {
                 // The template of a Deployment's ReplicaSet, or of a CronJob's Job, may be outdated.
                 let is_derived = object.controller().is_some_and(|owner| KINDS.iter().any(|it| it.kind == owner.kind));
-                let has_claims = object.mentions("claimName") || object.mentions("volumeClaimTemplates");
-                if is_derived || !has_claims || object.deleting.is_some() {
+                if is_derived || object.deleting.is_some() {
                     continue;
                 }
-                let Ok(workload) = object.decode::<Workload>() else { continue };
-                all.extend(workload.pods(&claims).into_iter().map(|pod| Planned { pod, is_batch }));
+                let claims: Vec<String> = match wanted {
+                    Some(wanted) if !wanted.iter().any(|claim| names(&object, claim)) => {
+                        if !wanted.iter().any(|claim| may_generate(&object, claim)) {
+                            continue;
+                        }
+                        wanted.iter().map(|claim| claim.name.clone()).collect()
+                    }
+                    _ if object.mentions("volumeClaimTemplates") => {
+                        self.claims.read().namespace(namespace).map(|claim| claim.key.name().to_owned()).collect()
+                    }
+                    _ if object.mentions("claimName") => Vec::new(),
+                    _ => continue,
+                };
+                match decode::<Workload>(kind, &object) {
+                    Ok(workload) => {
+                        all.found.extend(workload.pods(&claims).into_iter().map(|pod| Planned { pod, is_batch }))
+                    }
+                    Err(failure) => all.failure = Some(failure),
+                }
             }
         }
         all

@@ -150,6 +150,8 @@ pub enum Reply {
     Found {
         path: String,
         inode: Option<u64>,
+        /// What is free on its disk. Earlier releases, and some file systems, do not report it.
+        free_bytes: Option<u64>,
     },
     /// The failures of hooks that are not required.
     Warnings(Vec<String>),

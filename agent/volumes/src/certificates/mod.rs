@@ -3,6 +3,7 @@
 //! Each source has a task, so that the pod's worker waits neither for a key nor for a signer. The task uses only the API;
 //! the worker writes the files and the copy for restarts, so nothing is written after a teardown.
 
+mod keys;
 mod renewal;
 mod request;
 
@@ -20,6 +21,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+pub(crate) use self::keys::Keys;
 use self::renewal::Renewal;
 use crate::{VolumeError, VolumeHost, payload, reads};
 
@@ -109,6 +111,9 @@ impl Certificates {
                     break credential;
                 }
                 if !matches!(tokio::time::timeout_at(deadline, state.changed()).await, Ok(Ok(()))) {
+                    if source.key_type.starts_with("RSA") && host.pod_keys.is_paced(pod) {
+                        return Err(VolumeError::KeysPaced);
+                    }
                     return Err(VolumeError::NotIssued { signer: source.signer_name.clone() });
                 }
             };

@@ -107,7 +107,7 @@ impl Renewal {
         let (api, namespace) = (&self.host.api, containers::namespace(&self.pod));
         let key = match key {
             Some(key) => key,
-            None => key.insert(request::generate_key(&self.host, namespace, &self.source.key_type).await?),
+            None => key.insert(self.host.pod_keys.clone().generate(&self.pod, &self.source.key_type).await?),
         };
         let name = request::create(api, &self.pod, &self.source, key).await?;
         Ok(request::outcome(api, namespace, &name, key).await)

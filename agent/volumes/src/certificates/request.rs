@@ -1,4 +1,4 @@
-//! One PodCertificateRequest: its key, its creation and its signer's response.
+//! One PodCertificateRequest: its creation and its signer's response.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use coracle_apimachinery::client::resource::{NODES, POD_CERTIFICATE_REQUESTS, SE
 use coracle_apimachinery::client::{ApiResult, Backoff, Client};
 use coracle_common::pem;
 use coracle_common::pod::containers;
-use coracle_common::pod_key::{KeyType, PodKey};
+use coracle_common::pod_key::PodKey;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{
     PodCertificateRequest, PodCertificateRequestSpec, PodCertificateRequestStatus,
@@ -16,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use serde::Deserialize;
 
 use super::{Credential, Refusal};
-use crate::{VolumeError, VolumeHost, token};
+use crate::token;
 
 /// Requests are polled: with a watch each, pods without a signer could hold thousands of the node's streams.
 const POLL: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(60));
@@ -39,15 +39,6 @@ struct Identity {
 struct Polled {
     #[serde(default)]
     status: PodCertificateRequestStatus,
-}
-
-/// Slow keys take one core at most and do not delay quick ones. Namespaces take turns.
-pub(super) async fn generate_key(host: &VolumeHost, namespace: &str, key_type: &str) -> Result<PodKey, VolumeError> {
-    let kind = KeyType::parse(key_type).ok_or_else(|| VolumeError::Unsupported(format!("keyType {key_type:?}")))?;
-    let queue = if kind.is_slow() { "slow keys" } else { "quick keys" };
-    let turn = host.lock(&format!("{queue} of {namespace}"));
-    let _turn = turn.lock().await;
-    host.exclusively(queue, move || Ok(PodKey::generate(kind)?)).await
 }
 
 /// Returns the name of the new request.

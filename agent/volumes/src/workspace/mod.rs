@@ -35,8 +35,8 @@ use super::hidden::Hidden;
 use super::host::VolumeHost;
 use super::local_path::{self, Place};
 
-/// A move has one for each of its volumes.
-const WORKSPACES_MAX: usize = 64;
+/// A move has one for each of its up to 32 volumes. This leaves room for all operations that the leader runs at once.
+const WORKSPACES_MAX: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why an action has failed.
@@ -255,6 +255,8 @@ impl Workspaces {
             let folders = std::mem::take(&mut *own.folders.write());
             own.is_over.store(own.pending_hooks.lock().is_empty(), Ordering::Release);
             drop(folders);
+            // Other copies must not wait for its hooks.
+            own.takes_room.store(false, Ordering::Relaxed);
             let _entered = runtime.enter();
             if let Err(error) = own.conclude(&node) {
                 tracing::warn!(error = error.to_string().lines().next(), "a hook of an interrupted backup has failed");
@@ -345,7 +347,8 @@ fn found(path: &Path) -> Result<Reply, WorkError> {
         // An error of the disk does not show that the data is gone.
         found => Some(found.map_err(VolumeError::io("open", path))?.ino()),
     };
-    Ok(Reply::Found { path: path.display().to_string(), inode })
+    let disk = crate::usage::of_file_system(path).ok().filter(|disk| disk.capacity_bytes > 0);
+    Ok(Reply::Found { path: path.display().to_string(), inode, free_bytes: disk.map(|disk| disk.available_bytes) })
 }
 
 fn require_unused(node: &Node, path: &Path) -> Result<(), WorkError> {

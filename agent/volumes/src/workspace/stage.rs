@@ -3,6 +3,8 @@
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
 
 use coracle_volume_types::{Hooks, Reply, Staged};
 
@@ -13,6 +15,8 @@ use crate::{Usage, remove_folder};
 
 /// Left free beside the copy, for restic's temporary files.
 const UPLOAD_ROOM: u64 = 512 << 20;
+/// How long a copy waits for the removal of others. Afterwards it uses the room that there is.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Work<'_> {
     /// The hooks also run where no copy can be made, since the backup then has only their dumps to rely on.
@@ -32,7 +36,9 @@ impl Work<'_> {
             }
             has_begun.set(true);
             let mut all = hooks.before.iter().take_while(|_| self.workspace.check().is_ok());
-            let result = all.try_for_each(|hook| hooks::run(self.node, hook, "pre", &mut warnings.borrow_mut()));
+            let result = self.during_hooks(|| {
+                all.try_for_each(|hook| hooks::run(self.node, hook, "pre", &mut warnings.borrow_mut()))
+            });
             result.map_err(|error| failure.set(Some(error))).map_err(|()| Failure::Cancelled)
         };
         let report = |percent| {
@@ -48,15 +54,14 @@ impl Work<'_> {
         };
         let node = &Node { reserve: Arc::new(with_margin), ..self.node.clone() };
         // The copy of the previous backup may take minutes to remove.
-        while !pairs.is_empty() && self.host.workspaces.is_freeing_room() {
+        let begun = Instant::now();
+        while !pairs.is_empty() && self.host.workspaces.is_freeing_room() && begun.elapsed() < REMOVAL_TIMEOUT {
             self.workspace.check().map_err(|_| WorkError::Lost)?;
             std::thread::sleep(POLL_INTERVAL);
         }
         let copied = (!pairs.is_empty()).then(|| Order { node, pairs: &pairs, users, prepare, report: &report }.run());
         if !matches!(copied, Some(Ok(_))) {
-            // What cannot be removed now goes with the workspace.
-            let is_left = pairs.iter().filter(|(_, target)| remove_folder(target).is_err()).count() > 0;
-            self.workspace.takes_room.store(is_left, Ordering::Relaxed);
+            self.remove_copies();
         }
         if !has_begun.get() && self.workspace.check().is_ok() {
             // Its failure is in `failure`.
@@ -73,12 +78,36 @@ impl Work<'_> {
             (None, Some(Err(reason))) => Staged::Impossible { reason: reason.to_string() },
             (None, None) => Staged::Impossible { reason: String::new() },
             (None, Some(Ok(pause))) => {
-                warnings.extend(self.workspace.conclude(self.node)?);
+                warnings.extend(self.during_hooks(|| self.workspace.conclude(self.node))?);
                 let surveys = pairs.iter().map(|(_, target)| self.survey(target)).collect::<Result<_, _>>()?;
                 Staged::Copied { pause_milliseconds: u64::try_from(pause.as_millis()).unwrap_or(u64::MAX), surveys }
             }
         };
         Ok(Reply::Staged { copy, warnings })
+    }
+
+    /// What cannot be removed now goes with the workspace.
+    fn remove_copies(&self) {
+        let is_left = self.folders.iter().filter(|(_, hidden)| remove_folder(&hidden.data).is_err()).count() > 0;
+        self.workspace.takes_room.store(is_left, Ordering::Relaxed);
+    }
+
+    /// A hook can outlast the closing of its workspace by hours. Its copies must not, since other backups wait for their room.
+    fn during_hooks<T>(&self, hooks: impl FnOnce() -> T) -> T {
+        std::thread::scope(|scope| {
+            let (_running, ended) = mpsc::channel::<()>();
+            let watch = move || {
+                while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                    if self.workspace.check().is_err() {
+                        return self.remove_copies();
+                    }
+                }
+            };
+            if let Err(error) = std::thread::Builder::new().name("volume-work".into()).spawn_scoped(scope, watch) {
+                tracing::warn!(%error, "failed to start the thread that watches a backup during its hooks");
+            }
+            hooks()
+        })
     }
 }
 

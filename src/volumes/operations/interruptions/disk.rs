@@ -44,6 +44,8 @@ pub struct Disk {
     pub workspaces: BTreeMap<String, Workspace>,
     /// The paths that a running pod uses.
     pub mounted: Vec<String>,
+    /// What each volume has beyond the bytes that its backup adds.
+    pub unchanged_bytes: u64,
     inodes: u64,
 }
 
@@ -93,7 +95,7 @@ impl Disk {
                 self.workspaces.insert(name, Workspace { renewed: Instant::now(), ..workspace? });
             }
             Action::Close => self.close(&name),
-            Action::Survey { places } => return workspace.map(|_| Reply::Surveyed(surveys(places.len()))),
+            Action::Survey { places } => return workspace.map(|_| Reply::Surveyed(self.surveys(places.len()))),
             Action::Stage { .. } => return Ok(self.stage(&workspace?)),
             Action::Send { place, is_last } => {
                 if is_last {
@@ -151,7 +153,7 @@ impl Disk {
             let data = self.read(place);
             self.write(folder, data);
         }
-        let copy = Staged::Copied { pause_milliseconds: 1, surveys: surveys(workspace.places.len()) };
+        let copy = Staged::Copied { pause_milliseconds: 1, surveys: self.surveys(workspace.places.len()) };
         Reply::Staged { copy, warnings: Vec::new() }
     }
 
@@ -177,8 +179,13 @@ impl Disk {
         if self.mounted.iter().any(|mounted| mounted == path) { Err(FailureKind::InUse) } else { Ok(()) }
     }
 
+    /// The volumes are never at rest.
+    fn surveys(&self, count: usize) -> Vec<Survey> {
+        vec![Survey { files: 1, bytes: super::snapshots::ADDED + self.unchanged_bytes, ..Survey::default() }; count]
+    }
+
     fn found(&self, path: String) -> Reply {
-        Reply::Found { inode: self.folders.get(&path).map(|folder| folder.inode), path }
+        Reply::Found { inode: self.folders.get(&path).map(|folder| folder.inode), path, free_bytes: None }
     }
 }
 
@@ -188,9 +195,4 @@ pub fn in_base(folder: &str) -> String {
 
 fn path(place: &Place) -> String {
     in_base(&place.folder)
-}
-
-/// The volumes are never at rest.
-fn surveys(count: usize) -> Vec<Survey> {
-    vec![Survey { files: 1, bytes: 1, ..Survey::default() }; count]
 }

@@ -4,12 +4,14 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | here | the operations, and what must hold after them |
+//! | `neighbours` | what other namespaces and nodes can do to a backup, and to its cost |
 //! | `leader` | the terms |
 //! | `world` | the model of the cluster, and what must hold after every request |
 //! | `disk`, `snapshots` | its nodes and repository |
 
 mod disk;
 mod leader;
+mod neighbours;
 mod snapshots;
 mod world;
 

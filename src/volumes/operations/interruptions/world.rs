@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::volume::{FORMER_COPIES, HELD_BY};
-use coracle_interruptions::{Call, Served, Store, Trial};
+use coracle_interruptions::{Call, Rejection, Served, Store, Trial};
 use coracle_volume_types::{ASIDE_PREFIX, READ, Reply, WORK, WRITE};
 use serde_json::{Value, json};
 
@@ -12,6 +12,7 @@ use super::snapshots::Snapshots;
 use crate::catalog::{self, Backup, CONSISTENT};
 use crate::record::{Claim, NAMESPACE};
 use crate::repository::SECRET;
+use crate::restic::LOCKED;
 use crate::testing;
 use crate::volume::{Outcome, Volume};
 
@@ -28,6 +29,15 @@ pub struct World {
     /// How often the pod has written to each lineage. A copy with fewer writes is outdated.
     pub writes: BTreeMap<Lineage, u64>,
     pub trial: Trial,
+    /// A request to a node, or a Job, never ends if it contains this text.
+    pub stalled: Option<&'static str>,
+    /// The repository has an exclusive lock that has expired.
+    pub has_stale_lock: bool,
+    /// The runs of `restic unlock` that have ended.
+    pub unlocks: usize,
+    /// The requests so far, and their bytes in both directions.
+    pub requests: usize,
+    pub bytes: usize,
     logs: BTreeMap<String, String>,
 }
 
@@ -93,7 +103,15 @@ impl World {
         let segments = call.segments();
         let body = &call.body[..];
         let workspace = call.uri.query().unwrap_or_default().trim_start_matches("workspace=");
+        let is_stalled = self.stalled.is_some_and(|text| String::from_utf8_lossy(body).contains(text));
         let response = match segments[..] {
+            ["nodes", ..] if is_stalled => Err(Rejection::Stalled),
+            ["namespaces", _, "configmaps"] => {
+                let mut map = call.json();
+                let name = format!("{}{}", map["metadata"]["generateName"].as_str().unwrap(), self.requests);
+                map["metadata"]["name"] = json!(name);
+                Ok(self.store.merge("configmaps", NAMESPACE, &name, &map).into_bytes())
+            }
             ["nodes", node, "proxy", .., WORK] => {
                 let reply = self.disk(node).perform(serde_json::from_slice(body).unwrap());
                 let reply = reply.unwrap_or_else(|kind| Reply::Failed { kind, message: format!("{kind:?}") });
@@ -104,7 +122,7 @@ impl World {
                 self.disk(node).write_part(workspace, body);
                 Ok(Vec::new())
             }
-            ["namespaces", _, "jobs"] => Ok(self.run_job(&serde_json::from_slice(body).unwrap()).into_bytes()),
+            ["namespaces", _, "jobs"] => Ok(self.run_job(&call.json(), is_stalled).into_bytes()),
             ["namespaces", _, "pods", name, "log"] => Ok(self.logs[name].clone().into_bytes()),
             ["namespaces", _, "jobs", name] if call.method == "DELETE" => {
                 self.store.remove("pods", name);
@@ -114,6 +132,8 @@ impl World {
             ["namespaces", _, "pods"] if call.uri.query() == Some("dryRun=All") => Ok(body.to_vec()),
             _ => self.store.serve(call),
         };
+        self.requests += 1;
+        self.bytes += body.len() + response.as_ref().map_or(0, Vec::len);
         self.run_pod();
         response
     }
@@ -134,13 +154,25 @@ impl World {
         Ok(self.store.merge("pods", "shop", POD, &patch).into_bytes())
     }
 
-    fn run_job(&mut self, job: &Value) -> String {
+    fn run_job(&mut self, job: &Value, is_stalled: bool) -> String {
         let name = job["metadata"]["name"].as_str().unwrap();
         let spec = &job["spec"]["template"]["spec"];
         let disk = self.disks.entry(spec["nodeName"].as_str().unwrap().to_owned()).or_default();
-        let log = self.snapshots.run(spec, disk).to_string();
+        let (code, log) = match spec["containers"][0]["args"][0].as_str().unwrap() {
+            "backup" if self.has_stale_lock => (LOCKED, String::new()),
+            "list" if self.has_stale_lock => (0, "a".repeat(64)),
+            "cat" => (0, json!({"time": PAST, "exclusive": true}).to_string()),
+            "unlock" if !is_stalled => {
+                self.has_stale_lock = false;
+                self.unlocks += 1;
+                (0, String::new())
+            }
+            "list" | "unlock" => (0, String::new()),
+            _ => (0, self.snapshots.run(spec, disk)),
+        };
         self.logs.insert(name.to_owned(), log);
-        let status = json!({"phase": "Succeeded", "containerStatuses": [{"state": {"terminated": {"exitCode": 0}}}]});
+        let phase = if is_stalled { "Running" } else { "Succeeded" };
+        let status = json!({"phase": phase, "containerStatuses": [{"state": {"terminated": {"exitCode": code}}}]});
         self.store.merge("pods", NAMESPACE, name, &json!({"metadata": controlled_by("Job", name), "status": status}));
         self.store.merge(
             "jobs",
