@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_routes::table::{Change, Target};
+use coracle_tasks::fair::Lane;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Semaphore;
 
 use crate::entrance::{Entrance, PrivatePorts};
 use crate::filters::{Limiter, MAX_MIRRORS, Passwords};
@@ -45,7 +45,7 @@ pub(crate) struct Shared {
     pub memory: Mutex<crate::memory::Usage>,
     /// Whether a route has needed the spelling of header names, which costs each request an allocation.
     pub keeps_case: AtomicBool,
-    pub mirrors: Arc<Semaphore>,
+    pub mirrors: Lane,
     pub metrics: Metrics,
     pub telemetry: Telemetry,
 }
@@ -76,7 +76,7 @@ impl Proxy {
             memory: Mutex::default(),
             keeps_case: AtomicBool::new(false),
             passwords: Passwords::default(),
-            mirrors: Arc::new(Semaphore::new(MAX_MIRRORS)),
+            mirrors: Lane::new(MAX_MIRRORS),
             metrics: Metrics::default(),
             telemetry: Telemetry::default(),
             options,

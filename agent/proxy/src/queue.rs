@@ -1,24 +1,19 @@
 //! Work that is too long for a thread that serves connections.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
-
-use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use coracle_tasks::fair::{Lane, Owner, Turn};
 
 /// Jobs of one namespace that wait or run.
 pub(crate) const MAX_JOBS: usize = 64;
 
-/// Runs one job at a time on a blocking thread. Namespaces take turns, because only the first job of each waits for the thread.
+/// Runs one job at a time on a blocking thread. Namespaces take turns.
 pub(crate) struct Queue {
-    /// Each job holds one reference.
-    namespaces: Mutex<BTreeMap<String, Weak<Semaphore>>>,
-    thread: Arc<Semaphore>,
+    places: Lane,
+    thread: Lane,
 }
 
 impl Default for Queue {
     fn default() -> Self {
-        Self { namespaces: Mutex::default(), thread: Arc::new(Semaphore::new(1)) }
+        Self { places: Lane::per_owner(MAX_JOBS), thread: Lane::new(1) }
     }
 }
 
@@ -29,31 +24,28 @@ impl Queue {
         namespace: &str,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
-        let first = self.join(namespace)?.acquire_owned().await.ok()?;
-        let thread = self.thread.clone().acquire_owned().await.ok()?;
+        let place = self.join(namespace)?;
+        let thread = self.thread.enter(Owner::new(namespace, "")).await;
         let running = tokio::task::spawn_blocking(move || {
             // They stay with the job, which continues if the client leaves.
-            let _permits = (thread, first);
+            let _permits = (thread, place);
             job()
         });
         running.await.ok()
     }
 
     /// A place in the namespace's queue.
-    pub(crate) fn join(&self, namespace: &str) -> Option<Arc<Semaphore>> {
-        let mut all = self.namespaces.lock();
-        if let Some(own) = all.get(namespace).and_then(Weak::upgrade) {
-            return (Arc::strong_count(&own) <= MAX_JOBS).then_some(own);
-        }
-        all.retain(|_, other| other.strong_count() > 0);
-        let own = Arc::new(Semaphore::new(1));
-        all.insert(namespace.to_owned(), Arc::downgrade(&own));
-        Some(own)
+    pub(crate) fn join(&self, namespace: &str) -> Option<Turn> {
+        self.places.try_enter(Owner::new(namespace, ""))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+
     use super::*;
 
     #[tokio::test]
@@ -63,8 +55,9 @@ mod tests {
             let order = order.clone();
             queue.run(namespace, move || order.lock().push_str(namespace))
         };
-        let busy = queue.thread.acquire().await;
+        let busy = queue.thread.enter(Owner(0)).await;
         tokio::join!(job("a"), job("a"), job("a"), job("b"), async { drop(busy) });
-        assert_eq!(*order.lock(), "abaa");
+        let order = order.lock();
+        assert!(["abaa", "baaa"].contains(&order.as_str()), "{order}");
     }
 }

@@ -43,8 +43,11 @@ const NAME: &str = "coracle-ingress-controller";
 const HOUR: i64 = 3600;
 const DAY: i64 = 24 * HOUR;
 
+/// Whether NAT lies between this server and the node with this name and address.
+pub type NatCheck = std::sync::Arc<dyn Fn(&str, std::net::IpAddr) -> bool + Send + Sync>;
+
 /// What the loop needs from its server.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Settings {
     /// If false, the loop only removes what it has left in the cluster.
     pub is_enabled: bool,
@@ -55,6 +58,7 @@ pub struct Settings {
     pub has_service_lb: bool,
     pub acme: Option<AcmeSettings>,
     pub resolver: Resolver,
+    pub is_behind_nat: NatCheck,
 }
 
 /// Starts the loop.

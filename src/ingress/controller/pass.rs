@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
-use coracle_apimachinery::client::{ApiError, Backoff, Client, Informer};
+use coracle_apimachinery::client::{ApiError, Backoff, Client, Informer, Key};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::Events;
+use coracle_controller_runtime::pass_writer::{PassWriter, Progress};
 use coracle_ingress_state::report::{self, Node};
 use coracle_ingress_state::{Batch, Source, blocking, gateways, migration, monitors, service, traefik};
 use coracle_routes::cluster::services::{self, Balancer};
@@ -49,6 +50,7 @@ struct Pass<'a> {
     monitors: monitors::Publisher,
     compiler: Compiler,
     backlog: Backlog,
+    writer: PassWriter,
     entrances: Entrances,
     takeovers: BTreeMap<Name, Takeovers>,
     surveys: Surveys,
@@ -83,6 +85,8 @@ struct Entrances {
 struct Outcome {
     error: Option<ApiError>,
     wake: Option<i64>,
+    /// Whether statuses were postponed.
+    is_behind: bool,
 }
 
 impl Outcome {
@@ -99,6 +103,14 @@ impl Outcome {
         let has_failed = result.is_err();
         self.note(result);
         has_failed
+    }
+
+    /// Whether a status needs another pass.
+    fn needs_retry(&mut self, progress: Progress) -> bool {
+        match progress {
+            Progress::Ended(result) => self.has_failed(result),
+            Progress::InBackground => true,
+        }
     }
 
     fn wake_at(&mut self, time: Option<i64>) {
@@ -124,6 +136,7 @@ pub(crate) async fn run(settings: Settings, client: Client, events: Events, node
         monitors: monitors::Publisher::default(),
         compiler: Compiler::new(Options { cluster_domain: settings.cluster_domain.clone() }),
         backlog: Backlog { gateway_services: true, ..Backlog::default() },
+        writer: PassWriter::default(),
         entrances: Entrances::default(),
         takeovers: BTreeMap::new(),
         surveys: Surveys::default(),
@@ -182,7 +195,7 @@ impl Pass<'_> {
             (self.nodes, self.pending) = (reported, migration::addresses(nodes));
             let mut outcome = Box::pin(self.run()).await;
             match outcome.error.take() {
-                None if !self.settings.is_enabled => return,
+                None if !self.settings.is_enabled && !outcome.is_behind => return,
                 None => backoff.reset(),
                 Some(error) => {
                     if !error.is_conflict() && !error.is_already_exists() {
@@ -248,7 +261,7 @@ impl Pass<'_> {
             .wake_at(blocking(self.has_routes, || self.notices.record(self.events, self.source.objects_mut(), now())));
         outcome.note(self.notices.list(client).await);
         self.source.objects_mut().release();
-        if !self.settings.is_enabled && outcome.error.is_none() {
+        if !self.settings.is_enabled && outcome.error.is_none() && !outcome.is_behind {
             outcome.note(classes::remove(client, &self.source).await);
         }
         outcome
@@ -414,19 +427,32 @@ impl Pass<'_> {
 
     /// A failure skips only its object.
     async fn write_statuses(&mut self, has_gateways: bool, outcome: &mut Outcome) {
+        self.writer.begin();
         for origin in std::mem::take(&mut self.backlog.statuses) {
+            if self.writer.is_postponed(&key(&origin)) {
+                self.backlog.statuses.insert(origin);
+                continue;
+            }
             let report = self.compiler.report(&origin);
             let is_pending = if origin.kind == Kind::Ingress {
                 self.write_ingress(&origin, report, outcome).await
             } else if let Some(object) = self.source.objects().get(origin.kind, &origin.name) {
-                let write = gateway_status::write(self.client, origin.kind, object, report, &self.entrances.gateways);
-                !has_gateways || outcome.has_failed(write.await)
+                match gateway_status::request(self.client, origin.kind, object, report, &self.entrances.gateways) {
+                    Some(request) if has_gateways => {
+                        outcome.needs_retry(self.writer.write(&key(&origin), request).await)
+                    }
+                    _ => !has_gateways,
+                }
             } else {
                 false
             };
             self.backlog.statuses.extend(is_pending.then_some(origin));
             self.source.objects_mut().trim();
             tokio::task::yield_now().await;
+        }
+        outcome.is_behind = self.writer.end();
+        if outcome.is_behind {
+            outcome.wake_at(Some(now() + 1));
         }
     }
 
@@ -456,7 +482,8 @@ impl Pass<'_> {
                 true
             }
             Step::Patch(patch) => {
-                outcome.has_failed(records::patch_status(self.client, Kind::Ingress, ingress, patch).await)
+                let request = records::patch_status(self.client, Kind::Ingress, ingress, patch);
+                outcome.needs_retry(self.writer.write(&key(origin), request).await)
             }
             Step::Contested => {
                 let notice = Notice {
@@ -475,7 +502,7 @@ impl Pass<'_> {
 
     fn inform_issuer(&self, needs: Option<Vec<Need>>) {
         let has_tokens = self.source.objects().get(Kind::ConfigMap, &challenges::config_map()).is_some();
-        let proxies: Vec<Proxy> = self.nodes.iter().filter_map(proxy).collect();
+        let proxies: Vec<Proxy> = self.nodes.iter().filter_map(|node| proxy(node, self.settings)).collect();
         self.view.send_if_modified(|known| {
             let differs = needs.is_some() || known.proxies != proxies || known.has_tokens != has_tokens;
             *known = View { needs: needs.unwrap_or_else(|| std::mem::take(&mut known.needs)), proxies, has_tokens };
@@ -484,13 +511,19 @@ impl Pass<'_> {
     }
 }
 
+/// Objects of different kinds can have the same name.
+fn key(origin: &Origin) -> Key {
+    let (_, kind, _) = origin.kind.names();
+    Key::new(&origin.name.namespace, &format!("{kind}:{}", origin.name.name))
+}
+
 fn reports(nodes: &Informer) -> Vec<Node> {
     let objects: Vec<_> = nodes.read().iter().filter(|node| node.mentions(report::ANNOTATION)).cloned().collect();
     objects.iter().filter_map(|node| Node::parse(&node.decode::<Value>().ok()?)).collect()
 }
 
 /// `None` for a node on which another program holds both ports of challenges.
-fn proxy(node: &Node) -> Option<Proxy> {
+fn proxy(node: &Node, settings: &Settings) -> Option<Proxy> {
     let is_refused = matches!(node.report.ports.get(&challenges::PORT), Some(Some(_)));
     let address = *node
         .internal_addresses
@@ -501,6 +534,7 @@ fn proxy(node: &Node) -> Option<Proxy> {
         node: node.name.clone(),
         address,
         is_behind_front: is_refused,
+        is_behind_nat: (settings.is_behind_nat)(&node.name, address),
         is_listening: node.report.serves(challenges::PORT),
     })
 }

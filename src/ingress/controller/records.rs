@@ -1,12 +1,18 @@
 //! Reading and writing single objects.
 
+use std::pin::Pin;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::{ApiError, Client, PatchKind, Resource};
+use coracle_apimachinery::json::canonical_base64;
 use coracle_apimachinery::json::text_at;
 use coracle_routes::Kind;
 use coracle_routes::table::Name;
 use serde_json::{Value, json};
+
+/// A write that can outlast its pass.
+pub(crate) type Request = Pin<Box<dyn Future<Output = Result<(), ApiError>> + Send>>;
 
 /// The name of one of the controller's own objects.
 pub(crate) fn own(name: &str) -> Name {
@@ -44,7 +50,7 @@ pub(crate) async fn remove(client: &Client, resource: &Resource, name: &Name) ->
 
 /// A member of a Secret, decoded.
 pub(crate) fn member(secret: &Value, key: &str) -> Option<Vec<u8>> {
-    BASE64_STANDARD.decode(secret["data"][key].as_str()?).ok()
+    BASE64_STANDARD.decode(&*canonical_base64(secret["data"][key].as_str()?)).ok()
 }
 
 /// Sets the data of one of our objects, given its cached state. `None` deletes it.
@@ -77,18 +83,16 @@ pub(crate) fn resource(kind: Kind, object: &Value) -> Resource {
     }
 }
 
-/// Patches the status of a cached object. If the cache is behind, the watch brings another pass.
-pub(crate) async fn patch_status(
-    client: &Client,
-    kind: Kind,
-    object: &Value,
-    mut operations: Vec<Value>,
-) -> Result<(), ApiError> {
+/// The request that patches the status of a cached object. If the cache is behind, the watch brings another pass.
+pub(crate) fn patch_status(client: &Client, kind: Kind, object: &Value, mut operations: Vec<Value>) -> Request {
     let metadata = &object["metadata"];
     operations.push(json!({"op": "add", "path": "/metadata/resourceVersion", "value": metadata["resourceVersion"]}));
     let path = resource(kind, object).object(text_at(metadata, "/namespace"), text_at(metadata, "/name")) + "/status";
-    match client.patch::<Value, Value>(&path, PatchKind::Json, &operations.into()).await {
-        Err(error) if !error.is_conflict() && !error.is_not_found() => Err(error),
-        _ => Ok(()),
-    }
+    let client = client.clone();
+    Box::pin(async move {
+        match client.patch::<Value, Value>(&path, PatchKind::Json, &operations.into()).await {
+            Err(error) if !error.is_conflict() && !error.is_not_found() => Err(error),
+            _ => Ok(()),
+        }
+    })
 }

@@ -10,6 +10,7 @@
 //! | `incremental`, `limits` | recorded reads, budgets, and the limits of each namespace |
 //! | `translations` | the table of the kinds that are compiled |
 //! | `outlines`, `references` | the first step: what each object claims and names |
+//! | `excerpts` | what stays in memory of the Secrets and ConfigMaps that are named |
 //! | [`owners`] | which namespace may use which host name |
 //! | `compiler` | the second step: [`Compiler`] keeps the result for each object |
 //! | `ingress` | Ingresses, their annotations and Traefik's Middleware |
@@ -32,6 +33,7 @@ pub mod cluster;
 mod compiler;
 pub mod condition;
 mod decode;
+mod excerpts;
 pub mod filter;
 pub mod gateway;
 mod incremental;
@@ -55,6 +57,7 @@ mod translations;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use compiler::{Changes, Compiler};
+pub use excerpts::{Excerpts, Omission, Outcome};
 pub use incremental::ledger::{Admission, Charge, Ledger, Limit};
 pub use ingress::class::{ADDRESSES_ANNOTATION, ALIAS_CLASSES, CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION};
 pub use ingress::middleware::SHARE_ANNOTATION;

@@ -13,6 +13,7 @@ const MEMORY_MAX: usize = 48 << 20;
 const CLOSED_RULES_MAX: usize = 20_000;
 const CLOSED_MEMORY_MAX: usize = 16 << 20;
 const WATCHES_MAX: usize = 2_000;
+const EXCERPTS_MAX: usize = 16 << 20;
 const RESOLVED_MAX: usize = 500;
 const PORTS_MAX: usize = 64;
 const CLAIMS_MAX: usize = 24 << 20;
@@ -33,6 +34,8 @@ pub(crate) static CLOSED_MEMORY: Limit = Limit::Bytes(CLOSED_MEMORY_MAX, "closed
 pub(crate) static REFERENCES: Limit = Limit::Count(REFERENCES_MAX, "Secrets and Services that its Ingresses name");
 /// Each needs a watch.
 pub(crate) static WATCHES: Limit = Limit::Count(WATCHES_MAX, "Secrets and ConfigMaps that its routes name");
+/// Every server and every proxy holds these in memory.
+pub(crate) static EXCERPTS: Limit = Limit::Bytes(EXCERPTS_MAX, "Secrets and ConfigMaps that routes name");
 /// Each is a Secret in `kube-system`.
 pub(crate) static RESOLVED: Limit = Limit::Count(RESOLVED_MAX, "names for certificate resolvers");
 pub(crate) static PORTS: Limit = Limit::Count(PORTS_MAX, "ports on which its Gateways listen");

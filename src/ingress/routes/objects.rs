@@ -181,7 +181,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    fn new(origin: Origin, created: &str) -> Self {
+    pub(crate) fn new(origin: Origin, created: &str) -> Self {
         // The Gateway API breaks ties by the text `NAMESPACE/NAME`.
         let order =
             if origin.kind == Kind::Ingress { created.to_owned() } else { format!("{created} {}", origin.name) };

@@ -169,6 +169,15 @@ impl References {
         Value::Object(kept.collect())
     }
 
+    /// As [`Self::data_in_use`], but with the data that is withheld from proxies.
+    pub(crate) fn data_for_leader(&self, origin: &Origin, object: &Value) -> Value {
+        if self.keys(origin).any(|keys| keys == Keys::Withheld) {
+            object["data"].clone()
+        } else {
+            self.data_in_use(origin, object)
+        }
+    }
+
     fn keys(&self, origin: &Origin) -> impl Iterator<Item = Keys> {
         let from = self.named.0.range((origin.clone(), Keys::All)..).map(|(reference, _)| reference);
         from.take_while(move |(other, _)| other == origin).map(|(_, keys)| *keys)
@@ -188,7 +197,7 @@ impl References {
 }
 
 /// What the leader stores for the proxies.
-fn records() -> [Origin; 3] {
+pub(crate) fn records() -> [Origin; 3] {
     [
         Origin { kind: Kind::ConfigMap, name: owners::config_map() },
         Origin { kind: Kind::ConfigMap, name: challenges::config_map() },

@@ -5,6 +5,7 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::address;
+use coracle_apimachinery::json::canonical_base64;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject as _;
@@ -13,12 +14,13 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::Options;
+use crate::excerpts::Omission;
 use crate::message::Message;
 use crate::objects::{Kind, Objects};
 use crate::table::{Certificate, Name, Protocol, Target};
 
 /// Bytes of PEM in a certificate chain, a key or a list of CAs.
-const PEM_MAX: usize = 256 * 1024;
+pub(crate) const PEM_MAX: usize = 256 * 1024;
 
 /// A port of a Service, as a route names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,7 +169,7 @@ pub(crate) fn port_number(value: &Value) -> Option<u16> {
 
 /// The decoded value of a key of a Secret.
 pub(crate) fn secret_data(secret: &Value, key: &str) -> Option<Vec<u8>> {
-    STANDARD.decode(secret["data"][key].as_str()?).ok()
+    STANDARD.decode(&*canonical_base64(secret["data"][key].as_str()?)).ok()
 }
 
 /// Why a Secret yields no certificate. Its text is a message for users.
@@ -175,6 +177,7 @@ pub(crate) fn secret_data(secret: &Value, key: &str) -> Option<Vec<u8>> {
 pub(crate) enum CertificateError {
     Missing(Name),
     Invalid(Name, &'static str),
+    Omitted(Name, Omission),
 }
 
 impl fmt::Display for CertificateError {
@@ -182,19 +185,25 @@ impl fmt::Display for CertificateError {
         match self {
             Self::Missing(secret) => write!(f, "Secret {secret} does not exist"),
             Self::Invalid(secret, reason) => write!(f, "Secret {secret} is not usable: {reason}"),
+            Self::Omitted(secret, omission) => write!(f, "Secret {secret} {omission}"),
         }
     }
 }
 
 impl From<CertificateError> for Message {
     fn from(error: CertificateError) -> Self {
-        let (CertificateError::Missing(secret) | CertificateError::Invalid(secret, _)) = &error;
+        let (CertificateError::Missing(secret)
+        | CertificateError::Invalid(secret, _)
+        | CertificateError::Omitted(secret, _)) = &error;
         Self::about(Kind::Secret, secret, error.to_string())
     }
 }
 
 /// Reads a certificate and its key from these `members` of a Secret, and checks that they belong together.
 pub(crate) fn certificate(name: &Name, secret: &Value, members: [&str; 2]) -> Result<Certificate, CertificateError> {
+    if let Some(omission) = Omission::of(secret, &|key| members.contains(&key)) {
+        return Err(CertificateError::Omitted(name.clone(), omission));
+    }
     let invalid = |reason| CertificateError::Invalid(name.clone(), reason);
     let [chain, key] = members.map(|member| secret_data(secret, member).unwrap_or_default());
     let certificates = parse_certificates(&chain).ok_or_else(|| invalid("tls.crt has no certificates in PEM"))?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, SERVICES};
-use coracle_apimachinery::client::{ApiResult, Client, PatchKind, Resource};
+use coracle_apimachinery::client::{ApiResult, Client, PatchKind, Resource, Target};
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_apimachinery::ordering::Gather;
@@ -64,9 +64,9 @@ fn slices(service: &Value, nodes: &[Node]) -> Vec<Value> {
 }
 
 pub(crate) async fn list(client: &Client, resource: &Resource, selector: &str) -> ApiResult<BTreeMap<String, Value>> {
-    let path = format!("{}?labelSelector={selector}", resource.collection(SERVICE_NAMESPACE));
-    let list: Value = client.get(&path).await?;
-    Ok(items(&list["items"]).map(|item| (text(&item["metadata"], "name").to_owned(), item.clone())).collect())
+    let scan = client.scan(Target::all(resource.collection(SERVICE_NAMESPACE)).with_labels(selector));
+    let named = scan.project(|object: Value| Some((text(&object["metadata"], "name").to_owned(), object)));
+    Ok(named.await?.complete()?.into_iter().gather())
 }
 
 pub(crate) async fn write(
@@ -108,7 +108,8 @@ mod tests {
     #[tokio::test]
     async fn the_service_of_a_deleted_gateway_is_removed_and_then_nothing_is_requested() {
         let stale = json!({"items": [{"metadata": {"name": "gateway-1"}}]}).to_string();
-        let (client, requests) = scripted(vec![(200, stale), (200, "{}".to_owned()), (200, "{}".to_owned())]);
+        let (client, requests) =
+            scripted(vec![(200, stale), (200, r#"{"items":[]}"#.to_owned()), (200, "{}".to_owned())]);
         let mut publisher = Publisher::new(Some(AddressPool::default()));
         for _ in 0..2 {
             publisher.sync(&client, &Objects::default(), &[]).await.unwrap();

@@ -4,6 +4,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `watch` | one task for each watched collection or object |
+//! | `queue` | bounds the bytes on their way from those tasks |
 //! | `settings` | the wider defaults and the HelmChartConfig of Traefik, as one object |
 //! | `source` | [`Source`]: the objects that routes are compiled from, kept current |
 //! | [`service`] | from the leader to the nodes: which ports to serve |
@@ -14,8 +15,11 @@
 #![forbid(unsafe_code)]
 
 pub mod gateways;
+#[cfg(test)]
+mod memory_tests;
 pub mod migration;
 pub mod monitors;
+mod queue;
 pub mod report;
 pub mod service;
 mod settings;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::segment_escape;
-use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
-use coracle_apimachinery::json::{self, items, text};
+use coracle_apimachinery::client::{ApiResult, Client, PatchKind, Target};
+use coracle_apimachinery::json::{self, text};
 use coracle_apimachinery::quarantine::digest;
 use coracle_common::ingress::SERVICE;
 use coracle_routes::cluster::monitors::{API_VERSION, PREFIX, substitute};
@@ -84,15 +84,19 @@ pub async fn sync(client: &Client, mut wanted: Vec<Value>) -> ApiResult<()> {
             let [namespace, name] = ["namespace", "name"].map(|key| segment_escape(text(&object["metadata"], key)));
             format!("/apis/{API_VERSION}/namespaces/{namespace}/{resource}/{name}")
         };
-        let list = client.list_metadata(&format!("/apis/{API_VERSION}/{resource}?labelSelector={LABEL}")).await;
-        let list = optional(list)?.map(|list| json::from_slice::<Value>(&list)).transpose()?.unwrap_or_default();
+        let target = Target::all(format!("/apis/{API_VERSION}/{resource}")).with_labels(LABEL);
         let mut stored = BTreeMap::new();
-        for object in items(&list["items"]).filter(|it| text(&it["metadata"], "name").starts_with(PREFIX)) {
-            stored.insert(path(object), text(&object["metadata"]["labels"], LABEL));
+        let scan = client.scan(target).metadata_only().each(|object: Value| {
+            if text(&object["metadata"], "name").starts_with(PREFIX) {
+                stored.insert(path(&object), text(&object["metadata"]["labels"], LABEL).to_owned());
+            }
+        });
+        if let Some(scanned) = optional(scan.await)? {
+            scanned.skip_unreadable();
         }
         for object in &mut wanted {
             let (path, hash) = (path(object), digest(object.to_string()));
-            if object["kind"] == kind && stored.remove(&path) != Some(hash.as_str()) {
+            if object["kind"] == kind && stored.remove(&path).as_deref() != Some(hash.as_str()) {
                 object["metadata"]["labels"][LABEL] = hash.into();
                 let path = format!("{path}?fieldManager={SERVICE}&force=true");
                 outcome = outcome.and(client.patch::<_, Value>(&path, PatchKind::Apply, &*object).await.map(drop));
@@ -114,7 +118,7 @@ mod tests {
     #[tokio::test]
     async fn a_refused_monitor_waits_and_none_costs_no_requests() {
         let statuses = [200, 403, 200].repeat(2).into_iter().chain([200; 9]);
-        let (client, requests) = scripted(statuses.map(|status| (status, "{}".to_owned())).collect());
+        let (client, requests) = scripted(statuses.map(|status| (status, r#"{"items":[]}"#.to_owned())).collect());
         let monitor = serde_json::json!({"kind": "ServiceMonitor", "metadata": {"namespace": "a", "name": "m"}});
         let mut publisher = Publisher::default();
         for (now, count, total, retry_at) in

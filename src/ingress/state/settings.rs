@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::client::watch::Target;
 use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
-use coracle_apimachinery::json::{self, items, text};
+use coracle_apimachinery::json::{self, canonical_base64, items, text};
 use coracle_apimachinery::names;
 use coracle_routes::cluster::{self, InvalidValue, NAME};
 use coracle_routes::table::Name;
@@ -70,6 +70,12 @@ impl Input {
     }
 }
 
+/// Any node can create a mirror pod with Traefik's label, which must not switch off the Services of the built-in proxy.
+fn is_mirror(pod: &[u8]) -> bool {
+    let pod: Value = json::from_slice(pod).unwrap_or_default();
+    pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string()
+}
+
 fn record(uid: &Value, digest: &Value) -> Value {
     let owner = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChartConfig", "name": NAME, "uid": uid});
     let metadata = json!({"namespace": NAMESPACE, "name": RECORD, "ownerReferences": [owner]});
@@ -98,6 +104,7 @@ impl Settings {
         let key = (input.clone(), name);
         match json {
             None => self.objects.remove(&key),
+            Some(json) if *input == Input::Pods && is_mirror(json) => self.objects.remove(&key),
             Some(_) if matches!(input, Input::Chart | Input::Pods) => self.objects.insert(key, true.into()),
             Some(json) => self.objects.insert(key, json::from_slice(json).unwrap_or_default()),
         };
@@ -183,7 +190,7 @@ impl Settings {
             let name = text(entry, "name");
             let secret = self.get(&Input::Secret(name.to_owned()));
             for key in items(&entry["keys"]).filter_map(Value::as_str).take(64) {
-                match secret["data"][key].as_str().and_then(|data| STANDARD.decode(data).ok()) {
+                match secret["data"][key].as_str().and_then(|data| STANDARD.decode(&*canonical_base64(data)).ok()) {
                     Some(yaml) => add(&format!("Secret {name}"), &yaml)?,
                     None if entry["ignoreUpdates"] == true => {}
                     None => return Err(Error::NoSecret(name.to_owned(), key.to_owned())),
@@ -195,5 +202,20 @@ impl Settings {
 
     fn get(&self, input: &Input) -> &Value {
         self.objects.iter().find(|((other, _), _)| other == input).map_or(&Value::Null, |(_, object)| object)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mirror_pod_does_not_count_as_traefik() {
+        let mut settings = Settings { watched: vec![Input::Namespace], ..Settings::default() };
+        for (annotation, counts) in [("kubernetes.io/config.mirror", false), ("other", true)] {
+            let pod = json!({"metadata": {"annotations": {annotation: ""}}}).to_string();
+            settings.set(&Input::Pods, Name::new(NAMESPACE, "pod"), Some(pod.as_bytes()));
+            assert_eq!(settings.digest().unwrap()["spec"]["hasTraefik"], counts);
+        }
     }
 }

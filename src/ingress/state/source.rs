@@ -9,20 +9,18 @@ use coracle_apimachinery::load_balancer::METALLB_DEFINITION;
 use coracle_apimachinery::{budget, json, names};
 use coracle_common::ingress::NAMESPACE;
 use coracle_routes::table::{Name, Origin};
-use coracle_routes::{Difference, Kind, Objects, References};
+use coracle_routes::{Difference, Excerpts, Kind, Objects, References};
 use coracle_tasks::Task;
 use serde_json::Value;
-use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::monitors::{self, Substitutes};
+use crate::queue::{Message, QUEUE_LENGTH, Queue, Update};
 use crate::settings::Settings;
-use crate::watch::{self, Message, Subject, Update};
+use crate::watch::{self, Subject};
 
-/// Updates that wait for the reader, and so the most that one batch adds to those of the lists in progress.
-const QUEUE_LENGTH: usize = 256;
 /// Bytes of objects that are decoded on an async worker.
-const INLINE_BYTES_MAX: usize = 256 << 10;
+const INLINE_BYTES_MAX: u32 = 256 << 10;
 const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,11 +50,10 @@ pub struct Batch {
 
 /// The objects that routes are compiled from. Dropping it ends its watches.
 ///
-/// Of Services it holds those that routes name and those of `kube-system`.
+/// Of Services it holds those that routes name and those of `kube-system`, and of Secrets and ConfigMaps only [`Excerpts`].
 pub struct Source {
     client: Client,
-    sender: mpsc::Sender<Message>,
-    receiver: mpsc::Receiver<Message>,
+    queue: Queue,
     watches: BTreeMap<Subject, Watch>,
     started: u64,
     objects: Objects,
@@ -65,6 +62,7 @@ pub struct Source {
     /// All Services as JSON.
     services: BTreeMap<Name, Box<[u8]>>,
     references: References,
+    excerpts: Excerpts,
     settings: Settings,
     /// Only the leader needs them.
     substitutes: Option<Substitutes>,
@@ -76,6 +74,8 @@ pub struct Source {
     /// The watches may no longer be the needed ones.
     is_stale: bool,
     is_changed: bool,
+    /// [`Source::changed`] has not returned yet.
+    is_first_load: bool,
 }
 
 /// Runs a change of the state of all namespaces. The budget ends only its units for single objects, and never the change itself.
@@ -92,17 +92,16 @@ fn definition(kind: Kind) -> Name {
 impl Source {
     /// A source that has not sent a request yet.
     pub fn new(client: Client) -> Self {
-        let (sender, receiver) = mpsc::channel(QUEUE_LENGTH);
         Self {
             client,
-            sender,
-            receiver,
+            queue: Queue::new(),
             watches: BTreeMap::new(),
             started: 0,
             objects: Objects::default(),
             definitions: BTreeSet::new(),
             services: BTreeMap::new(),
             references: References::default(),
+            excerpts: Excerpts::default(),
             settings: Settings::default(),
             substitutes: None,
             unfollowed: BTreeSet::new(),
@@ -110,6 +109,7 @@ impl Source {
             listing: BTreeSet::new(),
             is_stale: true,
             is_changed: true,
+            is_first_load: true,
         }
     }
 
@@ -199,20 +199,17 @@ impl Source {
                 (self.settings.is_scraped, self.settings.is_current, self.is_stale) = (true, false, true);
             } else if self.is_changed && self.has_listed() {
                 self.is_changed = false;
+                self.is_first_load = false;
                 return;
             } else {
                 let mut batch = Vec::new();
                 let retry_at = self.references.retry_at().filter(|_| !self.is_stale);
-                let receive = self.receiver.recv_many(&mut batch, QUEUE_LENGTH);
+                let receive = self.queue.receiver.recv_many(&mut batch, QUEUE_LENGTH);
                 match retry_at {
                     Some(due) => self.is_stale = tokio::time::timeout_at(due.into(), receive).await.is_err(),
                     None => _ = receive.await,
                 }
-                let size = |(_, _, update): &Message| match update {
-                    Update::Event(Event::Applied(object)) => object.json.len(),
-                    _ => 0,
-                };
-                let is_long = batch.iter().map(size).sum::<usize>() > INLINE_BYTES_MAX;
+                let is_long = batch.iter().map(|message| message.update.size()).sum::<u32>() > INLINE_BYTES_MAX;
                 blocking(is_long, || batch.into_iter().for_each(|message| self.receive(message)));
             }
         }
@@ -240,7 +237,13 @@ impl Source {
                 self.show_service(name);
             // Annotations can hold any text, and names become part of a request.
             } else if [&name.namespace, &name.name].iter().all(|part| names::dns1123_subdomain(part).is_empty()) {
-                self.want(Subject::One(*kind, name.clone()), self.references.contains(&origin));
+                let subject = Subject::One(*kind, name.clone());
+                if self.references.contains(&origin) {
+                    // If it is watched already, other keys are read now than those that were kept.
+                    self.start(subject);
+                } else {
+                    self.want(subject, false);
+                }
             }
             self.batch.touched.insert(origin);
         }
@@ -291,10 +294,10 @@ impl Source {
     fn start(&mut self, subject: Subject) {
         self.listing.insert(subject.clone());
         self.started += 1;
-        let arguments = (self.client.clone(), subject.clone(), self.started, self.sender.clone());
+        let arguments = (self.client.clone(), self.queue.sender(subject.clone(), self.started), self.is_first_load);
         let task = Task::IngressWatch
             .owned()
-            .run(arguments, |(client, subject, number, sender)| watch::run(client, subject, number, sender));
+            .run(arguments, |(client, sender, is_first_load)| watch::run(client, sender, is_first_load));
         let _task = AbortOnDropHandle::new(coracle_tasks::spawn(task));
         let watch = Watch { number: self.started, progress: Progress::Listing, unseen: BTreeSet::new(), _task };
         self.watches.insert(subject, watch);
@@ -315,7 +318,7 @@ impl Source {
         }
     }
 
-    fn receive(&mut self, (subject, number, update): Message) {
+    fn receive(&mut self, Message { subject, number, update, .. }: Message) {
         let is_list = matches!(update, Update::NotServed | Update::Event(Event::Restarted));
         let held = if is_list { self.names(&subject) } else { BTreeSet::new() };
         let Some(watch) = self.watches.get_mut(&subject).filter(|watch| watch.number == number) else { return };
@@ -375,6 +378,10 @@ impl Source {
                 None => self.services.remove(&name),
             };
             self.show_service(&name);
+        } else if matches!(subject, Subject::One(..)) {
+            let outcome = self.excerpts.follow(&self.objects, &self.references, Origin { kind, name }, object);
+            outcome.states.into_iter().for_each(|(origin, state)| self.replace(origin, state));
+            outcome.admitted.into_iter().for_each(|origin| self.start(Subject::One(origin.kind, origin.name)));
         } else {
             self.replace(Origin { kind, name }, object);
         }

@@ -26,11 +26,11 @@ use crate::service::slice;
 pub async fn sync(client: &Client, objects: &Objects, wanted: Vec<Value>, nodes: &[Node]) -> ApiResult<()> {
     let slices: Vec<_> = services::leading(objects).into_iter().flat_map(|it| slices(objects, it, nodes)).collect();
     // Kubernetes copies the labels of a Service with a selector to slices that are not ours.
-    let stored = list(client, &ENDPOINT_SLICES, &format!("{LABEL}%3Dtrue")).await?;
+    let stored = list(client, &ENDPOINT_SLICES, &format!("{LABEL}=true")).await?;
     let mut outcome = write(client, &ENDPOINT_SLICES, stored, &slices).await;
     let scraped: Vec<_> =
         services::leading(objects).into_iter().filter_map(|it| endpoints(objects, it, nodes)).collect();
-    let mut stored = list(client, &ENDPOINTS, &format!("{LABEL}%3Dtrue")).await?;
+    let mut stored = list(client, &ENDPOINTS, &format!("{LABEL}=true")).await?;
     // Labels that the endpoints controller has copied earlier are no difference.
     for object in stored.values_mut() {
         object["metadata"]["labels"] = endpoints_labels();

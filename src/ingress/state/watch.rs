@@ -7,12 +7,16 @@ use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_apimachinery::client::{Backoff, Client};
 use coracle_routes::Kind;
 use coracle_routes::table::Name;
-use tokio::sync::mpsc::Sender;
 
+use crate::queue::{Sender, Turns, Update};
 use crate::settings::Input;
 
 /// After this time a custom resource or a Secret that cannot be listed no longer delays the other objects.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// After this time an object that cannot be listed passes its turn on.
+const TURN_TIMEOUT: Duration = Duration::from_secs(2);
+/// While a source loads for the first time, this much of the wait for a turn does not count towards [`LIST_TIMEOUT`].
+const FIRST_TURN_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
 /// What a task watches.
@@ -29,45 +33,65 @@ pub(crate) enum Subject {
     Monitors(&'static str),
 }
 
-/// What a task sends.
-pub(crate) enum Update {
-    Event(Event),
-    /// The API has no readable version of the kind.
-    NotServed,
-    /// The first list has not ended within [`LIST_TIMEOUT`].
-    Overdue,
-}
-
-/// An update, with the number that distinguishes its task from earlier ones of the same subject.
-pub(crate) type Message = (Subject, u64, Update);
-
 /// Whether a kind is a custom resource.
 pub(crate) fn is_custom(kind: Kind) -> bool {
     !matches!(kind.names().0, "" | "networking.k8s.io")
 }
 
 /// Sends updates until the receiver is gone.
-pub(crate) async fn run(client: Client, subject: Subject, task: u64, sender: Sender<Message>) {
-    let send = async |update| sender.send((subject.clone(), task, update)).await.is_ok();
+pub(crate) async fn run(client: Client, sender: Sender, is_first_load: bool) {
+    let subject = &sender.subject;
     let events = async {
-        let Some(target) = target(&client, &subject).await else {
-            send(Update::NotServed).await;
+        let Some(target) = target(&client, subject).await else {
+            sender.send(Update::NotServed).await;
             return;
         };
-        let mut watcher = Watcher::new(client.clone(), target);
-        while send(Update::Event(watcher.next().await)).await {}
+        let mut watcher = Watcher::new(client.clone(), target.clone());
+        let Some(turns) = &sender.turns else {
+            while sender.send(Update::Event(watcher.next().await)).await {}
+            return;
+        };
+        while list_in_turn(&mut watcher, turns, &sender).await {
+            follow_while_room(&mut watcher, &sender).await;
+            watcher = Watcher::new(client.clone(), target.clone());
+        }
     };
     let deadline = async {
         // The default TLSOption protects routes that do not name it, so its absence would open them.
         let is_optional = |kind: Kind| is_custom(kind) && kind.current() != Kind::TlsOption;
         if matches!(subject, Subject::One(..) | Subject::Monitors(_) | Subject::Setting(Input::Record))
-            || matches!(subject, Subject::All(kind) if is_optional(kind))
+            || matches!(subject, Subject::All(kind) if is_optional(*kind))
         {
+            // Running proxies would lose a certificate that is overdue only because it waits for its turn.
+            if is_first_load && let Some(turns) = &sender.turns {
+                drop(tokio::time::timeout(FIRST_TURN_TIMEOUT, turns.acquire()).await);
+            }
             tokio::time::sleep(LIST_TIMEOUT).await;
-            send(Update::Overdue).await;
+            sender.send(Update::Overdue).await;
         }
     };
     tokio::join!(events, deadline);
+}
+
+/// Sends the list of a single object. Returns false if the receiver is gone.
+async fn list_in_turn(watcher: &mut Watcher, turns: &Turns, sender: &Sender) -> bool {
+    let mut turn = turns.acquire().await;
+    loop {
+        let Ok(event) = tokio::time::timeout(TURN_TIMEOUT, watcher.next()).await else {
+            drop(turn.take());
+            continue;
+        };
+        let is_last = matches!(event, Event::Synced);
+        let is_sent = sender.send(Update::Event(event)).await;
+        if is_last || !is_sent {
+            return is_sent;
+        }
+    }
+}
+
+/// Returns when the object must be listed again. Thousands of tasks cannot each hold an object while they wait for the reader.
+async fn follow_while_room(watcher: &mut Watcher, sender: &Sender) {
+    while sender.offer(Update::Event(watcher.next().await)).await {}
 }
 
 async fn target(client: &Client, subject: &Subject) -> Option<Target> {
@@ -104,7 +128,7 @@ async fn target(client: &Client, subject: &Subject) -> Option<Target> {
 async fn exists(client: &Client, path: &str) -> bool {
     let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
     loop {
-        match client.list_metadata(&format!("{path}?limit=1")).await {
+        match client.scan(Target::all(path)).metadata_only().next_object().await {
             Ok(_) => return true,
             Err(error) if error.code() == Some(404) => return false,
             Err(_) => tokio::time::sleep(backoff.delay()).await,

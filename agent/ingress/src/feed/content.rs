@@ -7,14 +7,13 @@ use coracle_apimachinery::json::items;
 use coracle_common::findings::Finding;
 use coracle_common::ingress::NAMESPACE;
 use coracle_routes::table::Origin;
-use coracle_routes::{Charge, Id, Kind, Ledger, Limit, Objects, References};
+use coracle_routes::{Charge, Id, Kind, Ledger, Limit, Objects, Omission, References};
 use serde_json::{Map, Value};
 
 use super::{key, placeholder, resource};
 
 // Every proxy holds these in memory.
 static ROUTES: Limit = Limit::Bytes(4 << 20, "routes and Services");
-static SECRETS: Limit = Limit::Bytes(16 << 20, "Secrets and ConfigMaps that routes name");
 static PLACEHOLDERS: Limit = Limit::Bytes(4 << 20, "matches of routes that are not served");
 const METADATA: [&str; 7] =
     ["name", "namespace", "creationTimestamp", "deletionTimestamp", "generation", "labels", "annotations"];
@@ -81,20 +80,24 @@ impl Content {
         let id = objects.id(origin).filter(|_| self.is_enabled);
         self.forget(origin, id);
         let (id, object) = (id?, objects.get(origin.kind, &origin.name)?);
-        let (limit, kept) = match origin.kind {
-            Kind::Secret | Kind::ConfigMap => (&SECRETS, in_use(references, origin, object)),
-            kind => (&ROUTES, trimmed(kind, object)),
-        };
+        if matches!(origin.kind, Kind::Secret | Kind::ConfigMap) {
+            if let Some(Omission::Refused(limit)) = Omission::of(object, &|_| false) {
+                self.refused.insert(origin.clone(), limit);
+                return None;
+            }
+            return Some(format!("+ {key} {}\n", in_use(references, origin, object)).into());
+        }
+        let kept = trimmed(origin.kind, object);
         self.ids.insert(origin.clone(), id.clone());
         let line = format!("+ {key} {kept}\n");
         if id.namespace().is_empty()
             || origin.kind == Kind::Settings
-            || self.whole.charge(id, vec![Charge::Amount(limit, line.len())]).is_ok()
+            || self.whole.charge(id, vec![Charge::Amount(&ROUTES, line.len())]).is_ok()
         {
             self.placeholders.release(id);
             return Some(line.into());
         }
-        self.refused.insert(origin.clone(), limit);
+        self.refused.insert(origin.clone(), &ROUTES);
         let line = format!("+ {key} {}\n", placeholder::of(origin.kind, object)?);
         if self.placeholders.charge(id, vec![Charge::Amount(&PLACEHOLDERS, line.len())]).is_ok() {
             return Some(line.into());

@@ -65,18 +65,23 @@ impl Endpoints {
 
     /// The line of a Service; `None` when it has no address.
     pub(super) fn line(&self, service: &Name) -> Option<Bytes> {
-        let mut by_port = BTreeMap::<&str, Vec<(&Slice, u16)>>::new();
-        for slice in self.slices.get(service)?.values() {
-            for port in slice.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
-                by_port.entry(&port.name).or_default().push((slice, port.port));
-            }
-        }
-        let limit = (ADDRESSES_MAX / by_port.len().max(1)).max(1);
-        let usable = by_port.iter().map(|(name, slices)| (*name, usable(slices, limit)));
-        let ports: BTreeMap<_, _> = usable.filter(|(_, addresses)| !addresses.is_empty()).gather();
-        let json = serde_json::to_string(&ports).ok().filter(|_| !ports.is_empty())?;
-        Some(format!("+ {} {json}\n", key(ENDPOINTS, service)).into())
+        line(service, self.slices.get(service)?.values())
     }
+}
+
+/// The line of a Service with these slices; `None` when it has no address.
+pub(super) fn line<'a>(service: &Name, slices: impl Iterator<Item = &'a Slice>) -> Option<Bytes> {
+    let mut by_port = BTreeMap::<&str, Vec<(&Slice, u16)>>::new();
+    for slice in slices {
+        for port in slice.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
+            by_port.entry(&port.name).or_default().push((slice, port.port));
+        }
+    }
+    let limit = (ADDRESSES_MAX / by_port.len().max(1)).max(1);
+    let usable = by_port.iter().map(|(name, slices)| (*name, usable(slices, limit)));
+    let ports: BTreeMap<_, _> = usable.filter(|(_, addresses)| !addresses.is_empty()).gather();
+    let json = serde_json::to_string(&ports).ok().filter(|_| !ports.is_empty())?;
+    Some(format!("+ {} {json}\n", key(ENDPOINTS, service)).into())
 }
 
 /// The ready endpoints, or without any those that still serve while they terminate. A pod with two families counts once.

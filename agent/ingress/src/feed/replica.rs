@@ -7,10 +7,12 @@ use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::watch::Event;
 use coracle_network::autonomy::Slices;
+use coracle_network::proxy::detoured::DetouredServices;
 use coracle_routes::Kind;
+use coracle_routes::table::Name;
 use http_body_util::BodyExt;
 
-use super::endpoints::Endpoints;
+use super::endpoints::{self, Endpoints};
 use super::hub::{Reader, Shared};
 use super::{COMMIT, ENDPOINTS, RESET, key, resource, split_key};
 
@@ -27,6 +29,8 @@ pub(crate) struct Replica {
     lines: Option<BTreeMap<String, Bytes>>,
     /// Replaces the endpoints in `lines`.
     local: Option<Endpoints>,
+    /// The lines of the Services with endpoints that this node reaches by detours. They precede both.
+    detoured: BTreeMap<Name, Option<Bytes>>,
     output: Arc<Shared>,
 }
 
@@ -46,7 +50,7 @@ pub async fn secret_names(mut feed: Body) -> Option<Vec<String>> {
 
 impl Replica {
     pub(crate) fn new() -> Self {
-        Self { lines: None, local: None, output: Arc::new(Shared::new()) }
+        Self { lines: None, local: None, detoured: BTreeMap::new(), output: Arc::new(Shared::new()) }
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -96,7 +100,8 @@ impl Replica {
                 None => drop(lines.remove(key)),
             }
         }
-        if self.local.is_some() {
+        let is_detoured = |key: &String| split_key(key).is_some_and(|(_, name)| self.detoured.contains_key(&name));
+        if self.local.is_some() || changes.keys().any(is_detoured) {
             changes.extend(self.endpoints());
         }
         self.output.commit(changes.into_iter().collect());
@@ -114,13 +119,30 @@ impl Replica {
         }
     }
 
+    /// Takes the endpoints of these Services from their slices.
+    pub(crate) fn set_detoured(&mut self, services: &DetouredServices) {
+        self.detoured.clear();
+        for (service, slices) in services {
+            let name = Name::new(&service.namespace, &service.name);
+            let line = endpoints::line(&name, slices.iter());
+            self.detoured.insert(name, line);
+        }
+        if self.is_complete() {
+            self.output.commit(self.endpoints());
+        }
+    }
+
     /// The line of endpoints that applies to each Service.
     fn endpoints(&self) -> Vec<(String, Option<Bytes>)> {
         let (Some(lines), services) = (&self.lines, resource(Kind::Service)) else { return Vec::new() };
         let names = lines.keys().filter_map(|key| split_key(key)).filter(|(resource, _)| *resource == services);
-        let entry = |(_, name)| {
+        let entry = |(_, name): (_, Name)| {
             let key = key(ENDPOINTS, &name);
-            let line = self.local.as_ref().map_or_else(|| lines.get(&key).cloned(), |local| local.line(&name));
+            let line = match (self.detoured.get(&name), &self.local) {
+                (Some(line), _) => line.clone(),
+                (None, Some(local)) => local.line(&name),
+                (None, None) => lines.get(&key).cloned(),
+            };
             (key, line)
         };
         names.map(entry).collect()

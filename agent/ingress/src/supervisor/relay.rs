@@ -51,6 +51,7 @@ pub(super) async fn run(config: Config, commands: Commands) {
         fetch(&config, &replica, &changed),
         save(&config, &replica, &changed),
         follow_node(&config, &replica),
+        follow_detours(&config, &replica),
         deliver(&replica, &commands),
         report_stranded(&config, &commands),
     );
@@ -128,6 +129,14 @@ async fn follow_node(config: &Config, replica: &Mutex<Replica>) {
             let remedy = "restore the connection to a majority of the servers; the node then fetches them again";
             config.findings.set(FEED_FINDING, Some(Finding::new(what, remedy)));
         }
+    }
+}
+
+async fn follow_detours(config: &Config, replica: &Mutex<Replica>) {
+    let mut services = config.network.detoured_services();
+    services.mark_changed();
+    while services.changed().await.is_ok() {
+        replica.lock().set_detoured(&services.borrow_and_update());
     }
 }
 

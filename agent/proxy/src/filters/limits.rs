@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_http::places::network;
 use coracle_routes::filter::RateLimit;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -85,14 +86,6 @@ pub(super) fn refusal(limit: &RateLimit) -> Response {
         }
     }
     response
-}
-
-/// One IPv6 client commonly has a whole /64.
-fn network(client: IpAddr) -> (bool, u128) {
-    match client.to_canonical() {
-        IpAddr::V4(address) => (false, address.to_bits().into()),
-        IpAddr::V6(address) => (true, address.to_bits() >> 64),
-    }
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_routes::table::Timeouts;
+use coracle_tasks::fair::Owner;
 use http::header::{CONNECTION, UPGRADE};
 use http_body_util::BodyExt;
 use tokio::time::{Instant, timeout};
@@ -12,32 +13,33 @@ use crate::metrics::Event;
 use crate::server::Connection;
 use crate::upstream::{Outgoing, Payload, Policy, Upstream, forward};
 
-/// Copies in progress.
-pub(crate) const MAX_MIRRORS: usize = 128;
+/// Copies in progress. One namespace gets half of them.
+pub(crate) const MAX_MIRRORS: usize = 256;
 const MAX_BODY: usize = 256 << 10;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Mirror {
+    owner: Owner,
     upstream: Upstream,
     request: Outgoing,
     body_max: usize,
 }
 
 impl Mirror {
-    pub(super) fn new(upstream: &Upstream, original: &Outgoing, body_max: usize) -> Self {
+    pub(super) fn new(namespace: &str, upstream: &Upstream, original: &Outgoing, body_max: usize) -> Self {
         if let Some(upload) = original.payload.upload() {
             upload.keep(MAX_BODY);
         }
         let mut request = Outgoing { payload: Payload::None, is_upgrade: false, ..original.clone() };
         request.headers.remove(CONNECTION);
         request.headers.remove(UPGRADE);
-        Self { upstream: upstream.clone(), request, body_max }
+        Self { owner: Owner::new(namespace, ""), upstream: upstream.clone(), request, body_max }
     }
 
     pub(super) fn send(mut self, connection: &Connection, body: Option<&Bytes>) {
         let (shared, pool) = (connection.shared().clone(), connection.pool().clone());
         let body = body.filter(|body| body.len() <= self.body_max).cloned();
-        let (Some(body), Ok(permit)) = (body, shared.mirrors.clone().try_acquire_owned()) else {
+        let (Some(body), Some(permit)) = (body, shared.mirrors.try_enter(self.owner)) else {
             return shared.metrics.count(Event::MirrorSkipped);
         };
         self.request.payload = Payload::Whole(body);

@@ -217,7 +217,9 @@ impl Chain {
                 Filter::Mirror { numerator, denominator, body_max, .. } => {
                     if rand::random_range(0..(*denominator).max(1)) < *numerator {
                         effects.mirrors.extend(
-                            upstream.as_ref().map(|upstream| Mirror::new(upstream, &exchange.outgoing, *body_max)),
+                            upstream.as_ref().map(|upstream| {
+                                Mirror::new(record.namespace(), upstream, &exchange.outgoing, *body_max)
+                            }),
                         );
                     }
                     None

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -132,10 +132,7 @@ fn client_key(options: &Options, peer: IpAddr) -> Option<IpAddr> {
     if contains(&options.proxy_protocol_from, peer) || contains(&options.forwarded_headers_from, peer) {
         return None;
     }
-    Some(match peer {
-        IpAddr::V4(_) => peer,
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-    })
+    Some(coracle_http::places::network(peer))
 }
 
 /// Counts open connections.

@@ -2,18 +2,12 @@
 
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use coracle_apimachinery::json::text;
-use coracle_routes::tls::{CURRENT, PREVIOUS};
+use coracle_routes::tls::{CERT_MANAGER, CURRENT, DIGEST, DIRECTORY, PREVIOUS};
 use instant_acme::CertificateIdentifier;
 use serde_json::{Value, json};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 
 use crate::records::member;
-
-/// The digest of the `tls.crt` that we stored. Whoever replaces the certificate thereby takes the Secret over.
-const DIGEST: &str = "coracle.io/acme-certificate";
-const DIRECTORY: &str = "coracle.io/acme-directory";
-/// cert-manager sets it on every Secret that it manages.
-const CERT_MANAGER: &str = "cert-manager.io/certificate-name";
 
 /// The first certificate of a chain.
 #[derive(Clone, Debug, Default, PartialEq)]

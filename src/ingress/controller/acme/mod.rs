@@ -165,6 +165,8 @@ struct Issuer<'a> {
     renewal_info: BTreeMap<String, RenewalInfo>,
     /// By Secret. No order is placed for these.
     replaced: BTreeMap<Name, Replacement>,
+    /// By namespace, since the last time that nothing was due.
+    last_attempts: BTreeMap<String, Instant>,
 }
 
 /// Runs until it is dropped.
@@ -197,6 +199,7 @@ impl<'a> Issuer<'a> {
             faults: Ledger::default(),
             renewal_info: BTreeMap::new(),
             replaced: BTreeMap::new(),
+            last_attempts: BTreeMap::new(),
         }
     }
 
@@ -224,21 +227,20 @@ impl<'a> Issuer<'a> {
         let next = queue.iter().map(|(at, _)| *at).min();
         queue.retain(|(at, _)| *at <= now());
         if !queue.is_empty() {
-            // New hosts must not delay renewals, and a wildcard may make other orders unnecessary.
-            queue.order_by_key(|(at, need)| (*at, !need.hosts.iter().any(|host| host.starts_with('*'))));
-            let (renewals, others): (Vec<_>, Vec<_>) = queue.into_iter().partition(|(_, need)| self.is_renewal(need));
             let begin = Instant::now();
-            for (_, need) in renewals.into_iter().chain(others) {
+            for need in self.in_order(queue) {
                 // An earlier attempt may have reached a limit that applies to this one.
                 if begin.elapsed() < BATCH_TIME
                     && !self.replaced.contains_key(&need.secret)
                     && self.wait(need).is_none_or(|(until, _)| until <= now())
                 {
+                    self.last_attempts.insert(need.namespace().to_owned(), Instant::now());
                     Box::pin(self.attempt(need)).await?;
                 }
             }
             return Ok(());
         }
+        self.last_attempts.clear();
         // The CA may be validating an interrupted order, which fails for good without its tokens.
         if view.has_tokens && !view.needs.iter().any(|need| self.has_order(need)) {
             records::remove(self.context.client, &CONFIG_MAPS, &challenges::config_map()).await?;
@@ -255,6 +257,16 @@ impl<'a> Issuer<'a> {
             () = sleep_until(wake) => {}
         }
         Ok(())
+    }
+
+    /// New hosts must not delay renewals, namespaces take turns, and a wildcard may make other orders unnecessary.
+    fn in_order<'n>(&self, mut due: Vec<(i64, &'n Need)>) -> Vec<&'n Need> {
+        due.order_by_key(|(at, need)| {
+            let has_wildcard = need.hosts.iter().any(|host| host.starts_with('*'));
+            (self.last_attempts.get(need.namespace()).copied(), *at, !has_wildcard)
+        });
+        let (renewals, others): (Vec<_>, Vec<_>) = due.into_iter().partition(|(_, need)| self.is_renewal(need));
+        renewals.into_iter().chain(others).map(|(_, need)| need).collect()
     }
 
     fn forget_unneeded(&mut self, needs: &[Need]) {

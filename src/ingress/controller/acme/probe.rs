@@ -26,6 +26,8 @@ pub(crate) struct Proxy {
     pub is_listening: bool,
     /// Another program has port 80, and may forward or redirect the CA to port 443.
     pub is_behind_front: bool,
+    /// From here, its address leads nowhere or to another machine.
+    pub is_behind_nat: bool,
 }
 
 /// The state of a token on one node.
@@ -85,6 +87,9 @@ async fn request(proxy: &Proxy, token: &str, entry: &str) -> Token {
     }
     if !proxy.is_listening {
         return Token::Missing;
+    }
+    if proxy.is_behind_nat {
+        return Token::Unreachable;
     }
     let connect = tokio::time::timeout(TIMEOUT, TcpStream::connect(SocketAddr::new(proxy.address, PORT)));
     let Ok(Ok(mut stream)) = connect.await else { return Token::Unreachable };

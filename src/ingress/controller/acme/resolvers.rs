@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
-use coracle_apimachinery::client::{ApiError, Client};
+use coracle_apimachinery::client::{ApiError, Client, Target};
 use coracle_apimachinery::duration;
-use coracle_apimachinery::json::{self, items, text, text_at};
+use coracle_apimachinery::json::{items, text, text_at};
 use coracle_apimachinery::ordering::Order;
 use coracle_http::tls::Trust;
 use coracle_routes::owners::SYSTEM_NAMESPACE;
@@ -170,17 +170,17 @@ async fn environment(client: &Client, resolver: &CertificateResolver) -> Result<
 
 /// Deletes the oldest Secrets of resolvers that no route needs. The namespaces that requested them cannot.
 pub(super) async fn prune(client: &Client, needs: &[Need]) -> Result<(), ApiError> {
-    let list: Value =
-        json::from_slice(&client.list_metadata(&SECRETS.collection(SYSTEM_NAMESPACE)).await?).unwrap_or_default();
-    let mut unused: Vec<_> = items(&list["items"])
-        .map(|it| (text_at(it, "/metadata/creationTimestamp"), text_at(it, "/metadata/name")))
-        .collect();
-    let is_needed = |name: &str| needs.iter().any(|need| need.secret.name == name);
-    unused.retain(|(_, name)| name.starts_with(RESOLVED_PREFIX) && !is_needed(name));
+    let scan = client.scan(Target::all(SECRETS.collection(SYSTEM_NAMESPACE))).metadata_only();
+    let unused = scan.project(|secret: Value| {
+        let name = text_at(&secret, "/metadata/name");
+        let is_unused = name.starts_with(RESOLVED_PREFIX) && needs.iter().all(|need| need.secret.name != name);
+        is_unused.then(|| (text_at(&secret, "/metadata/creationTimestamp").to_owned(), name.to_owned()))
+    });
+    let mut unused = unused.await?.skip_unreadable();
     unused.order_by(|a, b| b.cmp(a));
     for (_, name) in unused.into_iter().skip(MAX_UNUSED) {
         // A certificate that the administrator has put there is never among the needs, and cannot be ordered again.
-        let name = records::own(name);
+        let name = records::own(&name);
         if records::read(client, &SECRETS, &name).await?.as_ref().and_then(Issued::of).is_some() {
             records::remove(client, &SECRETS, &name).await?;
         }

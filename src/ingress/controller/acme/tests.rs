@@ -200,3 +200,16 @@ async fn a_namespace_at_its_limit_holds_up_no_shared_certificate() {
     };
     assert_eq!(["a", "a b"].map(waits), [true, false]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_namespace_whose_last_attempt_is_oldest_orders_next() {
+    let fixture = Fixture::new(scripted(vec![]).0);
+    let mut issuer = fixture.issuer(View::default());
+    let needs = ["a", "a", "a", "b"].map(|namespace| Need { secret: Name::new(namespace, "tls"), ..need(None) });
+    for expected in ["a", "b", "a", "b"] {
+        let next = issuer.in_order((0..).zip(&needs).collect())[0].namespace();
+        assert_eq!(next, expected);
+        issuer.last_attempts.insert(next.to_owned(), Instant::now());
+        tokio::time::sleep(BATCH_TIME).await;
+    }
+}

@@ -13,6 +13,7 @@ use super::{GROUP, reference};
 use crate::CONTROLLER;
 use crate::builder::Builder;
 use crate::decode;
+use crate::excerpts::Omission;
 use crate::incremental::inputs::Input;
 use crate::objects::{Kind, Objects};
 use crate::references::{Keys, Named};
@@ -161,6 +162,9 @@ fn read_ca(objects: &Objects, policy: &Name, reference: &Reference<'_>) -> Resul
     };
     let invalid = |problem: &str| Fault::new("InvalidCACertificateRef", format!("{} {name} {problem}", kind.names().1));
     let object = objects.get(kind, &name).ok_or_else(|| invalid("does not exist"))?;
+    if let Some(omission) = Omission::of(object, &|key| key == CA_KEY) {
+        return Err(invalid(&omission.to_string()));
+    }
     let pem = match kind {
         Kind::Secret => secret_data(object, CA_KEY).unwrap_or_default(),
         _ => text(&object["data"], CA_KEY).as_bytes().to_vec(),

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::settings::BackendTrust;
 use crate::builder::Builder;
+use crate::excerpts::Omission;
 use crate::filter::{AuthOptions, ExternalAuth, Refusal};
 use crate::message::Message;
 use crate::objects::{Kind, Objects};
@@ -52,6 +53,9 @@ pub(super) fn users(objects: &Objects, name: &Name, format: UserFormat) -> Resul
 
 fn read_users(objects: &Objects, name: &Name, format: UserFormat) -> Result<Vec<(String, String)>, String> {
     let secret = objects.get(Kind::Secret, name).ok_or_else(|| format!("Secret {name} does not exist"))?;
+    if let Some(omission) = Omission::of(secret, &|key| key == "auth" || !matches!(format, UserFormat::AuthFile)) {
+        return Err(format!("Secret {name} {omission}"));
+    }
     let data = || secret["data"].as_object().into_iter().flatten();
     if data().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum::<usize>() > USERS_SIZE_MAX {
         return Err(format!(
@@ -128,12 +132,16 @@ pub(super) fn roots(objects: &Objects, name: &Name) -> Result<Vec<u8>, Message> 
 pub(super) fn roots_in(objects: &Objects, kind: Kind, name: &Name) -> Result<Vec<u8>, Message> {
     let fault = |text: &str| Message::about(kind, name, format!("{} {name} {text}", kind.names().1));
     let object: &Value = objects.get(kind, name).ok_or_else(|| fault("does not exist"))?;
-    let mut values = ["ca.crt", "tls.ca", "tls.crt"].into_iter().filter_map(|key| match kind {
+    let keys = ["ca.crt", "tls.ca", "tls.crt"];
+    let mut values = keys.into_iter().filter_map(|key| match kind {
         Kind::Secret => resolve::secret_data(object, key),
         _ => object["data"][key].as_str().map(Vec::from),
     });
     let pem = values.find(|pem| !pem.is_empty()).filter(|pem| resolve::parse_certificates(pem).is_some());
-    pem.ok_or_else(|| fault("has no certificates in PEM under ca.crt or tls.crt"))
+    pem.ok_or_else(|| match Omission::of(object, &|key| keys.contains(&key)) {
+        Some(omission) => fault(&omission.to_string()),
+        None => fault("has no certificates in PEM under ca.crt or tls.crt"),
+    })
 }
 
 /// The Service that the host of an authentication URL may name, as a pod in `namespace` would resolve it.

@@ -7,6 +7,7 @@ use super::nginx::own_secret;
 use super::spec::Ingress;
 use super::{entry, paths, tls};
 use crate::builder::Builder;
+use crate::excerpts::Omission;
 use crate::message::Message;
 use crate::objects::{Kind, annotation};
 use crate::table::{Host, Name};
@@ -52,7 +53,11 @@ pub(super) fn require(
         fault(&format!("Secret {secret} with up to 64 KiB of CAs in ca.crt, and without ca.crl"))
             .or_about(Kind::Secret, &secret)
     };
-    let data = &objects.get(Kind::Secret, &secret).ok_or_else(unusable)?["data"];
+    let object = objects.get(Kind::Secret, &secret).ok_or_else(unusable)?;
+    if let Some(omission) = Omission::of(object, &|_| false) {
+        return Err(Message::about(Kind::Secret, &secret, format!("Secret {secret} {omission}")));
+    }
+    let data = &object["data"];
     if !data["ca.crt"].is_string() || data["ca.crl"].is_string() {
         return Err(unusable());
     }

@@ -13,6 +13,7 @@ use super::settings::{self, Cookie, HttpsRedirect, Matcher, PendingAuth, Setting
 use super::spec::Ingress;
 use super::upgraded;
 use crate::builder::Builder;
+use crate::excerpts::Omission;
 use crate::filter::{BasicAuth, Cors, Filter, HeaderChanges, RateLimit};
 use crate::message::Message;
 use crate::objects::Kind;
@@ -436,6 +437,9 @@ impl<'a> Reader<'_, '_, 'a> {
         let mut all = vec![("x-sent-from", "nginx-ingress-controller"), ("x-auth-request-redirect", redirect)];
         if let Some(name) = map {
             let map = objects.get(Kind::ConfigMap, &name).ok_or_else(|| format!("ConfigMap {name} does not exist"))?;
+            if let Some(omission) = Omission::of(map, &|_| true) {
+                return Err(format!("ConfigMap {name} {omission}"));
+            }
             all.extend(
                 map["data"]
                     .as_object()

@@ -115,7 +115,7 @@ impl<'a> Entry<'a> {
     fn read(builder: &mut Builder<'_>, ingress: &Ingress<'_>, spec: &'a TlsEntry, findings: &mut Findings) -> Self {
         let certificate = builder.certificate(&spec.secret);
         // The leader reports a missing Secret, together with the state of its issuance.
-        if let Err(error @ CertificateError::Invalid(..)) = &certificate {
+        if let Err(error @ (CertificateError::Invalid(..) | CertificateError::Omitted(..))) = &certificate {
             findings.add("InvalidCertificate", error.clone());
         }
         let mut listed = BTreeSet::new();

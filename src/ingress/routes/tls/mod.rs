@@ -38,6 +38,12 @@ pub const RESOLVED_PREFIX: &str = "coracle-resolved-";
 pub const CURRENT: [&str; 2] = ["tls.crt", "tls.key"];
 /// Those with the certificate that ACME has replaced by one without a failing name. It still serves that name.
 pub const PREVIOUS: [&str; 2] = ["coracle-previous.crt", "coracle-previous.key"];
+/// The annotation with the digest of the `tls.crt` that the leader has stored. Whoever replaces the certificate thereby takes the Secret over.
+pub const DIGEST: &str = "coracle.io/acme-certificate";
+/// The annotation with the CA of that certificate.
+pub const DIRECTORY: &str = "coracle.io/acme-directory";
+/// cert-manager sets this annotation on every Secret that it manages.
+pub const CERT_MANAGER: &str = "cert-manager.io/certificate-name";
 
 /// What a [`Setting`] applies to. Host names are as users write them. The slots of policies sort first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -80,7 +80,7 @@ pub(super) fn add(builder: &mut Builder<'_>, namespace: &str, spec: &Value) {
 /// The certificate of a Secret for which none is ordered. The leader reports its absence and its expiry.
 pub(super) fn load(builder: &mut Builder<'_>, secret: Name) -> Option<Arc<Certificate>> {
     let certificate = builder.certificate(&secret);
-    if let Err(error @ CertificateError::Invalid(..)) = &certificate {
+    if let Err(error @ (CertificateError::Invalid(..) | CertificateError::Omitted(..))) = &certificate {
         builder.report().add("InvalidCertificate", error.clone());
     }
     builder.want_certificate(WantedCertificate::new(secret, Vec::new(), Origin::clone(&builder.id.origin)));

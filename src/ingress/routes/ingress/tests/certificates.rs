@@ -129,3 +129,45 @@ fn the_previous_certificate_of_a_secret_is_offered_after_the_current_one() {
     let chains = Vec::from_iter(served.site(443, "old.test").unwrap().certificates.iter().map(|it| &it.chain[..]));
     assert_eq!(chains, [pems[0][0].as_bytes(), pems[1][0].as_bytes()]);
 }
+
+#[test]
+fn an_oversized_value_affects_only_the_routes_that_read_it() {
+    let made = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+    let longest = made.cert.pem().repeat(crate::resolve::PEM_MAX / made.cert.pem().len());
+    let oversized = longest.repeat(2);
+    let key = made.signing_key.serialize_pem();
+    let mut cluster = cluster(json!({}));
+    cluster
+        .secret("a/mixed", &[("tls.crt", &longest), ("tls.key", &key), ("ca.crt", &oversized), ("auth", &oversized)]);
+    cluster.secret("a/long", &[("tls.crt", &oversized), ("tls.key", &key)]);
+    cluster.ingress("a/good", rule("a.test/=web").tls("mixed", &["a.test"]));
+    cluster.ingress("a/chain", rule("b.test/=web").tls("long", &["b.test"]));
+    cluster.ingress("a/users", rule("c.test/=web").nginx("auth-type", "basic").nginx("auth-secret", "mixed"));
+    cluster.ingress(
+        "a/roots",
+        rule("d.test/=web").nginx("backend-protocol", "HTTPS").nginx("proxy-ssl-secret", "a/mixed"),
+    );
+    let served = cluster.compile();
+    assert_eq!(served.problems("a/good"), "");
+    served.expect(&[("https://a.test/", "web"), ("c.test/", "503"), ("d.test/", "503")]);
+    for route in ["a/chain", "a/users", "a/roots"] {
+        served.expect_problem(route, &["is too large", "256 KiB"]);
+    }
+}
+
+#[test]
+fn a_secret_beyond_the_limit_of_its_namespace_is_reported_on_its_route() {
+    let mut cluster = cluster(json!({}));
+    cluster.certificate("a/old", "old.test").ingress("a/old", rule("old.test/=web").tls("old", &["old.test"]));
+    for (namespace, name) in [("a", "first"), ("a", "second"), ("b", "other")] {
+        let host = format!("{name}.test");
+        cluster.put(Kind::Secret, &format!("{namespace}/{name}"), json!({"type": "x".repeat(8 << 20)}));
+        cluster.ingress(&format!("{namespace}/{name}"), rule(&format!("{host}/=web")).tls(name, &[&host]));
+    }
+    let served = cluster.compile();
+    assert_eq!(served.problems("a/old"), "");
+    served.expect_problem("a/second", &["Secret a/second is not loaded", "16 MiB"]);
+    for route in ["a/first", "b/other"] {
+        served.expect_problem(route, &["has no certificates in PEM"]);
+    }
+}

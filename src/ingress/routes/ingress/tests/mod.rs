@@ -72,12 +72,20 @@ impl Cluster {
     fn compile(&self) -> Served {
         let references = crate::References::of(&self.objects);
         let mut objects = self.objects.clone();
+        let mut excerpts = crate::Excerpts::default();
         for origin in
             objects.origins().iter().filter(|it| matches!(it.kind, Kind::Secret | Kind::ConfigMap | Kind::Service))
         {
             let mut object = self.objects.get(origin.kind, &origin.name).unwrap().clone();
             object["data"] = references.data_in_use(origin, &object);
-            objects.set(origin, references.contains(origin).then_some(&object));
+            let object = references.contains(origin).then_some(object);
+            if origin.kind == Kind::Service {
+                objects.set(origin, object.as_ref());
+                continue;
+            }
+            for (origin, state) in excerpts.follow(&objects, &references, origin.clone(), object).states {
+                objects.set(&origin, state.as_ref());
+            }
         }
         Served(crate::compile(&objects, &Options::default()))
     }
