@@ -7,6 +7,8 @@ use coracle_common::findings::Findings;
 use coracle_common::overlay::OverlayBackend;
 use ipnet::IpNet;
 
+use crate::relay::Relay;
+
 /// Configuration of the node's network. The node's own pod ranges are not here: they come from `Node.spec.podCIDRs`
 /// after registration.
 #[derive(Debug, Clone)]
@@ -38,6 +40,10 @@ pub struct NetworkConfig {
     pub direct_routing: bool,
     /// Where lasting faults are recorded.
     pub findings: Findings,
+    /// Where the paths to other nodes are recorded.
+    pub paths: crate::overlay::paths::Paths,
+    /// Carries datagrams to nodes that have no direct path.
+    pub relay: Relay,
 }
 
 impl NetworkConfig {

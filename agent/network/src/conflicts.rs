@@ -101,7 +101,7 @@ pub(crate) fn overlap(
 
 /// The name counts too: a link gets its alias after it is made.
 fn is_ours(link: &Link) -> bool {
-    names::is_ours(&link.alias) || ["co4-", "co6-", "cow-"].iter().any(|prefix| link.name.starts_with(prefix))
+    names::is_ours(&link.alias) || ["co4-", "co6-", "cow-", "cor-"].iter().any(|prefix| link.name.starts_with(prefix))
 }
 
 /// The links of well-known CNI plug-ins, which exist before their configuration does and outlive an uninstallation.
@@ -118,7 +118,7 @@ pub(crate) fn managed_link() -> Result<Option<Finding>, NetlinkError> {
         let (_, ip) = addresses.iter().find(|(on, ip)| *on == link.index && ip.is_ipv4())?;
         Some(Finding::new(
             format!("a network manager has assigned the address {ip} to {}, the link of a pod, and may route through it", link.name),
-            "exclude the links cv* and co[46stw]-* from it and restart it. dhcpcd: `denyinterfaces cv* co?-*` in /etc/dhcpcd.conf; \
+            "exclude the links cv* and co[46qrstw]-* from it and restart it. dhcpcd: `denyinterfaces cv* co?-*` in /etc/dhcpcd.conf; \
              NetworkManager: `unmanaged-devices=interface-name:cv*;interface-name:co?-*` under [keyfile]; systemd-networkd: a \
              .network file with `Name=cv* co?-*` and `Unmanaged=yes`",
         ))

@@ -29,10 +29,13 @@ use super::proxy::tables::{NF_FORWARD, NF_INPUT};
 use super::{NetworkConfig, NetworkError, names, recall};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{AnyCode, Code, Finding, Severity};
+use coracle_common::ingress::NODE_LABEL;
 use coracle_common::overlay::OverlayBackend;
 
 /// Where a node's HTTP service runs the probes and responds with a list of [`Failure`]s.
 pub const PATH: &str = "/coracle/network";
+/// Where it responds with the result of [`Network::measure_paths`](crate::Network::measure_paths).
+pub const PEER_PATHS: &str = "/coracle/paths";
 /// Below `DATA/agent`: the [`Setup`], and the lock that holds the last result.
 const SETUP_FILE: &str = "probes.json";
 const LOCK_FILE: &str = "probes.lock";
@@ -52,8 +55,9 @@ const ICMP_RATE_LIMIT: Duration = Duration::from_secs(1);
 /// Of more nodes a random sample is probed.
 const PEERS_MAX: usize = 16;
 const API_SERVICE_PORT: u16 = 443;
-const WIREGUARD_REMEDY: &str = "check that UDP port 51820 passes between the nodes; if both are behind NAT, forward that port to one of \
-    them and set its --node-external-ip (`wg show` lists the handshakes)";
+const WIREGUARD_REMEDY: &str = "check that UDP port 51820 passes between the nodes (`wg show` lists the handshakes), \
+    or that the relay is on (docs/networking.md) and both nodes reach the same server; a node of a release without \
+    the relay needs an upgrade to use it";
 
 /// Where a probe goes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -345,7 +349,11 @@ impl Setup {
                 self.node_name,
                 ports.join(" and ")
             ),
-            remedy: format!("run `{}` there and save the rules", commands.join("; ")),
+            remedy: format!(
+                "run `{}` there and save the rules; if this node need not publish applications, as behind NAT, set \
+                 the label {NODE_LABEL}=true on the nodes that should",
+                commands.join("; ")
+            ),
         })
     }
 

@@ -213,6 +213,13 @@ pub(crate) fn stored_ranges(directory: &Path) -> Vec<IpNet> {
     parse_ranges(&std::fs::read(directory.join(RANGES)).unwrap_or_default())
 }
 
+/// The readable attachments in `directory`. Unlike [`Ipam::load`] it changes nothing, so an agent may be running.
+pub(crate) fn stored_attachments(directory: &Path) -> Vec<Attachment> {
+    let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let whole = files.map(|file| file.path()).filter(|path| path.extension().is_none_or(|extension| extension != HALF));
+    whole.filter_map(|path| serde_json::from_slice(&std::fs::read(path).ok()?).ok()).collect()
+}
+
 /// Records the last attachment of a pod that another program has attached.
 pub(crate) fn record_former(agent_dir: &Path, attachment: &Attachment) -> io::Result<()> {
     let folder = agent_dir.join(PODS).join(&attachment.uid);
@@ -318,6 +325,7 @@ mod tests {
         ipam.insert(attachment("a", &ips)).unwrap();
         std::fs::write(path.join("torn"), b"").unwrap();
         std::fs::copy(path.join("a"), path.join("a.tmp")).unwrap();
+        assert_eq!(stored_attachments(&path), [attachment("a", &ips)]);
         let ipam = Ipam::load(path.clone()).unwrap();
         assert_eq!(ipam.get("a").unwrap().ips, ips);
         assert_eq!(ipam.ranges().len(), 2);

@@ -24,6 +24,8 @@
 //! | [`announce`] | ARP and NDP for addresses of load balancers and for the API address |
 //! | [`nodes`] | what is kept of Node objects |
 //! | [`overlay`] | routes to the pods of other nodes |
+//! | [`relay`] | datagrams to other nodes through a server |
+//! | [`detours`] | which nodes are reached at their overlay addresses instead of their own |
 //! | `reachability` | which of those nodes respond |
 //! | [`proxy`] | Services and EndpointSlices to nftables |
 //! | [`policy`] | NetworkPolicies to nftables |
@@ -50,6 +52,7 @@ pub mod check;
 pub mod cni;
 pub mod config;
 pub mod conflicts;
+pub mod detours;
 pub mod diagnosis;
 pub mod dns;
 mod feed;
@@ -72,6 +75,7 @@ pub mod policy;
 pub mod proxy;
 mod reachability;
 pub mod recall;
+pub mod relay;
 mod repair;
 mod routing;
 pub mod scrapers;

@@ -33,6 +33,14 @@ pub fn services_links(instance_id: &str) -> [String; 2] {
     ["s", "t"].map(|end| format!("{OVERLAY_PREFIX}{end}-{instance_id}"))
 }
 
+/// The link that relayed ranges are routed to (`cor-<id>`), and its other end, where their packets are read.
+pub fn relay_links(instance_id: &str) -> [String; 2] {
+    ["r", "q"].map(|end| format!("{OVERLAY_PREFIX}{end}-{instance_id}"))
+}
+
+/// The hardware addresses of [`relay_links`]. They never leave the machine.
+pub const RELAY_MACS: [Mac; 2] = [*b"\x02corar", *b"\x02coraq"];
+
 /// Hardware address of a node's overlay link. Every node knows it of every other by the name alone.
 pub fn overlay_mac(node_name: &str, ipv6: bool) -> Mac {
     let digest: [u8; 32] = Sha256::digest(format!("overlay {} {node_name}", if ipv6 { 6 } else { 4 })).into();

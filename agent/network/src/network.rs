@@ -1,12 +1,13 @@
 //! The node's network as one handle: what the runtime and the kubelet hold.
 
+mod detours;
 pub(crate) mod pods;
 mod start;
 mod takeover;
 mod watches;
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -19,10 +20,14 @@ use tokio_util::sync::CancellationToken;
 use super::autonomy::{Gate, LocalEndpoints};
 use super::cni::Cni;
 use super::config::NetworkConfig;
+use super::detours::Detours;
 use super::host::HostFacts;
 use super::ipam::Ipam;
 use super::mailbox::Mailbox;
+use super::overlay::paths::PeerPath;
 use super::policy::Enforcer;
+use super::proxy::ServerRoutes;
+use super::proxy::detoured::DetouredServices;
 use super::proxy::stranded::Fates;
 use super::reachability::{Losses, Silent};
 use super::repair::{self, Attached};
@@ -56,7 +61,10 @@ struct Inner {
     silent: watch::Sender<Silent>,
     losses: Arc<Mutex<Losses>>,
     fates: watch::Sender<Fates>,
+    detours: watch::Sender<Detours>,
+    detoured: watch::Sender<DetouredServices>,
     scrapers: watch::Sender<Scrapers>,
+    own_node_changes: watch::Sender<()>,
     /// The cluster is known to lack the default `pod-network`. Its pods may have invalid annotations, and its kernels no queues.
     ignores_bandwidth: Mutex<bool>,
     recorder: OnceLock<coracle_host::events::Recorder>,
@@ -116,7 +124,10 @@ impl Network {
                 silent: watch::Sender::default(),
                 losses: Arc::default(),
                 fates: watch::Sender::default(),
+                detours: watch::Sender::default(),
+                detoured: watch::Sender::default(),
                 scrapers: watch::Sender::default(),
+                own_node_changes: watch::Sender::default(),
                 ignores_bandwidth: Mutex::default(),
                 recorder: OnceLock::new(),
                 recorded,
@@ -145,6 +156,11 @@ impl Network {
         Some(LocalEndpoints::new(self.inner.gate.get()?.upgrade()?, &self.inner.config, self.inner.silent.subscribe()))
     }
 
+    /// Changes whenever the own Node may have changed in more than its heartbeat.
+    pub fn own_node_changes(&self) -> watch::Receiver<()> {
+        self.inner.own_node_changes.subscribe()
+    }
+
     /// The machine shuts down: the objects on disk stay as they are for its next boot.
     pub fn freeze(&self) {
         if let Some(gate) = self.inner.gate.get().and_then(Weak::upgrade) {
@@ -162,13 +178,35 @@ impl Network {
         self.inner.fates.subscribe()
     }
 
+    /// Follows the nodes that this one does not reach at their own addresses.
+    pub fn detours(&self) -> watch::Receiver<Detours> {
+        self.inner.detours.subscribe()
+    }
+
+    /// Follows the Services with endpoints at those addresses. Only the service proxy finds them.
+    pub fn detoured_services(&self) -> watch::Receiver<DetouredServices> {
+        self.inner.detoured.subscribe()
+    }
+
     /// Whether the machine of another node responds to this one.
     pub fn sighting(&self, node: &str) -> Sighting {
+        let is_relayed = self.paths().borrow().get(node).is_some_and(|peer| peer.path.uses_relay());
         match self.inner.losses.lock().get(node) {
+            Some(loss) if is_relayed => Sighting::RelayLost { seconds: loss.last_response.elapsed().as_secs() },
             Some(loss) => Sighting::Lost { seconds: loss.last_response.elapsed().as_secs() },
             None if self.inner.silent.borrow().contains_key(node) => Sighting::Unheard,
             None => Sighting::Responds,
         }
+    }
+
+    /// Follows the path to each other node. Only VXLAN and WireGuard have any.
+    pub fn paths(&self) -> watch::Receiver<BTreeMap<String, PeerPath>> {
+        self.inner.config.paths.subscribe()
+    }
+
+    /// The paths with fresh round trips, and with the servers that relay. This takes half a second.
+    pub async fn measure_paths(&self) -> BTreeMap<String, PeerPath> {
+        self.inner.config.paths.measure(&self.inner.config.relay).await
     }
 
     /// Follows what decides the metrics ports.
@@ -204,12 +242,12 @@ impl Network {
         }
     }
 
-    /// Keeps new connections to the Service of the API away from `lost` servers, until shutdown: this node may know sooner
-    /// than the cluster that one is gone, or be parted from one that others reach.
-    pub async fn avoid_servers(self, mut lost: watch::Receiver<BTreeSet<SocketAddr>>, shutdown: CancellationToken) {
+    /// Leads new connections to the Service of the API to where the agent reaches the servers, until shutdown. This node may
+    /// know sooner than the cluster that one is gone, be parted from one that others reach, or reach it through a port forward.
+    pub async fn follow_servers(self, mut routes: watch::Receiver<ServerRoutes>, shutdown: CancellationToken) {
         let Some(proxy) = self.inner.threads.proxy.clone() else { return };
-        while let Some(Ok(())) = shutdown.run_until_cancelled(lost.changed()).await {
-            proxy.send(proxy::Input::Lost(lost.borrow_and_update().clone()));
+        while let Some(Ok(())) = shutdown.run_until_cancelled(routes.changed()).await {
+            proxy.send(proxy::Input::Servers(routes.borrow_and_update().clone()));
         }
     }
 

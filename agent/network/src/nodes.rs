@@ -34,6 +34,8 @@ pub struct Node {
     pub is_ready: bool,
     /// Its pods still run under k3s.
     pub is_pending: bool,
+    /// It runs with `--metered`.
+    pub is_metered: bool,
     /// The links that flannel has or had there.
     pub flannel: Vec<FlannelLink>,
 }
@@ -62,6 +64,8 @@ struct RawAnnotations {
     dns_metrics: Option<String>,
     #[serde(rename = "migration.coracle.io/pending")]
     pending: Option<String>,
+    #[serde(rename = "coracle.io/metered")]
+    metered: Option<String>,
     #[serde(rename = "flannel.alpha.coreos.com/backend-data")]
     flannel_v4: Option<String>,
     #[serde(rename = "flannel.alpha.coreos.com/public-ip")]
@@ -126,6 +130,7 @@ impl Node {
             external_ips: of_kind("ExternalIP"),
             public_key: annotations.public_key.and_then(|key| PublicKey::parse(&key)),
             is_pending: annotations.pending.is_some(),
+            is_metered: annotations.metered.is_some(),
             flannel: flannel.into_iter().filter_map(|(data, machine)| FlannelLink::parse(data, machine)).collect(),
             pod_cidrs: texts.iter().filter_map(|text| Some(text.parse::<IpNet>().ok()?.trunc())).collect(),
             ingress_label: labels.remove(coracle_common::ingress::NODE_LABEL),

@@ -80,11 +80,12 @@ pub const NAMESPACES: Collection = Collection {
         &["metadata", "annotations", WiderDefault::CadvisorSeries.annotation()],
         &["metadata", "annotations", WiderDefault::PodNetwork.annotation()],
         &["metadata", "annotations", WiderDefault::SoftEviction.annotation()],
+        &["metadata", "annotations", WiderDefault::Relay.annotation()],
     ],
 };
-/// Nodes.
+/// Nodes. Of the status, a change shows only the addresses and the condition `Ready`.
 pub const NODES: Collection = Collection {
-    path: "/api/v1/nodes",
+    path: "/api/v1/nodes?coracle-summary=true",
     is_strict: false,
     folder: "nodes",
     keep: &[
@@ -93,6 +94,7 @@ pub const NODES: Collection = Collection {
         &["status", "addresses"],
         &["metadata", "annotations", crate::overlay::wireguard::keys::ANNOTATION],
         &["metadata", "annotations", coracle_apimachinery::metrics::DNS_METRICS_ANNOTATION],
+        &["metadata", "annotations", coracle_apimachinery::metered::ANNOTATION],
     ],
 };
 

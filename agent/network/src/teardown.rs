@@ -158,7 +158,9 @@ pub(crate) fn delete_links(instance_id: &str, unwanted: impl Fn(&Link) -> bool) 
     let mut socket = Socket::route().map_err(NetlinkError::from)?;
     let mut batch = Batch::new();
     // A link gets its alias after it is made.
-    let is_own = |link: &Link| link.alias.starts_with(&owner) || link.name == names::wireguard_link(instance_id);
+    let [relay, _] = names::relay_links(instance_id);
+    let own_names = [names::wireguard_link(instance_id), relay];
+    let is_own = |link: &Link| link.alias.starts_with(&owner) || own_names.contains(&link.name);
     for link in socket.links()?.iter().filter(|link| is_own(link) && unwanted(link)) {
         batch.delete_link(&link.name);
     }

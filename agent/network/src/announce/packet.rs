@@ -35,12 +35,7 @@ impl PacketSocket {
         // SAFETY: the descriptor was made a moment ago and nobody else has it.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
         attach(&fd, filter)?;
-        let address = address(protocol, 0, None);
-        // SAFETY: the address is live and its size is given.
-        let bound = unsafe { libc::bind(fd.as_raw_fd(), std::ptr::from_ref(&address).cast(), ADDRESS_LENGTH) };
-        if bound != 0 {
-            return Err(io::Error::last_os_error());
-        }
+        bind(&fd, protocol, 0)?;
         // SAFETY: the descriptor is open and stays the same one as long as it is owned here.
         let fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE)? };
         Ok(Self { fd, protocol })
@@ -67,7 +62,12 @@ impl PacketSocket {
     /// # Errors
     /// The link is down or gone.
     pub fn send(&self, link: u32, to: Mac, packet: &[u8]) -> io::Result<()> {
-        let address = address(self.protocol, link, Some(to));
+        self.send_as(self.protocol, link, to, packet)
+    }
+
+    /// As [`Self::send`], for a packet of any protocol.
+    pub(crate) fn send_as(&self, protocol: u16, link: u32, to: Mac, packet: &[u8]) -> io::Result<()> {
+        let address = address(protocol, link, Some(to));
         // SAFETY: packet and address are live and their sizes are given.
         let sent = unsafe {
             libc::sendto(
@@ -84,6 +84,14 @@ impl PacketSocket {
 }
 
 const ADDRESS_LENGTH: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+
+/// Lets a packet socket receive one protocol from a link, or from all links if `link` is 0.
+pub(crate) fn bind(fd: &OwnedFd, protocol: u16, link: u32) -> io::Result<()> {
+    let address = address(protocol, link, None);
+    // SAFETY: the address is live and its size is given.
+    let bound = unsafe { libc::bind(fd.as_raw_fd(), std::ptr::from_ref(&address).cast(), ADDRESS_LENGTH) };
+    if bound == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
 
 fn address(protocol: u16, link: u32, mac: Option<Mac>) -> libc::sockaddr_ll {
     let mut bytes = [0; 8];

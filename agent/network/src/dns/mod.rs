@@ -7,6 +7,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `serving`, [`server`] | sockets; a query from bytes to bytes |
+//! | `clients` | the namespace of each pod address |
 //! | [`answer`] | the way of a query through a server block (pure) |
 //! | `objects`, [`index`], [`zone`] | API objects, what names mean, their records (pure) |
 //! | `custom`, [`corefile`], [`config`] | the ConfigMap `coredns-custom`, its syntax, the server blocks |
@@ -23,6 +24,7 @@
 
 pub mod answer;
 pub mod cache;
+mod clients;
 pub mod config;
 pub mod corefile;
 mod custom;
@@ -146,6 +148,8 @@ pub(crate) struct Responder {
     pub standby: mpsc::Sender<Standby>,
     /// Cancelled when it has handed over, after shutdown.
     pub stopped: CancellationToken,
+    /// The network keeps them current.
+    pub clients: Arc<clients::Clients>,
 }
 
 /// Starts the responder on `ports` of its addresses. Queries for the cluster's names get `SERVFAIL` until Services, EndpointSlices
@@ -160,6 +164,7 @@ pub(crate) fn start(
     let Objects { client, events, recalled, recorded } = objects;
     let updater = Updater::new(&settings, Some(client));
     let shared = updater.shared.clone();
+    let clients = shared.clients.clone();
     *metrics::RESPONDER.lock() = Arc::downgrade(&shared);
     let (progress, loaded) = watch::channel(updater.loaded(&recalled));
     let task = Task::DnsIndex.until(shutdown).may_return();
@@ -185,7 +190,7 @@ pub(crate) fn start(
         Critical::DnsHandover.run(Box::pin(succession.run())).await;
         drop(guard);
     });
-    Responder { standby: sender, stopped }
+    Responder { standby: sender, stopped, clients }
 }
 
 /// How far the index is filled.

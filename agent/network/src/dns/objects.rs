@@ -38,6 +38,8 @@ struct RawSpec {
 struct RawPort {
     name: Option<String>,
     protocol: Option<String>,
+    /// The API accepts any int32 in an EndpointSlice.
+    #[serde(deserialize_with = "coracle_apimachinery::json::if_valid")]
     port: Option<u16>,
 }
 
@@ -83,7 +85,7 @@ fn ports(raw: Option<Vec<RawPort>>) -> Vec<Port> {
 impl Service {
     /// Reads a Service.
     pub fn parse(json: &[u8]) -> Result<Self, serde_json::Error> {
-        let raw: RawService = serde_json::from_slice(json)?;
+        let raw: RawService = coracle_apimachinery::json::from_slice(json)?;
         let texts = raw.spec.cluster_ips.filter(|ips| !ips.is_empty()).unwrap_or_else(|| vec![raw.spec.cluster_ip]);
         let external = raw.spec.kind == "ExternalName";
         Ok(Self {
@@ -97,7 +99,7 @@ impl Service {
 impl Slice {
     /// Reads an EndpointSlice; `None` when it belongs to no Service.
     pub fn parse(json: &[u8]) -> Result<Option<Self>, serde_json::Error> {
-        let raw: RawSlice = serde_json::from_slice(json)?;
+        let raw: RawSlice = coracle_apimachinery::json::from_slice(json)?;
         let Some(service) = raw.metadata.labels.unwrap_or_default().remove("kubernetes.io/service-name") else {
             return Ok(None);
         };

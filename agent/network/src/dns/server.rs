@@ -6,18 +6,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use coracle_common::dns::wire;
+use coracle_tasks::fair::{Lane, Turn};
 use hickory_proto::op::ResponseCode;
 use parking_lot::RwLock;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::answer::{self, Resolution};
+use super::clients::Clients;
 use super::config::Config;
 use super::index::Index;
 use super::metrics;
 use super::relay::{Relay, Request};
 
-/// Queries that wait for upstream at once; more are refused with `SERVFAIL`.
-const RELAYED: usize = 512;
+/// Queries that wait for upstream at once, at most half of them for one namespace; more are refused with `SERVFAIL`.
+const RELAYED: usize = 1024;
 
 /// What every socket needs.
 #[derive(Debug)]
@@ -30,7 +31,8 @@ pub struct Shared {
     pub ready: AtomicBool,
     /// Everything else.
     pub relay: Relay,
-    relayed: Arc<Semaphore>,
+    pub(super) clients: Arc<Clients>,
+    relayed: Lane,
 }
 
 /// How far a query gets without waiting.
@@ -45,7 +47,7 @@ pub(super) struct Waiting {
     client: Client,
     resolution: Resolution,
     request: Request,
-    _permit: OwnedSemaphorePermit,
+    _permit: Turn,
 }
 
 /// How a query arrived.
@@ -66,7 +68,8 @@ impl Shared {
             config: RwLock::default(),
             ready: AtomicBool::new(false),
             relay,
-            relayed: Arc::new(Semaphore::new(RELAYED)),
+            clients: Arc::default(),
+            relayed: Lane::new(RELAYED),
         }
     }
 
@@ -82,7 +85,7 @@ impl Shared {
             if let Some(cached) = self.relay.cached(&request) {
                 resolution.plugin = "cache";
                 resolution.add_upstream(Some(cached));
-            } else if let Ok(permit) = self.relayed.clone().try_acquire_owned() {
+            } else if let Some(permit) = self.relayed.try_enter(self.clients.owner(peer.ip())) {
                 return Progress::Waiting(Box::new(Waiting { client, resolution, request, _permit: permit }));
             } else {
                 metrics::REJECTS.add(&[]);
@@ -112,5 +115,46 @@ impl Client {
             tracing::info!(client = %peer, name, r#type = %question.query_type, transport, rcode, ?took, "DNS query");
         }
         Some(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use coracle_tasks::fair::Owner;
+    use hickory_proto::rr::RecordType;
+
+    use super::*;
+    use crate::dns::testing::{config, index, query};
+    use crate::ipam::Attachment;
+
+    #[tokio::test]
+    async fn the_pods_of_a_namespace_share_512_forwarded_queries() {
+        let shared = Shared::new(index(), Relay::new("/none".into(), Vec::new()));
+        *shared.config.write() = config(&[]).0;
+        let address = |host: u8| IpAddr::from([10, 42, 0, host]);
+        let attach = |uid: &str, namespace: &str, host| {
+            let pod = Attachment { namespace: namespace.into(), ips: vec![address(host)], ..Attachment::default() };
+            shared.clients.set(uid, Some(&pod));
+        };
+        let bytes = query("example.org.", RecordType::A).to_vec().unwrap();
+        let forward = |host| match shared.begin(&bytes, SocketAddr::new(address(host), 1024), false) {
+            Progress::Waiting(waiting) => Some(waiting),
+            Progress::Done(_) => None,
+        };
+        let mut held = Vec::new();
+        for host in 2..20_u8 {
+            attach(&host.to_string(), "busy", host);
+            held.extend(std::iter::from_fn(|| forward(host)));
+        }
+        assert_eq!(held.len(), 512);
+
+        attach("next", "quiet", 2);
+        shared.clients.set("2", None);
+        assert_eq!(shared.clients.owner(address(2)), Owner::new("quiet", ""));
+        assert!(forward(2).is_some());
+        shared.clients.set("3", None);
+        assert!(forward(3).is_some());
     }
 }

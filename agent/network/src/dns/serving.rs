@@ -8,17 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_common::dns::wire;
+use coracle_tasks::fair::{Lane, Turn};
 use nix::sys::socket::{SockType, getsockopt, setsockopt, sockopt};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::server::{Progress, Shared};
 
-/// Open TCP connections.
-const CONNECTIONS: usize = 128;
+/// Open TCP connections, at most half of them from one namespace; more are closed.
+const CONNECTIONS: usize = 256;
 /// A TCP connection without a query ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after an address could not be bound or a socket failed.
@@ -88,7 +89,7 @@ pub(super) struct Serving {
 #[derive(Clone)]
 struct Task {
     shared: Arc<Shared>,
-    connections: Arc<Semaphore>,
+    connections: Lane,
     stop: CancellationToken,
     /// Bounded by the numbers of connections and of relayed queries.
     unfinished: mpsc::UnboundedSender<Unfinished>,
@@ -98,7 +99,7 @@ impl Serving {
     /// Without any socket yet.
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         let (unfinished, receiver) = mpsc::unbounded_channel();
-        let (connections, stop) = (Arc::new(Semaphore::new(CONNECTIONS)), CancellationToken::new());
+        let (connections, stop) = (Lane::new(CONNECTIONS), CancellationToken::new());
         let task = Task { shared, connections, stop, unfinished };
         Self { tasks: Mutex::new(Some((task, receiver))), sockets: watch::Sender::default() }
     }
@@ -149,7 +150,8 @@ impl Serving {
             Unfinished::Connection { stream, received } => {
                 let Ok(stream) = TcpStream::from_std(stream.into()) else { return };
                 // The other responder had the same limit, so twice the limit bounds those without a permit.
-                let permit = task.connections.clone().try_acquire_owned().ok();
+                let Ok(peer) = stream.peer_addr() else { return };
+                let permit = task.connections.try_enter(task.shared.clients.owner(peer.ip()));
                 coracle_tasks::spawn(task.connection(stream, received, permit));
             }
         }
@@ -219,19 +221,15 @@ impl Task {
 
     async fn streams(&self, listener: &TcpListener) -> io::Result<std::convert::Infallible> {
         loop {
-            let permit = self.connections.clone().acquire_owned().await.map_err(io::Error::other)?;
-            let (stream, _) = listener.accept().await?;
-            coracle_tasks::spawn(self.clone().connection(stream, Vec::new(), Some(permit)));
+            let (stream, peer) = listener.accept().await?;
+            if let Some(permit) = self.connections.try_enter(self.shared.clients.owner(peer.ip())) {
+                coracle_tasks::spawn(self.clone().connection(stream, Vec::new(), Some(permit)));
+            }
         }
     }
 
     /// A client that goes away or sends nonsense ends its own connection only.
-    async fn connection(
-        self,
-        mut stream: TcpStream,
-        mut received: Vec<u8>,
-        _permit: Option<OwnedSemaphorePermit>,
-    ) -> io::Result<()> {
+    async fn connection(self, mut stream: TcpStream, mut received: Vec<u8>, _permit: Option<Turn>) -> io::Result<()> {
         // The second of two pipelined responses must not wait for the acknowledgement of the first.
         stream.set_nodelay(true)?;
         let peer = stream.peer_addr()?;

@@ -15,7 +15,7 @@ use super::server::Shared;
 use super::serving::{Serving, Socket};
 use super::succession::{SOCKET, take_over};
 use super::{Settings, Source, Updater};
-use crate::{recall, teardown};
+use crate::{ipam, recall, teardown};
 
 /// Runs the stand-in and exits if this process was started as one, by the standby in the shim's program.
 pub fn main_if_requested() {
@@ -120,6 +120,9 @@ fn load(settings: &Settings) -> Arc<Shared> {
         if let Some(objects) = recall::read(&settings.agent_dir.join(recall::FOLDER), &source.collection()) {
             recall::replay(objects).for_each(|event| updater.take(source, event));
         }
+    }
+    for pod in ipam::stored_attachments(&settings.agent_dir.join("ipam")) {
+        updater.shared.clients.set(&pod.uid, Some(&pod));
     }
     updater.shared
 }

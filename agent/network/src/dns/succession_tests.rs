@@ -248,3 +248,25 @@ async fn sockets_are_released_when_the_dns_moves_or_is_disabled_and_without_pods
     last.stop().await;
     eventually(async || machine.is_free().await).await;
 }
+
+#[tokio::test]
+async fn a_client_with_many_connections_leaves_some_to_others() {
+    let upstream = FakeServer::start(|_, _| None);
+    let machine = Machine::new(upstream.address).await;
+    let _agent = machine.running(upstream.address).await;
+    let connect = async |host: u8| {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(SocketAddr::from(([127, 0, 0, host], 0))).unwrap();
+        socket.connect(machine.address).await.unwrap()
+    };
+    let mut held = Vec::new();
+    for _ in 0..300 {
+        held.push(connect(2).await);
+    }
+    let mut other = connect(3).await;
+    // The first connection is still open, so the other client has not waited for its idle timeout.
+    for stream in [&mut other, &mut held[0]] {
+        stream.write_all(&framed(WEB)).await.unwrap();
+        assert_eq!(stream_response(stream).await, "10.43.0.2");
+    }
+}

@@ -52,6 +52,8 @@ const RTA_SRC: u16 = 2;
 const RTA_OIF: u16 = 4;
 const RTA_GATEWAY: u16 = 5;
 const RTA_PREFSRC: u16 = 7;
+const RTA_METRICS: u16 = 8;
+const RTAX_MTU: u16 = 2;
 const RTNH_F_ONLINK: u32 = 4;
 const RT_TABLE_MAIN: u8 = 254;
 const RT_TABLE_LOCAL: u8 = 255;
@@ -72,6 +74,8 @@ pub const SCOPE_HOST: u8 = 254;
 
 /// The link is up.
 pub(super) const IFF_UP: u32 = 1;
+/// It resolves no neighbours.
+const IFF_NOARP: u32 = 0x80;
 /// It has a carrier, or its driver cannot detect the loss of one.
 const IFF_LOWER_UP: u32 = 0x1_0000;
 
@@ -148,12 +152,14 @@ pub struct Route {
     pub source: Option<IpAddr>,
     /// Packets are refused with an ICMP error instead of being sent.
     pub unreachable: bool,
+    /// The MTU, if it is not that of the device.
+    pub mtu: Option<u32>,
 }
 
 impl Route {
     /// Destinations on the link of a device.
     pub fn by(device: u32, to: IpNet) -> Self {
-        Self { to, device, via: None, source: None, unreachable: false }
+        Self { to, device, via: None, source: None, unreachable: false, mtu: None }
     }
 
     /// Destinations that nobody has.
@@ -262,6 +268,11 @@ impl Batch {
         });
     }
 
+    /// Has a link address all frames to its own hardware address, without ARP or neighbour discovery.
+    pub fn disable_arp(&mut self, index: u32) {
+        self.push("turn off ARP", &[], RTM_SETLINK, ACK, |message| link_header(message, index, IFF_NOARP, IFF_NOARP));
+    }
+
     /// Brings a link up. `ipv4` sets `net.ipv4.conf.<link>` values by their number; without `ipv6` the link gets no
     /// link-local address and so sends nothing by itself.
     pub fn set_up(&mut self, index: u32, ipv4: &[(u16, u32)], ipv6: bool) {
@@ -332,6 +343,9 @@ impl Batch {
             }
             if let Some(source) = route.source {
                 message.attr(RTA_PREFSRC, &octets(source));
+            }
+            if let Some(mtu) = route.mtu {
+                message.nest(RTA_METRICS, |metrics| metrics.attr_u32(RTAX_MTU, mtu));
             }
         });
     }
@@ -569,5 +583,6 @@ pub(super) fn route(payload: &[u8]) -> Option<Route> {
         via: attribute(attributes, RTA_GATEWAY).and_then(ip),
         source: attribute(attributes, RTA_PREFSRC).and_then(ip),
         unreachable: kind == RTN_UNREACHABLE,
+        mtu: attribute(attributes, RTA_METRICS).and_then(|all| attribute(all, RTAX_MTU)).map(|value| u32_at(value, 0)),
     })
 }

@@ -34,8 +34,11 @@ impl Network {
         }
     }
 
-    /// Notifies the proxy of a pod.
+    /// Notifies the DNS responder and the proxy of a pod.
     pub(super) fn announce(&self, uid: &str, attachment: Option<&Attachment>) {
+        if let Some(dns) = self.inner.dns.get() {
+            dns.clients.set(uid, attachment);
+        }
         let Some(proxy) = &self.inner.threads.proxy else { return };
         let pod =
             attachment.map(|attachment| LocalPod { ips: attachment.ips.clone(), ports: attachment.host_ports.clone() });

@@ -10,6 +10,7 @@ use coracle_common::overlay::OverlayBackend;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::detours::DetourPublisher;
 use super::{Inner, Network, Parts};
 use crate::autonomy::Gate;
 use crate::feed::{Feed, Follower, Relist};
@@ -74,6 +75,12 @@ impl Network {
                 }
             }))
         };
+        let reachability = Arc::new(Mutex::new(self.reachability()));
+        let detours = DetourPublisher::start(self.clone(), reachability.clone(), shutdown);
+        let to_detours = |take: fn(&DetourPublisher, &Event)| -> Option<Follower> {
+            let detours = detours.clone();
+            Some(Box::new(move |event| take(&detours, &event)))
+        };
         let sources = [
             (
                 recall::SERVICES,
@@ -85,13 +92,17 @@ impl Network {
                 ],
             ),
             (recall::SLICES, vec![to_proxy(proxy::Input::Slice), to_dns(dns::Source::Slices)]),
-            (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces), Some(defaults)]),
+            (
+                recall::NAMESPACES,
+                vec![to_dns(dns::Source::Namespaces), Some(defaults), to_detours(DetourPublisher::take_namespace)],
+            ),
             (
                 recall::NODES,
                 vec![
                     Some(own),
                     Some(all),
-                    Some(self.probe_nodes()),
+                    Some(self.probe_nodes(reachability)),
+                    to_detours(DetourPublisher::take_node),
                     addresses,
                     to_ingress(ingress::Tracker::node),
                     to_dns(dns::Source::Nodes),
@@ -129,13 +140,16 @@ impl Network {
             let ports = if parts.service_proxy { &[dns::LISTEN_PORT][..] } else { &[dns::LISTEN_PORT, dns::PORT] };
             let objects = dns::Objects { client: client.clone(), events, recalled, recorded };
             let responder = dns::start(dns::Settings::of(config), ports, objects, config.findings.clone(), shutdown);
+            for pod in super::pods::attachments(&self.inner.ipam.lock(), self.inner.threads.cni.as_deref()) {
+                responder.clients.set(&pod.uid, Some(&pod));
+            }
             let _ = self.inner.dns.set(responder);
         }
         Ok(())
     }
 
-    /// Has the other nodes probed, for the proxies and for a node that is alone.
-    fn probe_nodes(&self) -> Follower {
+    /// Reports the silent nodes to the proxies and to a node that is alone.
+    fn reachability(&self) -> Reachability {
         let Inner { config, threads, silent, losses, fates, .. } = &*self.inner;
         threads.proxy.iter().for_each(|proxy| proxy.send(proxy::Input::Fates(fates.clone())));
         let (proxy, silent, losses) = (threads.proxy.as_ref().map(Mailbox::informer), silent.clone(), losses.clone());
@@ -144,8 +158,12 @@ impl Network {
             losses.lock().clone_from(lost);
             silent.send_if_modified(|known| std::mem::replace(known, now.clone()) != *now);
         };
-        let reachability =
-            Mutex::new(Reachability::new(config.node_name.clone(), Arc::new(report), config.findings.clone()));
+        Reachability::new(config.node_name.clone(), Arc::new(report), config.findings.clone(), config.paths.clone())
+    }
+
+    /// Has the other nodes probed.
+    fn probe_nodes(&self, reachability: Arc<Mutex<Reachability>>) -> Follower {
+        let Inner { config, threads, .. } = &*self.inner;
         let (cni, backend) = (threads.cni.clone(), config.backend);
         Box::new(move |event| {
             let network = match backend {
@@ -173,6 +191,9 @@ impl Network {
             let is_on = Consent::of(WiderDefault::ProxySource, &namespace) == Consent::Given;
             proxy.send(proxy::Input::IngressTranslation(is_on));
         }
+        if let Some(overlay) = &self.inner.threads.overlay {
+            overlay.send(overlay::Input::MayRelay(Consent::of(WiderDefault::Relay, &namespace) == Consent::Given));
+        }
         let consent = Consent::of(WiderDefault::PodNetwork, &namespace);
         *self.inner.ignores_bandwidth.lock() = consent != Consent::Given;
         if let Some(cni) = &self.inner.threads.cni {
@@ -181,10 +202,11 @@ impl Network {
     }
 
     fn take_own_node(&self, event: &Event) {
-        let Event::Applied(object) = event else { return };
-        if object.name != self.inner.config.node_name {
-            return;
+        match event {
+            Event::Applied(object) | Event::Deleted(object) if object.name != self.inner.config.node_name => return,
+            _ => self.inner.own_node_changes.send_replace(()),
         }
+        let Event::Applied(object) = event else { return };
         let Ok(node) = Node::parse(&object.json) else { return };
         if let Some(proxy) = &self.inner.threads.proxy {
             proxy.send(proxy::Input::Zone(node.zone));

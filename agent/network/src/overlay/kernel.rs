@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::os::fd::AsRawFd;
 
 use coracle_apimachinery::ordering::Gather;
 use ipnet::IpNet;
@@ -10,17 +11,20 @@ use super::super::attach::RP_FILTER;
 use super::super::host;
 use super::super::names;
 use super::super::netlink::message::Batch;
-use super::super::netlink::route::{Route, SCOPE_UNIVERSE};
+use super::super::netlink::route::{Route, SCOPE_UNIVERSE, Veth};
 use super::super::netlink::vxlan::Vxlan;
 use super::super::netlink::{NetlinkError, Socket, wireguard};
 use super::super::sysctl;
-use super::plan::{Desired, Link, Own, Underlay, WireguardLink, is_overlay_route, is_same};
+use super::plan::{Desired, Link, Own, PeerRoute, Underlay, WireguardLink, is_overlay_route, is_same};
 
 /// A packet that came through the overlay has a source that would be answered through it.
 const LINK_SETTINGS: [(u16, u32); 1] = [(RP_FILTER, 1)];
 
-/// A node that is routed directly may send through VXLAN, when it has not switched yet or has just fallen back.
+/// A node that is routed directly or relayed may send through VXLAN, when it has not switched yet or has just fallen back.
 const LOOSE_LINK_SETTINGS: [(u16, u32); 1] = [(RP_FILTER, 2)];
+
+/// The routes limit what is sent. The link accepts the packets of a node with a larger MTU, so that the kernel can respond to them.
+const RELAY_LINK_MTU: u32 = 65_000;
 
 /// Something that the kernel did not do, and what would help.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +46,8 @@ pub struct Outcome {
     pub links: BTreeMap<Underlay, u32>,
     /// The index of the WireGuard link, if it is there.
     pub wireguard: Option<u32>,
+    /// The indexes of [`names::relay_links`], if they are there.
+    pub relay: Option<[u32; 2]>,
 }
 
 /// The routes and links of the namespace in which it was opened.
@@ -51,6 +57,8 @@ pub struct Kernel {
     clusters: Vec<IpNet>,
     /// The destinations outside `clusters` that were wanted last: an administrator may give a node any range.
     outliers: Vec<IpNet>,
+    /// A range has been routed to the relay. The link then stays, because packets still arrive after the last range has left.
+    has_relayed: bool,
 }
 
 impl Kernel {
@@ -59,7 +67,7 @@ impl Kernel {
     /// # Errors
     /// No netlink socket.
     pub fn open(clusters: Vec<IpNet>) -> std::io::Result<Self> {
-        Ok(Self { socket: Socket::route()?, clusters, outliers: Vec::new() })
+        Ok(Self { socket: Socket::route()?, clusters, outliers: Vec::new(), has_relayed: false })
     }
 
     /// How the kernel names this socket in notifications.
@@ -88,6 +96,13 @@ impl Kernel {
         Ok(self.socket.own_routes()?.into_iter().filter_map(|route| Some((route.to, route.via?))).collect())
     }
 
+    /// The ranges that are routed to the relay now.
+    pub fn relayed(&mut self, instance_id: &str) -> Result<BTreeSet<IpNet>, NetlinkError> {
+        let [name, _] = names::relay_links(instance_id);
+        let Some(link) = self.socket.link(&name)? else { return Ok(BTreeSet::new()) };
+        Ok(self.socket.own_routes()?.iter().filter(|route| route.device == link.index).map(|route| route.to).gather())
+    }
+
     /// Makes the kernel hold what is desired and nothing else of ours. What it refuses does not keep the rest back.
     ///
     /// # Errors
@@ -95,8 +110,10 @@ impl Kernel {
     pub fn sync(&mut self, own: &Own, desired: &Desired) -> Result<Outcome, NetlinkError> {
         let mut outcome = Outcome::default();
         let mut indexes = BTreeMap::new();
-        let settings =
-            if desired.neighbours.values().any(|direct| *direct) { LOOSE_LINK_SETTINGS } else { LINK_SETTINGS };
+        let relays = desired.ways.values().any(|way| matches!(way, PeerRoute::Relay { .. }));
+        self.has_relayed = own.may_relay && (self.has_relayed || relays);
+        let has_other_paths = self.has_relayed || desired.neighbours.values().any(|direct| *direct);
+        let settings = if has_other_paths { LOOSE_LINK_SETTINGS } else { LINK_SETTINGS };
         for underlay in Underlay::ALL {
             let name = names::overlay_link(&own.instance_id, underlay.is_ipv6());
             if let Some(index) = self.link(&name, desired.links.get(&underlay), settings, &mut outcome)? {
@@ -109,7 +126,16 @@ impl Kernel {
             }
         }
         outcome.wireguard = self.wireguard_link(&own.instance_id, desired.wireguard.as_ref(), &mut outcome)?;
-        self.routes(&desired.routes(own, &indexes, outcome.wireguard), &mut outcome)?;
+        if self.has_relayed
+            && let Some(link) = desired.links.values().next()
+        {
+            outcome.relay = self.relay_links(&own.instance_id, &link.addresses, &mut outcome)?;
+        }
+        let relay = outcome.relay.map(|[routed_end, _]| routed_end);
+        self.routes(&desired.routes(own, &indexes, outcome.wireguard, relay), &mut outcome)?;
+        if outcome.relay.is_none() {
+            self.remove_relay_links(&own.instance_id, &mut outcome)?;
+        }
         outcome.links = indexes;
         Ok(outcome)
     }
@@ -192,6 +218,50 @@ impl Kernel {
         self.set_addresses(&mut batch, found.index, &wanted.addresses)?;
         self.change(&mut batch, "", outcome)?;
         Ok(Some(found.index))
+    }
+
+    /// Brings the relay's veth pair into being, with the addresses of the VXLAN links.
+    fn relay_links(
+        &mut self,
+        instance_id: &str,
+        addresses: &BTreeSet<IpAddr>,
+        outcome: &mut Outcome,
+    ) -> Result<Option<[u32; 2]>, NetlinkError> {
+        let [name, peer_name] = &names::relay_links(instance_id);
+        let alias = &names::link_alias(instance_id, "relay");
+        if self.socket.link(name)?.is_none() {
+            let here = std::fs::File::open("/proc/thread-self/ns/net")?;
+            let peer_netns = here.as_raw_fd();
+            let [mac, peer_mac] = names::RELAY_MACS;
+            let mut batch = Batch::new();
+            batch.add_veth(&Veth { name, alias, mac, peer_name, peer_mac, peer_netns, mtu: RELAY_LINK_MTU });
+            self.change(&mut batch, "", outcome)?;
+        }
+        let (Some(link), Some(peer)) = (self.socket.link(name)?, self.socket.link(peer_name)?) else { return Ok(None) };
+        let mut batch = Batch::new();
+        if link.alias != *alias {
+            batch.set_alias(link.index, alias);
+        }
+        for end in [&peer, &link] {
+            // udev applies the distribution's default to each new link.
+            if !end.is_up || !sysctl::has(&format!("net/ipv4/conf/{}/rp_filter", end.name), "2") {
+                // Frames then have their sender's address as destination, so only the packet socket takes them.
+                batch.disable_arp(end.index);
+                batch.set_up(end.index, &LOOSE_LINK_SETTINGS, end.is_up);
+            }
+        }
+        self.set_addresses(&mut batch, link.index, addresses)?;
+        self.change(&mut batch, "", outcome)?;
+        Ok(Some([link.index, peer.index]))
+    }
+
+    fn remove_relay_links(&mut self, instance_id: &str, outcome: &mut Outcome) -> Result<(), NetlinkError> {
+        let [name, _] = names::relay_links(instance_id);
+        let mut batch = Batch::new();
+        if self.socket.link(&name)?.is_some() {
+            batch.delete_link(&name);
+        }
+        self.change(&mut batch, "", outcome)
     }
 
     /// Adds the requests that leave a link with just these addresses.

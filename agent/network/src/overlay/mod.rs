@@ -1,7 +1,7 @@
 //! Pods of different nodes: from Node objects to routes, and with VXLAN to a link, neighbours and forwarding entries.
 //!
 //! Every node works out the same facts from the same objects: a node's hardware address follows from its name, its
-//! address on the overlay is the first of its range. Packets decide only whether a neighbour is routed directly.
+//! address on the overlay is the first of its range. Packets decide only whether a node is routed directly or relayed.
 //!
 //! | module | what it holds |
 //! | --- | --- |
@@ -9,6 +9,7 @@
 //! | [`kernel`] | the difference to what it holds, and the changes |
 //! | [`probe`] | whether packets get through |
 //! | [`direct`] | routes without VXLAN between nodes on one segment |
+//! | [`paths`] | the choice between the direct path and the relay |
 //! | [`wireguard`] | keys and peers of the encrypted backend |
 //!
 //! | task | owns | lives |
@@ -17,10 +18,14 @@
 //! | thread `overlay-changes` | a listening socket | some seconds longer |
 //! | thread `overlay-probe` | peers that are to be asked | from the first peer on, as long as the thread |
 //! | thread `overlay-direct` | the proofs of direct routes | from the first node in the same subnet on, as long as the thread |
+//! | path selector | the path to each pod range, and the tasks of its backend | with VXLAN and WireGuard, until shutdown |
 //! | WireGuard's key keeper | the key file | with that backend, as long as the thread |
+//! | WireGuard's prober | the raw sockets on WireGuard's port | with that backend, until shutdown |
+//! | WireGuard's proxies | a loopback socket each | while their peer is relayed, and some seconds longer |
 
 pub mod direct;
 pub mod kernel;
+pub mod paths;
 pub mod plan;
 pub mod probe;
 pub mod wireguard;
@@ -51,6 +56,7 @@ use coracle_tasks::Task;
 use direct::Neighbours;
 use ipnet::IpNet;
 use kernel::{Kernel, Outcome, Refusal};
+use paths::{Backend, Paths, Selector, View};
 use plan::{Desired, Own, Underlay};
 use probe::Peer;
 use tokio_util::sync::CancellationToken;
@@ -74,6 +80,10 @@ pub(crate) enum Input {
     Disturbed,
     /// These ranges are proven to be reachable directly through these machines.
     Direct(BTreeSet<(IpNet, IpAddr)>),
+    /// The cluster's switch for the relay.
+    MayRelay(bool),
+    /// These ranges are to be routed to the relay.
+    Relayed(BTreeSet<IpNet>),
     /// The WireGuard key was rotated.
     Key(PrivateKey),
     /// Answer when everything said before is in the kernel.
@@ -93,11 +103,17 @@ pub(crate) async fn launch(
     shutdown: &CancellationToken,
 ) -> Result<Mailbox<Input>, NetworkError> {
     let config = config.clone();
-    let (overlay, keeper) = on_thread(move || {
+    let runtime = tokio::runtime::Handle::current();
+    let handles = (config.relay.clone(), config.paths.clone());
+    let (overlay, keeper, prober, selector) = on_thread(move || {
         let is_encrypted = config.backend == OverlayBackend::WireguardNative;
-        let (tunnel, keeper) = is_encrypted.then(|| wireguard::keys::open(&config)).transpose()?.unzip();
+        let (tunnel, keeper) = is_encrypted.then(|| wireguard::keys::open(&config, runtime)).transpose()?.unzip();
+        let prober = tunnel.as_ref().map(|tunnel| tunnel.prober.clone());
+        let backend = backend(&config, tunnel.as_ref());
         let overlay = start(&config, tunnel, has_firewall_rules, Box::new(move || relist.request()));
-        Ok((overlay.map_err(|source| NetworkError::Kernel { step: "start the overlay".into(), source })?, keeper))
+        let overlay = overlay.map_err(|source| NetworkError::Kernel { step: "start the overlay".into(), source })?;
+        let selector = backend.map(|backend| Selector::new(&config, backend, overlay.informer()));
+        Ok((overlay, keeper, prober, selector))
     })
     .await?;
     if let Some(keeper) = keeper {
@@ -105,7 +121,24 @@ pub(crate) async fn launch(
         let state = (keeper, client.clone(), overlay.informer());
         coracle_tasks::spawn(task.run_with(state, |(keeper, client, overlay)| Box::pin(keeper.run(client, overlay))));
     }
+    if let Some(prober) = prober {
+        let task = Task::Overlay.until(shutdown).about("WireGuard probes");
+        coracle_tasks::spawn(task.run((prober, handles), |(prober, (relay, paths))| prober.run(relay, paths)));
+    }
+    if let Some(selector) = selector {
+        let task = Task::Overlay.until(shutdown).about("paths");
+        coracle_tasks::spawn(task.run_with(selector, |selector| Box::pin(selector.run())));
+    }
     Ok(overlay)
+}
+
+/// What probes and relays for the configured backend, if it has a choice of paths.
+fn backend(config: &NetworkConfig, tunnel: Option<&Tunnel>) -> Option<Box<dyn Backend>> {
+    match config.backend {
+        OverlayBackend::Vxlan => Some(Box::new(paths::vxlan::Vxlan::new(config))),
+        OverlayBackend::WireguardNative => Some(Box::new(tunnel?.prober.clone())),
+        OverlayBackend::HostGw | OverlayBackend::None => None,
+    }
 }
 
 /// Starts the thread, in the namespace of the calling one; it ends when the mailbox is gone. Nothing changes until all
@@ -132,6 +165,7 @@ pub(crate) fn start(
         sender.informer(),
         Input::Disturbed,
     )?;
+    let relayed = kernel.relayed(&config.instance_id).map_err(std::io::Error::other)?;
     let own = Own {
         instance_id: config.instance_id.clone(),
         node_name: config.node_name.clone(),
@@ -142,6 +176,9 @@ pub(crate) fn start(
         segments: Vec::new(),
         // Neighbours go on sending directly while this process restarts.
         direct: kernel.next_hops().map_err(std::io::Error::other)?,
+        // Until the switch is known, routes to the relay show that it was on.
+        may_relay: !relayed.is_empty(),
+        relayed,
     };
     let mut worker = Worker {
         own,
@@ -162,6 +199,7 @@ pub(crate) fn start(
         has_firewall_rules,
         neighbours: Neighbours::new(),
         direct: None,
+        paths: config.paths.clone(),
         informer: sender.informer(),
         #[cfg(test)]
         barriers: Vec::new(),
@@ -221,6 +259,7 @@ struct Worker {
     neighbours: Neighbours,
     /// Proves direct routes; started with the first neighbour.
     direct: Option<Mailbox<Neighbours>>,
+    paths: Paths,
     informer: Informer<Input>,
     #[cfg(test)]
     barriers: Vec<std::sync::mpsc::Sender<BTreeSet<Refusal>>>,
@@ -265,6 +304,14 @@ impl Worker {
             Input::NodeIps(ips) => (self.node_ips, self.dirty) = (ips, true),
             Input::Disturbed => self.dirty = true,
             Input::Direct(proven) => (self.own.direct, self.dirty) = (proven, true),
+            Input::MayRelay(is_on) => {
+                self.dirty |= self.own.may_relay != is_on;
+                self.own.may_relay = is_on;
+            }
+            Input::Relayed(ranges) => {
+                self.own.relayed = ranges;
+                self.dirty = true;
+            }
             Input::Key(key) => {
                 if let Some(tunnel) = &mut self.tunnel {
                     (tunnel.key, self.dirty) = (key, true);
@@ -293,8 +340,6 @@ impl Worker {
                         // Its owner restores a deleted annotation, and a peer that was removed would lose its endpoint behind NAT.
                         let known = self.nodes.get(&object.name).filter(|_| object.name != self.own.node_name);
                         node.public_key = node.public_key.or(known.and_then(|known| known.public_key));
-                        // Routes do not depend on it.
-                        node.is_ready = false;
                         self.dirty |= self.nodes.get(&object.name) != Some(&node);
                         self.nodes.insert(object.name, node);
                     }
@@ -319,6 +364,13 @@ impl Worker {
                         "updated the routes to pods on other nodes"
                     );
                 }
+                self.paths.set_view(View {
+                    targets: desired.targets,
+                    relayed: self.own.relayed.clone(),
+                    may_relay: self.own.may_relay,
+                    links: outcome.links,
+                    relay_port: outcome.relay.map(|[_, port]| port),
+                });
                 // A single node needs no overlay.
                 let refusal = outcome.refusals.first().filter(|_| self.nodes.len() > 1);
                 let finding = refusal.map(|refusal| {

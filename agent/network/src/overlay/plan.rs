@@ -13,6 +13,7 @@ use super::super::netlink::route::{Mac, Route};
 use super::super::netlink::vxlan::Vxlan;
 use super::super::nodes::Node;
 use super::direct::{Neighbour, Neighbours, probe_source};
+use super::paths::targets::{Target, targets};
 use super::probe::Peer;
 
 /// Network identifier of all our VXLAN links: "co". Not flannel's 1, which may run on the same machine.
@@ -67,19 +68,37 @@ pub struct Own {
     pub segments: Vec<(u32, IpNet)>,
     /// The ranges that are proven to be reachable directly through these machines.
     pub direct: BTreeSet<(IpNet, IpAddr)>,
+    /// The cluster's switch for the relay is on.
+    pub may_relay: bool,
+    /// The ranges for which the relay was chosen.
+    pub relayed: BTreeSet<IpNet>,
 }
 
 impl Own {
-    /// The other nodes. An object of this machine under a former name would lead to itself, but behind NAT machines can share an
-    /// internal address.
+    /// The other nodes that direct packets can be addressed to.
     pub fn peers<'a>(&'a self, nodes: &'a BTreeMap<String, Node>) -> impl Iterator<Item = &'a Node> {
-        let external = nodes.get(&self.node_name).map(|node| node.external_ips.as_slice()).unwrap_or_default();
-        let crosses_nat = self.prefers_external || self.backend == OverlayBackend::WireguardNative;
-        let is_former = move |node: &Node| {
-            node.internal_ips.iter().any(|ip| self.addresses.iter().any(|(own, _)| own == ip))
-                && (!crosses_nat || node.external_ips == external)
-        };
-        nodes.values().filter(move |node| node.name != self.node_name && !is_former(node))
+        nodes.values().filter(move |node| node.name != self.node_name && !self.is_twin(nodes, node))
+    }
+
+    /// Whether direct packets for another Node would lead to this machine. It is either a former name of this machine, or
+    /// another machine behind NAT.
+    pub fn is_twin(&self, nodes: &BTreeMap<String, Node>, node: &Node) -> bool {
+        if !node.internal_ips.iter().any(|ip| self.addresses.iter().any(|(own, _)| own == ip)) {
+            return false;
+        }
+        let this = nodes.get(&self.node_name);
+        let external = this.map(|this| this.external_ips.as_slice()).unwrap_or_default();
+        let keys = this.and_then(|this| this.public_key).zip(node.public_key);
+        let has_other_key = keys.is_some_and(|(ours, theirs)| ours != theirs);
+        match self.backend {
+            OverlayBackend::WireguardNative => node.external_ips == external && !has_other_key,
+            _ => node.external_ips == external || !self.prefers_external,
+        }
+    }
+
+    /// Whether the packets for a node go through the relay.
+    pub fn relays(&self, node: &Node) -> bool {
+        self.may_relay && node.pod_cidrs.iter().any(|range| self.relayed.contains(range))
     }
 
     fn address(&self, underlay: Underlay) -> Option<(IpAddr, u32)> {
@@ -120,6 +139,11 @@ pub enum PeerRoute {
     Direct(Neighbour),
     /// Through the WireGuard link, which drops what it has no key for.
     Wireguard,
+    /// Into the relay's link.
+    Relay {
+        /// That of VXLAN, so that a change of path does not affect connections.
+        mtu: u32,
+    },
     /// Pods that do not exist: those that do have routes of their own.
     Nowhere,
 }
@@ -133,6 +157,8 @@ pub struct Desired {
     pub wireguard: Option<WireguardLink>,
     /// The ranges that are probed for a direct route.
     pub neighbours: Neighbours,
+    /// The ranges for which a path is chosen.
+    pub targets: BTreeMap<IpNet, Target>,
     /// Ranges of pods.
     pub ways: BTreeMap<IpNet, PeerRoute>,
     /// Nodes and ranges that cannot be reached, with the reason.
@@ -151,6 +177,7 @@ pub fn overlay_address(range: IpNet) -> IpAddr {
 pub fn desired(own: &Own, nodes: &BTreeMap<String, Node>) -> Desired {
     let mut out = Desired::default();
     let ranges = nodes.get(&own.node_name).map(|node| node.pod_cidrs.as_slice()).unwrap_or_default();
+    let is_metered = nodes.get(&own.node_name).is_some_and(|node| node.is_metered);
     for range in ranges {
         out.ways.insert(*range, PeerRoute::Nowhere);
     }
@@ -165,7 +192,7 @@ pub fn desired(own: &Own, nodes: &BTreeMap<String, Node>) -> Desired {
             match own.backend {
                 OverlayBackend::Vxlan => {
                     through_link(&mut out, own, peer, *range);
-                    beside_link(&mut out, own, ranges, peer, *range);
+                    beside_link(&mut out, own, ranges, peer, *range, is_metered || peer.is_metered);
                 }
                 OverlayBackend::HostGw => match peer.internal_ip(range.addr().is_ipv6()) {
                     Some(ip) => drop(out.ways.insert(*range, PeerRoute::Machine(ip))),
@@ -188,6 +215,10 @@ pub fn desired(own: &Own, nodes: &BTreeMap<String, Node>) -> Desired {
         for cluster in &own.cluster_cidrs {
             out.ways.entry(*cluster).or_insert(PeerRoute::Nowhere);
         }
+    }
+    out.targets = targets(own, nodes, &out);
+    if own.may_relay {
+        through_relay(&mut out, &own.relayed);
     }
     out
 }
@@ -240,14 +271,25 @@ fn through_link(out: &mut Desired, own: &Own, peer: &Node, range: IpNet) {
     out.ways.insert(range, PeerRoute::Link(underlay, gateway));
 }
 
+/// Replaces VXLAN routes. Their forwarding entries stay, for the probes of the direct path.
+fn through_relay(out: &mut Desired, relayed: &BTreeSet<IpNet>) {
+    for target in out.targets.values().filter(|target| relayed.contains(&target.range) && !target.is_on_segment) {
+        let Some(link) = Underlay::of(target.range).iter().find_map(|underlay| out.links.get(underlay)) else {
+            continue;
+        };
+        out.ways.insert(target.range, PeerRoute::Relay { mtu: link.vxlan.mtu });
+        out.unreachable.retain(|(_, range, _)| *range != target.range);
+    }
+}
+
 /// Makes a range that VXLAN reaches a neighbour if its node is in our subnet, and routes it directly once that is proven.
-fn beside_link(out: &mut Desired, own: &Own, own_ranges: &[IpNet], peer: &Node, range: IpNet) {
+fn beside_link(out: &mut Desired, own: &Own, own_ranges: &[IpNet], peer: &Node, range: IpNet, is_metered: bool) {
     let neighbour = || {
         let machine = peer.internal_ip(range.addr().is_ipv6())?;
         let (link, _) = own.segments.iter().find(|(_, subnet)| subnet.contains(&machine))?;
         let own_range = *own_ranges.iter().find(|own| own.addr().is_ipv6() == machine.is_ipv6())?;
         probe_source(own_range).and(probe_source(range))?;
-        Some(Neighbour { range, machine, link: *link, own_range })
+        Some(Neighbour { range, machine, link: *link, own_range, is_metered })
     };
     let fits = !peer.is_pending && out.ways.contains_key(&range) && out.neighbours.len() < NEIGHBOURS_MAX;
     let Some(neighbour) = neighbour().filter(|_| fits) else { return };
@@ -259,7 +301,13 @@ fn beside_link(out: &mut Desired, own: &Own, own_ranges: &[IpNet], peer: &Node, 
 
 impl Desired {
     /// The routes, given the indexes of the links. Ways over links that could not be made are left out.
-    pub fn routes(&self, own: &Own, indexes: &BTreeMap<Underlay, u32>, wireguard: Option<u32>) -> Vec<Route> {
+    pub fn routes(
+        &self,
+        own: &Own,
+        indexes: &BTreeMap<Underlay, u32>,
+        wireguard: Option<u32>,
+        relay: Option<u32>,
+    ) -> Vec<Route> {
         let source_for = |range: &IpNet, addresses: &BTreeSet<IpAddr>| {
             addresses.iter().copied().find(|ip| ip.is_ipv6() == range.addr().is_ipv6())
         };
@@ -277,6 +325,10 @@ impl Desired {
             PeerRoute::Wireguard => {
                 let source = source_for(range, &self.wireguard.as_ref()?.addresses);
                 Some(Route { source, ..Route::by(wireguard?, *range) })
+            }
+            PeerRoute::Relay { mtu } => {
+                let source = Some(overlay_address(self.targets.get(range)?.own_range));
+                Some(Route { via: Some(overlay_address(*range)), source, mtu: Some(*mtu), ..Route::by(relay?, *range) })
             }
             PeerRoute::Link(underlay, gateway) => {
                 let source = source_for(range, &self.links.get(underlay)?.addresses);
@@ -306,6 +358,7 @@ pub fn is_same(found: &Route, wanted: &Route) -> bool {
     device
         && (found.to, found.via, found.unreachable) == (wanted.to, wanted.via, wanted.unreachable)
         && (wanted.source.is_none() || found.source == wanted.source)
+        && (wanted.mtu.is_none() || found.mtu == wanted.mtu)
 }
 
 /// Whether a route of ours is the overlay's: one to another node, not to a pod of this one and not to the Services.
@@ -333,6 +386,8 @@ pub(super) mod tests {
             cluster_cidrs: vec![net("10.42.0.0/16")],
             segments: Vec::new(),
             direct: BTreeSet::new(),
+            may_relay: false,
+            relayed: BTreeSet::new(),
         }
     }
 
@@ -399,7 +454,7 @@ pub(super) mod tests {
         assert!(direct.links.is_empty());
         assert_eq!(direct.ways[&net("10.42.1.0/24")], PeerRoute::Machine(ip("192.0.2.2")));
         assert_eq!(direct.unreachable.len(), 1, "IPv6 cannot go by an IPv4 machine");
-        let routes = direct.routes(&own_gw, &BTreeMap::new(), None);
+        let routes = direct.routes(&own_gw, &BTreeMap::new(), None, None);
         assert_eq!(routes[1].source, Some(ip("192.0.2.1")));
         let found = Route { device: 7, ..routes[1] };
         assert!(is_same(&found, &routes[1]), "the kernel has found the device");
@@ -413,9 +468,9 @@ pub(super) mod tests {
         let own = own(OverlayBackend::WireguardNative, &["192.0.2.1"]);
         let desired = desired(&own, &nodes);
         let nowhere = ["10.42.0.0/16", "10.42.0.0/24"].map(|range| Route::nowhere(net(range)));
-        assert_eq!(desired.routes(&own, &BTreeMap::new(), None), nowhere);
+        assert_eq!(desired.routes(&own, &BTreeMap::new(), None, None), nowhere);
         let encrypted = Route { source: Some(ip("10.42.0.1")), ..Route::by(7, net("10.42.1.0/24")) };
-        assert_eq!(desired.routes(&own, &BTreeMap::new(), Some(7))[2..], [encrypted]);
+        assert_eq!(desired.routes(&own, &BTreeMap::new(), Some(7), None)[2..], [encrypted]);
         assert_eq!((desired.wireguard.unwrap().mtu, desired.links.len()), (1420, 0));
     }
 

@@ -10,9 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::traffic;
 use coracle_common::findings::Code;
 use coracle_tasks::Task;
 use nix::sys::socket::{
@@ -23,6 +24,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use rand::seq::SliceRandom;
 
 use super::super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
+use crate::netlink::route::octets;
 
 /// A peer is asked so long after it came: its own overlay may come a little later.
 const AFTER: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(15), Duration::from_secs(60)];
@@ -32,6 +34,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const PENDING_MAX: usize = 32;
 /// Port of the discard service (RFC 863), which nobody runs.
 pub(crate) const CLOSED_PORT: u16 = 9;
+/// The sequence number of a request whose predecessor was answered; see `reachability::health`.
+pub(crate) const CONFIRMING: u16 = 0xc07a;
 const ECHO_HEADER: usize = 8;
 /// Bytes in each direction, and responses that are read at once.
 const LASTING_BUFFER: i32 = 2 << 20;
@@ -78,7 +82,8 @@ const BLOCKED: Problem = Problem {
     code: Code::OverlayUnreachable,
     what: "the machine responds, but no traffic passes through the overlay",
     remedy: "check that UDP port 8472 passes between the nodes (security groups; some hypervisors use that port \
-             themselves), or use --flannel-backend=host-gw on one L2 segment",
+             themselves), or that the relay is on (docs/networking.md) and both nodes reach the same server; a node of \
+             a release without the relay needs an upgrade to use it",
 };
 const TOO_LARGE: Problem = Problem {
     code: Code::OverlayMtu,
@@ -219,24 +224,51 @@ impl Echo {
     /// One that never blocks, and gets only its own responses: other ICMP packets must not displace them.
     pub(crate) fn open_lasting(ipv6: bool) -> io::Result<Self> {
         let echo = Self::open(ipv6)?;
+        echo.make_lasting(4, echo.id)?;
+        Ok(echo)
+    }
+
+    /// One that never blocks, and gets the [`CONFIRMING`] requests of other nodes. The kernel responds to them as usual.
+    pub(crate) fn open_listener(ipv6: bool) -> io::Result<Self> {
+        let echo = Self::open(ipv6)?;
+        echo.make_lasting(6, CONFIRMING)?;
+        Ok(echo)
+    }
+
+    /// From now on it gets only the packets that have `value` at `offset` of their ICMP header.
+    fn make_lasting(&self, offset: u32, value: u16) -> io::Result<()> {
         // The index register gets the length of the IP header, which only IPv4 delivers.
-        let header = if ipv6 { (0x01, 0, 0, 0) } else { (0xb1, 0, 0, 0) };
-        let own = [header, (0x48, 0, 0, 4), (0x15, 0, 1, echo.id.into()), (0x06, 0, 0, u32::MAX), (0x06, 0, 0, 0)];
-        crate::announce::packet::attach(&echo.fd, &own)?;
+        let header = if self.ipv6 { (0x01, 0, 0, 0) } else { (0xb1, 0, 0, 0) };
+        let own = [header, (0x48, 0, 0, offset), (0x15, 0, 1, value.into()), (0x06, 0, 0, u32::MAX), (0x06, 0, 0, 0)];
+        crate::announce::packet::attach(&self.fd, &own)?;
         // Requests to a dead neighbour stay in the buffer for seconds. Without the capability, the default has to do.
         for option in [libc::SO_SNDBUFFORCE, libc::SO_RCVBUFFORCE] {
-            let _ = set_option(&echo.fd, libc::SOL_SOCKET, option, LASTING_BUFFER);
+            let _ = set_option(&self.fd, libc::SOL_SOCKET, option, LASTING_BUFFER);
         }
-        nix::fcntl::fcntl(&echo.fd, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK))?;
-        Ok(echo)
+        nix::fcntl::fcntl(&self.fd, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK))?;
+        Ok(())
     }
 
     /// The sources of the responses that a lasting socket has received.
     pub(crate) fn responders(&self) -> impl Iterator<Item = IpAddr> {
-        let next = || {
+        self.sources(|echo, packet| reply(echo.ipv6, echo.id, packet).is_some())
+            .inspect(|source| traffic::PEERS.add_packet(*source, ECHO_HEADER))
+    }
+
+    /// The sources of the requests that a listener has received.
+    pub(crate) fn confirmers(&self) -> impl Iterator<Item = IpAddr> {
+        self.sources(|echo, packet| is_confirming(echo.ipv6, packet)).inspect(|source| {
+            // The second is the kernel's response.
+            traffic::PEERS.add_packet(*source, ECHO_HEADER);
+            traffic::PEERS.add_packet(*source, ECHO_HEADER);
+        })
+    }
+
+    fn sources(&self, is_wanted: fn(&Self, &[u8]) -> bool) -> impl Iterator<Item = IpAddr> {
+        let next = move || {
             let mut packet = [0; 128];
             let (length, source) = recvfrom::<SockaddrStorage>(self.fd.as_raw_fd(), &mut packet).ok()?;
-            Some(source.filter(|_| reply(self.ipv6, self.id, &packet[..length]).is_some()))
+            Some(source.filter(|_| is_wanted(self, &packet[..length])))
         };
         std::iter::from_fn(next).take(RESPONSES_MAX).flatten().filter_map(|source| {
             source.as_sockaddr_in().map(|it| it.ip().into()).or_else(|| Some(source.as_sockaddr_in6()?.ip().into()))
@@ -276,9 +308,39 @@ impl Echo {
 
     pub(crate) fn send(&self, to: IpAddr, sequence: u16, size: usize) -> io::Result<()> {
         let packet = request(self.ipv6, self.id, sequence, size);
+        traffic::PEERS.add_packet(to, packet.len());
         let to = SockaddrStorage::from(SocketAddr::new(to, 0));
         sendto(self.fd.as_raw_fd(), &packet, &to, MsgFlags::empty())?;
         Ok(())
+    }
+
+    /// A request with its IP header, for a sender that bypasses the routes. Its reply arrives at this socket.
+    pub(crate) fn ip_packet(&self, from: IpAddr, to: IpAddr, sequence: u16) -> Vec<u8> {
+        let addresses = [octets(from), octets(to)].concat();
+        let mut icmp = request(self.ipv6, self.id, sequence, 0);
+        let length = ECHO_HEADER as u8;
+        if self.ipv6 {
+            let protocol = libc::IPPROTO_ICMPV6 as u8;
+            let sum = checksum(&[&addresses[..], &[0, length, 0, protocol], &icmp].concat());
+            icmp[2..4].copy_from_slice(&sum.to_be_bytes());
+            return [vec![0x60, 0, 0, 0, 0, length, protocol, 64], addresses, icmp].concat();
+        }
+        let mut header = vec![0x45, 0, 0, 20 + length, 0, 0, 0, 0, 64, libc::IPPROTO_ICMP as u8, 0, 0];
+        header.extend(addresses);
+        let sum = checksum(&header);
+        header[10..12].copy_from_slice(&sum.to_be_bytes());
+        [header, icmp].concat()
+    }
+
+    /// Reads one packet of a lasting socket. Returns its source and sequence number if it is a reply.
+    pub(crate) fn next_reply(&self) -> io::Result<Option<(IpAddr, u16)>> {
+        let mut packet = [0; 128];
+        let (length, source) = recvfrom::<SockaddrStorage>(self.fd.as_raw_fd(), &mut packet)?;
+        let source = source.and_then(|source| match source.as_sockaddr_in() {
+            Some(four) => Some(IpAddr::from(four.ip())),
+            None => source.as_sockaddr_in6().map(|six| six.ip().into()),
+        });
+        Ok(source.zip(reply(self.ipv6, self.id, &packet[..length])))
     }
 
     /// The sequence number of the next reply to this socket's requests, if one comes in time.
@@ -288,6 +350,12 @@ impl Echo {
         let mut buffer = vec![0; 1 << 16];
         let length = recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty()).ok()?;
         reply(self.ipv6, self.id, buffer.get(..length)?)
+    }
+}
+
+impl AsRawFd for Echo {
+    fn as_raw_fd(&self) -> RawFd {
+        self.fd.as_raw_fd()
     }
 }
 
@@ -314,10 +382,20 @@ pub(crate) fn checksum(bytes: &[u8]) -> u16 {
     !(sum as u16)
 }
 
-/// The sequence number of an echo reply to requests with that id. IPv4 comes with its header.
+/// IPv4 comes with its header.
+fn echo_header(ipv6: bool, packet: &[u8]) -> Option<[u8; ECHO_HEADER]> {
+    let start = if ipv6 { 0 } else { usize::from(packet.first()? & 0x0f) * 4 };
+    packet.get(start..)?.first_chunk().copied()
+}
+
+fn is_confirming(ipv6: bool, packet: &[u8]) -> bool {
+    let request = if ipv6 { 128 } else { 8 };
+    echo_header(ipv6, packet).is_some_and(|header| header[0] == request && header.ends_with(&CONFIRMING.to_be_bytes()))
+}
+
+/// The sequence number of an echo reply to requests with that id.
 fn reply(ipv6: bool, id: u16, packet: &[u8]) -> Option<u16> {
-    let header = if ipv6 { 0 } else { usize::from(packet.first()? & 0x0f) * 4 };
-    let [kind, _, _, _, id_high, id_low, high, low] = *packet.get(header..)?.first_chunk::<ECHO_HEADER>()?;
+    let [kind, _, _, _, id_high, id_low, high, low] = echo_header(ipv6, packet)?;
     let expected = if ipv6 { 129 } else { 0 };
     (kind == expected && u16::from_be_bytes([id_high, id_low]) == id).then(|| u16::from_be_bytes([high, low]))
 }

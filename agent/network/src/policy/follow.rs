@@ -73,8 +73,13 @@ async fn forward(peers: Option<&mut [Watcher; 2]>, worker: &Mailbox<Input>, mut 
 /// The revision of the newest policy of a namespace; `None` when it has none or no server answers.
 pub async fn newest_policy(client: &Client, namespace: &str) -> Option<u64> {
     let path = format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies");
-    let list = tokio::time::timeout(LIST_TIMEOUT, client.list_metadata(&path)).await.ok()?.ok()?;
-    serde_json::from_slice::<Value>(&list).ok()?["items"].as_array()?.iter().filter_map(revision).max()
+    let mut newest = None;
+    let scan = client.scan(Target::all(path)).metadata_only().raw(|policy| {
+        newest = newest.max(Some(policy.revision));
+        Ok(())
+    });
+    tokio::time::timeout(LIST_TIMEOUT, scan).await.ok()?.ok()?.skip_unreadable();
+    newest
 }
 
 fn revision(object: &Value) -> Option<u64> {

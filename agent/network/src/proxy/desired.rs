@@ -1,7 +1,7 @@
 //! What one Service wants in the kernel. Pure: models in, elements and chains out.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use coracle_apimachinery::ordering::Gather;
 use sha2::{Digest, Sha256};
@@ -13,6 +13,7 @@ use super::super::nft::{ElementData, Family};
 use super::super::overlay::plan::PORT as OVERLAY_PORT;
 use super::model::{Endpoint, Key, Service, ServicePort, Slice};
 use super::tables::{Balancer, Map, address_registers, mark_for_masquerade, within};
+use crate::detours::Detours;
 
 /// Where an element lives, and its key in register layout.
 pub type ElementKey = (Family, Map, Vec<u8>);
@@ -141,7 +142,10 @@ fn usable(endpoints: &[(&Endpoint, u16)], reach: EndpointScope<'_>) -> Vec<(IpAd
         let found: BTreeSet<(IpAddr, u16)> = endpoints
             .iter()
             .filter(|(endpoint, _)| wanted(endpoint) && (endpoint.local || matches!(reach, EndpointScope::Cluster(_))))
-            .map(|(endpoint, port)| (endpoint.ip, *port))
+            .map(|(endpoint, port)| match reach {
+                EndpointScope::Node => (endpoint.ip, *port),
+                EndpointScope::Cluster(node) => node.resolve(endpoint, *port),
+            })
             .gather();
         found.into_iter().collect::<Vec<_>>()
     };
@@ -270,6 +274,20 @@ pub struct NodeFacts {
     pub zone: Option<String>,
     /// The nodes that it cannot reach. Their endpoints are used only without others.
     pub lost_nodes: BTreeSet<String>,
+    /// The nodes that it reaches at other addresses than their own.
+    pub detours: Detours,
+    /// Where it reaches the servers that are behind port forwards.
+    pub forwards: BTreeMap<SocketAddr, SocketAddr>,
+}
+
+impl NodeFacts {
+    /// Where this node reaches a port of an endpoint. The endpoints of servers name no node.
+    fn resolve(&self, endpoint: &Endpoint, port: u16) -> (IpAddr, u16) {
+        match self.forwards.get(&SocketAddr::new(endpoint.ip, port)) {
+            Some(forward) if endpoint.node.is_none() => (forward.ip(), forward.port()),
+            _ => (endpoint.resolve(&self.detours), port),
+        }
+    }
 }
 
 /// What `service` wants in the kernel, given its endpoints, for the frontends that it has been granted with at most

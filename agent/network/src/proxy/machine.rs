@@ -38,6 +38,8 @@ pub struct Machine {
     pub ranges: Vec<IpNet>,
     /// Of all nodes and servers.
     pub nodes: Addresses,
+    /// The addresses of nodes with detours that lie in a subnet of this machine, where other devices may have them.
+    pub shadowed: BTreeSet<IpAddr>,
     /// The ports of the API on the servers.
     pub api_ports: BTreeSet<u16>,
     /// Of this machine.
@@ -93,6 +95,9 @@ impl Machine {
         }
         if self.node_ports.get(&port).is_some_and(|owner| owner != key) {
             return Verdict::Refuse("it is the node port of another Service");
+        }
+        if !is_own && self.shadowed.contains(&ip) {
+            return Verdict::Forward;
         }
         let is_peer = !is_own && self.nodes.internal.contains(&ip);
         // This does not depend on a listener, so it also holds while the proxy starts.

@@ -8,6 +8,7 @@
 //! | [`grants`] | which Service gets a frontend, and the limits of cost (pure) |
 //! | [`plan`] | the state of all, and the difference to the kernel's (pure) |
 //! | [`stranded`] | the endpoints on nodes that this one cannot reach (pure) |
+//! | [`detoured`] | the ports of nodes that pods reach through the overlay (pure) |
 //! | [`tables`] | the fixed maps, chains and rules |
 //! | [`health`] | `healthCheckNodePort` |
 //! | [`kernel`] | transactions on the tables of this instance |
@@ -20,6 +21,7 @@
 //! | task | listeners for health checks | as long as the thread |
 
 pub mod desired;
+pub mod detoured;
 #[cfg(test)]
 mod golden;
 pub mod grants;
@@ -47,13 +49,16 @@ use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::config::NetworkConfig;
+use super::detours::Detours;
 use super::host;
 use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
+use super::netlink::Socket;
 use super::nft::{self, Family};
 use super::nodes::Addresses;
 use super::reachability::Losses;
 use super::sysctl::Sysctls;
 use desired::NodeFacts;
+use detoured::DetouredServices;
 use kernel::Kernel;
 use machine::{Machine, Port, Sockets};
 use model::{Key, Service, Slice};
@@ -70,6 +75,18 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The kernel reports no new listeners: they are read so often, while a Service has an external address or a pod a host port.
 const SOCKETS_INTERVAL: Duration = Duration::from_secs(15);
 
+/// The API servers that this node does not reach at the addresses of their endpoints.
+pub type ServerRoutes = BTreeMap<SocketAddr, ServerRoute>;
+
+/// What the agent has found out about such a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServerRoute {
+    /// It does not respond.
+    Lost,
+    /// It responds at another address, such as that of a port forward.
+    Forwarded(SocketAddr),
+}
+
 /// What the proxy's thread receives.
 #[derive(Debug, Clone)]
 pub(crate) enum Input {
@@ -83,8 +100,12 @@ pub(crate) enum Input {
     Diverted(BTreeSet<(IpAddr, tables::Map)>),
     /// The zone that this node is in.
     Zone(Option<String>),
-    /// API servers that this node cannot reach.
-    Lost(BTreeSet<SocketAddr>),
+    /// How this node reaches the API servers.
+    Servers(ServerRoutes),
+    /// The nodes that this one reaches at other addresses than their own.
+    Detours(Detours),
+    /// Where the Services with endpoints at those addresses go.
+    Detoured(tokio::sync::watch::Sender<DetouredServices>),
     /// Nodes that this one cannot reach.
     LostNodes(Losses),
     /// Where the fates of their endpoints go.
@@ -146,6 +167,7 @@ pub(crate) fn start(
         gone: BTreeSet::new(),
         stranded: Stranded::default(),
         fates: tokio::sync::watch::Sender::default(),
+        detoured: tokio::sync::watch::Sender::default(),
         built: false,
         #[cfg(test)]
         barriers: Vec::new(),
@@ -217,12 +239,13 @@ struct Worker {
     servers: BTreeMap<Key, Slice>,
     lost: BTreeSet<SocketAddr>,
     losses: Losses,
-    /// Of nodes that were lost or abandoned since the last sync.
+    /// Of nodes that were lost or abandoned, and addresses that were replaced, since the last sync.
     lost_ranges: Vec<(ipnet::IpNet, Fate)>,
     /// Addresses that the node had, while Services still lead there.
     gone: BTreeSet<IpAddr>,
     stranded: Stranded,
     fates: tokio::sync::watch::Sender<Fates>,
+    detoured: tokio::sync::watch::Sender<DetouredServices>,
     /// The kernel holds what the plan says.
     built: bool,
     #[cfg(test)]
@@ -363,10 +386,9 @@ impl Worker {
             Input::Pod(uid, pod) => self.plan.set_pod(&uid, pod),
             Input::Diverted(addresses) => self.plan.set_diverted(addresses),
             Input::Zone(zone) => self.plan.set_zone(zone),
-            Input::Lost(lost) => {
-                self.lost = lost;
-                self.avoid_lost_servers();
-            }
+            Input::Servers(routes) => self.set_server_routes(routes),
+            Input::Detours(detours) => self.set_detours(detours),
+            Input::Detoured(sender) => self.detoured = sender,
             Input::LostNodes(losses) => self.set_losses(losses),
             Input::Fates(sender) => self.fates = sender,
             Input::NodeIps(ips) => {
@@ -375,6 +397,7 @@ impl Worker {
                 // The machine's addresses are read with the listeners.
                 self.exposed.clear();
                 (self.node_ips, self.built) = (ips, false);
+                self.find_shadowed();
             }
             Input::PodRanges(ranges, can_move) => self.built &= !self.kernel.set_pod_ranges(&ranges, can_move),
             Input::IngressTranslation(is_on) => self.built &= !self.kernel.set_ingress_translation(is_on),
@@ -390,6 +413,45 @@ impl Worker {
             #[cfg(test)]
             Input::Barrier(sender) => self.barriers.push(sender),
         }
+    }
+
+    fn set_server_routes(&mut self, routes: ServerRoutes) {
+        let mut forwards = BTreeMap::new();
+        self.lost.clear();
+        for (server, route) in routes {
+            match route {
+                ServerRoute::Lost => {
+                    self.lost.insert(server);
+                    // Pods still use the last server, which may return before the agent notices.
+                    forwards.extend(self.plan.forward(server).map(|to| (server, to)));
+                }
+                // The kernel leads a pod neither to a loopback address nor to the other family.
+                ServerRoute::Forwarded(to) if to.ip().is_loopback() || to.is_ipv4() != server.is_ipv4() => {}
+                ServerRoute::Forwarded(to) => {
+                    forwards.insert(server, to);
+                    self.lost_ranges.push((server.ip().into(), Fate::Avoided));
+                }
+            }
+        }
+        self.plan.set_forwards(forwards);
+        self.avoid_lost_servers();
+    }
+
+    fn set_detours(&mut self, detours: Detours) {
+        let known = &self.plan.detours().by_node;
+        let added = detours.by_node.iter().filter(|(node, _)| !known.contains_key(*node)).flat_map(|(_, all)| all);
+        self.lost_ranges.extend(added.map(|detour| (ipnet::IpNet::from(detour.address), Fate::Avoided)));
+        self.stranded.set_detours(detours.clone());
+        self.plan.set_detours(detours);
+        self.find_shadowed();
+    }
+
+    /// If the machine's subnets cannot be read, every address may lie in one.
+    fn find_shadowed(&mut self) {
+        let subnets = Socket::route().ok().and_then(|mut socket| socket.networks().ok());
+        let is_local = |ip: &IpAddr| subnets.as_ref().is_none_or(|all| all.iter().any(|(_, net)| net.contains(ip)));
+        let addresses = self.plan.detours().by_node.values().flatten().map(|detour| detour.address);
+        self.machine.shadowed = addresses.filter(is_local).gather();
     }
 
     fn set_losses(&mut self, losses: Losses) {
@@ -415,7 +477,7 @@ impl Worker {
 
     /// These endpoints name no node, so their address decides.
     fn without_lost_servers(&self, slice: &Slice) -> Slice {
-        let machines = self.losses.values().map(|loss| loss.addresses.machine);
+        let machines = self.losses.values().filter_map(|loss| loss.addresses.machine);
         let dead = machines.flat_map(|ip| slice.ports.iter().map(move |port| SocketAddr::new(ip, port.port)));
         slice.without(&self.lost.iter().copied().chain(dead).gather())
     }
@@ -516,6 +578,10 @@ impl Worker {
         self.observe_machine();
         let mut diff = self.plan.take();
         self.report_withheld();
+        let detoured = self.plan.detoured_services();
+        if detoured != *self.detoured.borrow() {
+            self.detoured.send_replace(detoured);
+        }
         if self.built && diff.is_empty() && diff.datagrams.is_empty() {
             return;
         }

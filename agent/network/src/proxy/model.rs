@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use serde::Deserialize;
 
 use super::super::Protocol;
+use crate::detours::Detours;
 
 /// `namespace/name`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -220,7 +221,7 @@ impl Service {
 
     /// Reads a Service; `None` when it has no addresses that this proxy is to answer on.
     pub fn parse(json: &[u8]) -> Result<Option<Self>, serde_json::Error> {
-        let raw: RawService = serde_json::from_slice(json)?;
+        let raw: RawService = coracle_apimachinery::json::from_slice(json)?;
         let labels = raw.metadata.labels.unwrap_or_default();
         let other_proxy = labels.contains_key(LABEL_PROXY_NAME) || labels.contains_key(LABEL_HEADLESS);
         let mut cluster_ips = ips(raw.spec.cluster_ips);
@@ -296,6 +297,8 @@ struct RawSlice {
 struct RawSlicePort {
     name: Option<String>,
     protocol: Option<Protocol>,
+    /// The API accepts any int32 in an EndpointSlice.
+    #[serde(deserialize_with = "coracle_apimachinery::json::if_valid")]
     port: Option<u16>,
 }
 
@@ -330,6 +333,11 @@ struct RawConditions {
 }
 
 impl Endpoint {
+    /// The address at which this node reaches it.
+    pub fn resolve(&self, detours: &Detours) -> IpAddr {
+        self.node.as_deref().map_or(self.ip, |node| detours.resolve(node, self.ip))
+    }
+
     /// Whether it runs on one of the nodes.
     pub fn is_on(&self, nodes: &BTreeSet<String>) -> bool {
         self.node.as_deref().is_some_and(|node| nodes.contains(node))
@@ -353,7 +361,7 @@ impl Slice {
 
     /// Reads an EndpointSlice; `None` when it belongs to no Service or holds no addresses.
     pub fn parse(json: &[u8], node_name: &str) -> Result<Option<Self>, serde_json::Error> {
-        let raw: RawSlice = serde_json::from_slice(json)?;
+        let raw: RawSlice = coracle_apimachinery::json::from_slice(json)?;
         let service = raw.metadata.labels.unwrap_or_default().remove(LABEL_SERVICE_NAME).unwrap_or_default();
         if service.is_empty() || !matches!(raw.address_type.as_str(), "IPv4" | "IPv6") {
             return Ok(None);

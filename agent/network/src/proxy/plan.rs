@@ -1,7 +1,7 @@
 //! The proxy's state: what exists in the API, and what has to change in the kernel for it. Pure.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::quarantine::{self, Work};
@@ -14,11 +14,13 @@ use super::desired::{
     Contribution, ElementKey, Endpoints, Frontend, FrontendAddress, NodeFacts, address_key, contribution, frontends,
     port_key, target,
 };
+use super::detoured::{DetouredServices, HostEndpoints, is_on_host};
 use super::grants::{Grant, Grants};
 use super::health::Health;
 use super::machine::{Machine, Port};
 use super::model::{Endpoint, Key, Service, Slice};
 use super::tables::{Balancer, Map};
+use crate::detours::Detours;
 
 /// A pod attached to this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +55,10 @@ pub struct Plan {
     pods_before: Option<BTreeMap<ElementKey, ElementData>>,
     /// Where the UDP `hostPort`s led before pods changed.
     host_datagrams: BTreeMap<Frontend, (IpAddr, u16)>,
+    /// The Services with an endpoint at either end of a detour.
+    on_hosts: BTreeSet<Key>,
+    /// What the kernel holds for detours.
+    detour_elements: BTreeMap<ElementKey, ElementData>,
     /// Shared chains that exist; they stay.
     balancers: BTreeSet<(Family, Balancer, u32)>,
 }
@@ -76,6 +82,7 @@ impl Plan {
     pub fn renewed(self) -> Self {
         let Self { node, services, slices, slice_owner, pods, diverted, machine, .. } = self;
         let mut fresh = Self { node, slices, slice_owner, pods, diverted, machine, ..Self::default() };
+        fresh.on_hosts = fresh.services_with(&|endpoint| is_on_host(endpoint, &fresh.node.detours));
         // Claims are made anew by the first check.
         services.into_iter().for_each(|(key, service)| fresh.set_service(&key, Some(service)));
         fresh
@@ -92,11 +99,65 @@ impl Plan {
     /// The nodes that this one cannot reach.
     pub fn set_lost_nodes(&mut self, nodes: BTreeSet<String>) {
         let changed: BTreeSet<String> = self.node.lost_nodes.symmetric_difference(&nodes).cloned().gather();
-        let is_affected = |key: &&Key| self.slices_of(key).flat_map(|it| &it.endpoints).any(|it| it.is_on(&changed));
-        for key in self.slices.keys().filter(is_affected).cloned().collect::<Vec<_>>() {
+        for key in self.services_with(&|endpoint| endpoint.is_on(&changed)) {
             self.touch(&key);
         }
         self.node.lost_nodes = nodes;
+    }
+
+    /// The nodes that this one reaches at other addresses than their own.
+    pub fn set_detours(&mut self, detours: Detours) {
+        let on_hosts = self.services_with(&|endpoint| is_on_host(endpoint, &detours));
+        let before = std::mem::take(&mut self.on_hosts);
+        before.union(&on_hosts).for_each(|key| self.touch(key));
+        self.on_hosts = on_hosts;
+        self.node.detours = detours;
+    }
+
+    /// The current detours.
+    pub fn detours(&self) -> &Detours {
+        &self.node.detours
+    }
+
+    /// Where this node reaches the servers that are behind port forwards.
+    pub fn set_forwards(&mut self, forwards: BTreeMap<SocketAddr, SocketAddr>) {
+        if forwards != self.node.forwards {
+            self.services_with(&|endpoint| endpoint.node.is_none()).iter().for_each(|key| self.touch(key));
+            self.node.forwards = forwards;
+        }
+    }
+
+    /// The current port forward of a server.
+    pub fn forward(&self, server: SocketAddr) -> Option<SocketAddr> {
+        self.node.forwards.get(&server).copied()
+    }
+
+    /// The slices that the ingress proxy must use instead of those of the API.
+    pub fn detoured_services(&self) -> DetouredServices {
+        let mut services = DetouredServices::new();
+        // The proxy recognizes the nodes by the endpoints of its own Service.
+        for key in self.on_hosts.iter().filter(|key| **key != crate::ingress::own_service()) {
+            let mut slices: Vec<Slice> = self.slices_of(key).cloned().collect();
+            for endpoint in slices.iter_mut().flat_map(|slice| &mut slice.endpoints) {
+                endpoint.ip = endpoint.resolve(&self.node.detours);
+            }
+            if !slices.iter().eq(self.slices_of(key)) {
+                services.insert(key.clone(), slices);
+            }
+        }
+        services
+    }
+
+    fn host_endpoints(&self) -> HostEndpoints {
+        HostEndpoints::new(self.on_hosts.iter().flat_map(|key| self.slices_of(key)), &self.node.detours)
+    }
+
+    fn has_endpoint(&self, key: &Key, test: &dyn Fn(&Endpoint) -> bool) -> bool {
+        self.slices_of(key).flat_map(|slice| &slice.endpoints).any(test)
+    }
+
+    fn services_with(&self, test: &dyn Fn(&Endpoint) -> bool) -> BTreeSet<Key> {
+        self.slices.keys().filter(|key| self.has_endpoint(key, test)).cloned().gather()
     }
 
     /// Those of all slices.
@@ -131,10 +192,16 @@ impl Plan {
                     self.slices.remove(&owner);
                 }
             }
+            if self.on_hosts.contains(&owner) && !self.has_endpoint(&owner, &|it| is_on_host(it, &self.node.detours)) {
+                self.on_hosts.remove(&owner);
+            }
         }
         if let Some(slice) = slice {
             let owner = slice.service.clone();
             self.touch(&owner);
+            if slice.endpoints.iter().any(|endpoint| is_on_host(endpoint, &self.node.detours)) {
+                self.on_hosts.insert(owner.clone());
+            }
             self.slice_owner.insert(key.clone(), owner.clone());
             self.slices.entry(owner).or_default().insert(key.name.clone(), slice);
         }
@@ -163,10 +230,11 @@ impl Plan {
         self.services.keys().cloned().collect()
     }
 
-    /// The ports on which external addresses and host ports can collide with something else.
+    /// The ports on which external addresses and host ports can collide with something else, and those whose listeners decide
+    /// where a detour ends.
     pub fn exposed_ports(&self) -> BTreeSet<Port> {
         let ports = self.services.values().filter(|one| !one.external_ips.is_empty()).flat_map(|one| &one.ports);
-        ports.map(|port| (port.protocol, port.port)).chain(self.pod_ports()).gather()
+        ports.map(|port| (port.protocol, port.port)).chain(self.pod_ports()).chain(self.host_endpoints().own).gather()
     }
 
     fn pod_ports(&self) -> impl Iterator<Item = Port> {
@@ -312,6 +380,12 @@ impl Plan {
                 diff.datagrams.entry(*frontend).or_default().extend(new.get(frontend));
             }
         }
+        let mut elements = self.host_endpoints().elements(&self.node.detours, &self.machine);
+        elements.retain(|(family, ..), _| self.node.families.contains(family));
+        if elements != self.detour_elements {
+            diff.new.elements.extend(elements.clone());
+            diff.old.elements.extend(std::mem::replace(&mut self.detour_elements, elements));
+        }
         diff.old.balancers.clone_from(&self.balancers);
         self.balancers.extend(&diff.new.balancers);
         diff
@@ -325,6 +399,7 @@ impl Plan {
             diff.new.merge(self.contribution(&key));
         }
         diff.new.elements.extend(self.pod_elements());
+        diff.new.elements.extend(self.detour_elements.clone());
         self.balancers.clone_from(&diff.new.balancers);
         diff
     }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::model::Endpoint;
+use crate::detours::Detours;
 
 /// As many as the probed nodes can have pods.
 const ADDRESSES_MAX: usize = 32_000;
@@ -27,6 +28,7 @@ pub type Fates = BTreeMap<IpAddr, Fate>;
 #[derive(Debug, Default)]
 pub(super) struct Stranded {
     lost: BTreeSet<String>,
+    detours: Detours,
     /// The node of each.
     nodes: BTreeMap<IpAddr, Box<str>>,
     /// Any change of a slice may withdraw one.
@@ -40,6 +42,13 @@ impl Stranded {
         (self.lost, self.is_outdated) = (nodes, true);
     }
 
+    /// Forgets the addresses that are replaced now, since they may be those of other machines.
+    pub fn set_detours(&mut self, detours: Detours) {
+        self.nodes.retain(|ip, node| detours.resolve(node, *ip) == *ip);
+        self.detours = detours;
+        self.is_outdated = true;
+    }
+
     /// A slice now has these endpoints.
     pub fn notice(&mut self, endpoints: &[Endpoint]) {
         let matters = |one: &Endpoint| one.is_on(&self.lost) || self.nodes.contains_key(&one.ip);
@@ -51,10 +60,12 @@ impl Stranded {
         if !std::mem::take(&mut self.is_outdated) {
             return None;
         }
-        let (Self { lost, nodes, .. }, mut fates) = (&mut *self, Fates::new());
+        let (Self { lost, nodes, detours, .. }, mut fates) = (&mut *self, Fates::new());
+        let detours = &*detours;
         nodes.retain(|_, node| lost.contains(&**node));
-        let serving =
-            all.filter(|one| one.ready || one.serving).filter_map(|one| Some((one.ip, one.node.as_ref()?, one)));
+        let serving = all
+            .filter(|one| one.ready || one.serving)
+            .filter_map(|one| Some((one.resolve(detours), one.node.as_ref()?, one)));
         for (ip, node, one) in serving.clone().filter(|(_, node, _)| lost.contains(&***node)) {
             if nodes.len() < ADDRESSES_MAX || nodes.contains_key(&ip) {
                 nodes.insert(ip, node.clone());
@@ -112,5 +123,20 @@ mod tests {
         let mut stranded = Stranded::default();
         stranded.set_lost(["a".to_owned()].into());
         assert_eq!(Vec::from_iter(stranded.update(slice.endpoints.iter()).unwrap().into_values()), [Fate::Withdrawn]);
+    }
+
+    #[test]
+    fn the_loss_of_a_node_spares_another_with_its_address() {
+        let slice = json!({
+            "metadata": {"labels": {"kubernetes.io/service-name": "s"}}, "addressType": "IPv4",
+            "endpoints": [{"addresses": ["192.168.1.10"], "nodeName": "twin"}],
+        });
+        let slice = Slice::parse(slice.to_string().as_bytes(), "").unwrap().unwrap();
+        let mut stranded = Stranded::default();
+        stranded.set_lost(["twin".to_owned()].into());
+        stranded.update(slice.endpoints.iter());
+        stranded.set_detours(crate::detours::tests::relayed());
+        let expected = Fates::from([(IpAddr::from([10, 42, 1, 1]), Fate::Avoided)]);
+        assert_eq!(stranded.update(slice.endpoints.iter()), Some(expected));
     }
 }

@@ -51,13 +51,17 @@ pub enum Map {
     NoEndpointNodePorts,
     /// Load balancers' addresses that not everybody may use.
     Firewall,
+    /// Ports of nodes that pods reach through the overlay.
+    Detours,
+    /// The addresses of nodes whose node ports this one serves to its pods instead, and its own end of the detours.
+    DetouredNodes,
 }
 
 use KeyType::{Address as Addr, Index, Port, Protocol as Proto};
 
 impl Map {
     /// All of them.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 18] = [
         Self::Services,
         Self::Endpoints,
         Self::NodePorts,
@@ -74,6 +78,8 @@ impl Map {
         Self::NoEndpoints,
         Self::NoEndpointNodePorts,
         Self::Firewall,
+        Self::Detours,
+        Self::DetouredNodes,
     ];
 
     /// Its name in the kernel.
@@ -95,28 +101,36 @@ impl Map {
             Self::NoEndpoints => "no-endpoints",
             Self::NoEndpointNodePorts => "no-endpoint-nodeports",
             Self::Firewall => "firewall",
+            Self::Detours => "detours",
+            Self::DetouredNodes => "detoured-nodes",
         }
     }
 
     /// Its declaration.
     pub(super) fn spec(self) -> SetSpec {
         let key: &[KeyType] = match self {
-            Self::Services | Self::LocalServices | Self::NoEndpoints | Self::HostPortsByAddress | Self::Firewall => {
-                &[Addr, Proto, Port]
-            }
+            Self::Services
+            | Self::LocalServices
+            | Self::NoEndpoints
+            | Self::HostPortsByAddress
+            | Self::Firewall
+            | Self::Detours => &[Addr, Proto, Port],
             Self::Endpoints | Self::LocalEndpoints => &[Addr, Proto, Port, Index],
             Self::NodePorts | Self::LocalNodePorts | Self::NoEndpointNodePorts | Self::HostPorts => &[Proto, Port],
             Self::NodePortEndpoints | Self::LocalNodePortEndpoints => &[Proto, Port, Index],
             Self::Hairpin => &[Addr, Addr],
-            Self::Tunnelled | Self::Confined => &[Addr],
+            Self::Tunnelled | Self::Confined | Self::DetouredNodes => &[Addr],
         };
         let data = match self {
             Self::Services | Self::LocalServices | Self::NodePorts | Self::LocalNodePorts | Self::Firewall => {
                 SetData::Verdict
             }
-            Self::NoEndpoints | Self::NoEndpointNodePorts | Self::Hairpin | Self::Tunnelled | Self::Confined => {
-                SetData::None
-            }
+            Self::NoEndpoints
+            | Self::NoEndpointNodePorts
+            | Self::Hairpin
+            | Self::Tunnelled
+            | Self::Confined
+            | Self::DetouredNodes => SetData::None,
             _ => SetData::Value(&[Addr, Port]),
         };
         SetSpec { key, data }
@@ -374,6 +388,30 @@ impl Settings {
         outside.push(Expr::Jump("local-policy".into()));
         let mut rules = vec![outside, vec![Expr::Jump("services".into())]];
         rules.extend(self.redirects.iter().flat_map(|redirects| redirects.rules(self)));
+        if let Some(pods) = self.cluster_cidr
+            && !self.has_cni
+        {
+            rules.extend(self.detours().into_iter().map(|rule| [within(Address::Source, pods, true), rule].concat()));
+        }
+        rules
+    }
+
+    /// Both ends of a detour. At the far end, a process may listen on the node's own address only.
+    fn detours(&self) -> Vec<Vec<Expr>> {
+        let (mut known_port, _) = address_key(self.family);
+        known_port.extend([Expr::Map(0, Map::Detours.name().into(), 0), Expr::Dnat(0, address_registers(self.family))]);
+        let mut node_port =
+            vec![Expr::Address(Address::Destination, 0), Expr::InSet(0, Map::DetouredNodes.name().into())];
+        node_port.extend(port_key().0);
+        node_port.push(Expr::VerdictMap(0, Map::NodePorts.name().into()));
+        let mut rules = vec![known_port, node_port];
+        if let Some((gateway, node)) = self.gateway.zip(self.node_ip.filter(|ip| !ip.is_loopback())) {
+            let mut arriving = [from_pod(false), within(Address::Destination, gateway.into(), true)].concat();
+            arriving.extend([Expr::Address(Address::Destination, 0), Expr::InSet(0, Map::DetouredNodes.name().into())]);
+            arriving.extend([Expr::L4Proto(0), Expr::Equal(0, vec![libc::IPPROTO_TCP as u8])]);
+            arriving.extend([Expr::Immediate(0, crate::netlink::route::octets(node)), Expr::DnatAddress(0)]);
+            rules.push(arriving);
+        }
         rules
     }
 

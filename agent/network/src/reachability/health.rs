@@ -1,8 +1,14 @@
 //! When a node is probed, and when it counts as lost. Pure; times are milliseconds since the prober's start.
 //!
 //! Losses are counted, not timed, so a prober that has not run for a while suspects no node.
+//!
+//! Two nodes share one ping. A request is *confirming* if the one before it was answered, which proves both directions to its
+//! receiver. One of the two therefore only listens while such requests arrive, and probes as soon as one is missing.
+
+use coracle_apimachinery::metered;
 
 use super::Silence;
+use super::overlay::OverlayHealth;
 
 /// Between the probes of a node that responds, and of one that is lost.
 const INTERVAL: u64 = 1000;
@@ -13,6 +19,18 @@ const QUICK_INTERVAL: u64 = 100;
 const LOSSES_MAX: u32 = 13;
 /// In a row, before a lost node is used again.
 const RESPONSES_MIN: u32 = 3;
+const METERED_INTERVAL: u64 = metered::PROBE_INTERVAL.as_secs() * 1000;
+/// It replaces both [`RESPONSE_TIMEOUT`] and [`QUICK_INTERVAL`], because an idle radio takes seconds to wake.
+const METERED_TIMEOUT: u64 = 700;
+
+/// How this node probes another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Pace {
+    /// One of the two is metered.
+    pub is_metered: bool,
+    /// This node is the one that listens.
+    pub may_listen: bool,
+}
 
 /// The address of a probe. Firewalls often let only one of them through, and either proves that the machine runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,15 +43,19 @@ pub(super) enum Path {
 pub(super) struct Health {
     /// When [`Health::step`] has something to do.
     pub due: u64,
-    /// The last that has responded, and when.
-    proof: Option<(Path, u64)>,
+    /// When it last responded.
+    proof: Option<u64>,
+    pub overlay: OverlayHealth,
     /// Rounds of probes since the last response.
     open: u32,
     /// While the node is silent: its responses in a row.
     recovery: Option<u32>,
+    pub pace: Pace,
+    /// A confirming request has replaced the next round.
+    is_listening: bool,
 }
 
-/// All nodes share their times, so that the thread wakes twice a second however many there are.
+/// All nodes share their times, so that the thread wakes a few times a second however many there are.
 fn next_round(now: u64) -> u64 {
     (now / INTERVAL + 1) * INTERVAL
 }
@@ -45,36 +67,88 @@ impl Health {
 
     /// Since its last response.
     pub fn quiet(&self, now: u64) -> u64 {
-        self.proof.map_or(0, |(_, at)| now.saturating_sub(at))
+        self.proof.map_or(0, |at| now.saturating_sub(at))
     }
 
     fn paths(&self) -> &'static [Path] {
-        match self.proof {
-            Some((Path::Machine, _)) if self.open == 0 => &[Path::Machine],
-            Some((Path::Overlay, _)) if self.open == 0 => &[Path::Overlay],
-            _ => &[Path::Machine, Path::Overlay],
-        }
+        let overlay_responds = self.proof.is_some() && self.open == 0 && self.overlay.responds();
+        if overlay_responds { &[Path::Overlay] } else { &[Path::Machine, Path::Overlay] }
     }
 
     pub fn record_response(&mut self, path: Path, now: u64) {
-        let is_first = self.proof.replace((path, now)).is_none();
+        if path == Path::Overlay {
+            self.overlay.record_response();
+        }
+        let is_first = self.proof.replace(now).is_none();
         if std::mem::take(&mut self.open) > 0 {
             self.recovery = self.recovery.map(|count| count + 1).filter(|count| *count < RESPONSES_MIN && !is_first);
             // A response that is read at the start of a round belongs to the one before.
-            self.due = if self.due.is_multiple_of(INTERVAL) { self.due } else { next_round(self.due) };
+            let is_slow = self.pace.is_metered && self.recovery.is_none();
+            self.due =
+                self.due.min(next_round(now)).next_multiple_of(if is_slow { METERED_INTERVAL } else { INTERVAL });
+        }
+    }
+
+    /// Records a confirming request of the node. A silent node has to respond to this node's own probes.
+    pub fn record_confirmation(&mut self, path: Path, now: u64) {
+        if self.recovery.is_some() {
+            self.hurry(now);
+        } else if self.pace.may_listen && self.proof.is_some() {
+            if path == Path::Overlay {
+                self.overlay.record_response();
+            }
+            self.proof = Some(now);
+            self.open = 0;
+            self.is_listening = true;
+            let wait = if self.pace.is_metered { METERED_INTERVAL + 2 * METERED_TIMEOUT } else { INTERVAL };
+            self.due = now / QUICK_INTERVAL * QUICK_INTERVAL + wait;
+        }
+    }
+
+    /// Whether the next request is confirming.
+    pub fn confirms(&self) -> bool {
+        self.proof.is_some() && self.open == 0 && self.recovery.is_none() && !self.is_listening
+    }
+
+    /// Ends the long pause of a metered pair.
+    pub fn hurry(&mut self, now: u64) {
+        self.due = self.due.min(now + INTERVAL);
+    }
+
+    /// When the sockets must be read next. A confirmation is read within the time that a response may take, so a listener
+    /// notices a death no later than a prober.
+    pub fn wake(&self, now: u64) -> u64 {
+        if self.is_listening || self.pace.is_metered {
+            self.due.min(now / QUICK_INTERVAL * QUICK_INTERVAL + RESPONSE_TIMEOUT)
+        } else {
+            self.due
         }
     }
 
     /// Probes are due. `send` returns false if this machine had no room for them, which says nothing about the node.
     pub fn step(&mut self, now: u64, send: impl FnOnce(&[Path]) -> bool) {
+        if self.pace.is_metered && self.open == 0 {
+            // The pause in which nobody has probed is no silence.
+            self.proof = self.proof.map(|at| at.max(now.saturating_sub(INTERVAL)));
+        }
+        if std::mem::take(&mut self.is_listening) {
+            // The missing request is the first loss.
+            self.open = 1;
+        }
         if self.open >= LOSSES_MAX || (self.open > 0 && self.recovery.is_some()) {
             self.recovery = Some(0);
         }
         if send(self.paths()) {
             self.open = self.open.saturating_add(1);
         }
+        self.overlay.record_request(now, self.pace.is_metered);
         self.due = match self.open {
+            open if self.pace.is_metered && self.recovery.is_some() => {
+                next_round(now)
+                    + (u64::from(open.saturating_sub(LOSSES_MAX)) * INTERVAL).min(METERED_INTERVAL - INTERVAL)
+            }
             _ if self.recovery.is_some() => next_round(now),
+            _ if self.pace.is_metered => now / QUICK_INTERVAL * QUICK_INTERVAL + METERED_TIMEOUT,
             ..=1 => now / QUICK_INTERVAL * QUICK_INTERVAL + RESPONSE_TIMEOUT,
             _ => (now / QUICK_INTERVAL + 1) * QUICK_INTERVAL,
         };
@@ -151,5 +225,60 @@ mod tests {
         health.step(600_000, |_| true);
         (0..100).for_each(|_| health.step(health.due, |_| false));
         assert_eq!(health.silence(), None);
+    }
+
+    /// Runs a listener whose peer sends a confirming request at these times and dies after the last.
+    /// Returns the time from the death to the verdict, the silence reported then, and the rounds of probes before the death.
+    fn listen(is_metered: bool, mut requests: VecDeque<u64>) -> (u64, u64, u32) {
+        let death = *requests.back().unwrap();
+        let mut health = Health { pace: Pace { is_metered, may_listen: true }, ..Health::default() };
+        let (mut now, mut rounds, mut has_response) = (0, 0, false);
+        while health.silence().is_none() {
+            now = health.wake(now);
+            if std::mem::take(&mut has_response) {
+                health.record_response(Path::Overlay, now);
+            }
+            while requests.pop_front_if(|at| *at <= now).is_some() {
+                health.record_confirmation(Path::Overlay, now);
+            }
+            if health.due <= now {
+                health.step(now, |_| true);
+                has_response = now < death;
+                rounds += u32::from(has_response);
+            }
+        }
+        (now - death, health.quiet(now), rounds)
+    }
+
+    #[test]
+    fn a_listener_sends_nothing_and_notices_a_death_as_soon_as_a_prober() {
+        for phase in (1..1000).step_by(50) {
+            let (delay, _, rounds) = listen(false, (0..100).map(|second| second * 1000 + phase).collect());
+            assert!((2000..=2500).contains(&delay), "{phase}: {delay}");
+            assert_eq!(rounds, 1, "{phase}");
+        }
+    }
+
+    #[test]
+    fn the_pause_of_a_metered_pair_does_not_count_as_silence() {
+        let (delay, silence, rounds) = listen(true, (0..10).map(|minute| minute * 60_000 + 5000).collect());
+        assert!((60_000..=71_000).contains(&delay), "{delay}");
+        assert!(silence <= 11_000, "{silence}");
+        assert_eq!(rounds, 1);
+    }
+
+    #[test]
+    fn a_silent_node_of_a_metered_pair_is_probed_once_a_minute_and_gets_no_confirmation() {
+        let mut health = Health { pace: Pace { is_metered: true, may_listen: false }, ..Health::default() };
+        health.record_response(Path::Overlay, 0);
+        assert!(health.confirms());
+        (0..100).for_each(|_| health.step(health.due, |_| true));
+        let now = health.due;
+        health.step(now, |_| true);
+        assert_eq!(health.due - now, METERED_INTERVAL);
+        assert!(!health.confirms());
+        health.record_confirmation(Path::Overlay, now);
+        assert_eq!(health.due - now, INTERVAL);
+        assert_eq!(health.silence(), Some(Silence::Lost));
     }
 }

@@ -11,7 +11,8 @@ use coracle_tasks::Task;
 use super::health::{Health, Path};
 use super::{Addresses, Loss, Losses, Peers, Report, Silence, Silent};
 use crate::mailbox::{Inbox, Mailbox, Nothing, mailbox};
-use crate::overlay::probe::Echo;
+use crate::overlay::paths::Paths;
+use crate::overlay::probe::{CONFIRMING, Echo};
 
 /// Milliseconds of silence after which the cluster should have noticed too.
 const FINDING_DELAY: u64 = 120_000;
@@ -33,16 +34,19 @@ struct Prober {
     peers: BTreeMap<String, Peer>,
     /// For IPv4 and IPv6, once they are needed.
     sockets: [Option<Echo>; 2],
+    /// Anyone can send confirming requests, so they have their own sockets and displace no response.
+    listeners: [Option<Echo>; 2],
     reported: (Silent, Losses),
     findings: Findings,
+    paths: Paths,
     /// The node that the finding names.
     disputed: Option<String>,
 }
 
 /// It ends when the mailbox is gone.
-pub(super) fn start(report: Report, findings: Findings) -> io::Result<Mailbox<Peers>> {
+pub(super) fn start(report: Report, findings: Findings, paths: Paths) -> io::Result<Mailbox<Peers>> {
     let (sender, inbox) = mailbox();
-    let (mut prober, begun) = (Prober { findings, ..Prober::default() }, Instant::now());
+    let (mut prober, begun) = (Prober { findings, paths, ..Prober::default() }, Instant::now());
     std::thread::Builder::new()
         .name("reachability".into())
         .spawn(move || Task::Overlay.run_blocking("reachability", &mut |_| prober.run(&inbox, begun, &report)))?;
@@ -50,20 +54,28 @@ pub(super) fn start(report: Report, findings: Findings) -> io::Result<Mailbox<Pe
 }
 
 impl Addresses {
+    fn path_of(&self, source: IpAddr) -> Option<Path> {
+        [Path::Overlay, Path::Machine].into_iter().find(|path| self.on(*path) == Some(source))
+    }
+
     fn on(&self, path: Path) -> Option<IpAddr> {
-        if path == Path::Machine { Some(self.machine) } else { self.overlay }
+        if path == Path::Machine { self.machine } else { self.overlay }
     }
 }
 
 impl Prober {
     fn run(&mut self, inbox: &Inbox<Peers>, begun: Instant, report: &Report) {
+        let mut read_at = 0;
         loop {
-            let due = self.peers.values().map(|peer| Duration::from_millis(peer.health.due)).min();
+            let due = self.peers.values().map(|peer| Duration::from_millis(peer.health.wake(read_at))).min();
             let received = inbox.receive(due.map(|due| due.saturating_sub(begun.elapsed())));
             let now = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
             match received {
                 Ok(peers) => self.set_peers(&peers, now),
-                Err(Nothing::Yet) => self.probe(now),
+                Err(Nothing::Yet) => {
+                    self.probe(now);
+                    read_at = now;
+                }
                 Err(Nothing::Ever) => return,
             }
             self.review(now);
@@ -82,7 +94,16 @@ impl Prober {
                 health: Health::default(),
             });
         }
-        self.peers.iter_mut().for_each(|(name, peer)| peer.is_ready = peers.get(name).map(|(_, is_ready)| *is_ready));
+        for (name, peer) in &mut self.peers {
+            let traits = peers.get(name).map(|(_, traits)| traits);
+            let is_ready = traits.map(|traits| traits.is_ready);
+            let pace = traits.map_or(peer.health.pace, |traits| traits.pace);
+            if is_ready != peer.is_ready || pace != peer.health.pace {
+                peer.health.hurry(now);
+            }
+            peer.is_ready = is_ready;
+            peer.health.pace = pace;
+        }
     }
 
     /// Forgets deleted nodes, and reports one that only this node misses.
@@ -104,24 +125,36 @@ impl Prober {
     fn probe(&mut self, now: u64) {
         for source in self.sockets.iter().flatten().flat_map(Echo::responders) {
             for Peer { addresses, health, .. } in self.peers.values_mut() {
-                let path = [Path::Overlay, Path::Machine].into_iter().find(|path| addresses.on(*path) == Some(source));
-                path.inspect(|path| health.record_response(*path, now));
+                addresses.path_of(source).inspect(|path| health.record_response(*path, now));
             }
         }
-        let mut send = |to: IpAddr| {
+        for source in self.listeners.iter().flatten().flat_map(Echo::confirmers) {
+            for Peer { addresses, health, .. } in self.peers.values_mut() {
+                addresses.path_of(source).inspect(|path| health.record_confirmation(*path, now));
+            }
+        }
+        for (name, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.addresses.overlay.is_some()) {
+            if peer.health.overlay.take_change(now) {
+                self.paths.retry(name);
+            }
+        }
+        let mut send = |to: IpAddr, sequence: u16| {
             let socket = &mut self.sockets[usize::from(to.is_ipv6())];
             if socket.is_none() {
+                // Without it, this node sends its own probes.
+                self.listeners[usize::from(to.is_ipv6())] = Echo::open_listener(to.is_ipv6()).ok();
                 *socket = Echo::open_lasting(to.is_ipv6())
                     .inspect_err(|error| tracing::debug!(%error, "cannot send echo requests"))
                     .ok();
             }
             // Other errors, such as a missing route, would hit any packet to that node.
             let is_full = |error: io::Error| matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS));
-            socket.as_ref().is_some_and(|socket| !socket.send(to, 0, 0).is_err_and(is_full))
+            socket.as_ref().is_some_and(|socket| !socket.send(to, sequence, 0).is_err_and(is_full))
         };
         for Peer { addresses, health, .. } in self.peers.values_mut().filter(|peer| peer.health.due <= now) {
+            let sequence = if health.confirms() { CONFIRMING } else { 0 };
             health.step(now, |paths| {
-                paths.iter().filter_map(|path| addresses.on(*path)).filter(|to| send(*to)).count() > 0
+                paths.iter().filter_map(|path| addresses.on(*path)).filter(|to| send(*to, sequence)).count() > 0
             });
         }
     }
@@ -154,12 +187,13 @@ impl Prober {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::reachability::Traits;
 
     #[test]
     fn a_lost_node_is_a_finding_while_it_is_ready_and_outlasts_its_deletion() {
         let (mut prober, addresses) =
-            (Prober::default(), Addresses { machine: [10, 0, 0, 1].into(), overlay: None, pods: [None; 2] });
-        let peers = |is_ready| Peers::from([("a".to_owned(), (addresses, is_ready))]);
+            (Prober::default(), Addresses { machine: Some([10, 0, 0, 1].into()), overlay: None, pods: [None; 2] });
+        let peers = |is_ready| Peers::from([("a".to_owned(), (addresses, Traits { is_ready, ..Traits::default() }))]);
         prober.set_peers(&peers(true), 0);
         let health = &mut prober.peers.get_mut("a").unwrap().health;
         health.record_response(Path::Machine, 0);

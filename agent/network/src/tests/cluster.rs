@@ -441,7 +441,8 @@ fn a_path_that_is_blocked_or_too_narrow_is_found_out() {
     far.command("nft add rule inet firewall input udp dport 8472 meta length > 1400 drop");
     assert!(ask().problem().unwrap().remedy.contains("MTU"));
     far.command("nft add rule inet firewall input udp dport 8472 drop");
-    assert!(ask().problem().unwrap().remedy.contains("8472"));
+    let remedy = ask().problem().unwrap().remedy;
+    assert!(remedy.contains("8472") && remedy.contains("needs an upgrade"), "{remedy}");
     far.command("nft flush chain inet firewall input");
     far.command("nft add rule inet firewall input iifname co4* meta l4proto udp drop");
     assert!(ask().problem().unwrap().remedy.contains("checksums"));

@@ -82,9 +82,12 @@ fn pods_work_behind_a_firewall(instance: &'static str, iptables: &str, ip6tables
     run(iptables, "-D FORWARD 2");
     until("the rule is back", || run(iptables, "-S") == complete);
     shutdown.cancel();
-    let folder = world.config.agent_dir.clone();
-    world.node.run(move || crate::firewall::remove(instance, &folder).unwrap());
-    assert_eq!([iptables, ip6tables].map(|program| run(program, "-S")), before);
+    // The keeper may still be in the check that its own repair has caused. Uninstalling ends its process first.
+    until("only the host's rules remain", || {
+        let folder = world.config.agent_dir.clone();
+        world.node.run(move || crate::firewall::remove(instance, &folder).unwrap());
+        [iptables, ip6tables].map(|program| run(program, "-S")) == before
+    });
 }
 
 #[test]

@@ -9,6 +9,7 @@
 //! | `cluster` | stories of several nodes |
 //! | `pod_routes` | pods that read and change their routes |
 //! | `direct` | direct routes beside VXLAN |
+//! | `relayed` | pairs without a direct path |
 //! | `announce`, `floating` | addresses of load balancers; the API address |
 //! | `policy_cluster`, `policy`, `cyclonus` | NetworkPolicies: the harness, our stories, the cases of cyclonus |
 //! | `firewall` | hosts whose iptables drop |
@@ -32,6 +33,7 @@ mod node;
 mod pod_routes;
 mod policy;
 mod policy_cluster;
+mod relayed;
 mod saved_ruleset;
 mod services;
 mod space;
@@ -49,6 +51,8 @@ const CLIENT: &str = "192.0.2.2";
 
 pub fn config(instance: &str, name: &str, directory: &std::path::Path) -> NetworkConfig {
     NetworkConfig {
+        relay: Default::default(),
+        paths: Default::default(),
         instance_id: instance.to_owned(),
         agent_dir: directory.to_owned(),
         run_dir: directory.to_owned(),

@@ -46,6 +46,8 @@ pub struct Neighbour {
     pub link: u32,
     /// This node's pods of the same family.
     pub own_range: IpNet,
+    /// One of the two nodes is metered.
+    pub is_metered: bool,
 }
 
 /// All neighbours, each with whether the kernel routes to it directly.
@@ -107,7 +109,9 @@ impl Prober {
         self.wires.retain(|key, _| neighbours.keys().any(|neighbour| neighbour.wire() == *key));
         for (neighbour, is_direct) in neighbours {
             if !self.sessions.contains_key(neighbour) {
-                self.sessions.insert(*neighbour, Session::new(*is_direct, rand::random(), Instant::now()));
+                let mut session = Session::new(*is_direct, rand::random(), Instant::now());
+                session.is_metered = neighbour.is_metered;
+                self.sessions.insert(*neighbour, session);
                 self.reported.extend(is_direct.then_some((neighbour.range, neighbour.machine)));
             }
             if let std::collections::btree_map::Entry::Vacant(place) = self.wires.entry(neighbour.wire()) {

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::metered;
+
 /// First and longest pause between offers.
 const OFFER_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -52,6 +54,10 @@ pub struct Session {
     state: State,
     due: Instant,
     hold_down: Duration,
+    /// One of the two nodes is metered.
+    pub is_metered: bool,
+    /// When the neighbour's last check arrived.
+    checked: Option<Instant>,
 }
 
 impl Session {
@@ -62,7 +68,7 @@ impl Session {
         } else {
             State::Offering { delay: OFFER_DELAY.0 }
         };
-        Self { token, state, due: now + OFFER_DELAY.0, hold_down: Duration::ZERO }
+        Self { token, state, due: now + OFFER_DELAY.0, hold_down: Duration::ZERO, is_metered: false, checked: None }
     }
 
     pub fn is_direct(&self) -> bool {
@@ -84,10 +90,15 @@ impl Session {
                 return Some(Message::Commit(theirs));
             }
             (Message::Commit(ours), _) if ours == self.token => self.switch(now),
-            // The kernel responds as well, but under a rate limit.
-            (Message::Check(theirs), State::Direct { .. }) => return Some(Message::Confirm(theirs)),
+            // The kernel responds. A repeated check shows that its rate limit or a firewall has prevented that.
+            (Message::Check(theirs), State::Direct { .. }) => {
+                let previous = self.checked.replace(now);
+                let is_repeated = previous.is_some_and(|at| now - at < CHECK_TIMEOUT * u32::from(CHECK_ATTEMPTS));
+                return is_repeated.then_some(Message::Confirm(theirs));
+            }
             (Message::Confirm(ours), State::Direct { since, .. }) if ours == self.token => {
-                (self.state, self.due) = (State::Direct { since, unanswered: 0 }, now + CHECK_INTERVAL);
+                let interval = if self.is_metered { metered::PROBE_INTERVAL } else { CHECK_INTERVAL };
+                (self.state, self.due) = (State::Direct { since, unanswered: 0 }, now + interval);
             }
             (Message::Withdraw, _) => return self.fail(now),
             _ => {}
@@ -178,10 +189,13 @@ mod tests {
     #[test]
     fn a_route_stays_while_checks_are_answered() {
         let mut session = Session::new(true, 1, Instant::now());
+        let mut neighbour = Session::new(true, 2, Instant::now());
         for _ in 0..100 {
             let now = session.due();
+            assert_eq!(neighbour.receive(session.poll(now).unwrap(), now), None, "the first is left to the kernel");
+            let now = session.due();
             let check = session.poll(now).unwrap();
-            session.receive(Session::new(true, 2, now).receive(check, now).unwrap(), now);
+            session.receive(neighbour.receive(check, now).unwrap(), now);
         }
         assert!(session.is_direct());
         let failed = fail(&mut session);

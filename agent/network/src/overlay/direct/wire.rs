@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use coracle_apimachinery::traffic;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, recvfrom, sendto, socket,
@@ -60,12 +61,14 @@ impl Wire {
         let packet = encode(source, overlay_address(to.range), message);
         let next_hop = SockaddrStorage::from(SocketAddr::new(to.machine, 0));
         sendto(self.sender.as_raw_fd(), &packet, &next_hop, MsgFlags::empty())?;
+        count_exchange(to.machine);
         Ok(())
     }
 
     /// The messages that have arrived, with their sources.
     pub fn receive(&self) -> Vec<(IpAddr, Message)> {
         let mut found = self.read(&self.datagrams, decode);
+        found.iter().for_each(|(source, _)| count_exchange(*source));
         found.extend(self.read(&self.errors, |icmp| decode_error(self.ipv6, icmp)));
         found
     }
@@ -95,6 +98,13 @@ pub fn wait<'a>(wires: impl Iterator<Item = &'a Wire>, timeout: Duration) {
     let rounded_up = u16::try_from(timeout.as_millis() + 1).unwrap_or(u16::MAX);
     // An interruption is an early turn.
     let _ = poll(&mut sockets, PollTimeout::from(rounded_up));
+}
+
+/// Counts a datagram, and the ICMP error that quotes it behind a header of 8 bytes.
+fn count_exchange(peer: IpAddr) {
+    for payload in [LENGTH, 8, LENGTH] {
+        traffic::PEERS.add_packet(peer, payload.into());
+    }
 }
 
 /// ICMP type and code.

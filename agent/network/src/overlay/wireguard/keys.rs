@@ -9,6 +9,7 @@ use coracle_common::files::write_durably;
 use coracle_common::findings::{Code, Finding, Findings};
 use serde::de::IgnoredAny;
 use serde_json::json;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::Tunnel;
@@ -38,12 +39,15 @@ pub(crate) struct Keeper {
 }
 
 /// Reads the key, or creates one. An old key stays in use until a server can take the new one.
-pub(crate) fn open(config: &NetworkConfig) -> Result<(Tunnel, Keeper), NetworkError> {
+pub(crate) fn open(config: &NetworkConfig, runtime: Handle) -> Result<(Tunnel, Keeper), NetworkError> {
     let file = config.agent_dir.join(FILE);
     let key = load(&file)?;
     let (sender, unpublished) = watch::channel(None);
     let node_path = format!("/api/v1/nodes/{}", config.node_name);
-    Ok((Tunnel::new(key, sender), Keeper { file, node_path, unpublished, findings: config.findings.clone() }))
+    Ok((
+        Tunnel::new(config, key, sender, runtime),
+        Keeper { file, node_path, unpublished, findings: config.findings.clone() },
+    ))
 }
 
 fn load(file: &Path) -> Result<PrivateKey, NetworkError> {

@@ -8,14 +8,27 @@
 //! | --- | --- |
 //! | [`peers`] | which peers the link needs, and where they are tried (pure) |
 //! | [`keys`] | the key on disk, its rotation, and the public key in the Node |
+//! | `proxies` | the loopback sockets that stand for relayed peers |
+//! | `discovery` | the search for a direct path through NAT (no I/O) |
+//! | [`wire`] | its messages and probes |
+//! | `port` | the raw socket that shares WireGuard's port |
+//! | `prober` | the task that drives the search for [`super::paths`] |
 
+mod discovery;
 pub mod keys;
 pub mod peers;
+mod port;
+mod prober;
+mod proxies;
+#[cfg(test)]
+mod tests;
+pub mod wire;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use coracle_common::overlay::WIREGUARD_PORT;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::kernel::{Outcome, Refusal};
@@ -23,7 +36,10 @@ use super::plan::Own;
 use crate::netlink::NetlinkError;
 use crate::netlink::wireguard::{Change, Control, KIND, PrivateKey, PublicKey};
 use crate::nodes::Node;
-use crate::{NetworkError, check};
+use crate::{NetworkConfig, NetworkError, check};
+use peers::Detour;
+use prober::Prober;
+use proxies::Proxies;
 
 /// How long an address of a peer is tried: WireGuard repeats a handshake after 5 s.
 const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -43,11 +59,19 @@ pub(crate) struct Tunnel {
     /// Notified whenever the Node lacks the public key.
     unpublished: watch::Sender<Option<PublicKey>>,
     endpoints_changed: Instant,
+    pub(super) prober: Prober,
+    proxies: Proxies,
 }
 
 impl Tunnel {
-    fn new(key: PrivateKey, unpublished: watch::Sender<Option<PublicKey>>) -> Self {
-        Self { key, unpublished, endpoints_changed: Instant::now() }
+    fn new(
+        config: &NetworkConfig,
+        key: PrivateKey,
+        unpublished: watch::Sender<Option<PublicKey>>,
+        runtime: Handle,
+    ) -> Self {
+        let proxies = Proxies::new(config.relay.clone(), runtime);
+        Self { key, unpublished, endpoints_changed: Instant::now(), prober: Prober::new(config), proxies }
     }
 
     /// The time until silent peers are tried at their next address.
@@ -64,6 +88,8 @@ impl Tunnel {
         try_next: bool,
     ) -> Result<(), NetlinkError> {
         let Some(index) = outcome.wireguard else { return Ok(()) };
+        // Proxies close before the link is read, so that no endpoint can move to a closed one unnoticed.
+        let detours = self.update_proxies(own, nodes, outcome);
         let mut control = Control::open()?;
         let mut device = control.device(index)?;
         let key = (device.private_key.as_ref() != Some(&self.key)).then(|| Change::PrivateKey(self.key.clone()));
@@ -76,7 +102,8 @@ impl Tunnel {
         if nodes.get(&own.node_name).is_some_and(|node| node.public_key != device.public_key) {
             self.unpublished.send_replace(device.public_key);
         }
-        let plan = peers::plan(own, nodes, &device, SystemTime::now(), try_next);
+        let plan = peers::plan(own, nodes, &device, &detours, SystemTime::now(), try_next);
+        self.prober.set_contacts(peers::contacts(own, nodes, &device, &detours, SystemTime::now()));
         outcome.refusals.extend(plan.duplicates.iter().map(|name| Refusal {
             what: format!("add node {name}, which has the WireGuard key of another node"),
             remedy: "delete DATA/agent/wireguard.key on that node, which then creates a key of its own",
@@ -89,6 +116,28 @@ impl Tunnel {
             outcome.changes = changes;
         }
         Ok(())
+    }
+
+    fn update_proxies(
+        &self,
+        own: &Own,
+        nodes: &BTreeMap<String, Node>,
+        outcome: &mut Outcome,
+    ) -> BTreeMap<String, Detour> {
+        let mut detours = BTreeMap::new();
+        for node in own.peers(nodes).filter(|node| own.relays(node)) {
+            match self.proxies.relay(&node.name) {
+                Ok(detour) => {
+                    detours.insert(node.name.clone(), detour);
+                }
+                Err(error) => outcome.refusals.extend([Refusal {
+                    what: format!("open a socket on 127.0.0.1 to relay to node {}: {error}", node.name),
+                    remedy: "",
+                }]),
+            }
+        }
+        self.proxies.drain_others(&mut detours, |node| self.prober.proven(node));
+        detours
     }
 
     /// Whether silent peers are to be tried at their next address now.

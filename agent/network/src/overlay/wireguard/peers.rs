@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
-use coracle_apimachinery::ordering::Order;
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::overlay::WIREGUARD_PORT;
 
+use super::discovery::Contact;
 use crate::netlink::wireguard::{Change, Device, Peer};
 use crate::nodes::Node;
 use crate::overlay::plan::Own;
@@ -15,6 +16,17 @@ use crate::overlay::plan::Own;
 const KEEPALIVE: u16 = 25;
 /// WireGuard's Reject-After-Time: a peer that is reachable has completed a handshake within it.
 const SESSION_LIFETIME: Duration = Duration::from_secs(180);
+
+/// What the relay means for the endpoint of a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detour {
+    /// Its datagrams go to the proxy at this address.
+    Relayed(SocketAddr),
+    /// No server relays to it. It may have been rolled back to a release without the relay, so WireGuard's own search applies.
+    RelayLost,
+    /// It has left the relay for this endpoint.
+    Returning(SocketAddr),
+}
 
 /// What follows from the nodes.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -26,7 +38,14 @@ pub struct Plan {
 }
 
 /// The changes that give `device` the other nodes as peers. With `try_next`, silent peers move on to their next address.
-pub fn plan(own: &Own, nodes: &BTreeMap<String, Node>, device: &Device, now: SystemTime, try_next: bool) -> Plan {
+pub fn plan(
+    own: &Own,
+    nodes: &BTreeMap<String, Node>,
+    device: &Device,
+    detours: &BTreeMap<String, Detour>,
+    now: SystemTime,
+    try_next: bool,
+) -> Plan {
     let has_ranges = |peer: &Peer, node: &Node| node.pod_cidrs.iter().any(|range| peer.allowed.contains(range));
     let mut others: Vec<_> = own.peers(nodes).filter_map(|node| Some((node.public_key?, node))).collect();
     // A node that copies a key must not displace its owner.
@@ -37,28 +56,78 @@ pub fn plan(own: &Own, nodes: &BTreeMap<String, Node>, device: &Device, now: Sys
             plan.duplicates.push(node.name.clone());
             continue;
         }
-        let (found, candidates) = (device.peers.get(&key), candidates(own, node));
-        let endpoint = match found {
-            // Only the entry of its former key knows where a node behind NAT is.
-            None => {
-                let former = device.peers.values().find(|peer| has_ranges(peer, node) && is_alive(peer, now));
-                former.and_then(|peer| peer.endpoint).or(candidates.first().copied())
-            }
-            Some(peer) if peer.endpoint.is_none() || try_next && !is_alive(peer, now) => {
-                let next = candidates.iter().skip_while(|one| Some(**one) != peer.endpoint).nth(1);
-                next.or(candidates.first()).copied().filter(|next| Some(*next) != peer.endpoint)
-            }
-            Some(_) => None,
-        };
+        let found = device.peers.get(&key);
+        // Only the entry of its former key knows where a node behind NAT is.
+        let known = found.or_else(|| device.peers.values().find(|peer| has_ranges(peer, node) && is_alive(peer, now)));
+        let detour = detours.get(&node.name).copied();
+        let endpoint = endpoint(known, &candidates(own, node), detour, now, try_next);
+        let endpoint = endpoint.filter(|endpoint| found.is_none_or(|peer| peer.endpoint != Some(*endpoint)));
+        // The relay has no UDP mapping to keep open.
+        let keepalive = if matches!(detour, Some(Detour::Relayed(_))) { 0 } else { KEEPALIVE };
         let allowed = node.pod_cidrs.iter().copied().collect();
-        let wanted = Peer { endpoint, allowed, keepalive: KEEPALIVE, handshake: None };
-        if endpoint.is_some() || found.is_none_or(|peer| peer.allowed != wanted.allowed || peer.keepalive != KEEPALIVE)
+        let wanted = Peer { endpoint, allowed, keepalive, handshake: None };
+        if endpoint.is_some() || found.is_none_or(|peer| peer.allowed != wanted.allowed || peer.keepalive != keepalive)
         {
             plan.changes.push(Change::Peer(key, wanted));
         }
     }
     plan.changes.extend(device.peers.keys().filter(|key| !keys.contains(*key)).copied().map(Change::Remove));
     plan
+}
+
+/// What the search for direct paths needs to know of the other nodes.
+pub(super) fn contacts(
+    own: &Own,
+    nodes: &BTreeMap<String, Node>,
+    device: &Device,
+    detours: &BTreeMap<String, Detour>,
+    now: SystemTime,
+) -> BTreeMap<String, Contact> {
+    let is_metered = nodes.get(&own.node_name).is_some_and(|node| node.is_metered);
+    let contact = |node: &Node| {
+        let alive = device.peers.get(&node.public_key?).filter(|peer| is_alive(peer, now));
+        let observed = match detours.get(&node.name) {
+            Some(Detour::Relayed(_)) => None,
+            Some(Detour::Returning(direct)) => Some(*direct),
+            Some(Detour::RelayLost) | None => alive.and_then(|peer| peer.endpoint).filter(|it| !is_proxy(*it)),
+        };
+        let contact = Contact {
+            range: *node.pod_cidrs.first()?,
+            published: candidates(own, node),
+            observed,
+            is_relayed: own.relays(node),
+            is_metered: is_metered || node.is_metered,
+        };
+        Some((node.name.clone(), contact))
+    };
+    own.peers(nodes).filter_map(contact).gather()
+}
+
+/// Where the datagrams for a peer are to go.
+fn endpoint(
+    known: Option<&Peer>,
+    candidates: &[SocketAddr],
+    detour: Option<Detour>,
+    now: SystemTime,
+    try_next: bool,
+) -> Option<SocketAddr> {
+    let current = known.and_then(|peer| peer.endpoint);
+    let is_silent = !known.is_some_and(|peer| is_alive(peer, now));
+    match detour {
+        Some(Detour::Relayed(proxy)) => Some(proxy),
+        Some(Detour::Returning(direct)) if is_silent || current.is_none_or(is_proxy) => Some(direct),
+        // The proxy has closed, or belonged to an earlier process.
+        None if current.is_some_and(is_proxy) => candidates.first().copied(),
+        _ if current.is_none() || try_next && is_silent => {
+            let next = candidates.iter().skip_while(|one| Some(**one) != current).nth(1);
+            next.or(candidates.first()).copied()
+        }
+        _ => current,
+    }
+}
+
+fn is_proxy(endpoint: SocketAddr) -> bool {
+    endpoint.ip().is_loopback()
 }
 
 /// A clock that was set back errs towards keeping an endpoint.
@@ -120,25 +189,47 @@ mod tests {
             (device(peer(learnt, Some(NOW))), NOW, true, vec![]),
             (device(peer(learnt, Some(NOW))), NOW + SESSION_LIFETIME, true, set(internal)),
         ] {
-            assert_eq!(plan(&own, &nodes, &found, now, try_next).changes, expected, "{found:?}");
+            assert_eq!(plan(&own, &nodes, &found, &BTreeMap::new(), now, try_next).changes, expected, "{found:?}");
         }
         own.prefers_external = true;
-        assert_eq!(plan(&own, &nodes, &Device::default(), NOW, false).changes, set(external));
+        assert_eq!(plan(&own, &nodes, &Device::default(), &BTreeMap::new(), NOW, false).changes, set(external));
     }
 
     #[test]
     fn a_new_key_inherits_the_endpoint_before_the_old_one_goes() {
         let ((own, mut nodes), new) = (cluster(), PublicKey([2; 32]));
         nodes.get_mut("nat").unwrap().public_key = Some(new);
-        let changes = plan(&own, &nodes, &device(peer("203.0.113.2:4000", Some(NOW))), NOW, false).changes;
+        let changes =
+            plan(&own, &nodes, &device(peer("203.0.113.2:4000", Some(NOW))), &BTreeMap::new(), NOW, false).changes;
         assert_eq!(changes, [Change::Peer(new, peer("203.0.113.2:4000", None)), Change::Remove(KEY)]);
+    }
+
+    #[test]
+    fn the_endpoint_follows_the_relay_and_never_stays_at_a_closed_proxy() {
+        let (own, nodes) = cluster();
+        let [proxy, internal, punched] = ["127.0.0.1:4000", "192.168.1.2:51820", "203.0.113.2:4000"];
+        let relayed = Some(Detour::Relayed(proxy.parse().unwrap()));
+        let returning = Some(Detour::Returning(punched.parse().unwrap()));
+        for (current, detour, now, expected) in [
+            (punched, relayed, NOW, Some(Peer { keepalive: 0, ..peer(proxy, None) })),
+            (proxy, returning, NOW, Some(peer(punched, None))),
+            (internal, returning, NOW, None),
+            (proxy, None, NOW, Some(peer(internal, None))),
+            (proxy, Some(Detour::RelayLost), NOW, None),
+            (punched, Some(Detour::RelayLost), NOW, None),
+            (proxy, Some(Detour::RelayLost), NOW + SESSION_LIFETIME, Some(peer(internal, None))),
+        ] {
+            let detours = BTreeMap::from_iter(detour.map(|detour| ("nat".to_owned(), detour)));
+            let changes = plan(&own, &nodes, &device(peer(current, Some(NOW))), &detours, now, true).changes;
+            assert_eq!(changes, Vec::from_iter(expected.map(|peer| Change::Peer(KEY, peer))), "{current}, {detour:?}");
+        }
     }
 
     #[test]
     fn a_copied_key_does_not_displace_its_owner() {
         let (own, mut nodes) = cluster();
         nodes.get_mut("keyless").unwrap().public_key = Some(KEY);
-        let plan = plan(&own, &nodes, &device(peer("203.0.113.2:4000", Some(NOW))), NOW, false);
+        let plan = plan(&own, &nodes, &device(peer("203.0.113.2:4000", Some(NOW))), &BTreeMap::new(), NOW, false);
         assert_eq!(plan, Plan { changes: vec![], duplicates: vec!["keyless".into()] });
     }
 }

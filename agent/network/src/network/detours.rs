@@ -1,0 +1,73 @@
+//! Keeps the node's detours current, and passes them to the parts that use the addresses of other nodes.
+
+use std::sync::Arc;
+
+use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::defaults::{self, WiderDefault};
+use coracle_tasks::Task;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::Network;
+use crate::detours::Tracker;
+use crate::proxy;
+use crate::reachability::Reachability;
+use crate::scrapers::Consent;
+
+/// The watches and the task that follows the paths share it.
+pub(super) struct DetourPublisher {
+    network: Network,
+    reachability: Arc<Mutex<Reachability>>,
+    tracker: Mutex<Tracker>,
+}
+
+impl DetourPublisher {
+    pub fn start(network: Network, reachability: Arc<Mutex<Reachability>>, shutdown: &CancellationToken) -> Arc<Self> {
+        if let Some(proxy) = &network.inner.threads.proxy {
+            proxy.send(proxy::Input::Detoured(network.inner.detoured.clone()));
+        }
+        let config = &network.inner.config;
+        let tracker = Mutex::new(Tracker::new(config.node_name.clone(), config.backend));
+        let publisher = Arc::new(Self { network, reachability, tracker });
+        let task = Task::Overlay.until(shutdown).about("detours").may_return();
+        coracle_tasks::spawn(task.run(publisher.clone(), Self::follow_paths));
+        publisher
+    }
+
+    async fn follow_paths(self: Arc<Self>) {
+        let mut paths = self.network.paths();
+        paths.mark_changed();
+        while paths.changed().await.is_ok() {
+            self.publish();
+        }
+    }
+
+    pub fn take_node(&self, event: &Event) {
+        let has_changed = self.tracker.lock().take(event);
+        if has_changed {
+            self.publish();
+        }
+    }
+
+    pub fn take_namespace(&self, event: &Event) {
+        let Event::Applied(object) = event else { return };
+        if object.name != defaults::NAMESPACE {
+            return;
+        }
+        let namespace: serde_json::Value = coracle_apimachinery::json::from_slice(&object.json).unwrap_or_default();
+        self.tracker.lock().is_enabled = Consent::of(WiderDefault::Relay, &namespace) == Consent::Given;
+        self.publish();
+    }
+
+    fn publish(&self) {
+        // The lock is held to the end, so that two changes cannot overtake each other.
+        let mut tracker = self.tracker.lock();
+        let changed = tracker.update(&self.network.paths().borrow());
+        let Some(detours) = changed else { return };
+        self.reachability.lock().set_detours(detours.clone());
+        if let Some(proxy) = &self.network.inner.threads.proxy {
+            proxy.send(proxy::Input::Detours(detours.clone()));
+        }
+        self.network.inner.detours.send_replace(detours);
+    }
+}
