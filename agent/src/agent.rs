@@ -32,6 +32,7 @@ use coracle_kubelet::shutdown::Turn;
 use coracle_kubelet::worker;
 use coracle_network::announce::Announcer;
 use coracle_network::autonomy::Slices;
+use coracle_network::relay::Relay;
 use coracle_network::{Network, NetworkConfig, Parts, PodNetwork};
 use coracle_runtime::{Embedded, PodSandboxFilter, PodSandboxState, Runtime, RuntimeOptions};
 use coracle_tasks::{Supervisor, Task};
@@ -43,6 +44,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::autonomy::{Autonomy, SLOW_REQUEST};
 use crate::cri::{External, NodeRuntime};
+use crate::servers::relay::{self, LinkService};
 use crate::servers::{Servers, learn, tunnels};
 use crate::startup::Startup;
 
@@ -122,13 +124,17 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
 
     let startup = Startup { config: &config, client: &client, shutdown: &shutdown };
     let Some(()) = startup.check_machine().await else { return Ok(()) };
+    let relay = Relay::default();
+    let relay_client = servers.as_ref().map(|servers| start_relay(&config, servers, &relay, &tasks, &shutdown));
     let network = startup.step(|| async {
         // What a failed attempt has started ends with it.
         let attempt = shutdown.child_token();
-        start_network(&config, &instance, client.clone(), &attempt).await.inspect_err(|_| attempt.cancel())
+        let started = start_network(&config, &instance, client.clone(), relay.clone(), &attempt).await;
+        started.inspect_err(|_| attempt.cancel())
     });
     let Some(network) = Box::pin(network).await else { return Ok(()) };
     drop(config.metrics_ports.scrapers.set(network.scrapers()));
+    drop(config.detours.set(network.detours()));
     let Some(store) = startup.step(|| open_images(&config)).await else { return Ok(()) };
     // Before the runtime looks for layers that nobody uses.
     coracle_volumes::host::keep_layers(&agent_dir.join("pods"), &store);
@@ -202,13 +208,15 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     node.start_upkeep(&tasks, collector, external, usage.clone());
     node.start_plugins(&tasks);
     tasks.spawn(node.task(Task::NodeStatus).run((node.clone(), machine), |(node, machine)| {
-        NodeSync::new(node.context, machine, node.addresses).run(node.stop)
+        NodeSync::new(node.context, machine, node.addresses, node.network.own_node_changes()).run(node.stop)
     }));
     tasks.spawn(Task::NodeStatus.until(&shutdown).about("fence").run(context.clone(), coracle_kubelet::fence::run));
     let announcer = Announcer::start(addresses.changes(), Some(agent_dir.join("announced.json")), shutdown.clone());
     let endpoints = node.start_autonomy(&tasks, announcer.clone(), doubt, progress);
     let ingress = start_ingress(&context, &instance, &network, endpoints, &tasks, &shutdown);
-    let service = NodeService::new(context.clone(), statuses.clone(), usage, announcer, ingress, network.clone());
+    let metrics = relay::with_metrics(ingress);
+    let service = NodeService::new(context.clone(), statuses.clone(), usage, announcer, metrics, network.clone());
+    let service = LinkService::new(service, relay_client);
     if let Some(link) = link {
         let state = (link, service.clone(), shutdown.clone());
         tasks.spawn(
@@ -316,17 +324,19 @@ impl Node {
         );
     }
 
-    fn start_tunnels(&self, tasks: &TaskTracker, client: Client, servers: Servers, service: NodeService) {
+    fn start_tunnels(&self, tasks: &TaskTracker, client: Client, servers: Servers, service: LinkService) {
         let arguments = (client, servers.list.clone(), self.stop.clone());
         tasks.spawn(self.task(Task::ServerList).run(arguments, |(client, list, stop)| learn::run(client, list, stop)));
-        let (lost, avoid) = (tunnels::Lost::default(), self.task(Task::LostServers).may_return());
+        let (routes, follow) = (tunnels::Routes::default(), self.task(Task::LostServers).may_return());
         tasks.spawn(
-            avoid.run((self.clone(), lost.subscribe()), |(node, lost)| node.network.avoid_servers(lost, node.stop)),
+            follow.run((self.clone(), routes.subscribe()), |(node, routes)| {
+                node.network.follow_servers(routes, node.stop)
+            }),
         );
-        let arguments = (servers, service, lost, self.stop.clone());
+        let arguments = (servers, service, routes, self.stop.clone());
         tasks.spawn(
             self.task(Task::Tunnels)
-                .run(arguments, |(servers, service, lost, stop)| tunnels::run(servers, service, lost, stop)),
+                .run(arguments, |(servers, service, routes, stop)| tunnels::run(servers, service, routes, stop)),
         );
     }
 }
@@ -358,8 +368,12 @@ fn start_ingress(
 ) -> IngressMetrics {
     let (config, metrics, halt) = (&context.config, supervisor::Metrics::default(), CancellationToken::new());
     let pods_dir = context.volumes.pods_dir.clone();
-    let cached_pods =
-        move || coracle_kubelet::setup::files::load_durable(&pods_dir).iter().flat_map(serde_json::to_value).collect();
+    let cached_pods = move || {
+        coracle_kubelet::setup::files::load_durable(&pods_dir)
+            .filter(|pod| !coracle_kubelet::status::is_finished(pod))
+            .flat_map(serde_json::to_value)
+            .collect()
+    };
     let proxy = supervisor::Config {
         settings: config.ingress.clone(),
         instance: instance.clone(),
@@ -416,10 +430,27 @@ async fn follow_addresses(
     }
 }
 
+/// It starts before the network does, because relayed traffic pauses while the agent restarts.
+fn start_relay(
+    config: &AgentConfig,
+    servers: &Servers,
+    relay: &Relay,
+    tasks: &TaskTracker,
+    shutdown: &CancellationToken,
+) -> Arc<coracle_relay::Client> {
+    let client = coracle_relay::Client::new(config.node_name.clone(), Box::new(servers.clone()));
+    relay.attach(client.clone());
+    let arguments = (client.clone(), relay.clone(), servers.dialer.identity().clone());
+    let task = Task::Tunnels.until(shutdown).about("relay");
+    tasks.spawn(task.run(arguments, |(client, relay, identity)| relay::run(client, relay, identity)));
+    client
+}
+
 async fn start_network(
     config: &AgentConfig,
     instance: &coracle_common::instance::Instance,
     client: Client,
+    relay: Relay,
     shutdown: &CancellationToken,
 ) -> Result<Network, AgentError> {
     let network = NetworkConfig {
@@ -435,6 +466,8 @@ async fn start_network(
         cluster_domain: config.cluster_domain.clone(),
         backend: config.backend,
         findings: config.findings.clone(),
+        relay,
+        paths: Default::default(),
     };
     let parts = Parts {
         service_proxy: config.service_proxy,

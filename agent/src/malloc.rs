@@ -9,3 +9,12 @@ pub fn use_one_arena() {
         libc::mallopt(libc::M_ARENA_MAX, 1);
     }
 }
+
+/// Returns free pages to the kernel. By itself glibc returns only those at the end of its heap.
+pub fn trim() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: takes no pointers, and glibc locks its state.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}

@@ -7,6 +7,7 @@
 //! | [`disk`] | the reserve, and recovery from a full or read-only disk |
 //! | [`local_api`] | the API on a loopback port of the node |
 //! | [`lock`] | one process for each data folder |
+//! | [`restart_notice`] | keeps the data folder for a process that restarts in place |
 //! | [`metrics`] | the metrics common to servers and agents |
 //! | [`process`] | resource limits and restart of this process |
 //! | [`programs`] | the embedded shim and the program of the built-in image |
@@ -26,6 +27,7 @@ pub mod metrics;
 pub mod process;
 pub mod programs;
 pub mod restart;
+pub mod restart_notice;
 pub mod service_watchdog;
 pub mod shutdown;
 pub mod state_files;
@@ -199,6 +201,8 @@ pub struct Settings {
     pub server: Option<String>,
     /// What the node joins with; may be missing once it has.
     pub token: Option<JoinToken>,
+    /// `--metered`.
+    pub is_metered: bool,
     /// The node.
     pub node: NodeSettings,
 }
@@ -240,7 +244,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let outcome = Box::pin(run_until(settings, &upgrader, this_run)).await;
     signals.abort();
     if (outcome? || upgrader.wants_restart()) && !shutdown.is_cancelled() {
-        drop(lock);
+        lock.release_for_restart();
         return upgrader.restart();
     }
     Ok(())
@@ -252,7 +256,9 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     let mut config = settings.node.agent_config(&settings.data_dir);
     config.upgrade = Some(upgrader.endpoint());
     config.ingress.take_if(|_| !settings.node.runs_ingress);
+    config.metering = settings.is_metered.then(Default::default);
     let mut holder = Holder::open(&settings.data_dir);
+    holder.metering.clone_from(&config.metering);
     let name = holder.name(&config.node_name);
     let options = JoinOptions {
         server: settings.server,
@@ -279,7 +285,8 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     config.dns &= !cluster.disable_dns;
     conflicts::check_new_node(&config.agent_dir(), &config.cluster_cidr, &config.service_cidr, config.backend)?;
 
-    let (servers, keys) = (membership.servers.clone(), membership.keys.clone());
+    let (mut servers, keys) = (membership.servers.clone(), membership.keys.clone());
+    servers.dialer.metering.clone_from(&config.metering);
     // Until a response through the pool reports the version.
     kubernetes::set_served(kubernetes::EMULATED_MINOR);
     let pool = Pool::new(servers.clone());

@@ -6,11 +6,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow};
 use coracle_common::instance::Instance;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
+
+use crate::restart_notice;
 
 /// How long a start waits for the shared lock of [`DataDirLock::holder`] to be released.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,6 +45,7 @@ impl DataDirLock {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(&path);
         let file =
             file.with_context(|| format!("--data-dir {:?}: cannot open {}", data_dir.display(), path.display()))?;
+        refuse_if_restarting(data_dir)?;
         let (begin, mut locked) = (Instant::now(), Flock::lock(file, FlockArg::LockExclusiveNonblock));
         // Commands probe the lock while they wait for a server that restarts, which must not fail its start.
         let is_probed = || begin.elapsed() < PROBE_TIMEOUT && DataDirLock::holder(data_dir).is_none();
@@ -60,13 +63,11 @@ impl DataDirLock {
             Err((mut file, _)) => {
                 let mut pid = String::new();
                 let _ = file.read_to_string(&mut pid);
-                bail!(
-                    "--data-dir {:?}: in use by the server with pid {}; stop that server or choose another directory",
-                    data_dir.display(),
-                    pid.trim()
-                );
+                return Err(in_use(data_dir, pid.trim()));
             }
         };
+        // The holder may have begun its restart since the first check.
+        refuse_if_restarting(data_dir)?;
         // In place, because a full disk would not give the block back.
         let pid = std::process::id().to_string();
         let written = file.write_all(pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64));
@@ -75,16 +76,32 @@ impl DataDirLock {
         Ok(DataDirLock { _file: file })
     }
 
+    /// Releases the lock for the next binary of this process. For other processes, the folder remains in use.
+    pub fn release_for_restart(self) {
+        Self::announce_restart();
+    }
+
+    /// Leaves a [`restart_notice`] for the data folder of this process.
+    pub fn announce_restart() {
+        let Some(instance) = TAKEN.lock().clone() else { return };
+        if let Err(error) = restart_notice::write(&instance, std::process::id().cast_signed()) {
+            tracing::debug!(%error, "failed to announce the restart");
+        }
+    }
+
     /// Whether this is the data folder of this process.
     pub(crate) fn was_taken(data_dir: &Path) -> bool {
         *TAKEN.lock() == Some(Instance::of(data_dir))
     }
 
-    /// The pid of the running server of a data folder, if there is one.
+    /// The pid of the running server of a data folder, if there is one, also while it restarts in place.
     pub fn holder(data_dir: &Path) -> Option<i32> {
         let file = File::open(pid_file(data_dir)).ok()?;
         match Flock::lock(file, FlockArg::LockSharedNonblock) {
-            Ok(_) => None,
+            Ok(probe) => {
+                drop(probe);
+                other_restarting(data_dir)
+            }
             Err((mut file, _)) => {
                 let mut pid = String::new();
                 file.read_to_string(&mut pid).ok()?;
@@ -93,6 +110,22 @@ impl DataDirLock {
             }
         }
     }
+}
+
+/// The process that restarts sees a free folder, as at any start.
+fn other_restarting(data_dir: &Path) -> Option<i32> {
+    restart_notice::author(data_dir).filter(|pid| *pid != std::process::id().cast_signed())
+}
+
+fn refuse_if_restarting(data_dir: &Path) -> anyhow::Result<()> {
+    other_restarting(data_dir).map_or(Ok(()), |pid| Err(in_use(data_dir, &pid.to_string())))
+}
+
+fn in_use(data_dir: &Path, pid: &str) -> anyhow::Error {
+    anyhow!(
+        "--data-dir {:?}: in use by the server with pid {pid}; stop that server or choose another directory",
+        data_dir.display()
+    )
 }
 
 #[cfg(test)]

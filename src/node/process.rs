@@ -31,8 +31,20 @@ pub fn replace(program: &Path) -> anyhow::Result<()> {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_else(|| "coracle".into());
     tracing::info!("restarting");
+    crate::lock::DataDirLock::announce_restart();
     coracle_apimachinery::quarantine::close();
     let _suspension = crate::service_watchdog::suspend();
     let error = std::process::Command::new(program).arg0(name).args(args).exec();
     Err(error).with_context(|| format!("execute {}", program.display()))
+}
+
+/// The fields of `/proc/PID/stat` from the state on (proc_pid_stat(5)).
+pub(crate) fn stat(pid: i32) -> Option<Vec<String>> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    Some(text.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect())
+}
+
+/// Distinguishes a process from a later one with its pid; none after it has exited.
+pub(crate) fn start_time(pid: i32) -> Option<String> {
+    stat(pid).filter(|fields| fields.first().is_some_and(|state| state != "Z"))?.into_iter().nth(19)
 }

@@ -7,14 +7,17 @@ use std::time::{Duration, Instant};
 use coracle_apimachinery::client::{Client, PatchKind};
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_tasks::Task;
+use coracle_tasks::fair::{self, Lane, Owner};
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
-use tokio::sync::mpsc;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Events that wait to be written; more are dropped.
-const QUEUE: usize = 1000;
+/// Events that wait to be written, at most half of them for one namespace; more are dropped.
+const QUEUE: usize = 2000;
+/// Namespaces whose events are written at once: a write may wait for a webhook.
+const WRITERS: usize = 8;
 /// Bytes of a message; the output of a probe fits.
 const MAX_MESSAGE: usize = 12 << 10;
 /// Distinct events that are remembered for counting.
@@ -47,13 +50,13 @@ struct Occurrence {
 /// Accepts events from everywhere; never waits.
 #[derive(Debug, Clone)]
 pub struct Recorder {
-    sender: mpsc::Sender<Occurrence>,
+    sender: fair::Sender<Occurrence>,
 }
 
 impl Recorder {
     /// Starts the writing task.
     pub fn start(api: Client, node_name: String, shutdown: CancellationToken) -> Self {
-        let (sender, receiver) = mpsc::channel(QUEUE);
+        let (sender, receiver) = fair::channel(Lane::new(QUEUE));
         let task = Task::EventRecorder.until(&shutdown).may_return();
         coracle_tasks::spawn(
             task.run_with((api, node_name, receiver), |(api, node, queue)| Box::pin(write_all(api, node, queue))),
@@ -75,9 +78,10 @@ impl Recorder {
         if message.len() > MAX_MESSAGE {
             message = format!("{}...", &message[..message.floor_char_boundary(MAX_MESSAGE)]);
         }
+        let owner = Owner::new(object.namespace.as_deref().unwrap_or_default(), "");
         let event = Occurrence { object, kind, reason, message, at: Timestamp::now() };
-        if let Err(error) = self.sender.try_send(event) {
-            tracing::debug!(%error, "event dropped");
+        if !self.sender.try_send(owner, event) {
+            tracing::debug!("event dropped");
         }
     }
 
@@ -173,6 +177,14 @@ impl Correlator {
         Some((key, event.message.clone()))
     }
 
+    /// The path and the new count of an event that was written before.
+    fn count_repeat(&mut self, key: &Key) -> Option<(String, i32)> {
+        let written = self.written.get_mut(key)?;
+        written.count += 1;
+        written.seen = Instant::now();
+        Some((written.path.clone(), written.count))
+    }
+
     fn trim(&mut self) {
         trim(&mut self.written, |written| written.seen);
         trim(&mut self.similar, |(_, since)| *since);
@@ -190,32 +202,32 @@ fn trim<K, V>(map: &mut HashMap<K, V>, seen: fn(&V) -> Instant) {
     }
 }
 
-async fn write_all(api: &Client, node_name: &str, receiver: &mut mpsc::Receiver<Occurrence>) {
-    let mut correlator = Correlator::default();
-    while let Some(event) = receiver.recv().await {
-        let now = Instant::now();
-        correlator.trim();
-        let Some((key, message)) = correlator.admit(&event, now) else { continue };
-        if let Err(error) = write(api, node_name, &mut correlator, event, key, message).await {
+async fn write_all(api: &Client, node_name: &str, receiver: &mut fair::Receiver<Occurrence>) {
+    let correlator = &Mutex::new(Correlator::default());
+    let handle = |event: Occurrence| async move {
+        correlator.lock().trim();
+        let admitted = correlator.lock().admit(&event, Instant::now());
+        let Some((key, message)) = admitted else { return };
+        if let Err(error) = write(api, node_name, correlator, event, key, message).await {
             tracing::debug!(%error, "failed to record an event");
         }
-    }
+    };
+    receiver.serve(WRITERS, handle).await;
 }
 
 async fn write(
     api: &Client,
     node_name: &str,
-    correlator: &mut Correlator,
+    correlator: &Mutex<Correlator>,
     event: Occurrence,
     key: Key,
     message: String,
 ) -> Result<(), coracle_apimachinery::client::ApiError> {
     let at = Time(Timestamp::from_second(event.at.as_second()).unwrap_or(event.at));
-    if let Some(written) = correlator.written.get_mut(&key) {
-        written.count += 1;
-        written.seen = Instant::now();
-        let body = serde_json::json!({"count": written.count, "lastTimestamp": at, "message": message});
-        let result: Result<serde::de::IgnoredAny, _> = api.patch(&written.path, PatchKind::Strategic, &body).await;
+    let repeated = correlator.lock().count_repeat(&key);
+    if let Some((path, count)) = repeated {
+        let body = serde_json::json!({"count": count, "lastTimestamp": at, "message": message});
+        let result: Result<serde::de::IgnoredAny, _> = api.patch(&path, PatchKind::Strategic, &body).await;
         match result {
             Err(error) if error.is_not_found() => {}
             other => return other.map(|_| ()),
@@ -244,7 +256,7 @@ async fn write(
     let collection = format!("/api/v1/namespaces/{namespace}/events");
     let _: serde::de::IgnoredAny = api.create(&collection, &object).await?;
     let path = format!("{collection}/{name}");
-    correlator.written.insert(key, Written { path, count: 1, seen: Instant::now() });
+    correlator.lock().written.insert(key, Written { path, count: 1, seen: Instant::now() });
     Ok(())
 }
 

@@ -67,7 +67,7 @@ pub async fn fetch_file(
 ) -> ImageResult<()> {
     let name = Reference::parse(reference)?;
     let failure = |why: String| ImageError::Pull { image: reference.to_owned(), why };
-    let attempts = registries.attempts(&name, &[]).await.map_err(|error| failure(error.to_string()))?;
+    let attempts = registries.attempts(&name, "", &[]).await.map_err(|error| failure(error.to_string()))?;
     let (mut failures, mut unreachable) = (Failures::default(), None);
     for attempt in &attempts {
         let endpoint = &attempt.session.endpoint().base;

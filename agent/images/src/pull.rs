@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use coracle_tasks::fair::{Lane, Owner, Turn};
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, Method};
-use tokio::sync::Semaphore;
 
 use super::access::PullCredentials;
 use super::archive::{MAX_JSON, architecture, decompressed, digest_of};
@@ -24,10 +24,14 @@ use crate::registry::{Attempt, Credentials, Failures, Registries, RegistryError}
 
 /// Layers of one image on their way at once.
 const LAYERS: usize = 3;
-/// Transfers of the whole node.
-const TRANSFERS: usize = 6;
-/// Layers unpacked at once: each may need 128 MiB to decompress.
-const UNPACKS: usize = 2;
+/// Transfers of all tenants, and again of the system. One namespace gets half of them.
+const TRANSFERS: usize = 12;
+/// Namespaces that get one more transfer. A transfer has no deadline, so four slow registries can hold all others for hours.
+const SPARE_TRANSFERS: usize = 32;
+/// Layers unpacked at once: each may need 128 MiB to decompress. One namespace gets two.
+const UNPACKS: usize = 3;
+/// Their images, and those of the node's administrator, never wait for the transfers of tenants.
+const SYSTEM_NAMESPACES: [&str; 3] = ["kube-system", "coracle-helm", "coracle-volumes"];
 
 /// What pulls share that can stand in for each other: full name, credentials, the pod's namespace, and the list.
 type PullKey = (String, Vec<Credentials>, Option<String>, Option<PathBuf>);
@@ -39,8 +43,10 @@ pub struct Puller {
     /// Results hold the reason of a failure.
     queue: PullQueue<PullKey, Result<Image, String>>,
     locks: Locks,
-    transfers: Semaphore,
-    unpacks: Arc<Semaphore>,
+    transfers: Lane,
+    spare_transfers: Lane,
+    system_transfers: Lane,
+    unpacks: Lane,
 }
 
 /// Who wants an image, with credentials that fit it.
@@ -90,8 +96,17 @@ impl Puller {
     /// Pulls into `store`.
     #[must_use]
     pub fn new(store: Arc<ImageStore>, registries: Arc<Registries>) -> Self {
-        let (transfers, unpacks) = (Semaphore::new(TRANSFERS), Arc::new(Semaphore::new(UNPACKS)));
-        Self { store, registries, queue: PullQueue::default(), locks: Locks::default(), transfers, unpacks }
+        let (transfers, unpacks) = (Lane::new(TRANSFERS), Lane::new(UNPACKS));
+        Self {
+            store,
+            registries,
+            queue: PullQueue::default(),
+            locks: Locks::default(),
+            transfers,
+            spare_transfers: Lane::with_share(SPARE_TRANSFERS, 1),
+            system_transfers: Lane::new(TRANSFERS),
+            unpacks,
+        }
     }
 
     /// Where the images go.
@@ -134,7 +149,8 @@ impl Puller {
         progress: &Progress,
     ) -> Result<Image, String> {
         let unresolved = |why: String| format!("failed to resolve reference {full:?}: {why}");
-        let attempts = self.registries.attempts(name, &requester.credentials()).await;
+        let namespace = requester.namespace().unwrap_or_default();
+        let attempts = self.registries.attempts(name, &namespace, &requester.credentials()).await;
         let attempts = attempts.map_err(|error| unresolved(error.to_string()))?;
         let (mut failures, mut unreachable) = (Failures::default(), None);
         for (index, attempt) in attempts.iter().enumerate() {
@@ -232,7 +248,11 @@ impl Puller {
         }
         let io_error = |source| ImageError::Io { what: format!("write layer {}", blob.digest), source };
         let folder = self.store.folder.join("downloads");
-        let partial = Partial::claim(&folder, &self.locks, blob, progress).await.map_err(io_error)?;
+        let owner = Owner::new(namespace.as_deref().unwrap_or_default(), "");
+        // Before the file is claimed, so that others who need it do not wait for this namespace's queue.
+        let transfer_turn = self.transfer_turn(namespace.as_deref().unwrap_or_default()).await;
+        let path = folder.join(download_name(from, blob));
+        let partial = Partial::claim_file(path, &self.locks, blob, progress).await.map_err(io_error)?;
         // Whoever had it before us may have finished.
         if self.claim(diff_id).await? {
             progress.received.fetch_add(blob.size.saturating_sub(partial.length()), Ordering::Relaxed);
@@ -244,7 +264,8 @@ impl Puller {
                 }
                 return Err(error);
             }
-            let permit = self.unpacks.clone().acquire_owned().await;
+            let permit = self.unpacks.enter(owner).await;
+            drop(transfer_turn);
             let (diff_id, from, compressed) = (diff_id.to_owned(), from.to_owned(), blob.size);
             self.blocking(move |store| {
                 // Unpacking continues when the pull is dropped.
@@ -263,6 +284,18 @@ impl Puller {
         Ok(())
     }
 
+    async fn transfer_turn(&self, namespace: &str) -> Turn {
+        let owner = Owner::new(namespace, "");
+        if namespace.is_empty() || SYSTEM_NAMESPACES.contains(&namespace) {
+            return self.system_transfers.enter(owner).await;
+        }
+        tokio::select! {
+            biased;
+            turn = self.transfers.enter(owner) => turn,
+            turn = self.spare_transfers.enter(owner) => turn,
+        }
+    }
+
     /// Transfers a blob from the first endpoint that has it.
     async fn transfer(
         &self,
@@ -272,7 +305,6 @@ impl Puller {
         progress: &Progress,
         from: &str,
     ) -> ImageResult<()> {
-        let _permit = self.transfers.acquire().await;
         let file = partial.open().and_then(|file| check_room(file, blob.size.saturating_sub(partial.length())));
         file.map_err(|source| ImageError::Io { what: format!("transfer a layer of {} bytes", blob.size), source })?;
         let mut failures = Failures::default();
@@ -296,6 +328,12 @@ impl Puller {
     ) -> ImageResult<T> {
         super::blocking(&self.store, work).await
     }
+}
+
+/// Any registry can name the digest of a popular layer and then stall, so only pulls from the same one share a file.
+fn download_name(image: &str, blob: &Blob) -> String {
+    let registry = image.split('/').next().unwrap_or_default();
+    digest_of(format!("{registry}@{}", blob.digest).as_bytes()).trim_start_matches("sha256:").to_owned()
 }
 
 fn damaged(from: &str, error: &Failures) -> ImageError {

@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use coracle_http::tls::testing::Identity;
+use futures::FutureExt;
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -347,4 +348,58 @@ async fn a_damaged_archive_is_reported_until_it_is_removed() {
     fs::remove_file(archive).unwrap();
     import_new(&node.puller, folder.path(), &mut known, &mut damaged, false).await;
     assert!(damaged.is_empty());
+}
+
+#[tokio::test]
+async fn a_namespace_with_a_stalled_registry_delays_no_other_pull_of_the_same_layer() {
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let registry = registry(&content, false).await;
+    let node = Node::new();
+    let bytes = zstd::encode_all(&layer("a")[..], 1).unwrap();
+    let blob = Blob { digest: digest_of(&bytes), size: bytes.len() as u64 };
+    let path = node.store.folder.join("downloads").join(download_name("stalled.invalid/app:1", &blob));
+    let _file = Partial::claim_file(path, &node.puller.locks, &blob, &Progress::default()).await.unwrap();
+    let take_all = |lane: &Lane| Vec::from_iter(std::iter::from_fn(|| lane.try_enter(Owner::new("stalled", ""))));
+    let held = [&node.puller.transfers, &node.puller.unpacks].map(take_all);
+    assert_eq!(held.each_ref().map(Vec::len), [6, 2]);
+
+    let name = format!("{}/app:1", registry.host);
+    let pull = tokio::time::timeout(std::time::Duration::from_secs(60), node.pull(&name, &[]));
+    pull.await.expect("the pull waits for the other namespace").unwrap();
+}
+
+#[tokio::test]
+async fn system_images_do_not_wait_for_the_transfers_of_tenants() {
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let registry = registry(&content, false).await;
+    let node = Node::new();
+    let _all = stall_transfers(&node, 99);
+    let name = format!("{}/app:1", registry.host);
+    let progress = Progress::default();
+    let pull = node.puller.pull(&name, Requester::Pod("kube-system", &[]), &progress);
+    tokio::time::timeout(std::time::Duration::from_secs(60), pull).await.expect("the pull waits").unwrap();
+}
+
+/// All the turns that so many namespaces can get.
+fn stall_transfers(node: &Node, namespaces: usize) -> Vec<Turn> {
+    let mut turns = Vec::new();
+    for namespace in 0..namespaces {
+        turns.extend(std::iter::from_fn(|| node.puller.transfer_turn(&namespace.to_string()).now_or_never()));
+    }
+    turns
+}
+
+#[tokio::test]
+async fn a_pull_does_not_wait_for_the_stalled_transfers_of_31_namespaces() {
+    let content = Content::default();
+    push(&content, "1", &["a", "b"]);
+    let registry = registry(&content, false).await;
+    let node = Node::new();
+    let stalled = stall_transfers(&node, 31);
+    assert_eq!(stalled.len(), 43);
+    let name = format!("{}/app:1", registry.host);
+    let pull = tokio::time::timeout(std::time::Duration::from_secs(60), node.pull(&name, &[]));
+    pull.await.expect("the pull waits").unwrap();
 }

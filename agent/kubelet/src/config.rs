@@ -2,17 +2,19 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use coracle_common::findings::Findings;
 use coracle_common::overlay::OverlayBackend;
 use coracle_host::contact::Contact;
 use coracle_host::secret_file::Seal;
 use coracle_images::ImageOptions;
+use coracle_network::detours::Detours;
 pub use coracle_runtime::qos::CPU_PERIOD;
 use coracle_volumes::VolumeOptions;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Taint;
+use tokio::sync::watch;
 
 use crate::admission::sysctl::SysctlPattern;
 use crate::devices::DeviceOptions;
@@ -112,6 +114,8 @@ pub struct AgentConfig {
     pub seal: Option<Arc<dyn Seal>>,
     /// Whether the node is alone.
     pub contact: Contact,
+    /// It is set on an agent with `--metered`.
+    pub metering: Option<crate::node::metering::Metering>,
     /// The shim's program; the agent runs it from memory.
     pub shim: &'static [u8],
     /// Program of the built-in image `coracle.local/hello`.
@@ -122,6 +126,8 @@ pub struct AgentConfig {
     pub kubelet_root: Option<PathBuf>,
     /// Shared with the listeners, which belong to the process.
     pub metrics_ports: std::sync::Arc<crate::metrics::Ports>,
+    /// Set when the node's network has started, for the server of this process.
+    pub detours: Arc<OnceLock<watch::Receiver<Detours>>>,
     /// Where containers log, and how much of it is kept.
     pub logs: LogOptions,
     /// How many pods the node admits.
@@ -205,11 +211,13 @@ impl AgentConfig {
             allowed_unsafe_sysctls: Vec::new(),
             seal: None,
             contact: Contact::default(),
+            metering: None,
             shim: &[],
             hello: &[],
             storage_dir: None,
             kubelet_root: None,
             metrics_ports: std::sync::Arc::default(),
+            detours: Arc::default(),
             logs: LogOptions::default(),
             max_pods: 110,
             pressure_transition: crate::eviction::signals::TRANSITION_PERIOD,

@@ -106,6 +106,7 @@ pub fn write(text: &mut Text, node: &str, statuses: &PodStatuses) {
     text.gauge("kubelet_node_name", "Always 1; rules join on it to identify an instance.", &[("node", node)], 1);
     write_pods(text, statuses);
     API_REQUESTS.write(text);
+    coracle_apimachinery::traffic::write(text);
     crate::node::memory_protection::write_metrics(text);
     coracle_volumes::metrics::write_certificates(text);
     for counter in [&EVICTIONS, &TERMINATIONS, &RUNTIME_CALLS, &RUNTIME_ERRORS] {

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio::sync::{mpsc, watch};
 
 use crate::worker::PodStatuses;
+use crate::worker::packed::PackedPod;
 
 /// The folder of its socket, in the kubelet's root folder.
 pub(crate) const FOLDER: &str = "pods-api";
@@ -68,6 +69,7 @@ const INITIAL_SYNC_COMPLETE: i32 = 4;
 #[derive(Clone)]
 struct Shown {
     pod: Arc<Pod>,
+    packed: Option<PackedPod>,
     status: Arc<PodStatus>,
 }
 
@@ -78,7 +80,8 @@ impl Shown {
     }
 
     fn encode(&self) -> Vec<u8> {
-        encode(&Pod { status: Some((*self.status).clone()), ..(*self.pod).clone() })
+        let pod = self.packed.as_ref().map_or_else(|| Pod::clone(&self.pod), PackedPod::unpack);
+        encode(&Pod { status: Some((*self.status).clone()), ..pod })
     }
 
     /// All that the event of its deletion has.
@@ -99,7 +102,7 @@ fn encode(pod: &Pod) -> Vec<u8> {
 fn snapshot(statuses: &PodStatuses) -> BTreeMap<String, Shown> {
     let mut all = BTreeMap::new();
     for (uid, one) in statuses.read().iter() {
-        all.insert(uid.clone(), Shown { pod: one.pod.clone(), status: one.status.clone() });
+        all.insert(uid.clone(), Shown { pod: one.pod.clone(), packed: one.packed.clone(), status: one.status.clone() });
     }
     all
 }

@@ -234,7 +234,10 @@ impl Embedded {
         }
     }
 
-    pub(crate) fn insert(&self, record: ContainerRecord, report: Option<&Report>) {
+    pub(crate) fn insert(&self, mut record: ContainerRecord, report: Option<&Report>) {
+        if record.end.is_some() {
+            record.forget_program();
+        }
         let phase = match (&record.end, report) {
             (Some(_), _) => Phase::Exited,
             // Its end, if it has one, is applied next.
@@ -437,6 +440,25 @@ impl Embedded {
         self.inner.state.lock().containers.remove(id);
         self.emit(ContainerEventKind::ContainerDeleted, &record.sandbox, id);
         Ok(())
+    }
+
+    /// Unmounts the root of an exited container and removes the files that launched it. Both take memory, and a node may keep
+    /// thousands of finished pods. Blocks. What fails here is removed with the container.
+    pub(crate) fn trim_bundle(&self, id: &str) {
+        let Ok(record) = self.record(id) else { return };
+        // Hooks and other runtimes may still read the bundle.
+        if record.end.is_none() || !record.hooks.is_empty() || self.oci_runtime(&record.sandbox).is_some() {
+            return;
+        }
+        let folder = self.container_dir(&record);
+        unmount(&folder.join("rootfs"));
+        for name in ["config.json", root_plan::FILE, crate::stage::FILE, "seccomp.bpf", "pid"] {
+            let _ = fs::remove_file(folder.join(name));
+        }
+        // The folder itself shows that the container was launched.
+        for entry in fs::read_dir(folder.join("state")).into_iter().flatten().flatten() {
+            let _ = coracle_host::tree::remove(&entry.path());
+        }
     }
 
     /// Removes a container's mounts and files.

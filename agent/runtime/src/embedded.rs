@@ -292,7 +292,9 @@ impl Embedded {
             container.pid = None;
             container.started_at = container.started_at.or(end.exit.started_at);
             container.record.end = Some(end.clone());
-            (container.record.clone(), container.ended.clone())
+            let record = container.record.clone();
+            container.record.forget_program();
+            (record, container.ended.clone())
         };
         if let Err(error) = record::save(&self.container_dir(&record).join("container.json"), &record) {
             tracing::warn!(container = %id, %error, "failed to record the exit of a container");

@@ -68,6 +68,16 @@ pub struct ContainerRecord {
     pub end: Option<End>,
 }
 
+impl ContainerRecord {
+    /// Frees the command and the environment of an exited container, whose record stays until its pod is deleted.
+    pub(crate) fn forget_program(&mut self) {
+        self.config.command = Vec::new();
+        self.config.args = Vec::new();
+        self.config.envs = Vec::new();
+        self.exec.env = Vec::new();
+    }
+}
+
 /// What a command in the container starts from.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -238,6 +238,8 @@ impl Embedded {
         }
         self.kill_cgroup(record.config.linux.cgroup_parent.clone()).await;
         self.release_sandbox(id, &record.config.linux.cgroup_parent).await;
+        let this = self.clone();
+        let _ = coracle_tasks::spawn_blocking(move || containers.iter().for_each(|id| this.trim_bundle(id))).await;
         let stopped = {
             let mut state = self.inner.state.lock();
             let Some(sandbox) = state.sandboxes.get_mut(id) else { return Ok(()) };

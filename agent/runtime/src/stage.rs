@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use super::record;
 
 /// Name of the plan in the container's folder; absent if libcontainer starts from the node's root.
-const FILE: &str = "stage.json";
+pub(crate) const FILE: &str = "stage.json";
 
 /// Where the container's folder is in the new root.
 const BUNDLE: &str = "/bundle";

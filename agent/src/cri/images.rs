@@ -209,7 +209,7 @@ impl RemoteImages {
         }
     }
 
-    async fn fetch(&self, reference: &str, credentials: &[PullCredentials]) -> ImageResult<Image> {
+    async fn fetch(&self, namespace: &str, reference: &str, credentials: &[PullCredentials]) -> ImageResult<Image> {
         let name = Reference::parse(reference)?;
         // Restricted first, so that the image is not for all if the agent dies during the pull.
         let restrict = |access: &mut BTreeMap<String, Access>| {
@@ -217,7 +217,7 @@ impl RemoteImages {
             is_new && access.insert(name.name.clone(), Access::default()).is_none()
         };
         let restricted = self.change_access(restrict)?;
-        let node = self.registries.node_credentials(&name).await.into_iter().map(|own| (Some(own), None));
+        let node = self.registries.node_credentials(&name, namespace).await.into_iter().map(|own| (Some(own), None));
         let pod = credentials.iter().map(|shown| (Some(shown.credentials.clone()), Some(shown)));
         let attempts: Vec<_> = pod.chain(node).chain([(None, None)]).collect();
         let mut first_error = None;
@@ -275,12 +275,12 @@ impl Images for RemoteImages {
 
     fn pull<'a>(
         &'a self,
-        _namespace: &'a str,
+        namespace: &'a str,
         reference: &'a str,
         credentials: &'a [PullCredentials],
         _: &'a Progress,
     ) -> BoxFuture<'a, ImageResult<Image>> {
-        Box::pin(self.fetch(reference, credentials))
+        Box::pin(self.fetch(namespace, reference, credentials))
     }
 
     fn import<'a>(&'a self, archive: &'a Path) -> BoxFuture<'a, ImageResult<Imported>> {

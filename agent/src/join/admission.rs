@@ -3,7 +3,7 @@
 use coracle_apimachinery::client::{ApiResult, Client};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::pinned::ConnectError;
-use coracle_common::join::protocol::{AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings};
+use coracle_common::join::protocol::{AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, ServerAliases};
 use coracle_common::join::request::{RequestError, post};
 use coracle_common::join::token::JoinToken;
 use http::StatusCode;
@@ -20,6 +20,8 @@ pub struct Admitted {
     pub settings: ClusterSettings,
     /// `host:port` of the servers.
     pub servers: Vec<String>,
+    /// How they are reached from other networks.
+    pub aliases: ServerAliases,
 }
 
 /// Why an agent was not let in.
@@ -99,9 +101,9 @@ pub async fn request_again(api: &Client, request: &AgentRequest) -> ApiResult<Op
 
 impl Admitted {
     pub(super) fn read(response: AgentResponse) -> Option<Admitted> {
-        let AgentResponse { certificate, ca, settings, servers } = response;
+        let AgentResponse { certificate, ca, settings, servers, aliases } = response;
         let ca = CertificateDer::from_pem_slice(ca.as_bytes()).ok()?;
-        Some(Admitted { certificate, ca, settings, servers })
+        Some(Admitted { certificate, ca, settings, servers, aliases })
     }
 }
 

@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::metered::RENEWAL_DELAY;
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::hardware::{Fingerprint, Match};
 use coracle_common::instance::Instance;
 use coracle_common::join::credentials::Credentials;
 use coracle_common::join::holder::{Boot, HOLDER_PATH, HolderRequest, HolderResponse, Provenance};
+use coracle_kubelet::node::metering::Metering;
 use serde::{Deserialize, Serialize};
 
 /// Three periods of a node's lease.
@@ -26,6 +28,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// A takeover follows an interruption, after which a metered node checks at once.
+const METERED_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 const FILE: &str = "agent/holder.json";
 const FINDING: Code = Code::NodeIdentityUnconfirmed;
 
@@ -48,6 +52,8 @@ pub struct Holder {
     boot: Boot,
     host_name: String,
     last: Option<Confirmation>,
+    /// It is set on an agent with `--metered`. The machine that its disk came from has the same settings.
+    pub metering: Option<Metering>,
 }
 
 impl Holder {
@@ -57,7 +63,7 @@ impl Holder {
         let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let last = std::fs::read(data_dir.join(FILE)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let boot = Boot { id, hardware: Fingerprint::read(data_dir) };
-        Self { data_dir: data_dir.to_owned(), boot, host_name: host_name(), last }
+        Self { data_dir: data_dir.to_owned(), boot, host_name: host_name(), last, metering: None }
     }
 
     /// How the disk came to this boot.
@@ -126,6 +132,10 @@ impl Holder {
         }
     }
 
+    fn takeover_extension(&self) -> Duration {
+        if self.metering.is_some() { 3 * RENEWAL_DELAY } else { Duration::ZERO }
+    }
+
     fn epoch(&self) -> u64 {
         self.last.as_ref().map_or(0, |last| last.epoch)
     }
@@ -159,7 +169,7 @@ impl Holder {
                 return;
             }
         }
-        let mut lease = LeaseObserver::default();
+        let mut lease = LeaseObserver { extension: self.takeover_extension(), ..LeaseObserver::default() };
         findings.set(FINDING, Some(self.finding(&name, configured, false)));
         self.stop_pods().await;
         loop {
@@ -181,8 +191,10 @@ impl Holder {
     pub async fn displaced(&mut self, api: &Client, name: &str) {
         let mut is_confirmed = self.provenance() == Provenance::Running;
         let mut retry = Backoff::new(RETRY_DELAY, CHECK_INTERVAL);
+        let interval = if self.metering.is_some() { METERED_CHECK_INTERVAL } else { CHECK_INTERVAL };
+        let mut reconnects = Metering::reconnects(self.metering.as_ref());
         while !self.is_in_doubt() {
-            tokio::time::sleep(if is_confirmed { CHECK_INTERVAL } else { retry.delay() }).await;
+            let _ = tokio::time::timeout(if is_confirmed { interval } else { retry.delay() }, reconnects.next()).await;
             is_confirmed = self.request(api, name, None).await.is_some();
         }
     }
@@ -245,7 +257,7 @@ impl Holder {
                 "or turn the other machine off, and this one takes over".to_owned(),
             )
         } else {
-            let seconds = TAKEOVER_DELAY.as_secs();
+            let seconds = (TAKEOVER_DELAY + self.takeover_extension()).as_secs();
             (
                 format!("its disk was copied or moved from other hardware, where node {name} may still run"),
                 format!(
@@ -263,6 +275,8 @@ impl Holder {
 struct LeaseObserver {
     unchanged: Option<(u64, Instant)>,
     was_renewed: bool,
+    /// What a slower lease adds to [`TAKEOVER_DELAY`].
+    extension: Duration,
 }
 
 impl LeaseObserver {
@@ -273,7 +287,9 @@ impl LeaseObserver {
     }
 
     fn expired(&self, now: Instant) -> Option<u64> {
-        self.unchanged.filter(|(_, since)| now.duration_since(*since) >= TAKEOVER_DELAY).map(|(revision, _)| revision)
+        self.unchanged
+            .filter(|(_, since)| now.duration_since(*since) >= TAKEOVER_DELAY + self.extension)
+            .map(|(revision, _)| revision)
     }
 }
 

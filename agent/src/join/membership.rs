@@ -370,7 +370,7 @@ async fn rejoin(
     let (key, request) = new_request(options, credentials)?;
     let admitted = rejoin::request(resolver, list, &root, &request).await?;
     keep(credentials, &options.node_name, &key, &admitted)?;
-    list.learn(admitted.servers.clone());
+    list.learn_with_aliases(admitted.servers.clone(), admitted.aliases.clone());
     Ok(admitted)
 }
 
@@ -384,11 +384,11 @@ async fn admit(
 ) -> Result<Admitted, MembershipError> {
     let (key, request) = new_request(options, credentials)?;
     let mut last = MembershipError::NoServer;
-    for server in list.current().into_iter().chain(list.fallbacks()) {
+    for server in list.all() {
         match admission::request(resolver, &server, token, &request).await {
             Ok(admitted) => {
                 keep(credentials, &options.node_name, &key, &admitted)?;
-                list.learn(admitted.servers.clone());
+                list.learn_with_aliases(admitted.servers.clone(), admitted.aliases.clone());
                 tracing::info!(server, "admitted to the cluster");
                 return Ok(admitted);
             }

@@ -13,7 +13,8 @@ use crate::servers::{DialError, ServerList, Servers};
 
 /// Whether the servers refuse the certificate or have another CA. The dates do not show that, since this clock may be wrong.
 pub(crate) async fn is_locked_out(api: &Client, servers: &Servers) -> bool {
-    if servers.is_accepted.load(std::sync::atomic::Ordering::Relaxed) {
+    let is_accepted = || servers.is_accepted.load(std::sync::atomic::Ordering::Relaxed);
+    if is_accepted() {
         return false;
     }
     let Err(error) = api.get_bytes("/readyz").await else { return false };
@@ -21,7 +22,11 @@ pub(crate) async fn is_locked_out(api: &Client, servers: &Servers) -> bool {
         return true;
     }
     // The server that responds without being ready may have missed the same rotation.
-    for address in servers.list.current().into_iter().chain(servers.list.fallbacks()) {
+    for address in servers.list.all() {
+        // The link may have returned meanwhile, and each handshake costs 3 KB.
+        if is_accepted() {
+            return false;
+        }
         if matches!(servers.dialer.dial(&address, Protocol::Api).await, Err(DialError::OtherCa(_))) {
             return true;
         }
@@ -37,7 +42,7 @@ pub(super) async fn request(
     request: &AgentRequest,
 ) -> Result<Admitted, MembershipError> {
     let (body, mut failure) = (serde_json::json!(request), None);
-    for server in list.current().into_iter().chain(list.fallbacks()) {
+    for server in list.all() {
         match post(resolver, &server, root, AGENT_PATH, &body).await {
             Ok(response) => {
                 let admitted = serde_json::from_value(response).ok().and_then(Admitted::read);

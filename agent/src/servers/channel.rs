@@ -20,10 +20,14 @@ use super::dial::{DialError, Dialer, Protocol};
 
 /// How often an idle server is asked whether it lives, and how long it may take to answer.
 const PING: KeepAlive = KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(4) };
+/// On a metered link the renewals of the lease come sooner, so no ping is sent while they succeed.
+const METERED_PING: KeepAlive = KeepAlive { interval: Duration::from_secs(28), ..PING };
 /// How long `/readyz` may take.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A heartbeat without a response after this time may be waiting behind data.
-pub(super) const LATE: Duration = Duration::from_millis(500);
+const LATE: Duration = Duration::from_millis(500);
+/// An idle radio often takes longer than that to wake, and a second connection would need pings of its own.
+const METERED_LATE: Duration = Duration::from_millis(1500);
 /// Bytes in flight per stream and per connection.
 const WINDOW: (u32, u32) = (1 << 20, 4 << 20);
 
@@ -54,6 +58,8 @@ pub struct Channel {
     /// Ends everything on the connection.
     kill: CancellationToken,
     pub(super) progress: Progress,
+    /// The time after which a heartbeat is late.
+    pub(super) late: Duration,
     /// The second connection, once it has been needed.
     heartbeats: Arc<Mutex<Option<Channel>>>,
 }
@@ -69,11 +75,11 @@ impl Channel {
 
     async fn connect(dialer: &Dialer, address: &str, kill: CancellationToken) -> Result<Channel, ChannelError> {
         let (stream, progress) = dialer.dial(address, Protocol::Api).await?;
-        progress.keep_alive(PING);
+        let ping = progress.keep_alive(if dialer.is_metered() { METERED_PING } else { PING });
         let ended = CancellationToken::new();
         let mut options = client::http2_options(Executor::scoped(kill.clone()));
         options
-            .keep_alive_interval(PING.interval)
+            .keep_alive_interval(ping.interval)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(WINDOW.0)
@@ -93,6 +99,7 @@ impl Channel {
             ended,
             kill,
             progress,
+            late: if dialer.is_metered() { METERED_LATE } else { LATE },
             heartbeats: Arc::default(),
         })
     }
@@ -106,7 +113,7 @@ impl Channel {
     pub(super) async fn probe(&self, dialer: &Dialer) -> Result<bool, ChannelError> {
         let heartbeats = self.for_heartbeats();
         let mut first = pin!(heartbeats.as_ref().unwrap_or(self).request_readiness());
-        if let Ok(status) = tokio::time::timeout(LATE, &mut first).await {
+        if let Ok(status) = tokio::time::timeout(self.late, &mut first).await {
             return Ok(status? == StatusCode::OK);
         }
         let second = async {

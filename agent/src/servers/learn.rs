@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
+use coracle_apimachinery::ordering::Gather;
+use coracle_common::join::protocol::{ALIASES_ANNOTATION, ServerAliases};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use std::collections::BTreeMap;
 use tokio_util::sync::CancellationToken;
@@ -15,7 +17,7 @@ pub async fn run(client: Client, list: ServerList, shutdown: CancellationToken) 
     let target = Target::all("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices")
         .with_labels("kubernetes.io/service-name=kubernetes");
     let mut watcher = Watcher::new(client, target);
-    let mut slices: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut slices: BTreeMap<String, EndpointSlice> = BTreeMap::new();
     let mut synced = false;
     loop {
         let event = tokio::select! {
@@ -29,15 +31,21 @@ pub async fn run(client: Client, list: ServerList, shutdown: CancellationToken) 
             }
             Event::Synced => synced = true,
             Event::Applied(object) => match coracle_apimachinery::json::from_slice(&object.json) {
-                Ok(slice) => drop(slices.insert(object.name, addresses(&slice))),
+                Ok(slice) => drop(slices.insert(object.name, slice)),
                 Err(error) => tracing::warn!(%error, name = object.name, "failed to decode the API server endpoints"),
             },
             Event::Deleted(object) => drop(slices.remove(&object.name)),
         }
         if synced {
-            list.learn(slices.values().flatten().cloned().collect());
+            let servers = slices.values().flat_map(addresses).collect();
+            list.learn_with_aliases(servers, slices.values().filter_map(aliases).flatten().gather());
         }
     }
+}
+
+/// A leader of an earlier release writes none.
+fn aliases(slice: &EndpointSlice) -> Option<ServerAliases> {
+    serde_json::from_str(slice.metadata.annotations.as_ref()?.get(ALIASES_ANNOTATION)?).ok()
 }
 
 /// `host:port` of the ready endpoints.

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
+use coracle_common::join::protocol::{ServerAlias, ServerAliases};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -22,6 +23,10 @@ struct Known {
     servers: Vec<String>,
     /// Those of before, the latest first.
     former: Vec<String>,
+    /// The aliases of the current and the former servers.
+    aliases: ServerAliases,
+    /// The agent's `--server`, which `coracle status` needs to reach the servers as the agent does.
+    configured: Option<String>,
 }
 
 impl Known {
@@ -35,7 +40,7 @@ impl Known {
                 former.push(address.clone());
             }
         }
-        Known { servers: servers.to_vec(), former }
+        Known { servers: servers.to_vec(), former, ..self.clone() }
     }
 }
 
@@ -92,7 +97,7 @@ impl ServerList {
         let port = known.servers.iter().find_map(|server| server.parse::<SocketAddr>().ok()).map(|at| at.port());
         let api = self.inner.api_address.get().into_iter().flatten();
         let api: Vec<String> = api.filter_map(|ip| Some(SocketAddr::new(*ip, port?).to_string())).collect();
-        let hints = self.inner.file.parent().map(coracle_common::server_hints::read).unwrap_or_default();
+        let hints = self.hints();
         let others = hints.iter().chain(&self.inner.configured).chain(&api).chain(&known.former);
         let mut fallbacks: Vec<String> = Vec::new();
         for address in others.filter(|address| !known.servers.contains(address)) {
@@ -103,14 +108,54 @@ impl ServerList {
         fallbacks
     }
 
+    fn hints(&self) -> Vec<String> {
+        self.inner.file.parent().map(coracle_common::server_hints::read).unwrap_or_default()
+    }
+
+    /// Every address at which any server may be, for requests that do not use a [`super::Dialer`].
+    #[must_use]
+    pub fn all(&self) -> Vec<String> {
+        let mut all = [self.current(), self.fallbacks()].concat();
+        let known = self.inner.known.borrow();
+        for address in known.aliases.values().flat_map(|alias| &alias.external).map(ToString::to_string) {
+            if !all.contains(&address) {
+                all.push(address);
+            }
+        }
+        all
+    }
+
+    pub(super) fn alias(&self, server: &str) -> Option<ServerAlias> {
+        self.inner.known.borrow().aliases.get(server).cloned()
+    }
+
+    /// The addresses that the administrator has given and that no server lists. Each may lead to any server.
+    pub(super) fn unlisted(&self) -> Vec<String> {
+        let mut given = self.hints();
+        let known = self.inner.known.borrow();
+        given.extend(self.inner.configured.as_ref().or(known.configured.as_ref()).cloned());
+        let external: Vec<String> =
+            known.aliases.values().flat_map(|alias| &alias.external).map(ToString::to_string).collect();
+        given.retain(|address| !known.aliases.contains_key(address) && !external.contains(address));
+        given
+    }
+
     /// Takes over what the cluster says and writes it down. An empty list says nothing: there is a server, it answered.
-    pub fn learn(&self, mut servers: Vec<String>) {
+    pub fn learn(&self, servers: Vec<String>) {
+        self.learn_with_aliases(servers, ServerAliases::new());
+    }
+
+    /// As [`ServerList::learn`]. A server that is missing from `aliases` keeps its last one.
+    pub fn learn_with_aliases(&self, mut servers: Vec<String>, aliases: ServerAliases) {
         servers.sort();
         servers.dedup();
-        if servers.is_empty() || self.inner.known.borrow().servers == servers {
+        let mut known = self.inner.known.borrow().learn(&servers);
+        known.aliases.extend(aliases);
+        known.aliases.retain(|server, _| known.servers.contains(server) || known.former.contains(server));
+        known.configured.clone_from(&self.inner.configured);
+        if servers.is_empty() || *self.inner.known.borrow() == known {
             return;
         }
-        let known = self.inner.known.borrow().learn(&servers);
         let written = serde_json::to_vec_pretty(&known)
             .map_err(std::io::Error::other)
             .and_then(|bytes| files::write_durably(&self.inner.file, &bytes, 0o600))
@@ -172,6 +217,19 @@ mod tests {
         list.learn(texts(&["192.0.2.1:443"]));
         assert_eq!(list.current(), ["192.0.2.1:443"]);
         assert_eq!(list.fallbacks(), ["192.0.2.9:443", "[2001:db8::9]:443"]);
+    }
+
+    #[test]
+    fn aliases_outlast_a_restart_and_a_leader_that_writes_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let list = ServerList::open(dir.path(), Some("home:1".to_owned()));
+        let alias = ServerAlias { name: "a".to_owned(), external: vec!["198.51.100.1:1".parse().unwrap()] };
+        list.learn_with_aliases(texts(&["a:1"]), [("a:1".to_owned(), alias.clone())].into());
+        list.learn(texts(&["a:1", "b:1"]));
+        assert_eq!(list.all(), ["a:1", "b:1", "home:1", "198.51.100.1:1"]);
+        let again = ServerList::open(dir.path(), None);
+        assert_eq!(again.alias("a:1"), Some(alias));
+        assert_eq!(again.unlisted(), ["home:1"]);
     }
 
     #[test]

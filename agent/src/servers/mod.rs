@@ -7,11 +7,14 @@
 //! | [`learn`] | follows the endpoints of `default/kubernetes` into the list |
 //! | [`identity`] | the node's client certificate, swapped while connections live |
 //! | [`dial`] | TLS to one server: the cluster's CA, any address |
+//! | `routes` | whether a server is reached at its own address or through a port forward |
 //! | [`channel`] | one HTTP/2 connection to one server |
 //! | [`pool`] | the API over whichever server is well |
+//! | `gzip` | decodes compressed responses |
 //! | `detour` | the lease of a server's own node, while that server lags behind a slow link |
 //! | `served` | the version of the API, from the servers' responses |
 //! | [`tunnels`] | keeps one tunnel to every known server |
+//! | [`relay`] | connections to the servers' relay hubs |
 //!
 //! # Tasks
 //! | task | owns | starts | ends |
@@ -23,10 +26,13 @@
 pub mod channel;
 pub(crate) mod detour;
 pub mod dial;
+mod gzip;
 pub mod identity;
 pub mod learn;
 pub mod list;
 pub mod pool;
+pub mod relay;
+mod routes;
 mod served;
 pub mod tunnels;
 
@@ -48,6 +54,8 @@ pub struct Servers {
     pub dialer: Dialer,
     /// Where the server of this process is, which is not dialed.
     pub own: Option<ServerAddress>,
+    /// The relay hub of that server.
+    pub own_hub: Option<coracle_relay::Hub>,
     /// Notified whenever a tunnel to one of them is established.
     pub connected: Arc<tokio::sync::Notify>,
     /// Whether the last probe of the [`Pool`] has found a ready server that accepts this node's certificate.
@@ -59,6 +67,14 @@ pub struct Servers {
 impl Servers {
     /// The state before the first connection.
     pub fn new(list: ServerList, dialer: Dialer, own: Option<ServerAddress>) -> Self {
-        Self { list, dialer, own, connected: Arc::default(), is_accepted: Arc::default(), progress: Arc::default() }
+        Self {
+            dialer: dialer.with_aliases(list.clone()),
+            list,
+            own,
+            own_hub: None,
+            connected: Arc::default(),
+            is_accepted: Arc::default(),
+            progress: Arc::default(),
+        }
     }
 }

@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::client::{Backoff, Client, WaitForServer};
+use coracle_apimachinery::client::{Backoff, ByteCost, Client, WaitForServer};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::failover::LEASE_NAMESPACE;
 use coracle_apimachinery::kubernetes;
@@ -33,11 +33,13 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::channel::{Channel, ChannelError, LATE, READY_TIMEOUT};
-use super::{Servers, served};
+use super::channel::{Channel, ChannelError, READY_TIMEOUT};
+use super::{Servers, gzip, served};
 
 /// How often the server in use is asked whether it is ready.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// A renewal of the lease that fails or is late starts a probe at once.
+const METERED_PROBE_INTERVAL: Duration = Duration::from_secs(300);
 /// Servers are dialed this much apart until one answers.
 const DIAL_DELAY: Duration = Duration::from_millis(250);
 /// How long the head of an answer may take while no data moves: to reads, and to writes (which a server bounds itself, at 60 s).
@@ -107,7 +109,8 @@ impl Pool {
     #[must_use]
     pub fn client(&self) -> Client {
         let pool = self.clone();
-        Client::new(tower::service_fn(move |request| pool.clone().answer(request)))
+        let cost = if self.inner.servers.dialer.is_metered() { ByteCost::Metered } else { ByteCost::Ordinary };
+        Client::new(tower::service_fn(move |request| pool.clone().answer(request))).with_cost(cost)
     }
 
     /// The server in use, for people to read.
@@ -156,7 +159,7 @@ impl Pool {
                     self.inner.doubt.notify_one();
                 }
                 served::follow(minor, &parts, &response);
-                Ok(response.map(Body::new))
+                Ok(gzip::decode(response.map(Body::new)))
             }
             Err(Failure { error, unsent }) => {
                 self.inner.doubt.notify_one();
@@ -167,7 +170,7 @@ impl Pool {
                 let other = self.acquire(patient, Some(&channel)).await?;
                 let answer = self.attempt(&other, request(), safe).await.map_err(|failure| failure.error)?;
                 served::follow(minor, &parts, &answer);
-                Ok(answer.map(Body::new))
+                Ok(gzip::decode(answer.map(Body::new)))
             }
         }
     }
@@ -183,7 +186,7 @@ impl Pool {
         let channel = heartbeats.as_ref().unwrap_or(channel);
         let limit = if safe { ANSWER_WITHIN.0 } else { ANSWER_WITHIN.1 };
         let mut sent = std::pin::pin!(channel.progress.unless_stalled(limit, channel.send(request)));
-        let outcome = match timeout(LATE, &mut sent).await.ok() {
+        let outcome = match timeout(channel.late, &mut sent).await.ok() {
             Some(outcome) => outcome,
             None => {
                 // The probe finds a dead server, or opens the connection for later heartbeats.
@@ -193,7 +196,7 @@ impl Pool {
                 }
                 // A short link can still be thin, so other requests may wait behind data for as long as the server allows.
                 let bound = if is_heartbeat { limit } else { ANSWER_WITHIN.1 };
-                match timeout(bound.saturating_sub(LATE), &mut sent).await.ok() {
+                match timeout(bound.saturating_sub(channel.late), &mut sent).await.ok() {
                     Some(outcome) => outcome,
                     // On a fast link, the data of other requests does not explain the delay.
                     None if channel.progress.slack().is_zero() => None,
@@ -253,6 +256,7 @@ impl Pool {
         let mut identity = self.inner.servers.dialer.identity().changed();
         let mut list = self.inner.servers.list.changes();
         let mut silent = false;
+        let mut is_first = true;
         loop {
             identity.borrow_and_update();
             match self.connect(None).await {
@@ -262,6 +266,9 @@ impl Pool {
                     retry.reset();
                     silent = false;
                     self.inner.state.send_replace(State::Connected(channel.clone()));
+                    if !is_first {
+                        self.record_reconnect();
+                    }
                     self.watch_over(channel, &mut identity).await;
                     self.set_accepted(false);
                 }
@@ -278,6 +285,13 @@ impl Pool {
                     }
                 }
             }
+            is_first = false;
+        }
+    }
+
+    fn record_reconnect(&self) {
+        if let Some(metering) = &self.inner.servers.dialer.metering {
+            metering.record_reconnect();
         }
     }
 
@@ -287,6 +301,7 @@ impl Pool {
 
     /// Returns when another connection is needed.
     async fn watch_over(&self, mut channel: Channel, identity: &mut watch::Receiver<u64>) {
+        let interval = if self.inner.servers.dialer.is_metered() { METERED_PROBE_INTERVAL } else { PROBE_INTERVAL };
         loop {
             *self.inner.servers.progress.lock() = channel.progress.clone();
             tokio::select! {
@@ -297,12 +312,13 @@ impl Pool {
                 // Requests under way end where they are; new ones carry the new certificate.
                 _ = identity.changed() => return,
                 () = self.inner.doubt.notified() => {}
-                () = tokio::time::sleep(PROBE_INTERVAL) => {}
+                () = tokio::time::sleep(interval) => {}
             }
             let address = channel.address.clone();
             let mut spare = Box::pin(maybe_done(self.connect(Some(&address))));
             let probed = Box::pin(prepare_if_late(channel.probe(&self.inner.servers.dialer), spare.as_mut())).await;
             self.set_accepted(matches!(probed, Ok(true)));
+            let is_silent = probed.is_err();
             let why = match probed {
                 Ok(true) => continue,
                 Ok(false) => "it is not ready".to_owned(),
@@ -316,6 +332,9 @@ impl Pool {
                     self.inner.state.send_replace(State::Connected(other.clone()));
                     channel.close();
                     channel = other;
+                    if is_silent {
+                        self.record_reconnect();
+                    }
                 }
                 Some((other, _)) => other.close(),
                 None => {}

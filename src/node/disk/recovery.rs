@@ -76,7 +76,9 @@ impl Disk {
         if !restart::wait_unless_signalled(&self.findings, POLL_INTERVAL).await? {
             return Ok(());
         }
-        drop(lock);
+        if let Ok(lock) = lock {
+            lock.release_for_restart();
+        }
         process::restart()
     }
 

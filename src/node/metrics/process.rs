@@ -2,6 +2,7 @@
 
 use coracle_apimachinery::kubernetes::GIT_VERSION;
 use coracle_apimachinery::metrics::Text;
+use coracle_tasks::memory::Component;
 
 /// Writes all of them, for the one component that stands for the process.
 pub fn write(text: &mut Text) {
@@ -9,6 +10,25 @@ pub fn write(text: &mut Text) {
     let version = coracle_apimachinery::release::stamp().version.as_str();
     text.gauge("coracle_build_info", "Always 1, labelled with the running release.", &[("version", version)], 1);
     crate::supervision::write_metrics(text);
+    write_memory(text, &std::fs::read_to_string("/proc/self/status").unwrap_or_default());
+}
+
+/// Writes the allocated memory in `status` (see proc_pid_status(5)), and who holds it.
+fn write_memory(text: &mut Text, status: &str) {
+    const NAME: &str = "coracle_memory_bytes";
+    coracle_apimachinery::client::usage::write(text);
+    text.metric(NAME, "gauge", "Estimated memory that each component holds.");
+    let mut attributed = 0;
+    for component in Component::ALL {
+        let bytes = component.bytes() as u64;
+        attributed += bytes;
+        text.sample(NAME, &[("component", component.name())], bytes);
+    }
+    let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
+    let Some(kibibytes) = field.and_then(|number| number.trim().parse::<u64>().ok()) else { return };
+    let allocated = kibibytes * 1024;
+    text.sample(NAME, &[("component", "other")], allocated.saturating_sub(attributed));
+    text.gauge("coracle_memory_allocated_bytes", "Resident memory without the pages of files.", &[], allocated);
 }
 
 /// Writes what dashboards expect of every component of Kubernetes.
@@ -55,4 +75,25 @@ pub(super) fn write_usage(text: &mut Text) {
     text.sample("process_resident_memory_bytes", &[], field(24) * page);
     text.metric("process_open_fds", "gauge", "Number of open file descriptors.");
     text.sample("process_open_fds", &[], open);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_components_add_up_to_the_allocated_memory_and_are_documented() {
+        let _charge = Component::Scheduler.charge(1000);
+        let mut text = Text::default();
+        write_memory(&mut text, "VmRSS:\t 9000000 kB\nRssAnon:\t 1000000 kB\n");
+        let text = text.finish();
+        assert!(text.contains("\ncoracle_memory_allocated_bytes 1024000000\n"), "{text}");
+        let mut sum = 0;
+        for sample in text.lines().filter_map(|line| line.strip_prefix("coracle_memory_bytes{component=\"")) {
+            let (name, bytes) = sample.split_once("\"} ").unwrap();
+            assert!(include_str!("../../../docs/monitoring.md").contains(&format!("| `{name}` |")), "{name}");
+            sum += bytes.parse::<u64>().unwrap();
+        }
+        assert_eq!(sum, 1_024_000_000);
+    }
 }

@@ -129,7 +129,10 @@ pub fn copy_verified(binary: &Binary, source: impl Read, sink: impl Write) -> an
 }
 
 /// Copies a stream and returns its digest and size.
-pub(super) fn measure(mut source: impl Read, mut sink: impl Write) -> io::Result<Binary> {
+///
+/// # Errors
+/// Reading or writing has failed.
+pub fn measure(mut source: impl Read, mut sink: impl Write) -> io::Result<Binary> {
     let (mut digest, mut size, mut buffer) = (digest::Context::new(&SHA256), 0, vec![0; 64 << 10]);
     loop {
         let length = match source.read(&mut buffer) {

@@ -13,6 +13,7 @@ use nix::unistd::Pid;
 
 use super::record::{Record, Trial};
 use crate::lock::DataDirLock;
+use crate::process::{start_time, stat};
 
 /// The first argument of a guard. The data directory and the command line of the guarded process follow.
 pub const NAME: &str = "coracle-upgrade-guard";
@@ -112,15 +113,4 @@ fn reject(data_dir: &Path, reason: &str) {
         record.reject(reason);
         Ok(())
     });
-}
-
-/// The fields of `/proc/PID/stat` from the state on (proc_pid_stat(5)).
-fn stat(pid: i32) -> Option<Vec<String>> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    Some(text.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect())
-}
-
-/// Distinguishes a process from a later one with its pid; none after it has exited.
-fn start_time(pid: i32) -> Option<String> {
-    stat(pid).filter(|fields| fields.first().is_some_and(|state| state != "Z"))?.into_iter().nth(19)
 }

@@ -51,19 +51,19 @@ pub struct Progress {
     pub queued: AtomicU64,
 }
 
-/// One task of this process works on a blob at a time.
+/// One task of this process works on a file at a time.
 #[derive(Debug, Default)]
-pub struct Locks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
+pub struct Locks(Mutex<HashMap<PathBuf, Weak<tokio::sync::Mutex<()>>>>);
 
 impl Locks {
-    async fn lock(&self, digest: &str) -> OwnedMutexGuard<()> {
+    async fn lock(&self, path: &Path) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock();
             locks.retain(|_, lock| lock.strong_count() > 0);
-            let known = locks.get(digest).and_then(Weak::upgrade);
+            let known = locks.get(path).and_then(Weak::upgrade);
             known.unwrap_or_else(|| {
                 let lock = Arc::default();
-                locks.insert(digest.to_owned(), Arc::downgrade(&lock));
+                locks.insert(path.to_owned(), Arc::downgrade(&lock));
                 lock
             })
         };
@@ -90,8 +90,13 @@ impl Partial {
     /// # Errors
     /// What the file system says.
     pub async fn claim(folder: &Path, locks: &Locks, blob: &Blob, progress: &Progress) -> io::Result<Self> {
-        let lock = locks.lock(&blob.digest).await;
-        let (path, size) = (folder.join(blob.digest.trim_start_matches("sha256:")), blob.size);
+        Self::claim_file(folder.join(blob.digest.trim_start_matches("sha256:")), locks, blob, progress).await
+    }
+
+    /// As [`Partial::claim`], for a file that the caller names.
+    pub(crate) async fn claim_file(path: PathBuf, locks: &Locks, blob: &Blob, progress: &Progress) -> io::Result<Self> {
+        let lock = locks.lock(&path).await;
+        let size = blob.size;
         let partial = blocking(move || {
             let mut content = Content { file: open_locked(&path)?, length: 0, hash: Hasher::new() };
             content.length = io::copy(&mut (&*content.file).take(size.saturating_add(1)), &mut content.hash)?;

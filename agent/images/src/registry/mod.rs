@@ -146,10 +146,10 @@ impl Registries {
         self.config.current().map(|config| config.warnings.clone()).unwrap_or_default()
     }
 
-    /// The node's own credentials for an image: those of its files, then those of its plug-ins.
-    pub async fn node_credentials(&self, image: &Reference) -> Vec<Credentials> {
+    /// The node's own credentials for an image: those of its files, then those of its plug-ins, which run in a turn of `namespace`.
+    pub async fn node_credentials(&self, image: &Reference, namespace: &str) -> Vec<Credentials> {
         let mut provided: Vec<_> = node_keyring().find(&image.name).into_iter().cloned().collect();
-        provided.extend(self.providers.find(&image.name).await);
+        provided.extend(self.providers.find(&image.name, namespace).await);
         provided
     }
 
@@ -160,9 +160,10 @@ impl Registries {
     pub async fn attempts(
         self: &Arc<Self>,
         image: &Reference,
+        namespace: &str,
         pod: &[Credentials],
     ) -> Result<Vec<Attempt>, RegistryError> {
-        let provided = self.node_credentials(image).await;
+        let provided = self.node_credentials(image, namespace).await;
         let (registries, image, pod) = (self.clone(), image.clone(), pod.to_vec());
         // Certificates are read from files.
         coracle_tasks::spawn_blocking(move || registries.prepare(&image, &pod, &provided))

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use coracle_apimachinery::duration::parse_unsigned;
 use coracle_apimachinery::ordering::Gather;
 use coracle_schema::{text, yaml};
+use coracle_tasks::fair::{Lane, Owner};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -79,9 +81,10 @@ struct Plugin {
     program: PathBuf,
     cache_duration: Duration,
     config: Provider,
-    /// Answers by image, registry or for all, as the plug-in says; with the time when they expire. Held while it runs, so
-    /// that pulls at the same time start it once.
-    answers: tokio::sync::Mutex<HashMap<String, (Instant, Keyring)>>,
+    /// Answers by image, registry or for all, as the plug-in says; with the time when they expire.
+    answers: Mutex<HashMap<String, (Instant, Keyring)>>,
+    /// Has one turn, so that pulls at the same time start the program once.
+    runs: Lane,
 }
 
 /// All plug-ins of the node.
@@ -123,13 +126,13 @@ impl Providers {
 
     /// Credentials for the image `host/path`, from every plug-in that is meant for it. One that fails is logged and
     /// passed over, as upstream.
-    pub async fn find(&self, image: &str) -> Vec<Credentials> {
+    pub async fn find(&self, image: &str, namespace: &str) -> Vec<Credentials> {
         let mut found = Vec::new();
         for plugin in &self.0 {
             if !plugin.config.match_images.iter().any(|pattern| fits(pattern, image)) {
                 continue;
             }
-            match plugin.credentials(image).await {
+            match plugin.credentials(image, namespace).await {
                 Ok(keyring) => found.extend(keyring.find(image).into_iter().cloned()),
                 Err(error) => tracing::error!(%error, plugin = plugin.config.name, image, "credential provider failed"),
             }
@@ -156,17 +159,26 @@ impl Plugin {
         if !program.is_file() {
             return Err(format!("provider {name:?}: program {} not found", program.display()));
         }
-        Ok(Self { program, cache_duration, config, answers: tokio::sync::Mutex::default() })
+        Ok(Self { program, cache_duration, config, answers: Mutex::default(), runs: Lane::new(1) })
     }
 
-    async fn credentials(&self, image: &str) -> Result<Keyring, String> {
-        let mut answers = self.answers.lock().await;
+    fn cached(&self, image: &str, registry: &str) -> Option<Keyring> {
+        let mut answers = self.answers.lock();
         let now = Instant::now();
         answers.retain(|_, (until, _)| *until > now);
+        [image, registry, ""].iter().find_map(|key| answers.get(*key)).map(|(_, keyring)| keyring.clone())
+    }
+
+    async fn credentials(&self, image: &str, namespace: &str) -> Result<Keyring, String> {
         let registry = image.split('/').next().unwrap_or(image);
-        if let Some((_, keyring)) = [image, registry, ""].iter().find_map(|key| answers.get(*key)) {
-            return Ok(keyring.clone());
+        if let Some(keyring) = self.cached(image, registry) {
+            return Ok(keyring);
         }
+        let _turn = self.runs.enter(Owner::new(namespace, "")).await;
+        if let Some(keyring) = self.cached(image, registry) {
+            return Ok(keyring);
+        }
+        let now = Instant::now();
         let request =
             json!({"kind": "CredentialProviderRequest", "apiVersion": self.config.api_version, "image": image});
         let run = tokio::time::timeout(TIMEOUT, self.run(request.to_string()));
@@ -188,7 +200,7 @@ impl Plugin {
         };
         let kept = answer.cache_duration.map_or(Some(self.cache_duration), |text| duration(&text));
         if let Some(until) = kept.filter(|kept| !kept.is_zero()).and_then(|kept| now.checked_add(kept)) {
-            answers.insert(key.to_owned(), (until, keyring.clone()));
+            self.answers.lock().insert(key.to_owned(), (until, keyring.clone()));
         }
         Ok(keyring)
     }
@@ -237,6 +249,7 @@ fn duration(text: &str) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt;
     use std::os::unix::fs::PermissionsExt;
 
     const CONFIG: &str = r"
@@ -268,9 +281,12 @@ providers:
         );
         let providers = Providers::load(&config, dir.path()).unwrap();
         for image in ["eu.cloud.example/a", "eu.cloud.example/b"] {
-            assert_eq!(providers.find(image).await[0].username, "get-north");
+            assert_eq!(providers.find(image, "a").await[0].username, "get-north");
         }
-        assert!(providers.find("docker.io/library/a").await.is_empty());
+        assert!(providers.find("docker.io/library/a", "a").await.is_empty());
+        let _running = providers.0[0].runs.try_enter(Owner::new("slow", "")).unwrap();
+        let cached = providers.find("eu.cloud.example/a", "a").now_or_never();
+        assert_eq!(cached.expect("it waits for another namespace's run").len(), 1);
         let log = fs::read_to_string(dir.path().join("cloud.log")).unwrap();
         assert_eq!(log.matches("CredentialProviderRequest").count(), 1, "{log}");
     }
@@ -288,7 +304,7 @@ providers:
     async fn a_plugin_that_fails_gives_nothing() {
         for script in ["exit 1", "echo secret", "echo '{}'"] {
             let (dir, config) = place(script);
-            assert!(Providers::load(&config, dir.path()).unwrap().find("eu.cloud.example/a").await.is_empty());
+            assert!(Providers::load(&config, dir.path()).unwrap().find("eu.cloud.example/a", "a").await.is_empty());
         }
     }
 

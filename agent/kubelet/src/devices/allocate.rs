@@ -8,6 +8,7 @@ use coracle_apimachinery::quantity::Quantity;
 use coracle_common::grpc::GrpcError;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_runtime::record;
+use coracle_tasks::fair::{Lane, Owner};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::time::{Instant, timeout_at};
 
@@ -54,12 +55,12 @@ impl Devices {
     ) -> Result<Vec<Grant>, AllocateError> {
         let mut grants = Vec::new();
         let Some(limits) = container.resources.as_ref().and_then(|own| own.limits.as_ref()) else { return Ok(grants) };
-        let (uid, claimed) = (containers::uid(pod), device_claim::extended_requests(pod));
+        let claimed = device_claim::extended_requests(pod);
         for (resource, limit) in limits {
             if claimed.iter().any(|one| one.container_name == container.name && one.resource_name == *resource) {
                 continue;
             }
-            let Some(turn) = self.0.state.lock().resources.get(resource).map(|found| found.turn.clone()) else {
+            let Some(lane) = self.0.state.lock().resources.get(resource).map(|found| found.lane.clone()) else {
                 continue;
             };
             let Ok(count @ 1..) = usize::try_from(Quantity::from(limit).value()) else { continue };
@@ -70,21 +71,15 @@ impl Devices {
                 sandbox: sandbox.unwrap_or_default().to_owned(),
                 ..Grant::default()
             };
-            grants.push(Box::pin(self.obtain(uid, &wanted, count, &turn)).await?);
+            grants.push(Box::pin(self.obtain(pod, &wanted, count, &lane)).await?);
         }
         Ok(grants)
     }
 
-    async fn obtain(
-        &self,
-        uid: &str,
-        wanted: &Grant,
-        count: usize,
-        turn: &tokio::sync::Mutex<()>,
-    ) -> Result<Grant, AllocateError> {
+    async fn obtain(&self, pod: &Pod, wanted: &Grant, count: usize, lane: &Lane) -> Result<Grant, AllocateError> {
         let (mut changes, deadline) = (self.changes(), Instant::now() + WAIT);
         loop {
-            match self.attempt(uid, wanted, count, turn).await {
+            match self.attempt(pod, wanted, count, lane).await {
                 Err(error @ (AllocateError::NoPlugin(_) | AllocateError::Unavailable { .. })) => {
                     if Instant::now() >= deadline || timeout_at(deadline, changes.changed()).await.is_err() {
                         return Err(error);
@@ -95,17 +90,12 @@ impl Devices {
         }
     }
 
-    async fn attempt(
-        &self,
-        uid: &str,
-        wanted: &Grant,
-        count: usize,
-        turn: &tokio::sync::Mutex<()>,
-    ) -> Result<Grant, AllocateError> {
+    async fn attempt(&self, pod: &Pod, wanted: &Grant, count: usize, lane: &Lane) -> Result<Grant, AllocateError> {
+        let uid = containers::uid(pod);
         let grant = match self.still_valid(uid, wanted) {
             Some(grant) => grant,
             None => {
-                let _turn = turn.lock().await;
+                let _turn = lane.enter(Owner::new(containers::namespace(pod), "")).await;
                 let grant = self.grant(uid, wanted, count).await?;
                 self.record(uid, &grant).map_err(AllocateError::Save)?;
                 grant
@@ -165,5 +155,34 @@ impl Devices {
         record::save(&self.grants_file(uid), &grants)?;
         self.0.state.lock().pods.insert(uid.to_owned(), grants);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+    use serde_json::json;
+
+    use super::*;
+    use crate::devices::DeviceOptions;
+
+    #[tokio::test]
+    async fn a_namespace_waits_for_one_allocation_of_another() {
+        let folder = tempfile::tempdir().unwrap();
+        let devices = Devices::load(folder.path().to_owned(), &DeviceOptions::default());
+        let lane = Lane::new(1);
+        let order = std::cell::RefCell::new(Vec::new());
+        let attempt = async |namespace: &'static str| {
+            let pod: Pod = serde_json::from_value(json!({"metadata": {"namespace": namespace}})).unwrap();
+            let result = devices.attempt(&pod, &Grant::default(), 1, &lane).await;
+            assert!(matches!(result, Err(AllocateError::NoPlugin(_))));
+            order.borrow_mut().push(namespace);
+        };
+        let running = lane.try_enter(Owner::new("busy", ""));
+        let mut all = join_all(["busy", "busy", "busy", "quiet"].map(|namespace| Box::pin(attempt(namespace))));
+        assert!(futures::poll!(&mut all).is_pending());
+        drop(running);
+        all.await;
+        assert!(order.borrow()[..2].contains(&"quiet"), "{order:?}");
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::resource::ApiResourceList;
+use coracle_tasks::fair::Lane;
 use k8s_openapi::api::core::v1::NodeStatus;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use tokio::time::Instant;
@@ -40,13 +41,13 @@ pub(super) struct Resource {
     pub source: Source,
     /// By id.
     pub devices: BTreeMap<String, Unit>,
-    /// Held from the choice of devices until they are recorded. Plug-ins also expect one allocation at a time.
-    pub turn: Arc<tokio::sync::Mutex<()>>,
+    /// Its turn lasts from the choice of devices until they are recorded. Plug-ins also expect one allocation at a time.
+    pub lane: Lane,
 }
 
 impl Resource {
     pub fn new(source: Source) -> Self {
-        Self { source, devices: BTreeMap::new(), turn: Arc::default() }
+        Self { source, devices: BTreeMap::new(), lane: Lane::new(1) }
     }
 
     pub fn plugin(&self) -> Option<&Arc<Plugin>> {

@@ -242,7 +242,7 @@ impl EvictionManager {
             !status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()))
                 && containers::spec(pod).containers.iter().any(|it| own().all(|one| one.metadata.name != it.name))
         };
-        crate::setup::files::load_durable(&self.context.volumes.pods_dir).iter().any(lacks_container)
+        crate::setup::files::load_durable(&self.context.volumes.pods_dir).any(|pod| lacks_container(&pod))
     }
 
     /// Keeps the pods whose eviction would free the disk, or stop it from filling.

@@ -20,7 +20,8 @@ use super::rank::{self, PodUsage};
 use super::signals::{Resource, Shortage};
 use super::{GRACE, benefit, record};
 use crate::setup::{files, pod_logs};
-use crate::status;
+use crate::status::is_finished;
+use crate::worker::packed;
 
 /// Less is not worth a pod or its last log.
 pub(super) const SIGNIFICANT: FilesystemUsage = FilesystemUsage { used_bytes: 1 << 20, inodes_used: 100 };
@@ -51,7 +52,8 @@ impl PodFiles {
     pub fn read(data_dir: &Path) -> Self {
         let (agent_dir, instance) = (data_dir.join("agent"), Instance::of(data_dir));
         let layers = WritableLayer::all(&agent_dir, &instance.run_dir());
-        Self { pods: files::load_durable(&agent_dir.join("pods")), layers, agent_dir, instance }
+        let reduce = |pod: Pod| if is_finished(&pod) { packed::outline(&pod) } else { pod };
+        Self { pods: files::load_durable(&agent_dir.join("pods")).map(reduce).collect(), layers, agent_dir, instance }
     }
 
     /// The pod whose folder or writable layer contains `path`, as `NAMESPACE/NAME`.
@@ -153,8 +155,7 @@ impl PodFiles {
     }
 
     fn has_ended(&self, pod: &Pod) -> bool {
-        status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()))
-            || record::read(&self.folder(pod)).is_some()
+        is_finished(pod) || record::read(&self.folder(pod)).is_some()
     }
 
     fn evictable(&self) -> impl Iterator<Item = &Pod> {

@@ -16,17 +16,14 @@ use crate::worker::{Admission, Wanted, set_aside};
 
 const PREEMPTED: &str = "Preempted in order to admit critical pod";
 
-pub(super) fn is_terminal(pod: &Pod) -> bool {
-    status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()))
-}
-
 impl Manager {
     /// Whether a pod has yet to be admitted. The durable copy knows of an admission that the API has not learned of.
     pub(super) fn is_new(&self, pod: &Pod) -> bool {
         let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
-        let was_admitted = |copy: Pod| !is_terminal(&copy) || copy.status.is_none_or(|status| status.reason.is_none());
+        let was_admitted =
+            |copy: Pod| !status::is_finished(&copy) || copy.status.is_none_or(|status| status.reason.is_none());
         !has_started
-            && !is_terminal(pod)
+            && !status::is_finished(pod)
             && pod.metadata.deletion_timestamp.is_none()
             && !coracle_volumes::pod_copy::load_copy(&self.context.pod_dir(pod)).is_some_and(was_admitted)
     }
@@ -104,7 +101,7 @@ impl Manager {
         let holders = self.workers.iter().filter(|(other, handle)| *other != uid && handle.has_room);
         let wanted = holders.map(|(_, handle)| handle.wanted.borrow()).filter(|wanted| !wanted.removed);
         let all: Vec<_> = wanted.map(|wanted| wanted.pod.clone()).collect();
-        let others: Vec<_> = all.iter().map(Arc::as_ref).filter(|pod| !is_terminal(pod)).collect();
+        let others: Vec<_> = all.iter().map(Arc::as_ref).filter(|pod| !status::is_finished(pod)).collect();
         let allocatable = resource::from_api(Some(&self.context.node.read().allocatable));
         judge(&others, &allocatable)
     }

@@ -249,7 +249,7 @@ impl Manager {
         }
         self.resizes.retain(|other| containers::uid(other) != uid);
         match self.workers.get(&uid) {
-            Some(handle) => drop(handle.wanted.send_replace(Wanted::new(pod))),
+            Some(handle) => drop(handle.wanted.send_replace(Wanted::new(pod).pack())),
             None if self.is_new(&pod) => self.queue.push(pod),
             None => self.start(uid, Wanted::new(pod)),
         }
@@ -381,7 +381,7 @@ impl Manager {
         handle.wanted.send_modify(|wanted| {
             wanted.removed = true;
             if let Some(last) = last {
-                wanted.pod = Arc::new(last);
+                (wanted.pod, wanted.packed) = (Arc::new(last), None);
             }
         });
     }
@@ -401,7 +401,7 @@ impl Manager {
     /// Gives its worker to a pod that was admitted before, or that is ending.
     fn start(&mut self, uid: String, wanted: Wanted) {
         let refusal = admission::unsupported(&wanted.pod, &self.context.config.allowed_unsafe_sysctls);
-        let refusal = refusal.filter(|_| !wanted.removed && !admit::is_terminal(&wanted.pod));
+        let refusal = refusal.filter(|_| !wanted.removed && !crate::status::is_finished(&wanted.pod));
         self.spawn(uid, wanted, refusal.map_or(Admission::After(Vec::new()), Admission::Refused));
     }
 
@@ -409,7 +409,7 @@ impl Manager {
         self.queue.remove(&uid);
         let has_room = matches!(admission, Admission::After(_));
         let (worker, handle) =
-            Worker::new(self.context.clone(), self.statuses.clone(), wanted, has_room, self.shutdown.clone());
+            Worker::new(self.context.clone(), self.statuses.clone(), wanted.pack(), has_room, self.shutdown.clone());
         let finished = self.finished.0.clone();
         let name = uid.clone();
         set_aside::announce(&self.context, &handle.wanted.borrow().pod);
@@ -446,7 +446,7 @@ impl Manager {
         }
         self.remove_orphaned_mirrors();
         let copies: BTreeMap<String, Pod> = files::load_durable(&self.context.volumes.pods_dir)
-            .into_iter()
+            .filter(|pod| !self.workers.contains_key(containers::uid(pod)))
             .map(|pod| (containers::uid(&pod).to_owned(), pod))
             .gather();
         let sandboxes = self.context.runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await.unwrap_or_default();

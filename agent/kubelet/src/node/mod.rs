@@ -8,6 +8,7 @@
 //! | [`full_volumes`] | reports claims whose volumes are full as a finding |
 //! | `lease` | one renewal of its lease |
 //! | [`memory_protection`] | memory QoS for the cgroups above the pods |
+//! | [`metering`] | whether the servers allow a metered node to renew its lease less often |
 //! | [`reserves`] | resources reserved for the system |
 //! | [`sync`] | keeps the Node object and its lease current |
 //! | [`usage`] | current resource usage of the node and its pods |
@@ -17,6 +18,7 @@ mod cloud;
 pub mod full_volumes;
 pub(crate) mod lease;
 pub mod memory_protection;
+pub mod metering;
 pub mod reserves;
 pub mod sync;
 pub mod usage;

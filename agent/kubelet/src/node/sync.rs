@@ -5,22 +5,26 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_apimachinery::client::{ApiError, Backoff, PatchKind};
+use coracle_apimachinery::client::{ApiError, Backoff, Client, Exchange, PatchKind};
 use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::kubernetes;
+use coracle_apimachinery::metered;
 use coracle_apimachinery::metrics::DNS_METRICS_ANNOTATION;
 use coracle_apimachinery::migration::PENDING;
 use coracle_common::findings::{self, Code, Finding};
 use coracle_host::events::EventType;
+use http::{HeaderValue, header};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use k8s_openapi::jiff::Timestamp;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::address::NodeAddresses;
+use super::metering::Metering;
 use super::reserves::SwapBehavior;
 use super::{Machine, cloud};
 use crate::context::Context;
@@ -29,8 +33,10 @@ use crate::lifecycle::observed::api_time;
 const LEASE_PERIOD: Duration = Duration::from_secs(10);
 /// A renewal whose response waits behind data is given up in time for the next one.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(25);
+const LATE_RENEWAL: Duration = Duration::from_secs(2);
 const LEASE_SECONDS: i32 = 40;
 const STATUS_PERIOD: Duration = Duration::from_secs(300);
+const METERED_STATUS_PERIOD: Duration = Duration::from_secs(3600);
 /// Intervals at which the runtime is polled while the node is not ready.
 const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -46,6 +52,8 @@ const RECORDED: [(&str, [&str; 2]); 4] = [
 /// The node's task.
 pub struct NodeSync {
     context: Arc<Context>,
+    /// It accepts gzip, because the whole Node arrives several times after an outage.
+    compressing: Client,
     machine: Machine,
     /// Addresses of the node.
     addresses: NodeAddresses,
@@ -54,19 +62,38 @@ pub struct NodeSync {
     status: NodeStatus,
     written_at: Option<Instant>,
     lease_at: Option<Instant>,
+    /// The last renewal has announced a longer period.
+    has_announced_delay: bool,
+    /// The Node of the last turn, unless there is a reason to read it again.
+    held: Option<Box<Node>>,
+    /// Reports changes of the Node. They start no turn, so that two writers that disagree cannot cause a busy loop.
+    changes: watch::Receiver<()>,
 }
 
 impl NodeSync {
     /// A node that is not registered yet.
-    pub fn new(context: Arc<Context>, machine: Machine, addresses: NodeAddresses) -> Self {
+    pub fn new(
+        context: Arc<Context>,
+        machine: Machine,
+        addresses: NodeAddresses,
+        changes: watch::Receiver<()>,
+    ) -> Self {
+        let compressing = context.api.clone().with_layer(|mut request, send| -> Exchange {
+            request.headers_mut().insert(header::ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+            send(request)
+        });
         Self {
             context,
+            compressing,
             machine,
             addresses,
             uid: String::new(),
             status: NodeStatus::default(),
             written_at: None,
             lease_at: None,
+            has_announced_delay: false,
+            held: None,
+            changes,
         }
     }
 
@@ -115,7 +142,7 @@ impl NodeSync {
                     }
                 };
                 tokio::select! {
-                    () = tokio::time::sleep(wait) => {}
+                    () = tokio::time::sleep(wait) => continue,
                     () = kubernetes::until_served(kubernetes::MINOR), if is_emulated => {}
                     _ = pressure.changed() => {}
                     _ = volumes.changed() => {}
@@ -126,6 +153,8 @@ impl NodeSync {
                     // Without anybody who follows them they stay as they are.
                     Ok(()) = addresses.changed() => {}
                 }
+                // The watch may not have reported what the last turn wrote.
+                self.held = None;
             }
         };
         tokio::select! {
@@ -145,12 +174,19 @@ impl NodeSync {
         self.context.config.findings.set(Code::NodeRegistrationRefused, refusal);
     }
 
-    /// The time that a slow turn has taken is part of the period.
+    /// The time that a slow turn has taken is part of the period. A metered node takes turns between its renewals too.
     fn until_renewal(&self) -> Duration {
         match self.lease_at {
-            Some(at) if !self.context.fence.is_renewing() => LEASE_PERIOD.saturating_sub(at.elapsed()),
+            Some(at) if !self.context.fence.is_renewing() => {
+                self.lease_period().saturating_sub(at.elapsed()).min(LEASE_PERIOD)
+            }
             _ => LEASE_PERIOD,
         }
+    }
+
+    fn lease_period(&self) -> Duration {
+        let is_delayed = self.has_announced_delay && super::lease::is_metered(&self.context);
+        if is_delayed { LEASE_PERIOD + metered::RENEWAL_DELAY } else { LEASE_PERIOD }
     }
 
     fn path(&self) -> String {
@@ -203,15 +239,21 @@ impl NodeSync {
         };
         self.uid = existing.metadata.uid.unwrap_or_default();
         self.status = existing.status.unwrap_or_default();
+        self.held = None;
         self.written_at = None;
         Ok(())
     }
 
     async fn turn(&mut self) -> Result<(), ApiError> {
         let now = Instant::now();
-        let is_due = self.lease_at.is_none_or(|at| now - at + Duration::from_secs(1) >= LEASE_PERIOD);
+        let period = self.lease_period();
+        let is_due = self.lease_at.is_none_or(|at| now - at + Duration::from_secs(1) >= period);
         if is_due && !self.context.fence.is_renewing() {
             tokio::time::timeout(RENEWAL_TIMEOUT, self.renew()).await.unwrap_or(Ok(()))?;
+            // The leader may have set the conditions to Unknown meanwhile, and the watch may be slow to return.
+            if self.lease_at.is_none_or(|at| at.elapsed() > period + LATE_RENEWAL) {
+                self.held = None;
+            }
             self.lease_at = Some(now);
         }
         // They begin only now, because two renewals at once conflict with each other.
@@ -222,18 +264,28 @@ impl NodeSync {
         }
     }
 
+    async fn read(&mut self) -> Result<Box<Node>, ApiError> {
+        let has_changed = self.changes.borrow_and_update().has_changed();
+        match self.held.take() {
+            Some(held) if !has_changed => Ok(held),
+            _ => self.compressing.get::<Node>(&self.path()).await.map(Box::new),
+        }
+    }
+
     async fn report(&mut self, now: Instant) -> Result<(), ApiError> {
-        // The node life cycle controller sets conditions to Unknown while no lease arrives: only the API knows.
-        let held: Node = self.context.api.get(&self.path()).await?;
+        let held = self.read().await?;
         self.uid = held.metadata.uid.clone().unwrap_or_default();
         self.context.volumes.csi.set_node_uid(&self.uid);
         self.status = held.status.clone().unwrap_or_default();
         self.read_swap();
         let mut wanted = self.wanted().await.status.unwrap_or_default();
         cloud::leave_addresses(&self.context.config, &held, &mut wanted);
-        let due = self.written_at.is_none_or(|at| now - at >= STATUS_PERIOD);
+        let is_metered = self.context.config.metering.is_some();
+        let period = if is_metered { METERED_STATUS_PERIOD } else { STATUS_PERIOD };
+        let due = self.written_at.is_none_or(|at| now - at >= period);
         let mut refusal = None;
-        if due || !super::says(&self.status, &wanted) {
+        let is_outdated = due || !super::says(&self.status, &wanted);
+        if is_outdated {
             match self.write(wanted).await {
                 Ok(()) => self.written_at = Some(now),
                 Err(error) if error.code() == Some(403) => refusal = Some(error),
@@ -245,15 +297,25 @@ impl NodeSync {
         let finding = |error: &ApiError| Finding::new(format!("the node cannot report its status: {error}"), remedy);
         found.set(Code::NodeStatus, refusal.as_ref().map(finding));
         found.set(Code::CloudProvider, cloud::finding(&self.context.config, &held));
+        found.set(Code::MeteredUnsupported, self.context.config.metering.as_ref().and_then(Metering::finding));
         found.set_node_ready(is_true(&self.status.conditions, "Ready"));
-        findings::publish(&self.context.api, &self.path(), found, Some(&held)).await?;
+        findings::publish(&self.compressing, &self.path(), found, Some(&*held)).await?;
         let is_open = *self.context.config.metrics_ports.dns.borrow();
-        let annotations = held.metadata.annotations.unwrap_or_default();
+        let annotations = held.metadata.annotations.clone().unwrap_or_default();
         // After the lease and the status: a node that has left k3s is monitored like any other.
-        if is_open != annotations.contains_key(DNS_METRICS_ANNOTATION) || annotations.contains_key(PENDING) {
-            let annotations = json!({DNS_METRICS_ANNOTATION: is_open.then_some("true"), PENDING: null});
+        if is_open != annotations.contains_key(DNS_METRICS_ANNOTATION)
+            || is_metered != annotations.contains_key(metered::ANNOTATION)
+            || annotations.contains_key(PENDING)
+        {
+            let annotations = json!({
+                DNS_METRICS_ANNOTATION: is_open.then_some("true"),
+                metered::ANNOTATION: is_metered.then_some("true"),
+                PENDING: null,
+            });
             let body = json!({"metadata": {"annotations": annotations}});
-            let _: IgnoredAny = self.context.api.patch(&self.path(), PatchKind::Merge, &body).await?;
+            self.context.api.patch_minimal(&self.path(), PatchKind::Merge, &body).await?;
+        } else if !is_outdated && is_true(&self.status.conditions, "Ready") {
+            self.held = Some(held);
         }
         refusal.map_or(Ok(()), Err)
     }
@@ -287,7 +349,7 @@ impl NodeSync {
             body["allocatable"][name] = Value::Null;
         }
         let path = format!("{}/status", self.path());
-        let _: IgnoredAny = self.context.api.patch(&path, PatchKind::Strategic, &json!({"status": body})).await?;
+        self.context.api.patch_minimal(&path, PatchKind::Strategic, &json!({"status": body})).await?;
         let before = std::mem::replace(&mut self.status, wanted);
         for (kind, reasons) in RECORDED {
             let [was, is] = [&before, &self.status].map(|status| is_true(&status.conditions, kind));
@@ -309,10 +371,13 @@ impl NodeSync {
         self.context.recorder.node(&self.context.config.node_name, EventType::Normal, reason, message);
     }
 
-    async fn renew(&self) -> Result<(), ApiError> {
+    async fn renew(&mut self) -> Result<(), ApiError> {
         let name = &self.context.config.node_name;
         let collection = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-        match super::lease::renew(&self.context).await {
+        let is_metered = super::lease::is_metered(&self.context);
+        let renewed = super::lease::renew(&self.context).await;
+        self.has_announced_delay = is_metered && renewed.is_ok();
+        match renewed {
             Err(error) if error.is_not_found() => {}
             other => return other,
         }

@@ -14,7 +14,7 @@
 //! | [`local_path`] | `/coracle/local-path/<folder>`: volumes of the storage class `local-path` |
 //! | here | `/coracle/usage`: what `metrics.k8s.io` is made of |
 //! | here | `/coracle/load-balancer`: addresses that this node announces |
-//! | here | `/coracle/network`: the probes of `coracle status` |
+//! | here | `/coracle/network`, `/coracle/paths`: the probes of `coracle status` |
 //! | here | `/coracle/peers/<node>`: whether another machine responds to this one |
 //! | [`upgrade`] | `/coracle/upgrade` |
 //! | [`cadvisor`] | `/metrics/cadvisor` |
@@ -178,6 +178,10 @@ impl NodeService {
             }
             _ if path == UPGRADE_PATH => upgrade::respond(self.context.config.upgrade.as_ref(), request).await,
             _ if path == diagnosis::PATH => self.probe_network().await,
+            _ if path == diagnosis::PEER_PATHS => {
+                let paths = self.network.measure_paths().await;
+                Ok(answer(StatusCode::OK, "application/json", json!(paths).to_string()))
+            }
             _ if path == ANNOUNCEMENTS_PATH => self.announce(request).await,
             ["metrics", "cadvisor"] => cadvisor::metrics(&self.context, &self.statuses).await,
             ["stats", "summary"] => {
@@ -245,15 +249,18 @@ impl NodeService {
     }
 
     fn pods(&self, is_shown: fn(&PodStatus) -> bool) -> Response<Body> {
-        let statuses = self.statuses.read();
-        let items: Vec<Pod> = statuses
-            .values()
-            .filter(|published| is_shown(&published.status))
-            .map(|published| Pod { status: Some((*published.status).clone()), ..(*published.pod).clone() })
-            .collect();
-        drop(statuses);
-        let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});
-        answer(StatusCode::OK, "application/json", list.to_string())
+        let shown: Vec<Published> =
+            self.statuses.read().values().filter(|one| is_shown(&one.status)).cloned().collect();
+        // One pod is decoded at a time, since thousands may have finished.
+        let mut list = r#"{"kind":"PodList","apiVersion":"v1","metadata":{},"items":["#.to_owned();
+        for (at, published) in shown.iter().enumerate() {
+            if at > 0 {
+                list.push(',');
+            }
+            list.push_str(&json!(published.whole_pod()).to_string());
+        }
+        list.push_str("]}");
+        answer(StatusCode::OK, "application/json", list)
     }
 
     fn find(&self, namespace: &str, name: &str) -> Result<Published, Refusal> {
@@ -290,7 +297,7 @@ impl NodeService {
         query: &Query,
     ) -> Result<Response<Body>, Refusal> {
         let published = self.find(namespace, pod)?;
-        if containers::find(&published.pod, container).is_none() {
+        if containers::find(&published.whole_pod(), container).is_none() {
             return Err(Refusal::not_found(format!("container {container:?} not found in pod {pod:?}")));
         }
         logs::answer(&self.context, &published, container, query).await
@@ -306,7 +313,8 @@ impl NodeService {
         mode: exec::Mode,
     ) -> Result<Response<Body>, Refusal> {
         let published = self.find(namespace, pod)?;
-        let found = containers::find(&published.pod, container)
+        let whole = Box::new(published.whole_pod());
+        let found = containers::find(&whole, container)
             .ok_or_else(|| Refusal::not_found(format!("container {container:?} not found in pod {pod:?}")))?;
         let running = self.running(&published.pod, container).await?;
         exec::answer(self.context.streams.clone(), request, running.id, query, mode, &found.container)

@@ -166,10 +166,10 @@ pub fn save_durable(pods_dir: &Path, pod: &Pod) -> io::Result<()> {
         .inspect(|()| coracle_host::writeback::schedule(&path))
 }
 
-/// The durable copies of all pods; damaged ones are skipped.
-pub fn load_durable(pods_dir: &Path) -> Vec<Pod> {
+/// The durable copies of all pods; damaged ones are skipped. Each is decoded on demand, since thousands may have finished.
+pub fn load_durable(pods_dir: &Path) -> impl Iterator<Item = Pod> + use<> {
     let entries = fs::read_dir(pods_dir).into_iter().flatten().flatten();
-    entries.filter_map(|entry| load_copy(&entry.path())).collect()
+    entries.filter_map(|entry| load_copy(&entry.path()))
 }
 
 #[cfg(test)]

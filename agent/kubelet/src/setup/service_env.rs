@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coracle_apimachinery::client::{ApiResult, Client};
+use coracle_apimachinery::client::{ApiResult, Client, Target};
 use coracle_volumes::reads::Reads;
 use serde::{Deserialize, Serialize};
 
@@ -41,12 +41,6 @@ fn tcp() -> String {
     "TCP".to_owned()
 }
 
-#[derive(Deserialize)]
-struct List {
-    #[serde(default)]
-    items: Option<Vec<ServiceFacts>>,
-}
-
 /// The Services whose variables a pod of `namespace` gets; those of last time while no server answers.
 ///
 /// # Errors
@@ -70,8 +64,9 @@ pub async fn fetch(reads: &Reads, namespace: &str, links: bool) -> ApiResult<Vec
 async fn request(api: &Client, namespace: &str, links: bool) -> ApiResult<Vec<ServiceFacts>> {
     let mut services = Vec::new();
     if links {
-        let list: List = api.get(&format!("/api/v1/namespaces/{namespace}/services")).await?;
-        services.extend(list.items.unwrap_or_default());
+        let all = api.scan(Target::all(format!("/api/v1/namespaces/{namespace}/services")));
+        services =
+            all.project(|service: ServiceFacts| has_address(&service).then_some(service)).await?.skip_unreadable();
     }
     if namespace != "default" || !links {
         match api.get("/api/v1/namespaces/default/services/kubernetes").await {

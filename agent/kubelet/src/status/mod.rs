@@ -168,6 +168,11 @@ pub fn is_terminal(phase: Option<&str>) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
+/// Whether the pod's own status has a terminal phase.
+pub fn is_finished(pod: &Pod) -> bool {
+    is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()))
+}
+
 fn phase(input: &Input<'_>, implied: &str, status: &mut PodStatus) {
     let api_phase = input.pod.status.as_ref().and_then(|status| status.phase.as_deref());
     let old_phase = input.old.phase.as_deref();

@@ -1,5 +1,6 @@
 //! What the API shows of a pod, and when the kubelet writes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::{ApiError, Backoff};
@@ -14,12 +15,12 @@ const GENERATION_DELAY: Duration = Duration::from_millis(500);
 /// The status of one pod in the API. One write at a time.
 pub struct ApiStatus {
     /// The status the API is known to have, and the version of the pod that showed it.
-    shown: PodStatus,
+    shown: Arc<PodStatus>,
     version: u64,
     /// Being written.
     sent: Option<PodStatus>,
     /// Answered by the API, which shows something else all the same: writing it again would change nothing.
-    answered: Option<PodStatus>,
+    answered: Option<Arc<PodStatus>>,
     retry: Backoff,
     /// Nothing is written before.
     not_before: Option<Instant>,
@@ -35,7 +36,7 @@ impl ApiStatus {
     /// The pod as the API shows it; `None`: not at all.
     pub fn new(pod: Option<&Pod>) -> Self {
         Self {
-            shown: pod.and_then(|pod| pod.status.clone()).unwrap_or_default(),
+            shown: Arc::new(pod.and_then(|pod| pod.status.clone()).unwrap_or_default()),
             version: pod.map_or(0, version),
             sent: None,
             answered: None,
@@ -52,11 +53,20 @@ impl ApiStatus {
             return;
         }
         let status = pod.and_then(|pod| pod.status.clone()).unwrap_or_default();
-        if status != self.shown && (pod.is_none() || version > self.version) {
+        if status != *self.shown && (pod.is_none() || version > self.version) {
             self.answered = None;
         }
         self.version = version;
-        self.shown = status;
+        self.shown = Arc::new(status);
+    }
+
+    /// Replaces the copies that equal `status` with references to it.
+    pub fn share(&mut self, status: &Arc<PodStatus>) {
+        for copy in std::iter::once(&mut self.shown).chain(self.answered.as_mut()) {
+            if **copy == **status {
+                *copy = Arc::clone(status);
+            }
+        }
     }
 
     /// The status that the API is known to have.
@@ -87,7 +97,7 @@ impl ApiStatus {
         }
         self.generation_at = None;
         self.sent = Some(status.clone());
-        Some((self.shown.clone(), status.clone()))
+        Some((PodStatus::clone(&self.shown), status.clone()))
     }
 
     /// The answer to a write.
@@ -101,14 +111,14 @@ impl ApiStatus {
                 if version >= self.version {
                     self.version = version;
                     let shown = pod.map(|pod| pod.status.unwrap_or_default());
-                    self.shown = shown.or_else(|| sent.clone()).unwrap_or_default();
-                    self.answered = sent;
+                    self.shown = Arc::new(shown.or_else(|| sent.clone()).unwrap_or_default());
+                    self.answered = sent.map(Arc::new);
                 }
             }
             Err(error) => {
                 // Refused as it is: it must not keep the pod from being deleted.
                 if error.is_invalid() {
-                    self.answered = sent;
+                    self.answered = sent.map(Arc::new);
                 }
                 self.not_before = Some(now + self.retry.delay());
             }
@@ -117,7 +127,7 @@ impl ApiStatus {
 
     /// Whether the API knows this status as far as it wants to.
     pub fn is_settled(&self, status: &PodStatus) -> bool {
-        self.sent.is_none() && (self.answered.as_ref() == Some(status) || !report::differs("", &self.shown, status))
+        self.sent.is_none() && (self.answered.as_deref() == Some(status) || !report::differs("", &self.shown, status))
     }
 
     /// When the next write is due although nothing happens.

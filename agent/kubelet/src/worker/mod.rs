@@ -19,11 +19,13 @@
 //! | here | the task: events in, actions out |
 //! | [`set_aside`] | pods whose processing has ended the process |
 //! | `evicted` | an eviction for disk space that the API cannot receive |
+//! | [`packed`] | the compact form of a finished pod |
 //! | `perform` | what the actions do |
 
 pub mod api_status;
 pub mod event;
 mod evicted;
+pub mod packed;
 mod perform;
 mod refresh;
 mod replaced;
@@ -67,13 +69,16 @@ use crate::lifecycle::steps::{Progress, Tools};
 use crate::manager::mirror;
 use crate::setup::files;
 use event::{Action, Event, Outcome, PodFailure};
+use packed::PackedPod;
 use state::PodState;
 
 /// What the pod should be now. Later ones replace earlier ones.
 #[derive(Debug, Clone)]
 pub struct Wanted {
-    /// The pod.
+    /// The pod, or its [outline](PackedPod::outline) if `packed` is set.
     pub pod: Arc<Pod>,
+    /// The whole of a finished pod.
+    pub packed: Option<PackedPod>,
     /// It is gone from its source: end it whatever it says.
     pub removed: bool,
     /// How the API shows a static pod.
@@ -85,7 +90,25 @@ pub struct Wanted {
 impl Wanted {
     /// A pod that is to run.
     pub fn new(pod: Pod) -> Self {
-        Self { pod: Arc::new(pod), removed: false, mirror: None, pending_resize: None }
+        Self { pod: Arc::new(pod), packed: None, removed: false, mirror: None, pending_resize: None }
+    }
+
+    /// Packs the pod if it has finished.
+    pub fn pack(mut self) -> Self {
+        if self.packed.is_none()
+            && let Some(packed) = PackedPod::new(&self.pod)
+        {
+            self.pod = packed.outline.clone();
+            self.packed = Some(packed);
+        }
+        self
+    }
+
+    fn unpack(mut self) -> Self {
+        if let Some(packed) = self.packed.take() {
+            self.pod = Arc::new(packed.unpack());
+        }
+        self
     }
 
     fn is_ending(&self) -> bool {
@@ -104,14 +127,24 @@ impl Wanted {
 /// What others may read of a pod.
 #[derive(Debug, Clone)]
 pub struct Published {
-    /// The pod.
+    /// The pod, or its [outline](PackedPod::outline) if `packed` is set.
     pub pod: Arc<Pod>,
+    /// The whole of a finished pod.
+    pub packed: Option<PackedPod>,
     /// The status computed last.
     pub status: Arc<PodStatus>,
     /// Whether the API has that status.
     pub is_reported: bool,
     /// Ends the pod although it is wanted.
     pub fail: mpsc::UnboundedSender<PodFailure>,
+}
+
+impl Published {
+    /// The whole pod with the status computed last.
+    pub fn whole_pod(&self) -> Pod {
+        let pod = self.packed.as_ref().map_or_else(|| Pod::clone(&self.pod), PackedPod::unpack);
+        Pod { status: Some(PodStatus::clone(&self.status)), ..pod }
+    }
 }
 
 /// Where a worker publishes.
@@ -169,6 +202,8 @@ pub struct Worker {
     tools: Tools,
     /// The pod is past a limit, or set aside and ending: see [`coracle_common::pod::limits::stripped`].
     is_stripped: bool,
+    /// The version of the pod that was read last, if it has finished.
+    packed: Option<PackedPod>,
     /// More than one after a panic.
     runs: u32,
     /// An eviction or a preemption, which is sent once and must outlast a restart.
@@ -212,6 +247,7 @@ impl Worker {
             progress: mpsc::unbounded_channel(),
             tools: Tools::default(),
             is_stripped: false,
+            packed: None,
             runs: 0,
             failure: None,
             save_retry: None,
@@ -325,14 +361,25 @@ impl Worker {
                 self.stopped.cancel();
             }
             self.probes.sync(&state);
-            let published = self.published(&state);
+            let packed = self.packed.clone().filter(|_| state.is_torn_down());
+            if packed.is_some() {
+                state.shrink(&self.context.facts());
+            }
+            let published = self.published(&state, packed.clone());
             self.statuses.write().insert(containers::uid(state.pod()).to_owned(), published);
             self.context.pod_changes.notify();
             let wake_at = state.wake_at(&self.context.facts());
+            // The whole pod is released only for the wait, so no decision is made on an outline.
+            if let Some(packed) = &packed {
+                state.set_pod(packed.outline.clone());
+            }
             event = tokio::select! {
                 event = self.next(wake_at) => event,
                 () = shutdown.cancelled() => return ControlFlow::Break(()),
             };
+            if let Some(packed) = packed {
+                state.set_pod(Arc::new(packed.unpack()));
+            }
             let is_evicted = matches!(event, Event::Failed(_)) && state.is_running();
             if is_evicted && self.context.config.contact.is_alone() && self.awaits_replacement() {
                 return ControlFlow::Continue(());
@@ -359,7 +406,7 @@ impl Worker {
     }
 
     fn register_fence(&self, admission: &Admission) {
-        let wanted = self.wanted.borrow().clone();
+        let wanted = self.wanted.borrow().clone().unpack();
         let has_ended = crate::status::is_terminal(wanted.pod.status.as_ref().and_then(|it| it.phase.as_deref()));
         let is_ending = has_ended || wanted.is_ending() || matches!(admission, Admission::Refused(_));
         crate::fence::register(&self.context, &wanted.pod, is_ending, &self.failures.0);
@@ -387,9 +434,10 @@ impl Worker {
         Some(failure)
     }
 
-    fn published(&self, state: &PodState) -> Published {
-        let (pod, status) = (state.pod().clone(), state.status().clone());
-        Published { pod, status, is_reported: state.is_status_written(), fail: self.failures.0.clone() }
+    fn published(&self, state: &PodState, packed: Option<PackedPod>) -> Published {
+        let pod = packed.as_ref().map_or(state.pod(), |packed| &packed.outline).clone();
+        let status = state.status().clone();
+        Published { pod, packed, status, is_reported: state.is_status_written(), fail: self.failures.0.clone() }
     }
 
     /// What the machine's shutdown means for the pod now, if there is one.

@@ -91,7 +91,7 @@ impl Worker {
     /// Waits while the pod is set aside, and decides whether the worker may see all of it.
     pub(super) async fn wait_while_set_aside(&mut self, is_refused: bool) {
         loop {
-            let wanted = self.wanted.borrow_and_update().clone();
+            let wanted = self.wanted.borrow_and_update().clone().unpack();
             let pod = &wanted.pod;
             let has_ended = status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()));
             // Only a pod that will start no container is stripped. Its deletion is no change that releases it.
@@ -112,7 +112,9 @@ impl Worker {
 
     /// The latest version of the pod, as far as this worker may see it.
     pub(super) fn read_wanted(&mut self) -> Wanted {
-        let mut wanted = self.wanted.borrow_and_update().clone();
+        let wanted = self.wanted.borrow_and_update().clone();
+        self.packed = wanted.packed.clone().filter(|_| !self.is_stripped);
+        let mut wanted = wanted.unpack();
         if self.is_stripped {
             wanted.pod = Arc::new(limits::stripped(&wanted.pod));
         }

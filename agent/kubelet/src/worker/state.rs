@@ -78,6 +78,8 @@ pub struct PodState {
     removed: bool,
     stage: Stage,
     observed: Observed,
+    /// `observed` was emptied to save memory, so nothing is decided before the runtime has responded again.
+    is_unobserved: bool,
     probes: ProbeResults,
     /// Id of the container whose `postStart` hook runs. Until that ends it is not shown as running, nor probed.
     in_hook: Option<String>,
@@ -122,6 +124,7 @@ impl PodState {
             removed: wanted.removed,
             stage: Stage::Running,
             observed: Observed::default(),
+            is_unobserved: false,
             probes: passed_startup(shown),
             in_hook: None,
             failures: WaitReasons::new(),
@@ -177,6 +180,22 @@ impl PodState {
     /// The pod as its source has it.
     pub fn pod(&self) -> &Arc<Pod> {
         &self.pod
+    }
+
+    /// Replaces the pod with another form of the same version: see [`super::packed`].
+    pub(super) fn set_pod(&mut self, pod: Arc<Pod>) {
+        self.pod = pod;
+    }
+
+    /// Frees what a pod that is torn down does not need until its next event.
+    pub(super) fn shrink(&mut self, facts: &Facts) {
+        // The lists of a clone have no spare capacity.
+        self.status = Arc::new(PodStatus::clone(&self.status));
+        self.api.share(&self.status);
+        if self.is_status_written() && self.wake_at(facts).is_none() {
+            self.observed = Observed::default();
+            self.is_unobserved = true;
+        }
     }
 
     /// How the API shows a static pod.
@@ -238,7 +257,12 @@ impl PodState {
     pub fn step(&mut self, event: Event, facts: &Facts) -> Vec<Action> {
         let mut actions = Vec::new();
         match event {
+            Event::Observed(None) if self.is_unobserved => {
+                self.try_later(facts);
+                return actions;
+            }
             Event::Observed(observed) => {
+                self.is_unobserved = false;
                 match observed {
                     Some(observed) => self.observed = observed,
                     None => self.try_later(facts),
@@ -447,7 +471,7 @@ impl PodState {
     fn deadline(&self) -> Option<SystemTime> {
         let seconds = containers::spec(&self.pod).active_deadline_seconds?;
         let start = self.status.start_time.as_ref()?;
-        Some(SystemTime::from(start.0) + Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
+        SystemTime::from(start.0).checked_add(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
     }
 
     fn check_deadline(&mut self, facts: &Facts, actions: &mut Vec<Action>) {

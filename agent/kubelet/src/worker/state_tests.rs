@@ -207,3 +207,23 @@ async fn a_pod_that_is_deleted_before_its_start_keeps_the_reason_for_not_being_r
         (Some("Failed"), Some("ContainersNotReady"))
     );
 }
+
+#[tokio::test]
+async fn a_shrunk_pod_is_not_removed_before_its_sandboxes_are_known_again() {
+    let (mut state, facts) = (state(), facts());
+    let mut stopped = sandbox();
+    stopped.sandboxes[0].state = PodSandboxState::NotReady;
+    let listed = || Event::Observed(Some(stopped.clone()));
+    state.step(deleted(30), &facts);
+    for event in [Event::Woken, Event::Ended(Outcome::TornDown(true)), Event::Reported(Box::new(Ok(None)))] {
+        state.step(event, &facts);
+        state.step(listed(), &facts);
+    }
+    state.shrink(&facts);
+    assert!(state.observed().sandboxes.is_empty());
+    state.step(Event::Updated(Wanted { removed: true, ..Wanted::new(pod(json!({}))) }), &facts);
+    assert_eq!(state.step(Event::Observed(None), &facts), []);
+    assert!(state.wake_at(&facts).is_some());
+    assert_eq!(work(state.step(listed(), &facts)), [Action::Finish]);
+    assert_eq!(state.observed().sandboxes.len(), 1);
+}

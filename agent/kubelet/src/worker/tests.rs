@@ -91,6 +91,35 @@ async fn a_job_that_is_done_is_not_started_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_finished_pod_is_packed_and_loses_nothing() {
+    let mut node = TestNode::new();
+    node.runtime.exits_at_once("a", Some(0));
+    node.start("p", json!({"restartPolicy": "Never", "containers": [{"name": "a", "image": "app", "args": ["x"]}]}));
+    node.until("done", |node| node.phase("p") == "Succeeded").await;
+    for agent in ["first", "restarted"] {
+        let path = "/api/v1/namespaces/default/pods/p";
+        let mut pod = node.api.get(path).unwrap();
+        pod["metadata"]["labels"] = json!({"agent": agent});
+        node.api.put(path, pod);
+        let is_packed = |one: &super::Published| {
+            one.packed.is_some() && one.is_reported && json!(one.pod.metadata.labels)["agent"] == agent
+        };
+        node.until("packed", |node| node.statuses.read().values().any(is_packed)).await;
+        let published = node.statuses.read()["uid-p"].clone();
+        assert!(published.pod.spec.as_ref().unwrap().containers.is_empty());
+        let spec = node.api.pod("p").unwrap().spec;
+        assert_eq!(published.whole_pod().spec, spec);
+        let copy = coracle_volumes::pod_copy::load_copy(&node.context.pod_dir(&published.pod)).unwrap();
+        assert_eq!(copy.spec, spec);
+        assert_eq!((node.phase("p").as_str(), node.count("start a")), ("Succeeded", 1));
+        if agent == "first" {
+            node = node.restart();
+        }
+    }
+    node.delete("p", 30).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_image_that_cannot_be_pulled_is_tried_again_and_says_why() {
     let node = TestNode::new();
     node.start("p", json!({"containers": [{"name": "a", "image": "missing/app"}]}));

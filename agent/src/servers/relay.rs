@@ -1,0 +1,111 @@
+//! Connects the relay's client to the servers' hubs, and to the invitations that arrive over the tunnels.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::metrics::Text;
+use coracle_http::Io;
+use coracle_http::progress::Progress;
+use coracle_kubelet::server::{Body, IngressMetrics, NodeService, answer};
+use coracle_network::relay::Relay;
+use coracle_relay::{Client, Connector, INVITATION_PATH};
+use futures::future::BoxFuture;
+use http::{Method, Request, Response, StatusCode};
+use hyper::body::Incoming;
+
+use super::dial::Protocol;
+use super::{NodeIdentity, Servers};
+
+/// What servers request of a node: the kubelet's service, and invitations to their hubs.
+#[derive(Clone)]
+pub struct LinkService {
+    kubelet: NodeService,
+    client: Option<Arc<Client>>,
+    /// The server at the other end, unless it is in this process. An invitation cannot name another one.
+    server: Option<String>,
+}
+
+impl LinkService {
+    /// The service for the server in this process.
+    pub(crate) fn new(kubelet: NodeService, client: Option<Arc<Client>>) -> Self {
+        Self { kubelet, client, server: None }
+    }
+
+    /// The service for the tunnel to `server`.
+    pub(super) fn for_server(&self, server: &str) -> Self {
+        Self { server: Some(server.to_owned()), ..self.clone() }
+    }
+}
+
+impl tower::Service<Request<Incoming>> for LinkService {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.kubelet.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Incoming>) -> Self::Future {
+        if request.method() == Method::POST
+            && request.uri().path() == INVITATION_PATH
+            && let Some(client) = &self.client
+            && let Some(server) = self.server.clone().or_else(|| client.own_server())
+        {
+            client.accept_invitation(&server);
+            return Box::pin(std::future::ready(Ok(answer(StatusCode::ACCEPTED, "text/plain", ""))));
+        }
+        self.kubelet.call(request)
+    }
+}
+
+impl Connector for Servers {
+    fn servers(&self) -> Vec<String> {
+        self.list.current()
+    }
+
+    fn own_server(&self) -> Option<String> {
+        self.own.as_ref().map(ToString::to_string)
+    }
+
+    fn connect<'a>(&'a self, server: &'a str) -> BoxFuture<'a, Option<(Io, Progress)>> {
+        Box::pin(async move {
+            if self.own_server().as_deref() == Some(server) {
+                return Some((self.own_hub.as_ref()?.connect_own_node()?, Progress::default()));
+            }
+            match self.dialer.dial(server, Protocol::Relay).await {
+                Ok((stream, progress)) => Some((stream as Io, progress)),
+                Err(error) => {
+                    tracing::debug!(error = explain(&error), server, "failed to connect to the relay");
+                    None
+                }
+            }
+        })
+    }
+}
+
+/// Runs the client. Its connections end with the certificate under which they were opened.
+pub(crate) async fn run(client: Arc<Client>, relay: Relay, identity: NodeIdentity) {
+    let mut renewals = identity.changed();
+    loop {
+        tokio::select! {
+            () = client.clone().run(relay.clone()) => return,
+            Ok(()) = renewals.changed() => {}
+        }
+    }
+}
+
+/// Adds the client's metrics to those that the kubelet appends to its own.
+pub(crate) fn with_metrics(others: IngressMetrics) -> IngressMetrics {
+    Arc::new(move || {
+        let others = others();
+        Box::pin(async move {
+            let mut text = Text::default();
+            coracle_relay::metrics::CLIENT.write(&mut text);
+            text.append(&others.await);
+            text.finish()
+        })
+    })
+}
