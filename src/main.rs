@@ -41,10 +41,11 @@ fn release_memory() {
         // SAFETY: these commands neither read nor write a value.
         unsafe { _rjem_mallctl(command.as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
     }
+    coracle_agent::malloc::trim();
 }
 
 fn main() -> ExitCode {
     coracle_ingress::process::main_if_requested(release_memory);
-    coracle_tasks::budget::on_overrun(release_memory);
+    coracle_tasks::memory::set_release(release_memory);
     coracle::cli::main()
 }

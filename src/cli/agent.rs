@@ -29,5 +29,5 @@ pub fn check(args: NodeArgs) -> anyhow::Result<Settings> {
     let (Some(node), true) = (node, faults.0.is_empty()) else {
         bail!("invalid settings:\n  {}", faults.0.join("\n  "));
     };
-    Ok(Settings { data_dir: args.data_dir, server, token, node })
+    Ok(Settings { data_dir: args.data_dir, server, token, is_metered: args.metered, node })
 }

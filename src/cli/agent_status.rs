@@ -137,7 +137,8 @@ pub fn run(data_dir: &Path, output: Output, detail: Detail) -> anyhow::Result<Ex
 async fn servers(agent_dir: &Path) -> anyhow::Result<Vec<ServerView>> {
     let roots = Credentials::new(agent_dir.to_owned()).roots()?;
     let resolver = Resolver::new("/etc/resolv.conf".into());
-    let dialer = Dialer::new(&roots, identity(agent_dir), resolver)?;
+    let list = ServerList::open(agent_dir, None);
+    let dialer = Dialer::new(&roots, identity(agent_dir), resolver)?.with_aliases(list.clone());
     let ask = |address: String| {
         let dialer = dialer.clone();
         async move {
@@ -154,7 +155,7 @@ async fn servers(agent_dir: &Path) -> anyhow::Result<Vec<ServerView>> {
             ServerView { address, ready: health == ServerHealth::Ready, health }
         }
     };
-    let known = ServerList::open(agent_dir, None).current();
+    let known = list.current();
     Ok(futures::future::join_all(known.into_iter().map(ask)).await)
 }
 
@@ -216,7 +217,10 @@ fn way_to(servers: &[ServerView]) -> String {
             ServerHealth::Failed(error) => (1, format!("correct this error: {error}")),
             ServerHealth::Refused(_) => (2, format!("nothing listens at {address}: start the server there")),
             ServerHealth::Silent(_) => {
-                (3, format!("{address} does not respond: check that its machine is on and that this TCP port is open"))
+                // One timeout covers TCP and TLS, and a link that drops large packets stalls only the latter.
+                let advice = "check that its machine is on and that this TCP port is open; if it is, large packets \
+                              may be lost, so lower the MTU of this machine's link";
+                (3, format!("{address} does not respond: {advice}"))
             }
             _ => (0, format!("{address} responds but is not ready: run `coracle status` there")),
         }
@@ -294,6 +298,7 @@ mod tests {
             way_to(&kinds.iter().map(server).collect::<Vec<_>>())
         };
         assert!(remedy(&[ErrorKind::TimedOut]).contains("port is open"));
+        assert!(remedy(&[ErrorKind::TimedOut]).contains("lower the MTU"));
         assert!(remedy(&[ErrorKind::TimedOut, ErrorKind::ConnectionRefused]).starts_with("nothing listens at a:1"));
         assert!(remedy(&[ErrorKind::InvalidData]).starts_with("correct this error: connect to 192.0.2.1:6443"));
     }

@@ -50,8 +50,8 @@ pub enum Command {
     Dashboard(super::dashboard::DashboardArgs),
     /// List and remove the servers of the cluster
     Member(super::member::MemberArgs),
-    /// Revoke the credentials of a node
-    Node(super::revoke::NodeCommandArgs),
+    /// Add, remove or revoke machines
+    Node(super::machines::NodeCommandArgs),
     /// Create, list, delete and rotate join tokens
     Token(super::token::TokenArgs),
     /// Save, list, prune, delete and restore snapshots of the cluster's state, locally and in S3

@@ -86,6 +86,14 @@ fn rotate_agent(data_dir: &Path) -> anyhow::Result<()> {
     let read = || std::fs::read(data_dir.join(AGENT_CERTIFICATE)).ok();
     let before = read();
     let signal = coracle_node::rotate_signal().as_raw_value();
+    let end = Instant::now() + RENEWAL_TIMEOUT;
+    // The signal would end an agent that is starting or restarting.
+    while lacks_handler(pid, signal) {
+        if Instant::now() > end {
+            bail!("the agent with pid {pid} is still starting; `coracle status` shows why");
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
     kill(Pid::from_raw(pid), Signal::try_from(signal)?).with_context(|| format!("signal the agent with pid {pid}"))?;
     let end = Instant::now() + RENEWAL_TIMEOUT;
     while read() == before {
@@ -95,6 +103,13 @@ fn rotate_agent(data_dir: &Path) -> anyhow::Result<()> {
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// Whether the process is known not to catch the signal (`SigCgt` in proc_pid_status(5)).
+fn lacks_handler(pid: i32, signal: i32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let caught = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
+    caught.is_some_and(|mask| mask & (1 << (signal - 1)) == 0)
 }
 
 /// The certificate of an agent that joined.
@@ -107,4 +122,18 @@ pub fn of_agent(data_dir: &Path) -> Option<CertificateView> {
 pub fn print(all: &[CertificateView]) {
     let row = |c: &CertificateView| [c.name.clone(), c.expires.clone(), age(c.seconds_left), c.state.to_string()];
     print_table(["CERTIFICATE", "EXPIRES", "LEFT", "STATE"], &all.iter().map(row).collect::<Vec<_>>());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_handler_of_the_rotation_signal_is_detected() {
+        let pid = std::process::id().cast_signed();
+        let signal = coracle_node::rotate_signal();
+        assert!(lacks_handler(pid, signal.as_raw_value()));
+        let _handler = tokio::signal::unix::signal(signal).unwrap();
+        assert!(!lacks_handler(pid, signal.as_raw_value()));
+    }
 }

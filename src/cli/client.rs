@@ -5,20 +5,23 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use clap::Args;
+use coracle_apimachinery::body::{Body, BoxError};
+use coracle_apimachinery::client::{self, Exchange, Target};
 use coracle_auth::jwt;
 use coracle_common::join::CaHash;
 use coracle_http::client::{Http1Options, http1_once};
 use coracle_http::kubeconfig::KubeconfigError;
 use coracle_http::kubeconfig_file::first_entries;
 use coracle_node::lock::{DataDirLock, pid_file};
+use coracle_node::restart_notice;
 use coracle_server::admin_kubeconfig;
-use http::{Method, Request, header};
+use http::{Method, Request, Response, header};
 use http_body_util::{BodyExt, Limited};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
@@ -36,6 +39,10 @@ pub const MAX_RESPONSE: usize = 64 << 20;
 /// How long connecting and the whole exchange may take; a snapshot of a large store takes its time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Bounds the wait for a server that restarts again and again.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const TIMED_OUT: &str = "the request to the server timed out";
 
 /// Which instance.
 #[derive(Clone, Debug, Args)]
@@ -60,6 +67,7 @@ pub struct Refused {
 }
 
 /// The way to the server of an instance, as administrator.
+#[derive(Clone)]
 pub struct Client {
     address: SocketAddr,
     tls: Arc<ClientConfig>,
@@ -67,6 +75,7 @@ pub struct Client {
     ca: String,
     data_dir: PathBuf,
     timeout: Duration,
+    restart_timeout: Duration,
 }
 
 impl Client {
@@ -116,13 +125,26 @@ impl Client {
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| damaged())?;
         let tls = ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key)?;
         let ca = jwt::pem("CERTIFICATE", &signing);
-        Ok(Client { address, tls: Arc::new(tls), ca, data_dir, timeout: EXCHANGE_TIMEOUT })
+        Ok(Client {
+            address,
+            tls: Arc::new(tls),
+            ca,
+            data_dir,
+            timeout: EXCHANGE_TIMEOUT,
+            restart_timeout: RESTART_TIMEOUT,
+        })
     }
 
     /// For transfers whose requests the server bounds itself.
     #[must_use]
     pub fn without_timeout(self) -> Client {
         Client { timeout: Duration::MAX, ..self }
+    }
+
+    /// For checks of the present state, which do not wait for a server that restarts.
+    #[must_use]
+    pub fn without_waiting(self) -> Client {
+        Client { restart_timeout: Duration::ZERO, ..self }
     }
 
     /// The time by which the server checks credentials. One of an earlier release uses the system clock.
@@ -160,7 +182,28 @@ impl Client {
         runtime.block_on(self.exchange(method, path, body))
     }
 
-    async fn exchange(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
+    /// Shows the JSON of each object of a collection as it arrives. `visit` must not send a request.
+    ///
+    /// # Errors
+    /// A request or `visit` has failed.
+    pub fn scan(&self, path: &str, visit: &mut dyn FnMut(&[u8]) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let own = self.clone();
+        let api = client::Client::from_fn(move |request| -> Exchange {
+            let own = own.clone();
+            let path = request.uri().to_string();
+            Box::pin(async move { own.request(Method::GET, &path, Bytes::new()).await.map_err(BoxError::from) })
+        });
+        let mut scan = api.scan(Target::all(path));
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            while let Some(json) = tokio::time::timeout(self.timeout, scan.next_object()).await.context(TIMED_OUT)?? {
+                visit(&json)?;
+            }
+            Ok(())
+        })
+    }
+
+    async fn connect(&self) -> anyhow::Result<coracle_http::tls::ClientStream> {
         let stream = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return Err(self.not_reached(&error.to_string())),
@@ -172,16 +215,34 @@ impl Client {
         if let Some(cause) = tls.as_ref().err().and_then(coracle_http::tls::ClocksDiffer::of) {
             bail!(cause);
         }
-        let tls = tls.with_context(|| format!("https://{} is not this instance's server", self.address))?;
+        tls.with_context(|| format!("https://{} is not this instance's server", self.address))
+    }
+
+    /// Returns when the head of the response has arrived. Only the connection is retried, so no request is sent twice.
+    async fn request(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Response<Body>> {
+        let begin = Instant::now();
+        let tls = loop {
+            match self.connect().await {
+                Err(_) if begin.elapsed() < self.restart_timeout && restart_notice::is_recent(&self.data_dir) => {}
+                connected => break connected?,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        };
+        let content_type = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
         let request = Request::builder()
             .method(method)
             .uri(path)
             .header(header::HOST, "kubernetes")
             .header(header::ACCEPT, "application/json")
-            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::CONTENT_TYPE, content_type)
             .body(body.into())?;
+        let (response, connection) = http1_once(Http1Options::new(), tls, request).await?;
+        Ok(response.map(|body| Body::new(body).holding(connection)))
+    }
+
+    async fn exchange(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
         let exchange = async {
-            let (response, _connection) = http1_once(Http1Options::new(), tls, request).await?;
+            let response = self.request(method, path, body).await?;
             let code = response.status();
             let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
             let body = body.map_err(|error| anyhow!("the server's response was interrupted: {error}"))?.to_bytes();
@@ -193,7 +254,7 @@ impl Client {
             let message = terminal::escape(status["message"].as_str().unwrap_or_else(|| text.trim()));
             Err(Refused { code: code.as_u16(), message }.into())
         };
-        tokio::time::timeout(self.timeout, exchange).await.context("the request to the server timed out")?
+        tokio::time::timeout(self.timeout, exchange).await.context(TIMED_OUT)?
     }
 
     fn not_reached(&self, why: &str) -> anyhow::Error {

@@ -34,6 +34,10 @@ member hash
 member remove server-3
 member takeover
 member locate 192.0.2.11 192.0.2.12
+node add pi@192.0.2.7
+node add --server root@192.0.2.2 root@192.0.2.3
+node add pi@192.0.2.8 -- --node-name edge-8
+node remove pi@192.0.2.7
 node revoke edge-7
 token create --ttl 1h --print-join-command --install
 token rotate

@@ -13,6 +13,9 @@ use http::Method;
 use super::client::{Client, Instance, Output, print_line, print_table};
 use super::member_recovery;
 
+pub(super) const TWO_VOTERS: &str =
+    "The cluster now loses its majority if either server stops: add a third, or remove one.";
+
 /// `coracle member`.
 #[derive(Debug, Args)]
 pub struct MemberArgs {
@@ -121,7 +124,7 @@ pub fn run(args: MemberArgs) -> anyhow::Result<ExitCode> {
                 left.len()
             ));
             if left.iter().filter(|member| !member.learner).count() == 2 {
-                print_line("The cluster now loses its majority if either server stops: add a third, or remove one.");
+                print_line(TWO_VOTERS);
             }
             print_line(
                 "The removed server still holds the cluster's keys: run `coracle uninstall` on it. If it was stolen or sold, replace the keys: `coracle certificate rotate-ca --now`.",

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use coracle_common::findings::Finding;
+use coracle_common::findings::{Code, Finding};
 use coracle_common::hardware::Fingerprint;
 use coracle_common::server_hints;
 use coracle_node::lock::DataDirLock;
@@ -26,22 +26,32 @@ pub fn takeover(instance: &Instance, force: bool) -> anyhow::Result<()> {
         bail!("--data-dir {:?} holds no server: run this command on the server that takes over", data_dir.display());
     }
     let problem = || Client::open(instance)?.call::<Option<Finding>>(Method::GET, &format!("{PREFIX}holder"), &());
-    let is_running = DataDirLock::holder(data_dir).is_some();
-    if is_running && matches!(problem(), Ok(None)) {
+    let is_running = || DataDirLock::holder(data_dir).is_some();
+    if is_running() && matches!(problem(), Ok(None)) {
         print_line("This server already holds its identity; nothing was changed.");
         return Ok(());
     }
     let order = Takeover { hardware: Fingerprint::read(&db), force };
     order.order(&db).with_context(|| format!("write to {}", db.display()))?;
-    if !is_running {
-        print_line("This server takes over at its next start.");
-        return Ok(());
-    }
     let deadline = Instant::now() + TAKEOVER_TIMEOUT;
-    while Takeover::is_pending(&db) && Instant::now() < deadline {
+    let outcome = loop {
+        if !is_running() && Takeover::is_pending(&db) {
+            print_line("This server takes over at its next start.");
+            return Ok(());
+        }
+        if !is_running() || Instant::now() >= deadline {
+            break problem()?;
+        }
+        // A refused server restarts. Meanwhile it does not respond, and then it verifies its identity again.
+        if !Takeover::is_pending(&db)
+            && let Ok(outcome) = problem()
+            && outcome.as_ref().is_none_or(|finding| finding.code == Code::ServerRefused)
+        {
+            break outcome;
+        }
         std::thread::sleep(POLL_INTERVAL);
-    }
-    match problem()? {
+    };
+    match outcome {
         None => print_line("This server has taken over; the previous holder is refused if it returns."),
         Some(_) if Takeover::is_pending(&db) => bail!(
             "the takeover is pending until enough servers respond: start them, or pass their new addresses to `coracle member \

@@ -42,6 +42,7 @@
 //! | [`client`] | the way to the running server of an instance |
 //! | [`terminal`] | escapes what is printed and logged |
 //! | [`status`], [`member`], [`token`], [`snapshot`], [`volume`], [`certificate`], [`clock`] | the commands of these names |
+//! | [`machines`] | `coracle node add` and `coracle node remove` |
 //! | [`revoke`] | `coracle node revoke` |
 //! | [`rotate_ca`] | `coracle certificate rotate-ca` |
 //! | [`secrets_encrypt`] | `coracle secrets-encrypt` |
@@ -91,6 +92,7 @@ pub mod kubectl;
 mod log_filter;
 pub mod log_format;
 pub mod logging;
+pub mod machines;
 pub mod member;
 mod member_recovery;
 pub mod migrate;
@@ -181,6 +183,9 @@ fn run() -> anyhow::Result<ExitCode> {
             |argument: &std::ffi::OsString| argument.to_str().map(str::to_owned).context("an argument is not UTF-8");
         return start::run(role, &argv[2..].iter().map(text).collect::<Result<Vec<_>, _>>()?);
     }
+    if argv.get(1).is_some_and(|name| name == machines::worker::COMMAND) {
+        return machines::worker::run();
+    }
     if let Some(error) = kubectl::misdirected(&argv) {
         return Err(error.into());
     }
@@ -203,7 +208,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Report(args) => return report::run(&args),
         Command::Dashboard(args) => return dashboard::run(&args),
         Command::Member(args) => return member::run(args),
-        Command::Node(args) => return revoke::run(args),
+        Command::Node(args) => return machines::run(args),
         Command::Token(args) => return token::run(args),
         Command::Snapshot(args) => return snapshot::run(args),
         Command::Volume(args) => return volume::run(args),
@@ -249,6 +254,7 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .thread_keep_alive(std::time::Duration::from_millis(100))
         // Address space: memory is only taken for what is used of it.
         .thread_stack_size(coracle_cel::STACK_SIZE)
+        .on_thread_park(coracle_tasks::memory::release_if_due)
         .enable_all()
         .build()
         .context("start the async runtime")

@@ -150,6 +150,9 @@ pub struct NodeArgs {
     /// What its pods leave to the machine.
     #[command(flatten)]
     pub resources: super::node_resources::NodeResourceArgs,
+    /// Save traffic on a paid link, at the price of noticing failures later; for agents only
+    #[arg(long, env = "CORACLE_METERED", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
+    pub metered: bool,
     /// Make the container's user and group the owner of block volumes and of the devices of plug-ins
     #[arg(long, env = "CORACLE_NONROOT_DEVICES", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
     pub nonroot_devices: bool,

@@ -30,7 +30,7 @@ pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::from(BLOCKED));
     }
     if !agent_status::is_agent(&instance.data_dir) {
-        Client::open(instance)?.send(Method::GET, "/readyz", &()).map_err(|error| {
+        Client::open(instance)?.without_waiting().send(Method::GET, "/readyz", &()).map_err(|error| {
             let text = error.to_string();
             let failed: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
             match failed.as_slice() {

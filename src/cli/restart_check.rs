@@ -67,7 +67,8 @@ fn check_with_server(settings: &Settings) -> anyhow::Result<()> {
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let path = format!("{PREFIX}next-start");
-        sender.send(Client::open(&instance).and_then(|client| client.send(Method::POST, &path, &next)))
+        sender
+            .send(Client::open(&instance).and_then(|client| client.without_waiting().send(Method::POST, &path, &next)))
     });
     let error = receiver.recv_timeout(SERVER_TIMEOUT).ok().and_then(Result::err);
     match error.as_ref().and_then(|error| error.downcast_ref::<Refused>()) {

@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
-use clap::{Args, Subcommand};
 use coracle_apimachinery::names;
 use coracle_server::admin::PREFIX;
 use coracle_server::revocation::Revoked;
@@ -12,35 +11,12 @@ use serde_json::Value;
 
 use super::client::{Client, Instance, Refused, print_line};
 
-/// `coracle node`.
-#[derive(Debug, Args)]
-pub struct NodeCommandArgs {
-    /// Which instance.
-    #[command(flatten)]
-    pub instance: Instance,
-    /// What to do.
-    #[command(subcommand)]
-    pub command: NodeCommand,
-}
-
-/// What to do with a node.
-#[derive(Debug, Subcommand)]
-pub enum NodeCommand {
-    /// Revoke the certificates, connections and pod tokens of a stolen or retired node, and delete it
-    Revoke {
-        /// Name of the node, which may already be deleted
-        #[arg(value_name = "NAME")]
-        name: String,
-    },
-}
-
 /// Runs the command.
-pub fn run(args: NodeCommandArgs) -> anyhow::Result<ExitCode> {
-    let NodeCommand::Revoke { name } = args.command;
-    if !names::dns1123_subdomain(&name).is_empty() {
+pub fn run(instance: &Instance, name: &str) -> anyhow::Result<ExitCode> {
+    if !names::dns1123_subdomain(name).is_empty() {
         bail!("{name:?} is not a node name: `kubectl get nodes` lists them");
     }
-    let client = Client::open(&args.instance)?;
+    let client = Client::open(instance)?;
     let revoked: Revoked = client.call(Method::POST, &format!("{PREFIX}nodes/{name}/revoke"), &())?;
     print_line(format_args!(
         "Node {name} is revoked: its certificates, its node secret and its pods' tokens are invalid."

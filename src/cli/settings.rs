@@ -33,6 +33,9 @@ impl Faults {
 pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let mut faults = Faults::default();
     let node = args.node.check(&mut faults)?;
+    if args.node.metered {
+        faults.0.push("--metered: a server cannot save traffic; set it on the agents instead".to_owned());
+    }
     let (components, disabled_manifests): (Vec<String>, Vec<String>) =
         args.node.disable.iter().cloned().partition(|name| super::node::is_component(name));
     let named = args.cluster.check(&components, &mut faults);

@@ -104,7 +104,7 @@ impl Invocation {
 
     /// A server that waits at its start holds the directory, but serves nothing.
     fn responds(&self) -> bool {
-        let request = |client: Client| client.send(Method::GET, &format!("{PREFIX}members"), &());
+        let request = |client: Client| client.without_waiting().send(Method::GET, &format!("{PREFIX}members"), &());
         self.is_running() && Client::open(&self.instance).and_then(request).is_ok()
     }
 

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `server` | the status that a server reports |
 //! | `overview` | the tables of nodes and namespaces |
+//! | `paths` | the table of the paths between nodes |
 //! | `variable` | what `KUBECONFIG` means here |
 //! | `subject` | the object or URL of the arguments |
 //! | `api` | the diagnosis with the rights of a kubeconfig, and its chain |
@@ -16,6 +17,7 @@
 mod api;
 mod outage;
 mod overview;
+mod paths;
 mod request;
 mod server;
 mod subject;

@@ -10,6 +10,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use clap::{Args, Subcommand};
 use coracle_apimachinery::release::stamp;
 use coracle_common::join::{Login, Token};
+use coracle_server::address::JoinUrls;
 use coracle_server::admin::PREFIX;
 use http::Method;
 use jiff::Timestamp;
@@ -89,11 +90,11 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         TokenCommand::Create { ttl, description, usages, groups, print_join_command, install } => {
             // Before the token exists, so that a failure leaves none behind.
-            let url = print_join_command.then(|| client.call::<Value>(Method::GET, &format!("{PREFIX}url"), &()));
+            let url = print_join_command.then(|| client.call::<JoinUrls>(Method::GET, &format!("{PREFIX}url"), &()));
             let url = url.transpose()?;
             let token = create(&client, ttl, &description, &usages, &groups)?;
-            match url.as_ref().and_then(|response| response["url"].as_str()) {
-                Some(url) => print_join(url, &token, install),
+            match &url {
+                Some(urls) => print_join(urls, &token, install),
                 None => print_line(token),
             }
         }
@@ -101,7 +102,7 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
         TokenCommand::Delete { tokens } => {
             for token in tokens {
                 let id = id_of(&token)?;
-                let deleted: Result<Value, _> = client.call(Method::DELETE, &format!("{SECRETS}/{NAME}{id}"), &());
+                let deleted: Result<Value, _> = client.call(Method::DELETE, &secret_path(&id)?, &());
                 deleted.map_err(|error| match error.downcast_ref::<Refused>() {
                     Some(Refused { code: 404, .. }) => {
                         anyhow!("there is no token {id}: `coracle token list` shows them")
@@ -123,8 +124,12 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Only the command goes to standard output.
-fn print_join(url: &str, token: &str, installs: bool) {
-    let arguments = format!("agent --server {} --token {token}", shell_word(url));
+fn print_join(urls: &JoinUrls, token: &str, installs: bool) {
+    let arguments = format!("agent --server {} --token {token}", shell_word(&urls.url));
+    if let Some(internal) = &urls.internal_url {
+        let note = format!("On a machine in the server's own network, use --server {} instead.", shell_word(internal));
+        let _ = writeln!(std::io::stderr(), "{}", escape(note));
+    }
     let mut note = None;
     if installs && stamp().url.is_none() {
         let binary = std::env::current_exe().unwrap_or_else(|_| "this binary".into());
@@ -168,7 +173,12 @@ fn id_of(token: &str) -> anyhow::Result<String> {
     bail!("invalid token ID: expected 6 lower-case letters or digits, as shown by `coracle token list`");
 }
 
-fn create(
+/// The path of the Secret of a token or its ID.
+pub(super) fn secret_path(token: &str) -> anyhow::Result<String> {
+    Ok(format!("{SECRETS}/{NAME}{}", id_of(token)?))
+}
+
+pub(super) fn create(
     client: &Client,
     ttl: Duration,
     description: &str,

@@ -2,7 +2,6 @@
 
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::definitions::bundled::{HELM_CHART_CONFIGS, HELM_CHARTS, traefik};
-use coracle_storage::objects::prefix;
 
 use crate::Settings;
 
@@ -13,8 +12,7 @@ pub fn attach(api: &ApiServer, settings: &Settings) {
         [(&HELM_CHARTS, helm), (&HELM_CHART_CONFIGS, helm)].into_iter().chain(traefik().iter().map(|it| (it, ingress)))
     {
         let (plural, group) = definition.name.split_once('.').unwrap_or_default();
-        if is_enabled || !api.authorizer().objects().rows(&prefix(group, plural, "")).is_ok_and(|rows| rows.is_empty())
-        {
+        if is_enabled || !api.authorizer().objects().scan(group, plural, "").is_empty().unwrap_or(false) {
             api.registry().add_bundled(definition);
         }
     }

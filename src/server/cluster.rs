@@ -93,11 +93,12 @@ impl Cluster {
         matches!(&members[..], [only] if only.id == self.node.id())
     }
 
-    /// Lets a server in, or notes its new address. Repeatable.
+    /// Lets a server in, or notes its new address. Repeatable. With `may_share_address` it is in another network, so a member
+    /// with the same address is neither in its way nor replaced.
     ///
     /// # Errors
     /// 403 when it was removed, 409 when a living server has its name or address, 503 without a leader.
-    pub async fn admit(&self, peer: Peer) -> Result<(), Status> {
+    pub async fn admit(&self, peer: Peer, may_share_address: bool) -> Result<(), Status> {
         // A refused sole voter still leads its own log.
         if let Some(problem) = crate::holder::own_problem(&self.node) {
             return Err(Status::unavailable(problem.what));
@@ -116,6 +117,12 @@ impl Cluster {
             return self.node.set_address(peer.id, peer.address).await.map_err(unchanged);
         }
         tracing::info!(name = peer.name, address = peer.address, "a server is joining");
+        if may_share_address && members.iter().any(|member| member.address == peer.address && member.name != peer.name)
+        {
+            // Only an addition compares addresses. After an interruption, the repeated request sets the address.
+            self.node.add_member(Peer { address: String::new(), ..peer.clone() }).await.map_err(unchanged)?;
+            return self.node.set_address(peer.id, peer.address).await.map_err(unchanged);
+        }
         self.node.add_member(peer).await.map_err(unchanged)
     }
 

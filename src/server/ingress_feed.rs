@@ -11,7 +11,7 @@ use coracle_auth::Identity;
 use coracle_common::findings::Findings;
 use coracle_common::ingress::{FEED_PATH, NODE_LABEL, REPORT_ANNOTATION, is_selected};
 use coracle_ingress::feed::Hub;
-use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
+use coracle_storage::objects::{ObjectError, Objects};
 use futures::{FutureExt, StreamExt};
 use http::{Request, Response};
 use http_body_util::BodyExt;
@@ -93,12 +93,17 @@ impl Feed {
         if let Some((found, _)) = scan.filter(|(_, until)| Instant::now() < *until) {
             return Ok(found);
         }
-        let rows = self.objects.rows(&prefix("", "nodes", ""))?;
-        let found = rows.iter().any(|row| {
-            std::str::from_utf8(&row.value).is_ok_and(|json| json.contains(NODE_LABEL))
-                && decode::<Node>(row).is_ok_and(|node| node.label() == Some("true"))
-        });
-        *scan = Some((found, Instant::now() + SCAN_VALIDITY * u32::try_from(rows.len()).unwrap_or_default()));
+        let mut count = 0_u32;
+        let mut found = false;
+        let read = self.objects.scan("", "nodes", "").raw(|node| {
+            count += 1;
+            if !found && std::str::from_utf8(node.json).is_ok_and(|json| json.contains(NODE_LABEL)) {
+                found = node.decode::<Node>()?.label() == Some("true");
+            }
+            Ok(())
+        })?;
+        read.skip_unreadable();
+        *scan = Some((found, Instant::now() + SCAN_VALIDITY * count));
         Ok(found)
     }
 }

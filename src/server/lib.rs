@@ -22,6 +22,7 @@
 //! | [`encryption`] | Secrets at rest |
 //! | [`peer_time`] | the time of the other servers, for one whose clock is behind |
 //! | [`peers`], [`peering`] | streams to the other servers; what servers send each other |
+//! | `nat` | streams to servers that cannot be dialled |
 //! | [`cluster`] | cluster membership |
 //! | `holder` | a server whose disk was moved, copied or rolled back |
 //! | [`join`] | the join endpoints, and this server's own join |
@@ -35,6 +36,7 @@
 //! | [`kubeconfigs`] | issues and revokes credentials for other machines |
 //! | [`identities`] | in-process clients under their own identities |
 //! | `ingress_feed` | what nodes read for their ingress proxies |
+//! | `relay` | connects [`coracle_relay`] to this server's port, store and tunnels |
 //! | `kubelet_certificates` | the serving certificates of agents |
 //! | [`load_balancer`] | requests to nodes that announce load balancers |
 //! | [`reset`] | resets the membership, or restores a snapshot of [`coracle_backup`] |
@@ -46,6 +48,7 @@
 //! | [`bootstrap`] | the initial objects of every cluster |
 //! | [`bundled_kinds`] | the kinds of k3s and Traefik that need no definition |
 //! | [`metrics`] | `/metrics`: those of API server, store and process |
+//! | `unreadable` | the findings about objects that cannot be decoded |
 //! | `finding_counts` | the metric of findings |
 //!
 //! # Tasks
@@ -64,6 +67,7 @@
 //! | dispute | the record of a disputed reset | with the listener | if there is no reset or it was kept, or by restarting the server |
 //! | client writes | the record of the last one | with the listener | with `shutdown` |
 //! | peering | nothing | with the listener | with `shutdown` |
+//! | offers | a connection to each peer that does not dial this server | with the listener | with `shutdown` |
 //! | state hash | nothing | with the listener | with `shutdown`, or by restarting the server |
 //! | address | nothing | with the listener | with `shutdown` |
 //! | API address | its lease and nftables table, if `--api-address` is set | with the listener; announces once the API is ready | with `shutdown` |
@@ -106,6 +110,7 @@ mod kubelet_certificates;
 mod lifecycle;
 pub mod load_balancer;
 pub mod metrics;
+mod nat;
 pub mod open;
 pub mod own_name;
 pub mod own_node;
@@ -114,6 +119,7 @@ pub mod peer_time;
 pub mod peering;
 pub mod peers;
 pub mod recovery;
+mod relay;
 pub mod reset;
 pub mod revocation;
 pub mod rotation;
@@ -124,6 +130,7 @@ pub mod standby;
 pub mod startup;
 pub mod startup_listener;
 mod storeless;
+mod unreadable;
 mod upgrade_host;
 pub mod volumes;
 mod withdrawal;
@@ -240,7 +247,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         if !must_restart || is_signalled || signals.any().now_or_never().is_some() {
             return Ok(());
         }
-        drop(lock);
+        lock.release_for_restart();
         return upgrader.restart();
     }
     let mut started = started?;
@@ -258,6 +265,10 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         Ok(error) = &mut started.failed => Err(error.context("the server cannot start")),
         () = restart_due(restart.subscribe(), &settings) => Ok(()),
     };
+    // Commands wait for the port, which closes next. After an error, the caller may restart too.
+    if !is_signalled {
+        lock::DataDirLock::announce_restart();
+    }
     tracing::info!("stopping; pods keep running");
     started.stop(shutdown).await;
     if signals.any().now_or_never().is_some() {
@@ -276,7 +287,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         }
         // After a stop request, the note waits for the next start.
         if !is_signalled {
-            drop(lock);
+            lock.release_for_restart();
             return upgrader.restart();
         }
     }

@@ -15,7 +15,7 @@ use coracle_http::proxy::Proxies;
 use coracle_node::upgrade::Upgrader;
 use coracle_raft::MembershipStatus;
 use coracle_system_controllers::{api_endpoints, flow_objects};
-use coracle_tasks::Critical;
+use coracle_tasks::{Critical, Task};
 use futures::future::FutureExt;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -23,6 +23,9 @@ use tower::util::BoxCloneSyncService;
 
 use crate::admin::Admin;
 use crate::cluster::Cluster;
+use crate::nat::listing::{self, Reach};
+use crate::nat::offering::Offering;
+use crate::nat::offers;
 use crate::recovery::{challengers, client_writes};
 use crate::running::Running;
 use crate::security::Security;
@@ -93,6 +96,10 @@ impl Server {
         api.close("the server is starting and has not caught up with its cluster yet");
         security.admission.set_node_network(node_network(&settings, &cluster, &api));
         api.set_event_ttl(settings.event_ttl);
+        // A raised threshold means that finished pods are wanted, and a refused write loses nothing.
+        if settings.terminated_pods_kept > usize::from(coracle_controllers::TERMINATED_PODS_KEPT) {
+            api.footprints().keep_finished_pods();
+        }
         crate::bundled_kinds::attach(&api, &settings);
         security.attach(&api, &cluster.address);
         if let Some(auditor) = &auditor {
@@ -106,8 +113,14 @@ impl Server {
         let addresses = cluster.address.machine.clone();
         protocols.observe_members(Arc::new(move |local, remote| addresses.confirm(local, remote)));
         cluster.node.check_supersessions(challengers::check(cluster.clone()));
-        protocols.on(protocols::PEER, serve_peers(&cluster));
-        protocols.on(protocols::LINK, api.links().handler());
+        protocols.on(protocols::CALLBACK, offers::handler(cluster.clone()));
+        protocols.on(protocols::PEER, serve_peers(&cluster, Reach::Direct));
+        let hub = crate::relay::hub(&api, &settings);
+        if !settings.is_witness {
+            protocols.on(protocols::LINK, api.links().handler());
+            protocols.on(protocols::METERED_LINK, api.links().metered_handler());
+            protocols.on(protocols::RELAY, crate::relay::handler(hub.clone()));
+        }
         protocols.on_path(coracle_common::join::protocol::PREFIX, join::handler::handler(cluster.clone()));
         coracle_apiserver::health::serve_ping(&protocols);
         let api_addresses = api_address::ApiAddresses::start(&settings);
@@ -154,9 +167,13 @@ impl Server {
         crate::ingress_feed::attach(&api, &settings.node.findings);
         crate::kubelet_certificates::attach(&admin, &security.keys);
         metrics::start_ports(&api, &cluster.node, &settings.node);
+        let of_callbacks = protocols.with_only(protocols::PEER, serve_peers(&cluster, Reach::Callback));
+        let offering =
+            Offering::new(&cluster, &settings, listener.acceptor(service.clone(), of_callbacks, shutdown.clone()));
+        let offering = Task::Peering.until(&shutdown).about("offers").run(offering, Offering::run);
         let listen = Critical::ApiListener.run(Box::pin(listener.serve(service, shutdown.clone())));
-        let mut tasks = vec![("listener", coracle_tasks::spawn(listen))];
-        let running = Running { settings, cluster, security, api, readiness, shutdown };
+        let mut tasks = vec![("listener", coracle_tasks::spawn(listen)), ("offers", coracle_tasks::spawn(offering))];
+        let running = Running { settings, cluster, security, api, hub, readiness, shutdown };
         running.start_upkeep(admin, &mut tasks);
         running.start_background(&restart, &mut tasks);
         let (raised, (failing, failed)) = (running.clone(), oneshot::channel());
@@ -242,14 +259,18 @@ fn use_proxies(settings: &Settings, security: &Security, auditor: Option<&Audito
 }
 
 /// Connections of other servers go to the consensus engine, which answers removed ones that they are.
-fn serve_peers(cluster: &Cluster) -> protocols::Handler {
+fn serve_peers(cluster: &Cluster, arrival: Reach) -> protocols::Handler {
     let cluster = cluster.clone();
-    Arc::new(move |tls, _, identity, address| {
+    Arc::new(move |tls, progress, identity, address| {
         let cluster = cluster.clone();
         async move {
             let Some(id) = identity.server_id() else {
                 return tracing::warn!(user = identity.user.name, %address, "only servers may use the peer API");
             };
+            if !listing::accepts_log(&cluster, arrival) {
+                return tracing::debug!(%address, "refused the log, because a path to another server is lacking");
+            }
+            let _inbound = (arrival == Reach::Direct).then(|| cluster.peers.paths.add_inbound(id, progress));
             cluster.node.serve_peer(tls, id).await;
         }
         .boxed()

@@ -56,6 +56,7 @@ async fn answer(
             coracle_admission::metrics::write(&mut text, api.admission().manifests());
             coracle_storage::metrics::write(&mut text, node);
             crate::divergence::write_metrics(&mut text, node);
+            coracle_relay::metrics::HUB.write(&mut text);
             coracle_backup::metrics::write(&mut text);
             volumes.write_metrics(&mut text).await;
             coracle_upgrade::metrics::write(&mut text, node);

@@ -44,9 +44,10 @@ pub async fn open(
     }
     super::encryption::kms::prepare(&settings.data_dir, settings.kms_endpoint.as_ref()).await?;
     let mut keys = Keyring::cached(&settings.data_dir).or_else(|error| if begun { Ok(None) } else { Err(error) })?;
+    let peers = Peers::new(id);
     match &keys {
         None if !begun => {
-            begin(settings, id, &address, clock_state).await?;
+            begin(settings, id, &address, &peers, clock_state).await?;
             if let Some(received) = super::cluster_settings::last_known(&settings.data_dir) {
                 received.apply_to(settings)?;
             }
@@ -56,7 +57,6 @@ pub async fn open(
         None => {}
     }
     let keys = keys.map(Arc::new);
-    let peers = Peers::new(id);
     peers.report_to(own.machine.clone());
     if let Some(keys) = &keys {
         peers.set_keys(keys)?;
@@ -97,6 +97,7 @@ async fn begin(
     settings: &Settings,
     id: u64,
     address: &str,
+    peers: &Peers,
     clock_state: &watch::Sender<Option<String>>,
 ) -> anyhow::Result<()> {
     let token = match &settings.server {
@@ -120,10 +121,19 @@ async fn begin(
         let member = Member::new(id, &settings.node.name, address);
         let named = Some(settings.named.texts().into_keys().collect());
         let (wanted, cluster_versions) = (settings.named.over(Agreement::of(settings)), Some(CLUSTER_VERSIONS));
-        let request = ServerRequest { member, settings: wanted, named, node_secret, cluster_versions };
+        let request = ServerRequest {
+            member,
+            settings: wanted,
+            named,
+            node_secret,
+            cluster_versions,
+            external: settings.external_addresses(),
+            is_witness: settings.is_witness,
+        };
         let resolver = Resolver::new(settings.node.resolv_conf.clone());
         tracing::info!(server, "joining a cluster");
-        client::join(&resolver, server, token, &request, &settings.data_dir, clock_state).await?;
+        let listings = client::join(&resolver, server, token, &request, &settings.data_dir, clock_state).await?;
+        peers.referrals.record(server, listings);
         tracing::info!(server, "joined the cluster; catching up");
     }
     listener.close().await;

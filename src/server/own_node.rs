@@ -63,6 +63,7 @@ pub async fn run(
     security: &Security,
     settings: &Settings,
     cluster: &Cluster,
+    hub: &coracle_relay::Hub,
     shutdown: &CancellationToken,
 ) {
     let own = &cluster.address;
@@ -75,9 +76,12 @@ pub async fn run(
     opening::start_node(&settings.node, &config, link.clone(), &client, Some(&security.keys), shutdown);
     let upstream = Upstream::Own((settings.bind_address, settings.port).into());
     local_api::start(settings.node.local_api_port, &config, upstream, shutdown);
+    let detours = config.detours.clone();
+    api.links().set_resolver(Box::new(move |node, ip| detours.get().map_or(ip, |all| all.borrow().resolve(node, ip))));
     let _registration = api.links().register(&settings.node.name, link);
     let keys = KeyGeneration::default();
     let servers = other_servers(&config, &security.keys, &keys, own, shutdown)
+        .map(|servers| Servers { own_hub: Some(hub.clone()), ..servers })
         .inspect_err(|error| tracing::error!(error = format!("{error:#}"), "no tunnels to other servers"))
         .ok();
     let access = Access { client, link: Some(listener), servers, keys };

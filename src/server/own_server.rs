@@ -2,18 +2,24 @@
 
 use std::net::IpAddr;
 
+use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_controllers::failover::OwnServer;
 use coracle_network::netlink::Socket;
 
 use crate::cluster::Cluster;
 
-impl OwnServer for Cluster {
+pub(crate) struct ThisServer {
+    pub cluster: Cluster,
+    pub links: NodeLinks,
+}
+
+impl OwnServer for ThisServer {
     fn name(&self) -> &str {
-        &self.name
+        &self.cluster.name
     }
 
     fn is_only_voter(&self) -> bool {
-        self.node.members().iter().filter(|member| !member.learner).count() <= 1
+        self.cluster.node.members().iter().filter(|member| !member.learner).count() <= 1
     }
 
     fn has_carrier(&self, address: IpAddr) -> bool {
@@ -22,5 +28,13 @@ impl OwnServer for Cluster {
         let (Ok(addresses), Ok(links)) = (socket.link_addresses(), socket.links()) else { return false };
         let mut holders = addresses.iter().filter(|own| own.ip == address);
         holders.any(|own| links.iter().any(|link| link.index == own.device && link.has_carrier))
+    }
+
+    fn has_timed_out(&self, node: &str) -> bool {
+        self.links.has_timed_out(node)
+    }
+
+    fn nat_address(&self, node: &str, address: IpAddr) -> Option<IpAddr> {
+        self.links.nat_address(node, address)
     }
 }

@@ -5,7 +5,7 @@
 //! `GET /coracle/v1/peer/sealing-keys` gives a member the keys that it lacks to open the cluster's records. All demand the certificate of a server and work without a leader.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster::{self, Cluster, Member};
 use super::keys::KeyState;
+use super::nat::listing::{self, Listing};
 use super::recovery::survey::{self, Lineage};
 
 /// What all paths between servers begin with.
@@ -65,13 +66,17 @@ pub struct State {
     /// Its clock; earlier versions do not report it.
     #[serde(default)]
     pub time: Option<crate::peer_time::PeerTime>,
+    /// How it reaches each member; earlier versions do not report it.
+    #[serde(default)]
+    pub listings: Vec<Listing>,
 }
 
 /// The handler of [`PREFIX`].
 pub fn handler(cluster: Cluster) -> UnauthenticatedHandler {
-    Arc::new(move |request, certificate, _| {
+    Arc::new(move |request, certificate, source: SocketAddr| {
         let cluster = cluster.clone();
-        async move { answer(&cluster, request, certificate).await.unwrap_or_else(Status::into_response) }.boxed()
+        async move { answer(&cluster, request, certificate, source.ip()).await.unwrap_or_else(Status::into_response) }
+            .boxed()
     })
 }
 
@@ -79,6 +84,7 @@ async fn answer(
     cluster: &Cluster,
     request: Request<Body>,
     certificate: PeerCertificate,
+    source: IpAddr,
 ) -> Result<Response<Body>, Status> {
     let peer = protocols::identity(certificate).and_then(|identity| identity.server_id());
     let peer = peer.ok_or_else(Status::unauthorized)?;
@@ -114,7 +120,7 @@ async fn answer(
             crate::recovery::drill::check_join(cluster)?;
             let body = request.into_body().collect(MAX_REQUEST).await?;
             let member: Member = serde_json::from_slice(&body).map_err(|e| Status::bad_request(e.to_string()))?;
-            announced(cluster, peer, member).await?;
+            announced(cluster, peer, member, source).await?;
         }
         _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown peer API path")),
     }
@@ -122,21 +128,22 @@ async fn answer(
     Ok(respond(StatusCode::OK, "application/json", state.into()))
 }
 
-async fn announced(cluster: &Cluster, certified: u64, member: Member) -> Result<(), Status> {
+async fn announced(cluster: &Cluster, certified: u64, member: Member, source: IpAddr) -> Result<(), Status> {
     let peer = member.peer().filter(|peer| peer.id == certified);
     let peer = peer.ok_or_else(|| Status::bad_request("a server may only announce itself"))?;
-    peer.address.parse::<SocketAddr>().map_err(|_| Status::bad_request("address: expected IP:PORT"))?;
+    let own = peer.address.parse::<SocketAddr>().map_err(|_| Status::bad_request("address: expected IP:PORT"))?;
+    let may_share_address = crate::nat::is_translated(own.ip(), source);
     if cluster.is_removed(peer.id)? {
         // The refusal in words.
-        return cluster.admit(peer).await;
+        return cluster.admit(peer, may_share_address).await;
     }
     cluster.node.learn_address(peer.id, &peer.address);
     // A member registers its address over a connection that has verified its holder; this caller may be a copy.
-    if cluster.node.members().iter().any(|member| member.id == peer.id) {
+    if cluster.node.members().iter().any(|member| member.id == peer.id && !member.address.is_empty()) {
         return Ok(());
     }
     // Without a leader that is all that can be done; it lets one be elected.
-    if cluster.leader().is_some() { cluster.admit(peer).await } else { Ok(()) }
+    if cluster.leader().is_some() { cluster.admit(peer, may_share_address).await } else { Ok(()) }
 }
 
 fn state(cluster: &Cluster) -> State {
@@ -148,6 +155,7 @@ fn state(cluster: &Cluster) -> State {
         keys: Some(cluster.keyring.state()),
         version: Some(super::version().to_owned()),
         time: Some(crate::peer_time::PeerTime::own()),
+        listings: listing::own(cluster),
     }
 }
 
@@ -197,6 +205,7 @@ pub async fn stay_known(
             cluster.address.machine.set_only_server(cluster.is_alone());
             if is_known(&cluster) {
                 retry.reset();
+                cluster.peers.referrals.clear();
                 tokio::select! {
                     () = tokio::time::sleep(POLL_INTERVAL) => {}
                     Ok(()) = moves.changed() => {}
@@ -259,6 +268,7 @@ fn apply_answer(cluster: &Cluster, from: &str, answer: std::io::Result<Response<
             let Ok(state) = serde_json::from_slice::<State>(response.body()) else { return };
             if let Some(id) = coracle_raft::id_text::from_text(&state.member.id).filter(|id| *id != cluster.node.id()) {
                 cluster.node.learn_address(id, &state.member.address);
+                cluster.peers.referrals.record(from, state.listings);
             }
         }
         Ok(response) => {
@@ -310,6 +320,7 @@ mod tests {
             keys: None,
             version: None,
             time: None,
+            listings: Vec::new(),
         };
         let own = coracle_raft::id_text::to_text(2);
         assert_eq!(percent(&state(None), &own), Some(0));

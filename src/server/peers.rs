@@ -14,17 +14,22 @@ use coracle_auth::pki::{LeafRequest, LiveKeys, PkiError, Usage, server_name};
 use coracle_http::Io;
 use coracle_http::client::{self, Http1Options};
 use coracle_http::progress::{Progress, slack};
+use coracle_http::race;
 use coracle_http::tls::{self, ClientStream};
 use coracle_kubelet::node::address::NodeAddresses;
 use coracle_raft::{Dial, Peer};
 use coracle_status::member_health::OtherCa;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
 use parking_lot::RwLock;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
+
+use crate::nat::listing::Referrals;
+use crate::nat::offers::Offers;
+use crate::nat::paths::Paths;
 
 /// How long TCP may take to connect. TLS then has the same time, and the slack of the link.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,6 +46,40 @@ pub struct Peers {
     id: u64,
     tls: RwLock<Option<Tls>>,
     addresses: RwLock<Option<NodeAddresses>>,
+    pub(crate) offers: Offers,
+    pub(crate) paths: Paths,
+    pub(crate) referrals: Referrals,
+}
+
+/// The server to connect to.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Destination {
+    /// Without an ID, any server of the cluster is accepted.
+    pub id: Option<u64>,
+    pub address: SocketAddr,
+}
+
+impl Destination {
+    pub fn any(address: SocketAddr) -> Destination {
+        Destination { id: None, address }
+    }
+
+    pub fn is(self, id: u64, address: SocketAddr) -> bool {
+        self.address == address && self.id.is_none_or(|wanted| wanted == id)
+    }
+
+    fn name(self) -> io::Result<ServerName<'static>> {
+        let name = self.id.map_or_else(|| ANY_SERVER.to_owned(), server_name::dns_name);
+        ServerName::try_from(name).map_err(io::Error::other)
+    }
+}
+
+/// A TCP connection that this server has dialled, after its handshake.
+pub(crate) struct Connection {
+    pub stream: ClientStream,
+    pub progress: Progress,
+    pub local: SocketAddr,
+    pub remote: SocketAddr,
 }
 
 /// What a connection is to carry.
@@ -48,6 +87,7 @@ pub struct Peers {
 enum PeerProtocol {
     Raft,
     Http,
+    Callback,
 }
 
 struct Tls {
@@ -56,6 +96,7 @@ struct Tls {
     authorities: String,
     raft: Arc<ClientConfig>,
     http: Arc<ClientConfig>,
+    callback: Arc<ClientConfig>,
     issued: SystemTime,
     not_after: SystemTime,
 }
@@ -69,7 +110,14 @@ impl std::fmt::Debug for Tls {
 impl Peers {
     /// A dialer without keys: every dial fails until [`Peers::set_keys`].
     pub fn new(id: u64) -> Arc<Peers> {
-        Arc::new(Peers { id, tls: RwLock::default(), addresses: RwLock::default() })
+        Arc::new(Peers {
+            id,
+            tls: RwLock::default(),
+            addresses: RwLock::default(),
+            offers: Offers::default(),
+            paths: Paths::default(),
+            referrals: Referrals::default(),
+        })
     }
 
     /// From now on each new connection confirms its local address.
@@ -137,12 +185,24 @@ impl Peers {
             .map_err(PkiError::Tls)?;
         // A resumed session would go on with the certificate of before a renewal.
         raft.resumption = rustls::client::Resumption::disabled();
+        let mut callback = raft.clone();
+        callback.alpn_protocols = vec![protocols::CALLBACK.to_vec()];
+        // The search for a peer also reaches other servers, which would take its name for a sign of their reinstallation.
+        callback.enable_sni = false;
         let mut http = raft.clone();
         raft.alpn_protocols = vec![protocols::PEER.to_vec()];
         http.alpn_protocols = vec![b"http/1.1".to_vec()];
         let (raft, http) = (Arc::new(raft), Arc::new(http));
         let authorities = keys.authorities_id();
-        Ok(Tls { keys: live, authorities, raft, http, issued: now, not_after: leaf.not_after })
+        Ok(Tls {
+            keys: live,
+            authorities,
+            raft,
+            http,
+            callback: Arc::new(callback),
+            issued: now,
+            not_after: leaf.not_after,
+        })
     }
 
     fn config(&self, speaks: PeerProtocol) -> io::Result<Arc<ClientConfig>> {
@@ -151,41 +211,76 @@ impl Peers {
         }
         let tls = self.tls.read();
         let tls = tls.as_ref().ok_or_else(|| io::Error::other("this server has no keys yet"))?;
-        Ok(if speaks == PeerProtocol::Raft { tls.raft.clone() } else { tls.http.clone() })
+        Ok(match speaks {
+            PeerProtocol::Raft => tls.raft.clone(),
+            PeerProtocol::Http => tls.http.clone(),
+            PeerProtocol::Callback => tls.callback.clone(),
+        })
     }
 
     async fn reach(&self, id: u64, address: &str, speaks: PeerProtocol) -> io::Result<(ClientStream, Progress)> {
-        let name = ServerName::try_from(server_name::dns_name(id)).map_err(io::Error::other)?;
         let address: SocketAddr = address.parse().map_err(io::Error::other)?;
-        self.connect(address, name, speaks).await
+        self.connect(Destination { id: Some(id), address }, speaks).boxed().await
     }
 
-    async fn connect(
-        &self,
-        address: SocketAddr,
-        name: ServerName<'static>,
-        speaks: PeerProtocol,
-    ) -> io::Result<(ClientStream, Progress)> {
-        let config = self.config(speaks)?;
-        let late = |limit: Duration| {
-            io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()))
+    /// Without an offer, the result of the dial is not delayed: Raft takes a refusal for the death of its leader.
+    async fn connect(&self, to: Destination, speaks: PeerProtocol) -> io::Result<(ClientStream, Progress)> {
+        let dial = |address: SocketAddr| self.dial(Destination { address, ..to }, speaks).boxed();
+        let aliases: Vec<_> = self.paths.aliases(to).into_iter().map(dial).collect();
+        let callback = async {
+            tokio::time::sleep(race::HEAD_START).await;
+            self.offers.wait_for(to).await;
+            self.connect_by_callback(to, speaks).await
         };
+        let dialled = tokio::select! {
+            biased;
+            dialled = race::first_success(dial(to.address), aliases) => dialled,
+            Ok(connected) = callback => return Ok(connected),
+        };
+        let connection = match dialled {
+            Ok(connection) => connection,
+            Err(error) => return self.connect_by_callback(to, speaks).await.map_err(|_| error),
+        };
+        if let Some(id) = to.id {
+            self.paths.update(id, |path| {
+                path.calls_back = false;
+                if connection.remote == to.address {
+                    path.alias = None;
+                }
+            });
+        }
+        Ok((connection.stream, connection.progress))
+    }
+
+    async fn connect_by_callback(&self, to: Destination, speaks: PeerProtocol) -> io::Result<(ClientStream, Progress)> {
+        let (stream, progress) = self.offers.request_callback(to).await?;
+        let stream = handshake(self.config(speaks)?, to, stream, DIAL_TIMEOUT + progress.slack()).await?;
+        if let Some(id) = to.id
+            && !self.paths.update(id, |path| std::mem::replace(&mut path.calls_back, true))
+        {
+            tracing::info!(address = %to.address, "reaching a server over the connections that it dials");
+        }
+        Ok((stream, progress))
+    }
+
+    /// A connection for an offer or a callback, to exactly this address.
+    pub(crate) async fn dial_for_callbacks(&self, id: u64, address: SocketAddr) -> io::Result<Connection> {
+        self.dial(Destination { id: Some(id), address }, PeerProtocol::Callback).await
+    }
+
+    async fn dial(&self, to: Destination, speaks: PeerProtocol) -> io::Result<Connection> {
+        let config = self.config(speaks)?;
         let begun = tokio::time::Instant::now();
-        let stream =
-            tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await.map_err(|_| late(DIAL_TIMEOUT))??;
+        let connected = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(to.address)).await;
+        let stream = connected.map_err(|_| timed_out(DIAL_TIMEOUT))??;
         coracle_http::minimize_latency(&stream)?;
         let local = stream.local_addr()?;
         let progress = Progress::default();
-        let handshake = tls::connect(config.clone(), name, progress.attach(stream));
-        let limit = DIAL_TIMEOUT + slack(begun.elapsed());
-        let stream = tokio::time::timeout(limit, handshake).await.map_err(|_| late(limit))?.map_err(name_other_ca)?;
-        if stream.session().alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
-            return Err(io::Error::other("it does not support the peer protocol"));
-        }
+        let stream = handshake(config, to, progress.attach(stream), DIAL_TIMEOUT + slack(begun.elapsed())).await?;
         if let Some(addresses) = self.addresses.read().as_ref() {
-            addresses.confirm(local, address);
+            addresses.confirm(local, to.address);
         }
-        Ok((stream, progress))
+        Ok(Connection { stream, progress, local, remote: to.address })
     }
 
     /// Whether a client that connects to `name` accepts the certificate of the server with this id.
@@ -221,19 +316,36 @@ impl Peers {
     /// # Errors
     /// There is none, or it does not answer.
     pub async fn request_any(&self, address: SocketAddr, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
-        self.request_any_waiting(Duration::ZERO, address, request).await
+        self.request_waiting(Duration::ZERO, Destination::any(address), request).await
     }
 
-    /// As [`Peers::request_any`], for a handler that may `wait` before it responds.
-    pub(crate) async fn request_any_waiting(
+    /// One request to a handler that may `wait` before it responds.
+    pub(crate) async fn request_waiting(
         &self,
         wait: Duration,
-        address: SocketAddr,
+        to: Destination,
         request: Request<Full<Bytes>>,
     ) -> io::Result<Response<Bytes>> {
-        let name = ServerName::try_from(ANY_SERVER).map_err(io::Error::other)?;
-        exchange(self.connect(address, name, PeerProtocol::Http).await?, request, REQUEST_TIMEOUT + wait).await
+        exchange(self.connect(to, PeerProtocol::Http).boxed().await?, request, REQUEST_TIMEOUT + wait).await
     }
+}
+
+async fn handshake(
+    config: Arc<ClientConfig>,
+    to: Destination,
+    stream: Io,
+    limit: Duration,
+) -> io::Result<ClientStream> {
+    let handshake = tls::connect(config.clone(), to.name()?, stream);
+    let stream = tokio::time::timeout(limit, handshake).await.map_err(|_| timed_out(limit))?.map_err(name_other_ca)?;
+    if stream.session().alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
+        return Err(io::Error::other("it does not support the peer protocol"));
+    }
+    Ok(stream)
+}
+
+fn timed_out(limit: Duration) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", limit.as_secs()))
 }
 
 fn name_other_ca(error: io::Error) -> io::Error {

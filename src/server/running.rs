@@ -12,7 +12,7 @@ use coracle_backup::snapshots;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::{Code, Finding};
 use coracle_system_controllers::{
-    aggregation, api_endpoints, finished_pods, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
+    aggregation, api_endpoints, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
 };
 use coracle_tasks::{Critical, Supervisor, Task};
 use coracle_upgrade::cluster_version;
@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Admin, certificates};
 use crate::cluster::Cluster;
+use crate::own_server::ThisServer;
 use crate::recovery::{client_writes, dispute};
 use crate::security::Security;
 use crate::settings::{self, Settings};
@@ -42,6 +43,7 @@ pub(crate) struct Running {
     pub(crate) cluster: Cluster,
     pub(crate) security: Security,
     pub(crate) api: ApiServer,
+    pub(crate) hub: coracle_relay::Hub,
     pub(crate) readiness: Readiness,
     pub(crate) shutdown: CancellationToken,
 }
@@ -99,6 +101,9 @@ impl Running {
         if self.settings.alerts.is_some() {
             spawn("alerts", Task::Alerts.until(stop), |_, admin| crate::alerts::run(admin).boxed());
         }
+        spawn("unreadable objects", Task::Findings.until(stop).about("unreadable objects"), |this, admin| {
+            crate::unreadable::run(this.api.clone(), admin.settings.node.findings.clone()).boxed()
+        });
         spawn("token uses", Task::TokenUses.until(stop), |this, _| {
             let own = coracle_apiserver::client(&this.api, Identity::apiserver());
             this.security.authenticator.legacy.clone().record_uses(own).boxed()
@@ -178,7 +183,7 @@ impl Running {
         begin: std::time::Instant,
         restart: Arc<watch::Sender<Option<RestartAction>>>,
     ) -> anyhow::Result<Vec<tokio::task::JoinHandle<()>>> {
-        let Running { settings, cluster, security, api, readiness, shutdown } = self;
+        let Running { settings, cluster, security, api, readiness, shutdown, .. } = self;
         if !Box::pin(crate::recovery::rivals::settle(&cluster, &settings, &restart)).await? {
             return Ok(Vec::new());
         }
@@ -192,6 +197,7 @@ impl Running {
         if settings.is_witness {
             startup::register_witness(&cluster, &readiness).await;
         }
+        Box::pin(startup::register_external(&cluster, &settings, &readiness)).await;
         let own = identities::at_start(&api);
         let leadership = cluster.node.leadership();
         let reconciled = cluster_settings::reconcile(&cluster, &settings);
@@ -234,17 +240,19 @@ impl Running {
             root_ca_pem: cluster.keyring.root_ca.subscribe(),
             node_monitor: settings.node_monitor,
             failover_after: settings.failover_after,
-            server: Some(Arc::new(cluster.clone())),
+            server: Some(Arc::new(ThisServer { cluster: cluster.clone(), links: api.links().clone() })),
             terminated_pods_kept: settings.terminated_pods_kept,
             local_storage: settings.local_storage,
             load_balancers: load_balancer::source(&settings, &cluster, api.links()),
         };
+        let links = api.links().clone();
         let ingress = coracle_ingress_controller::Settings {
             is_enabled: settings.ingress,
             cluster_domain: settings.cluster_domain.clone(),
             pool: settings.load_balancer_pool.clone(),
             has_service_lb: settings.service_lb,
             acme: settings.acme.clone(),
+            is_behind_nat: Arc::new(move |node: &str, address| links.nat_address(node, address).is_some()),
             resolver: Resolver::new(settings.node.resolv_conf.clone()),
         };
         let (node, ports) = (cluster.node.clone(), settings.node.metrics);
@@ -272,10 +280,6 @@ impl Running {
             aggregation::trust::start(term, &security.keys);
             coracle_system_controllers::serving_bundle::start(term, root_ca_pem.clone());
             flow_objects::start_statuses(term, &own);
-            // A raised threshold means that finished pods are wanted, and a refused write loses nothing.
-            if settings.terminated_pods_kept <= usize::from(coracle_controllers::TERMINATED_PODS_KEPT) {
-                finished_pods::start(term, node.store());
-            }
             housekeeping::start(term, &api, &node);
             metrics_services::start(term, &own, &node, has_metrics_ports);
             let writer = node.clone();
@@ -322,7 +326,7 @@ impl Running {
         if shutdown.run_until_cancelled(Box::pin(own_name::claim(&self.cluster, settings))).await.is_none() {
             return;
         }
-        own_node::run(&self.api, &self.security, settings, &self.cluster, shutdown).await;
+        own_node::run(&self.api, &self.security, settings, &self.cluster, &self.hub, shutdown).await;
     }
 }
 

@@ -28,6 +28,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+/// Held from reading the keys until a kubeconfig is written. The start and a rotation can write at once, and the later write would
+/// otherwise bring back the keys or the address that the earlier one has replaced.
+pub(crate) static KUBECONFIG_WRITE: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum SecurityError {
@@ -121,6 +125,7 @@ impl Security {
 
     /// Writes the administrator's kubeconfig, by rename.
     pub fn write_admin_kubeconfig(&self, path: &Path, mode: u32, settings: &super::Settings) -> Result<(), PkiError> {
+        let _turn = KUBECONFIG_WRITE.lock();
         files::write_kubeconfig(
             path,
             mode,

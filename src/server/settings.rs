@@ -149,6 +149,11 @@ impl Settings {
         SocketAddr::new(self.bind_address, self.port)
     }
 
+    /// Where a port forward or a 1:1 NAT leads to the listener.
+    pub fn external_addresses(&self) -> Vec<SocketAddr> {
+        self.node.external_ips.iter().map(|ip| SocketAddr::new(*ip, self.port)).collect()
+    }
+
     /// Begins to follow the address of this machine.
     pub fn follow_address(&self) -> ServerAddress {
         let known = || self.address_among_servers();

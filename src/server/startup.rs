@@ -17,7 +17,7 @@ use coracle_apiserver::health::Health;
 use coracle_auth::rbac;
 use coracle_raft::MembershipStatus;
 use coracle_system_controllers::api_endpoints::{self, Absence};
-use coracle_system_controllers::flow_objects;
+use coracle_system_controllers::{flow_objects, server_aliases};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -137,6 +137,12 @@ pub async fn register_witness(cluster: &Cluster, readiness: &Readiness) {
     retry(readiness, register).await;
 }
 
+/// Publishes the addresses of `--node-external-ip` to servers and agents.
+pub async fn register_external(cluster: &Cluster, settings: &Settings, readiness: &Readiness) {
+    let addresses = settings.external_addresses();
+    retry(readiness, || server_aliases::set_external(&cluster.node, cluster.node.id(), &addresses)).await;
+}
+
 /// Does it as often as it takes.
 async fn retry<F: Future<Output = anyhow::Result<()>>>(readiness: &Readiness, attempt: impl Fn() -> F) {
     readiness.wait_for("system objects are being created");
@@ -165,7 +171,8 @@ async fn bootstrap_once(
     if cluster.is_alone() {
         // Nobody else could say so, and readiness need not wait for the leader's next check.
         let own = cluster.address.now();
-        api_endpoints::reconcile(client, &std::iter::once(own).collect(), Some(own)).await?;
+        let aliases = server_aliases::for_agents(&cluster.node);
+        api_endpoints::reconcile(client, &std::iter::once(own).collect(), Some(own), &aliases).await?;
     }
     anyhow::ensure!(
         api_endpoints::exists(client).await?,
@@ -198,7 +205,10 @@ pub async fn follow_membership(
             let text = match (percent, cluster.leader()) {
                 (Some(percent), _) => format!("joining: {percent} %"),
                 (None, Some(_)) => "joining".to_owned(),
-                (None, None) => "joining: no leader".to_owned(),
+                (None, None) => {
+                    let obstacle = crate::nat::listing::join_obstacle(&cluster);
+                    format!("joining: {}", obstacle.as_deref().unwrap_or("no leader"))
+                }
             };
             if percent.map(|percent| percent / STEP) != logged {
                 logged = percent.map(|percent| percent / STEP);

@@ -4,20 +4,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use coracle_apimachinery::client::Resource;
-use coracle_apimachinery::client::resource::{CONFIG_MAPS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::metrics::Text;
+use coracle_apimachinery::reading::Partial;
 use coracle_backup::offsite::Offsite;
 use coracle_backup::offsite::options::Options;
 use coracle_common::findings::{Code, Finding};
 use coracle_storage::objects::{ObjectError, Objects};
+use coracle_volume_operations::inventory::{self, ReadyNodes, Visitor};
 use coracle_volume_operations::problems::Snapshot;
-use coracle_volume_operations::record::NAMESPACE;
 use coracle_volume_operations::settings::Destination;
-use coracle_volume_operations::volume::Volume;
 use coracle_volume_operations::{Host, Recovery, Repository, Situation};
 use futures::future::{BoxFuture, FutureExt};
 use jiff::Timestamp;
-use serde::de::DeserializeOwned;
 
 use crate::Settings;
 use crate::cluster::Cluster;
@@ -88,7 +86,7 @@ impl Volumes {
 
     /// Blocks.
     pub(crate) fn problems(&self) -> Result<Vec<Finding>, ObjectError> {
-        let mut all = self.snapshot()?.map(|snapshot| snapshot.problems()).unwrap_or_default();
+        let mut all = self.snapshot(true)?.map(|snapshot| snapshot.problems()).unwrap_or_default();
         if self.settings.is_enabled()
             && let Err(error) = self.offsite.check_volume_repository(folder(&self.settings.destination))
         {
@@ -105,30 +103,26 @@ impl Volumes {
         let this = self.clone();
         let own = coracle_tasks::spawn_blocking(move || {
             let mut text = Text::default();
-            this.snapshot().ok().flatten().inspect(|snapshot| snapshot.write_metrics(&mut text));
+            this.snapshot(false).ok().flatten().inspect(|snapshot| snapshot.write_metrics(&mut text));
             text.finish()
         });
         text.append(&own.await.unwrap_or_default());
     }
 
     /// `None` in a cluster that has never had an operation.
-    fn snapshot(&self) -> Result<Option<Snapshot<'_>>, ObjectError> {
-        fn list<T: DeserializeOwned>(
-            objects: &Objects,
-            kind: &Resource,
-            namespace: &str,
-        ) -> Result<Vec<T>, ObjectError> {
-            objects.list(&kind.group, &kind.plural, namespace)
-        }
+    fn snapshot(&self, needs_nodes: bool) -> Result<Option<Snapshot<'_>>, ObjectError> {
         let objects = Objects::new(self.cluster.node.store().clone());
-        let config_maps = list(&objects, &CONFIG_MAPS, NAMESPACE)?;
-        if config_maps.is_empty() && !self.settings.is_enabled() {
+        let scan = |kind: &Resource, namespace: &str, visit: Visitor<'_>| {
+            objects.scan_of(kind, namespace).raw(visit).map(Partial::skip_unreadable)
+        };
+        let records = inventory::records(&scan)?;
+        if !records.exist && !self.settings.is_enabled() {
             return Ok(None);
         }
-        let volumes =
-            Volume::all(list(&objects, &PERSISTENT_VOLUMES, "")?, list(&objects, &PERSISTENT_VOLUME_CLAIMS, "")?);
-        let (nodes, is_drill) = (list(&objects, &NODES, "")?, drill::is_drill(&self.cluster));
-        Ok(Some(Snapshot { settings: &self.settings, is_drill, volumes, nodes, config_maps, now: Timestamp::now() }))
+        let volumes = inventory::volumes(&scan, "")?;
+        let nodes = if needs_nodes { inventory::ready_nodes(&scan)? } else { ReadyNodes::new() };
+        let is_drill = drill::is_drill(&self.cluster);
+        Ok(Some(Snapshot { settings: &self.settings, is_drill, volumes, nodes, records, now: Timestamp::now() }))
     }
 
     /// A note that outlasts its restore, because another server has prevailed or led, must not give up a node much later.

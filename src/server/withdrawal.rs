@@ -8,7 +8,7 @@ use coracle_apimachinery::client::{ApiResult, Client, PatchKind, query_escape};
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
-use coracle_storage::objects::{ObjectError, prefix};
+use coracle_storage::objects::ObjectError;
 use coracle_storage::scan;
 use futures::StreamExt;
 use serde::de::IgnoredAny;
@@ -85,14 +85,14 @@ fn published(api: &ApiServer, node: &str) -> Result<Vec<String>, ObjectError> {
         ("certificates.k8s.io", "certificatesigningrequests", "username", user.as_str()),
         ("certificates.k8s.io", "podcertificaterequests", "nodeName", node),
     ] {
-        let rows = api.authorizer().objects().rows(&prefix(group, plural, ""))?;
-        let own = rows.iter().filter(|row| scan::text(&row.value, &["spec", field]).is_some_and(|it| it == value));
-        paths.extend(own.filter_map(|row| {
-            let name = query_escape(&scan::text(&row.value, &["metadata", "name"])?);
-            let namespace = scan::text(&row.value, &["metadata", "namespace"]);
-            let scope = namespace.map(|namespace| format!("/namespaces/{namespace}")).unwrap_or_default();
-            Some(format!("/apis/{group}/v1{scope}/{plural}/{name}"))
-        }));
+        let read = api.authorizer().objects().scan(group, plural, "").raw(|item| {
+            if scan::text(item.json, &["spec", field]).is_some_and(|it| it == value) {
+                let scope = if item.namespace.is_empty() { "" } else { "/namespaces/" };
+                paths.push(format!("/apis/{group}/v1{scope}{}/{plural}/{}", item.namespace, query_escape(item.name)));
+            }
+            Ok(())
+        })?;
+        read.complete()?;
     }
     Ok(paths)
 }

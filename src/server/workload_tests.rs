@@ -144,3 +144,29 @@ async fn a_bound_claim_is_unused_before_and_after_its_pod() {
     cluster.merge(&format!("{PODS}/p/status"), json!({"status": {"phase": "Succeeded"}})).await;
     becomes("True").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_on_the_last_day_neither_stops_a_workload_nor_rolls_it_out() {
+    const LAST_DAY: &str = "9999-12-31T23:59:59Z";
+    const APPS: &str = "/apis/apps/v1/namespaces/default";
+    let cluster = Cluster::start().await;
+    for (plural, counter) in [
+        ("deployments", "updatedReplicas"),
+        ("statefulsets", "updatedReplicas"),
+        ("daemonsets", "updatedNumberScheduled"),
+    ] {
+        let mut object = workload(plural, json!({"app": plural}));
+        object["spec"]["template"]["metadata"]["creationTimestamp"] = json!(LAST_DAY);
+        cluster.post(&format!("{APPS}/{plural}"), object).await;
+        let path = format!("{APPS}/{plural}/{plural}");
+        cluster.eventually(&path, |set| set["status"][counter] == 1).await;
+        let condition = json!({"type": "Progressing", "status": "True", "lastUpdateTime": LAST_DAY});
+        cluster.merge(&format!("{path}/status"), json!({"status": {"conditions": [condition]}})).await;
+        cluster.merge(&path, json!({"spec": {"minReadySeconds": 1}})).await;
+        let stored = cluster.eventually(&path, |set| set["status"]["observedGeneration"] == 2).await;
+        assert_eq!(stored["spec"]["template"]["metadata"]["creationTimestamp"], LAST_DAY);
+    }
+    assert_eq!(cluster.items(&format!("{APPS}/replicasets")).await.len(), 1);
+    assert_eq!(cluster.items(&format!("{APPS}/controllerrevisions")).await.len(), 2);
+    assert_eq!(cluster.items(PODS).await.len(), 3);
+}

@@ -16,7 +16,7 @@ use coracle_node::upgrade::Upgrader;
 use coracle_node::upgrade::protocol::{CHUNK, MAX_REQUEST, Request, State};
 use coracle_node::upgrade::release::{self, Signed};
 use coracle_raft::MemberState;
-use coracle_storage::objects::Objects;
+use coracle_storage::objects::{Objects, required};
 use futures::{FutureExt, StreamExt};
 use http::{Response, StatusCode};
 use http_body_util::Full;
@@ -167,9 +167,8 @@ impl Machines {
     /// The store cannot be read.
     pub fn all(&self) -> Result<Vec<Machine>, Status> {
         let mut all = self.servers();
-        let nodes = Objects::new(self.node.store().clone()).list::<Node>("", "nodes", "");
-        let mut nodes = nodes.map_err(Status::internal)?;
-        nodes.retain(|node| all.iter().all(|server| server.name != node.metadata.name));
+        let agent = |node: Node| all.iter().all(|server| server.name != node.metadata.name).then_some(node);
+        let nodes = required(Objects::new(self.node.store().clone()).scan("", "nodes", "").project(agent))?;
         all.extend(nodes.into_iter().map(|Node { metadata, status }| {
             let architecture = release::architecture(&status.node_info.architecture);
             Machine {

@@ -275,13 +275,14 @@ pub async fn finish(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
     let ready = service::run("coracle ready", child::command(std::env::current_exe()?).arg("ready"));
     ready.context("k3s is kept while Coracle does not work here")?;
     let (client, name, first) = (coracle_client(journal), &journal.k3s.node_name, &journal.offer.first);
-    let mut objects = Vec::new();
+    let mut volumes = Vec::new();
     if journal.is_server() {
         let all = Machine::list(&client).await?;
         let pending = names(all.iter().filter(|machine| machine.is_pending).map(|machine| &machine.name));
         ensure!(pending.is_empty(), "k3s still runs on {pending}: move these machines, or delete their Nodes");
-        objects = applications::pods_on(&client, name).await?;
-        objects.extend(Source::of(client).await?.list("/api/v1/persistentvolumes").await?);
+        volumes = applications::host_paths_on(&client, name).await?;
+        let persistent = Source::of(client).await?.list("/api/v1/persistentvolumes").await?;
+        volumes.extend(persistent.iter().flat_map(applications::host_paths));
     } else if !args.without.contains(first) {
         let own = Machine::get(&client, name).await;
         let own = own.with_context(|| format!("check that the cluster has finished (--without {first} skips this)"))?;
@@ -289,10 +290,10 @@ pub async fn finish(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
             !own.has(&journal.offer),
             "the cluster can still go back: run `coracle migrate --finish` on a server first"
         );
-        objects = applications::pods_on(&client, name).await?;
+        volumes = applications::host_paths_on(&client, name).await?;
     }
     confirm(args, "k3s's datastore, images and service will be deleted, and the cluster cannot go back.")?;
-    Ok(Some(Request::Finish { volumes: objects.iter().flat_map(applications::host_paths).collect() }))
+    Ok(Some(Request::Finish { volumes }))
 }
 
 /// Unlike with [`terminal::confirm`], a script must consent too.

@@ -290,7 +290,7 @@ impl Plan {
                 "setting",
                 "advertise-address",
                 text,
-                "set it if other machines reach only the external one",
+                "nodes try both; set it if other clients of the endpoints reach only the external one",
             );
         }
         let network = self.network();

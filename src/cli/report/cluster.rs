@@ -5,10 +5,9 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::error_chain::explain;
-use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::json::{from_slice, text_at};
 use http::Method;
 use parking_lot::Mutex;
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::part::{Part, Sink};
@@ -16,7 +15,6 @@ use super::scrubber::Scrubber;
 use super::secrets::learn_named;
 use crate::cli::client::{Client, Instance};
 
-const PAGE_SIZE: usize = 100;
 /// Ready nodes whose kubelet metrics are included.
 const MAX_NODES: usize = 10;
 /// A value of a Secret with this many bytes counts as secret under any key; one above the maximum is a whole file.
@@ -62,18 +60,6 @@ const KINDS: [(&str, &str); 10] = [
 
 /// Reasons of events whose message quotes the command of a container or its output.
 const QUOTING_REASONS: [&str; 4] = ["FailedPostStartHook", "FailedPreStopHook", "ProbeWarning", "Unhealthy"];
-
-#[derive(Deserialize)]
-struct Page {
-    metadata: PageMetadata,
-    items: Vec<Value>,
-}
-
-#[derive(Deserialize)]
-struct PageMetadata {
-    #[serde(rename = "continue", default)]
-    next: String,
-}
 
 /// The summaries and the metrics.
 pub(super) fn parts(instance: &Instance) -> Vec<Part> {
@@ -156,32 +142,35 @@ fn list(
     sink: &Sink,
     each: &mut dyn FnMut(Value) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let (separator, mut next) = (if path.contains('?') { '&' } else { '?' }, String::new());
-    loop {
+    // An object that cannot be decoded fails the part only after the others were added.
+    let mut first_error = None;
+    client.scan(path, &mut |json| {
         sink.check_deadline()?;
-        let page: Page =
-            client.call(Method::GET, &format!("{path}{separator}limit={PAGE_SIZE}&continue={next}"), &())?;
-        page.items.into_iter().try_for_each(&mut *each)?;
-        next = page.metadata.next.bytes().map(|byte| format!("%{byte:02X}")).collect();
-        if next.is_empty() {
-            return Ok(());
+        match from_slice(json) {
+            Ok(object) => each(object)?,
+            Err(error) => first_error = first_error.take().or(Some(error)),
         }
-    }
+        Ok(())
+    })?;
+    first_error.map_or(Ok(()), |error| Err(error.into()))
 }
 
 fn node_metrics(client: &Client, sink: &Sink) -> anyhow::Result<()> {
-    let mut left = MAX_NODES;
-    list(client, "/api/v1/nodes", sink, &mut |node| {
-        if left == 0 || !items(&node["status"]["conditions"]).any(|it| it["type"] == "Ready" && it["status"] == "True")
-        {
-            return Ok(());
+    let mut names = Vec::new();
+    let listed = list(client, "/api/v1/nodes", sink, &mut |node| {
+        let is_ready = items(&node["status"]["conditions"]).any(|it| it["type"] == "Ready" && it["status"] == "True");
+        if is_ready && names.len() < MAX_NODES {
+            names.push(text_at(&node, "/metadata/name").to_owned());
         }
-        left -= 1;
-        let name = text_at(&node, "/metadata/name");
+        Ok(())
+    });
+    for name in names {
+        sink.check_deadline()?;
         sink.add(&format!("# node {name}"))?;
         let metrics = text(client, &format!("/api/v1/nodes/{name}/proxy/metrics"));
-        sink.add(&metrics.unwrap_or_else(|error| format!("# {}", explain(error.as_ref()))))
-    })
+        sink.add(&metrics.unwrap_or_else(|error| format!("# {}", explain(error.as_ref()))))?;
+    }
+    listed
 }
 
 fn summary(object: &Value, fields: &str) -> Value {

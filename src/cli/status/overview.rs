@@ -26,7 +26,7 @@ pub fn print(Overview { nodes, namespaces }: &Overview, detail: Detail) {
 }
 
 /// What is not healthy comes first, so that a shortened table keeps it.
-fn select<T>(all: &[T], is_healthy: fn(&T) -> bool, detail: Detail) -> Vec<&T> {
+pub(super) fn select<T>(all: &[T], is_healthy: fn(&T) -> bool, detail: Detail) -> Vec<&T> {
     let (healthy, mut rows): (Vec<&T>, Vec<&T>) = all.iter().partition(|one| is_healthy(one));
     rows.extend(healthy);
     if detail == Detail::Summary {
@@ -35,7 +35,7 @@ fn select<T>(all: &[T], is_healthy: fn(&T) -> bool, detail: Detail) -> Vec<&T> {
     rows
 }
 
-fn print_end(rows: usize, detail: Detail) {
+pub(super) fn print_end(rows: usize, detail: Detail) {
     if detail == Detail::Summary && rows > ROWS_MAX {
         print_line(format_args!("and {} more, which --verbose lists", rows - ROWS_MAX));
     }

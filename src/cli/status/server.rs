@@ -11,7 +11,7 @@ use coracle_status::view::{OVERVIEW, StatusView};
 use http::Method;
 
 use super::verdict::Verdict;
-use super::{Detail, StatusArgs, overview};
+use super::{Detail, StatusArgs, overview, paths};
 use crate::cli::client::{Client, Instance, Output, age, print_line, print_table, require_access};
 use crate::cli::{rotate_ca, stopped, terminal};
 
@@ -64,13 +64,14 @@ fn request(instance: &Instance, output: Output) -> anyhow::Result<StatusView> {
     if is_server {
         require_running(&instance.data_dir)?;
     }
-    client?.call(Method::GET, &path(output), &())
+    client?.without_waiting().call(Method::GET, &path(output), &())
 }
 
 fn print(status: &StatusView, detail: Detail) {
     if let Some(overview) = &status.overview {
         overview::print(overview, detail);
     }
+    paths::print(&status.paths, &status.members, detail);
     if detail == Detail::Verbose || status.members.iter().any(|member| member.health != Health::Ready) {
         print_members(status);
         print_line("");

@@ -7,7 +7,7 @@
 //! | here | the command |
 //! | `source` | reads the files of a release |
 
-mod source;
+pub(super) mod source;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -134,14 +134,7 @@ fn code(error: &anyhow::Error) -> Option<StatusCode> {
 
 fn upgrade(args: &UpgradeArgs, release: &str) -> anyhow::Result<ExitCode> {
     let (source, version) = Source::parse(release, stamp().url.as_deref(), &args.resolv_conf)?;
-    let key = match &args.public_key {
-        Some(file) => coracle_schema::text::read(file).context("--public-key")?,
-        None => stamp().public_key.clone().context(
-            "this binary was built from source and has no key to verify a release: specify the signer's key with --public-key",
-        )?,
-    };
-    let release = source.release()?;
-    let manifest = release.verify(&key).with_context(|| format!("verify {source}"))?;
+    let (release, manifest) = source.verified(args.public_key.as_deref())?;
     let found = &manifest.version;
     ensure!(version.is_none_or(|wanted| wanted == found), "{source} holds version {found}, not the requested one");
     print_line(format_args!("Release {found} has a valid signature. Checking the machines."));

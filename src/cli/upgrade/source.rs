@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use bytes::{Buf, Bytes};
+use coracle_apimachinery::release::stamp;
 use coracle_images::registry::file;
 use coracle_images::registry::transport::Response;
-use coracle_node::upgrade::release::{self, MAX_MANIFEST, Signed};
+use coracle_node::upgrade::release::{self, MAX_MANIFEST, Manifest, Signed};
 use flate2::read::MultiGzDecoder;
 use http::StatusCode;
 
@@ -79,6 +80,19 @@ impl Source {
                 .with_context(|| format!("{self} has no {name}: an upgrade needs a signed release, not a binary alone"))
         };
         Signed::new(small(MANIFEST)?, &small("release.json.sig")?)
+    }
+
+    /// The manifest, if the key in the file or else that of this binary has signed it.
+    pub fn verified(&self, public_key: Option<&Path>) -> anyhow::Result<(Signed, Manifest)> {
+        let key = match public_key {
+            Some(file) => coracle_schema::text::read(file).context("--public-key")?,
+            None => stamp().public_key.clone().context(
+                "this binary was built from source and has no key to verify a release: specify the signer's key with --public-key",
+            )?,
+        };
+        let release = self.release()?;
+        let manifest = release.verify(&key).with_context(|| format!("verify {self}"))?;
+        Ok((release, manifest))
     }
 
     /// Passes the uncompressed binary of an architecture to `consume`.

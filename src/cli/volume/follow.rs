@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, NAMESPACES};
+use coracle_apimachinery::reading::{Item, Unreadable};
+use coracle_apimachinery::scan;
 use coracle_server::admin::PREFIX;
+use coracle_volume_operations::inventory::Visitor;
 use coracle_volume_operations::record::{
     self, Choice, GRANTS, NAMESPACE, Operation, Order, Phase, Restore, STATE, Source, State,
 };
 use http::Method;
-use k8s_openapi::api::core::v1::ConfigMap;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::cli::client::{Client, Instance, Output, Refused, print_line};
@@ -32,11 +32,6 @@ pub(super) struct Session {
     pub output: Output,
 }
 
-#[derive(Deserialize)]
-struct List<T> {
-    items: Vec<T>,
-}
-
 impl Session {
     pub fn open(instance: &Instance, output: Output) -> anyhow::Result<Self> {
         let client = Client::open(instance)?;
@@ -44,13 +39,23 @@ impl Session {
         Ok(Self { client, output })
     }
 
-    pub fn list<T: DeserializeOwned>(&self, kind: &Resource, namespace: &str) -> anyhow::Result<Vec<T>> {
-        let bytes = self.client.send(Method::GET, &kind.collection(namespace), &())?;
-        Ok(coracle_apimachinery::json::from_slice::<List<T>>(&bytes)?.items)
+    /// Leaves out unreadable objects with a warning.
+    pub fn scan(&self, kind: &Resource, namespace: &str, visit: Visitor<'_>) -> anyhow::Result<()> {
+        self.client.scan(&kind.collection(namespace), &mut |json| {
+            let [namespace, name] =
+                ["namespace", "name"].map(|key| scan::text(json, &["metadata", key]).unwrap_or_default());
+            if let Err(error) = visit(Item { namespace: &namespace, name: &name, revision: 0, json }) {
+                let unreadable = Unreadable::new(kind, &namespace, &name, 0, &error);
+                eprintln!("Warning: {}", terminal::escape(unreadable.to_string()));
+            }
+            Ok(())
+        })
     }
 
     pub fn operations(&self) -> anyhow::Result<Vec<Operation>> {
-        Ok(self.list::<ConfigMap>(&CONFIG_MAPS, NAMESPACE)?.iter().filter_map(Operation::of).collect())
+        let mut all = Vec::new();
+        self.scan(&CONFIG_MAPS, NAMESPACE, &mut |item| item.decode().map(|map| all.extend(Operation::of(&map))))?;
+        Ok(all)
     }
 
     pub fn state(&self) -> anyhow::Result<State> {
@@ -141,7 +146,7 @@ impl Session {
         let Some(operation) = self.operations()?.into_iter().find(|operation| operation.name == name) else {
             bail!("there is no operation {name:?}; `coracle volume ls` shows the names");
         };
-        if operation.holds_mixed_group(&self.volumes(None)?) {
+        if operation.holds_mixed_group(&self.volumes(operation.order.namespace())?) {
             eprintln!("Warning: without {name}, the pods that it keeps stopped start with only some claims restored.");
             if !is_confirmed {
                 terminal::confirm("Continue?")?;

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_volume_operations::catalog::Backup;
+use coracle_volume_operations::inventory;
 use coracle_volume_operations::record::{Claim, Operation, Order, Phase};
 use coracle_volume_operations::volume::{FormerCopy, Outcome, Volume};
 use jiff::Timestamp;
@@ -71,10 +71,7 @@ impl Row {
 
 impl Session {
     pub(super) fn volumes(&self, namespace: Option<&str>) -> anyhow::Result<Vec<Volume>> {
-        Ok(Volume::all(
-            self.list(&PERSISTENT_VOLUMES, "")?,
-            self.list(&PERSISTENT_VOLUME_CLAIMS, namespace.unwrap_or_default())?,
-        ))
+        inventory::volumes(&|kind, namespace, visit| self.scan(kind, namespace, visit), namespace.unwrap_or_default())
     }
 
     pub(super) fn list_volumes(&self, namespace: Option<&str>) -> anyhow::Result<ExitCode> {

@@ -10,7 +10,7 @@ use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::definitions::bundled;
 use coracle_apiserver::encoding::codec;
-use coracle_apiserver::footprint::{self, OVERRIDES};
+use coracle_apiserver::footprint::{self, OVERRIDES, Weight};
 use coracle_apiserver::kinds::resources::Resource;
 use coracle_apiserver::routing::{call::Call, query::Query, request::RequestInfo};
 use coracle_apiserver::writing::bounds::{self, Headroom};
@@ -35,7 +35,7 @@ pub(super) struct Validator {
     server: ApiServer,
     writer: Writer,
     /// By namespace.
-    footprints: BTreeMap<String, u64>,
+    footprints: BTreeMap<String, Weight>,
 }
 
 /// Validation needs no log.
@@ -167,12 +167,18 @@ impl Validator {
     pub(super) fn finish(self, report: &mut Report) -> Result<(), StoreError> {
         for (namespace, weight) in self.footprints {
             let Some(limit) = footprint::limit_of(self.server.backend().store(), &namespace, weight)? else { continue };
+            let proposed = (8 * ((weight.memory >> 20) + 1)).max(weight.stored >> 20);
+            let (weight, limit) = if weight.stored > limit.stored {
+                (weight.stored, limit.stored)
+            } else {
+                (weight.memory, limit.memory)
+            };
             let (subject, size) = (format!("Namespace {namespace}"), (weight >> 20) + 1);
             let text = format!(
                 "its objects count {size} MiB against a limit of {} MiB, so new ones may be refused",
                 limit >> 20
             );
-            let remedy = format!("set `{namespace}: {}Mi` in the ConfigMap {NAMESPACE}/{OVERRIDES}", size * 8);
+            let remedy = format!("set `{namespace}: {proposed}Mi` in the ConfigMap {NAMESPACE}/{OVERRIDES}");
             if weight > limit {
                 report.blocks("limit", subject, text, remedy);
             } else if weight > limit / 4 {

@@ -137,9 +137,11 @@ pub async fn prepare(k3s: &Installation, data_dir: &Path, api: &Client) -> Resul
 }
 
 async fn orders(api: &Client, node: &str) -> ApiResult<BTreeMap<String, Order>> {
-    let pods = pods_on(api, node).await?;
-    let pods = pods.iter().filter_map(|pod| json::from_slice::<Pod>(pod.to_string().as_bytes()).ok());
-    Ok(pods.map(|pod| (uid(&pod).to_owned(), Order::of(&pod))).collect())
+    let orders = pods_on(api, node, |pod| {
+        let pod: Pod = json::from_slice(pod.to_string().as_bytes()).ok()?;
+        Some((uid(&pod).to_owned(), Order::of(&pod)))
+    });
+    Ok(orders.await?.into_iter().collect())
 }
 
 /// Runs containerd while k3s is stopped: without it, containers block once the pipes of their output are full. Returns warnings.

@@ -16,8 +16,9 @@ const BOLT_MAGIC_OFFSET: usize = 16;
 /// Either of the first two pages suffices, and their size is that of the machine's pages.
 const BOLT_META_PAGES: [usize; 4] = [0, 4 << 10, 16 << 10, 64 << 10];
 const HEAD_BYTES: u64 = 65 << 10;
-const INTACT_QUORUM: &str = "If a majority of the servers have intact etcd files, you need no restore: turn this server off, \
-    and revert the other machines with --without and its name.\n";
+const INTACT_QUORUM: &str = "If a majority of the servers have intact etcd files, you need no restore: turn this server off. \
+    On all other machines, run `coracle stop-pods` and stop Coracle's service. Turn off the agents that never moved. \
+    Then revert each machine with --without and this server's name.\n";
 
 /// Why a revert does not begin, and how to restore the datastore.
 #[derive(Debug, thiserror::Error)]

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use coracle_apimachinery::client::{ApiResult, Client};
+use coracle_apimachinery::client::{ApiResult, Client, Target};
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::json::{items, text, text_at};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::memory;
 
@@ -66,10 +66,19 @@ impl ReadyPod {
     }
 
     /// Pods are matched by name, which those of StatefulSets and mirror pods keep when they are replaced.
+    fn is(&self, pod: &Value) -> bool {
+        pod["metadata"]["name"] == self.name && pod["metadata"]["namespace"] == self.namespace
+    }
+
+    /// What [`Self::state`] reads of a pod. `None` if it is another one.
+    pub fn status_in(&self, pod: &Value) -> Option<Value> {
+        self.is(pod)
+            .then(|| json!({"metadata": {"namespace": self.namespace, "name": self.name}, "status": pod["status"]}))
+    }
+
+    /// Its state among the `pods` of the node.
     pub fn state(&self, pods: &[Value], since: &mut ReadySince, now: Duration) -> State {
-        let is_same =
-            |pod: &&Value| pod["metadata"]["name"] == self.name && pod["metadata"]["namespace"] == self.namespace;
-        let Some(pod) = pods.iter().find(is_same) else { return State::Gone };
+        let Some(pod) = pods.iter().find(|pod| self.is(pod)) else { return State::Gone };
         if is_true_json(pod, "Ready") {
             if container_ids(pod).any(|id| self.containers.iter().any(|old| old == id)) {
                 return State::Waiting("it has not started again".to_owned());
@@ -88,10 +97,20 @@ impl ReadyPod {
     }
 }
 
-/// The pods of a node.
-pub async fn pods_on(client: &Client, node: &str) -> ApiResult<Vec<Value>> {
-    let list: Value = client.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{node}")).await?;
-    Ok(items(&list["items"]).cloned().collect())
+/// What `keep` makes of each pod of a node.
+pub async fn pods_on<T: Send>(
+    client: &Client,
+    node: &str,
+    keep: impl Fn(&Value) -> Option<T> + Send,
+) -> ApiResult<Vec<T>> {
+    let pods = client.scan(Target::all("/api/v1/pods").with_fields(format!("spec.nodeName={node}")));
+    Ok(pods.project(move |pod: Value| keep(&pod)).await?.complete()?)
+}
+
+/// The paths of a machine that its pods name.
+pub async fn host_paths_on(client: &Client, node: &str) -> ApiResult<Vec<PathBuf>> {
+    let paths = pods_on(client, node, |pod| Some(host_paths(pod).collect::<Vec<_>>())).await?;
+    Ok(paths.concat())
 }
 
 /// The paths of the machine that a pod or a PersistentVolume names.

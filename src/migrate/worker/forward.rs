@@ -46,8 +46,7 @@ impl Worker {
     }
 
     pub async fn record_pods(&mut self) -> anyhow::Result<()> {
-        let pods = applications::pods_on(&self.first(), &self.journal.k3s.node_name).await?;
-        let mut pods: Vec<_> = pods.iter().filter_map(ReadyPod::of).collect();
+        let mut pods = applications::pods_on(&self.first(), &self.journal.k3s.node_name, ReadyPod::of).await?;
         pods.iter_mut().filter(|pod| pod.is_system()).for_each(|pod| pod.memory = memory::of_cgroup(&pod.uid));
         self.journal.progress.pods = pods;
         Ok(())

@@ -272,7 +272,11 @@ impl Worker {
         let (begin, mut since) = (Instant::now(), ReadySince::new());
         loop {
             let (mut outcome, mut waiting, mut gone) = (Pods::default(), Vec::new(), Vec::new());
-            let listed = applications::pods_on(client, &self.journal.k3s.node_name).await;
+            let awaited = &self.journal.progress.pods;
+            let listed = applications::pods_on(client, &self.journal.k3s.node_name, |pod| {
+                awaited.iter().find_map(|it| it.status_in(pod))
+            })
+            .await;
             let (now, mut timeout) = (begin.elapsed(), self.journal.timeout);
             match listed {
                 Ok(pods) => self.journal.progress.pods.iter().for_each(|pod| match pod.state(&pods, &mut since, now) {

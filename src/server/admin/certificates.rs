@@ -62,6 +62,7 @@ pub fn rotate(admin: &Admin) -> Result<(), PkiError> {
     admin.leaf.renew(clock::now())?;
     admin.cluster.peers.renew()?;
     let url = admin.settings.local_url();
+    let _turn = crate::security::KUBECONFIG_WRITE.lock();
     for (path, mode) in kubeconfigs(admin) {
         let text = files::kubeconfig(
             &admin.cluster.keyring.keys.current(),
@@ -109,6 +110,7 @@ pub fn renew_due(admin: &Admin, now: SystemTime) -> Result<(), PkiError> {
     admin.leaf.renew_if_due(now)?;
     admin.cluster.peers.renew_if_due()?;
     let url = admin.settings.local_url();
+    let _turn = crate::security::KUBECONFIG_WRITE.lock();
     for (path, mode) in kubeconfigs(admin) {
         files::renew_kubeconfig(
             &path,

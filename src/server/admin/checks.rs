@@ -76,6 +76,8 @@ pub(crate) async fn run(admin: &Admin, probes: Probes) -> Checks {
     (checks.objects, checks.overview) = Box::pin(objects::diagnose(&server)).await;
     let (charts, volumes) = (of_charts(&server, admin.settings.helm.is_some()).await, of_volumes(admin).await);
     checks.cost = begin.elapsed();
+    checks.objects.unchecked.extend(charts.iter().flat_map(|report| report.unchecked.clone()));
+    let charts = charts.map(|report| report.findings);
     // No node connects to a witness.
     if admin.settings.is_witness {
         checks.objects.unchecked.push(Unchecked::new("the network", "this server is a witness".to_owned()));
@@ -88,6 +90,7 @@ pub(crate) async fn run(admin: &Admin, probes: Probes) -> Checks {
         checks.objects.unchecked.extend(findings.is_none().then(reason));
         checks.services.extend(findings.into_iter().flatten());
     }
+    crate::unreadable::remove_repeats(&checks.machine, &mut checks.objects.findings);
     merge_dead_machines(&mut servers, &mut checks.objects.findings);
     defer_to_dispute(&servers, &mut checks.objects.findings);
     if crate::recovery::dispute::is_open(cluster) {

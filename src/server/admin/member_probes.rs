@@ -15,6 +15,7 @@ use jiff::Timestamp;
 
 use super::members;
 use crate::cluster::Cluster;
+use crate::nat::listing::Reach;
 use crate::peering;
 
 /// Stands for the version of a server that reports none.
@@ -71,26 +72,19 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
     };
     let request = Request::get("/readyz").header("host", "kubernetes").body(Full::new(Bytes::new()));
     let (Some(id), Ok(request)) = (coracle_raft::id_text::from_text(&member.id), request) else {
-        return MemberHealth { member, health: Health::Other("unknown".to_owned()), clock_ahead: None, version: None };
+        return MemberHealth::new(member, Health::Other("unknown".to_owned()));
     };
     // It refuses its own certificate too, since the original may have the same ID.
     if crate::recovery::drill::is_drill(cluster) {
         let (health, version) = (Health::Other("drill".to_owned()), Some(crate::version().to_owned()));
-        return MemberHealth { member, health, clock_ahead: None, version };
+        return MemberHealth { version, ..MemberHealth::new(member, health) };
     }
     let sent = Timestamp::now().as_second();
     let readiness = Box::pin(cluster.peers.request(id, &address, request));
     let (response, state) = tokio::join!(readiness, Box::pin(peering::state_of(cluster, id, &address)));
     let response = match response {
         Ok(response) => response,
-        Err(error) => {
-            return MemberHealth {
-                member,
-                health: Health::Unreachable(error.to_string()),
-                clock_ahead: None,
-                version: None,
-            };
-        }
+        Err(error) => return MemberHealth::new(member, Health::Unreachable(error.to_string())),
     };
     let health = match response.status() {
         StatusCode::OK => Health::Ready,
@@ -104,8 +98,10 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
     let date = state.as_ref().and_then(|state| state.time).map(|time| time.system.as_second());
     let date = date.or_else(|| date_of(response.headers()));
     let clock_ahead = date.map(|there| clock_offset(there, sent, Timestamp::now().as_second()));
+    let listings = state.iter().flat_map(|state| &state.listings);
+    let cannot_reach = listings.filter(|it| it.reach == Reach::Unreachable).map(|it| it.member.id.clone()).collect();
     let version = state.map(|state| state.version.unwrap_or_else(|| EARLIER_VERSION.to_owned()));
-    MemberHealth { member, health, clock_ahead, version }
+    MemberHealth { member, health, clock_ahead, version, cannot_reach }
 }
 
 /// What failed, out of the text of `/readyz`.

@@ -154,9 +154,7 @@ impl Admin {
                 json(&serde_json::json!({}))
             }
             (&Method::POST, ["state-hash"]) => json(&crate::divergence::compare(&self.cluster.node).await?),
-            (&Method::GET, ["url"]) => {
-                json(&serde_json::json!({"url": crate::api_address::url(&self.settings, &self.cluster)}))
-            }
+            (&Method::GET, ["url"]) => json(&crate::address::JoinUrls::of(&self.settings, &self.cluster)),
             (&Method::POST, ["next-start"]) => {
                 parse::<next_start::NextStart>(&body.collect(MAX_REQUEST).await?)?.check(self)?;
                 json(&serde_json::json!({}))

@@ -7,9 +7,9 @@ use coracle_diagnosis::Unchecked;
 use coracle_status::checks::{Checks, on_node};
 use coracle_status::disk::{Disk, measure_disk, of_sync};
 use coracle_status::member_health::Role;
-use coracle_status::member_latency;
 use coracle_status::network::Probes;
 use coracle_status::view::{OVERVIEW, StatusView, shortened};
+use coracle_status::{member_latency, paths};
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;
 use coracle_upgrade::plan::Stored;
@@ -21,7 +21,9 @@ use crate::api_address;
 /// Checks everything, including what is too costly to repeat for alerts.
 pub async fn collect(admin: &Admin, query: &Query) -> StatusView {
     let (cluster, settings) = (&admin.cluster, &admin.settings);
-    let found = Box::pin(checks::run(admin, Probes::Fresh)).await;
+    let server = admin.for_status();
+    let (found, paths) =
+        tokio::join!(Box::pin(checks::run(admin, Probes::Fresh)), Box::pin(paths::check(&server, settings.backend)));
     let shows_overview = query.is_set(OVERVIEW) && found.has_majority();
     let Checks {
         members,
@@ -38,7 +40,7 @@ pub async fn collect(admin: &Admin, query: &Query) -> StatusView {
         overview,
         ..
     } = found;
-    let services: Vec<Finding> = network.findings.into_iter().chain(services).collect();
+    let services: Vec<Finding> = paths::merge(paths.findings, network.findings).into_iter().chain(services).collect();
     let data_dir = settings.data_dir.clone();
     let disk = coracle_tasks::spawn_blocking(move || measure_disk(&data_dir)).await;
     let disk = disk.unwrap_or(Disk { free: 0, size: 0, sync_microseconds: None });
@@ -82,6 +84,7 @@ pub async fn collect(admin: &Admin, query: &Query) -> StatusView {
         pending: report.pending,
         unchecked: report.unchecked,
         overview: if shows_overview { overview } else { None },
+        paths: paths.view,
         members,
     }
 }

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use coracle_storage::objects::{Meta, Objects, prefix};
-use coracle_store::{RangeRequest, prefix_end};
+use coracle_storage::objects::{Meta, Objects};
 use ipnet::IpNet;
 use serde::Deserialize;
 
@@ -75,16 +74,17 @@ impl Dependents {
     /// # Errors
     /// The store cannot be read.
     pub fn read(objects: &Objects) -> anyhow::Result<Dependents> {
-        let nodes = objects.list::<Addressed>("", "nodes", "")?;
-        let start = prefix("", "pods", "");
-        let end = prefix_end(start.as_bytes());
-        let pods = RangeRequest { start: start.into(), end, limit: 1, keys_only: true, ..RangeRequest::default() };
+        let mut machines = Vec::new();
+        let nodes = objects.scan("", "nodes", "").project(|node: Addressed| {
+            machines.extend(node.internal_addresses());
+            Some((node.metadata.name.clone(), node.parsed()))
+        })?;
         let ranges = objects.get::<Addressed>("networking.k8s.io", "servicecidrs", "", "kubernetes")?;
         let dns = objects.get::<Addressed>("", "services", "kube-system", "kube-dns")?;
         Ok(Dependents {
-            nodes: nodes.iter().map(|node| (node.metadata.name.clone(), node.parsed())).collect(),
-            machines: nodes.iter().flat_map(Addressed::internal_addresses).collect(),
-            has_pods: !objects.store().range(&pods)?.kvs.is_empty(),
+            nodes: nodes.complete()?,
+            machines,
+            has_pods: !objects.scan("", "pods", "").is_empty()?,
             pods_have_named_domain: false,
             service_ranges: ranges.map(|ranges| ranges.parsed()),
             dns: dns.map(|dns| dns.parsed()).filter(|addresses| !addresses.is_empty()),

@@ -28,7 +28,7 @@ use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::join::CaHash;
 use coracle_controller_runtime::Term;
 use coracle_storage::backend::StoreHandle;
-use coracle_store::{Compare, Op, RangeRequest, Store, Txn, key_after, prefix_end};
+use coracle_store::{Compare, Op, Store, Txn};
 use futures::StreamExt;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -40,8 +40,6 @@ use super::peering;
 pub(crate) const SECRETS: &[u8] = b"/registry/core/secrets/";
 /// The store key of a ConfigMap with the cluster's CAs.
 const ROOT_CA: &str = "/registry/core/configmaps/kube-system/kube-root-ca.crt";
-/// Bytes of values that are read at once.
-const PAGE: usize = 256 * 1024;
 /// Secrets that are rewritten at once.
 const CONCURRENCY: usize = 8;
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
@@ -129,18 +127,18 @@ async fn check_servers(cluster: &Cluster) -> Result<(), Status> {
 
 /// The number of Secrets, and the store keys of those that are not encrypted with `active`.
 async fn scan(store: &Store, active: Option<&str>) -> Result<(usize, Vec<Bytes>), Status> {
-    let mut request =
-        RangeRequest { start: SECRETS.into(), end: prefix_end(SECRETS), bytes: PAGE, ..RangeRequest::default() };
+    let reader = store.reader().map_err(Status::internal)?;
     let (mut total, mut pending) = (0, Vec::new());
-    loop {
-        let page = store.range_stored(&request).map_err(Status::internal)?.kvs;
-        let Some(last) = page.last() else { return Ok((total, pending)) };
-        request.start = key_after(&last.key);
-        total += page.len();
-        // Copied: a key may share its buffer with a whole page of values.
-        pending.extend(page.iter().filter(|kv| key_of(&kv.value) != active).map(|kv| Bytes::copy_from_slice(&kv.key)));
-        tokio::task::yield_now().await;
+    for row in reader.rows(SECRETS) {
+        let row = row.map_err(Status::internal)?;
+        total += 1;
+        if key_of(&row.value) != active {
+            // Copied: a key may share its buffer with a whole page of values.
+            pending.push(Bytes::copy_from_slice(&row.key));
+        }
+        tokio::task::coop::consume_budget().await;
     }
+    Ok((total, pending))
 }
 
 /// Rewrites pending Secrets for a term of leadership: at its start, and whenever the keys change.

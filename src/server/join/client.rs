@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use super::protocol::{ServerRequest, ServerResponse};
 use crate::cluster::remembered;
 use crate::cluster_settings;
+use crate::nat::listing::Listing;
 
 /// Delays between attempts while no server answers.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
@@ -115,7 +116,7 @@ fn check_login(login: &Login) -> Result<(), JoinError> {
     }
 }
 
-/// Asks until a server answers; then everything that makes this server a member is on disk.
+/// Asks until a server answers; then everything that makes this server a member is on disk. Returns that server's listings.
 ///
 /// # Errors
 /// It is refused, or what comes cannot be kept; see [`JoinError::is_final`].
@@ -126,11 +127,14 @@ pub async fn join(
     request: &ServerRequest,
     data_dir: &Path,
     state: &watch::Sender<Option<String>>,
-) -> Result<(), JoinError> {
+) -> Result<Vec<Listing>, JoinError> {
     let mut retry = Backoff::new(RETRY.0, RETRY.1);
     loop {
         match attempt(resolver, server, token, request).await {
-            Ok(answer) => return keep(server, answer, data_dir),
+            Ok(answer) => {
+                let listings = answer.listings.clone();
+                return keep(server, answer, data_dir).map(|()| listings);
+            }
             Err(error) if error.is_final() => return Err(error),
             Err(error) => {
                 let why = explain(&error);
@@ -232,6 +236,7 @@ mod tests {
         let keys = ClusterKeys::generate(SystemTime::now()).unwrap();
         let sealed = record::seal(&key, &keys).unwrap();
         let answer = |keys: &[u8]| ServerResponse {
+            listings: Vec::new(),
             cluster_key: key.text(),
             keys: STANDARD.encode(keys),
             members: vec![Member::new(1, "n1", "10.0.0.1:6443")],

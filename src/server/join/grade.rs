@@ -3,6 +3,7 @@
 
 use coracle_apimachinery::status::Status;
 use coracle_auth::bootstrap_token::{BootstrapTokens, Verdict, same};
+use coracle_auth::expiring_secret;
 use coracle_auth::pki::ClusterKeys;
 use coracle_common::join::Login;
 use coracle_common::join::token::{AGENT_USER, SERVER_USER};
@@ -38,6 +39,14 @@ impl TokenRole {
         now: jiff::Timestamp,
     ) -> Result<TokenRole, Status> {
         let old = keys.old_secrets.as_ref();
+        if let Some(at) = server_token_expiry(login, keys) {
+            if now < at {
+                return Ok(TokenRole::Server);
+            }
+            return Err(refused(format!(
+                "the token expired at {at}: repeat `coracle node add`, or use DATA/server/token of a server"
+            )));
+        }
         match login {
             Login::User(user, secret) => match user.as_str() {
                 SERVER_USER if good(secret, &keys.server_secret, old.map(|(server, _)| server)) => {
@@ -57,6 +66,16 @@ impl TokenRole {
             },
         }
     }
+}
+
+/// `None` unless the login is a short-lived server token of this cluster.
+fn server_token_expiry(login: &Login, keys: &ClusterKeys) -> Option<jiff::Timestamp> {
+    let Login::User(user, secret) = login else { return None };
+    if user != SERVER_USER {
+        return None;
+    }
+    let old = keys.old_secrets.as_ref().map(|(server, _)| server);
+    std::iter::once(&keys.server_secret).chain(old).find_map(|permanent| expiring_secret::expiry(permanent, secret))
 }
 
 /// Whether a secret is the one of now, or of before a rotation that is under way.
@@ -132,6 +151,12 @@ mod tests {
         {
             assert_eq!(grade(&basic(user, secret)).unwrap_err().code(), 401, "{user}");
         }
+        let later = now + jiff::SignedDuration::from_secs(1);
+        let expiring = |permanent: &str, at| grade(&basic("server", &expiring_secret::derive(permanent, at)));
+        assert_eq!(expiring(&keys.server_secret, later), Ok(TokenRole::Server));
+        assert_eq!(expiring("before", later), Ok(TokenRole::Server));
+        assert!(expiring(&keys.server_secret, now).unwrap_err().message().contains("expired at 2026-01-01"));
+        assert_eq!(expiring(&keys.agent_secret, later).unwrap_err().code(), 401);
         for none in ["Basic ???", "Digest x", "Bearer"] {
             assert!(grade(none).is_err(), "{none}");
         }

@@ -24,13 +24,15 @@ use coracle_common::join::protocol::{
     AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, EXCHANGE_PATH, SERVER_PATH, SETTINGS_PATH,
 };
 use coracle_common::join::rejoin;
+use coracle_http::places::network;
 use coracle_http::server::respond;
 use coracle_storage::objects::Objects;
+use coracle_system_controllers::server_aliases;
+use coracle_tasks::fair::{Lane, Owner, Turn};
 use coracle_upgrade::cluster_version;
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::grade::{TokenRole, login, refused};
 use super::limiter::Limiter;
@@ -38,6 +40,7 @@ use super::protocol::{ServerRequest, ServerResponse};
 use super::{holders, short_token};
 use crate::cluster::Cluster;
 use crate::cluster_settings::{self, change};
+use crate::nat::{self, listing};
 use crate::recovery::client_writes;
 use crate::revocation;
 use crate::rotation::missed;
@@ -48,8 +51,8 @@ const MAX_REQUEST: usize = 64 * 1024;
 const MAX_EXCHANGE: usize = 1024;
 /// The same for the requests of members.
 const MAX_MEMBER_REQUEST: usize = 4096;
-/// Requests worked on at once.
-const AT_ONCE: usize = 32;
+/// Requests worked on at once. One network gets half of them.
+const AT_ONCE: usize = 64;
 /// Life of a node's certificate, and how far its beginning lies in the past: clocks of machines differ.
 const LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const BACKDATE: Duration = Duration::from_secs(2 * 24 * 60 * 60);
@@ -60,13 +63,13 @@ struct JoinHandler {
     limiter: Limiter,
     /// Every key exchange counts: the server does not learn whether its guess was right.
     exchanges: Limiter,
-    turns: Semaphore,
+    turns: Lane,
 }
 
 /// The handler of [`coracle_common::join::protocol::PREFIX`].
 pub fn handler(cluster: Cluster) -> UnauthenticatedHandler {
     let bootstrap = BootstrapTokens::new(Objects::new(cluster.node.store().clone()));
-    let turns = Semaphore::new(AT_ONCE);
+    let turns = Lane::new(AT_ONCE);
     let handler =
         Arc::new(JoinHandler { cluster, bootstrap, limiter: Limiter::default(), exchanges: Limiter::default(), turns });
     Arc::new(move |request, certificate, address| {
@@ -98,13 +101,13 @@ impl JoinHandler {
             return self.exchange(parts.extensions.get().copied(), body, address).await;
         }
         if [rejoin::AGENT_PATH, rejoin::SERVER_PATH].contains(&posted) {
-            let response = self.rejoin(posted, body).await;
+            let response = self.rejoin(posted, body, address).await;
             if response.as_ref().is_err_and(|status| matches!(status.code(), 400 | 401 | 409)) {
                 self.limiter.failed(address.ip(), Instant::now());
             }
             return response;
         }
-        let _turn = self.turn()?;
+        let _turn = self.turn(address)?;
         let grade = self.grade(&parts.headers, certificate);
         if grade.as_ref().is_err_and(|status| status.code() == 401) {
             self.limiter.failed(address.ip(), Instant::now());
@@ -124,7 +127,7 @@ impl JoinHandler {
         let answer = match parts.uri.path() {
             SERVER_PATH => {
                 grade.admits_server()?;
-                serde_json::to_vec(&self.server(parse(&body)?).await?)
+                serde_json::to_vec(&self.server(parse(&body)?, address).await?)
             }
             AGENT_PATH => {
                 let request: AgentRequest = parse(&body)?;
@@ -146,8 +149,10 @@ impl JoinHandler {
         json(answer)
     }
 
-    fn turn(&self) -> Result<SemaphorePermit<'_>, Status> {
-        self.turns.try_acquire().map_err(|_| Status::too_many_requests("too many machines are joining at once", 1))
+    fn turn(&self, address: SocketAddr) -> Result<Turn, Status> {
+        self.turns
+            .try_enter(Owner::of_address(network(address.ip())))
+            .ok_or_else(|| Status::too_many_requests("too many machines are joining at once", 1))
     }
 
     async fn holder(
@@ -164,10 +169,10 @@ impl JoinHandler {
     }
 
     /// The credential is in the body, which is read before a turn is taken.
-    async fn rejoin(&self, path: &str, body: Body) -> Result<Response<Body>, Status> {
+    async fn rejoin(&self, path: &str, body: Body, address: SocketAddr) -> Result<Response<Body>, Status> {
         let body = body.collect(MAX_MEMBER_REQUEST).await?;
         crate::recovery::drill::check_join(&self.cluster)?;
-        let _turn = self.turn()?;
+        let _turn = self.turn(address)?;
         json(match path {
             rejoin::AGENT_PATH => serde_json::to_vec(&self.agent(parse(&body)?, Proof::Secret).await?),
             _ => serde_json::to_vec(&missed::respond(&self.cluster, &self.newest_keys().await?, &parse(&body)?)?),
@@ -213,7 +218,7 @@ impl JoinHandler {
         TokenRole::of(&login, &self.stored_keys()?, &self.bootstrap, clock::timestamp())
     }
 
-    async fn server(&self, request: ServerRequest) -> Result<ServerResponse, Status> {
+    async fn server(&self, request: ServerRequest, source: SocketAddr) -> Result<ServerResponse, Status> {
         let supported = request.cluster_versions.unwrap_or(ClusterVersions::UNREPORTED);
         if let Some(why) = cluster_version::mismatch(cluster_version::current(&self.cluster.node)?, supported) {
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
@@ -231,10 +236,17 @@ impl JoinHandler {
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
         check_name("name", &peer.name)?;
+        let may_share_address = nat::is_translated(ip, source.ip());
+        if may_share_address && !request.is_witness {
+            self.check_distinct(&peer)?;
+        }
         if let Some(secret) = &request.node_secret {
             self.admit_node(&self.newest_keys().await?, &peer.name, secret, Proof::Token).await?;
         }
-        self.cluster.admit(peer.clone()).await?;
+        self.cluster.admit(peer.clone(), may_share_address).await?;
+        // A leader behind NAT can reach the new server only there.
+        let recorded = server_aliases::set_external(&self.cluster.node, peer.id, &request.external).await;
+        recorded.map_err(|error| Status::unavailable(error.to_string()))?;
         let mut members = self.cluster.members();
         if !members.contains(&request.member) {
             members.retain(|member| member.id != request.member.id);
@@ -245,7 +257,23 @@ impl JoinHandler {
             keys: STANDARD.encode(self.cluster.keyring.sealed().map_err(Status::internal)?),
             members,
             settings,
+            listings: listing::own(&self.cluster),
         })
+    }
+
+    /// Agents and the `kubernetes` Service distinguish full servers by their addresses.
+    fn check_distinct(&self, peer: &coracle_raft::Peer) -> Result<(), Status> {
+        let witnesses = crate::witness::all(&self.cluster.node);
+        let mut servers = self.cluster.node.members().into_iter().filter(|member| !witnesses.contains(&member.id));
+        let Some(other) = servers.find(|member| member.address == peer.address && member.name != peer.name) else {
+            return Ok(());
+        };
+        let why = format!(
+            "the server {0} also has the address {1}; give this one another address or --https-listen-port, or run \
+             `coracle member remove {0}` if it replaces that server",
+            other.name, peer.address
+        );
+        Err(Status::new(StatusCode::CONFLICT, "Conflict", why))
     }
 
     async fn agent(&self, request: AgentRequest, proof: Proof) -> Result<AgentResponse, Status> {
@@ -278,7 +306,8 @@ impl JoinHandler {
             certificate: jwt::pem("CERTIFICATE", &certificate),
             ca: keys.server_ca.certificate_pem().to_owned(),
             settings: self.node_settings(&keys)?,
-            servers: servers.map(|member| member.address).collect(),
+            servers: servers.map(|member| member.address).filter(|address| !address.is_empty()).collect(),
+            aliases: server_aliases::for_agents(&self.cluster.node),
         })
     }
 

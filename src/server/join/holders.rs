@@ -172,7 +172,7 @@ pub(crate) fn problems(store: &Store) -> Vec<Finding> {
             Finding::coded(Code::NodeCopied, what, remedy).about(Reference::node(&name))
         })
     };
-    Objects::new(store.clone()).rows(PREFIX).into_iter().flatten().filter_map(problem).collect()
+    Objects::new(store.clone()).records(PREFIX).into_iter().flatten().filter_map(problem).collect()
 }
 
 #[cfg(test)]

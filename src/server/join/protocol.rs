@@ -1,10 +1,13 @@
 //! What a joining server sends, and what it gets. Agents and paths: [`coracle_common::join::protocol`].
 
+use std::net::SocketAddr;
+
 use coracle_apimachinery::release::ClusterVersions;
 use serde::{Deserialize, Serialize};
 
 use super::agreement::Agreement;
 use crate::cluster::Member;
+use crate::nat::listing::Listing;
 
 /// What a server sends.
 #[derive(Debug, Serialize, Deserialize)]
@@ -24,6 +27,12 @@ pub struct ServerRequest {
     /// Those that its binary supports; earlier ones do not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_versions: Option<ClusterVersions>,
+    /// The addresses of its `--node-external-ip`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub external: Vec<SocketAddr>,
+    /// Whether it has `--witness`; earlier versions do not report it.
+    #[serde(default)]
+    pub is_witness: bool,
 }
 
 /// What a server gets.
@@ -38,4 +47,7 @@ pub struct ServerResponse {
     pub members: Vec<Member>,
     /// What all servers share.
     pub settings: Agreement,
+    /// How the responding server reaches each member; earlier versions do not report it.
+    #[serde(default)]
+    pub listings: Vec<Listing>,
 }

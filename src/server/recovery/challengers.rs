@@ -17,6 +17,7 @@ use super::dispute;
 use super::order::Order;
 use super::survey::{self, Lineage};
 use crate::cluster::{Cluster, Member};
+use crate::peers::Destination;
 
 /// A verdict is reused for this long, since the handshake that asked for it may have timed out on a slow link.
 const VERDICT_LIFETIME: Duration = Duration::from_secs(5);
@@ -87,17 +88,20 @@ async fn must_follow(cluster: Cluster, caller: Peer, incarnation: u64) -> bool {
 /// `None` if the caller does not respond. Its peers are asked too, because it may lag behind them.
 async fn examine(cluster: &Cluster, order: &Order, caller: &Peer, incarnation: u64) -> Option<Caller> {
     let begin = Instant::now();
-    let first = survey::unconfirmed(&cluster.peers, caller.address.parse().ok()?).await?;
+    let destination = Destination { id: Some(caller.id), address: caller.address.parse().ok()? };
+    let first = survey::unconfirmed(&cluster.peers, destination).await?;
     let server = first.server.clone();
     let limit = peer_timeout(first.is_active, begin.elapsed());
     let mut others = first.voters.clone();
     others.retain(|it| it.id != server.id && it.name != cluster.name);
-    let request = |address: SocketAddr| tokio::time::timeout(limit, survey::unconfirmed(&cluster.peers, address));
+    let request = |address: SocketAddr| {
+        tokio::time::timeout(limit, survey::unconfirmed(&cluster.peers, Destination::any(address)))
+    };
     let requests: Vec<_> = survey::addresses(&others).into_iter().map(request).collect();
     let mut peers: Vec<Lineage> = join_all(requests).await.into_iter().flatten().flatten().collect();
     if first.is_active {
         // The majority has kept serving while a silent peer was awaited.
-        peers.push(survey::unconfirmed(&cluster.peers, caller.address.parse().ok()?).await?);
+        peers.push(survey::unconfirmed(&cluster.peers, destination).await?);
     }
     peers.push(first);
 

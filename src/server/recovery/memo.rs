@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::{PkiError, files};
-use coracle_store::{RangeRequest, prefix_end};
+use coracle_storage::objects::Objects;
 use serde::{Deserialize, Serialize};
 
 use super::order::Order;
@@ -85,9 +85,7 @@ pub(crate) fn removed_id(key: &[u8]) -> Option<String> {
 
 /// Brings the file up to date with a running server.
 pub(crate) fn refresh(cluster: &Cluster, settings: &Settings) {
-    let request =
-        RangeRequest { start: REMOVED.into(), end: prefix_end(REMOVED.as_bytes()), ..RangeRequest::default() };
-    let removed = cluster.node.store().range_stored(&request).map(|page| page.kvs).unwrap_or_default();
+    let removed = Objects::new(cluster.node.store().clone()).records(REMOVED).unwrap_or_default();
     let members = cluster.members();
     let has_left = |id: &String| members.iter().all(|member| member.id != *id);
     let updated = Memo::update(&settings.data_dir, &mut |memo| {

@@ -32,7 +32,8 @@ pub(super) async fn recall(cluster: &Cluster, own: &Lineage, peers: &[Lineage], 
         let Member { id, address, .. } = &peer.server;
         let Some(member) = peer.server.peer().filter(|_| missing.iter().any(|it| it.id == *id)) else { continue };
         if peer.voters.is_empty() {
-            if let Err(status) = cluster.admit(member).await {
+            // It was a member beside the others before, so an equal address is one in another network.
+            if let Err(status) = cluster.admit(member, true).await {
                 tracing::debug!(address, error = status.message(), "failed to admit a former server");
             }
         } else if peer.has_member(&own.server.id)

@@ -17,7 +17,7 @@ use super::order::{Order, fingerprint};
 use super::rivals;
 use crate::cluster::{Cluster, Member, remembered};
 use crate::keys::Keyring;
-use crate::peers::Peers;
+use crate::peers::{Destination, Peers};
 use crate::{peering, settings};
 
 /// Where servers request each other's [`Lineage`].
@@ -49,6 +49,9 @@ pub(crate) struct Lineage {
     /// Only the server that was reset reports it.
     pub reset_age: Option<Duration>,
     pub dispute: Option<Dispute>,
+    /// The IDs of the running members that a command may be unable to dial, because NAT is in the way.
+    #[serde(default)]
+    pub behind_nat: Vec<String>,
 }
 
 impl Lineage {
@@ -61,10 +64,12 @@ impl Lineage {
         let order = Order::current(cluster);
         let own_order = order.as_ref().filter(|it| it.is_own(cluster));
         let reset_age = own_order.and_then(|order| order.reset.as_ref()?.moment.age());
+        let behind_nat = members.iter().filter(|it| it.reachable && cluster.peers.paths.get(it.id).is_indirect());
         Lineage {
             server: Member::new(node.id(), &cluster.name, &cluster.address.to_string()),
             voters: select(false),
             learners: select(true),
+            behind_nat: behind_nat.map(|it| to_text(it.id)).collect(),
             is_active: cluster.leader().is_some()
                 && node.has_majority()
                 && !rivals::is_yielding()
@@ -115,23 +120,23 @@ pub(super) async fn collect_with_slack(peers: &Peers, addresses: &[SocketAddr]) 
 }
 
 async fn request_all(peers: &Peers, addresses: &[SocketAddr], target: &str, wait: Duration) -> Vec<Lineage> {
-    let requests = addresses.iter().map(|address| Box::pin(request(peers, *address, target, wait)));
+    let requests = addresses.iter().map(|address| Box::pin(request(peers, Destination::any(*address), target, wait)));
     futures::future::join_all(requests).await.into_iter().flatten().collect()
 }
 
 /// The response of one server, whose `is_active` may be outdated.
-pub(super) async fn unconfirmed(peers: &Peers, address: SocketAddr) -> Option<Lineage> {
-    Box::pin(request(peers, address, &format!("{PEER_PATH}?{UNCONFIRMED}"), Duration::ZERO)).await
+pub(super) async fn unconfirmed(peers: &Peers, to: Destination) -> Option<Lineage> {
+    Box::pin(request(peers, to, &format!("{PEER_PATH}?{UNCONFIRMED}"), Duration::ZERO)).await
 }
 
-async fn request(peers: &Peers, address: SocketAddr, target: &str, wait: Duration) -> Option<Lineage> {
+async fn request(peers: &Peers, to: Destination, target: &str, wait: Duration) -> Option<Lineage> {
     let get = |path: &str| Request::get(path).header("host", "kubernetes").body(Full::default()).ok();
-    let response = peers.request_any_waiting(wait, address, get(target)?).await.ok()?;
+    let response = peers.request_waiting(wait, to, get(target)?).await.ok()?;
     if response.status() != StatusCode::NOT_FOUND {
         return serde_json::from_slice(response.body()).ok();
     }
     // An earlier version.
-    let response = peers.request_any(address, get(peering::STATE)?).await.ok()?;
+    let response = peers.request_waiting(Duration::ZERO, to, get(peering::STATE)?).await.ok()?;
     let state: peering::State = serde_json::from_slice(response.body()).ok()?;
     let (voters, is_active) = (state.members.into_iter().map(|(member, _)| member).collect(), state.leader.is_some());
     Some(Lineage {
@@ -145,6 +150,7 @@ async fn request(peers: &Peers, address: SocketAddr, target: &str, wait: Duratio
         last_write: None,
         reset_age: None,
         dispute: None,
+        behind_nat: Vec::new(),
     })
 }
 
@@ -204,7 +210,8 @@ pub async fn majority_without(data_dir: &Path) -> Option<LostMajority> {
     let informed = all.iter().flatten().max_by_key(|peer| (peer.is_active, peer.server.id != own));
     let voters = informed.map_or_else(|| remembered::read(data_dir), |peer| peer.voters.clone());
     let server = voters.iter().find(|voter| voter.id == own)?.name.clone();
-    let runs = |id: &str| all.as_ref().is_none_or(|all| all.iter().any(|peer| peer.server.id == id));
+    let confirms = |peer: &Lineage, id: &str| peer.server.id == id || peer.behind_nat.iter().any(|other| other == id);
+    let runs = |id: &str| all.as_ref().is_none_or(|all| all.iter().any(|peer| confirms(peer, id)));
     let running = voters.iter().filter(|voter| voter.id != own && runs(&voter.id)).count();
     (voters.len() > 1 && running * 2 <= voters.len()).then_some(LostMajority { server, voters: voters.len(), running })
 }

@@ -8,7 +8,7 @@ use coracle_auth::node_claims;
 use coracle_auth::pki::rotation::{Phase, Progress};
 use coracle_auth::pki::{ClusterKeys, PkiError, record};
 use coracle_status::rotation::{Follower, Kind, RotationView};
-use coracle_storage::objects::{Metadata, Objects};
+use coracle_storage::objects::Objects;
 use futures::StreamExt;
 use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
@@ -88,13 +88,12 @@ pub async fn servers(cluster: &Cluster, keys: &ClusterKeys, revision: u64) -> Ve
 }
 
 async fn nodes(admin: &Admin, generation: u64, ready: bool) -> Vec<Follower> {
-    let nodes = Objects::new(admin.cluster.node.store().clone()).list::<Metadata>("", "nodes", "");
-    let nodes = nodes.unwrap_or_else(|error| {
+    let objects = Objects::new(admin.cluster.node.store().clone());
+    let mut nodes = Vec::new();
+    if let Err(error) = objects.scan("", "nodes", "").names(|_, name| nodes.push(name.to_owned())) {
         tracing::warn!(%error, "failed to list the nodes");
-        Vec::new()
-    });
-    let ask = |node: Metadata| async move {
-        let name = node.metadata.name;
+    }
+    let ask = |name: String| async move {
         let progress = if ready { request_progress(&admin.links, &name, generation).await } else { Progress::Behind };
         Follower { kind: Kind::Node, name, progress }
     };

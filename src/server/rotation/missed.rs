@@ -20,6 +20,7 @@ use coracle_common::join::pinned::{self, ConnectError};
 use coracle_common::join::{CaHash, rejoin};
 use coracle_raft::id_text::to_text;
 use coracle_store::{Op, Txn};
+use coracle_system_controllers::server_aliases;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::{Admin, certificates};
@@ -137,7 +138,10 @@ async fn fetch(admin: &Admin, keys: &ClusterKeys) -> anyhow::Result<()> {
     let (cluster, settings, root) = (&admin.cluster, &admin.settings, keys.server_ca.certificate());
     let resolver = Resolver::new(settings.node.resolv_conf.clone());
     let others = cluster.node.members().into_iter().filter(|member| member.id != cluster.node.id());
-    let addresses: Vec<String> = others.map(|member| member.address).chain(settings.server.clone()).collect();
+    let mut addresses: Vec<String> = others.map(|member| member.address).chain(settings.server.clone()).collect();
+    let mut external = server_aliases::external(&cluster.node);
+    external.remove(&cluster.node.id());
+    addresses.extend(external.values().flatten().map(ToString::to_string));
     let mut refusal = None;
     for address in addresses {
         let probe = tokio::time::timeout(PROBE_TIMEOUT, pinned::connect(&resolver, &address, CaHash::of(root)));

@@ -47,12 +47,16 @@ impl fmt::Display for Found {
 
 impl Inventory {
     pub fn read(client: &Client, namespace: Option<&str>) -> anyhow::Result<Self> {
-        let nodes: Value = client.call(Method::GET, &NODES.collection(""), &())?;
-        let mut inventory = Self { namespace: namespace.map(str::to_owned), ..Self::default() };
-        for node in nodes["items"].as_array().into_iter().flatten() {
+        let mut nodes = Vec::new();
+        client.scan(&NODES.collection(""), &mut |json| {
+            let node: Value = coracle_apimachinery::json::from_slice(json)?;
             let name = node["metadata"]["name"].as_str().unwrap_or_default();
-            let is_ready = conditions::is_true_json(node, "Ready");
-            let listed = if is_ready { list(client, name) } else { Err(anyhow!("it is not ready")) };
+            nodes.push((name.to_owned(), conditions::is_true_json(&node, "Ready")));
+            Ok(())
+        })?;
+        let mut inventory = Self { namespace: namespace.map(str::to_owned), ..Self::default() };
+        for (name, is_ready) in &nodes {
+            let listed = if *is_ready { list(client, name) } else { Err(anyhow!("it is not ready")) };
             match listed {
                 Ok(all) => inventory.all.extend(all.into_iter().map(|volume| Found { node: name.to_owned(), volume })),
                 Err(error) => inventory.silent.push(format!("node {name} ({error:#})")),

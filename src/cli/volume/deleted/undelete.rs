@@ -10,8 +10,8 @@ use clap::Args;
 use coracle_apimachinery::client::resource::{
     NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
 };
-use coracle_apimachinery::names;
 use coracle_apimachinery::volume::backup_source;
+use coracle_apimachinery::{names, scan};
 use coracle_controllers::local_path::{SELECTED_NODE, Site, carried, class_of};
 use coracle_volume_operations::RESTORE_AT;
 use coracle_volume_operations::volume::UNDELETED_FROM;
@@ -20,7 +20,7 @@ use http::Method;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::inventory::{Found, Inventory};
 use crate::cli::client::Client;
@@ -228,9 +228,12 @@ fn succession(origin: &Origin, namespace: Option<&Namespace>) -> Option<String> 
 
 fn is_successor(client: &Client, origin: &Origin, namespace: Option<&Namespace>) -> anyhow::Result<bool> {
     let Some(uids) = succession(origin, namespace) else { return Ok(false) };
-    let list: Value = client.call(Method::GET, &PERSISTENT_VOLUMES.collection(""), &())?;
-    let mut volumes = list["items"].as_array().into_iter().flatten();
-    Ok(volumes.any(|volume| volume["metadata"]["annotations"][SUCCESSION] == uids))
+    let mut is_marked = false;
+    client.scan(&PERSISTENT_VOLUMES.collection(""), &mut |json| {
+        is_marked |= scan::text(json, &["metadata", "annotations", SUCCESSION]).is_some_and(|text| text == uids);
+        Ok(())
+    })?;
+    Ok(is_marked)
 }
 
 /// Whether an existing claim is that of an interrupted command, or fits and is not about to get other data.
@@ -266,7 +269,7 @@ mod tests {
 
     use super::*;
 
-    fn check(namespace: Value, claim: Value, volume: Value) -> Result<(), Refusal> {
+    fn check(namespace: serde_json::Value, claim: serde_json::Value, volume: serde_json::Value) -> Result<(), Refusal> {
         let origin = Origin { namespace_uid: Some("first".into()), ..Origin::default() };
         let deleted = DeletedVolume { id: "a1".into(), origin, ..DeletedVolume::default() };
         let found = Found { node: "n1".into(), volume: deleted };
@@ -300,20 +303,23 @@ mod tests {
     #[test]
     fn a_recreated_namespace_gets_nothing_even_if_its_claim_names_the_volume() {
         let claim = json!({"spec": {"volumeName": volume_name("a1")}});
-        assert_eq!(check(json!({"uid": "first"}), claim.clone(), Value::Null), Ok(()));
-        assert_eq!(check(json!({"uid": "second"}), claim, Value::Null), Err(Refusal::OtherNamespace("shop".into())));
+        assert_eq!(check(json!({"uid": "first"}), claim.clone(), serde_json::Value::Null), Ok(()));
+        assert_eq!(
+            check(json!({"uid": "second"}), claim, serde_json::Value::Null),
+            Err(Refusal::OtherNamespace("shop".into()))
+        );
     }
 
     #[test]
     fn a_claim_that_has_or_awaits_other_data_is_left_alone() {
-        assert_eq!(check(json!({"uid": "first"}), json!({"spec": {}}), Value::Null), Ok(()));
+        assert_eq!(check(json!({"uid": "first"}), json!({"spec": {}}), serde_json::Value::Null), Ok(()));
         for claim in [
             json!({"spec": {"volumeName": "other"}}),
             json!({"spec": {"storageClassName": "other"}}),
             json!({"spec": {"dataSource": {"kind": "PersistentVolumeClaim", "name": "other"}}}),
             json!({"metadata": {"annotations": {SELECTED_NODE: "n1"}}, "spec": {}}),
         ] {
-            assert_eq!(check(json!({"uid": "first"}), claim, Value::Null), Err(Refusal::ClaimExists));
+            assert_eq!(check(json!({"uid": "first"}), claim, serde_json::Value::Null), Err(Refusal::ClaimExists));
         }
     }
 
@@ -321,6 +327,6 @@ mod tests {
     fn once_the_volume_exists_only_its_claim_can_finish() {
         let volume = json!({"spec": {"claimRef": {"uid": "own"}}});
         assert_eq!(check(json!({}), json!({"metadata": {"uid": "own"}}), volume.clone()), Ok(()));
-        assert_eq!(check(json!({}), Value::Null, volume), Err(Refusal::Taken(volume_name("a1"))));
+        assert_eq!(check(json!({}), serde_json::Value::Null, volume), Err(Refusal::Taken(volume_name("a1"))));
     }
 }

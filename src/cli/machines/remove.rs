@@ -1,0 +1,68 @@
+//! `coracle node remove`. The machine is uninstalled last, because a repeated command reads its name from its data directory.
+
+use anyhow::{Context, ensure};
+use coracle_apimachinery::names;
+use coracle_server::admin::PREFIX;
+
+use super::binaries::Binaries;
+use super::cluster::{self, Cluster};
+use super::protocol::{Machine, Request};
+use super::ssh::{Connection, WorkerVersion};
+use super::{RemoveArgs, drain, volumes};
+use crate::cli::client::{Client, Instance};
+use crate::cli::terminal;
+
+pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
+    let client = Client::open(instance)?;
+    let mut binaries = Binaries::new(instance, &args.connection);
+    let mut connection = Connection::open(&args.host, &args.connection, &mut binaries, WorkerVersion::Any)?;
+    let machine: Machine = connection.call(&Request::Inspect { data_dir: None })?;
+    let cluster = Cluster::read(&client, &instance.data_dir)?;
+    let Some(identity) = cluster.identify(&machine)? else {
+        ensure!(!machine.has_started, "the machine's instance has joined no cluster: run `coracle uninstall` on it");
+        connection.report("no installed instance was found, so nothing was removed");
+        return Ok(());
+    };
+    let name = &identity.name;
+    ensure!(names::dns1123_subdomain(name).is_empty(), "the machine reports the invalid name {name:?}");
+    let is_this_server = identity.member_id.is_some() && identity.member_id == cluster::member_id(&instance.data_dir);
+    ensure!(!is_this_server, "a server cannot remove itself: run this command on another server");
+    let require_no_volumes = || volumes::require_none(&client, &instance.data_dir, name);
+    require_no_volumes()?;
+    if !args.force {
+        drain::require_controllers(&drain::evictees(&client, name)?)?;
+    }
+    if !args.yes {
+        terminal::confirm(&format!(
+            "Remove {name}, and erase its emptyDir volumes, deleted volumes, snapshots and settings?"
+        ))?;
+    }
+    if let Some(node) = cluster.nodes.get(name) {
+        drain::cordon(&client, name)?;
+        connection.report(format_args!("draining the node {name}; if you keep it, run `kubectl uncordon {name}`"));
+        drain::run(&client, name, machine.is_running && node.is_ready, args.timeout, &|text| connection.report(text))?;
+        // A volume may have been created before the cordon took effect.
+        require_no_volumes()?;
+    }
+    if let Some(member) = cluster.member(name) {
+        // The server still runs, because the change may need its vote.
+        connection.report("removing the server from the members");
+        cluster::delete(&client, &format!("{PREFIX}members/{}", member.id)).context("remove the member")?;
+    }
+    // A running kubelet would register again, and a pod that is left would run beside its replacement.
+    connection.report("stopping the service");
+    connection.call::<()>(&Request::Stop)?;
+    // A cordon does not stop a forced move, so only now can no more data arrive.
+    require_no_volumes().context("the service is stopped, but the machine keeps its data (see docs/node-add.md)")?;
+    connection.report("deleting the node");
+    cluster::delete(&client, &format!("/api/v1/nodes/{name}")).context("delete the node")?;
+    connection.report("uninstalling");
+    connection.call::<()>(&Request::Uninstall)?;
+    connection.report(format_args!("{name} has left the cluster"));
+    if identity.member_id.is_some()
+        && let Ok(cluster) = Cluster::read(&client, &instance.data_dir)
+    {
+        cluster.warn_of_two_voters();
+    }
+    Ok(())
+}

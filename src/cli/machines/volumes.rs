@@ -1,0 +1,162 @@
+//! The data that the removal of a node would erase.
+
+use std::path::Path;
+
+use anyhow::ensure;
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, PERSISTENT_VOLUMES};
+use coracle_apimachinery::json;
+use coracle_apimachinery::selector::{self, Labels};
+use coracle_volume_operations::record::{NAMESPACE, Operation, Order, Restore};
+use coracle_volume_operations::volume::former_copies;
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
+
+use super::cluster::{self, Cluster, ELECTION_TIMEOUT};
+use crate::cli::client::Client;
+
+#[derive(Default)]
+struct Obstacles {
+    operations: Vec<String>,
+    volumes: Vec<String>,
+    former_copies: Vec<String>,
+}
+
+impl Obstacles {
+    fn read(client: &Client, data_dir: &Path, node: &str) -> anyhow::Result<Self> {
+        let cluster = Cluster::read(client, data_dir)?;
+        let mut found = Self::default();
+        // In this order, a move that ends between the two lists appears in both rather than in neither.
+        client.scan(&CONFIG_MAPS.collection(NAMESPACE), &mut |bytes| {
+            let map: ConfigMap = json::from_slice(bytes)?;
+            found.operations.extend(Operation::of(&map).filter(|it| may_bring_data(it, node)).map(|it| it.name));
+            Ok(())
+        })?;
+        client.scan(&PERSISTENT_VOLUMES.collection(""), &mut |bytes| {
+            let volume: PersistentVolume = json::from_slice(bytes)?;
+            if is_stranded(&volume, &cluster, node) {
+                found.volumes.push(describe(&volume));
+            } else if has_kept_copy(&volume, node) {
+                found.former_copies.push(describe(&volume));
+            }
+            Ok(())
+        })?;
+        Ok(found)
+    }
+}
+
+/// Fails if the node has data that exists nowhere else, or is about to get some.
+pub fn require_none(client: &Client, data_dir: &Path, node: &str) -> anyhow::Result<()> {
+    let found = cluster::retry(ELECTION_TIMEOUT, || Obstacles::read(client, data_dir, node))?;
+    ensure!(
+        found.operations.is_empty(),
+        "these operations may put volumes on {node}; wait until `coracle volume ls` no longer shows them, or cancel them: {}",
+        found.operations.join(", ")
+    );
+    ensure!(
+        found.volumes.is_empty(),
+        "only {node} has these volumes; delete them, or run `coracle volume move --from {node}`:\n{}",
+        found.volumes.join("\n")
+    );
+    ensure!(
+        found.former_copies.is_empty(),
+        "{node} keeps the data that these volumes had before a restore; to give it up, run `coracle volume release`:\n{}",
+        found.former_copies.join("\n")
+    );
+    Ok(())
+}
+
+/// An operation does not record the node that it has chosen itself.
+fn may_bring_data(operation: &Operation, node: &str) -> bool {
+    if operation.is_finished() {
+        return false;
+    }
+    match &operation.order {
+        Order::Move { to, .. } | Order::Restore(Restore { node: to, .. }) => to.as_deref().is_none_or(|to| to == node),
+        Order::Recover { .. } => true,
+        // Any tenant can start a fill, and its data stays in the backup.
+        Order::Fill { .. } => false,
+        Order::Backup { .. } | Order::List { .. } | Order::Release { .. } | Order::Maintain(_) => false,
+    }
+}
+
+/// Whether only this node can mount the volume. One without a claim may hold data too.
+fn is_stranded(volume: &PersistentVolume, cluster: &Cluster, node: &str) -> bool {
+    let Some(spec) = &volume.spec else { return false };
+    let Some(affinity) = spec.node_affinity.as_ref().and_then(|it| it.required.as_ref()) else { return false };
+    // The Node may have been deleted already.
+    let assumed = Labels::from_pairs([("kubernetes.io/hostname", node)]);
+    let labels = cluster.nodes.get(node).map_or(&assumed, |summary| &summary.labels);
+    let mut others = cluster.nodes.iter().filter(|(name, _)| *name != node);
+    let is_shared = others.any(|(name, other)| selector::node::matches(affinity, name, &other.labels));
+    // The data of a local volume is on one disk, whichever nodes its affinity admits.
+    (!is_shared || spec.local.is_some()) && selector::node::matches(affinity, node, labels)
+}
+
+/// The source of a move does not count, because it would expire anyway. A volume without an affinity is on shared storage.
+fn has_kept_copy(volume: &PersistentVolume, node: &str) -> bool {
+    let is_local = volume.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_some());
+    is_local && former_copies(volume).iter().any(|copy| copy.node == node && copy.expires.is_none())
+}
+
+fn describe(volume: &PersistentVolume) -> String {
+    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone());
+    let claim = claim.and_then(|claim| Some(format!(" (claim {}/{})", claim.namespace?, claim.name?)));
+    format!("{}{}", volume.metadata.name.as_deref().unwrap_or_default(), claim.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::volume::FORMER_COPIES;
+    use coracle_volume_operations::record::{Phase, Status};
+
+    use super::*;
+
+    const HOST: &str = "kubernetes.io/hostname";
+
+    fn pinned(key: &str, value: &str) -> PersistentVolume {
+        let term = serde_json::json!({"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]});
+        let volume = serde_json::json!({"metadata": {"name": "pv"}, "spec": {
+            "claimRef": {"namespace": "shop", "name": "data"},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+        }});
+        serde_json::from_value(volume).unwrap()
+    }
+
+    #[test]
+    fn a_volume_is_stranded_if_no_other_node_can_mount_it() {
+        let cluster = cluster::tests::cluster();
+        assert_eq!(describe(&pinned(HOST, "a1")), "pv (claim shop/data)");
+        assert!(is_stranded(&pinned(HOST, "a1"), &cluster, "a1"));
+        assert!(is_stranded(&pinned(HOST, "deleted"), &cluster, "deleted"));
+        assert!(!is_stranded(&pinned(HOST, "s1"), &cluster, "a1"));
+        assert!(!is_stranded(&pinned(HOST, "lost"), &cluster, "a1"));
+        assert!(!is_stranded(&pinned("zone", "a"), &cluster, "a1"));
+    }
+
+    #[test]
+    fn a_former_copy_counts_unless_it_expires() {
+        let time = "2026-01-01T00:00:00Z";
+        let with_copy = |expires: Option<&str>| {
+            let copies =
+                serde_json::json!([{"node": "a1", "base": "", "aside": "a", "since": time, "expires": expires}]);
+            let mut volume = pinned(HOST, "s1");
+            volume.metadata.annotations = Some([(FORMER_COPIES.to_owned(), copies.to_string())].into());
+            volume
+        };
+        assert!(has_kept_copy(&with_copy(None), "a1"));
+        assert!(!has_kept_copy(&with_copy(None), "a2"));
+        assert!(!has_kept_copy(&with_copy(Some(time)), "a1"));
+    }
+
+    #[test]
+    fn an_unfinished_move_counts_unless_it_names_another_target() {
+        let counts = |to: Option<&str>, phase: Phase| {
+            let order = Order::Move { claims: Vec::new(), from: None, to: to.map(str::to_owned), force: false };
+            let status = Status { phase, ..Status::default() };
+            may_bring_data(&Operation { name: String::new(), uid: String::new(), order, status }, "a1")
+        };
+        assert!(counts(Some("a1"), Phase::Pending));
+        assert!(counts(None, Phase::Running));
+        assert!(!counts(Some("s1"), Phase::Running));
+        assert!(!counts(Some("a1"), Phase::Failed));
+    }
+}

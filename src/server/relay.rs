@@ -1,0 +1,72 @@
+//! Connects the hub of [`coracle_relay`] to this server's port, store and tunnels.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::clock;
+use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apiserver::ApiServer;
+use coracle_apiserver::nodes::links::NodeLinks;
+use coracle_apiserver::transport::protocols::Handler;
+use coracle_relay::{Admission, Hub, INVITATION_PATH, Nodes};
+use coracle_storage::objects::{ObjectError, Objects};
+use futures::FutureExt;
+use http::{Request, header};
+use serde_json::Value;
+use tokio::time::timeout;
+
+use crate::Settings;
+
+/// How long an invitation may occupy a stream of the tunnel.
+const INVITATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+struct ClusterNodes {
+    objects: Objects,
+    links: NodeLinks,
+}
+
+impl Nodes for ClusterNodes {
+    fn admission(&self, node: &str) -> Admission {
+        admission(&self.objects, node).unwrap_or(Admission::Unknown)
+    }
+
+    fn invite(&self, node: &str) -> bool {
+        let Some(link) = self.links.get(node) else { return false };
+        let request = Request::post(INVITATION_PATH).header(header::HOST, "node").body(Body::empty());
+        let Ok(request) = request else { return false };
+        coracle_tasks::spawn(async move {
+            // Only the node's connection counts as a response. An earlier release returns 404.
+            let _ = timeout(INVITATION_TIMEOUT, link.send(request)).await;
+        });
+        true
+    }
+}
+
+/// The hub has no task of its own.
+pub(crate) fn hub(api: &ApiServer, settings: &Settings) -> Hub {
+    let nodes = ClusterNodes { objects: api.authorizer().objects().clone(), links: api.links().clone() };
+    Hub::new(Box::new(nodes), settings.agent.then(|| settings.node.name.clone()))
+}
+
+/// Takes over the connections of nodes. The listener ends one whose certificate is revoked or no longer trusted.
+pub(crate) fn handler(hub: Hub) -> Handler {
+    Arc::new(move |stream, progress, peer, address| {
+        let hub = hub.clone();
+        async move {
+            let Some(node) = peer.node_name() else { return };
+            let validity = peer.not_after.duration_since(clock::now()).unwrap_or_default();
+            let _ = timeout(validity, hub.serve(node.to_owned(), address.ip(), stream, progress)).await;
+        }
+        .boxed()
+    })
+}
+
+/// Reads this server's copy of the store, so the relay needs no leader.
+fn admission(objects: &Objects, node: &str) -> Result<Admission, ObjectError> {
+    let Some(namespace) = objects.get::<Value>("", "namespaces", "", NAMESPACE)? else { return Ok(Admission::Unknown) };
+    if !WiderDefault::Relay.is_on_in(&namespace) {
+        return Ok(Admission::Disabled);
+    }
+    Ok(if objects.row("", "nodes", "", node)?.is_some() { Admission::Granted } else { Admission::NoNode })
+}
