@@ -35,6 +35,11 @@ pub fn allocated() -> Allocated {
     TOTAL.get()
 }
 
+/// The bytes that this thread holds now.
+pub fn held() -> isize {
+    HELD.get().0
+}
+
 fn count(change: isize) {
     if change > 0 {
         let Allocated { bytes, count } = TOTAL.get();

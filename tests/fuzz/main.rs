@@ -8,6 +8,8 @@
 //! | `mutate` | variations of known inputs, by structure |
 //! | `run` | the corpus, the worst cases, variations; what fails is made small and kept |
 //! | `growth` | whole objects with scaled fields, through API, controllers, scheduler and kubelet |
+//! | `readers` | boundary values of each type of the schema, through the API's decoder and then through the readers |
+//! | `caches` | the memory that the controllers hold for each object |
 //! | `coverage` | which code an input reached, when the build counts it |
 //!
 //! `cargo test --workspace --test fuzz` takes a second for each target, with the same variations every time. To search for longer,
@@ -18,9 +20,11 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod budget;
+mod caches;
 mod coverage;
 mod growth;
 mod mutate;
+mod readers;
 mod run;
 mod targets;
 

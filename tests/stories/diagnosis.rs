@@ -125,3 +125,22 @@ fn a_user_without_sudo_is_told_of_the_missing_permission() {
     std::fs::set_permissions(server.kubeconfig(), readable).unwrap();
     wait_for("Server   n1", || as_nobody(&format!("status --kubeconfig {}", server.kubeconfig().display())));
 }
+
+#[test]
+fn status_names_an_undecodable_object_until_it_is_corrected() {
+    let server = Server::start(&[]);
+    // The definitions of Traefik's kinds accept any spec.
+    let route = "apiVersion: traefik.io/v1alpha1\nkind: IngressRoute\nmetadata: {name: odd}\nspec: {routes: 1}";
+    assert_eventually!(60, "the route is stored", server.apply_try(route));
+    let (_, text) = wait_for("object-undecodable", || status(&server, "-o json"));
+    assert_eq!(text.matches("\"object-undecodable\"").count(), 1, "{text}");
+    let (is_success, text) = status(&server, "");
+    assert!(!is_success, "{text}");
+    assert!(text.contains("ingressroutes.traefik.io default/odd cannot be read: invalid type"), "{text}");
+
+    server.apply(&route.replace("routes: 1", "routes: []"));
+    assert_eventually!(90, "the finding ends", {
+        let (_, text) = status(&server, "-o json");
+        if text.contains("\"problems\"") && !text.contains("object-undecodable") { Ok(()) } else { Err(text) }
+    });
+}

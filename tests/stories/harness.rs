@@ -205,9 +205,13 @@ impl Server {
     }
 
     pub fn start_again(&mut self) {
+        self.start_by(self.command());
+    }
+
+    /// Starts it with a command that executes [`Server::command`].
+    pub fn start_by(&mut self, mut command: Command) {
         assert!(self.child.is_none());
         let log = std::fs::File::options().create(true).append(true).open(self.dir.path().join("log")).unwrap();
-        let mut command = self.command();
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.child = Some(command.spawn().unwrap());
         let begin = Instant::now();

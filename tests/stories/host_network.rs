@@ -57,6 +57,7 @@ fn status_reports_a_firewall_that_closes_the_ports_of_routes() {
     nft("add rule inet own input tcp dport 443 drop");
     let text = server.coracle(&["status"]);
     assert!(has(&text, "Problem", "80/tcp and 443/tcp"), "{text}");
+    assert!(text.contains("node-restriction.kubernetes.io/ingress=true"), "{text}");
     nft(rule);
     nft("insert rule inet own input tcp dport 443 accept");
     let text = server.coracle(&["status"]);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use coracle_common::instance::Instance;
 
+use crate::assert_eventually;
 use crate::harness::{Server, binary};
 use crate::registry::Registry;
 
@@ -89,6 +90,22 @@ fn clean_up(server: &Server, images: &[String]) {
         // One that was not pulled is none to remove.
         let _ = Command::new(binary()).args(["images", "rm", image, "--data-dir"]).arg(server.data_dir()).output();
     }
+}
+
+#[test]
+fn a_finished_pod_keeps_its_log_but_no_mount_and_no_launch_files() {
+    let mut server = Server::start(&[]);
+    server.kubectl(&["run", "box", "--image=coracle.local/hello", "--restart=Never", "--", "echo", "done"]);
+    server.kubectl(&["wait", "pod/box", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=60s"]);
+    assert_eventually!(60, "its bundle is trimmed", {
+        let is_left = |it: &String| it.contains("/pods/") && (it.starts_with("mount ") || it.ends_with("config.json"));
+        footprint(&server).into_iter().find(is_left).map_or(Ok(()), Err)
+    });
+    server.kill9();
+    server.start_again();
+    assert_eventually!(60, "its log is served", server.kubectl_try(&["logs", "box"]).map(drop));
+    assert_eq!(server.kubectl(&["logs", "box"]), "done");
+    server.kubectl(&["delete", "pod/box", "--timeout=60s"]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! lines that the block before it prints.
 //!
 //! The two machines are the ends of a [`Host`]'s link. Variables move their files into temporary folders, and shell
-//! functions replace `sudo`, `ssh` and `scp`.
+//! code replaces `sudo` and `ssh`. `tests/node-add` uses the real programs.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -15,6 +15,7 @@ const SEPARATOR: &str = "--- end of block ---";
 /// Precedes a page's commands. `ENTER_SECOND` is the command that enters the second machine's network namespace.
 const PRELUDE: &str = r#"
 exec 2>&1
+cat >"$MACHINES/log-in" <<'END'
 log_in() {
     export HOME="$MACHINES/$1" CORACLE_NODE_NAME="$1" CORACLE_CONFIG_FILE=/dev/null
     export CORACLE_DATA_DIR="$HOME/data" CORACLE_KUBECONFIG_OUTPUT="$HOME/kubeconfig"
@@ -23,8 +24,8 @@ log_in() {
     unset INSTALL_CORACLE_SKIP_DOWNLOAD
     mkdir -p "$INSTALL_CORACLE_BIN_DIR"
 }
-ssh() ( test "$1" = root@192.0.2.2; shift; log_in two; cd; $ENTER_SECOND sh -c "$*" )
-scp() ( log_in two; cp "$1" "$HOME/${2#root@192.0.2.2:}" )
+END
+. "$MACHINES/log-in"
 buildah() { command buildah --root "$HOME/buildah" --runroot "$HOME/buildah-run" --storage-driver vfs "$@"; }
 sudo() {
     case $* in
@@ -44,6 +45,15 @@ until_link() {
 }
 
 log_in one
+cat >"$INSTALL_CORACLE_BIN_DIR/ssh" <<'END'
+#!/bin/sh -e
+shift $(($# - 2))
+test "$1" = root@192.0.2.2
+. "$MACHINES/log-in"
+log_in two
+TMPDIR=$HOME exec $ENTER_SECOND sh -c "$2"
+END
+chmod +x "$INSTALL_CORACLE_BIN_DIR/ssh"
 ln -s "$BINARY" "$INSTALL_CORACLE_BIN_DIR/coracle"
 export INSTALL_CORACLE_SKIP_DOWNLOAD=true BUILDAH_ISOLATION=chroot
 "#;

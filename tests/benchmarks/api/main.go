@@ -9,6 +9,8 @@
 //	list                  consistent reads of a namespace with 1,000 objects
 //	watch                 200 updates delivered to 1,000 watchers with a connection each
 //	bulk                  10,000 ConfigMaps and 5,000 pods that fit no node
+//	unbulk                deletes the objects of bulk
+//	scrape                the peak of allocated memory during a scrape of /metrics; needs --pids server=PID
 //	ready                 time from --t0 to /readyz, and to Ready nodes
 //	podlat                pods created and deleted one at a time
 //	deploy                a Deployment until all its pods are ready, and until they are gone
@@ -51,6 +53,8 @@ var operations = map[string]func(){
 	"update":    measureUpdate,
 	"watch":     measureWatch,
 	"bulk":      measureBulk,
+	"unbulk":    deleteBulk,
+	"scrape":    measureScrape,
 	"ready":     measureReady,
 	"podlat":    measurePodLatency,
 	"deploy":    measureDeployment,

@@ -88,12 +88,14 @@ func measureUpdate() {
 	})
 }
 
+func bulkName(prefix string, n int) string { return fmt.Sprintf("%s-%06d", prefix, n) }
+
 func measureBulk() {
 	ns := namespace("bulk")
 	throughput("bulk-configmaps", bulkClients, forCount(bulkConfigMaps), func(c *client, _, n int) (int64, error) {
-		return c.discard("POST", core(ns, "configmaps"), configMap(ns, fmt.Sprintf("b-%06d", n)))
+		return c.discard("POST", core(ns, "configmaps"), configMap(ns, bulkName("b", n)))
 	})
 	throughput("bulk-pods", bulkClients, forCount(bulkPods), func(c *client, _, n int) (int64, error) {
-		return c.discard("POST", core(ns, "pods"), unschedulablePod(ns, fmt.Sprintf("p-%06d", n)))
+		return c.discard("POST", core(ns, "pods"), unschedulablePod(ns, bulkName("p", n)))
 	})
 }

@@ -4,11 +4,14 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"log"
 	"math/rand"
 	"os"
+	"regexp"
 	"runtime/debug"
 	"sort"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -142,6 +145,39 @@ func scale(nodes int) {
 	scheduleBacklog(admin, &running)
 	if len(hosts("s")) >= 3 {
 		loseLeader(admin, &running)
+		printTakeover()
+	}
+	// This comes last because a scrape starts a diagnosis, which would slow the next measurement.
+	printComponents()
+}
+
+// printComponents prints where the memory of each server is. Older releases have no such metric.
+func printComponents() {
+	gauge := regexp.MustCompile(`(?m)^coracle_memory_bytes\{component="(.*)"\} (.*)$`)
+	leading := must(leader())
+	for i, server := range hosts("s") {
+		row(fmt.Sprintf("memory of %s", server), "%.0f MiB; peak %.0f MiB", server.residentMiB(), server.number("status", "VmHWM")/1024)
+		body := must(newClient(i, "").open("GET", "/metrics", ""))
+		var parts []string
+		for _, match := range gauge.FindAllStringSubmatch(string(must(io.ReadAll(body))), -1) {
+			parts = append(parts, fmt.Sprintf("%s %.0f", match[1], must(strconv.ParseFloat(match[2], 64))/(1<<20)))
+		}
+		body.Close()
+		role := "follower"
+		if server == leading {
+			role = "leader"
+		}
+		row(fmt.Sprintf("MiB by component on %s (%s)", server, role), "%s", strings.Join(parts, ", "))
+	}
+}
+
+// printTakeover prints what the servers have logged about their caches. A leader that loses its lease restarts its controllers.
+func printTakeover() {
+	change := regexp.MustCompile(`(?m)^.*(standby caches|this server no longer leads).*$`)
+	for _, server := range hosts("s") {
+		for _, line := range change.FindAll(must(os.ReadFile(*dir+"/"+string(server)+"/log")), -1) {
+			log.Printf("  %s: %s", server, line)
+		}
 	}
 }
 

@@ -15,6 +15,7 @@ use coracle_common::pod::{containers, limits};
 use coracle_controller_runtime::Context;
 use coracle_controllers::Settings;
 use coracle_controllers::servicelb::LoadBalancers;
+use coracle_diagnosis::{Kind, Snapshot};
 use coracle_host::field_ref::NodeFacts;
 use coracle_kubelet::admission;
 use coracle_kubelet::context::Facts;
@@ -23,6 +24,7 @@ use coracle_kubelet::setup::{config, env};
 use coracle_kubelet::worker::Wanted;
 use coracle_kubelet::worker::event::Event;
 use coracle_kubelet::worker::state::PodState;
+use coracle_storage::objects::Objects;
 use coracle_strategy::service::allocation::ServiceNetwork;
 use coracle_volumes::{Mounted, payload};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
@@ -34,7 +36,8 @@ use super::objects::{Case, POD};
 use crate::budget::{Allocated, allocated};
 use crate::targets::requests::{backend, identity};
 
-pub const STAGES: [&str; 4] = ["the request", "the control loops", "the kubelet", "the deletion"];
+pub const STAGES: [&str; 6] =
+    ["the request", "the control loops", "the restart", "the diagnosis", "the kubelet", "the deletion"];
 const CORE: &str = "/api/v1/namespaces/team";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 /// Bytes of the ConfigMap `shared` for each entry of a scaled list: what a pod refers to grows with it.
@@ -43,7 +46,7 @@ const SHARED_PER_ENTRY: usize = 4000;
 /// What an object did to a cluster.
 pub struct Outcome {
     /// By [`STAGES`].
-    pub costs: [Allocated; 4],
+    pub costs: [Allocated; STAGES.len()],
     /// The beginning of the API's reason.
     pub refusal: Option<String>,
 }
@@ -51,7 +54,7 @@ pub struct Outcome {
 pub fn measure(case: &Case, size: usize) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(Box::pin(async {
-        let (admin, tenant, _leadership) = start().await;
+        let (admin, tenant, leadership, objects) = start().await;
         let (object, seed) = (case.object(size), case.seed);
         let collection =
             format!("/{}/{}/namespaces/team/{}", if seed.0 == "v1" { "api" } else { "apis" }, seed.0, seed.2);
@@ -60,6 +63,14 @@ pub fn measure(case: &Case, size: usize) -> Outcome {
         let created: ApiResult<IgnoredAny> = tenant.create(&collection, &object).await;
         marks.push(allocated());
         settle().await;
+        marks.push(allocated());
+        // A new term builds all caches and queues from the store, as after a start.
+        for leads in [false, true] {
+            leadership.send_replace(leads);
+            settle().await;
+        }
+        marks.push(allocated());
+        diagnose(&objects);
         marks.push(allocated());
         let shared = [("k".to_owned(), "x".repeat(size.min(250) * SHARED_PER_ENTRY))];
         let shared = ConfigMap { data: Some(shared.into()), ..ConfigMap::default() };
@@ -78,13 +89,29 @@ pub fn measure(case: &Case, size: usize) -> Outcome {
     }))
 }
 
+/// The part of a scrape that reads objects.
+fn diagnose(objects: &Objects) {
+    // Rules ignore young objects.
+    let mut snapshot = Snapshot::new(jiff::Timestamp::now().as_second() + 3600, None);
+    for kind in Kind::ALL {
+        let info = kind.info();
+        let read = objects
+            .scan(info.group, info.plural, "")
+            .raw(|item| snapshot.add_named(*kind, item.namespace, item.name, item.json));
+        read.unwrap().complete().unwrap();
+        snapshot.mark_listed(*kind, None);
+    }
+    std::hint::black_box(snapshot.diagnose());
+}
+
 async fn settle() {
     tokio::time::sleep(Duration::from_millis(50)).await;
 }
 
 /// The clients of an administrator and of the tenant of `team`, which has a quota, a running pod and a Service without a selector.
-async fn start() -> (Client, Client, watch::Sender<bool>) {
+async fn start() -> (Client, Client, watch::Sender<bool>, Objects) {
     let backend = backend();
+    let objects = Objects::new(backend.store().clone());
     let (admin, tenant) = (identity(&backend, "admin", "system:masters"), identity(&backend, "tenant", "tenants"));
     let authorizer = Authorizer::new(backend.store().clone());
     let server = ApiServer::new(Parts {
@@ -133,24 +160,13 @@ async fn start() -> (Client, Client, watch::Sender<bool>) {
     let own = admin.clone();
     let context =
         Context { client_for: Arc::new(move |_: &str| own.clone()), leadership, shutdown: Default::default() };
-    let settings = Settings {
-        cluster_cidrs: Vec::new(),
-        service_cidrs: Vec::new(),
-        node_mask_sizes: Default::default(),
-        node_monitor: coracle_controllers::NodeMonitor::default(),
-        failover_after: None,
-        server: None,
-        terminated_pods_kept: 100,
-        root_ca_pem: watch::channel("PEM".into()).1,
-        local_storage: false,
-        load_balancers: LoadBalancers::Foreign,
-    };
+    let settings = controller_settings();
     coracle_controller_runtime::run(context, move |term| {
         coracle_controllers::start(term, &settings);
         coracle_scheduler::start(term);
     });
     settle().await;
-    (admin, tenant, sender)
+    (admin, tenant, sender, objects)
 }
 
 /// What the kubelet computes for a pod before the kernel has a part in it.
@@ -189,4 +205,19 @@ fn plan(mut pod: Pod, shared: &ConfigMap) {
     }
     let facts = Facts { now: SystemTime::now(), instant: tokio::time::Instant::now(), host_ips: Vec::new() };
     PodState::new(Wanted::new(pod), None).step(Event::Observed(Some(Observed::default())), &facts);
+}
+
+pub fn controller_settings() -> Settings {
+    Settings {
+        cluster_cidrs: Vec::new(),
+        service_cidrs: Vec::new(),
+        node_mask_sizes: Default::default(),
+        node_monitor: coracle_controllers::NodeMonitor::default(),
+        failover_after: None,
+        server: None,
+        terminated_pods_kept: 100,
+        root_ca_pem: watch::channel("PEM".into()).1,
+        local_storage: false,
+        load_balancers: LoadBalancers::Foreign,
+    }
 }

@@ -4,13 +4,15 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `objects` | the fields of a kind, from the schema table; valid objects in which some are scaled |
-//! | `cluster` | API, controllers and scheduler on one thread, and the kubelet's planning; what each stage allocates |
+//! | `cluster` | API, controllers and scheduler on one thread, their restart, diagnosis, and the kubelet's planning; what each stage allocates |
 //!
 //! Work that allocates nothing is not seen. To search for longer, or to repeat a failure:
 //! `GROWTH_SEED=7 GROWTH_ROUNDS=500 cargo test --test fuzz growth::random -- --nocapture`.
 
 mod cluster;
 mod objects;
+
+pub use self::cluster::controller_settings;
 
 use self::cluster::{Outcome, STAGES};
 use self::objects::{Case, KINDS};
@@ -27,6 +29,13 @@ const TOLERANCE: usize = 2;
 const SLACK: Allocated = Allocated { bytes: 512 << 10, count: 4000 };
 /// An excess that no limit excuses.
 const GROSS_BYTES: usize = 64 << 20;
+const METADATA: [&str; 5] = [
+    "metadata.managedFields",
+    "metadata.annotations",
+    "metadata.labels",
+    "metadata.ownerReferences",
+    "metadata.finalizers",
+];
 
 /// What `large` allocates beyond what `factor` times the growth from `base` to `small` explains.
 fn excess([base, small, large]: [Allocated; 3], factor: usize) -> Allocated {
@@ -86,6 +95,8 @@ fn known_products_cost_no_more_than_their_size() {
         ("StatefulSet", &["spec.replicas"], 0, true),
         ("Job", &["spec.completions"], 0, true),
         ("Endpoints", &["subsets", "metadata.labels"], 0, true),
+        ("Pod", &METADATA, 0, true),
+        ("Service", &METADATA, 0, true),
     ] {
         assert_eq!(check(&Case::new(kind, paths, variant)), Ok(is_accepted), "{kind} {paths:?}");
     }

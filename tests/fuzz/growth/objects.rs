@@ -54,6 +54,7 @@ pub const KINDS: [Seed; 28] = [
 const EXAMPLES: &[(&str, &str)] = &[
     ("OwnerReference", r#"{"apiVersion":"v1","kind":"ConfigMap","name":"n#","uid":"u#"}"#),
     ("OwnerReference", r#"{"apiVersion":"v1","kind":"ConfigMap","name":"n#","uid":"u#","controller":true}"#),
+    ("ManagedFieldsEntry", r#"{"manager":"m#","operation":"Apply","apiVersion":"v1","fieldsType":"FieldsV1","fieldsV1":{"f:metadata":{"f:labels":{"f:k#":{}}}}}"#),
     ("Container", r#"{"name":"n#","image":"i"}"#),
     ("ContainerPort", r#"{"name":"p#","containerPort":1#,"hostPort":1#}"#),
     ("EnvVar", r#"{"name":"E#","value":"$(E0)"}"#),
@@ -139,8 +140,7 @@ fn is_number(id: TypeId) -> bool {
 
 /// The paths of all lists, maps and numbers that a client may set below a type.
 fn collect(id: TypeId, above: &str, found: &mut Vec<(String, TypeId)>) {
-    const NOT_SETTABLE: [&str; 5] =
-        ["status", "managedFields", "generation", "deletionGracePeriodSeconds", "ephemeralContainers"];
+    const NOT_SETTABLE: [&str; 4] = ["status", "generation", "deletionGracePeriodSeconds", "ephemeralContainers"];
     let schema = builtin();
     for field in schema.fields(id).iter().filter(|field| !NOT_SETTABLE.contains(&schema.field_name(field))) {
         let path = format!("{above}{}", schema.field_name(field));

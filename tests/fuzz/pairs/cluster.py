@@ -48,7 +48,7 @@ class Cluster:
     def start(self):
         """Moves the calling thread into the server's network namespace."""
         self.hosts("up", "1", "0")
-        self.processes = {"server": int((self.folder / "s1/data/server/coracle.pid").read_text())}
+        self.processes = {"server": self.server_pid()}
         with open(f"/run/netns/{self.hosts('netns', 's1')}") as namespace:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
                 raise SystemExit(f"setns: {os.strerror(ctypes.get_errno())}")
@@ -61,6 +61,35 @@ class Cluster:
         self.serve_bystander("start")
         self.processes["proxy"] = wait_for("the proxy's process", find_proxy)
         meter.settle(self.processes)
+
+    def server_pid(self):
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            return int((self.folder / "s1/data/server/coracle.pid").read_text())
+
+    def begin_restart(self):
+        """Returns as soon as the new server has a process, so that its start can be measured."""
+        old = self.processes["server"]
+        self.hosts("stop", "s1")
+        self.hosts("start", "s1")
+        wait_for("the new server", lambda: self.server_pid() not in (None, old))
+        self.processes = {"server": self.server_pid()}
+
+    def finish_restart(self, name):
+        def is_ready():
+            meter.usage(self.processes["server"])  # It raises an error if the server has ended.
+            self.api.close()
+            with contextlib.suppress(OSError, Refusal):
+                return self.call("GET", "/readyz", decode=str)
+
+        wait_for("the restarted server", is_ready)
+        self.serve_bystander(name)
+        self.processes = self.processes | {"proxy": wait_for("the proxy's process", find_proxy)}
+        meter.settle(self.processes)
+
+    def scrape(self):
+        for path in "/metrics", "/coracle/v1/status":
+            if not self.call("GET", path, decode=str):
+                raise Fault(f"{path} is not served")
 
     def stop(self):
         # A server that is busy with a fault would take minutes to stop.
@@ -101,7 +130,7 @@ class Cluster:
         found, scope = self.kinds[kind], f"/namespaces/{namespace}" if self.is_namespaced(kind) else ""
         return f"{found['root']}/{found['apiVersion']}{scope}/{found['resource']}"
 
-    def call(self, method, path, body=None, headers=None):
+    def call(self, method, path, body=None, headers=None, decode=json.loads):
         """The decoded response; None if an object that is not being created is absent."""
         headers = {"Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json", **(headers or {})}
         # Readable between requests means that the server has closed it as idle.
@@ -114,7 +143,7 @@ class Cluster:
             return None
         if response.status >= 300:
             raise Refusal(response.status, text)
-        return json.loads(text)
+        return decode(text)
 
     def visit(self, host, path="/", headers=None):
         """The status of a request through the proxy; 0 without a response."""

@@ -18,6 +18,17 @@ PATTERNS = {
     "nested": lambda size: rf"(\w{{1,{size // 32 + 1}}}){{1,30}}x",
 }
 
+# The lists in an object's own metadata. One owner exists, so that the object is not collected.
+METADATA_LISTS = {
+    "finalizers": lambda size, _: [f"example.com/f{number}" for number in range(size * MAP_ENTRIES)],
+    "ownerReferences": lambda size, words: [
+        {"apiVersion": "v1", "kind": "Namespace", "name": words["OWN"], "uid": str(number or words["NAMESPACE_UID"])}
+        for number in range(size)],
+    "managedFields": lambda size, _: [
+        {"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
+         "fieldsV1": {f"f:{number:01000}": {} for number in range(size)}}],
+}
+
 
 @dataclass(frozen=True)
 class Dimension:
@@ -49,14 +60,18 @@ class Scene:
 
     def cases(self):
         """Yields maps from dimensions to sizes."""
-        for one, other in itertools.combinations(self.dimensions, 2):
+        lists = [dimension for dimension in self.dimensions if dimension.variant in METADATA_LISTS]
+        fields = [dimension for dimension in self.dimensions if dimension not in lists]
+        # With every size, the lists of metadata would be most of any sample.
+        yield from ({one: LARGE, other: SMALL} for one in lists for other in fields if not other.is_metadata)
+        for one, other in itertools.combinations(fields, 2):
             # Copies of a large object are a large input, and metadata refers to nothing that it could multiply.
             is_input = one.owner == other.owner and (one.path == other.path or not other.path and one.variant not in PATTERNS)
             if not is_input and not (one.is_metadata and other.is_metadata):
                 yield from ({one: first, other: second} for first, second in SIZES)
         # A limit on the references of one object is no limit on those of its copies.
         for count in (dimension for dimension in self.dimensions if dimension.is_count):
-            for one, other in itertools.permutations(self.dimensions, 2):
+            for one, other in itertools.permutations(fields, 2):
                 if one.owner != other.owner == count.owner and not (one.is_count or other.is_count or other.variant):
                     yield {one: LARGE, other: SMALL, count: SMALL}
 
@@ -96,7 +111,7 @@ def dimensions(value, path):
                 yield below, ""
             if key == "metadata":
                 prefixes = {name.split("/")[0] for name in child.get("annotations", {}) if "/" in name}
-                yield from ((below, variant) for variant in ["labels", "example.com", *sorted(prefixes)])
+                yield from ((below, variant) for variant in ["labels", "example.com", *sorted(prefixes), *([] if path else METADATA_LISTS)])
             yield from dimensions(child, below)
     elif isinstance(value, str) and "PATTERN" in value:
         yield from ((path, family) for family in PATTERNS)
@@ -124,7 +139,9 @@ def expand(value, path, scaled, index, words):
         return substitute(name, number, words), expand(value[key], (*path, name), scales, number, words)
 
     result = dict(entry(key, inner, index) for key in value)
-    if variant:
+    if variant in METADATA_LISTS:
+        result[variant] = result.get(variant, []) + METADATA_LISTS[variant](size, words)
+    elif variant:
         field, prefix = ("labels", "") if variant == "labels" else ("annotations", f"{variant}/")
         filler = {f"{prefix}k{number}": "x" * max(1, 40 - len(prefix)) for number in range(size * MAP_ENTRIES)}
         result[field] = result.get(field, {}) | filler

@@ -1,4 +1,4 @@
-"""One case in a new namespace: its objects are created, visited, changed and deleted, each stage within an allowance."""
+"""One case in a new namespace: its objects are created, visited, changed, scraped and deleted, each stage within an allowance."""
 import contextlib
 import itertools
 import json
@@ -43,11 +43,12 @@ class Trial:
         self.meters.append(Meter(name, self.cluster.processes, MIB, cpu * self.unit))
         return self.meters[-1]
 
-    def run(self, case):
+    def run(self, case, restarts):
         """Returns the largest costs of a stage, in MiB and seconds."""
         cluster = self.cluster
         cpu = LOOPS_CPU + COPY_CPU * self.scene.added_objects(case)
-        cluster.call("POST", "/api/v1/namespaces", {"metadata": {"name": self.namespace}})
+        namespace = cluster.call("POST", "/api/v1/namespaces", {"metadata": {"name": self.namespace}})
+        self.words["NAMESPACE_UID"] = namespace["metadata"]["uid"]
         wait_for("the service account", lambda: cluster.call("GET", f"{cluster.path('ServiceAccount', self.namespace)}/default"))
         with self.stage("creation", cpu):
             for key in self.scene.objects:
@@ -59,8 +60,14 @@ class Trial:
                 wait_for(f"the effect {self.scene.effect}", self.has_effect)
         if case:
             self.use(cpu)
+            if restarts:
+                cluster.begin_restart()
+                with self.stage("a restart", cpu + LOOPS_CPU):
+                    cluster.finish_restart(f"{self.namespace}-restarted")
+            with self.stage("a scrape", cpu):
+                cluster.scrape()
         with self.stage("deletion", cpu):
-            self.delete()
+            self.delete(case)
             if case:
                 wait_for("the namespace to go", lambda: not cluster.call("GET", f"/api/v1/namespaces/{self.namespace}"))
                 settle(cluster.processes)
@@ -142,7 +149,10 @@ class Trial:
                     self.cluster.call("PATCH", paths[0], {"metadata": {"labels": {"changed": "yes"}}})
             self.settle("changed")
 
-    def delete(self):
+    def delete(self, case):
+        for key in (dimension.owner for dimension in case if dimension.variant == "finalizers"):
+            for path in self.paths.get(key, []):
+                self.cluster.call("PATCH", path, {"metadata": {"finalizers": None}})
         self.cluster.call("DELETE", f"/api/v1/namespaces/{self.namespace}")
         for key, paths in reversed(self.paths.items()):
             if not self.cluster.is_namespaced(kind_of(key)):

@@ -209,6 +209,41 @@ pub const PEER: Target = Target {
     shapes: &[],
 };
 
+pub const RELAY: Target = Target {
+    name: "relay",
+    run: relay,
+    budget: Budget { heap: (64 << 10, 4), time: (50_000, 50) },
+    words: &["\0\x02\x01\0\x01ab", "\x01\0\0\0\x08", "\x04\0\0\0\0", "\x05\0\x01\0\0a"],
+    shapes: &[shape("", "\0\x02\x01\0\x01ab", "")],
+};
+
+/// The frames of a relay connection.
+fn relay(mut bytes: &[u8]) {
+    use coracle_relay::wire::Frame;
+    while let Ok(Some((frame, length))) = Frame::decode(bytes) {
+        let encoded = frame.encode();
+        assert_eq!(Frame::decode(&encoded), Ok(Some((frame, encoded.len()))));
+        bytes = &bytes[length..];
+    }
+}
+
+pub const DISCOVERY: Target = Target {
+    name: "discovery",
+    run: discovery,
+    budget: Budget { heap: (64 << 10, 4), time: (50_000, 50) },
+    words: &[r#""query""#, r#"{"observed":"[fd00::1]:7"}"#],
+    shapes: &[],
+};
+
+/// The messages and probes that open a direct path for WireGuard.
+fn discovery(bytes: &[u8]) {
+    use coracle_network::overlay::wireguard::wire::{Message, Probe};
+    std::hint::black_box(Message::decode(bytes));
+    if let Some(probe) = Probe::decode(bytes) {
+        assert!(bytes.starts_with(&probe.encode()));
+    }
+}
+
 pub const RELEASE: Target = Target {
     name: "release",
     run: release,

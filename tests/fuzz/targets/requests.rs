@@ -255,7 +255,7 @@ pub fn identity(backend: &StoreHandle, name: &str, group: &str) -> Identity {
     let user = Arc::new(UserInfo { name: name.to_owned(), groups: vec![group.to_owned()], ..UserInfo::default() });
     let peer = PeerCertificate::Verified { user, not_after: SystemTime::now() + Duration::from_secs(60) };
     authenticator(backend)
-        .authenticate(&peer, &HeaderMap::new(), "/", SystemTime::now())
+        .authenticate(&peer, [127, 0, 0, 1].into(), &HeaderMap::new(), "/", SystemTime::now())
         .now_or_never()
         .unwrap()
         .unwrap()
@@ -275,8 +275,9 @@ fn token(bytes: &[u8]) {
     let mut headers = HeaderMap::new();
     if let Ok(value) = text.parse() {
         headers.insert(http::header::AUTHORIZATION, value);
-        let _ =
-            AUTHENTICATOR.authenticate(&PeerCertificate::None, &headers, "/livez", SystemTime::now()).now_or_never();
+        let _ = AUTHENTICATOR
+            .authenticate(&PeerCertificate::None, [127, 0, 0, 1].into(), &headers, "/livez", SystemTime::now())
+            .now_or_never();
     }
 }
 

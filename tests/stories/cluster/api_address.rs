@@ -50,7 +50,7 @@ fn cluster() -> (Cluster, usize) {
 }
 
 /// `coracle status -o json`, which fails when there are problems.
-fn status(host: &Host) -> Value {
+pub(super) fn status(host: &Host) -> Value {
     let mut command = host.command(binary());
     let output = command.args(["status", "-o", "json", "--data-dir"]).arg(host.data_dir()).output().unwrap();
     serde_json::from_slice(&output.stdout).unwrap_or_default()

@@ -60,12 +60,24 @@ fn assert_small(memory: &PeakMemory) {
     assert!(peak < MEMORY_MAX_MIB, "the server took {peak} MiB");
 }
 
-fn assert_all_set_aside(cluster: &Cluster, component: &str) {
-    for n in 0..COPIES {
-        let message = format!("{component} has set tenant/large{n} aside: processing it needs more than");
-        shows(&message, || tenant(cluster, &["get", "events", "--field-selector=reason=SetAside"]));
+/// The objects of both components get the memory one at a time and in any order, so each wait is for one more of them.
+fn assert_all_set_aside(cluster: &Cluster, components: [&str; 2]) {
+    let messages =
+        |component| (0..COPIES).map(move |n| format!("{component} has set tenant/large{n} aside: {REFUSAL}"));
+    let mut missing: Vec<String> = components.into_iter().flat_map(messages).collect();
+    while !missing.is_empty() {
+        // The backoff of a pod alone reaches two minutes.
+        let events = assert_eventually!(300, "another object is set aside", {
+            // Constant polling would take a core from the server.
+            std::thread::sleep(std::time::Duration::from_secs(1));
+            let events = tenant(cluster, &["get", "events", "--field-selector=reason=SetAside"])?;
+            if missing.iter().any(|message| events.contains(message)) { Ok(events) } else { Err(missing.join("\n")) }
+        });
+        missing.retain(|message| !events.contains(message));
     }
-    shows(&format!("{component} has set tenant/large0 aside"), || status(cluster));
+    for component in components {
+        shows(&format!("{component} has set tenant/large0 aside"), || status(cluster));
+    }
 }
 
 /// Each item of a Page gets a default of so many bytes, if any.
@@ -131,8 +143,7 @@ fn without_three_limits_the_budget_keeps_the_server_small_and_others_served() {
     });
     assert_small(&memory);
     assert_eq!(tenant(&cluster, &["get", "pages", "-o=name"]).unwrap().trim(), "page.example.com/small");
-    assert_all_set_aside(&cluster, "endpointslice-mirroring");
-    assert_all_set_aside(&cluster, "kubelet");
+    assert_all_set_aside(&cluster, ["endpointslice-mirroring", "kubelet"]);
 
     send(&cluster, "replace", &copies(|name| endpoints(name, 1))).unwrap();
     shows("large0-", || tenant(&cluster, &["get", "endpointslices"]));

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::client::{self, Client, Credential, Failure};
 use super::disks::Disk;
+use super::sites;
 use super::switch::{Port, Switch, Weather, inside};
 use crate::assert_eventually;
 use crate::harness::{binary, ip, run};
@@ -57,6 +58,19 @@ impl Host {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.namespace)).arg("--").arg(program.as_ref());
         command
+    }
+
+    /// Configures `lo` and `eth0`.
+    pub(super) fn bring_up(&self) {
+        let Host { namespace, address, .. } = self;
+        ip(&format!("-n {namespace} link set lo up"));
+        ip(&format!("-n {namespace} link set eth0 up"));
+        ip(&format!("-n {namespace} addr add {address}/24 dev eth0"));
+    }
+
+    /// Runs nftables commands on the machine.
+    pub fn nft(&self, commands: &str) {
+        run(self.command("nft").arg(commands));
     }
 
     pub fn data_dir(&self) -> PathBuf {
@@ -190,6 +204,8 @@ fn said(output: &Output) -> Result<String, String> {
 pub struct Cluster {
     pub hosts: Vec<Host>,
     pub switch: Switch,
+    /// The switch stands for the Internet, see [`Cluster::internet`].
+    is_public: bool,
     dir: Arc<tempfile::TempDir>,
 }
 
@@ -215,16 +231,36 @@ impl Cluster {
 
     pub fn empty() -> Cluster {
         let dir = tempfile::Builder::new().prefix("coracle-cluster-").tempdir().unwrap();
-        Cluster { hosts: Vec::new(), switch: Switch::new(), dir: Arc::new(dir) }
+        Cluster { hosts: Vec::new(), switch: Switch::new(), is_public: false, dir: Arc::new(dir) }
+    }
+
+    /// No machines yet, on a network with public addresses, to which [sites](super::sites) connect.
+    pub fn internet() -> Cluster {
+        let mut cluster = Cluster::empty();
+        cluster.is_public = true;
+        cluster
     }
 
     /// Plugs in one more machine; returns its index.
     pub fn add(&mut self, role: Role, flags: &[&str]) -> usize {
+        let number = u8::try_from(self.hosts.len() + 1).unwrap();
+        let address = if self.is_public { sites::public(number) } else { Ipv4Addr::new(10, 80, 0, number) };
+        let index = self.add_unplugged(role, flags, address);
+        let host = &self.hosts[index];
+        self.switch.plug(host.port, &host.namespace);
+        host.bring_up();
+        if self.is_public {
+            sites::add_default_route(host);
+        }
+        index
+    }
+
+    /// One more machine, which has no `eth0` yet.
+    pub(super) fn add_unplugged(&mut self, role: Role, flags: &[&str], address: Ipv4Addr) -> usize {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let namespace = format!("ccl{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let index = self.hosts.len();
         let port = Port::try_from(index + 1).unwrap();
-        let address = Ipv4Addr::new(10, 80, 0, u8::try_from(port).unwrap());
         let letter = match role {
             Role::Server => 's',
             Role::Agent => 'a',
@@ -246,16 +282,12 @@ impl Cluster {
             launcher: Vec::new(),
             clock: None,
             config: "/dev/null".into(),
-            namespace: namespace.clone(),
+            namespace,
             port,
             dir,
             boot_id: None,
             child: None,
         });
-        self.switch.plug(port, &namespace);
-        ip(&format!("-n {namespace} link set lo up"));
-        ip(&format!("-n {namespace} link set eth0 up"));
-        ip(&format!("-n {namespace} addr add {address}/24 dev eth0"));
         index
     }
 
@@ -285,6 +317,11 @@ impl Cluster {
         self.hosts.iter().enumerate().filter(move |(_, h)| h.role == role).map(|(index, _)| index)
     }
 
+    /// The first host, not counting the routers that a server in a site comes after.
+    pub fn founder(&self) -> usize {
+        self.hosts.iter().position(|host| host.role != Role::Client).unwrap_or(0)
+    }
+
     pub fn servers(&self) -> Vec<usize> {
         self.of_role(Role::Server).collect()
     }
@@ -293,12 +330,12 @@ impl Cluster {
         self.of_role(Role::Client).collect()
     }
 
-    /// Starts what a host runs. Its first start joins the cluster of the first host, if it is not that host.
+    /// Starts what a host runs. Its first start joins the cluster of the first server, if it is not that server.
     pub fn start(&mut self, host: usize) {
-        let first = host == 0;
-        if !first && !self.hosts[host].flags.iter().any(|f| f.starts_with("--server=")) {
+        let founder = self.founder();
+        if host != founder && !self.hosts[host].flags.iter().any(|f| f.starts_with("--server=")) {
             let token = self.token(if self.hosts[host].role == Role::Agent { "agent-token" } else { "token" });
-            let url = format!("--server=https://{}:6443", self.hosts[0].address);
+            let url = format!("--server=https://{}:6443", self.hosts[founder].address);
             self.hosts[host].flags.extend([url, format!("--token={token}")]);
         }
         self.hosts[host].spawn();
@@ -306,7 +343,7 @@ impl Cluster {
 
     /// The join token, as the first server wrote it.
     pub fn token(&self, name: &str) -> String {
-        let path = self.hosts[0].data_dir().join("server").join(name);
+        let path = self.hosts[self.founder()].data_dir().join("server").join(name);
         std::fs::read_to_string(path).unwrap().trim().to_owned()
     }
 

@@ -6,16 +6,19 @@
 //! # Layout
 //! - `switch`: the network, with partitions, loss and delay
 //! - `hosts`: machines on it, and what runs there
+//! - `sites`: private networks behind routers with NAT
 //! - `disks`: disks that stall, fail and lose power
 //! - `client`, `load`, `history`: clients, their responses, and whether that can be
+//! - `relay`: pod traffic between sites
 //! - `accidents`: all faults composed at random
-//! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `address`, `api_address`, `agents`, `alerts`, `alone`, `clocks`, `dead_machine`, `failover`, `watch`, `witness`, `families`, `load_balancer`, `network_policy`, `node_identity`, `overlay`, `pod_routes`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
+//! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `large_state`, `address`, `api_address`, `agents`, `alerts`, `alone`, `clocks`, `dead_machine`, `failover`, `servers_behind_nat`, `watch`, `wireguard`, `witness`, `families`, `load_balancer`, `metered`, `network_policy`, `node_identity`, `overlay`, `pod_routes`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
 
 mod client;
 mod disks;
 mod history;
 pub mod hosts;
 mod load;
+pub mod sites;
 mod switch;
 
 mod accidents;
@@ -35,7 +38,9 @@ mod families;
 mod form;
 mod full_disk;
 mod kill;
+mod large_state;
 mod load_balancer;
+mod metered;
 mod network_policy;
 mod node_identity;
 mod operations;
@@ -44,8 +49,10 @@ mod partition;
 mod pod_certificates;
 mod pod_routes;
 mod recovery;
+mod relay;
 mod releases;
 mod server_copies;
+mod servers_behind_nat;
 mod settings;
 mod slow_hardware;
 mod state_files;
@@ -53,4 +60,5 @@ mod storage;
 mod tasks;
 mod upgrade;
 mod watch;
+mod wireguard;
 mod witness;

@@ -1,4 +1,4 @@
-//! The choice of the path between nodes. `tests/vm/run wireguard` has the traffic of the encrypted backend.
+//! The choice of the path between nodes. `tests/run wireguard` and `tests/vm/run wireguard` have the traffic of the encrypted backend.
 
 use std::time::Duration;
 

@@ -23,8 +23,8 @@ pub(super) struct WebPod {
     pid: u32,
 }
 
-fn field(cluster: &Cluster, object: &str, path: &str) -> String {
-    cluster.kubectl(0, &["get", object, "-o", &format!("jsonpath={{{path}}}")]).unwrap()
+pub(super) fn field(cluster: &Cluster, object: &str, path: &str) -> String {
+    cluster.kubectl(cluster.founder(), &["get", object, "-o", &format!("jsonpath={{{path}}}")]).unwrap()
 }
 
 impl WebPod {
@@ -33,19 +33,31 @@ impl WebPod {
     }
 
     fn start_with(cluster: &Cluster, host: usize, name: &str, mut spec: Value) -> WebPod {
+        let server = cluster.founder();
         let probe = json!({"httpGet": {"port": 8080}, "periodSeconds": 1, "timeoutSeconds": 20});
         spec["containers"] = json!([{"name": "web", "image": "coracle.local/hello", "readinessProbe": probe}]);
         spec["nodeName"] = json!(cluster.hosts[host].name);
         let metadata = json!({"name": name, "labels": {"app": name}});
-        assert_eventually!(120, "pods can be created", cluster.kubectl(0, &["get", "serviceaccount/default"]));
-        cluster.apply(0, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}).to_string());
+        assert_eventually!(120, "pods can be created", cluster.kubectl(server, &["get", "serviceaccount/default"]));
+        cluster
+            .apply(server, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}).to_string());
         let object = format!("pod/{name}");
-        if cluster.kubectl(0, &["wait", "--for=condition=Ready", &object, "--timeout=180s"]).is_err() {
-            let logs = cluster.kubectl(0, &["logs", "--all-containers", "--ignore-errors", &object]);
-            panic!("{name} is not ready: {:?}\n{logs:?}", cluster.kubectl(0, &["events", "--for", &object]));
+        if cluster.kubectl(server, &["wait", "--for=condition=Ready", &object, "--timeout=180s"]).is_err() {
+            let logs = cluster.kubectl(server, &["logs", "--all-containers", "--ignore-errors", &object]);
+            panic!("{name} is not ready: {:?}\n{logs:?}", cluster.kubectl(server, &["events", "--for", &object]));
         }
         let pid = container_of(&field(cluster, &object, ".metadata.uid")).unwrap();
         WebPod { name: name.to_owned(), ip: field(cluster, &object, ".status.podIP"), pid }
+    }
+
+    /// Runs `work` in the pod's network namespace, where the sockets that it opens stay.
+    pub(super) fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let namespace = std::fs::File::open(format!("/proc/{}/ns/net", self.pid)).unwrap();
+        let entered = move || {
+            nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(entered).join().unwrap())
     }
 
     fn run(&self, words: &str) -> Result<String, String> {

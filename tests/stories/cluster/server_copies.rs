@@ -1,6 +1,9 @@
 //! Copies of a server's disk.
 
 use std::process::Command;
+use std::time::Duration;
+
+use coracle_node::lock::DataDirLock;
 
 use super::hosts::{Cluster, Role};
 use crate::assert_eventually;
@@ -38,9 +41,21 @@ fn a_copy_of_a_partitioned_leader_has_no_vote_until_it_takes_over() {
 
     cluster.switch.heal();
     cluster.start(original);
-    wait_for_status(&cluster, original, "this server is refused");
+    let data_dir = cluster.hosts[original].data_dir();
+    assert_eventually!(60, "the original runs", DataDirLock::holder(&data_dir).ok_or_else(String::new));
+    let error = std::thread::scope(|scope| {
+        let takeover = scope.spawn(|| {
+            wait_for_status(&cluster, original, "this server is refused");
+            cluster.hosts[original].coracle(&["member", "takeover"])
+        });
+        // The refusal restarts it in place.
+        while !takeover.is_finished() {
+            assert!(DataDirLock::holder(&data_dir).is_some(), "the server appears to be stopped");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        takeover.join().unwrap().unwrap_err()
+    });
     wait_for_status(&cluster, right, "is refused");
-    let error = cluster.hosts[original].coracle(&["member", "takeover"]).unwrap_err();
     assert!(error.contains("the server at 10.80.0.4:6443"), "{error}");
     cluster.start(left);
     cluster.wait_ready(left);

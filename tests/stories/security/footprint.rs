@@ -1,7 +1,9 @@
 //! What controllers derive in one namespace is bounded.
 
 use crate::assert_eventually;
+use crate::cluster::hosts::Cluster;
 use crate::harness::Server;
+use http::Method;
 use serde_json::json;
 
 /// A pod for which the controller creates `count` claims of 50 kB.
@@ -54,29 +56,38 @@ fn controllers_stop_at_the_limit_of_a_namespace_report_it_and_continue_when_it_i
 }
 
 #[test]
-fn finished_pods_make_room_for_the_pods_of_controllers() {
-    let server = Server::start(&["--disable-agent"]);
-    server.kubectl(&["-n", "kube-system", "create", "cm", "coracle-namespace-limits", "--from-literal=default=4Mi"]);
-    // With the copy that `kubectl apply` adds, each weighs 210 kB; controllers stop at 2 MiB.
-    for name in (0..12).map(|n| format!("done-{n}")) {
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [{"name": "c", "image": "i"}]},
-            "metadata": {"name": name, "annotations": {"a": "x".repeat(50_000)}}});
-        assert_eventually!(60, "the pod is created", server.apply_try(&pod.to_string()));
-        server.kubectl(&["patch", "pod", &name, "--subresource=status", "-p", r#"{"status":{"phase":"Succeeded"}}"#]);
+fn finished_pods_make_room_for_a_tenant_on_a_follower_and_for_controllers() {
+    let cluster = Cluster::of(2, 0, &["--disable-agent"]);
+    let follower = 1 - cluster.wait_leader();
+    let kubectl = |line: &str| cluster.kubectl(follower, &line.split(' ').collect::<Vec<_>>());
+    kubectl("-n kube-system create cm coracle-namespace-limits --from-literal=default=4Mi").unwrap();
+    kubectl("create rolebinding ann --clusterrole=edit --user=ann").unwrap();
+    assert_eventually!(60, "the tenant can create pods", kubectl("--as=ann run p --image=i --dry-run=server"));
+    // Each pod weighs 290 kB, so 14 fit.
+    let filler = "x".repeat(120_000);
+    let pods = || kubectl("get pods -oname").unwrap();
+    for number in 0..17 {
+        let name = format!("done-{number}");
+        kubectl(&format!("--as=ann run {name} --image=i --annotations=a={filler}")).unwrap();
+        kubectl(&format!(r#"patch pod {name} --subresource=status -p {{"status":{{"phase":"Succeeded"}}}}"#)).unwrap();
     }
-    let template = json!({"metadata": {"annotations": {"a": "x".repeat(50_000)}},
+    assert_eq!(pods().lines().count(), 14);
+    assert!(!pods().contains("done-2"));
+
+    let template = json!({"metadata": {"annotations": {"a": filler}},
         "spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}});
-    let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "next"},
-        "spec": {"parallelism": 10, "template": template}});
-    server.apply(&job.to_string());
-    let pods = || server.kubectl(&["get", "pods", "-oname"]);
+    let job = json!({"metadata": {"name": "next"}, "spec": {"parallelism": 4, "template": template}});
+    let jobs = "/apis/batch/v1/namespaces/default/jobs";
+    assert_eq!(cluster.call(follower, Method::POST, jobs, Some(&job)).unwrap().0, 201);
     assert_eventually!(120, "the Job has its pods", {
         let pods = pods();
-        if pods.matches("next-").count() == 10 { Ok(()) } else { Err(pods) }
+        if pods.matches("next-").count() == 4 { Ok(()) } else { Err(pods) }
     });
-    assert!(!pods().contains("done-0") && pods().contains("done-11"));
+    assert!(!pods().contains("done-3"));
+    assert!(pods().contains("done-16"));
     assert_eventually!(60, "an event gives the reason", {
-        let events = server.kubectl(&["get", "events"]);
+        let events = kubectl("get events")?;
+        assert!(!events.contains("has reached its limit"), "{events}");
         if events.contains("NamespaceNearlyFull") { Ok(()) } else { Err(events) }
     });
 }

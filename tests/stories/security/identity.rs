@@ -1,5 +1,6 @@
 //! Users whom somebody else authenticates or authorizes: OIDC issuers and webhooks.
 
+use std::process::Stdio;
 use std::sync::Arc;
 
 use base64::Engine;
@@ -255,4 +256,37 @@ fn a_webhook_in_front_of_rbac_denies_allows_and_fails_by_its_policy() {
     }
     let (_open, flag) = file_flag("authorization-config", config("Deny", "1s").replace("RBAC", "AlwaysAllow"));
     assert_refused(&server, &[&flag], "authorizers[2].type \"AlwaysAllow\": expected one of");
+}
+
+#[test]
+fn the_slow_tokens_of_one_client_delay_no_login_of_another() {
+    static HELD: Mutex<usize> = Mutex::new(0);
+    let host = Host::new();
+    let webhook = https::serve(&host, None, None, |request| {
+        if request.body["spec"]["token"] == "slow" {
+            *HELD.lock() += 1;
+            return None;
+        }
+        Some(json!({ "status": { "authenticated": true, "user": { "username": "bob" } } }))
+    });
+    let (_file, flag) = file_flag("authentication-token-webhook-config-file", kubeconfig(&webhook));
+    let server = Server::start_on(host, &["--disable-agent", &flag]);
+    // On a busy machine the slow calls can time out first, and the round is repeated.
+    let mut round = 0;
+    assert_eventually!(60, "a login overtakes 64 slow calls", {
+        round += 1;
+        let codes = NamedTempFile::new().unwrap();
+        let mut curl = server.host.command("curl");
+        curl.args(["-sk", "--no-progress-meter", "--parallel", "--parallel-max", "64", "--interface", "127.0.0.2"]);
+        curl.args(["-H", "Authorization: Bearer slow", "-w", "%{stderr}%{http_code} "]);
+        curl.arg("https://127.0.0.1:6443/api?n=[1-64]").stdout(Stdio::null()).stderr(codes.reopen().unwrap());
+        let mut slow = curl.spawn().unwrap();
+        assert_eventually!(60, "the calls arrive", (*HELD.lock() >= 64 * round).then_some(()).ok_or_else(String::new));
+        let login = whoami(&server, &format!("good-{round}"));
+        let ended = std::fs::read_to_string(&codes).unwrap();
+        slow.kill().unwrap();
+        slow.wait().unwrap();
+        login?;
+        if ended.is_empty() { Ok(()) } else { Err(ended) }
+    });
 }

@@ -60,6 +60,16 @@ impl Caller<'_> {
     }
 }
 
+/// The relay admits a node only while it is registered, and no user can make a node connect to it.
+fn check_relay(server: &Server, node: &Caller<'_>, admin: &Caller<'_>) {
+    let created = admin.call(0, "POST", "/api/v1/nodes", &json!({"metadata": {"name": "a1"}}));
+    assert_eq!(created.0, 201, "{}", created.1);
+    assert!(node.is_connected("coracle-relay/1"));
+    server.kubectl(&["delete", "node", "a1"]);
+    assert!(!node.is_connected("coracle-relay/1"));
+    assert_eq!(admin.call(0, "POST", "/api/v1/nodes/n1/proxy/coracle/relay", &json!({})).0, 404);
+}
+
 /// A service account with the cluster role that `role` creates, or else with the one of its name.
 fn account<'a>(server: &'a Server, name: &str, binding: &str, role: &str) -> Caller<'a> {
     let kubectl = |line: String| server.kubectl(&line.split(' ').collect::<Vec<_>>());
@@ -102,8 +112,8 @@ fn every_route_serves_only_its_callers() {
         ("a role that names paths", with_role("named", &named), vec![status]),
         ("a role with nodes/proxy", with_role("system-proxy", "--verb=* --resource=nodes/proxy"), vec![]),
         ("a token holder", holder, JOIN.to_vec()),
-        // The feed and the serving certificate also require a registered Node.
-        ("a node", node, vec![JOIN[0], JOIN[1], "/coracle/v1/join/holder", "coracle-link/1"]),
+        // The feed, the relay and the serving certificate also require a registered Node.
+        ("a node", node, vec![JOIN[0], JOIN[1], "/coracle/v1/join/holder", "coracle-link/1", "coracle-metered-link/1"]),
     ];
     for (source, (name, caller, own)) in callers.iter().enumerate() {
         for route in ROUTES {
@@ -112,6 +122,8 @@ fn every_route_serves_only_its_callers() {
         }
     }
     let admin = with_role("cluster-admin", "");
+    let [.., (_, node, _)] = &callers;
+    check_relay(&server, node, &admin);
     let backup = with_role("backup", "--verb=post --non-resource-url=/coracle/v1/snapshots/*,/coracle/v1/*");
     let elsewhere = json!({"dir": server.dir.path().join("elsewhere")});
     let saved = backup.call(0, "POST", "/coracle/v1/snapshots/save", &json!({})).1;

@@ -169,3 +169,81 @@ fn refused_services_hold_no_ports_and_racing_ones_share_none() {
     create("last", 0).unwrap();
     assert_eq!(addresses().matches("web-").count(), PORTS - 1, "{}", addresses());
 }
+
+/// Objects that make each controller write.
+fn work_for_controllers(namespace: &str, name: &str) -> String {
+    let metadata = json!({ "namespace": namespace, "name": name });
+    let size = json!({ "storage": "1Gi" });
+    let items = json!([
+        { "apiVersion": "v1", "kind": "PersistentVolume", "metadata": { "name": name },
+            "spec": { "accessModes": ["ReadWriteOnce"], "capacity": size, "hostPath": { "path": "/nonexistent" } } },
+        { "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata,
+            "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": size }, "storageClassName": "" } },
+        { "apiVersion": "v1", "kind": "Service", "metadata": metadata,
+            "spec": { "type": "LoadBalancer", "ports": [{ "port": 8080 }] } },
+        { "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": metadata,
+            "spec": { "rules": [{ "host": format!("{name}.test") }] } },
+    ]);
+    json!({ "apiVersion": "v1", "kind": "List", "items": items }).to_string()
+}
+
+#[test]
+fn a_slow_webhook_of_one_namespace_stalls_no_controller_for_others() {
+    static HELD_ADDRESS: OnceLock<String> = OnceLock::new();
+    static RELEASED: OnceLock<()> = OnceLock::new();
+    let server = Server::start(&["--disable-agent", "--loadbalancer-pool=192.0.2.64/27"]);
+    let get = |namespace: &str, objects: &str, path: &str| {
+        server.kubectl(&["get", "-n", namespace, objects, &format!("-o=jsonpath={{{path}}}")])
+    };
+    let expect = |namespace: &str, objects: &str, path: &str, text: &str, count: usize| {
+        assert_eventually!(60, "the controllers write", {
+            let found = get(namespace, objects, &format!(".items[*]{path}"));
+            (found.matches(text).count() >= count).then_some(()).ok_or(format!("{namespace} {objects}: {found}"))
+        });
+    };
+    let expect_all = |namespace: &str, count: usize| {
+        expect(namespace, "pvc", ".status.phase", "Bound", count);
+        expect(namespace, "services", ".status", "192.0.2.", count);
+        expect(
+            namespace,
+            "ingresses",
+            ".metadata.annotations",
+            coracle_ingress_controller::ADDRESSES_ANNOTATION,
+            count,
+        );
+        expect(namespace, "events", ".reason", "EnsuredLoadBalancer", count);
+    };
+    server.kubectl(&["create", "namespace", "busy"]);
+    server.kubectl(&["create", "service", "clusterip", "older", "--tcp=8080"]);
+    let held = webhook(&server.host, |request| {
+        if let Some(ip) = request["object"]["status"]["loadBalancer"]["ingress"][0]["ip"].as_str() {
+            HELD_ADDRESS.get_or_init(|| ip.to_owned());
+        }
+        RELEASED.wait();
+        Some(json!({ "allowed": true }))
+    });
+    let rules = [("UPDATE", "*/*"), ("CREATE", "events")].map(|(operation, resource)| {
+        json!({ "apiGroups": ["*"], "apiVersions": ["*"], "operations": [operation], "resources": [resource], "scope": "Namespaced" })
+    });
+    let selector = json!({ "matchLabels": { "kubernetes.io/metadata.name": "busy" } });
+    let more = json!({ "timeoutSeconds": 30, "rules": rules, "namespaceSelector": selector });
+    server.apply(&configuration("ValidatingWebhookConfiguration", "held", &held, more));
+    for number in 0..5 {
+        server.apply(&work_for_controllers("busy", &format!("busy-{number}")));
+    }
+    assert_eventually!(60, "a status waits", HELD_ADDRESS.get().map(drop).ok_or_else(String::new));
+
+    // An older Service chooses first, but must not get the address that is being written.
+    server.kubectl(&["patch", "service", "older", "-p", r#"{"spec": {"type": "LoadBalancer"}}"#]);
+    expect("default", "services", ".status", "192.0.2.", 1);
+    assert_ne!(&get("default", "service/older", ".status.loadBalancer.ingress[0].ip"), HELD_ADDRESS.wait());
+    for number in 0..4 {
+        server.apply(&work_for_controllers("default", &format!("quiet-{number}")));
+    }
+    expect_all("default", 4);
+
+    RELEASED.set(()).unwrap();
+    expect_all("busy", 5);
+    let volumes = ["busy", "default"].map(|namespace| get(namespace, "pvc", ".items[*].spec.volumeName")).join(" ");
+    assert_eq!(volumes.split(' ').collect::<HashSet<_>>().len(), 9, "{volumes}");
+}

@@ -92,6 +92,27 @@ fn small_claims_share_one_confirmation_and_do_not_wait_for_a_large_one() {
 }
 
 #[test]
+fn a_namespace_at_its_limit_is_refused_until_pruning_has_made_room() {
+    let keep = ["last=1", "daily=0", "weekly=0", "monthly=0"].map(|it| format!("--volume-backup-keep-{it}"));
+    let site = Site::with_folder(0, &keep.each_ref().map(String::as_str));
+    let file = site.claim("data", "s1").join("file");
+    site.kubectl("create configmap coracle-namespace-limits -nkube-system --from-literal=default.backups=7Mi");
+    let rewrite = || {
+        let noise = run(std::process::Command::new("head").args(["-c3M", "/dev/urandom"])).stdout;
+        std::fs::write(&file, noise).unwrap();
+    };
+    for _ in 0..2 {
+        rewrite();
+        site.volume("backup");
+    }
+    site.await_finding("volume-backup-limit");
+    rewrite();
+    site.refuses("backup", "set `default.backups: 1Gi`");
+    assert!(site.volume("check").contains("Expired backups removed: 1"));
+    site.volume("backup");
+}
+
+#[test]
 fn failures_are_findings_and_the_repository_maintains_itself() {
     let keep = ["last=1", "daily=0", "weekly=0", "monthly=0"].map(|it| format!("--volume-backup-keep-{it}"));
     let mut site = Site::with_folder(0, &keep.each_ref().map(String::as_str));

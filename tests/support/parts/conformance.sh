@@ -6,6 +6,7 @@ conformance_names=tests/conformance/names.txt
 tools_for_conformance() { tests/conformance/build test; tests/conformance/build images; }
 tools_for_conformance-rotating() { tools_for_conformance; }
 tools_for_conformance-node() { tools_for_conformance; }
+tools_for_conformance-relayed() { tools_for_conformance; install_packages jq nftables; }
 
 kill_leaders() { # folder of the hosts
 	trap 'kill $!; exit 0' TERM
@@ -15,7 +16,7 @@ kill_leaders() { # folder of the hosts
 	done
 }
 
-upstream_tests() { # one | five | five-with-kills, then the selection for tests/conformance/run
+upstream_tests() { # one | five | five-with-kills | five-relayed, then the selection for tests/conformance/run
 	local cluster=$1 dir=$log/hosts cache client=a1 size=(3 2) killer='' status=0
 	shift
 	[ "$cluster" != one ] || { client=s1 size=(1 0); }
@@ -24,12 +25,14 @@ upstream_tests() { # one | five | five-with-kills, then the selection for tests/
 	tools_for_conformance
 	cache=$(tests/conformance/build where)
 	MIRROR=1 IMAGES=$cache/images/out/all.tar tests/hosts up "$dir" "${size[@]}"
+	[ "$cluster" != five-relayed ] || tests/hosts separate "$dir"
 	# Through the API's Service, as pods connect: it routes to the servers that are up.
 	sed 's#https://127.0.0.1:6443#https://10.43.0.1:443#' "$dir/s1/kubeconfig" >"$dir/service.kubeconfig"
 	[ "$cluster" != five-with-kills ] || { kill_leaders "$dir" & killer=$!; }
 	timeout 7200 tests/conformance/run "$dir/service.kubeconfig" "$@" --procs "${PROCS:-6}" --pod-timeout 90s \
 		--in "$(tests/hosts netns "$dir" "$client")" --out "$log/$part-results" || status=$?
 	[ -z "$killer" ] || { kill "$killer"; wait "$killer" || true; }
+	[ "$cluster" != five-relayed ] || tests/hosts paths "$dir" relayed || status=$?
 	tests/hosts down "$dir" || status=$?
 	return $status
 }
@@ -44,6 +47,11 @@ part_conformance() {
 part_conformance-node() { # the tests of sig-node; those that need a second node are in conformance-ha
 	grep -F '[sig-node]' "$conformance_names" >"$log/names"
 	upstream_tests one --names "$log/names"
+}
+part_conformance-relayed() { # the tests of sig-network, while no pair of nodes has a direct path
+	chosen_tests
+	grep -F '[sig-network]' "$log/names" >"$log/network-names"
+	upstream_tests five-relayed --names "$log/network-names"
 }
 part_conformance-rotating() { # a twentieth of the other tests: the next one each time that this part has its turn
 	local slice=$(($(completed_rotations) % 20))

@@ -40,7 +40,7 @@ part_runtime() {
 }
 tools_for_stories() { install_packages buildah runc containernetworking-plugins jq sqlite3 openvpn; }
 part_stories() {
-	step stories --test-threads=3 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}" "${with_restic[@]/#/--skip=}"
+	step stories --test-threads=4 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}" "${with_restic[@]/#/--skip=}"
 	# Alone: a disk cannot be removed while it is in the mount namespace of another story's server.
 	step stories --test-threads=1 cluster::disk
 }
@@ -137,9 +137,10 @@ tools_for_acme() {
 }
 part_acme() { PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::; }
 part_faults() {
-	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::slow_hardware:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: cluster::failover:: volumes:: modern_linux::)
+	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::slow_hardware:: cluster::relay:: cluster::wireguard:: cluster::releases:: cluster::accidents:: cluster::dead_machine:: cluster::failover:: volumes:: modern_linux::)
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
+part_node-add() { use_binary; tests/node-add/run; }
 part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; . tests/conformance/go.sh; go_quick vet -C tests/cloud .; }
 previous_release=20c042bf
 # The last release of the Kubernetes version that this one emulates until an upgrade is finalized.
@@ -155,6 +156,7 @@ part_emulated-release() { part_previous-release; }
 tools_for_accidents() { install_packages vde-switch vde-wirefilter; }
 part_accidents() { stories --ignored --nocapture --skip=::outages:: cluster::accidents::; }
 part_outages() { stories --ignored --nocapture cluster::accidents::outages::; }
+part_relay() { stories --test-threads=2 --ignored cluster::relay::; }
 part_slow-hardware() { stories --test-threads=2 --ignored --nocapture cluster::slow_hardware::; }
 part_upgrade() { stories --test-threads=1 --ignored --nocapture cluster::upgrade::; }
 part_vm() { use_binary; tests/vm/run; }

@@ -50,6 +50,8 @@ sites_connect() {
 	local n
 	on 1 "set -e; $SITES"
 	eventually 300 kube get serviceaccount default
+	# The relay would bypass the blocked port. `tests/run wireguard` has the stories with it.
+	kube annotate --overwrite namespace kube-system defaults.coracle.io/relay=false
 	for n in 1 2; do start_site_agent $n; done
 	for n in 1 2; do
 		# A pod of a node that does not exist is deleted.

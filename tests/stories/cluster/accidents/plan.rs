@@ -95,7 +95,7 @@ pub fn traits(seed: u64, pool: Pool) -> Traits {
     if pool == Pool::Quick {
         names.retain(|name| FURTHER_LINKS.contains(&name.as_str()));
     }
-    // VXLAN does not cross NAT, and the checks call each machine by its address.
+    // The checks call each machine by its address, which NAT would hide.
     names.retain(|name| name != "nat");
     Traits(names.join(" "))
 }

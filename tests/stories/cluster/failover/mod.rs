@@ -12,7 +12,7 @@ use super::hosts::{Cluster, Role};
 use crate::assert_eventually;
 
 /// A workload of one replica that prefers a node. `extra` is merged into its `spec`.
-fn workload(kind: &str, name: &str, node: &str, extra: &Value) -> String {
+pub(super) fn workload(kind: &str, name: &str, node: &str, extra: &Value) -> String {
     let on_node = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}]});
     let preferred =
         json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": on_node}]});
@@ -26,7 +26,7 @@ fn workload(kind: &str, name: &str, node: &str, extra: &Value) -> String {
 }
 
 /// The node of each pod that is not being deleted, and whether it is ready.
-fn placement(cluster: &Cluster, server: usize, name: &str) -> Result<Vec<(String, bool)>, String> {
+pub(super) fn placement(cluster: &Cluster, server: usize, name: &str) -> Result<Vec<(String, bool)>, String> {
     let path = format!("/api/v1/namespaces/default/pods?labelSelector=app%3D{name}");
     let (_, list) = cluster.get(server, &path).map_err(|error| format!("{error:?}"))?;
     let pods = list["items"].as_array().ok_or_else(|| list.to_string())?.iter();
@@ -38,7 +38,7 @@ fn placement(cluster: &Cluster, server: usize, name: &str) -> Result<Vec<(String
     Ok(pods.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null()).map(place).collect())
 }
 
-fn await_ready(cluster: &Cluster, server: usize, name: &str, is_right: impl Fn(&str) -> bool) {
+pub(super) fn await_ready(cluster: &Cluster, server: usize, name: &str, is_right: impl Fn(&str) -> bool) {
     assert_eventually!(120, format!("{name} is ready on the right node"), {
         match &placement(cluster, server, name)?[..] {
             [(node, true)] if is_right(node) => Ok(()),
@@ -53,6 +53,21 @@ fn forecast(cluster: &Cluster, node: &str) -> (bool, Value) {
     let outage = &serde_json::from_str::<Value>(&text).unwrap()[0];
     let entry = |it: &Value| (it["name"].as_str().unwrap().to_owned(), it["replacedAfterSeconds"].clone());
     (outage["losesMajority"] == true, outage["workloads"].as_array().unwrap().iter().map(entry).collect())
+}
+
+/// Gives a node the pod of another namespace, whose ReplicaSet contains the last time that the API accepts.
+fn add_last_day_owner(cluster: &Cluster, node: &str) {
+    cluster.kubectl(0, &["create", "namespace", "odd"]).unwrap();
+    let set = workload("ReplicaSet", "odd", node, &json!({"template": {"spec": {"nodeName": node}}}));
+    let mut set: Value = serde_json::from_str(&set).unwrap();
+    set["metadata"]["namespace"] = json!("odd");
+    cluster.apply(0, &set.to_string());
+    assert_eventually!(60, "the ReplicaSet has its pod", {
+        let pods = cluster.kubectl(0, &["-n", "odd", "get", "pods", "-oname"])?;
+        if pods.contains("odd-") { Ok(()) } else { Err(pods) }
+    });
+    let patch = json!({"spec": {"template": {"metadata": {"creationTimestamp": "9999-12-31T23:59:59Z"}}}});
+    cluster.kubectl(0, &["-n", "odd", "patch", "replicaset", "odd", "-p", &patch.to_string()]).unwrap();
 }
 
 #[test]
@@ -78,6 +93,9 @@ fn only_pods_without_state_leave_and_only_a_machine_that_is_gone() {
     assert!(cluster.hosts[0].coracle(&["status", "--if-lost"]).unwrap().contains("deployment default/serving"));
     assert!(cluster.hosts[0].coracle(&["status", "--if-lost", "a9"]).unwrap_err().contains("no node or server"));
     assert!(cluster.get(0, "/coracle/v1/status").unwrap().1["problems"].to_string().contains("pod-not-fenced"));
+
+    add_last_day_owner(&cluster, "a1");
+    assert_eq!(forecast(&cluster, "a1").1["web"], 15);
 
     // The replacement needs the room of the pod that cannot end.
     cluster.kubectl(0, &["create", "quota", "full", "--hard=pods=5"]).unwrap();

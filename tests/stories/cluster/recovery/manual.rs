@@ -115,7 +115,7 @@ fn a_lost_majority_is_recovered_and_machines_are_removed() {
     for host in [1, agent] {
         crate::cluster::agents::node_is(&mut cluster, 0, host, "True");
     }
-    follow(&mut cluster, 0, &blocks("add-machines.md", "Remove an agent")[0], &[("NAME", "a1")]);
+    follow(&mut cluster, 0, &blocks("add-machines.md", "Remove an agent")[1], &[("NAME", "a1")]);
     cluster.hosts[1].kill9();
     cluster.hosts[0].coracle(&["snapshot", "verify", &save(&cluster, 0)]).unwrap();
     damage(&cluster.hosts[0], "server/db", "member.json");

@@ -3,6 +3,8 @@
 mod api;
 mod client;
 mod latency;
+mod memory_cap;
+mod stored;
 
 use crate::harness::Server;
 use crate::peak_memory::PeakMemory;

@@ -1,0 +1,179 @@
+//! WireGuard through NAT and through the relay. `tests/run wireguard` runs these stories in user-mode Linux.
+
+use std::net::UdpSocket;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use super::hosts::{Cluster, Role};
+use super::pod_routes::WebPod;
+use super::relay::{Connection, agent_behind, any_port, datagrams_pass, path_is, pods_on, public_servers};
+use super::sites::Nat;
+use super::switch::Weather;
+use crate::assert_eventually;
+
+const BACKEND: &str = "--flannel-backend=wireguard-native";
+const BLOCK_UDP: &str =
+    "table ip blocked { chain forward { type filter hook forward priority 0; meta l4proto udp drop; }; }";
+const UNBLOCK_UDP: &str = "delete table ip blocked";
+/// Without an input filter, an early probe leaves a conntrack entry. The rule for the TTL stands for two routers of a provider.
+const CLASHING_ROUTER: &str = "flush chain ip router input; table ip provider { chain prerouting { \
+    type filter hook prerouting priority -400; iifname eth0 ip ttl < 3 drop; }; }";
+
+/// Datagrams that go back and forth between two pods, so that some are always under way.
+struct Traffic {
+    is_ending: Arc<AtomicBool>,
+    /// Returns how many datagrams are left at the end.
+    client: JoinHandle<usize>,
+}
+
+impl Traffic {
+    const DATAGRAMS: usize = 8;
+
+    fn start(from: &WebPod, to: &WebPod) -> Traffic {
+        let [client, server] = [from, to].map(|pod| {
+            let socket = pod.inside(|| UdpSocket::bind(any_port(pod)).unwrap());
+            socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+            socket
+        });
+        client.connect(server.local_addr().unwrap()).unwrap();
+        std::thread::spawn(move || {
+            while let Ok((_, source)) = server.recv_from(&mut [0]) {
+                server.send_to(&[0], source).unwrap();
+            }
+        });
+        for _ in 0..Self::DATAGRAMS {
+            client.send(&[0]).unwrap();
+        }
+        let is_ending = Arc::new(AtomicBool::new(false));
+        let flag = is_ending.clone();
+        let client = std::thread::spawn(move || {
+            while !flag.load(Ordering::Relaxed) && client.recv(&mut [0]).is_ok() {
+                // This spreads the datagrams over the round trip.
+                std::thread::sleep(Duration::from_millis(10));
+                client.send(&[0]).unwrap();
+            }
+            (0..Self::DATAGRAMS).take_while(|_| client.recv(&mut [0]).is_ok()).count()
+        });
+        Traffic { is_ending, client }
+    }
+
+    fn assert_no_loss(self) {
+        self.is_ending.store(true, Ordering::Relaxed);
+        assert_eq!(self.client.join().unwrap(), Self::DATAGRAMS);
+    }
+}
+
+fn rotate_key(cluster: &Cluster, host: usize) {
+    let host = &cluster.hosts[host];
+    let path = r"jsonpath={.metadata.annotations.coracle\.io/wireguard-public-key}";
+    let key = || cluster.kubectl(0, &["get", "node", &host.name, "-o", path]);
+    let old = key().unwrap();
+    std::fs::remove_file(host.data_dir().join("agent/wireguard.key")).unwrap();
+    assert_eventually!(120, "the node publishes a new key", if key()? == old { Err(old.clone()) } else { Ok(()) });
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard"]
+fn two_homes_with_the_same_address_connect_directly_despite_clashing_routers() {
+    let mut cluster = public_servers(1, &[BACKEND, "--disable-agent"]);
+    let homes = [Nat::PortPreserving; 2].map(|nat| cluster.site(nat));
+    for home in homes {
+        cluster.hosts[home.router].nft(CLASHING_ROUTER);
+    }
+    let agents = homes.map(|home| cluster.add_at(home, Role::Agent, &[]));
+    let [first, second] = pods_on(&mut cluster, agents);
+    let connection = Connection::open(&first, &second);
+    path_is(&cluster, "a1", "a2", "direct");
+    rotate_key(&cluster, agents[0]);
+    connection.echoes();
+    cluster.hosts[agents[1]].kill9();
+    cluster.start(agents[1]);
+    path_is(&cluster, "a1", "a2", "direct");
+    for host in [0, agents[0], agents[1]] {
+        cluster.hosts[host].kill9();
+    }
+    connection.echoes();
+    datagrams_pass(&first, &second);
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard"]
+fn an_observed_port_opens_a_double_nat_also_after_its_address_has_changed() {
+    let mut cluster = public_servers(1, &[BACKEND]);
+    let carrier = cluster.site(Nat::PortPreserving);
+    cluster.hosts[carrier.router]
+        .nft("insert rule ip router postrouting oifname eth0 udp sport 51820 masquerade to :40000");
+    let home = cluster.site_behind(carrier, Nat::PortPreserving);
+    let agents = [cluster.add_at(home, Role::Agent, &[]), agent_behind(&mut cluster, Nat::PortPreserving)];
+    let [first, second] = pods_on(&mut cluster, agents);
+    let connection = Connection::open(&first, &second);
+    path_is(&cluster, "a1", "a2", "direct");
+    cluster.change_public_address(carrier);
+    connection.echoes();
+    path_is(&cluster, "a1", "a2", "direct");
+    cluster.hosts[0].kill9();
+    connection.echoes();
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard"]
+fn a_site_without_udp_is_relayed_across_new_keys_and_restarts() {
+    let mut cluster = public_servers(1, &[BACKEND]);
+    let agents = [Nat::Random, Nat::TcpOnly].map(|nat| agent_behind(&mut cluster, nat));
+    let [first, second] = pods_on(&mut cluster, agents);
+    let connection = Connection::open(&first, &second);
+    datagrams_pass(&first, &second);
+    rotate_key(&cluster, agents[1]);
+    connection.echoes();
+    for host in [agents[1], 0] {
+        cluster.hosts[host].kill9();
+        cluster.start(host);
+        connection.echoes();
+    }
+    path_is(&cluster, "a1", "a2", "relayed");
+    path_is(&cluster, "s1", "a2", "relayed");
+    path_is(&cluster, "s1", "a1", "direct");
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard"]
+fn a_node_behind_a_random_nat_returns_to_the_direct_path_without_loss() {
+    let mut cluster = public_servers(1, &[BACKEND, "--disable-agent"]);
+    let home = cluster.site(Nat::Random);
+    let agents = [cluster.add_at(home, Role::Agent, &[]), cluster.add(Role::Agent, &[])];
+    let [first, second] = pods_on(&mut cluster, agents);
+    let connection = Connection::open(&first, &second);
+    cluster.hosts[home.router].nft(BLOCK_UDP);
+    connection.echoes();
+    path_is(&cluster, "a1", "a2", "relayed");
+    // Datagrams from the relay then arrive after the first direct ones.
+    for host in [home.router, agents[1]] {
+        cluster.weather(0, host, Weather { delay: Duration::from_millis(50), ..Weather::default() });
+    }
+    let traffic = Traffic::start(&first, &second);
+    cluster.hosts[home.router].nft(UNBLOCK_UDP);
+    path_is(&cluster, "a1", "a2", "direct");
+    connection.echoes();
+    cluster.hosts[0].kill9();
+    connection.echoes();
+    traffic.assert_no_loss();
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard, and PREVIOUS_BIN"]
+fn a_relayed_node_that_is_rolled_back_is_found_directly() {
+    let previous = std::env::var_os("PREVIOUS_BIN").expect("PREVIOUS_BIN names the previous release");
+    let mut cluster = public_servers(1, &[BACKEND, "--disable-agent"]);
+    let home = cluster.site(Nat::Random);
+    cluster.hosts[home.router].nft(BLOCK_UDP);
+    let agents = [cluster.add_at(home, Role::Agent, &[]), cluster.add(Role::Agent, &[])];
+    let [first, second] = pods_on(&mut cluster, agents);
+    Connection::open(&first, &second).echoes();
+    cluster.hosts[agents[1]].stop();
+    cluster.hosts[agents[1]].program = Some(previous.into());
+    cluster.start(agents[1]);
+    cluster.hosts[home.router].nft(UNBLOCK_UDP);
+    assert_eventually!(400, "the pods reach each other", first.fetch(&second.url()));
+}
