@@ -2,7 +2,7 @@
 //! address may change, be a load balancer's or be translated on the way.
 //!
 //! A server whose own address does not respond is sought at its external addresses and at those that the administrator has
-//! given. There it must prove its own name, so that a tunnel never ends at another server.
+//! given. There it must also prove its own name, so that a tunnel never ends at another server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use coracle_kubelet::node::metering::Metering;
 use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 
@@ -289,11 +290,21 @@ async fn connect(
     }
     let stream =
         stream.map_err(|error| if is_of_other_ca(&error) { DialError::OtherCa(address) } else { failed(error) })?;
+    verify_is_server(&stream).map_err(|error| failed(std::io::Error::other(error)))?;
     let agreed = stream.session().alpn_protocol();
     if !config.alpn_protocols.iter().any(|offered| agreed == Some(offered.as_slice())) {
         return Err(DialError::Protocol(address));
     }
     Ok((stream, local))
+}
+
+/// The name of an alias comes from an API object, and the same CA signs the certificates of kubelets. That name alone therefore
+/// does not prove a server.
+fn verify_is_server(stream: &ClientStream) -> Result<(), rustls::Error> {
+    let leaf = stream.session().peer_certificates().and_then(|chain| chain.first());
+    let leaf = ParsedCertificate::try_from(leaf.ok_or(rustls::Error::NoCertificatesPresented)?)?;
+    let name = ServerName::try_from(SERVER_NAME).map_err(|_| rustls::Error::UnsupportedNameType)?;
+    rustls::client::verify_server_name(&leaf, &name)
 }
 
 fn is_other_server(error: &DialError) -> bool {
@@ -318,6 +329,43 @@ mod tests {
     fn dialer(authority: &Authority, list: ServerList) -> Dialer {
         let resolver = Resolver::new("/nonexistent".into());
         Dialer::new(std::slice::from_ref(&authority.ca), NodeIdentity::default(), resolver).unwrap().with_aliases(list)
+    }
+
+    /// Completes TLS handshakes with a self-signed certificate for `names`. Returns that certificate and the address.
+    fn listen_as(names: &[&str]) -> (CertificateDer<'static>, SocketAddr) {
+        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+        let issued = rcgen::generate_simple_self_signed(names).unwrap();
+        let certificate = issued.cert.der().clone();
+        let key = rustls::pki_types::PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let mut config =
+            builder.unwrap().with_no_client_auth().with_single_cert(vec![certificate.clone()], key).unwrap();
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        let config = Arc::new(config);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let _ = rustls::ServerConnection::new(config.clone()).unwrap().complete_io(&mut stream);
+            }
+        });
+        (certificate, address)
+    }
+
+    #[tokio::test]
+    async fn an_alias_cannot_make_the_certificate_of_a_kubelet_pass_for_a_server() {
+        let stranger = Authority::new().server().await;
+        let own = &stranger.address;
+        for (names, is_accepted) in [(&["127.0.0.1", SERVER_NAME][..], true), (&["127.0.0.1"][..], false)] {
+            let (root, address) = listen_as(names);
+            let dir = tempfile::tempdir().unwrap();
+            let list = ServerList::open(dir.path(), None);
+            let alias = ServerAlias { name: "127.0.0.1".to_owned(), external: vec![address] };
+            list.learn_with_aliases(vec![own.clone()], [(own.clone(), alias)].into());
+            let dialer = Dialer::new(&[root], NodeIdentity::default(), Resolver::new("/nonexistent".into())).unwrap();
+            assert_eq!(dialer.with_aliases(list).dial(own, Protocol::Api).await.is_ok(), is_accepted, "{names:?}");
+        }
     }
 
     #[tokio::test]
