@@ -22,7 +22,7 @@ pub(crate) struct Detour {
     pub overlay: IpAddr,
 }
 
-/// The addresses that are replaced. It is empty while all nodes are reached at their own.
+/// The addresses that are replaced. It is empty while this node and its peers reach each other at their own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Detours {
     pub(crate) by_node: BTreeMap<String, Vec<Detour>>,
@@ -107,6 +107,11 @@ impl Tracker {
             let mut seen = BTreeSet::new();
             let addresses = self.nodes.values().flatten().map(|detour| detour.address);
             next.shared.extend(addresses.filter(|address| !seen.insert(*address)));
+        }
+        // Such a peer takes a detour to this node even if no NAT is between them, and this node then has none to it.
+        let mut peers = paths.keys().filter_map(|name| self.nodes.get(name));
+        let has_peer_behind_nat = self.is_enabled && peers.any(|peer| self.assumes_nat(peer, &own));
+        if has_peer_behind_nat || !next.by_node.is_empty() {
             next.own = own;
         }
         if next == self.current {
@@ -125,11 +130,14 @@ impl Tracker {
             // The silence of a node does not show that its address has become usable.
             return self.current.by_node.contains_key(name);
         }
-        // A public peer would see this node at the address of its NAT, which it does not know as a node's.
-        let is_in_private_network = |node: &[Detour]| node.iter().any(|detour| is_private(detour.address));
-        let is_behind_nat = is_in_private_network(own) && !is_in_private_network(peer);
         let is_peer_behind_nat = path.address.is_some_and(|address| !has(address));
-        self.backend == OverlayBackend::WireguardNative && (is_behind_nat || is_peer_behind_nat)
+        self.assumes_nat(own, peer) || (self.backend == OverlayBackend::WireguardNative && is_peer_behind_nat)
+    }
+
+    /// A public peer would see a private node at the address of its NAT, which it does not know as a node's.
+    fn assumes_nat(&self, node: &[Detour], peer: &[Detour]) -> bool {
+        let is_in_private_network = |node: &[Detour]| node.iter().any(|detour| is_private(detour.address));
+        self.backend == OverlayBackend::WireguardNative && is_in_private_network(node) && !is_in_private_network(peer)
     }
 }
 
@@ -224,6 +232,18 @@ pub(crate) mod tests {
             let detours = tracker(backend).update(&[entry(node, Path::Direct, address)].into());
             assert_eq!(detours.is_some(), has_detour, "{node} at {address}");
         }
+    }
+
+    #[test]
+    fn a_public_node_accepts_the_detour_of_a_private_one_that_it_reaches_without_nat() {
+        let paths = BTreeMap::from([entry("office", Path::Direct, "172.16.0.2")]);
+        let mut tracker = tracker(OverlayBackend::WireguardNative);
+        assert_eq!(tracker.update(&paths), None, "both nodes are private");
+        tracker.own_name = "vps".into();
+        let own = vec![Detour { address: ip("198.51.100.1"), overlay: ip("10.42.4.1") }];
+        assert_eq!(tracker.update(&paths), Some(Detours { own, ..Detours::default() }));
+        tracker.is_enabled = false;
+        assert_eq!(tracker.update(&paths), Some(Detours::default()));
     }
 
     #[test]
