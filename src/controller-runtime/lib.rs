@@ -115,8 +115,10 @@ impl Term {
         self.informers
     }
 
+    /// The first poll cancels the tasks and the caches, so neither outlives a call that is dropped while it waits.
     async fn end(self) {
-        self.stop().await.end().await;
+        let informers = self.informers.clone();
+        futures::future::join(self.stop(), informers.end()).await;
     }
 
     /// Resolves when this server leads and no cache is older than the start of its leadership.

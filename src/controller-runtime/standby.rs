@@ -305,4 +305,19 @@ mod tests {
         sleep(CHECK_INTERVAL).await;
         assert_eq!(follower.terms(), 3);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_caches_stop_although_an_election_interrupts_the_end_of_their_term() {
+        let events = broadcast::Sender::new(8);
+        let client = api(1, events.clone());
+        let client_for = Arc::new(move |_: &str| client.clone());
+        let context = Context { client_for, leadership: watch::channel(false).1, shutdown: CancellationToken::new() };
+        let term = Standby::never().new_term(&context);
+        term.informers.of(&PODS);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(events.receiver_count(), 1, "the pods are watched");
+        assert!(term.end().now_or_never().is_none());
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(events.receiver_count(), 0);
+    }
 }
