@@ -236,7 +236,8 @@ impl Namespaces {
         for served in first {
             self.empty_of(served, namespace, &mut remaining).await;
         }
-        if !remaining.resources.is_empty() {
+        // After an error, pods may still run, and they must not lose their NetworkPolicies.
+        if !remaining.resources.is_empty() || !remaining.errors.is_empty() {
             return Ok(remaining);
         }
         for served in others {
@@ -340,5 +341,20 @@ mod tests {
         assert_eq!((content.status.as_str(), content.reason.as_deref()), ("False", Some("ContentRemoved")));
         assert_eq!(content.last_transition_time, Some(Time(now)));
         assert_eq!(condition(&done, "NamespaceDeletionContentFailure").last_transition_time, Some(Time(then)));
+    }
+
+    #[tokio::test]
+    async fn other_content_stays_while_the_pods_cannot_be_listed() {
+        let resources = [("pods", "Pod"), ("secrets", "Secret")].map(|(name, kind)| {
+            serde_json::json!({"name": name, "kind": kind, "namespaced": true, "verbs": ["list", "delete"]})
+        });
+        let core = serde_json::json!({"groupVersion": "v1", "resources": resources}).to_string();
+        let responses = [(200, &*core), (200, r#"{"groups":[]}"#), (500, "{}"), (200, r#"{"items":[]}"#)];
+        let (api, _, requests) = crate::testing::scripted(responses.map(|(code, body)| (code, body.to_owned())).into());
+        let namespaces = api.informers().of(&NAMESPACES);
+        let controller = Namespaces { discovery: Discovery::new(api.clone()), api, namespaces };
+        let remaining = controller.empty("n", false).await.unwrap();
+        assert_eq!(remaining.errors.len(), 1);
+        assert_eq!(requests.lock().last().unwrap(), "GET /api/v1/namespaces/n/pods?limit=500");
     }
 }
