@@ -11,7 +11,6 @@ use coracle_controller_runtime::{
 };
 use futures::future::{BoxFuture, FutureExt};
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::NodeSpec;
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -129,10 +128,18 @@ fn successor(ip: IpAddr) -> Option<IpAddr> {
     })
 }
 
+/// Decodes no other field, because the ranges of an unreadable node would be given to a second one.
 fn ranges_of(node: &Object) -> serde_json::Result<Vec<IpNet>> {
     #[derive(serde::Deserialize)]
     struct Node {
-        spec: Option<NodeSpec>,
+        spec: Option<Spec>,
+    }
+    #[derive(Default, serde::Deserialize)]
+    struct Spec {
+        #[serde(rename = "podCIDR")]
+        pod_cidr: Option<String>,
+        #[serde(rename = "podCIDRs")]
+        pod_cidrs: Option<Vec<String>>,
     }
     let spec = node.decode::<Node>()?.spec.unwrap_or_default();
     Ok(spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr).filter_map(|text| text.parse().ok()).collect())
@@ -231,5 +238,12 @@ mod tests {
         used.insert("fd00:42::/64".parse().unwrap());
         let six = first_free("fd00:42::/56".parse().unwrap(), NodeMaskSizes::default(), used).unwrap();
         assert_eq!(six.to_string(), "fd00:42:0:2::/64");
+    }
+
+    #[test]
+    fn a_malformed_field_does_not_free_the_ranges_of_a_node() {
+        let node = json!({"metadata": {"name": "a"}, "spec": {"unschedulable": "yes", "podCIDRs": ["10.42.0.0/24"]}});
+        let node = coracle_apimachinery::client::object::parse(&NODES, node.to_string().as_bytes(), false).unwrap();
+        assert_eq!(ranges_of(&node).unwrap(), ["10.42.0.0/24".parse::<IpNet>().unwrap()]);
     }
 }
