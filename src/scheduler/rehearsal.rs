@@ -55,13 +55,13 @@ impl Rehearsal {
     /// Takes in an object; those of other resources than [`RESOURCES`] are left out.
     ///
     /// # Errors
-    /// It cannot be decoded.
+    /// It cannot be decoded. Such a pod still takes room on its node, as it does in the scheduler.
     pub fn add(&mut self, resource: &Resource, object: &Object) -> Result<(), serde_json::Error> {
         let (world, key) = (&mut self.0, &object.key);
         match &*resource.kind {
             "Node" => world.set_node(&object.decode()?),
             "Pod" if object.node.is_some() && !object.is_finished() => {
-                let mut pod: Pod = object.decode()?;
+                let mut pod: Pod = object.decode().inspect_err(|_| world.set_pod(PodInfo::of_undecodable(object)))?;
                 // Its replacement gets new claims for these.
                 pod.spec
                     .iter_mut()
@@ -192,5 +192,18 @@ mod tests {
             assert_eq!(rehearsal.replace("a", &departures), [("y".into(), Obstacle::NoRoom(message.into()))].into());
         }
         assert!(rehearsal.0.node("a").unwrap().taints.is_empty());
+    }
+
+    #[test]
+    fn an_undecodable_pod_keeps_its_room() {
+        let containers = json!([{"name": "c", "resources": {"requests": {"cpu": "3"}}}]);
+        let leaving = pod("x", json!({"spec": {"nodeName": "a", "containers": containers}}));
+        let mut rehearsal = Rehearsal(world(&[node("a", json!({})), node("b", json!({}))], &[leaving]));
+        let odd = json!({"metadata": {"namespace": "n", "name": "odd", "uid": "odd"},
+            "spec": {"nodeName": "b", "hostIPC": "yes", "containers": containers}});
+        let odd = coracle_apimachinery::client::object::parse(&PODS, odd.to_string().as_bytes(), false).unwrap();
+        assert!(rehearsal.add(&PODS, &odd).is_err());
+        let obstacles = rehearsal.replace("a", &[Departure { uid: "x", is_removed: true }]);
+        assert!(matches!(obstacles.get("x"), Some(Obstacle::NoRoom(_))), "{obstacles:?}");
     }
 }

@@ -95,7 +95,7 @@ impl Inventory {
     }
 }
 
-/// Leaves out an object that cannot be decoded, as the scheduler does: such a node takes no pod, and such a claim keeps its pod.
+/// Reports an object that cannot be decoded. As in the scheduler, such a node takes no pod, and such a claim keeps its pod.
 pub(super) fn rehearse(rehearsal: &mut Rehearsal, resource: &Resource, object: &Object) {
     if let Err(error) = rehearsal.add(resource, object) {
         isolation::report(resource, object, &error);
