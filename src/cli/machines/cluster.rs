@@ -93,12 +93,22 @@ impl Cluster {
         let name = &identity.name;
         let is_ours = identity.authorities.iter().any(|hash| self.authorities.contains(hash));
         ensure!(is_ours, "the machine belongs to another cluster, or has missed a rotation of the CA; {REMEDY}");
-        let owns_name = match self.member(name) {
-            Some(member) => identity.member_id.as_ref() == Some(&member.id),
-            None => self.nodes.get(name).is_none_or(|node| node.machine_id == machine.machine_id),
-        };
-        ensure!(owns_name, "the machine's name {name} now belongs to another machine; {REMEDY}");
+        let owns_member = self.member(name).is_none_or(|member| identity.member_id.as_ref() == Some(&member.id));
+        // A copy of a server's data directory has the member's ID too.
+        let owns_node = self.nodes.get(name).is_none_or(|node| node.machine_id == machine.machine_id);
+        ensure!(owns_member && owns_node, "the machine's name {name} now belongs to another machine; {REMEDY}");
         Ok(Some(identity))
+    }
+
+    /// A copy of a whole disk passes [`Cluster::identify`], but its removal would drain and delete the original.
+    pub fn require_holder(&self, machine: &Machine, name: &str) -> anyhow::Result<()> {
+        let is_in_use = self.member(name).is_some() || self.nodes.contains_key(name);
+        ensure!(
+            !(machine.may_be_copy && is_in_use),
+            "another machine may run as {name}, so nothing was removed; `coracle status` on this machine shows why. To delete \
+             only its instance with all its data, run `coracle uninstall` on it"
+        );
+        Ok(())
     }
 
     pub fn warn_of_two_voters(&self) {
@@ -198,11 +208,21 @@ pub mod tests {
     }
 
     #[test]
+    fn a_copy_does_not_stand_for_a_machine_that_the_cluster_still_has() {
+        let copy = Machine { may_be_copy: true, ..Machine::default() };
+        assert!(cluster().require_holder(&copy, "s1").is_err());
+        assert!(cluster().require_holder(&copy, "a1").is_err());
+        cluster().require_holder(&copy, "removed").unwrap();
+        cluster().require_holder(&Machine::default(), "s1").unwrap();
+    }
+
+    #[test]
     fn a_name_alone_does_not_identify_a_machine() {
         assert_eq!(refusal(identity("a1", None), ""), "");
         assert_eq!(refusal(identity("s1", Some("1")), ""), "");
         assert!(refusal(identity("a1", None), "former").contains("belongs to another machine"));
         assert!(refusal(identity("s1", Some("2")), "").contains("belongs to another machine"));
+        assert!(refusal(identity("s1", Some("1")), "copy").contains("belongs to another machine"));
         let foreign = Identity { authorities: vec![CaHash::of_pem("theirs")], ..identity("a1", None) };
         assert!(refusal(foreign, "").contains("belongs to another cluster"));
     }

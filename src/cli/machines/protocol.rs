@@ -62,6 +62,9 @@ pub struct Machine {
     /// Whether a server or an agent was ever started in the data directory.
     pub has_started: bool,
     pub is_running: bool,
+    /// Whether its process reports that another machine holds its identity, or may hold it.
+    #[serde(default)]
+    pub may_be_copy: bool,
     pub identity: Option<Identity>,
 }
 

@@ -25,6 +25,7 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
     };
     let name = &identity.name;
     ensure!(names::dns1123_subdomain(name).is_empty(), "the machine reports the invalid name {name:?}");
+    cluster.require_holder(&machine, name)?;
     let is_this_server = identity.member_id.is_some() && identity.member_id == cluster::member_id(&instance.data_dir);
     ensure!(!is_this_server, "a server cannot remove itself: run this command on another server");
     let require_no_volumes = || volumes::require_none(&client, &instance.data_dir, name);

@@ -10,6 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
+use coracle_common::findings::{self, Code, Finding};
+use coracle_common::instance::Instance;
 use coracle_common::join::credentials::Credentials;
 use coracle_common::join::protocol::SERVER_PATH;
 use coracle_common::join::request::{RequestError, post};
@@ -82,13 +84,21 @@ fn serve(request: Request, selected: &mut Option<PathBuf>) -> anyhow::Result<Val
 }
 
 fn inspect(data_dir: &Path) -> anyhow::Result<Machine> {
+    let pid = DataDirLock::holder(data_dir);
+    let report = pid.and_then(|pid| findings::read_file(&Instance::of(data_dir).run_dir(), pid));
     Ok(Machine {
         identity: identity(data_dir)?,
         machine_id: std::fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned(),
         has_started: pid_file(data_dir).exists(),
-        is_running: DataDirLock::holder(data_dir).is_some(),
+        is_running: pid.is_some(),
+        may_be_copy: report.is_some_and(|report| report.findings.iter().any(disputes_identity)),
         time: jiff::Timestamp::now().as_second(),
     })
+}
+
+fn disputes_identity(finding: &Finding) -> bool {
+    let codes = [Code::ServerRefused, Code::ServerIdentityUnconfirmed, Code::NodeIdentityUnconfirmed];
+    codes.into_iter().any(|code| finding.code == code)
 }
 
 fn identity(data_dir: &Path) -> anyhow::Result<Option<Identity>> {
