@@ -34,6 +34,7 @@ pub use self::weight::Weight;
 use crate::kinds::resources::Resource;
 use crate::routing::call::Call;
 use bytes::Bytes;
+use coracle_admission::pod::MIRROR;
 use coracle_apimachinery::client::ApiError;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
@@ -131,7 +132,7 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
         return Ok(());
     }
     let form = Form::of(resource);
-    if is_report(call) && stored.is_some_and(|stored| is_usual_report(form, value, stored)) {
+    if is_report(call) && stored.is_some_and(|it| is_usual_report(form, value, it) && !is_own_mirror_pod(call, it)) {
         return Ok(());
     }
     let weight = form.weigh(value).saturating_sub(stored.map_or(Weight::ZERO, |stored| form.weigh(stored)));
@@ -139,7 +140,7 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     if weight == Weight::ZERO || (is_small && call.identity.is_control_loop()) {
         return Ok(());
     }
-    let Some(scope) = scope else { return total::charge(call, weight, value.len(), stored.is_none(), dry_run).await };
+    let Some(scope) = scope else { return total::charge(call, weight, stored.is_none(), dry_run).await };
     let ceiling = match stored {
         None => Ceiling::Limit,
         Some(_) if is_small || is_report(call) => Ceiling::Double,
@@ -150,7 +151,7 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     let growth = Growth { weight, ceiling, is_dry_run: dry_run, may_reclaim };
     let created = stored.is_none().then_some(value);
     charge_namespace(call, scope, growth, created).await?;
-    total::charge(call, weight, value.len(), stored.is_none(), dry_run).await
+    total::charge(call, weight, stored.is_none(), dry_run).await
 }
 
 async fn charge_namespace(call: &Call<'_>, scope: Scope, growth: Growth, created: Option<&[u8]>) -> Result<(), Status> {
@@ -255,6 +256,13 @@ fn is_usual_report(form: Form, value: &[u8], stored: &[u8]) -> bool {
     let [annotations, before] = [value, stored].map(|json| scan::find(json, &["metadata", "annotations"]));
     let unchanged = if annotations == before { before.map_or(0, <[u8]>::len) } else { 0 };
     value.len() - unchanged <= usual
+}
+
+/// A node chooses both the number of its mirror pods and the size of their statuses, so those are always charged.
+fn is_own_mirror_pod(call: &Call<'_>, stored: &[u8]) -> bool {
+    call.identity.user().as_node().is_some()
+        && Form::of(call.resource) == Form::Pod
+        && scan::find(stored, &["metadata", "annotations", MIRROR]).is_some()
 }
 
 fn is_multiplied(resource: &Resource) -> bool {

@@ -32,8 +32,6 @@ const BASE_MEMORY: u64 = 64 << 20;
 const LIMIT_TTL: Duration = Duration::from_secs(2);
 /// The most that an ordinary write adds. Only such writes may use the reserve beyond the limit.
 const ORDINARY: u64 = 64 << 10;
-/// The longest Lease whose renewal is essential.
-const LEASE_LENGTH: usize = 2 << 10;
 /// A namespace is large from the limit divided by this.
 const LARGE_DIVISOR: u64 = 32;
 /// A count begins when the limit divided by this has been admitted.
@@ -188,23 +186,16 @@ impl State {
     }
 }
 
-/// Charges the cluster for a write that adds `weight` and leaves an object of `length` bytes.
+/// Charges the cluster for a write that adds `weight`.
 ///
 /// # Errors
 /// 403 when the cluster is at its limit.
-pub async fn charge(
-    call: &Call<'_>,
-    weight: Weight,
-    length: usize,
-    is_new: bool,
-    is_dry_run: bool,
-) -> Result<(), Status> {
+pub async fn charge(call: &Call<'_>, weight: Weight, is_new: bool, is_dry_run: bool) -> Result<(), Status> {
     let cost = cost(call.resource, weight);
     if cost == 0 || expires(call.resource) {
         return Ok(());
     }
-    let growth =
-        Growth { namespace: call.namespace(), weight: cost, change: change(call, weight, length, is_new), is_dry_run };
+    let growth = Growth { namespace: call.namespace(), weight: cost, change: change(call, weight, is_new), is_dry_run };
     let total = &call.server.footprints().total;
     loop {
         let counted = total.counted.notified();
@@ -218,15 +209,14 @@ pub async fn charge(
     Err(super::refusal(call.resource, &problem, &remedy()))
 }
 
-fn change(call: &Call<'_>, weight: Weight, length: usize, is_new: bool) -> Change {
+fn change(call: &Call<'_>, weight: Weight, is_new: bool) -> Change {
     let user = call.identity.user();
     let is_trusted = call.identity.is_control_loop() || user.in_group(SYSTEM_MASTERS);
     let is_system = matches!(call.namespace(), "" | SYSTEM | "kube-node-lease") && weight.memory <= ORDINARY;
     let kind = if call.resource.definition().is_none() { &*call.resource.kind } else { "" };
     let is_for_node = matches!(kind, "Node" | "CSINode" | "Lease" | "CertificateSigningRequest");
     let is_small_update = !is_new && SMALL_GROWTH.covers(weight);
-    let is_renewal = !is_new && kind == "Lease" && length <= LEASE_LENGTH;
-    if is_renewal || (is_trusted && (is_system || is_small_update)) {
+    if is_trusted && (is_system || is_small_update) {
         Change::Essential
     } else if is_system && is_for_node {
         Change::Registration
@@ -391,6 +381,36 @@ mod tests {
         assert_eq!(h.send_as(&ann, "PATCH", &format!("{LIMITS}/{OVERRIDES}"), &MERGE, raised).await.0, 200);
         tokio::time::advance(LIMIT_TTL).await;
         assert_eq!(h.post(&accounts("quiet"), object(0)).await.0, 201);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lease_does_not_grow_beyond_the_total() {
+        let h = small_cluster().await;
+        let ann = Identity::in_process("ann", &[]);
+        let leases = "/apis/coordination.k8s.io/v1/namespaces/a/leases";
+        assert_eq!(h.send_as(&ann, "POST", leases, &[], json!({"metadata": {"name": "l"}})).await.0, 201);
+        store_pods(&h, "Pending").await;
+        let labels: Value = (0..64).map(|number| (number.to_string(), "")).collect();
+        let patch = json!({"metadata": {"labels": labels}});
+        assert_eq!(h.send_as(&ann, "PATCH", &format!("{leases}/l"), &MERGE, patch).await.0, 403);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_status_of_a_mirror_pod_does_not_grow_beyond_the_total() {
+        let h = small_cluster().await;
+        allow(&h, "system:node:n").await;
+        for (name, annotations) in [("ordinary", json!({})), ("mirror", json!({coracle_admission::pod::MIRROR: "x"}))] {
+            let pod = json!({"metadata": {"name": name, "annotations": annotations},
+                "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}});
+            assert_eq!(h.post(PODS, pod).await.0, 201);
+        }
+        store_pods(&h, "Pending").await;
+        for (name, expected) in [("ordinary", 200), ("mirror", 403)] {
+            let url = format!("{PODS}/{name}/status");
+            let status = json!({"status": {"message": "x".repeat(5000)}});
+            let (code, response) = h.send_as(&Identity::node("n"), "PATCH", &url, &MERGE, status).await;
+            assert_eq!(code, expected, "{name}: {}", response["message"]);
+        }
     }
 
     #[tokio::test(start_paused = true)]

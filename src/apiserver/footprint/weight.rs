@@ -29,6 +29,8 @@ const USUAL_DECODED: u64 = 4 << 10;
 const OPAQUE_MAP: u64 = 320;
 /// The level at which the parameters of a ResourceClaim begin.
 const OPAQUE_DEPTH: usize = 7;
+/// The least that a Lease counts beside [`OBJECT`]. Its renewals then add nothing, so no limit of memory refuses them.
+const LEASE: u64 = (4 << 10) - OBJECT;
 /// Weight beyond this counts four times: each pass over a large object holds several copies of it.
 const LARGE: u64 = 64 << 10;
 /// Caches drop `managedFields`, but each reader receives them first. Those of one manager are shorter than the weight of the fields
@@ -95,6 +97,8 @@ pub enum Form {
     Pod,
     /// Structs. It is assumed for a kind that is not listed.
     Decoded,
+    /// As [`Form::Decoded`], with room for any usual holder.
+    Lease,
     /// The JSON, and structs with opaque parameters.
     Claim,
 }
@@ -107,6 +111,7 @@ impl Form {
             "ConfigMap" | "Secret" => Form::Metadata,
             "Pod" => Form::Pod,
             "Job" | "ReplicaSet" | "Event" => Form::Encoded,
+            "Lease" => Form::Lease,
             "ResourceClaim" => Form::Claim,
             _ => Form::Decoded,
         }
@@ -135,6 +140,7 @@ impl Form {
                 weight + if weight > USUAL_DECODED { decoded_parts(json).saturating_sub(USUAL_DECODED) } else { 0 }
             }
             Form::Decoded => whole(DECODED_VALUE, 0),
+            Form::Lease => whole(DECODED_VALUE, 0).max(LEASE),
             Form::Claim => 2 * whole(DECODED_VALUE / 2, OPAQUE_MAP),
         };
         Weight { memory: OBJECT + weight + 3 * weight.saturating_sub(LARGE), stored: json.len() as u64 }
