@@ -51,6 +51,8 @@ pub struct Total {
 #[derive(Default)]
 struct State {
     limit: u64,
+    /// Whether [`KEY`] has set the limit, which more memory then does not raise.
+    is_configured: bool,
     limit_read: Option<Instant>,
     count: Count,
     /// The end and the duration of the last count.
@@ -108,7 +110,7 @@ impl Total {
             Some((name, weight)) => format!("; namespace {name} takes {} MiB", weight >> 20),
             None => String::new(),
         };
-        Some(Finding::coded(Code::MemoryLimit, state.problem() + largest.as_str(), remedy()))
+        Some(Finding::coded(Code::MemoryLimit, state.problem() + largest.as_str(), state.remedy()))
     }
 
     /// Decides, records the decision, and starts a count if one is needed.
@@ -124,6 +126,7 @@ impl Total {
             let read = MutexGuard::unlocked(&mut state, || census::configured(server.backend().store(), KEY));
             if let Ok(configured) = read {
                 state.limit = configured.unwrap_or(default);
+                state.is_configured = configured.is_some();
             }
         }
         let decision = state.decide(growth, now);
@@ -179,10 +182,17 @@ impl State {
 
     /// Tenants read it, so it names no namespace.
     fn problem(&self) -> String {
-        format!(
-            "the cluster's objects have reached the limit of {} MiB that fits this server's memory",
-            self.limit >> 20
-        )
+        let origin = if self.is_configured { "an administrator has set" } else { "fits this server's memory" };
+        format!("the cluster's objects have reached the limit of {} MiB that {origin}", self.limit >> 20)
+    }
+
+    fn remedy(&self) -> String {
+        let setting = format!("{KEY} in the ConfigMap {SYSTEM}/{OVERRIDES}");
+        if self.is_configured {
+            format!("delete objects, or raise {setting}")
+        } else {
+            format!("delete objects, or restart the server with more memory; {setting} overrides the limit")
+        }
     }
 }
 
@@ -205,8 +215,8 @@ pub async fn charge(call: &Call<'_>, weight: Weight, is_new: bool, is_dry_run: b
             Decision::Refuse => break,
         }
     }
-    let problem = total.state.lock().problem();
-    Err(super::refusal(call.resource, &problem, &remedy()))
+    let state = total.state.lock();
+    Err(super::refusal(call.resource, &state.problem(), &state.remedy()))
 }
 
 fn change(call: &Call<'_>, weight: Weight, is_new: bool) -> Change {
@@ -232,12 +242,6 @@ fn change(call: &Call<'_>, weight: Weight, is_new: bool) -> Change {
 /// The other half is for the reserve, for the store, and for the work on the objects.
 fn limit_for(memory: u64) -> u64 {
     (memory.saturating_sub(BASE_MEMORY) / 2).max(memory / 4)
-}
-
-fn remedy() -> String {
-    format!(
-        "delete objects, or restart the server with more memory; {KEY} in the ConfigMap {SYSTEM}/{OVERRIDES} overrides the limit"
-    )
 }
 
 /// Definitions are large in ordinary clusters, and most of their text is descriptions, of which no cache has a second copy.
@@ -348,7 +352,7 @@ mod tests {
         }
         assert!(created > 75, "{created}");
         let finding = h.server.footprints().findings().remove(0);
-        assert!(finding.what.contains("limit of 4 MiB that fits this server's memory; namespace "), "{finding:?}");
+        assert!(finding.what.contains("limit of 4 MiB that an administrator has set; namespace "), "{finding:?}");
         let ann = Identity::in_process("ann", &[]);
         assert_eq!(h.send_as(&ann, "POST", &accounts("quiet"), &[], object(0)).await.0, 201);
 
