@@ -11,7 +11,7 @@ use crate::model::other::Node;
 use crate::reference::kubectl;
 
 /// The scheduler's reasons, and their remedies. It reports a node's first obstacle, so that of the node which got furthest counts.
-const REASONS: [(&str, &str); 14] = [
+const REASONS: [(&str, &str); 15] = [
     ("anti-affinity", "add a node, lower the replicas, or make the anti-affinity preferred"),
     ("pod affinity", "start the pods that its affinity names, or make the affinity preferred"),
     ("topology spread", "label the nodes with the topologyKey, or set whenUnsatisfiable: ScheduleAnyway"),
@@ -24,6 +24,7 @@ const REASONS: [(&str, &str); 14] = [
     ("ReadWriteOncePod", "stop the other pod that uses its claim, or give each pod a claim of its own"),
     ("Insufficient cpu", "add a node, or lower resources.requests.cpu"),
     ("Insufficient memory", "add a node, or lower resources.requests.memory"),
+    ("Insufficient ephemeral-storage", "add a node or disk space, or lower resources.requests.ephemeral-storage"),
     ("Insufficient ", "provide that resource on a node, such as by its device plug-in, or request less of it"),
     ("Too many pods", "add a node, raise its max-pods, or lower the replicas"),
     ("free ports", "run at most one pod with that hostPort on each node, or use a Service instead"),
