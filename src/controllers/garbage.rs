@@ -30,7 +30,7 @@ const ORPHAN: &str = "orphan";
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Attempts to orphan an object outside its owner's namespace.
 const RELEASE_ATTEMPTS: usize = 3;
-/// How long the first check waits for all resources to be listed. As upstream, one broken API must not stop all collection.
+/// How long the check of all objects waits for every resource to be listed. As upstream, one broken API must not prevent it.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Uid = Box<str>;
@@ -111,13 +111,13 @@ impl Graph {
         {
             self.remove(&old.uid, &mut wake);
         }
+        let woken_by_removal = wake.len();
         if let Some(new) = &delta.new {
             self.put(resource, new, &mut wake);
         }
-        // An owner whose dependents are not listed yet would lose its finalizer, and those to be orphaned would then be deleted.
-        // `completed` returns what is left out here.
+        // An owner that is not listed yet looks missing, so only a removal is evidence. `completed` returns what is left out here.
         if !self.complete {
-            wake.clear();
+            wake.truncate(woken_by_removal);
         }
         wake
     }
@@ -366,11 +366,15 @@ impl Garbage {
             return Ok(Next::Done);
         }
         let live = self.api.get::<Live>(&node.resource, &node.object.key).await?.metadata;
-        // The completion of the graph wakes the object again.
-        if live.uid.as_deref() != Some(uid) || !self.graph.lock().complete {
+        if live.uid.as_deref() != Some(uid) {
             return Ok(Next::Done);
         }
         let deleting = live.deletion_timestamp.is_some();
+        // An owner whose dependents are not listed yet would lose its finalizer, and those to be orphaned would then be deleted.
+        // The completion of the graph wakes it again.
+        if deleting && !self.graph.lock().complete {
+            return Ok(Next::Done);
+        }
         let finalizer = |name: &str| live.finalizers.iter().flatten().any(|finalizer| finalizer == name);
         if deleting && finalizer(ORPHAN) {
             return self.orphan(uid, &node, &live).await;
@@ -396,6 +400,10 @@ impl Garbage {
                 self.set_owners(node, live, &owners.solid).await?;
             }
             return Ok(Next::Done);
+        }
+        // A foreground deletion is passed on to dependents that may not be listed yet.
+        if !owners.waiting.is_empty() && !self.graph.lock().complete {
+            return Ok(Next::After(RESYNC_INTERVAL));
         }
         let dependents = self.graph.lock().dependents_of(uid);
         if !owners.waiting.is_empty() && !dependents.is_empty() {

@@ -54,6 +54,15 @@ fn before_everything_is_listed_nobody_is_taken_for_an_orphan() {
 }
 
 #[test]
+fn a_resource_that_cannot_be_listed_does_not_delay_the_dependents_of_a_removed_owner() {
+    let mut graph = Graph::default();
+    let owner = object("owner", &[], &[]);
+    change(&mut graph, None, Some(&owner));
+    change(&mut graph, None, Some(&object("child", &["owner"], &[])));
+    assert_eq!(change(&mut graph, Some(&owner), None), ["child"]);
+}
+
+#[test]
 fn a_deletion_that_is_listed_before_its_dependents_waits_for_them() {
     for finalizer in [ORPHAN, FOREGROUND] {
         let mut graph = Graph::default();
@@ -113,6 +122,15 @@ async fn a_dependent_that_fails_does_not_hold_up_the_others() {
     let node = garbage.graph.lock().nodes.get("owner").unwrap().clone();
     assert!(garbage.wait_for_dependents("owner", &node, &ObjectMeta::default()).await.is_err());
     assert_eq!(requests.lock().len(), 2);
+}
+
+#[tokio::test]
+async fn an_owner_keeps_its_finalizer_until_everything_is_listed() {
+    let live =
+        json!({"metadata": {"uid": "owner", "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": [ORPHAN]}});
+    let (garbage, requests) = collector(vec![(200, live.to_string()); 4]);
+    garbage.reconcile_owner("owner").await.unwrap();
+    assert_eq!(requests.lock().len(), 1);
 }
 
 #[tokio::test]
