@@ -13,7 +13,7 @@ use coracle_controllers::local_path::class_of;
 use coracle_tasks::fair::{Lane, Owner};
 use coracle_volume_types::{Action, Blank, Hooks, Reply, Staged, Survey};
 use futures::FutureExt;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -190,7 +190,7 @@ impl Run {
 
 impl<'a> Attempt<'a> {
     /// Stores a snapshot, which is not confirmed yet. While snapshots from `batch_node` wait for that, it returns `None`
-    /// instead of beginning a backup that may take long.
+    /// instead of beginning a backup that may take long. It also does so if another operation needs the claims while it waits to begin.
     pub async fn run(
         run: &'a Run,
         claims: &[Claim],
@@ -214,7 +214,9 @@ impl<'a> Attempt<'a> {
         cluster.access().await?;
         let mut this = Self { run, node, may_init, volumes, large: None };
         // Its copy would age, and occupy the node, during a maintenance.
-        drop(this.begin_writing().await);
+        if this.unless_contested(this.begin_writing().boxed()).await.is_none() {
+            return Ok(None);
+        }
         this.progress("Reading");
         let watch = run.open(&this.node, Vec::new()).await?;
         let mut surveys = this.survey(&watch).await?;
@@ -226,7 +228,10 @@ impl<'a> Attempt<'a> {
         this.large = match (is_small, batch_node) {
             (true, _) => None,
             (false, Some(_)) => return Ok(None),
-            (false, None) => Some(LargeGroup::begin(run, &this.node).await),
+            (false, None) => match this.unless_contested(LargeGroup::begin(run, &this.node).boxed()).await {
+                None => return Ok(None),
+                large => large,
+            },
         };
         let is_crowded = || this.large.as_ref().is_some_and(LargeGroup::is_crowded);
         let was_crowded = is_crowded();
@@ -267,6 +272,21 @@ impl<'a> Attempt<'a> {
             backup.state = stored.flaw.as_ref().map_or(good, |(state, _)| *state);
         }
         Ok(Some(stored))
+    }
+
+    /// A maintenance or the uploads of other namespaces can take hours, and a restore of these claims must not wait for them.
+    async fn unless_contested<T>(&self, wait: BoxFuture<'_, T>) -> Option<T> {
+        let claims = claims_of(&self.volumes);
+        let contested = async {
+            while !self.run.cluster.is_contested(&claims) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = wait => Some(result),
+            () = contested => None,
+        }
     }
 
     async fn begin_writing(&self) -> Writing {
@@ -393,11 +413,16 @@ impl<'a> Attempt<'a> {
     async fn upload(&self, folders: &[String], surveys: &[Survey], is_of_copy: bool) -> Outcome<Stored> {
         let (cluster, claims) = (&self.run.cluster, claims_of(&self.volumes));
         let time = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
-        // Without a copy, the post hooks are still to run, so a wait could keep the application locked.
-        if is_of_copy && let Some(large) = &self.large {
-            large.regain_turn().await;
-        }
-        let writing = self.begin_writing().await;
+        let writing = if is_of_copy {
+            if let Some(large) = &self.large {
+                large.regain_turn().await;
+            }
+            self.begin_writing().await
+        } else {
+            // The post hooks are still to run, so a wait could keep the application locked. The end of this attempt runs them.
+            let begun = || Failure::Interrupted("the maintenance of the repository has begun".to_owned());
+            cluster.turns.exclusion.try_write(self.namespace()).ok_or_else(begun)?
+        };
         let _upload = cluster.turns.begin_upload().await;
         let _turn = if batch::is_small(surveys) {
             Some(cluster.turns.small.enter(Owner::new("", &self.node)).await)

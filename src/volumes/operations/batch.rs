@@ -20,7 +20,7 @@ use crate::node::within;
 use crate::record::Claim;
 use crate::refusal::Refusal;
 use crate::restic::is_id;
-use crate::run::Run;
+use crate::run::{POLL_INTERVAL, Run};
 use crate::volume::{self, BackupStatus};
 
 /// The most groups in a batch.
@@ -63,14 +63,14 @@ impl<'a> Batch<'a> {
     /// Backs up a group, or records its `refusal`.
     pub async fn add(&mut self, claims: Vec<Claim>, refusal: Option<Failure>) {
         let run = self.run;
-        let reservation = match run.cluster.reserve(&claims, &run.name) {
+        let mut reservation = match run.cluster.reserve(&claims, &run.name) {
             Ok(reservation) => reservation,
             Err(_) => {
                 Box::pin(self.confirm()).await;
                 run.reserve(&claims).await
             }
         };
-        let result = Box::pin(self.upload(&claims, refusal)).await;
+        let result = Box::pin(self.upload(&claims, refusal, &mut reservation)).await;
         match result {
             Ok(stored) if stored.flaw.is_none() => {
                 self.waiting.push(Waiting { claims, stored, since: Instant::now(), reservation });
@@ -88,7 +88,12 @@ impl<'a> Batch<'a> {
         self.failures
     }
 
-    async fn upload(&mut self, claims: &[Claim], refusal: Option<Failure>) -> Outcome<Stored> {
+    async fn upload(
+        &mut self,
+        claims: &[Claim],
+        refusal: Option<Failure>,
+        reservation: &mut Reservation<'a>,
+    ) -> Outcome<Stored> {
         let run = self.run;
         let may_init = self.may_init;
         let begun = Timestamp::now();
@@ -103,6 +108,12 @@ impl<'a> Batch<'a> {
             match stored {
                 Some(stored) => return Ok(stored),
                 None => Box::pin(self.confirm()).await,
+            }
+            if run.cluster.is_contested(claims) {
+                reservation.release();
+                // The other operation polls for the claims.
+                tokio::time::sleep(2 * POLL_INTERVAL).await;
+                *reservation = run.reserve(claims).await;
             }
         }
     }

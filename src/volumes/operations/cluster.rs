@@ -83,6 +83,8 @@ pub(crate) struct Cluster {
     events: Events,
     /// The operation that works on each claim.
     busy: Mutex<BTreeMap<Claim, String>>,
+    /// The reserved claims for which another operation waits.
+    pub contested: Mutex<BTreeSet<Claim>>,
 }
 
 /// While it lives, no other operation works on its claims.
@@ -152,6 +154,7 @@ impl Cluster {
             namespaces,
             events,
             busy,
+            contested: Mutex::default(),
         }
     }
 
@@ -294,14 +297,27 @@ impl Cluster {
         busy.iter().filter(|(_, by)| by.starts_with("fill-")).map(|(claim, _)| claim.namespace.clone()).collect()
     }
 
+    pub fn is_contested(&self, claims: &[Claim]) -> bool {
+        let contested = self.contested.lock();
+        claims.iter().any(|claim| contested.contains(claim))
+    }
+
     pub fn is_reserved(&self, claim: &Claim) -> bool {
         self.busy.lock().contains_key(claim)
     }
 }
 
+impl Reservation<'_> {
+    pub fn release(&mut self) {
+        let claims = std::mem::take(&mut self.1);
+        self.0.contested.lock().retain(|claim| !claims.contains(claim));
+        self.0.busy.lock().retain(|claim, _| !claims.contains(claim));
+    }
+}
+
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.0.busy.lock().retain(|claim, _| !self.1.contains(claim));
+        self.release();
     }
 }
 

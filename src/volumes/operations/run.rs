@@ -173,6 +173,7 @@ impl Run {
                 Ok(reservation) => return reservation,
                 Err(other) => self.progress(format!("Waiting for {other}")),
             }
+            self.cluster.contested.lock().extend(claims.iter().cloned());
             sleep(POLL_INTERVAL).await;
         }
     }

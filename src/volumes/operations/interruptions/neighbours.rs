@@ -149,6 +149,23 @@ async fn a_check_waits_only_for_uploads_and_backups_pass_it_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backup_that_waits_for_a_check_or_for_its_turn_leaves_its_claims_to_other_commands() {
+    let check = Order::Maintain(Maintenance { must_check: true, ..Maintenance::default() });
+    for (text, obstacles) in [(r#"["check""#, vec![check]), ("--host=huge", ["huge1", "huge2"].map(backup_in).into())] {
+        let mut world = World::running().with_claims("huge1", 1).with_claims("huge2", 1);
+        world.disk("n1").unchanged_bytes = 1 << 30;
+        let site = Site::unscheduled(world);
+        assert_eq!(site.perform(&backup()).await.phase, Phase::Succeeded);
+        site.0.lock().stalled = Some(text);
+        for order in obstacles.iter().chain([&backup()]) {
+            assert_eq!(site.perform(order).await.phase, Phase::Running);
+        }
+        let status = site.perform(&Order::Release { claims: vec![claim("data")] }).await;
+        assert_eq!(status.phase, Phase::Succeeded, "{text}: {}", status.message);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_hooks_of_two_namespaces_do_not_keep_the_turns_for_large_backups() {
     let mut world = World::running();
     for namespace in ["first", "second"] {
