@@ -1,4 +1,4 @@
-//! Finished pods make room for a write that their namespace would otherwise refuse.
+//! Finished pods make room for a write that a limit would otherwise refuse.
 //!
 //! The server that handles the write deletes them, whether or not it leads. All servers choose the same pods, so two that act at
 //! once delete no more than one would.
@@ -64,7 +64,8 @@ impl FinishedPods {
     }
 
     /// Deletes the oldest pods until `needed` is free. Returns the weight of those that are gone.
-    pub async fn delete(mut self, server: &ApiServer, namespace: &str, needed: Weight) -> Weight {
+    /// `limit` names the setting that would keep more of them.
+    pub async fn delete(mut self, server: &ApiServer, namespace: &str, needed: Weight, limit: &'static str) -> Weight {
         // It is exempt from flow control. The waiting writes may hold all seats of the controllers.
         let client = client(server, Identity::task("system:apiserver"));
         let deadline = Instant::now() + TIMEOUT;
@@ -87,9 +88,10 @@ impl FinishedPods {
                 freed += weight;
             }
         }
-        tracing::info!(namespace, pods = deleted.len(), failures, "deleted finished pods at the namespace's limit");
+        tracing::info!(namespace, pods = deleted.len(), failures, limit, "deleted finished pods to make room");
         if let Some(first) = deleted.first() {
-            coracle_tasks::spawn(timeout(TIMEOUT, record(client, namespace.to_owned(), first.clone(), deleted.len())));
+            let event = record(client, namespace.to_owned(), first.clone(), deleted.len(), limit);
+            coracle_tasks::spawn(timeout(TIMEOUT, event));
         }
         freed
     }
@@ -115,10 +117,9 @@ impl Pod {
     }
 }
 
-async fn record(client: Client, namespace: String, pod: String, count: usize) {
+async fn record(client: Client, namespace: String, pod: String, count: usize, limit: &'static str) {
     let message = format!(
-        "Deleted the pods that finished first ({count}); to keep more, raise the namespace's limit in the ConfigMap \
-         {SYSTEM}/{OVERRIDES}"
+        "Deleted the pods that finished first ({count}); to keep more, raise {limit} in the ConfigMap {SYSTEM}/{OVERRIDES}"
     );
     let now = metadata::now();
     let event = json!({

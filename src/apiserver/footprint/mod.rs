@@ -140,7 +140,8 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     if weight == Weight::ZERO || (is_small && call.identity.is_control_loop()) {
         return Ok(());
     }
-    let Some(scope) = scope else { return total::charge(call, weight, stored.is_none(), dry_run).await };
+    let created = stored.is_none().then_some(value);
+    let Some(scope) = scope else { return total::charge(call, weight, created, dry_run).await };
     let ceiling = match stored {
         None => Ceiling::Limit,
         Some(_) if is_small || is_report(call) => Ceiling::Double,
@@ -149,9 +150,8 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     // Updates reclaim too: the Jobs and finished pods of control loops alone can take a namespace beyond the ceiling for updates.
     let may_reclaim = call.identity.user().as_node().is_none();
     let growth = Growth { weight, ceiling, is_dry_run: dry_run, may_reclaim };
-    let created = stored.is_none().then_some(value);
     charge_namespace(call, scope, growth, created).await?;
-    total::charge(call, weight, stored.is_none(), dry_run).await
+    total::charge(call, weight, created, dry_run).await
 }
 
 async fn charge_namespace(call: &Call<'_>, scope: Scope, growth: Growth, created: Option<&[u8]>) -> Result<(), Status> {
@@ -303,7 +303,7 @@ async fn recount(
         account.set_count(count, begin.elapsed(), Instant::now());
         let is_name_taken = key.is_some_and(|key| matches!(server.backend().get(&key), Ok(Some(_))));
         if !is_name_taken && let Some(needed) = account.to_reclaim(growth) {
-            let freed = finished.delete(&server, &namespace, needed).await;
+            let freed = finished.delete(&server, &namespace, needed, "the namespace's limit").await;
             account.reclaim(needed, freed, Instant::now());
         }
         Ok::<_, Status>(account)

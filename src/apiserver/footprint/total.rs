@@ -4,6 +4,8 @@
 //! with the next restart, and the allocator keeps memory after a deletion. Counts run beside the writes, which wait for one only
 //! if they outrun it or would be refused.
 
+mod reclaim;
+
 use super::account::{self, SMALL_GROWTH};
 use super::census::{self, OVERRIDES, SYSTEM};
 use super::weight::{Form, Weight, around_managed_fields};
@@ -19,7 +21,7 @@ use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_common::findings::{Code, Finding};
 use coracle_store::StoreError;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -69,6 +71,8 @@ struct Count {
     weight: u64,
     /// The large namespaces. The empty name stands for cluster-scoped objects.
     large: BTreeMap<String, u64>,
+    /// The namespaces whose finished pods have made no room since this count. They are not read again before the next.
+    searched: BTreeSet<String>,
 }
 
 /// What a write adds.
@@ -134,8 +138,7 @@ impl Total {
             _ if growth.is_dry_run => {}
             Decision::Admit if growth.weight <= ORDINARY => state.admitted_ordinary += growth.weight,
             Decision::Admit => state.admitted_large += growth.weight,
-            Decision::Refuse => state.refused = Some(now),
-            Decision::AwaitCount => {}
+            Decision::Refuse | Decision::AwaitCount => {}
         }
         if !state.is_counting && (matches!(decision, Decision::AwaitCount) || state.is_count_due()) {
             state.is_counting = true;
@@ -155,26 +158,31 @@ impl State {
         self.admitted() >= self.limit / if has_room { STEP_DIVISOR } else { SHORT_STEP_DIVISOR }
     }
 
-    fn decide(&self, growth: Growth<'_>, now: Instant) -> Decision {
-        let is_ordinary = growth.weight <= ORDINARY;
+    /// How far `growth` would take the cluster beyond its limit and reserve. `None` if the limit does not apply.
+    fn excess(&self, growth: Growth<'_>) -> Option<u64> {
         let taken = self.count.large.get(growth.namespace).copied().unwrap_or(0);
         let is_large = taken > 0;
         // Large namespaces stop first, so that none can use up the reserve of the others.
         let reserve = match growth.change {
-            Change::Essential => return Decision::Admit,
-            Change::Registration if taken < self.limit / 2 => return Decision::Admit,
+            Change::Essential => return None,
+            Change::Registration if taken < self.limit / 2 => return None,
             Change::Registration | Change::Upkeep if is_large => self.limit / 8,
             Change::Registration | Change::Upkeep => self.limit / 2,
-            _ if !is_ordinary => 0,
+            _ if growth.weight > ORDINARY => 0,
             Change::Creation if is_large => 0,
             Change::Update if is_large => self.limit / 16,
             Change::Creation | Change::Update => self.limit / 4,
         };
-        if self.count.weight + self.admitted() + growth.weight > self.limit + reserve {
+        Some((self.count.weight + self.admitted() + growth.weight).saturating_sub(self.limit + reserve))
+    }
+
+    fn decide(&self, growth: Growth<'_>, now: Instant) -> Decision {
+        let Some(excess) = self.excess(growth) else { return Decision::Admit };
+        if excess > 0 {
             let is_recent = self.counted.is_some_and(|(end, took)| now < end + account::recount_delay(took));
             return if is_recent && !self.is_count_due() { Decision::Refuse } else { Decision::AwaitCount };
         }
-        let admitted = if is_ordinary { self.admitted_ordinary } else { self.admitted_large };
+        let admitted = if growth.weight <= ORDINARY { self.admitted_ordinary } else { self.admitted_large };
         // A full server must not gain much with each restart.
         let divisor = if self.counted.is_some() { CREDIT_DIVISOR } else { SHORT_STEP_DIVISOR / 2 };
         if admitted < self.limit / divisor { Decision::Admit } else { Decision::AwaitCount }
@@ -196,26 +204,34 @@ impl State {
     }
 }
 
-/// Charges the cluster for a write that adds `weight`.
+/// Charges the cluster for a write that adds `weight`. `created` is the object, if it is new.
 ///
 /// # Errors
 /// 403 when the cluster is at its limit.
-pub async fn charge(call: &Call<'_>, weight: Weight, is_new: bool, is_dry_run: bool) -> Result<(), Status> {
+pub async fn charge(call: &Call<'_>, weight: Weight, created: Option<&[u8]>, is_dry_run: bool) -> Result<(), Status> {
     let cost = cost(call.resource, weight);
     if cost == 0 || expires(call.resource) {
         return Ok(());
     }
-    let growth = Growth { namespace: call.namespace(), weight: cost, change: change(call, weight, is_new), is_dry_run };
+    let change = change(call, weight, created.is_some());
+    let growth = Growth { namespace: call.namespace(), weight: cost, change, is_dry_run };
     let total = &call.server.footprints().total;
+    let mut needs_room = created;
     loop {
         let counted = total.counted.notified();
         match total.try_take(call.server, growth) {
             Decision::Admit => return Ok(()),
             Decision::AwaitCount => counted.await,
-            Decision::Refuse => break,
+            Decision::Refuse => match needs_room.take() {
+                Some(created) => Box::pin(reclaim::make_room(call, growth, created)).await?,
+                None => break,
+            },
         }
     }
-    let state = total.state.lock();
+    let mut state = total.state.lock();
+    if !is_dry_run {
+        state.refused = Some(Instant::now());
+    }
     Err(super::refusal(call.resource, &state.problem(), &state.remedy()))
 }
 
@@ -288,18 +304,23 @@ fn count(server: &ApiServer, limit: u64) -> Result<Count, StoreError> {
         census::visit(server.backend().store(), &prefix, &mut |row| {
             let name = String::from_utf8_lossy(&row.key[prefix.len()..]);
             let namespace = name.split_once('/').map_or("", |(namespace, _)| namespace);
-            let mut weight = cost(resource, form.weigh(&row.value));
-            // They are the most numerous objects of a small cluster, and only their compressed JSON is kept.
-            if form.is_finished_pod(&row.value) {
-                let json = around_managed_fields(&row.value).concat();
-                weight = weight.saturating_sub(sizes.saving(namespace, json) as u64);
-            }
+            let weight = if form.is_finished_pod(&row.value) {
+                cached_weight(&mut sizes, namespace, &row.value)
+            } else {
+                cost(resource, form.weigh(&row.value))
+            };
             *namespaces.entry(namespace.to_owned()).or_default() += weight;
         })?;
     }
     let weight = namespaces.values().sum();
     namespaces.retain(|_, weight| *weight >= limit / LARGE_DIVISOR);
-    Ok(Count { weight, large: namespaces })
+    Ok(Count { weight, large: namespaces, searched: BTreeSet::new() })
+}
+
+/// Finished pods are the most numerous objects of a small cluster, and only their compressed JSON is kept.
+fn cached_weight(sizes: &mut SizeEstimator, namespace: &str, finished_pod: &[u8]) -> u64 {
+    let saving = sizes.saving(namespace, around_managed_fields(finished_pod).concat());
+    Form::Pod.weigh(finished_pod).memory.saturating_sub(saving as u64)
 }
 
 #[cfg(test)]
@@ -424,10 +445,51 @@ mod tests {
         assert_eq!(h.post(&accounts("a"), object(0)).await.0, 201);
     }
 
+    /// Creates and ends a pod of about 50 kB that does not compress. Returns the code of the creation.
+    async fn run_pod(h: &Harness, number: usize) -> u16 {
+        let noise: String = (0..50_000).map(|_| char::from(rand::random_range(b'a'..=b'z'))).collect();
+        let pod = json!({"metadata": {"name": format!("p{number}"), "annotations": {"a": noise}},
+            "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        let (code, _) = h.post(PODS, pod).await;
+        h.send("PATCH", &format!("{PODS}/p{number}/status"), &MERGE, json!({"status": {"phase": "Succeeded"}})).await;
+        code
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn finished_pods_make_room_at_the_total_only_for_their_own_namespace() {
+        let h = small_cluster().await;
+        let exists = |number: &usize| {
+            let key = Bytes::from(format!("/registry/core/pods/default/p{number}"));
+            h.server.backend().get(&key).unwrap().is_some()
+        };
+        let remaining = || (0..100).filter(exists).collect::<Vec<_>>();
+        for number in 0..100 {
+            assert_eq!(run_pod(&h, number).await, 201, "{number}");
+        }
+        let kept = remaining();
+        assert!((70..86).contains(&kept.len()), "{kept:?}");
+        assert_eq!(kept, (kept[0]..100).collect::<Vec<_>>());
+        assert_eq!(h.server.footprints().findings(), []);
+
+        let mut created = 0;
+        while h.post(&accounts("a"), object(created)).await.0 == 201 {
+            created += 1;
+            assert!(created < 30);
+        }
+        // The reserve of a small namespace takes the cluster beyond the limit.
+        for number in 0..2 {
+            assert_eq!(h.post(&accounts("b"), object(number)).await.0, 201);
+        }
+        assert_eq!(run_pod(&h, 99).await, 403, "the name is taken");
+        h.server.footprints().keep_finished_pods();
+        assert_eq!(run_pod(&h, 100).await, 403);
+        assert_eq!(remaining(), kept);
+    }
+
     #[test]
     fn no_kind_of_write_lets_a_large_namespace_take_the_reserve_of_the_others() {
         let now = Instant::now();
-        let count = Count { weight: 1200, large: [("full".to_owned(), 1200)].into() };
+        let count = Count { weight: 1200, large: [("full".to_owned(), 1200)].into(), ..Count::default() };
         let state = State { limit: 1000, count, counted: Some((now, Duration::ZERO)), ..State::default() };
         for change in [Change::Creation, Change::Update, Change::Upkeep, Change::Registration] {
             let growth = Growth { namespace: "full", weight: 1, change, is_dry_run: false };
