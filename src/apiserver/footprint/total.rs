@@ -21,7 +21,7 @@ use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_common::findings::{Code, Finding};
 use coracle_store::StoreError;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -64,6 +64,8 @@ struct State {
     admitted_ordinary: u64,
     admitted_large: u64,
     refused: Option<Instant>,
+    /// The earliest next attempt for each namespace whose finished pods have lately made no room.
+    reclaim_after: BTreeMap<String, Instant>,
 }
 
 #[derive(Default)]
@@ -71,8 +73,6 @@ struct Count {
     weight: u64,
     /// The large namespaces. The empty name stands for cluster-scoped objects.
     large: BTreeMap<String, u64>,
-    /// The namespaces whose finished pods have made no room since this count. They are not read again before the next.
-    searched: BTreeSet<String>,
 }
 
 /// What a write adds.
@@ -117,6 +117,17 @@ impl Total {
         Some(Finding::coded(Code::MemoryLimit, state.problem() + largest.as_str(), state.remedy()))
     }
 
+    /// Waits for a count that begins after this call.
+    async fn count_again(&self, server: &ApiServer) {
+        // One that is under way may have begun earlier.
+        let counts = 1 + usize::from(self.state.lock().is_counting);
+        for _ in 0..counts {
+            let counted = self.counted.notified();
+            self.state.lock().start_count(server);
+            counted.await;
+        }
+    }
+
     /// Decides, records the decision, and starts a count if one is needed.
     fn try_take(&self, server: &ApiServer, growth: Growth<'_>) -> Decision {
         let now = Instant::now();
@@ -140,15 +151,21 @@ impl Total {
             Decision::Admit => state.admitted_large += growth.weight,
             Decision::Refuse | Decision::AwaitCount => {}
         }
-        if !state.is_counting && (matches!(decision, Decision::AwaitCount) || state.is_count_due()) {
-            state.is_counting = true;
-            coracle_tasks::spawn(recount(server.clone()));
+        if matches!(decision, Decision::AwaitCount) || state.is_count_due() {
+            state.start_count(server);
         }
         decision
     }
 }
 
 impl State {
+    fn start_count(&mut self, server: &ApiServer) {
+        if !self.is_counting {
+            self.is_counting = true;
+            coracle_tasks::spawn(recount(server.clone()));
+        }
+    }
+
     fn admitted(&self) -> u64 {
         self.admitted_ordinary + self.admitted_large
     }
@@ -314,7 +331,7 @@ fn count(server: &ApiServer, limit: u64) -> Result<Count, StoreError> {
     }
     let weight = namespaces.values().sum();
     namespaces.retain(|_, weight| *weight >= limit / LARGE_DIVISOR);
-    Ok(Count { weight, large: namespaces, searched: BTreeSet::new() })
+    Ok(Count { weight, large: namespaces })
 }
 
 /// Finished pods are the most numerous objects of a small cluster, and only their compressed JSON is kept.
@@ -486,10 +503,29 @@ mod tests {
         assert_eq!(remaining(), kept);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn no_finished_pod_goes_for_room_that_a_deletion_has_made() {
+        let h = small_cluster().await;
+        for number in 0..60 {
+            assert_eq!(run_pod(&h, number).await, 201);
+        }
+        let mut created = 0;
+        while h.post(&accounts("a"), object(created)).await.0 == 201 {
+            created += 1;
+        }
+        for number in 0..2 {
+            assert_eq!(h.post(&accounts("b"), object(number)).await.0, 201);
+        }
+        recount(h.server.clone()).await;
+        assert_eq!(h.send("DELETE", &accounts("a"), &[], Value::Null).await.0, 200);
+        assert_eq!(run_pod(&h, 60).await, 201);
+        assert_eq!(h.get(&format!("{PODS}/p0")).await.0, 200);
+    }
+
     #[test]
     fn no_kind_of_write_lets_a_large_namespace_take_the_reserve_of_the_others() {
         let now = Instant::now();
-        let count = Count { weight: 1200, large: [("full".to_owned(), 1200)].into(), ..Count::default() };
+        let count = Count { weight: 1200, large: [("full".to_owned(), 1200)].into() };
         let state = State { limit: 1000, count, counted: Some((now, Duration::ZERO)), ..State::default() };
         for change in [Change::Creation, Change::Update, Change::Upkeep, Change::Registration] {
             let growth = Growth { namespace: "full", weight: 1, change, is_dry_run: false };

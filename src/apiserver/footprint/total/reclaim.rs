@@ -1,7 +1,8 @@
 //! Finished pods make room for an object that the limit of the cluster would otherwise refuse.
 //!
-//! Only the pods of the writer's namespace are deleted, so that no tenant can remove the logs of another.
+//! Only the pods of the writer's namespace are deleted, so a namespace loses logs only when it needs the room itself.
 
+use super::super::account::recount_delay;
 use super::super::census::{self, SYSTEM};
 use super::super::finished::FinishedPods;
 use super::super::weight::{Form, Weight};
@@ -38,41 +39,55 @@ pub(super) async fn make_room(call: &Call<'_>, growth: Growth<'_>, created: &[u8
     // The other writes of the namespace wait here, and then find the room.
     let account = footprints.account(&Bytes::copy_from_slice(growth.namespace.as_bytes()), Instant::now());
     let account = account.lock_owned().await;
-    let (excess, limit) = {
+    {
         let mut state = footprints.total.state.lock();
-        let excess = state.excess(growth).unwrap_or(0);
-        if excess == 0 || !state.count.searched.insert(growth.namespace.to_owned()) {
+        state.reclaim_after.retain(|_, time| *time > Instant::now());
+        if state.excess(growth) == Some(0) || state.reclaim_after.contains_key(growth.namespace) {
             return Ok(());
         }
-        (excess, state.limit)
-    };
+    }
     let server = call.server.clone();
     let namespace = growth.namespace.to_owned();
-    // The task owns the lock, so that an abandoned request leaves no deletion unrecorded.
+    let weight = growth.weight;
+    // The task owns the lock, so that a client cannot start several by abandoning its requests.
     let task = coracle_tasks::spawn(async move {
         let _account = account;
-        delete(&server, &namespace, excess, limit).await
+        let begin = Instant::now();
+        let growth = Growth { namespace: &namespace, weight, change: Change::Creation, is_dry_run: false };
+        let has_room = delete(&server, growth).await;
+        if !matches!(has_room, Ok(true)) {
+            let time = Instant::now() + recount_delay(begin.elapsed());
+            server.footprints().total.state.lock().reclaim_after.insert(namespace, time);
+        }
+        has_room.map(drop)
     });
     task.await.map_err(Status::internal)?
 }
 
-async fn delete(server: &ApiServer, namespace: &str, excess: u64, limit: u64) -> Result<(), Status> {
+/// Returns whether `growth` fits now.
+async fn delete(server: &ApiServer, growth: Growth<'_>) -> Result<bool, Status> {
     let store = server.backend().store().clone();
-    let searched = namespace.to_owned();
-    let found = coracle_tasks::spawn_blocking(move || finished_pods(&store, &searched)).await;
+    let namespace = growth.namespace.to_owned();
+    // A follower that is behind would delete pods for objects that are gone.
+    server.backend().barrier().await?;
+    let found = coracle_tasks::spawn_blocking(move || finished_pods(&store, &namespace)).await;
     let mut finished = found.map_err(Status::internal)?.map_err(Status::internal)?;
+    let total = &server.footprints().total;
+    let limit = total.state.lock().limit;
     finished.keep_latest(limit);
-    if finished.weight().memory < excess {
-        return Ok(());
+    if finished.weight() == Weight::ZERO {
+        return Ok(false);
+    }
+    // The last count may be a minute old, and the writes admitted since may have failed.
+    total.count_again(server).await;
+    let excess = total.state.lock().excess(growth).unwrap_or(0);
+    if excess == 0 || finished.weight().memory < excess {
+        return Ok(excess == 0);
     }
     let needed = Weight { memory: excess + limit / BATCH_DIVISOR, stored: 0 };
-    let freed = finished.delete(server, namespace, needed, KEY).await;
-    let mut state = server.footprints().total.state.lock();
-    state.count.weight = state.count.weight.saturating_sub(freed.memory);
-    if freed.memory >= excess {
-        state.count.searched.remove(namespace);
-    }
-    Ok(())
+    let freed = finished.delete(server, growth.namespace, needed, KEY).await;
+    total.count_again(server).await;
+    Ok(freed.memory >= excess)
 }
 
 /// Blocks for as long as it takes to read the pods of the namespace.
