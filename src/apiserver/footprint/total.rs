@@ -497,7 +497,7 @@ mod tests {
         for number in 0..2 {
             assert_eq!(h.post(&accounts("b"), object(number)).await.0, 201);
         }
-        assert_eq!(run_pod(&h, 99).await, 403, "the name is taken");
+        assert_eq!(run_pod(&h, 99).await, 409);
         h.server.footprints().keep_finished_pods();
         assert_eq!(run_pod(&h, 100).await, 403);
         assert_eq!(remaining(), kept);
