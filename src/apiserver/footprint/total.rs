@@ -282,6 +282,7 @@ fn cost(resource: &Resource, weight: Weight) -> u64 {
     if &*resource.group == "apiextensions.k8s.io" { weight.stored } else { weight.memory }
 }
 
+/// Only [`State::start_count`] may start this, because two counts at once would subtract the same writes twice.
 async fn recount(server: ApiServer) {
     let total = server.footprints().total.clone();
     let last = total.state.lock().counted;
@@ -377,7 +378,7 @@ mod tests {
         let put =
             |n| Op::Put { key: format!("/registry/core/pods/a/{n}").into(), value: pod.to_string().into(), lease: 0 };
         h.server.backend().txn(Txn { then: (0..200).map(put).collect(), ..Txn::default() }).await.unwrap();
-        recount(h.server.clone()).await;
+        h.server.footprints().total.count_again(&h.server).await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -516,7 +517,7 @@ mod tests {
         for number in 0..2 {
             assert_eq!(h.post(&accounts("b"), object(number)).await.0, 201);
         }
-        recount(h.server.clone()).await;
+        h.server.footprints().total.count_again(&h.server).await;
         assert_eq!(h.send("DELETE", &accounts("a"), &[], Value::Null).await.0, 200);
         assert_eq!(run_pod(&h, 60).await, 201);
         assert_eq!(h.get(&format!("{PODS}/p0")).await.0, 200);
