@@ -16,6 +16,8 @@ pub const CPU_PERIOD: u64 = 100_000;
 const MIN_SHARES: i64 = 2;
 const MAX_SHARES: i64 = 262_144;
 const MIN_QUOTA: i64 = 1_000;
+/// The kernel refuses more than 2^44 - 1 microseconds. Whole seconds leave room for a runtime that rounds up to a percent.
+const MAX_QUOTA: i64 = (1 << 44) / 1_000_000 * 1_000_000;
 /// With cgroup v2, whether the kernel kills all processes of a container that is out of memory.
 pub const OOM_GROUP: &str = "memory.oom.group";
 /// With cgroup v2, the bytes of swap that a container may use.
@@ -73,7 +75,7 @@ pub fn class_shares<'a>(root: &str, pods: impl Iterator<Item = &'a LinuxPodSandb
 
 /// `cpu.cfs_quota_us` for a limit in milli-CPU, and a period in microseconds.
 pub fn quota(milli: i64, period: u64) -> i64 {
-    (milli.saturating_mul(period.cast_signed()) / 1000).max(MIN_QUOTA)
+    (milli.saturating_mul(period.cast_signed()) / 1000).clamp(MIN_QUOTA, MAX_QUOTA)
 }
 
 /// Limits of one container's cgroup. What the container does not limit, the pod as a whole may.
@@ -253,6 +255,24 @@ mod tests {
         let wanted = [("top/kubepods/besteffort".to_owned(), 2), ("top/kubepods/burstable".to_owned(), 307)];
         assert_eq!(class_shares("top", pods.collect::<Vec<_>>().iter()), BTreeMap::from(wanted));
         assert_eq!(class_shares("top", std::iter::empty())["top/kubepods/burstable"], 2);
+    }
+
+    #[test]
+    fn huge_amounts_become_values_that_the_kernel_takes() {
+        let huge = json!({"limits": {"cpu": "1E", "memory": "1e30", "hugepages-2Mi": "1e30"}});
+        let of_containers = json!({"containers": [{"name": "a", "resources": huge}, {"name": "b", "resources": huge}]});
+        let of_pod = json!({"resources": huge, "containers": [{"name": "a"}]});
+        for pod in [of_containers, of_pod].map(pod) {
+            let container = &containers::spec(&pod).containers[0];
+            for period in [1_000, CPU_PERIOD, 1_000_000] {
+                for cgroup in [pod_resources(&pod, period), container_resources(&pod, container, 1 << 30, period)] {
+                    assert_eq!(cgroup.cpu_quota, Some(17_592_186_000_000));
+                    assert_eq!(cgroup.cpu_shares, Some(262_144));
+                    assert_eq!(cgroup.memory_limit_in_bytes, Some(i64::MAX));
+                    assert_eq!(cgroup.hugepage_limits["2MB"], i64::MAX.cast_unsigned());
+                }
+            }
+        }
     }
 
     #[test]

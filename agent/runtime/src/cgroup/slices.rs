@@ -10,6 +10,8 @@ use crate::memory_qos::{HIGH, LOW, MIN};
 use crate::qos::CPU_PERIOD;
 
 const SUFFIX: &str = ".slice";
+/// systemd parses `CPUQuota` into hundredths of a percent, in 32 bits. No machine has so many processors, so more means no limit.
+const MAX_PERCENT: u64 = i32::MAX as u64 / 100;
 
 /// The place of the cgroup `a/b` as a slice: `a.slice/a-b.slice`.
 #[must_use]
@@ -66,10 +68,10 @@ fn remove_drop_ins(folder: &Path, unit: &str) -> io::Result<()> {
 fn properties(is_v2: bool, resources: &LinuxContainerResources) -> Vec<String> {
     let limit = |value: i64| if value < 0 { "infinity".to_owned() } else { value.to_string() };
     let period = resources.cpu_period.filter(|period| *period > 0).unwrap_or(CPU_PERIOD);
-    let quota = |quota: i64| match u64::try_from(quota) {
-        // systemd keeps whole percents across a reload, so a fraction is rounded up, as runc does.
-        Ok(quota) => format!("CPUQuota={}%", quota.saturating_mul(100).div_ceil(period)),
-        Err(_) => "CPUQuota=".to_owned(),
+    // systemd keeps whole percents across a reload, so a fraction is rounded up, as runc does.
+    let quota = |quota: i64| match u64::try_from(quota).map(|quota| quota.saturating_mul(100).div_ceil(period)) {
+        Ok(percent @ ..=MAX_PERCENT) => format!("CPUQuota={percent}%"),
+        _ => "CPUQuota=".to_owned(),
     };
     let shares = |shares| {
         if is_v2 { format!("CPUWeight={}", Scale::Linear.weight(shares)) } else { format!("CPUShares={shares}") }
@@ -125,6 +127,13 @@ mod tests {
             properties(true, &LinuxContainerResources { cpu_quota: Some(-1), ..Default::default() }),
             ["CPUQuota="]
         );
+    }
+
+    #[test]
+    fn a_quota_that_systemd_cannot_parse_is_no_limit() {
+        let of = |quota| properties(true, &LinuxContainerResources { cpu_quota: Some(quota), ..Default::default() });
+        assert_eq!(of(21_474_836_000), ["CPUQuota=21474836%"]);
+        assert_eq!(of(21_474_836_001), ["CPUQuota="]);
     }
 
     #[test]
