@@ -24,7 +24,7 @@ pub(crate) struct Exclusion(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    /// The number of each namespace's guards, and since when it has had any.
+    /// The number of each namespace's guards, and since when it has had any, or since when a maintenance waits for them.
     writers: BTreeMap<String, (usize, Instant)>,
     /// The time that each namespace has used since a maintenance began to wait. That runs once there are no writers.
     maintenance: Option<BTreeMap<String, Duration>>,
@@ -75,7 +75,11 @@ impl Exclusion {
 
     /// The runner starts one maintenance at a time.
     pub async fn maintain(&self) -> Maintaining {
-        self.0.lock().maintenance = Some(BTreeMap::new());
+        {
+            let mut state = self.0.lock();
+            state.maintenance = Some(BTreeMap::new());
+            state.writers.values_mut().for_each(|(_, since)| *since = Instant::now());
+        }
         let guard = Maintaining(self.clone());
         while !self.0.lock().writers.is_empty() {
             sleep(POLL_INTERVAL).await;
@@ -119,6 +123,18 @@ mod tests {
         assert!(!obstruction.pauses("bank"));
         sleep(FILL_PAUSE).await;
         assert!(!obstruction.pauses("busy"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_before_a_maintenance_waits_uses_no_allowance() {
+        let exclusion = Exclusion::default();
+        let _huge = exclusion.try_write("huge").unwrap();
+        let bank = exclusion.try_write("bank").unwrap();
+        sleep(ALLOWANCE).await;
+        let mut waiting = exclusion.maintain().boxed();
+        assert!((&mut waiting).now_or_never().is_none());
+        drop(bank);
+        assert!(exclusion.try_write("bank").is_some());
     }
 
     #[tokio::test(start_paused = true)]
