@@ -83,8 +83,8 @@ pub(crate) struct Cluster {
     events: Events,
     /// The operation that works on each claim.
     busy: Mutex<BTreeMap<Claim, String>>,
-    /// The reserved claims for which another operation waits.
-    pub contested: Mutex<BTreeSet<Claim>>,
+    /// The reserved claims whose release would let a waiting operation begin.
+    contested: Mutex<BTreeSet<Claim>>,
 }
 
 /// While it lives, no other operation works on its claims.
@@ -297,6 +297,12 @@ impl Cluster {
         busy.iter().filter(|(_, by)| by.starts_with("fill-")).map(|(claim, _)| claim.namespace.clone()).collect()
     }
 
+    /// Requests the release of those `claims` that are reserved.
+    pub fn contest(&self, claims: &[Claim]) {
+        let busy = self.busy.lock();
+        self.contested.lock().extend(sole_obstacle(&busy, claims));
+    }
+
     pub fn is_contested(&self, claims: &[Claim]) -> bool {
         let contested = self.contested.lock();
         claims.iter().any(|claim| contested.contains(claim))
@@ -310,8 +316,9 @@ impl Cluster {
 impl Reservation<'_> {
     pub fn release(&mut self) {
         let claims = std::mem::take(&mut self.1);
-        self.0.contested.lock().retain(|claim| !claims.contains(claim));
+        // In this order, no free claim stays contested.
         self.0.busy.lock().retain(|claim, _| !claims.contains(claim));
+        self.0.contested.lock().retain(|claim| !claims.contains(claim));
     }
 }
 
@@ -319,6 +326,17 @@ impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.release();
     }
+}
+
+/// The reserved ones of the `claims`, if one operation has them all. Otherwise a backup would release its claims in vain, take
+/// them again, and repeat its survey for as long as the other operation runs.
+fn sole_obstacle(busy: &BTreeMap<Claim, String>, claims: &[Claim]) -> Vec<Claim> {
+    let mut operations = claims.iter().filter_map(|claim| busy.get(claim));
+    let first = operations.next();
+    if operations.any(|other| Some(other) != first) {
+        return Vec::new();
+    }
+    claims.iter().filter(|claim| busy.contains_key(*claim)).cloned().collect()
 }
 
 /// A failure also becomes the finding of that object.
@@ -353,4 +371,20 @@ pub(crate) fn unless_existing<T>(created: Result<T, ApiError>) -> Outcome {
 /// `a, b, c`
 pub(crate) fn listed<T: std::fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claims_are_contested_only_if_their_release_lets_the_waiting_operation_begin() {
+        let group = ["data", "log", "cache"].map(|name| Claim { namespace: "shop".into(), name: name.into() });
+        let contested = |operations: [&str; 2]| {
+            let busy: BTreeMap<_, _> = group.iter().cloned().zip(operations.map(str::to_owned)).collect();
+            sole_obstacle(&busy, &group)
+        };
+        assert_eq!(contested(["backup-1", "backup-1"]), group[..2].to_vec());
+        assert!(contested(["backup-1", "move-1"]).is_empty());
+    }
 }

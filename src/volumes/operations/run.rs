@@ -173,7 +173,7 @@ impl Run {
                 Ok(reservation) => return reservation,
                 Err(other) => self.progress(format!("Waiting for {other}")),
             }
-            self.cluster.contested.lock().extend(claims.iter().cloned());
+            self.cluster.contest(claims);
             sleep(POLL_INTERVAL).await;
         }
     }
