@@ -213,6 +213,9 @@ pub struct State {
     pub location: String,
     /// When it was configured.
     pub since: Option<Timestamp>,
+    /// When this cluster last ran `restic init` there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created: Option<Timestamp>,
     /// The node that last wrote to it. From then on, a missing repository is an error.
     pub node: Option<String>,
     /// When the schedule last began or ended to read all data.

@@ -28,7 +28,7 @@ use crate::run::{INTERVAL, POLL_INTERVAL, Run};
 /// Exit codes.
 pub(crate) const FAILED: i32 = 1;
 pub(crate) const INCOMPLETE: i32 = 3;
-const NO_REPOSITORY: i32 = 10;
+pub(crate) const NO_REPOSITORY: i32 = 10;
 pub(crate) const LOCKED: i32 = 11;
 const WRONG_PASSWORD: i32 = 12;
 const BY_SIGNAL: std::ops::Range<i32> = 129..160;
@@ -141,6 +141,7 @@ impl Run {
                     Box::pin(cluster.record_backups(&[])).await?;
                     cluster
                         .update_state(&|state| {
+                            state.created = Some(Timestamp::now());
                             state.needs_repair = false;
                             state.has_broken_packs = false;
                             state.failure = None;

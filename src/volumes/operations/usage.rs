@@ -57,7 +57,7 @@ pub(crate) struct Usage {
     is_unbounded: bool,
     /// The largest size of all its volumes that was seen. Deleting a volume must not lower the limit, since its backups stay.
     peak: u64,
-    /// The time of the maintenance after which it was measured.
+    /// The time of the maintenance, or of the creation of the repository, after which it was measured.
     measured: Option<Timestamp>,
 }
 
@@ -72,7 +72,7 @@ impl Usage {
         let takes = format!("the volume backups of the namespace {namespace} take {}", bytes >> 20);
         let (what, remedy) = if self.is_near_limit(0) {
             (format!("{takes} of {} MiB", limit >> 20), how_to_raise(namespace, limit))
-        } else if self.is_unbounded && *bytes > UNBOUNDED_WARNING {
+        } else if self.is_large_and_unbounded(0) {
             let remedy = format!(
                 "set `{namespace}.backups` or `{OTHERS_KEY}` in the ConfigMap kube-system/{LIMITS} to a size that the repository can hold"
             );
@@ -86,6 +86,15 @@ impl Usage {
 
     fn is_near_limit(&self, added: u64) -> bool {
         self.bytes.saturating_add(added) > self.limit / 5 * 4
+    }
+
+    fn is_large_and_unbounded(&self, added: u64) -> bool {
+        self.is_unbounded && self.bytes.saturating_add(added) > UNBOUNDED_WARNING
+    }
+
+    /// Whether so many more bytes would cause a finding or a refusal. Neither may rest on data that is gone.
+    fn is_tight(&self, added: u64, free: Option<u64>) -> bool {
+        self.is_near_limit(added) || self.is_large_and_unbounded(added) || self.refusal(added, free).is_some()
     }
 
     /// Takes the space for `added` bytes, if they fit and leave a `margin` of it. A bucket needs no allotment.
@@ -137,9 +146,9 @@ impl Run {
         let mut free = cluster.inspect_repository(&state.location, &command.node).await?;
         usage.is_unbounded &= free.is_none();
         let worst = most.saturating_add(usage.uncounted);
-        let is_tight = usage.is_near_limit(worst) || usage.refusal(worst, free).is_some();
-        let is_pruned = usage.measured != state.maintained;
-        if is_tight && (usage.uncounted > 0 || (usage.bytes > 0 && is_pruned)) {
+        let pruned = state.maintained.max(state.created);
+        let is_pruned = usage.measured != pruned;
+        if usage.is_tight(worst, free) && (usage.uncounted > 0 || (usage.bytes > 0 && is_pruned)) {
             self.detail("measuring the backups of the namespace");
             let filters = [format!("--host={namespace}"), format!("--tag={OURS}")];
             let stats = Invocation::new(&command.node, &["stats", "--mode=raw-data", &filters[0], &filters[1]]);
@@ -150,7 +159,7 @@ impl Run {
                 if is_pruned {
                     usage.uncounted = 0;
                 }
-                usage.measured = state.maintained;
+                usage.measured = pruned;
             }
             free = cluster.inspect_repository(&state.location, &command.node).await?;
         }
@@ -161,6 +170,11 @@ impl Run {
             trial.arguments.push("--dry-run".to_owned());
             let exit = Box::pin(self.restic(trial, may_init)).await?;
             let Some(added) = exit.added_bytes() else { return Ok(exit) };
+            // The dry run may have replaced a lost repository.
+            let created = cluster.state().await?.created;
+            if created > state.created {
+                usage = Usage { bytes: 0, uncounted: 0, measured: created, ..usage };
+            }
             free = cluster.inspect_repository(&state.location, &command.node).await?;
             admitted = usage.admit(&cluster.turns.space, added, 0, free);
         }
@@ -264,6 +278,14 @@ mod tests {
         assert!(usage(1 << 40, true).finding().is_none());
         assert!(usage(2 << 40, false).finding().is_none());
         assert!(usage(2 << 40, true).finding().unwrap().remedy.contains(OTHERS_KEY));
+    }
+
+    #[test]
+    fn a_namespace_is_measured_before_it_is_reported_as_large() {
+        let usage = |is_unbounded| Usage { bytes: 1 << 40, is_unbounded, limit: u64::MAX, ..Usage::default() };
+        assert!(usage(true).is_tight(1, None));
+        assert!(!usage(true).is_tight(0, None));
+        assert!(!usage(false).is_tight(1, None));
     }
 
     #[test]

@@ -263,6 +263,18 @@ async fn a_namespace_at_its_limit_keeps_its_backups_and_continues_after_a_raise_
     assert_eq!(site.perform(&backup()).await.phase, Phase::Succeeded);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_backups_of_a_lost_repository_do_not_count_in_its_replacement() {
+    let mut world = World::running();
+    world.store.merge("configmaps", "kube-system", LIMITS, &json!({"data": {"shop.backups": "4Mi"}}));
+    let site = Site::unscheduled(world);
+    assert_eq!(site.perform(&backup()).await.phase, Phase::Succeeded);
+    site.0.lock().lacks_repository = true;
+    let status = site.perform(&Order::Backup { claims: vec![claim("data")], may_init: true }).await;
+    assert_eq!(status.phase, Phase::Succeeded, "{}", status.message);
+    assert_eq!(site.perform(&backup()).await.phase, Phase::Failed);
+}
+
 #[test]
 fn the_backups_of_two_namespaces_outlast_every_interruption() {
     #[tokio::main(flavor = "current_thread", start_paused = true)]

@@ -12,7 +12,7 @@ use super::snapshots::Snapshots;
 use crate::catalog::{self, Backup, CONSISTENT};
 use crate::record::{Claim, NAMESPACE};
 use crate::repository::SECRET;
-use crate::restic::LOCKED;
+use crate::restic::{LOCKED, NO_REPOSITORY};
 use crate::testing;
 use crate::volume::{Outcome, Volume};
 
@@ -33,6 +33,8 @@ pub struct World {
     pub stalled: Option<&'static str>,
     /// The repository has an exclusive lock that has expired.
     pub has_stale_lock: bool,
+    /// The repository is gone until `restic init` runs.
+    pub lacks_repository: bool,
     /// The runs of `restic unlock` that have ended.
     pub unlocks: usize,
     /// The requests so far, and their bytes in both directions.
@@ -159,6 +161,11 @@ impl World {
         let spec = &job["spec"]["template"]["spec"];
         let disk = self.disks.entry(spec["nodeName"].as_str().unwrap().to_owned()).or_default();
         let (code, log) = match spec["containers"][0]["args"][0].as_str().unwrap() {
+            "init" if self.lacks_repository => {
+                self.lacks_repository = false;
+                (0, String::new())
+            }
+            _ if self.lacks_repository => (NO_REPOSITORY, String::new()),
             "backup" if self.has_stale_lock => (LOCKED, String::new()),
             "list" if self.has_stale_lock => (0, "a".repeat(64)),
             "cat" => (0, json!({"time": PAST, "exclusive": true}).to_string()),
