@@ -109,6 +109,7 @@ pub const ROUTES: &[Route] = &[
     row(Api, "GET", "/coracle/v1/upgrade/machines", Readers),
     row(Api, "GET", "/coracle/v1/url", Readers),
     row(Api, "GET", "/coracle/v1/kubeconfigs", Administrators),
+    row(Api, "GET", "/coracle/v1/nodes/*/secret-hash", Administrators),
     row(Api, "DELETE", "/coracle/v1/members/*", Administrators),
     row(Api, "POST", "/coracle/v1/alerts/test", Administrators),
     row(Api, "POST", "/coracle/v1/certificates/rotate", Operators),

@@ -9,6 +9,7 @@ use anyhow::{Context, ensure};
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::json;
 use coracle_apimachinery::selector::Labels;
+use coracle_auth::node_claims;
 use coracle_common::join::CaHash;
 use coracle_server::address::JoinUrls;
 use coracle_server::admin::PREFIX;
@@ -111,6 +112,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Other nodes can read everything that [`Cluster::identify`] compares, but only the machine of a node has its secret. Without
+    /// a Node, `known_hash` may be that of an earlier machine.
+    pub fn require_secret(&self, name: &str, known_hash: Option<&str>, secret: &str) -> anyhow::Result<()> {
+        let is_wrong = known_hash.is_some_and(|known| known != node_claims::hash(secret));
+        ensure!(
+            !(is_wrong && self.nodes.contains_key(name)),
+            "the machine reports the name {name} but lacks that node's secret, so nothing was removed. To delete only its \
+             instance with all its data, run `coracle uninstall` on it"
+        );
+        Ok(())
+    }
+
     pub fn warn_of_two_voters(&self) {
         if self.members.iter().filter(|member| !member.learner).count() == 2 {
             print_line(crate::cli::member::TWO_VOTERS);
@@ -128,6 +141,14 @@ pub fn authorities(data_dir: &Path) -> anyhow::Result<Vec<CaHash>> {
 pub fn member_id(data_dir: &Path) -> Option<String> {
     let (id, _) = coracle_raft::identity(&coracle_server::settings::db(data_dir))?;
     Some(coracle_raft::id_text::to_text(id))
+}
+
+/// The hash of the secret with which a node's name was claimed. A server of an earlier release does not report it.
+pub fn secret_hash(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
+    match retry(ELECTION_TIMEOUT, || client.call(Method::GET, &format!("{PREFIX}nodes/{name}/secret-hash"), &())) {
+        Err(error) if matches!(error.downcast_ref(), Some(Refused { code: 404, .. })) => Ok(None),
+        outcome => outcome,
+    }
 }
 
 /// Repeats `request` until it succeeds, the server refuses it for good, or `timeout` has passed.
@@ -214,6 +235,17 @@ pub mod tests {
         assert!(cluster().require_holder(&copy, "a1").is_err());
         cluster().require_holder(&copy, "removed").unwrap();
         cluster().require_holder(&Machine::default(), "s1").unwrap();
+    }
+
+    #[test]
+    fn a_machine_cannot_name_a_node_whose_secret_it_lacks() {
+        let known = node_claims::hash("own");
+        cluster().require_secret("a1", Some(&known), "own").unwrap();
+        for secret in ["other", "", known.as_str()] {
+            assert!(cluster().require_secret("a1", Some(&known), secret).is_err(), "{secret}");
+        }
+        cluster().require_secret("a1", None, "").unwrap();
+        cluster().require_secret("removed", Some(&known), "").unwrap();
     }
 
     #[test]

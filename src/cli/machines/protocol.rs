@@ -40,6 +40,8 @@ pub enum Request {
     },
     /// Returns the output of `coracle ready` if that fails.
     Readiness,
+    /// Returns the secret with which the machine has claimed the name of its node. It is empty if there is none.
+    NodeSecret,
     /// Ends the process and its pods, and keeps the data.
     Stop,
     Uninstall,

@@ -28,6 +28,8 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
     cluster.require_holder(&machine, name)?;
     let is_this_server = identity.member_id.is_some() && identity.member_id == cluster::member_id(&instance.data_dir);
     ensure!(!is_this_server, "a server cannot remove itself: run this command on another server");
+    let secret: String = connection.call(&Request::NodeSecret)?;
+    cluster.require_secret(name, cluster::secret_hash(&client, name)?.as_deref(), &secret)?;
     let require_no_volumes = || volumes::require_none(&client, &instance.data_dir, name);
     require_no_volumes()?;
     if !args.force {

@@ -61,6 +61,10 @@ fn serve(request: Request, selected: &mut Option<PathBuf>) -> anyhow::Result<Val
             return Ok(to_value(cluster::retry(CONNECT_TIMEOUT, || token_refusal(&address, &token))?)?);
         }
         Request::Readiness => return Ok(to_value(readiness(data_dir)?)?),
+        Request::NodeSecret => {
+            let secret = std::fs::read_to_string(data_dir.join("agent/node.secret")).unwrap_or_default();
+            return Ok(secret.trim().into());
+        }
         Request::Install { setup, address, token, timeout_seconds } => {
             install(data_dir, &setup, &address, &token, timeout_seconds)?
         }

@@ -33,6 +33,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::links::NodeLinks;
+use coracle_auth::node_claims;
 use coracle_auth::pki::{ServerLeaf, record};
 use coracle_backup::{retention, snapshots};
 use coracle_common::query::Query;
@@ -132,6 +133,9 @@ impl Admin {
         match (&parts.method, &parts_of_path[..]) {
             (&Method::GET, ["majority"]) => json(&serde_json::json!({})),
             (&Method::POST, ["nodes", name, "revoke"]) => json(&revocation::revoke(self, name).await?),
+            (&Method::GET, ["nodes", name, "secret-hash"]) => {
+                json(&node_claims::secret_hash(self.cluster.node.store(), name)?)
+            }
             (&Method::GET, ["kubeconfigs"]) => json(&kubeconfigs::list(&self.cluster).await?),
             (&Method::POST, ["kubeconfigs"]) => {
                 let request = parse(&body.collect(MAX_REQUEST).await?)?;
