@@ -60,6 +60,8 @@ struct State {
     /// The end and the duration of the last count.
     counted: Option<(Instant, Duration)>,
     is_counting: bool,
+    /// Whether the last count failed, in which case `count` is older than `counted`.
+    has_count_failed: bool,
     /// Since the last count began. Ordinary writes have their own credit, so that a flood of large ones does not delay them.
     admitted_ordinary: u64,
     admitted_large: u64,
@@ -193,6 +195,11 @@ impl State {
         Some((self.count.weight + self.admitted() + growth.weight).saturating_sub(self.limit + reserve))
     }
 
+    /// As [`State::excess`], but `None` after a failed count: deletions would not show, so each refusal would delete more pods.
+    fn to_reclaim(&self, growth: Growth<'_>) -> Option<u64> {
+        if self.has_count_failed { None } else { self.excess(growth) }
+    }
+
     fn decide(&self, growth: Growth<'_>, now: Instant) -> Decision {
         let Some(excess) = self.excess(growth) else { return Decision::Admit };
         if excess > 0 {
@@ -297,6 +304,7 @@ async fn recount(server: ApiServer) {
     let begin = Instant::now();
     let counted = coracle_tasks::spawn_blocking(move || count(&server, limit)).await;
     let mut state = total.state.lock();
+    state.has_count_failed = !matches!(counted, Ok(Ok(_)));
     // A failed count is no reason to stop writes.
     match counted {
         Ok(Ok(count)) => state.count = count,
@@ -395,6 +403,8 @@ mod tests {
         let ann = Identity::in_process("ann", &[]);
         assert_eq!(h.send_as(&ann, "POST", &accounts("quiet"), &[], object(0)).await.0, 201);
 
+        // A count that began before the deletion could end after the jump of the clock, and would then pass for recent.
+        h.server.footprints().total.count_again(&h.server).await;
         assert_eq!(h.send_as(&ann, "DELETE", &accounts("a"), &[], Value::Null).await.0, 200);
         tokio::time::advance(FINDING_TTL).await;
         assert_eq!(h.post(&accounts("b"), object(100)).await.0, 201);
@@ -533,6 +543,16 @@ mod tests {
             assert!(matches!(state.decide(growth, now), Decision::Refuse));
             assert!(matches!(state.decide(Growth { namespace: "quiet", ..growth }, now), Decision::Admit));
         }
+    }
+
+    #[test]
+    fn no_pod_is_deleted_on_the_evidence_of_a_failed_count() {
+        let count = Count { weight: 1200, large: [("full".to_owned(), 1200)].into() };
+        let mut state = State { limit: 1000, count, ..State::default() };
+        let growth = Growth { namespace: "full", weight: 1, change: Change::Creation, is_dry_run: false };
+        assert_eq!(state.to_reclaim(growth), Some(201));
+        state.has_count_failed = true;
+        assert_eq!(state.to_reclaim(growth), None);
     }
 
     #[test]

@@ -80,7 +80,8 @@ async fn delete(server: &ApiServer, growth: Growth<'_>) -> Result<bool, Status> 
     }
     // The last count may be a minute old, and the writes admitted since may have failed.
     total.count_again(server).await;
-    let excess = total.state.lock().excess(growth).unwrap_or(0);
+    let excess = total.state.lock().to_reclaim(growth);
+    let Some(excess) = excess else { return Ok(false) };
     if excess == 0 || finished.weight().memory < excess {
         return Ok(excess == 0);
     }
