@@ -12,6 +12,7 @@
 //! | [`queue`], [`runner`] | keys to work on, who works on them |
 //! | `parked` | keys that wait for room in their namespace |
 //! | `isolation` | keeps the long reconciles of one namespace from delaying others |
+//! | `undecodable` | finds and reports the object that a reconcile could not decode |
 //! | [`pass_writer`] | the writes of a pass over all namespaces |
 //! | [`enqueue`] | which keys a change concerns |
 //! | [`event`] | events for people |
@@ -36,6 +37,7 @@ pub mod pass_writer;
 pub mod queue;
 pub mod runner;
 pub mod standby;
+mod undecodable;
 
 use std::future::Future;
 use std::sync::Arc;

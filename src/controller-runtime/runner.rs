@@ -17,6 +17,7 @@ use super::event::{EventType, Events};
 use super::isolation::Isolation;
 use super::metrics;
 use super::queue::Queue;
+use super::undecodable;
 
 /// How often a key that is set aside is compared with its object: not every change enqueues it.
 const SET_ASIDE_POLL: Duration = Duration::from_secs(15);
@@ -112,6 +113,7 @@ impl Controller {
 
     fn work(&self, key: Key, events: Events) -> BoxFuture<'static, Outcome> {
         let reconcile = self.reconcile.clone();
+        let needs = self.needs.clone();
         let cached = self.needs.iter().find_map(|informer| informer.get(&key).map(|object| (informer.clone(), object)));
         let span = tracing::debug_span!("reconcile", controller = self.name, key = %key);
         let labels = [self.name];
@@ -121,7 +123,14 @@ impl Controller {
             let begin = Instant::now();
             let [component] = labels;
             let version = || cached.as_ref().map(|(_, object)| quarantine::version_of(object)).unwrap_or_default();
-            let work = workers::named(component, async { reconcile.reconcile(&key).await }.boxed());
+            let work = async {
+                let result = reconcile.reconcile(&key).await;
+                if matches!(result, Err(ReconcileError::Decode(_) | ReconcileError::Api(ApiError::Json(_)))) {
+                    undecodable::report(&needs, &key).await;
+                }
+                result
+            };
+            let work = workers::named(component, work.boxed());
             let unit =
                 Work { component, key: key.as_str() }.attempt_future(Budget::OBJECT.with_cluster(), &version, work);
             let subject = std::fmt::from_fn(|f| write!(f, "{component} of {key}"));
@@ -188,5 +197,59 @@ impl Controller {
             None => self.queue.retry(key.clone()),
         }
         self.queue.done(key);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::client::resource::{DEPLOYMENTS, REPLICA_SETS};
+    use coracle_apimachinery::client::{Api, Informers, testing};
+    use coracle_apimachinery::reading::unreadable;
+    use serde_json::json;
+
+    use super::*;
+    use crate::Recorder;
+
+    struct FailsToDecode;
+
+    impl Reconcile for FailsToDecode {
+        fn reconcile<'a>(&'a self, _: &'a Key) -> BoxFuture<'a, Result<Next, ReconcileError>> {
+            let error = serde_json::from_str::<u8>("true").unwrap_err();
+            std::future::ready(Err(ReconcileError::Decode(error))).boxed()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_failure_to_decode_reports_the_object_at_fault_and_not_its_owner() {
+        let client = testing::scripted(Vec::new()).0;
+        let informers = Informers::new(client.clone(), Default::default(), Default::default());
+        let needs = vec![informers.of(&DEPLOYMENTS), informers.of(&REPLICA_SETS)];
+        for (resource, name, owner, host_network) in [
+            (&DEPLOYMENTS, "bad", "other", json!("yes")),
+            (&DEPLOYMENTS, "owner", "other", json!(true)),
+            (&REPLICA_SETS, "good", "owner", json!(true)),
+            (&REPLICA_SETS, "part", "owner", json!("yes")),
+        ] {
+            let owners = json!([{"uid": owner, "controller": true}]);
+            let metadata = json!({"namespace": "runner", "name": name, "uid": name, "resourceVersion": "1", "ownerReferences": owners});
+            let object = json!({"metadata": metadata, "spec": {"template": {"spec": {"hostNetwork": host_network}}}});
+            informers.observe(resource, object.to_string().as_bytes());
+        }
+        let events = Recorder::new().0.events(&Api::new(client, informers), "test");
+        let controller = Controller {
+            name: "test",
+            queue: Arc::new(Queue::default()),
+            concurrency: 1,
+            needs,
+            subscriptions: Vec::new(),
+            reconcile: Arc::new(FailsToDecode),
+        };
+        for name in ["bad", "owner"] {
+            let outcome = controller.work(Key::new("runner", name), events.clone()).await;
+            assert!(matches!(outcome, Some(Err(ReconcileError::Decode(_)))));
+        }
+        let own = unreadable::recorded().into_iter().filter(|object| object.namespace == "runner");
+        let named: Vec<String> = own.map(|object| format!("{} {}", object.resource, object.name)).collect();
+        assert_eq!(named, ["deployments.apps bad", "replicasets.apps part"]);
     }
 }
