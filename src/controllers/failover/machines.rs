@@ -95,7 +95,7 @@ impl Machines {
         let mut site = self.0.iter().filter(|other| other.site == own.site);
         // One site may have several public addresses, so these only add a brake.
         let mut home = site.clone().filter(|other| own.nat.is_some() && other.nat == own.nat);
-        zone::pace(Count { ready, silent: counted.count() - ready }).is_none()
+        zone::pace(Count { ready, silent: counted.count() - ready, undecodable: 0 }).is_none()
             || (site.clone().count() > 1 && !site.any(is_alive))
             || (home.clone().count() > 1 && !home.any(is_alive))
     }

@@ -93,10 +93,15 @@ fn count_nodes(zones: &mut HashMap<Zone, Count>, delta: &Delta) {
         if object.labels.get(EXCLUDE_DISRUPTION).is_some() {
             continue;
         }
-        let node: Option<Node> = object.decode().ok();
-        let Some(ready) = node.as_ref().and_then(|node| condition(node, "Ready")) else { continue };
-        let count = zones.entry(Zone::of(&object.labels)).or_default();
-        let count = if ready.status == "True" { &mut count.ready } else { &mut count.silent };
+        let counts = zones.entry(Zone::of(&object.labels)).or_default();
+        let count = match object.decode::<Node>() {
+            Ok(node) => match condition(&node, "Ready") {
+                Some(ready) if ready.status == "True" => &mut counts.ready,
+                Some(_) => &mut counts.silent,
+                None => continue,
+            },
+            Err(_) => &mut counts.undecodable,
+        };
         *count = count.saturating_add_signed(by);
     }
     zones.retain(|_, count| *count != Count::default());
@@ -637,5 +642,16 @@ mod tests {
                 assert_eq!(requests.lock().len(), expected, "{grace}");
             }
         }
+    }
+
+    #[test]
+    fn an_undecodable_node_counts_for_its_zone_until_it_is_removed() {
+        let json = json!({"metadata": {"name": "n"}, "spec": {"unschedulable": "yes"}}).to_string();
+        let node = Arc::new(coracle_apimachinery::client::object::parse(&NODES, json.as_bytes(), false).unwrap());
+        let mut zones = HashMap::new();
+        count_nodes(&mut zones, &Delta { old: None, new: Some(node.clone()) });
+        assert_eq!(zones.values().next(), Some(&Count { undecodable: 1, ..Count::default() }));
+        count_nodes(&mut zones, &Delta { old: Some(node), new: None });
+        assert!(zones.is_empty());
     }
 }

@@ -36,12 +36,17 @@ pub struct Count {
     pub ready: usize,
     /// That are not.
     pub silent: usize,
+    /// That cannot be decoded. Each counts as ready or as silent, whichever evicts less.
+    pub undecodable: usize,
 }
 
 /// How fast the nodes of a zone may be evicted; none: not at all.
 pub fn pace(count: Count) -> Option<Duration> {
-    let all = count.ready + count.silent;
-    let partly = count.ready > 0 && count.silent >= DISRUPTED_MIN && count.silent * 100 >= all * DISRUPTED_PERCENT;
+    let all = count.ready + count.silent + count.undecodable;
+    // A zone without a ready node evicts at the usual pace, so the slowest case has one.
+    let ready = count.ready.max(usize::from(count.undecodable > 0));
+    let silent = all - ready;
+    let partly = ready > 0 && silent >= DISRUPTED_MIN && silent * 100 >= all * DISRUPTED_PERCENT;
     match partly {
         false => Some(EVICTION_INTERVAL),
         true if all >= LARGE => Some(SECONDARY_EVICTION_INTERVAL),
@@ -60,7 +65,8 @@ impl EvictionRateLimiter {
     /// Takes in the state of all zones. When no node anywhere is ready, the fault is more likely ours than theirs: nothing
     /// is evicted. True when that has just ended.
     pub fn observe(&mut self, zones: &HashMap<Zone, Count>) -> bool {
-        let halted = zones.values().any(|count| count.silent > 0) && zones.values().all(|count| count.ready == 0);
+        let may_have_silent = zones.values().any(|count| count.silent + count.undecodable > 0);
+        let halted = may_have_silent && zones.values().all(|count| count.ready == 0);
         // A zone of excluded nodes has no count, but keeps its pace.
         self.next.retain(|zone, next| zones.contains_key(zone) || *next > Instant::now());
         std::mem::replace(&mut self.halted, halted) && !halted
@@ -94,7 +100,7 @@ mod tests {
     #[test]
     fn nodes_of_a_zone_take_turns_and_a_disrupted_zone_stops() {
         let (mut turns, zone, now) = (EvictionRateLimiter::default(), Zone::default(), Instant::now());
-        let count = |ready, silent| Count { ready, silent };
+        let count = |ready, silent| Count { ready, silent, undecodable: 0 };
         assert!(turns.take(&zone, count(5, 1), now));
         turns.give_back(&zone);
         assert!(turns.take(&zone, count(5, 1), now));
@@ -111,12 +117,20 @@ mod tests {
     #[test]
     fn when_nobody_is_ready_nobody_is_evicted_and_its_end_is_noticed() {
         let mut turns = EvictionRateLimiter::default();
-        let zones = |ready| HashMap::from([(Zone::default(), Count { ready, silent: 2 })]);
+        let zones = |ready| HashMap::from([(Zone::default(), Count { ready, silent: 2, undecodable: 0 })]);
         assert!(!turns.observe(&zones(0)) && turns.is_halted());
-        assert!(!turns.take(&Zone::default(), Count { ready: 0, silent: 2 }, Instant::now()));
+        assert!(!turns.take(&Zone::default(), Count { silent: 2, ..Count::default() }, Instant::now()));
         assert!(turns.observe(&zones(1)) && !turns.is_halted());
         assert!(!turns.observe(&zones(1)));
         // A zone of which nothing is left evicts at the usual pace while others are alive.
-        assert!(turns.take(&Zone::default(), Count { ready: 0, silent: 2 }, Instant::now()));
+        assert!(turns.take(&Zone::default(), Count { silent: 2, ..Count::default() }, Instant::now()));
+    }
+
+    #[test]
+    fn an_undecodable_node_counts_as_whatever_evicts_less() {
+        let with_one = |ready, silent| pace(Count { ready, silent, undecodable: 1 });
+        assert_eq!(with_one(2, 2), None, "it may be the third silent node");
+        assert_eq!(with_one(0, 3), None, "it may be the last ready node");
+        assert_eq!(with_one(5, 1), Some(EVICTION_INTERVAL));
     }
 }
