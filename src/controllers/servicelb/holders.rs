@@ -10,10 +10,10 @@ use coracle_apimachinery::ingress_ports::{HOLDERS_ANNOTATION, Holder, NAMESPACE,
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
-use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 
-use super::{addresses, enqueue_all, ingress, is_load_balancer};
+use super::{addresses_of_all, enqueue_all, ingress, is_load_balancer};
 
 /// Holders of all ports together, which keeps the record within the limit of annotations.
 const HOLDERS_MAX: usize = 2048;
@@ -78,6 +78,17 @@ impl Tally<'_> {
             holders.truncate(most);
         }
     }
+
+    /// Keeps the ports of a Service that cannot be decoded, because it would never get them back.
+    fn keep(&mut self, uid: &str) {
+        let most = HOLDERS_MAX / self.next.len().max(1);
+        for (port, holders) in &mut self.next {
+            let Some(known) = self.stored.0.get(port) else { continue };
+            holders.extend(known.iter().filter(|holder| holder.uid == uid).cloned());
+            holders.order_by_key(|holder| holder.address.is_some());
+            holders.truncate(most);
+        }
+    }
 }
 
 struct Holders {
@@ -94,19 +105,19 @@ impl Holders {
         if next == stored.0 {
             return Ok(Next::Done);
         }
-        let mut node_addresses = BTreeSet::new();
-        if !next.keys().eq(stored.0.keys()) {
-            let nodes: Vec<Arc<Object>> = self.nodes.read().iter().cloned().collect();
-            for node in nodes.iter().filter_map(|node| node.decode::<Node>().ok()) {
-                node_addresses.extend(["InternalIP", "ExternalIP"].into_iter().flat_map(|kind| addresses(&node, kind)));
-            }
-        }
+        let has_same_ports = next.keys().eq(stored.0.keys());
+        let node_addresses = if has_same_ports { BTreeSet::new() } else { addresses_of_all(&self.nodes) };
         let is_exposed =
             |object: &&Arc<Object>| object.mentions("\"LoadBalancer\"") || object.mentions("\"externalIPs\"");
         let mut exposed: Vec<Arc<Object>> = self.services.read().iter().filter(is_exposed).cloned().collect();
         exposed.order_by_key(|object| object.created);
         let mut tally = Tally { stored: &stored, node_addresses, uses_nodes: self.uses_nodes, next };
-        exposed.iter().filter_map(|object| object.decode::<Service>().ok()).for_each(|service| tally.add(&service));
+        for object in &exposed {
+            match crate::isolation::decode::<Service>(&SERVICES, object) {
+                Ok(service) => tally.add(&service),
+                Err(_) => tally.keep(&object.uid),
+            }
+        }
         if tally.next != stored.0 {
             let annotations = json!({HOLDERS_ANNOTATION: serde_json::to_string(&tally.next)?});
             // The version keeps an outdated cache from deciding on a port twice.
@@ -157,5 +168,16 @@ mod tests {
                 assert!(!is_admitted_after(&[earlier, claim]), "{earlier}");
             }
         }
+    }
+
+    #[test]
+    fn an_undecodable_service_keeps_only_its_own_ports() {
+        let holder = |uid: &str| Holder { uid: uid.to_owned(), address: None };
+        let mut stored = PortHolders::default();
+        stored.0.insert(80, vec![holder("bad"), holder("gone")]);
+        let next = [(80, Vec::new()), (443, Vec::new())].into();
+        let mut tally = Tally { stored: &stored, node_addresses: BTreeSet::new(), uses_nodes: true, next };
+        tally.keep("bad");
+        assert_eq!(tally.next, BTreeMap::from([(80, vec![holder("bad")]), (443, Vec::new())]));
     }
 }

@@ -26,6 +26,7 @@ use coracle_apimachinery::failover::is_presumed_serving;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::{AddressPool, METALLB_DEFINITION, OWN_PROVIDER};
 use coracle_apimachinery::ordering::Gather;
+use coracle_apimachinery::scan;
 use coracle_controller_runtime::pass_writer::{PassWriter, Progress};
 use coracle_controller_runtime::{Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
@@ -160,6 +161,21 @@ fn addresses(node: &Node, kind: &str) -> Vec<IpAddr> {
     all.filter(|address| address.type_ == kind).filter_map(|address| address.address.parse().ok()).collect()
 }
 
+/// The internal and external addresses of all nodes. A node that cannot be decoded still has its addresses.
+fn addresses_of_all(nodes: &Informer) -> BTreeSet<IpAddr> {
+    let nodes: Vec<Arc<Object>> = nodes.read().iter().cloned().collect();
+    let mut all = BTreeSet::new();
+    for node in &nodes {
+        let node: Value = node.decode().unwrap_or_default();
+        for entry in items(&node["status"]["addresses"]) {
+            if matches!(text(entry, "type"), "InternalIP" | "ExternalIP") {
+                all.extend(text(entry, "address").parse::<IpAddr>().ok());
+            }
+        }
+    }
+    all
+}
+
 fn ingress(service: &Service) -> Vec<IpAddr> {
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
@@ -185,8 +201,10 @@ fn rank(object: &Object, service: &Service, held: Option<&Ports>) -> impl Ord + 
     (!keeps, ingress(service).is_empty(), object.created, object.key.to_string())
 }
 
+/// Reads only the provider's ID, so that no other field can hide a cloud.
 pub(crate) fn is_in_cloud(node: &Object) -> bool {
-    let id = node.decode::<Node>().ok().and_then(|node| node.spec?.provider_id);
+    let json = node.json();
+    let id = scan::text(&json, &["spec", "providerID"]);
     id.is_some_and(|id| !id.starts_with(OWN_PROVIDER) && !id.starts_with("k3s://"))
 }
 
@@ -291,7 +309,7 @@ impl ServiceLb {
             }
         }
         if self.uses_nodes() && self.definitions.get(&Key::new("", METALLB_DEFINITION)).is_some() {
-            let own = self.node_addresses();
+            let own = addresses_of_all(&self.nodes);
             balanced.retain(|(_, service)| !contest::is_metallbs(service, &|ip| own.contains(ip)));
         }
         if balanced.is_empty() {
@@ -319,16 +337,6 @@ impl ServiceLb {
         matches!(self.source, LoadBalancers::Nodes { .. })
     }
 
-    fn node_addresses(&self) -> BTreeSet<IpAddr> {
-        let nodes: Vec<Arc<Object>> = self.nodes.read().iter().cloned().collect();
-        let mut all = BTreeSet::new();
-        for node in &nodes {
-            let Ok(node) = isolation::decode::<Node>(&NODES, node) else { continue };
-            all.extend(["InternalIP", "ExternalIP"].into_iter().flat_map(|kind| addresses(&node, kind)));
-        }
-        all
-    }
-
     /// The addresses of each Service, or why it has none.
     fn assign(
         &self,
@@ -342,7 +350,7 @@ impl ServiceLb {
                     .iter()
                     .map(|(object, service)| pool::Request::of(object.key.to_string(), service))
                     .collect();
-                reserved.extend(self.node_addresses());
+                reserved.extend(addresses_of_all(&self.nodes));
                 return pool::assign(pool, &reserved, &requests);
             }
             LoadBalancers::Nodes { api_port } => i32::from(*api_port),
@@ -476,5 +484,16 @@ mod tests {
         let (readable, reserved) = candidates(&services, &nodes);
         assert_eq!(Vec::from_iter(readable.iter().map(|(object, _)| object.key.name())), ["timeless"]);
         assert_eq!(reserved, BTreeSet::from([IpAddr::from([192, 0, 2, 1])]));
+    }
+
+    #[tokio::test]
+    async fn an_undecodable_node_keeps_its_addresses_and_its_cloud() {
+        let (api, _, _) = crate::testing::scripted(Vec::new());
+        let node = json!({"spec": {"unschedulable": "yes", "providerID": "aws:///a"},
+            "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}});
+        crate::testing::cache(&api, &NODES, "bad", node);
+        let nodes = api.informers().of(&NODES);
+        assert_eq!(addresses_of_all(&nodes), BTreeSet::from([IpAddr::from([192, 0, 2, 1])]));
+        assert!(is_in_cloud(&nodes.get(&Key::new("", "bad")).unwrap()));
     }
 }

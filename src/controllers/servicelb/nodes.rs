@@ -121,16 +121,21 @@ fn place<'a>(
     }
 }
 
-/// `None` for nodes that are not ready, left out or unreadable.
+/// `None` for nodes that are not ready or left out. One that cannot be decoded offers no address.
 pub(super) fn candidate(object: &Object) -> Option<Candidate> {
-    let node: Node = crate::isolation::decode(&NODES, object).ok()?;
+    let name = object.key.name().to_owned();
+    let enabled = object.labels.get(ENABLED) == Some("true");
+    let Ok(node) = crate::isolation::decode::<Node>(&NODES, object) else {
+        // Its label must still keep load balancers off the nodes without one.
+        return enabled.then(|| Candidate { name, enabled, ..Candidate::default() });
+    };
     if !may_balance(object, &node) {
         return None;
     }
     let external = addresses(&node, "ExternalIP");
     Some(Candidate {
-        name: object.key.name().to_owned(),
-        enabled: object.labels.get(ENABLED) == Some("true"),
+        name,
+        enabled,
         pools: node.metadata.labels.iter().flatten().filter_map(|(key, value)| pool_of(key, value)).collect(),
         addresses: if external.is_empty() { addresses(&node, "InternalIP") } else { external },
         has_proxy: node.metadata.annotations.is_some_and(|all| all.contains_key(REPORT_ANNOTATION)),
@@ -275,5 +280,14 @@ mod tests {
         let late = [Request { proxy_port: Some(80), ..service("n/late", 80) }];
         assert_eq!(assigned(&late, &nodes), ["192.0.2.2"]);
         assert!(assigned(&late, &nodes[..1])[0].contains("taken by the ingress proxy"));
+    }
+
+    #[test]
+    fn the_label_of_an_undecodable_node_still_excludes_the_others() {
+        let bad = serde_json::json!({"metadata": {"name": "a", "labels": {ENABLED: "true"}}, "spec": {"unschedulable": "yes"}});
+        let bad = coracle_apimachinery::client::object::parse(&NODES, bad.to_string().as_bytes(), false).unwrap();
+        let mut nodes = vec![node("b", "192.0.2.2", &[])];
+        nodes.extend(candidate(&bad));
+        assert_eq!(assigned(&[service("n/s", 80)], &nodes), ["no ready node has an address of its IP families"]);
     }
 }
