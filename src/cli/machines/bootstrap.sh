@@ -10,11 +10,23 @@ PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/sbin
 report() { echo "$MARKER $*"; }
 fail() { report failed "$*"; exit 1; }
 has_sum() { [ "$(sha256sum <"$1")" = "$sum  -" ]; }
-# Fails if another user can replace a file. A directory may be writable for a group, as Debian's /usr/local is for "staff".
+# Prints the members of a path's group other than root and the user who ran sudo. Some systems have their own accounts in group 0.
+other_members() {
+	# shellcheck disable=SC2012 # Not every BusyBox has stat.
+	gid=$(ls -dn "$1" | awk 'NR == 1 { print $4 }')
+	[ "$gid" != 0 ] || return 0
+	{
+		{ getent group "$gid" 2>/dev/null || cat /etc/group; } | awk -F: -v gid="$gid" '$3 == gid { print $4 }' | tr , '\n'
+		{ getent passwd 2>/dev/null || cat /etc/passwd; } | awk -F: -v gid="$gid" '$4 == gid { print $1 }'
+	} | awk -v own="${SUDO_USER:-root}" 'NF && $0 != "root" && $0 != own'
+}
+# Fails if another user can replace a file. A directory may be writable for a group that has no such user, such as Debian's empty "staff"
+# or the private group of the user who ran sudo.
 require_protected() {
 	path=$1
 	while [ "$path" != / ] && [ "$path" != . ]; do
 		exposed=$(find "$path" -prune \( ! -user root -o -type f \( -perm -020 -o -perm -002 \) -o -type d -perm -002 ! -perm -1000 \) -print)
+		[ -n "$exposed" ] || [ -z "$(find "$path" -prune -type d -perm -020 ! -perm -1000 -print)" ] || exposed=$(other_members "$path")
 		[ -z "$exposed" ] || fail "root would run $1, but another user can change $path: delete the binary, or if you trust it, run 'chown -h root $path; chmod go-w $path'"
 		path=$(dirname "$path")
 	done

@@ -261,6 +261,32 @@ mod tests {
     }
 
     #[test]
+    fn a_directory_is_writable_only_for_a_group_without_other_users() {
+        use std::os::unix::fs::{PermissionsExt, chown};
+
+        let (functions, _) = include_str!("bootstrap.sh").split_once("[ \"$(uname -s)\"").unwrap();
+        let accounts = r"getent() {
+            [ $1 = group ] || printf '%s\n' me:x:1000:1000 you:x:1001:1001 sync:x:5:0
+            [ $1 = passwd ] || printf '%s\n' me:x:1000: you:x:1001: staff:x:50: team:x:60:me,you
+        }";
+        let dir = tempfile::tempdir().unwrap();
+        for (gid, mode, is_protected) in [
+            (0, 0o775, true),
+            (50, 0o2775, true),
+            (1000, 0o775, true),
+            (1001, 0o775, false),
+            (60, 0o775, false),
+            (60, 0o755, true),
+        ] {
+            chown(dir.path(), None, Some(gid)).unwrap();
+            std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(mode)).unwrap();
+            let script = format!("MARKER= SUDO_USER=me\n{functions}{accounts}\nrequire_protected \"$0\"");
+            let output = Command::new("sh").arg("-c").arg(script).arg(dir.path()).output().unwrap();
+            assert_eq!(output.status.success(), is_protected, "{gid} {mode:o}: {output:?}");
+        }
+    }
+
+    #[test]
     fn a_password_from_a_file_keeps_its_blanks_and_is_tried_once() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), " a b \r\nrest\n").unwrap();
