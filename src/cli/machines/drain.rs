@@ -55,9 +55,14 @@ impl Evictee {
     }
 }
 
+/// The path that lists the pods of a node.
+pub fn pods_path(node: &str) -> String {
+    format!("{}?fieldSelector=spec.nodeName%3D{node}", PODS.collection(""))
+}
+
 pub fn evictees(client: &Client, node: &str) -> anyhow::Result<Vec<Evictee>> {
     let mut found = Vec::new();
-    client.scan(&format!("{}?fieldSelector=spec.nodeName%3D{node}", PODS.collection("")), &mut |bytes| {
+    client.scan(&pods_path(node), &mut |bytes| {
         found.extend(Evictee::of(coracle_apimachinery::json::from_slice(bytes)?));
         Ok(())
     })?;

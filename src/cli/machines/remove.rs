@@ -30,14 +30,15 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
     ensure!(!is_this_server, "a server cannot remove itself: run this command on another server");
     let secret: String = connection.call(&Request::NodeSecret)?;
     cluster.require_secret(name, cluster::secret_hash(&client, name)?.as_deref(), &secret)?;
-    let require_no_volumes = || volumes::require_none(&client, &instance.data_dir, name);
+    let mut ephemeral = volumes::EphemeralClaims::default();
+    let mut require_no_volumes = || volumes::require_none(&client, &instance.data_dir, name, &mut ephemeral);
     require_no_volumes()?;
     if !args.force {
         drain::require_controllers(&drain::evictees(&client, name)?)?;
     }
     if !args.yes {
         terminal::confirm(&format!(
-            "Remove {name}, and erase its emptyDir volumes, deleted volumes, snapshots and settings?"
+            "Remove {name}, and erase its emptyDir and ephemeral volumes, deleted volumes, snapshots and settings?"
         ))?;
     }
     if let Some(node) = cluster.nodes.get(name) {

@@ -1,17 +1,58 @@
 //! The data that the removal of a node would erase.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::ensure;
-use coracle_apimachinery::client::resource::{CONFIG_MAPS, PERSISTENT_VOLUMES};
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::json;
 use coracle_apimachinery::selector::{self, Labels};
 use coracle_volume_operations::record::{NAMESPACE, Operation, Order, Restore};
 use coracle_volume_operations::volume::former_copies;
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 
 use super::cluster::{self, Cluster, ELECTION_TIMEOUT};
+use super::drain;
 use crate::cli::client::Client;
+
+/// The uids of the claims that are deleted with the node's pods. They are kept between checks, because a volume briefly outlasts
+/// its claim.
+#[derive(Default)]
+pub struct EphemeralClaims(BTreeSet<String>);
+
+impl EphemeralClaims {
+    fn update(&mut self, client: &Client, node: &str) -> anyhow::Result<()> {
+        let mut pods = BTreeSet::new();
+        client.scan(&drain::pods_path(node), &mut |bytes| {
+            let pod: Pod = json::from_slice(bytes)?;
+            pods.extend(pod.metadata.uid);
+            Ok(())
+        })?;
+        client.scan(&PERSISTENT_VOLUME_CLAIMS.collection(""), &mut |bytes| {
+            self.observe(json::from_slice(bytes)?, &pods);
+            Ok(())
+        })
+    }
+
+    /// `pods` are the uids of the node's pods. A claim that has no owner, or has gained another one, outlasts them.
+    fn observe(&mut self, claim: PersistentVolumeClaim, pods: &BTreeSet<String>) {
+        let Some(uid) = claim.metadata.uid else { return };
+        let owners = claim.metadata.owner_references.unwrap_or_default();
+        if owners.is_empty() || owners.iter().any(|owner| owner.kind != "Pod") {
+            self.0.remove(&uid);
+        } else if owners.iter().all(|owner| pods.contains(&owner.uid)) {
+            self.0.insert(uid);
+        }
+    }
+
+    /// Whether the volume is deleted with one of these claims.
+    fn include(&self, volume: &PersistentVolume) -> bool {
+        let Some(spec) = &volume.spec else { return false };
+        let claim = spec.claim_ref.as_ref().and_then(|claim| claim.uid.as_ref());
+        spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
+            && claim.is_some_and(|uid| self.0.contains(uid))
+    }
+}
 
 #[derive(Default)]
 struct Obstacles {
@@ -21,8 +62,9 @@ struct Obstacles {
 }
 
 impl Obstacles {
-    fn read(client: &Client, data_dir: &Path, node: &str) -> anyhow::Result<Self> {
+    fn read(client: &Client, data_dir: &Path, node: &str, ephemeral: &mut EphemeralClaims) -> anyhow::Result<Self> {
         let cluster = Cluster::read(client, data_dir)?;
+        ephemeral.update(client, node)?;
         let mut found = Self::default();
         // In this order, a move that ends between the two lists appears in both rather than in neither.
         client.scan(&CONFIG_MAPS.collection(NAMESPACE), &mut |bytes| {
@@ -32,20 +74,29 @@ impl Obstacles {
         })?;
         client.scan(&PERSISTENT_VOLUMES.collection(""), &mut |bytes| {
             let volume: PersistentVolume = json::from_slice(bytes)?;
-            if is_stranded(&volume, &cluster, node) {
-                found.volumes.push(describe(&volume));
-            } else if has_kept_copy(&volume, node) {
-                found.former_copies.push(describe(&volume));
-            }
+            found.note(&volume, &cluster, node, ephemeral);
             Ok(())
         })?;
         Ok(found)
     }
+
+    fn note(&mut self, volume: &PersistentVolume, cluster: &Cluster, node: &str, ephemeral: &EphemeralClaims) {
+        if is_stranded(volume, cluster, node) && !ephemeral.include(volume) {
+            self.volumes.push(describe(volume));
+        } else if has_kept_copy(volume, node) {
+            self.former_copies.push(describe(volume));
+        }
+    }
 }
 
 /// Fails if the node has data that exists nowhere else, or is about to get some.
-pub fn require_none(client: &Client, data_dir: &Path, node: &str) -> anyhow::Result<()> {
-    let found = cluster::retry(ELECTION_TIMEOUT, || Obstacles::read(client, data_dir, node))?;
+pub fn require_none(
+    client: &Client,
+    data_dir: &Path,
+    node: &str,
+    ephemeral: &mut EphemeralClaims,
+) -> anyhow::Result<()> {
+    let found = cluster::retry(ELECTION_TIMEOUT, || Obstacles::read(client, data_dir, node, ephemeral))?;
     ensure!(
         found.operations.is_empty(),
         "these operations may put volumes on {node}; wait until `coracle volume ls` no longer shows them, or cancel them: {}",
@@ -115,7 +166,7 @@ mod tests {
     fn pinned(key: &str, value: &str) -> PersistentVolume {
         let term = serde_json::json!({"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]});
         let volume = serde_json::json!({"metadata": {"name": "pv"}, "spec": {
-            "claimRef": {"namespace": "shop", "name": "data"},
+            "claimRef": {"namespace": "shop", "name": "data", "uid": "claim"},
             "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
         }});
         serde_json::from_value(volume).unwrap()
@@ -130,6 +181,30 @@ mod tests {
         assert!(!is_stranded(&pinned(HOST, "s1"), &cluster, "a1"));
         assert!(!is_stranded(&pinned(HOST, "lost"), &cluster, "a1"));
         assert!(!is_stranded(&pinned("zone", "a"), &cluster, "a1"));
+    }
+
+    #[test]
+    fn an_ephemeral_volume_is_no_obstacle_unless_it_outlasts_its_pod() {
+        // Each pair is the owner of the claim at one check.
+        let is_obstacle = |owners: &[(&str, &str)], policy: &str| {
+            let mut ephemeral = EphemeralClaims::default();
+            for (kind, uid) in owners {
+                let owner = serde_json::json!({"apiVersion": "v1", "kind": kind, "name": "o", "uid": uid});
+                let claim = serde_json::json!({"metadata": {"uid": "claim", "ownerReferences": [owner]}});
+                ephemeral.observe(serde_json::from_value(claim).unwrap(), &BTreeSet::from(["here".to_owned()]));
+            }
+            let mut volume = pinned(HOST, "a1");
+            volume.spec.as_mut().unwrap().persistent_volume_reclaim_policy = Some(policy.to_owned());
+            let mut found = Obstacles::default();
+            found.note(&volume, &cluster::tests::cluster(), "a1", &ephemeral);
+            !found.volumes.is_empty()
+        };
+        assert!(!is_obstacle(&[("Pod", "here")], "Delete"));
+        assert!(!is_obstacle(&[("Pod", "here"), ("Pod", "evicted")], "Delete"));
+        assert!(is_obstacle(&[("Pod", "here")], "Retain"));
+        assert!(is_obstacle(&[("Pod", "elsewhere")], "Delete"));
+        assert!(is_obstacle(&[("Pod", "here"), ("StatefulSet", "set")], "Delete"));
+        assert!(is_obstacle(&[], "Delete"));
     }
 
     #[test]
