@@ -1,6 +1,6 @@
 //! `coracle uninstall`: stops an instance and removes everything it made. Goes on after errors and reports them all.
 
-mod data;
+pub(super) mod data;
 mod service;
 mod target;
 

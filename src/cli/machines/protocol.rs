@@ -42,6 +42,8 @@ pub enum Request {
     Readiness,
     /// Returns the secret with which the machine has claimed the name of its node. It is empty if there is none.
     NodeSecret,
+    /// Returns the paths of the volume directories that have data and that [`Request::Uninstall`] would erase.
+    VolumeFolders,
     /// Ends the process and its pods, and keeps the data.
     Stop,
     Uninstall,

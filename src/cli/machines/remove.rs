@@ -31,8 +31,10 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
     let secret: String = connection.call(&Request::NodeSecret)?;
     cluster.require_secret(name, cluster::secret_hash(&client, name)?.as_deref(), &secret)?;
     let mut ephemeral = volumes::EphemeralClaims::default();
-    let mut require_no_volumes = || volumes::require_none(&client, &instance.data_dir, name, &mut ephemeral);
-    require_no_volumes()?;
+    let mut require_no_volumes = |connection: &mut Connection| {
+        volumes::require_none(&client, &instance.data_dir, name, &mut ephemeral, connection)
+    };
+    require_no_volumes(&mut connection)?;
     if !args.force {
         drain::require_controllers(&drain::evictees(&client, name)?)?;
     }
@@ -46,7 +48,7 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
         connection.report(format_args!("draining the node {name}; if you keep it, run `kubectl uncordon {name}`"));
         drain::run(&client, name, machine.is_running && node.is_ready, args.timeout, &|text| connection.report(text))?;
         // A volume may have been created before the cordon took effect.
-        require_no_volumes()?;
+        require_no_volumes(&mut connection)?;
     }
     if let Some(member) = cluster.member(name) {
         // The server still runs, because the change may need its vote.
@@ -57,7 +59,8 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
     connection.report("stopping the service");
     connection.call::<()>(&Request::Stop)?;
     // A cordon does not stop a forced move, so only now can no more data arrive.
-    require_no_volumes().context("the service is stopped, but the machine keeps its data (see docs/node-add.md)")?;
+    require_no_volumes(&mut connection)
+        .context("the service is stopped, but the machine keeps its data (see docs/node-add.md)")?;
     connection.report("deleting the node");
     cluster::delete(&client, &format!("/api/v1/nodes/{name}")).context("delete the node")?;
     connection.report("uninstalling");

@@ -7,12 +7,16 @@ use anyhow::ensure;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::json;
 use coracle_apimachinery::selector::{self, Labels};
+use coracle_controllers::local_path::Site;
 use coracle_volume_operations::record::{NAMESPACE, Operation, Order, Restore};
 use coracle_volume_operations::volume::former_copies;
+use coracle_volume_types::ASIDE_PREFIX;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 
 use super::cluster::{self, Cluster, ELECTION_TIMEOUT};
 use super::drain;
+use super::protocol::Request;
+use super::ssh::Connection;
 use crate::cli::client::Client;
 
 /// The uids of the claims that are deleted with the node's pods. They are kept between checks, because a volume briefly outlasts
@@ -59,6 +63,8 @@ struct Obstacles {
     operations: Vec<String>,
     volumes: Vec<String>,
     former_copies: Vec<String>,
+    /// The names of the directories of ephemeral volumes and former copies.
+    expendable_folders: BTreeSet<String>,
 }
 
 impl Obstacles {
@@ -86,6 +92,19 @@ impl Obstacles {
         } else if has_kept_copy(volume, node) {
             self.former_copies.push(describe(volume));
         }
+        if ephemeral.include(volume) {
+            self.expendable_folders.extend(Site::of(volume).map(|site| site.folder));
+        }
+        for copy in former_copies(volume).into_iter().filter(|copy| copy.node == node) {
+            self.expendable_folders.insert(copy.aside);
+            self.expendable_folders.extend(copy.folder);
+        }
+    }
+
+    /// Other hidden directories than former copies hold deleted volumes and temporary copies.
+    fn is_expendable(&self, path: &str) -> bool {
+        let name = path.rsplit_once('/').map_or(path, |(_, name)| name);
+        self.expendable_folders.contains(name) || (name.starts_with('.') && !name.starts_with(ASIDE_PREFIX))
     }
 }
 
@@ -95,6 +114,7 @@ pub fn require_none(
     data_dir: &Path,
     node: &str,
     ephemeral: &mut EphemeralClaims,
+    connection: &mut Connection,
 ) -> anyhow::Result<()> {
     let found = cluster::retry(ELECTION_TIMEOUT, || Obstacles::read(client, data_dir, node, ephemeral))?;
     ensure!(
@@ -111,6 +131,15 @@ pub fn require_none(
         found.former_copies.is_empty(),
         "{node} keeps the data that these volumes had before a restore; to give it up, run `coracle volume release`:\n{}",
         found.former_copies.join("\n")
+    );
+    // A directory is deleted before its record, so in this order a deletion under way does not appear as an obstacle.
+    let mut folders: Vec<String> = connection.call(&Request::VolumeFolders)?;
+    folders.retain(|path| !found.is_expendable(path));
+    ensure!(
+        folders.is_empty(),
+        "these directories on {node} hold data that no volume of the node accounts for; delete them, or move them out of \
+         the data directory:\n{}",
+        folders.join("\n")
     );
     Ok(())
 }
@@ -220,6 +249,25 @@ mod tests {
         assert!(has_kept_copy(&with_copy(None), "a1"));
         assert!(!has_kept_copy(&with_copy(None), "a2"));
         assert!(!has_kept_copy(&with_copy(Some(time)), "a1"));
+    }
+
+    #[test]
+    fn a_directory_without_a_record_is_not_erased() {
+        let time = "2026-01-01T00:00:00Z";
+        let copies = serde_json::json!([
+            {"node": "a1", "base": "", "aside": ".replaced-a", "folder": "pvc-moved", "since": time, "expires": time},
+            {"node": "a2", "base": "", "aside": ".replaced-b", "since": time, "expires": time},
+        ]);
+        let mut volume = pinned(HOST, "s1");
+        volume.metadata.annotations = Some([(FORMER_COPIES.to_owned(), copies.to_string())].into());
+        let mut found = Obstacles::default();
+        found.note(&volume, &cluster::tests::cluster(), "a1", &EphemeralClaims::default());
+        for name in [".replaced-a", "pvc-moved", ".deleted", ".copy-1"] {
+            assert!(found.is_expendable(&format!("/data/storage/{name}")), "{name}");
+        }
+        for name in [".replaced-b", "pvc-retained", "photos"] {
+            assert!(!found.is_expendable(&format!("/data/storage/{name}")), "{name}");
+        }
     }
 
     #[test]

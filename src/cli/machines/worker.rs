@@ -65,6 +65,10 @@ fn serve(request: Request, selected: &mut Option<PathBuf>) -> anyhow::Result<Val
             let secret = std::fs::read_to_string(data_dir.join("agent/node.secret")).unwrap_or_default();
             return Ok(secret.trim().into());
         }
+        Request::VolumeFolders => {
+            let folders = uninstall::data::volumes_with_data(data_dir);
+            return Ok(folders.iter().map(|folder| folder.display().to_string()).collect());
+        }
         Request::Install { setup, address, token, timeout_seconds } => {
             install(data_dir, &setup, &address, &token, timeout_seconds)?
         }

@@ -80,7 +80,7 @@ pub(super) fn unmount_volumes(data_dir: &Path, errors: &mut Vec<String>) {
 }
 
 /// The volumes of the storage class `local-path` that hold data.
-pub(super) fn volumes_with_data(data_dir: &Path) -> Vec<PathBuf> {
+pub(in crate::cli) fn volumes_with_data(data_dir: &Path) -> Vec<PathBuf> {
     let storage = data_dir.join("storage");
     if storage.is_symlink() {
         return Vec::new();
