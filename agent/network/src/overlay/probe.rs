@@ -36,7 +36,10 @@ const PENDING_MAX: usize = 32;
 pub(crate) const CLOSED_PORT: u16 = 9;
 /// The sequence number of a request whose predecessor was answered; see `reachability::health`.
 pub(crate) const CONFIRMING: u16 = 0xc07a;
+/// The payload of such a request.
+pub(crate) type Token = [u8; 2];
 const ECHO_HEADER: usize = 8;
+const CONFIRMING_LENGTH: usize = ECHO_HEADER + size_of::<Token>();
 /// Bytes in each direction, and responses that are read at once.
 const LASTING_BUFFER: i32 = 2 << 20;
 const RESPONSES_MAX: usize = 4096;
@@ -251,27 +254,31 @@ impl Echo {
 
     /// The sources of the responses that a lasting socket has received.
     pub(crate) fn responders(&self) -> impl Iterator<Item = IpAddr> {
-        self.sources(|echo, packet| reply(echo.ipv6, echo.id, packet).is_some())
-            .inspect(|source| traffic::PEERS.add_packet(*source, ECHO_HEADER))
-    }
-
-    /// The sources of the requests that a listener has received.
-    pub(crate) fn confirmers(&self) -> impl Iterator<Item = IpAddr> {
-        self.sources(|echo, packet| is_confirming(echo.ipv6, packet)).inspect(|source| {
-            // The second is the kernel's response.
-            traffic::PEERS.add_packet(*source, ECHO_HEADER);
-            traffic::PEERS.add_packet(*source, ECHO_HEADER);
+        self.packets(|echo, packet| reply(echo.ipv6, echo.id, packet)).map(|(source, sequence)| {
+            traffic::PEERS.add_packet(source, if sequence == CONFIRMING { CONFIRMING_LENGTH } else { ECHO_HEADER });
+            source
         })
     }
 
-    fn sources(&self, is_wanted: fn(&Self, &[u8]) -> bool) -> impl Iterator<Item = IpAddr> {
+    /// The sources and the tokens of the requests that a listener has received.
+    pub(crate) fn confirmers(&self) -> impl Iterator<Item = (IpAddr, Token)> {
+        self.packets(|echo, packet| confirming_token(echo.ipv6, packet)).inspect(|(source, _)| {
+            // The second is the kernel's response.
+            traffic::PEERS.add_packet(*source, CONFIRMING_LENGTH);
+            traffic::PEERS.add_packet(*source, CONFIRMING_LENGTH);
+        })
+    }
+
+    fn packets<T>(&self, parse: fn(&Self, &[u8]) -> Option<T>) -> impl Iterator<Item = (IpAddr, T)> {
         let next = move || {
             let mut packet = [0; 128];
             let (length, source) = recvfrom::<SockaddrStorage>(self.fd.as_raw_fd(), &mut packet).ok()?;
-            Some(source.filter(|_| is_wanted(self, &packet[..length])))
+            Some(source.zip(parse(self, &packet[..length])))
         };
-        std::iter::from_fn(next).take(RESPONSES_MAX).flatten().filter_map(|source| {
-            source.as_sockaddr_in().map(|it| it.ip().into()).or_else(|| Some(source.as_sockaddr_in6()?.ip().into()))
+        std::iter::from_fn(next).take(RESPONSES_MAX).flatten().filter_map(|(source, content)| {
+            let four = source.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));
+            let six = source.as_sockaddr_in6().map(|it| IpAddr::from(it.ip()));
+            Some((four.or(six)?, content))
         })
     }
 
@@ -307,7 +314,15 @@ impl Echo {
     }
 
     pub(crate) fn send(&self, to: IpAddr, sequence: u16, size: usize) -> io::Result<()> {
-        let packet = request(self.ipv6, self.id, sequence, size);
+        self.send_payload(to, sequence, &vec![0x5a; size])
+    }
+
+    pub(crate) fn send_confirming(&self, to: IpAddr, token: Token) -> io::Result<()> {
+        self.send_payload(to, CONFIRMING, &token)
+    }
+
+    fn send_payload(&self, to: IpAddr, sequence: u16, payload: &[u8]) -> io::Result<()> {
+        let packet = request(self.ipv6, self.id, sequence, payload);
         traffic::PEERS.add_packet(to, packet.len());
         let to = SockaddrStorage::from(SocketAddr::new(to, 0));
         sendto(self.fd.as_raw_fd(), &packet, &to, MsgFlags::empty())?;
@@ -317,7 +332,7 @@ impl Echo {
     /// A request with its IP header, for a sender that bypasses the routes. Its reply arrives at this socket.
     pub(crate) fn ip_packet(&self, from: IpAddr, to: IpAddr, sequence: u16) -> Vec<u8> {
         let addresses = [octets(from), octets(to)].concat();
-        let mut icmp = request(self.ipv6, self.id, sequence, 0);
+        let mut icmp = request(self.ipv6, self.id, sequence, &[]);
         let length = ECHO_HEADER as u8;
         if self.ipv6 {
             let protocol = libc::IPPROTO_ICMPV6 as u8;
@@ -360,11 +375,11 @@ impl AsRawFd for Echo {
 }
 
 /// An echo request; the kernel makes the checksum of ICMPv6.
-fn request(ipv6: bool, id: u16, sequence: u16, size: usize) -> Vec<u8> {
+fn request(ipv6: bool, id: u16, sequence: u16, payload: &[u8]) -> Vec<u8> {
     let mut packet = vec![if ipv6 { 128 } else { 8 }, 0, 0, 0];
     packet.extend(id.to_be_bytes());
     packet.extend(sequence.to_be_bytes());
-    packet.resize(ECHO_HEADER + size, 0x5a);
+    packet.extend_from_slice(payload);
     if !ipv6 {
         let sum = checksum(&packet).to_be_bytes();
         packet[2..4].copy_from_slice(&sum);
@@ -383,19 +398,20 @@ pub(crate) fn checksum(bytes: &[u8]) -> u16 {
 }
 
 /// IPv4 comes with its header.
-fn echo_header(ipv6: bool, packet: &[u8]) -> Option<[u8; ECHO_HEADER]> {
+fn icmp_prefix<const LENGTH: usize>(ipv6: bool, packet: &[u8]) -> Option<[u8; LENGTH]> {
     let start = if ipv6 { 0 } else { usize::from(packet.first()? & 0x0f) * 4 };
     packet.get(start..)?.first_chunk().copied()
 }
 
-fn is_confirming(ipv6: bool, packet: &[u8]) -> bool {
-    let request = if ipv6 { 128 } else { 8 };
-    echo_header(ipv6, packet).is_some_and(|header| header[0] == request && header.ends_with(&CONFIRMING.to_be_bytes()))
+fn confirming_token(ipv6: bool, packet: &[u8]) -> Option<Token> {
+    let [kind, .., high, low, first, second] = icmp_prefix::<CONFIRMING_LENGTH>(ipv6, packet)?;
+    let expected = if ipv6 { 128 } else { 8 };
+    (kind == expected && u16::from_be_bytes([high, low]) == CONFIRMING).then_some([first, second])
 }
 
 /// The sequence number of an echo reply to requests with that id.
 fn reply(ipv6: bool, id: u16, packet: &[u8]) -> Option<u16> {
-    let [kind, _, _, _, id_high, id_low, high, low] = echo_header(ipv6, packet)?;
+    let [kind, _, _, _, id_high, id_low, high, low] = icmp_prefix::<ECHO_HEADER>(ipv6, packet)?;
     let expected = if ipv6 { 129 } else { 0 };
     (kind == expected && u16::from_be_bytes([id_high, id_low]) == id).then(|| u16::from_be_bytes([high, low]))
 }
@@ -437,7 +453,7 @@ mod tests {
 
     #[test]
     fn requests_carry_what_replies_are_known_by() {
-        let packet = request(false, 0x1234, 7, 3);
+        let packet = request(false, 0x1234, 7, &[0x5a; 3]);
         assert_eq!((packet.len(), checksum(&packet)), (11, 0));
         let mut answer = [&[0x45; 1][..], &[0; 19], &packet].concat();
         assert_eq!(reply(false, 0x1234, &answer), None, "a request is no reply");
@@ -446,5 +462,13 @@ mod tests {
         assert_eq!(reply(false, 0x1235, &answer), None);
         assert_eq!(reply(false, 0x1234, &answer[..23]), None);
         assert_eq!(reply(true, 1, &[129, 0, 0, 0, 0, 1, 0, 9]), Some(9));
+    }
+
+    #[test]
+    fn only_a_confirming_request_has_a_token() {
+        let token_of = |sequence, payload: &[u8]| confirming_token(true, &request(true, 1, sequence, payload));
+        assert_eq!(token_of(CONFIRMING, &[3, 4]), Some([3, 4]));
+        assert_eq!(token_of(CONFIRMING, &[]), None);
+        assert_eq!(token_of(0, &[3, 4]), None);
     }
 }

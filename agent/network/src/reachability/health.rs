@@ -4,11 +4,15 @@
 //!
 //! Two nodes share one ping. A request is *confirming* if the one before it was answered, which proves both directions to its
 //! receiver. One of the two therefore only listens while such requests arrive, and probes as soon as one is missing.
+//!
+//! Anyone can forge a source address. The listener therefore puts a random token into its own confirming requests, and accepts only
+//! those that repeat it. Until the other node has learned the token, both probe.
 
 use coracle_apimachinery::metered;
 
 use super::Silence;
 use super::overlay::OverlayHealth;
+use crate::overlay::probe::Token;
 
 /// Between the probes of a node that responds, and of one that is lost.
 const INTERVAL: u64 = 1000;
@@ -53,6 +57,8 @@ pub(super) struct Health {
     pub pace: Pace,
     /// A confirming request has replaced the next round.
     is_listening: bool,
+    /// The token of the pair, which the node that may listen chooses.
+    pub token: Token,
 }
 
 /// All nodes share their times, so that the thread wakes a few times a second however many there are.
@@ -61,6 +67,10 @@ fn next_round(now: u64) -> u64 {
 }
 
 impl Health {
+    pub fn new(token: Token) -> Self {
+        Self { token, ..Self::default() }
+    }
+
     pub fn silence(&self) -> Option<Silence> {
         self.recovery.map(|_| if self.proof.is_some() { Silence::Lost } else { Silence::Unheard })
     }
@@ -90,10 +100,13 @@ impl Health {
     }
 
     /// Records a confirming request of the node. A silent node has to respond to this node's own probes.
-    pub fn record_confirmation(&mut self, path: Path, now: u64) {
+    pub fn record_confirmation(&mut self, path: Path, token: Token, now: u64) {
+        if !self.pace.may_listen {
+            self.token = token;
+        }
         if self.recovery.is_some() {
             self.hurry(now);
-        } else if self.pace.may_listen && self.proof.is_some() {
+        } else if self.pace.may_listen && self.proof.is_some() && token == self.token {
             if path == Path::Overlay {
                 self.overlay.record_response();
             }
@@ -239,7 +252,7 @@ mod tests {
                 health.record_response(Path::Overlay, now);
             }
             while requests.pop_front_if(|at| *at <= now).is_some() {
-                health.record_confirmation(Path::Overlay, now);
+                health.record_confirmation(Path::Overlay, health.token, now);
             }
             if health.due <= now {
                 health.step(now, |_| true);
@@ -256,6 +269,25 @@ mod tests {
             let (delay, _, rounds) = listen(false, (0..100).map(|second| second * 1000 + phase).collect());
             assert!((2000..=2500).contains(&delay), "{phase}: {delay}");
             assert_eq!(rounds, 1, "{phase}");
+        }
+    }
+
+    #[test]
+    fn only_a_request_that_repeats_the_token_of_the_listener_proves_life() {
+        let token = [1, 2];
+        let mut other = Health::new([3, 4]);
+        let forged = other.token;
+        other.record_confirmation(Path::Overlay, token, 0);
+        for (received, silence) in [(other.token, None), (forged, Some(Silence::Lost))] {
+            let mut health = Health { pace: Pace { is_metered: false, may_listen: true }, ..Health::new(token) };
+            health.record_response(Path::Overlay, 0);
+            for now in (0..=2500).step_by(100) {
+                health.record_confirmation(Path::Overlay, received, now);
+                if health.due <= now {
+                    health.step(now, |_| true);
+                }
+            }
+            assert_eq!(health.silence(), silence, "{received:?}");
         }
     }
 
@@ -277,7 +309,7 @@ mod tests {
         health.step(now, |_| true);
         assert_eq!(health.due - now, METERED_INTERVAL);
         assert!(!health.confirms());
-        health.record_confirmation(Path::Overlay, now);
+        health.record_confirmation(Path::Overlay, health.token, now);
         assert_eq!(health.due - now, INTERVAL);
         assert_eq!(health.silence(), Some(Silence::Lost));
     }

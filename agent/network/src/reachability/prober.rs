@@ -12,7 +12,7 @@ use super::health::{Health, Path};
 use super::{Addresses, Loss, Losses, Peers, Report, Silence, Silent};
 use crate::mailbox::{Inbox, Mailbox, Nothing, mailbox};
 use crate::overlay::paths::Paths;
-use crate::overlay::probe::{CONFIRMING, Echo};
+use crate::overlay::probe::{Echo, Token};
 
 /// Milliseconds of silence after which the cluster should have noticed too.
 const FINDING_DELAY: u64 = 120_000;
@@ -91,7 +91,7 @@ impl Prober {
                 addresses,
                 is_ready: None,
                 listed: 0,
-                health: Health::default(),
+                health: Health::new(rand::random::<u16>().to_be_bytes()),
             });
         }
         for (name, peer) in &mut self.peers {
@@ -128,9 +128,9 @@ impl Prober {
                 addresses.path_of(source).inspect(|path| health.record_response(*path, now));
             }
         }
-        for source in self.listeners.iter().flatten().flat_map(Echo::confirmers) {
+        for (source, token) in self.listeners.iter().flatten().flat_map(Echo::confirmers) {
             for Peer { addresses, health, .. } in self.peers.values_mut() {
-                addresses.path_of(source).inspect(|path| health.record_confirmation(*path, now));
+                addresses.path_of(source).inspect(|path| health.record_confirmation(*path, token, now));
             }
         }
         for (name, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.addresses.overlay.is_some()) {
@@ -138,7 +138,7 @@ impl Prober {
                 self.paths.retry(name);
             }
         }
-        let mut send = |to: IpAddr, sequence: u16| {
+        let mut send = |to: IpAddr, token: Option<Token>| {
             let socket = &mut self.sockets[usize::from(to.is_ipv6())];
             if socket.is_none() {
                 // Without it, this node sends its own probes.
@@ -149,12 +149,17 @@ impl Prober {
             }
             // Other errors, such as a missing route, would hit any packet to that node.
             let is_full = |error: io::Error| matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS));
-            socket.as_ref().is_some_and(|socket| !socket.send(to, sequence, 0).is_err_and(is_full))
+            let Some(socket) = socket.as_ref() else { return false };
+            let sent = match token {
+                Some(token) => socket.send_confirming(to, token),
+                None => socket.send(to, 0, 0),
+            };
+            !sent.is_err_and(is_full)
         };
         for Peer { addresses, health, .. } in self.peers.values_mut().filter(|peer| peer.health.due <= now) {
-            let sequence = if health.confirms() { CONFIRMING } else { 0 };
+            let token = health.confirms().then_some(health.token);
             health.step(now, |paths| {
-                paths.iter().filter_map(|path| addresses.on(*path)).filter(|to| send(*to, sequence)).count() > 0
+                paths.iter().filter_map(|path| addresses.on(*path)).filter(|to| send(*to, token)).count() > 0
             });
         }
     }
