@@ -22,7 +22,7 @@ pub(crate) struct Detour {
     pub overlay: IpAddr,
 }
 
-/// The addresses that are replaced. It is empty while this node and its peers reach each other at their own.
+/// The addresses that are replaced. It has no node while this one reaches its peers at their own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Detours {
     pub(crate) by_node: BTreeMap<String, Vec<Detour>>,
@@ -108,10 +108,9 @@ impl Tracker {
             let addresses = self.nodes.values().flatten().map(|detour| detour.address);
             next.shared.extend(addresses.filter(|address| !seen.insert(*address)));
         }
-        // Such a peer takes a detour to this node even if no NAT is between them, and this node then has none to it.
-        let mut peers = paths.keys().filter_map(|name| self.nodes.get(name));
-        let has_peer_behind_nat = self.is_enabled && peers.any(|peer| self.assumes_nat(peer, &own));
-        if has_peer_behind_nat || !next.by_node.is_empty() {
+        // With WireGuard, a peer may see or assume a NAT that this node cannot see, and then only that peer takes a detour.
+        let has_wireguard_peer = self.backend == OverlayBackend::WireguardNative && !paths.is_empty();
+        if (self.is_enabled && has_wireguard_peer) || !next.by_node.is_empty() {
             next.own = own;
         }
         if next == self.current {
@@ -230,18 +229,19 @@ pub(crate) mod tests {
             (OverlayBackend::Vxlan, "vps", "198.51.100.1", false),
         ] {
             let detours = tracker(backend).update(&[entry(node, Path::Direct, address)].into());
-            assert_eq!(detours.is_some(), has_detour, "{node} at {address}");
+            assert_eq!(detours.unwrap_or_default().by_node.contains_key(node), has_detour, "{node} at {address}");
         }
     }
 
     #[test]
-    fn a_public_node_accepts_the_detour_of_a_private_one_that_it_reaches_without_nat() {
+    fn a_wireguard_node_accepts_detours_although_it_sees_no_nat() {
         let paths = BTreeMap::from([entry("office", Path::Direct, "172.16.0.2")]);
         let mut tracker = tracker(OverlayBackend::WireguardNative);
-        assert_eq!(tracker.update(&paths), None, "both nodes are private");
-        tracker.own_name = "vps".into();
-        let own = vec![Detour { address: ip("198.51.100.1"), overlay: ip("10.42.4.1") }];
-        assert_eq!(tracker.update(&paths), Some(Detours { own, ..Detours::default() }));
+        for (name, address, overlay) in [("here", "192.168.1.10", "10.42.0.1"), ("vps", "198.51.100.1", "10.42.4.1")] {
+            tracker.own_name = name.into();
+            let own = vec![Detour { address: ip(address), overlay: ip(overlay) }];
+            assert_eq!(tracker.update(&paths), Some(Detours { own, ..Detours::default() }), "{name}");
+        }
         tracker.is_enabled = false;
         assert_eq!(tracker.update(&paths), Some(Detours::default()));
     }

@@ -1,6 +1,6 @@
 //! Pod traffic between nodes that have no direct path. `tests/run relay` runs the stories that are marked `ignore`.
 
-mod addresses;
+pub(super) mod addresses;
 mod transport;
 
 use std::io::{ErrorKind, Read, Write};

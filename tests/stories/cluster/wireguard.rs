@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::hosts::{Cluster, Role};
 use super::pod_routes::WebPod;
+use super::relay::addresses::reaches_host_listener;
 use super::relay::{Connection, agent_behind, any_port, datagrams_pass, path_is, pods_on, public_servers};
 use super::sites::Nat;
 use super::switch::Weather;
@@ -115,6 +116,18 @@ fn an_observed_port_opens_a_double_nat_also_after_its_address_has_changed() {
     path_is(&cluster, "a1", "a2", "direct");
     cluster.hosts[0].kill9();
     connection.echoes();
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard"]
+fn a_host_listener_is_reached_behind_a_nat_that_only_the_other_node_sees() {
+    let mut cluster = public_servers(1, &[BACKEND, "--disable-agent"]);
+    let office = cluster.site(Nat::PortPreserving);
+    let lab = cluster.site_behind(office, Nat::PortPreserving);
+    let agents = [office, lab].map(|site| cluster.add_at(site, Role::Agent, &[]));
+    let [outer, _] = pods_on(&mut cluster, agents);
+    path_is(&cluster, "a1", "a2", "direct");
+    reaches_host_listener(&cluster, &outer, agents[1]);
 }
 
 #[test]

@@ -59,6 +59,15 @@ fn serve_name(cluster: &Cluster, host: usize, port: u16) {
     });
 }
 
+/// A pod reaches, through a Service, a process that listens only on the address of a machine.
+pub fn reaches_host_listener(cluster: &Cluster, from: &WebPod, host: usize) {
+    let node = &cluster.hosts[host].name;
+    host_pod(cluster, node);
+    serve_name(cluster, host, 9100);
+    let bound = expose(cluster, node, "bound", "--target-port=9100");
+    responds(&format!("machine {node}"), || from.fetch(&format!("http://{bound}/")));
+}
+
 fn serve_echo(cluster: &Cluster, host: usize, address: (Ipv4Addr, u16)) {
     let socket = inside(&cluster.hosts[host].namespace, move || UdpSocket::bind(address).unwrap()).join().unwrap();
     std::thread::spawn(move || {
@@ -106,9 +115,7 @@ fn services_ingress_and_the_api_tell_host_pods_with_the_same_address_apart() {
         if names.len() == 2 { Ok(()) } else { Err(format!("{names:?}")) }
     });
 
-    serve_name(&cluster, second, 9100);
-    let bound = expose(&cluster, "a2", "bound", "--target-port=9100");
-    responds("machine a2", || at_home.fetch(&format!("http://{bound}/")));
+    reaches_host_listener(&cluster, &at_home, second);
     for (ip, port) in [(Ipv4Addr::UNSPECIFIED, 7001), (cluster.hosts[second].address, 7002)] {
         serve_echo(&cluster, second, (ip, port));
         let service = expose(&cluster, "a2", &format!("udp-{port}"), &format!("--protocol=UDP --target-port={port}"));
