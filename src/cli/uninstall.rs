@@ -285,7 +285,7 @@ fn warn_of_lost_majority(data_dir: &Path) -> anyhow::Result<bool> {
 
 fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
     let Some(pid) = DataDirLock::holder(data_dir) else { return };
-    println!("stopping the server with pid {pid}");
+    println!("stopping the process with pid {pid}");
     let begin = Instant::now();
     let mut signal = Signal::SIGTERM;
     // A server that restarts in place releases the lock for a moment, and loses a signal that it has not handled yet.
@@ -294,7 +294,7 @@ fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
             signal = Signal::SIGKILL;
         }
         if begin.elapsed() > 2 * STOP_TIMEOUT {
-            errors.push(format!("the server with pid {pid} did not stop"));
+            errors.push(format!("the process with pid {pid} did not stop"));
             return;
         }
         let _ = kill(Pid::from_raw(pid), signal);
