@@ -31,6 +31,37 @@ require_protected() {
 		path=$(dirname "$path")
 	done
 }
+is_private() { [ -n "$(find "$1" -prune -type d -user root -perm 700 2>/dev/null)" ]; }
+# Sets `stage` to a kept copy that has the wanted sum, and deletes the other kept copies in the given directories.
+take_kept() {
+	for parent; do
+		for kept in "$parent"/coracle-node-add.??????; do
+			# The renaming excludes the timer and other commands. Until then, the timer may free the name for another user.
+			{ is_private "$kept" && mv "$kept/kept" "$kept/coracle" 2>/dev/null && is_private "$kept"; } || continue
+			if [ -z "$stage" ] && has_sum "$kept/coracle"; then stage=$kept; else rm -rf "$kept"; fi
+		done
+	done
+}
+# A copy that was not installed is kept for an hour, so that repeating a refused command does not transfer it again.
+leave_stage() {
+	[ -n "$stage" ] || return 0
+	if [ "$disposal" = keep ] && has_sum "$stage/coracle" && ! is_installed && mv "$stage/coracle" "$stage/kept"; then
+		(sleep 3600 && is_private "$stage" && rm "$stage/kept" && rmdir "$stage") </dev/null >/dev/null 2>&1 &
+	else
+		rm -rf "$stage"
+	fi
+}
+is_installed() {
+	for folder in "${INSTALL_CORACLE_BIN_DIR:-/usr/local/bin}" /opt/bin; do
+		if [ -f "$folder/coracle" ] && has_sum "$folder/coracle"; then return 0; fi
+	done
+	return 1
+}
+run_installed() {
+	sum=
+	take_kept "$@"
+	exec "$installed" "$WORKER"
+}
 
 [ "$(uname -s)" = Linux ] || fail "the machine runs $(uname -s), but Coracle requires Linux"
 if [ "$(id -u)" != 0 ]; then
@@ -40,7 +71,10 @@ if [ "$(id -u)" != 0 ]; then
 " sh -c "$LOADER"
 fi
 
+# The arguments are the directories in which a copy may run.
+set -- "${TMPDIR:-/var/tmp}" /var/lib /opt
 installed=
+stage=
 for folder in "${INSTALL_CORACLE_BIN_DIR:-/usr/local/bin}" /opt/bin /usr/bin; do
 	[ -e "$folder/coracle" ] || continue
 	require_protected "$folder/coracle"
@@ -49,20 +83,24 @@ for folder in "${INSTALL_CORACLE_BIN_DIR:-/usr/local/bin}" /opt/bin /usr/bin; do
 		installed=$folder/coracle
 		report installed
 		read -r choice
-		[ "$choice" != use ] || exec "$installed" "$WORKER"
+		[ "$choice" != use ] || run_installed "$@"
 		break
 	fi
 done
 
 report processor "$(uname -m)"
-read -r size sum
-if [ -n "$installed" ] && has_sum "$installed"; then exec "$installed" "$WORKER"; fi
+read -r size sum disposal
+if [ -n "$installed" ] && has_sum "$installed"; then run_installed "$@"; fi
 
-stage=
-trap '[ -z "$stage" ] || rm -rf "$stage"' EXIT
+trap leave_stage EXIT
 trap 'exit 1' HUP INT PIPE TERM
-for folder in "${TMPDIR:-/var/tmp}" /var/lib /opt; do
-	# A power failure leaves a copy behind.
+take_kept "$@"
+if [ -n "$stage" ]; then
+	"$stage/coracle" "$WORKER"
+	exit
+fi
+for folder; do
+	# A reboot or a power failure leaves a copy behind.
 	find "$folder" -maxdepth 1 -name 'coracle-node-add.??????' -user root -mtime +0 -exec rm -rf {} + 2>/dev/null || true
 	stage=$(mktemp -d "$folder/coracle-node-add.XXXXXX" 2>/dev/null) || continue
 	free=$(df -Pk "$stage" | awk 'NR == 2 { print $4 }')

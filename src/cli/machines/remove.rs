@@ -1,21 +1,29 @@
 //! `coracle node remove`. The machine is uninstalled last, because a repeated command reads its name from its data directory.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use coracle_apimachinery::names;
 use coracle_server::admin::PREFIX;
 
 use super::binaries::Binaries;
 use super::cluster::{self, Cluster};
 use super::protocol::{Machine, Request};
-use super::ssh::{Connection, WorkerVersion};
+use super::ssh::{Connection, Disconnected, WorkerVersion};
 use super::{RemoveArgs, drain, volumes};
 use crate::cli::client::{Client, Instance};
 use crate::cli::terminal;
 
+const MANUAL_STEPS: &str = "The argument is an SSH destination, not a node name. If SSH cannot reach the machine, move its volumes \
+    away and take these steps (see docs/guide/add-machines.md):\n\
+    1. kubectl drain NODE --ignore-daemonsets\n\
+    2. for a server or witness: coracle member remove NODE\n\
+    3. on the machine, unless it is lost: coracle uninstall\n\
+    4. kubectl delete node NODE";
+
 pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
     let client = Client::open(instance)?;
     let mut binaries = Binaries::new(instance, &args.connection);
-    let mut connection = Connection::open(&args.host, &args.connection, &mut binaries, WorkerVersion::Any)?;
+    let mut connection =
+        Connection::open(&args.host, &args.connection, &mut binaries, WorkerVersion::Any).map_err(with_manual_steps)?;
     let machine: Machine = connection.call(&Request::Inspect { data_dir: None })?;
     let cluster = Cluster::read(&client, &instance.data_dir)?;
     let Some(identity) = cluster.identify(&machine)? else {
@@ -72,4 +80,19 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
         cluster.warn_of_two_voters();
     }
     Ok(())
+}
+
+fn with_manual_steps(error: anyhow::Error) -> anyhow::Error {
+    if error.is::<Disconnected>() { anyhow!("{error}.\n{MANUAL_STEPS}") } else { error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unreachable_machine_gets_the_manual_steps() {
+        assert!(with_manual_steps(Disconnected.into()).to_string().contains("coracle uninstall"));
+        assert_eq!(with_manual_steps(anyhow!("sudo failed")).to_string(), "sudo failed");
+    }
 }

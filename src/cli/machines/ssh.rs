@@ -19,8 +19,20 @@ use crate::cli::terminal;
 /// The longest line from a machine, in bytes. A longer one is split.
 const MAX_LINE: u64 = 1 << 20;
 /// They follow the user's options, and ssh keeps the first value of each.
-const OPTIONS: [&str; 5] =
-    ["RemoteCommand=none", "ClearAllForwardings=yes", "ConnectTimeout=30", "ServerAliveInterval=30", "ForwardAgent=no"];
+const OPTIONS: [&str; 6] = [
+    "RemoteCommand=none",
+    "ClearAllForwardings=yes",
+    "ConnectTimeout=30",
+    "ServerAliveInterval=30",
+    "ForwardAgent=no",
+    // The binary shrinks to less than half, and the link may be metered.
+    "Compression=yes",
+];
+
+/// ssh has printed the cause.
+#[derive(Debug, thiserror::Error)]
+#[error("ssh failed to connect, or lost its connection")]
+pub struct Disconnected;
 
 /// Which binary may act as the worker.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,11 +109,13 @@ impl Connection {
                 "processor" => {
                     processor = argument;
                     let (binary, _) = binaries.get(&processor)?;
-                    self.send(&format!("{} {}", binary.size, binary.sha256));
+                    // A removal leaves nothing on the machine.
+                    let disposal = if version == WorkerVersion::Same { "keep" } else { "delete" };
+                    self.send(&format!("{} {} {disposal}", binary.size, binary.sha256));
                 }
                 "binary" => {
                     let (binary, mut file) = binaries.get(&processor)?;
-                    self.report(format_args!("copying the binary ({} MiB)", binary.size >> 20));
+                    self.report(format_args!("copying the binary ({} MiB before compression)", binary.size >> 20));
                     if let Err(error) = io::copy(&mut file, &mut self.input)
                         && error.kind() != io::ErrorKind::BrokenPipe
                     {
@@ -126,7 +140,7 @@ impl Connection {
             if self.output.by_ref().take(MAX_LINE).read_until(b'\n', &mut bytes)? == 0 {
                 let status = self.ssh.wait()?;
                 return Err(match status.code() {
-                    Some(255) | None => anyhow!("ssh failed to connect, or lost its connection"),
+                    Some(255) | None => anyhow::Error::new(Disconnected),
                     Some(_) => {
                         anyhow!("the login or sudo failed ({status}); the user must be root or have full sudo rights")
                     }
@@ -143,7 +157,7 @@ impl Connection {
 }
 
 impl Drop for Connection {
-    /// The machine deletes its temporary files when its input ends.
+    /// The machine cleans up when its input ends.
     fn drop(&mut self) {
         let _ = self.ssh.kill();
         let _ = self.ssh.wait();
@@ -253,6 +267,38 @@ mod tests {
     fn the_options_of_the_user_come_first() {
         let args = ConnectionArgs { ssh_option: vec!["ConnectTimeout=5".to_owned()], ..ConnectionArgs::default() };
         assert_eq!(command("pi", &args).get_args().nth(1).unwrap(), "ConnectTimeout=5");
+    }
+
+    #[test]
+    fn the_connection_is_compressed() {
+        assert!(command("pi", &ConnectionArgs::default()).get_args().any(|argument| argument == "Compression=yes"));
+    }
+
+    #[test]
+    fn a_copy_that_was_not_installed_is_kept_for_a_retry() {
+        let (functions, _) = include_str!("bootstrap.sh").split_once("[ \"$(uname -s)\"").unwrap();
+        let setup = r#"stage=$(mktemp -d "$0/coracle-node-add.XXXXXX"); echo binary >"$stage/coracle"
+            sum=$(sha256sum <"$stage/coracle" | cut -c-64) disposal=keep INSTALL_CORACLE_BIN_DIR=$0
+            sleep() { false; }
+            retry() { stage=; take_kept "$0"; }"#;
+        let outcome =
+            r#"wait; if [ -f "$stage/coracle" ]; then echo used; elif ls "$0" | grep -q node-add; then echo left; fi"#;
+        for (steps, expected) in [
+            ("leave_stage; retry", "used"),
+            ("leave_stage; sum=other; retry", ""),
+            ("leave_stage; chown 65534 $stage; retry", "left"),
+            ("retry", "left"),
+            ("sleep() { true; }; leave_stage", ""),
+            ("disposal=delete; leave_stage", ""),
+            ("cp $stage/coracle $0; leave_stage", ""),
+            ("echo part >$stage/coracle; leave_stage", ""),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let script = format!("{functions}{setup}\n{steps}\n{outcome}");
+            let output = Command::new("sh").arg("-c").arg(script).arg(dir.path()).output().unwrap();
+            assert!(output.status.success(), "{steps}: {output:?}");
+            assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), expected, "{steps}");
+        }
     }
 
     #[test]
