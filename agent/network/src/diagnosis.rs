@@ -4,6 +4,7 @@
 //! range, which pods do not get, and no NetworkPolicy selects them. All input is on disk, so any process of root can run the probes,
 //! and the namespaces end with it.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -41,6 +42,8 @@ const SETUP_FILE: &str = "probes.json";
 const LOCK_FILE: &str = "probes.lock";
 /// Below `DATA/agent`: a pid, and the ports on which that process serves routes.
 const INGRESS_FILE: &str = "probes-ingress.json";
+/// Below `DATA/agent`: the names of the nodes whose traffic goes to the relay.
+const RELAYED_FILE: &str = "probes-relayed.json";
 const WEB_PORTS: [u16; 2] = [80, 443];
 /// A probe is retried for so long.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1800);
@@ -55,6 +58,9 @@ const ICMP_RATE_LIMIT: Duration = Duration::from_secs(1);
 /// Of more nodes a random sample is probed.
 const PEERS_MAX: usize = 16;
 const API_SERVICE_PORT: u16 = 443;
+/// What helps a TCP connection whose large packets are dropped without an ICMP error.
+pub const PATH_MTU_REMEDY: &str =
+    "enable MSS clamping on the router, or lower the MTU of the machine's interface (ip link set LINK mtu 1350)";
 const WIREGUARD_REMEDY: &str = "check that UDP port 51820 passes between the nodes (`wg show` lists the handshakes), \
     or that the relay is on (docs/networking.md) and both nodes reach the same server; a node of a release without \
     the relay needs an upgrade to use it";
@@ -153,6 +159,18 @@ pub fn publish_ingress(agent_dir: &Path, ports: &[u16]) {
     if let Err(error) = std::fs::write(agent_dir.join(INGRESS_FILE), text) {
         tracing::warn!(%error, "failed to record the ports of the ingress for `coracle status`");
     }
+}
+
+/// Records the nodes whose traffic goes to the relay. Blocking.
+pub(crate) fn publish_relayed(agent_dir: &Path, nodes: &BTreeSet<String>) {
+    if let Err(error) = write_by_rename(&agent_dir.join(RELAYED_FILE), nodes) {
+        tracing::warn!(%error, "failed to record the relayed nodes for `coracle status`");
+    }
+}
+
+fn relayed_nodes(agent_dir: &Path) -> BTreeSet<String> {
+    let bytes = std::fs::read(agent_dir.join(RELAYED_FILE)).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
 /// Probes the network of the node that process `pid` runs. Blocking. A node whose network has not started yet, or that has no pod
@@ -271,7 +289,9 @@ impl Setup {
         let mut failures: Vec<Failure> = local.map(explain).collect();
         // A node that does not forward reaches no other either.
         if !failures.iter().any(|failure| failure.target == Target::Pod) {
-            let explain = |(peer, answers)| self.without_key(&nodes, peer).or_else(|| self.explain_peer(peer, answers));
+            let relayed = relayed_nodes(agent_dir);
+            let explain =
+                |(peer, answers)| self.without_key(&nodes, peer).or_else(|| self.explain_peer(peer, answers, &relayed));
             failures.extend(peers.iter().zip(answers).filter_map(explain));
         }
         failures.dedup_by(|a, b| a.target == b.target);
@@ -430,24 +450,35 @@ impl Setup {
         })
     }
 
-    fn explain_peer(&self, peer: &Peer, answers: Answers) -> Option<Failure> {
+    fn explain_peer(&self, peer: &Peer, answers: Answers, relayed: &BTreeSet<String>) -> Option<Failure> {
         let problem = Answers { machine: true, ..answers }.problem()?;
         let (own, other) = (&self.node_name, &peer.node);
         let is_silent = !(answers.small || answers.large || answers.datagram);
         let target = Target::Node { name: other.clone(), is_up: answers.machine || !is_silent };
         let what = format!("a pod on node {own} cannot reach node {other} ({})", peer.machine);
+        // Relayed packets use neither the overlay's UDP port nor the path between the two machines.
+        let is_relayed = relayed.contains(other);
         let closed = |port| Firewalls::closed_port(port, "udp", Some(peer.machine), &self.cluster_ranges());
-        if let Some(commands) = self.backend.port().filter(|_| is_silent).and_then(closed) {
+        if let Some(commands) = self.backend.port().filter(|_| is_silent && !is_relayed).and_then(closed) {
             return Some(blocked(target, &what, &commands));
         }
+        let path = if is_relayed && problem.code != Code::OverlayUdp {
+            format!(
+                "check the connection of both nodes to the server that relays their traffic; if it stalls on large \
+                 packets, its path MTU is too low: {PATH_MTU_REMEDY}"
+            )
+        } else if is_silent && self.backend == OverlayBackend::WireguardNative {
+            WIREGUARD_REMEDY.to_owned()
+        } else {
+            problem.remedy.to_owned()
+        };
         let (seen, remedy) = if is_silent {
-            let path = if self.backend == OverlayBackend::WireguardNative { WIREGUARD_REMEDY } else { problem.remedy };
             (
                 "no response through the overlay",
                 format!("run `coracle status` on {other}; if it shows no cause, {path}"),
             )
         } else {
-            (problem.what, problem.remedy.to_owned())
+            (problem.what, path)
         };
         Some(Failure { code: problem.code.into(), target, what: format!("{what}: {seen}"), remedy })
     }
@@ -561,4 +592,48 @@ fn on_thread<T: Send>(work: impl FnOnce() -> Result<T, NetworkError> + Send) -> 
         let thread = std::thread::Builder::new().name("network-probe".into()).spawn_scoped(scope, work);
         thread.map_err(failed)?.join().map_err(|_| failed(ended()))?
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn setup(backend: OverlayBackend) -> Setup {
+        Setup {
+            pid: 1,
+            namespace: None,
+            instance_id: String::new(),
+            node_name: "vps".to_owned(),
+            node_ips: Vec::new(),
+            cluster_cidrs: Vec::new(),
+            service_cidrs: Vec::new(),
+            api_service: None,
+            cluster_dns: Vec::new(),
+            cluster_domain: String::new(),
+            backend,
+            prefers_external_ips: false,
+            mtu: 1450,
+        }
+    }
+
+    #[test]
+    fn the_remedy_for_a_relayed_node_names_the_server_and_the_mtu() {
+        let folder = tempfile::tempdir().unwrap();
+        publish_relayed(folder.path(), &BTreeSet::from(["home".to_owned()]));
+        let relayed = relayed_nodes(folder.path());
+        let (machine, overlay) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([10, 42, 1, 0]));
+        let peer = Peer { node: "home".to_owned(), machine, overlay, mtu: 1450 };
+        let small = Answers { small: true, ..Answers::default() };
+        for backend in [OverlayBackend::Vxlan, OverlayBackend::WireguardNative] {
+            for (answers, code) in [(Answers::default(), Code::OverlayUnreachable), (small, Code::OverlayMtu)] {
+                let failure = setup(backend).explain_peer(&peer, answers, &relayed).unwrap();
+                assert_eq!(failure.code.known(), Some(code));
+                assert!(failure.remedy.contains("the server that relays"), "{failure:?}");
+                assert!(failure.remedy.ends_with(PATH_MTU_REMEDY), "{failure:?}");
+                assert!(!failure.remedy.contains("UDP"), "{failure:?}");
+            }
+            let direct = setup(backend).explain_peer(&peer, small, &BTreeSet::new()).unwrap();
+            assert!(direct.remedy.contains("between the machines"), "{direct:?}");
+        }
+    }
 }

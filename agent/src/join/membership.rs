@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::admission::{self, AdmissionError, Admitted};
-use super::{rejoin, renewal};
+use super::{rejoin, renewal, stall};
 use crate::servers::{Dialer, NodeIdentity, ServerList, Servers};
 
 /// How often the certificate is checked; jumps of any machine's clock make one long sleep unreliable.
@@ -385,7 +385,8 @@ async fn admit(
     let (key, request) = new_request(options, credentials)?;
     let mut last = MembershipError::NoServer;
     for server in list.all() {
-        match admission::request(resolver, &server, token, &request).await {
+        let attempt = Box::pin(admission::request(resolver, &server, token, &request));
+        match stall::warn_during(resolver, &server, attempt).await {
             Ok(admitted) => {
                 keep(credentials, &options.node_name, &key, &admitted)?;
                 list.learn_with_aliases(admitted.servers.clone(), admitted.aliases.clone());

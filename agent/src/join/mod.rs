@@ -4,6 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`admission`] | the agent's request to be let in, and what its refusals mean |
+//! | [`stall`] | warnings while a server keeps a joining agent or server waiting |
 //! | [`renewal`] | another certificate while the old one is good |
 //! | `rejoin` | another certificate when the servers refuse the old one |
 //! | [`holder`] | keeps a copy of the disk from running the node a second time |
@@ -18,6 +19,7 @@ pub mod membership;
 pub(crate) mod rejoin;
 pub mod renewal;
 mod settings;
+pub mod stall;
 
 pub use admission::AdmissionError;
 pub use membership::{JoinOptions, Membership, MembershipError};

@@ -7,7 +7,7 @@ use coracle_common::join::rejoin::{AGENT_PATH, RejoinError, post};
 use rustls::pki_types::CertificateDer;
 
 use super::admission::Admitted;
-use super::{AdmissionError, MembershipError};
+use super::{AdmissionError, MembershipError, stall};
 use crate::servers::dial::Protocol;
 use crate::servers::{DialError, ServerList, Servers};
 
@@ -43,7 +43,9 @@ pub(super) async fn request(
 ) -> Result<Admitted, MembershipError> {
     let (body, mut failure) = (serde_json::json!(request), None);
     for server in list.all() {
-        match post(resolver, &server, root, AGENT_PATH, &body).await {
+        let attempt = Box::pin(post(resolver, &server, root, AGENT_PATH, &body));
+        let result = stall::warn_during(resolver, &server, attempt).await;
+        match result {
             Ok(response) => {
                 let admitted = serde_json::from_value(response).ok().and_then(Admitted::read);
                 return admitted.ok_or(AdmissionError::Answer(server).into());

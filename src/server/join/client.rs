@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use coracle_agent::join::stall;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, PkiError, record};
@@ -130,7 +131,7 @@ pub async fn join(
 ) -> Result<Vec<Listing>, JoinError> {
     let mut retry = Backoff::new(RETRY.0, RETRY.1);
     loop {
-        match attempt(resolver, server, token, request).await {
+        match stall::warn_during(resolver, server, Box::pin(attempt(resolver, server, token, request))).await {
             Ok(answer) => {
                 let listings = answer.listings.clone();
                 return keep(server, answer, data_dir).map(|()| listings);

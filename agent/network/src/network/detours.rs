@@ -1,5 +1,6 @@
 //! Keeps the node's detours current, and passes them to the parts that use the addresses of other nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::watch::Event;
@@ -10,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::Network;
 use crate::detours::Tracker;
-use crate::proxy;
 use crate::reachability::Reachability;
 use crate::scrapers::Consent;
+use crate::{diagnosis, proxy};
 
 /// The watches and the task that follows the paths share it.
 pub(super) struct DetourPublisher {
@@ -31,6 +32,8 @@ impl DetourPublisher {
         let publisher = Arc::new(Self { network, reachability, tracker });
         let task = Task::Overlay.until(shutdown).about("detours").may_return();
         coracle_tasks::spawn(task.run(publisher.clone(), Self::follow_paths));
+        let task = Task::Overlay.until(shutdown).about("relayed nodes").may_return();
+        coracle_tasks::spawn(task.run(publisher.clone(), Self::record_relayed));
         publisher
     }
 
@@ -39,6 +42,24 @@ impl DetourPublisher {
         paths.mark_changed();
         while paths.changed().await.is_ok() {
             self.publish();
+        }
+    }
+
+    /// This is a task of its own, so that a slow disk delays no detour. Its first write replaces that of an earlier process.
+    async fn record_relayed(self: Arc<Self>) {
+        let mut paths = self.network.paths();
+        let mut recorded: Option<BTreeSet<String>> = None;
+        paths.mark_changed();
+        while paths.changed().await.is_ok() {
+            let relayed: BTreeSet<String> = {
+                let table = paths.borrow();
+                table.iter().filter(|(_, peer)| peer.path.uses_relay()).map(|(node, _)| node.clone()).collect()
+            };
+            if recorded.as_ref() != Some(&relayed) {
+                recorded = Some(relayed.clone());
+                let agent_dir = self.network.inner.config.agent_dir.clone();
+                let _ = coracle_tasks::spawn_blocking(move || diagnosis::publish_relayed(&agent_dir, &relayed)).await;
+            }
         }
     }
 
