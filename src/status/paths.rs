@@ -12,7 +12,7 @@ use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::findings::{Code, Finding, Severity};
 use coracle_common::overlay::OverlayBackend;
 use coracle_network::diagnosis::PEER_PATHS;
-use coracle_network::overlay::paths::{Path, PeerPath};
+use coracle_network::overlay::paths::{Obstacle, Path, PeerPath};
 use rand::seq::SliceRandom;
 
 use crate::Server;
@@ -109,7 +109,7 @@ fn evaluate(
 fn rows(pairs: &[Pair]) -> Vec<PathView> {
     let mut rows = BTreeMap::new();
     for Pair { from, to, state } in pairs {
-        let (path, reason) = describe(state);
+        let (path, reason) = describe(state, from.address);
         let server = state.server.clone().filter(|server| server.len() <= SERVER_LENGTH_MAX);
         let row = rows.entry((path, *to, reason.clone(), server.clone())).or_insert_with(|| PathView {
             node: (*to).to_owned(),
@@ -128,7 +128,7 @@ fn rows(pairs: &[Pair]) -> Vec<PathView> {
 }
 
 /// The kind of a path, and why it is not direct.
-fn describe(state: &PeerPath) -> (PathKind, Option<String>) {
+fn describe(state: &PeerPath, source: Option<IpAddr>) -> (PathKind, Option<String>) {
     let (kind, of_relay) = match state.path {
         Path::Direct => return (PathKind::Direct, None),
         Path::Checking => (PathKind::Unknown, None),
@@ -136,8 +136,19 @@ fn describe(state: &PeerPath) -> (PathKind, Option<String>) {
         Path::RelayOff => (PathKind::None, Some("the relay is off")),
         Path::RelayLost | Path::Unreachable => (PathKind::None, Some("it does not respond through the relay")),
     };
-    let reasons = state.obstacle.iter().map(ToString::to_string).chain(of_relay.map(str::to_owned));
+    let has_nat = source.zip(state.address).is_some_and(|(source, address)| crosses_nat(source, address));
+    let obstacle = state.obstacle.map(|obstacle| match obstacle {
+        Obstacle::NoResponse | Obstacle::OneWay if has_nat => format!("{obstacle}, probably because of NAT"),
+        _ => obstacle.to_string(),
+    });
+    let reasons = obstacle.into_iter().chain(of_relay.map(str::to_owned));
     (kind, reasons.reduce(|first, second| format!("{first}; {second}")))
+}
+
+/// A private and a public IPv4 address usually have NAT between them. Two private ones may share a network.
+fn crosses_nat(a: IpAddr, b: IpAddr) -> bool {
+    let leaves = |inner: IpAddr, outer: IpAddr| is_private(inner) && is_public(outer, None);
+    a.is_ipv4() && b.is_ipv4() && (leaves(a, b) || leaves(b, a))
 }
 
 fn relay_off(pairs: &[Pair], port: u16) -> Option<Finding> {
@@ -185,7 +196,6 @@ fn is_public(address: IpAddr, source: Option<IpAddr>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use coracle_network::overlay::paths::Obstacle;
     use serde_json::json;
 
     use super::*;
@@ -223,6 +233,20 @@ mod tests {
             "roundTripMicroseconds": 100, "reason": null});
         let view = evaluated(&pairs, OverlayBackend::Vxlan).view;
         assert_eq!(json!(view), json!({"rows": [relayed, direct], "omitted": 0}));
+    }
+
+    #[test]
+    fn nat_is_named_between_a_private_and_a_public_address() {
+        let reason = |source: &str, address: &str| {
+            let state = PeerPath { address: address.parse().ok(), ..state(Path::Relayed, None) };
+            describe(&state, source.parse().ok()).1.unwrap()
+        };
+        let with_nat = "direct packets get no response, probably because of NAT";
+        assert_eq!(reason("192.168.1.10", "203.0.113.1"), with_nat);
+        assert_eq!(reason("203.0.113.1", "192.168.1.10"), with_nat);
+        for (source, address) in [("10.0.0.1", "10.0.0.2"), ("192.0.2.1", "192.0.2.2"), ("10.0.0.1", "2001:db8::1")] {
+            assert_eq!(reason(source, address), "direct packets get no response", "{source} to {address}");
+        }
     }
 
     #[test]
