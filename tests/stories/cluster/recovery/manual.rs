@@ -1,5 +1,5 @@
 //! Runs the `sh` blocks of the guide's recovery procedures line by line. Only placeholders and paths are replaced, and the
-//! harness stands in for `systemctl` and `ssh`.
+//! harness stands in for `systemctl`. A line whose comment says "on the machine" runs on the host `NAME`.
 
 use std::path::Path;
 
@@ -39,7 +39,7 @@ fn shell(host: &Host, script: &str) -> String {
 
 fn follow(cluster: &mut Cluster, host: usize, block: &str, values: &[(&str, &str)]) -> String {
     let (mut output, mut exports) = (String::new(), String::new());
-    for line in block.lines().map(|line| line.split('#').next().unwrap()) {
+    for (line, comment) in block.lines().map(|line| line.split_once('#').unwrap_or((line, ""))) {
         let fill = |word| values.iter().find(|(placeholder, _)| *placeholder == word).map_or(word, |(_, value)| *value);
         let words: Vec<&str> = line.split_whitespace().map(fill).collect();
         match words[..] {
@@ -48,8 +48,8 @@ fn follow(cluster: &mut Cluster, host: usize, block: &str, values: &[(&str, &str
             ["systemctl", "stop", "coracle"] => cluster.hosts[host].stop(),
             ["systemctl", "start", "coracle"] => cluster.start(host),
             ["export", ..] => exports = words.join(" ") + "\n",
-            ["ssh", name, ..] => {
-                output += &shell(cluster.hosts.iter().find(|host| host.name == name).unwrap(), &words[2..].join(" "));
+            _ if comment.contains("on the machine") => {
+                output += &shell(cluster.hosts.iter().find(|host| host.name == fill("NAME")).unwrap(), line);
             }
             _ => {
                 let command = words.join(" ").replace("/usr/local/bin/", "bin/");
