@@ -1,6 +1,6 @@
 //! The writes of a loop that serves all namespaces in one pass. Any of them may wait for an admission webhook.
 //!
-//! A pass waits [`NAMESPACE_TIME`] for the writes of each namespace. The write that exceeds this continues in the background, and the
+//! A pass waits `NAMESPACE_TIME` for the writes of each namespace. The write that exceeds this continues in the background, and the
 //! namespace's other objects are postponed until it ends. Each object is written once in a *round*, which lasts until a pass has had
 //! time for all that were left. So an object that fails slowly does not starve those behind it.
 
