@@ -29,6 +29,7 @@ use self::account::{Account, Ceiling, Growth, Limit, SMALL_GROWTH};
 pub use self::census::OVERRIDES;
 use self::census::{Census, SYSTEM};
 use self::total::Total;
+pub use self::total::{KEY as TOTAL_KEY, Scale, limit as total_limit};
 use self::weight::Form;
 pub use self::weight::Weight;
 use crate::kinds::resources::Resource;

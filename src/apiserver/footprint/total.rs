@@ -19,7 +19,7 @@ use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_common::findings::{Code, Finding};
-use coracle_store::StoreError;
+use coracle_store::{Store, StoreError};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -135,7 +135,7 @@ impl Total {
         let now = Instant::now();
         let mut state = self.state.lock();
         if state.limit_read.is_none_or(|at| now >= at + LIMIT_TTL) {
-            let default = limit_for(coracle_tasks::capacity::memory() as u64);
+            let default = default_limit();
             if state.limit_read.replace(now).is_none() {
                 state.limit = default;
             }
@@ -279,6 +279,18 @@ fn change(call: &Call<'_>, weight: Weight, is_new: bool) -> Change {
     }
 }
 
+/// The limit of all objects together on this machine. Blocks.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn limit(store: &Store) -> Result<u64, StoreError> {
+    Ok(census::configured(store, KEY)?.unwrap_or_else(default_limit))
+}
+
+fn default_limit() -> u64 {
+    limit_for(coracle_tasks::capacity::memory() as u64)
+}
+
 /// The other half is for the reserve, for the store, and for the work on the objects.
 fn limit_for(memory: u64) -> u64 {
     (memory.saturating_sub(BASE_MEMORY) / 2).max(memory / 4)
@@ -324,23 +336,32 @@ fn count(server: &ApiServer, limit: u64) -> Result<Count, StoreError> {
     let resources = registry.groups().flat_map(|group| &group.resources).filter(|resource| !expires(resource));
     let kinds: BTreeMap<Bytes, _> = resources.map(|resource| (resource.collection_key(""), resource)).gather();
     let mut namespaces = BTreeMap::<String, u64>::new();
+    let mut scale = Scale::default();
     for (prefix, resource) in kinds {
-        let form = Form::of(resource);
-        let mut sizes = SizeEstimator::default();
         census::visit(server.backend().store(), &prefix, &mut |row| {
             let name = String::from_utf8_lossy(&row.key[prefix.len()..]);
             let namespace = name.split_once('/').map_or("", |(namespace, _)| namespace);
-            let weight = if form.is_finished_pod(&row.value) {
-                cached_weight(&mut sizes, namespace, &row.value)
-            } else {
-                cost(resource, form.weigh(&row.value))
-            };
-            *namespaces.entry(namespace.to_owned()).or_default() += weight;
+            *namespaces.entry(namespace.to_owned()).or_default() += scale.weigh(resource, namespace, &row.value);
         })?;
     }
     let weight = namespaces.values().sum();
     namespaces.retain(|_, weight| *weight >= limit / LARGE_DIVISOR);
     Ok(Count { weight, large: namespaces })
+}
+
+/// Weighs stored objects, which it gets in the order of their keys.
+#[derive(Default)]
+pub struct Scale(SizeEstimator);
+
+impl Scale {
+    /// The bytes that an object counts against the limit of all objects.
+    pub fn weigh(&mut self, resource: &Resource, namespace: &str, json: &[u8]) -> u64 {
+        match Form::of(resource) {
+            _ if expires(resource) => 0,
+            form if form.is_finished_pod(json) => cached_weight(&mut self.0, namespace, json),
+            form => cost(resource, form.weigh(json)),
+        }
+    }
 }
 
 /// Finished pods are the most numerous objects of a small cluster, and only their compressed JSON is kept.

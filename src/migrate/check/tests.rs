@@ -34,7 +34,7 @@ async fn objects_meet_the_validation_of_updates_and_of_creates() {
         object("v1", "Service", name, spec)
     };
     let mut limits = object("v1", "ConfigMap", "kube-system/coracle-namespace-limits", Value::Null);
-    limits["data"] = json!({"b": "4Mi"});
+    limits["data"] = json!({"b": "4Mi", "_total": "16Mi"});
     let mut report = Report::default();
     for object in [
         system(),
@@ -51,6 +51,7 @@ async fn objects_meet_the_validation_of_updates_and_of_creates() {
         "Differs invalid-object Service a/inside",
         "Blocks invalid-object Service a/port",
         "Differs limit Middleware b/large",
+        "Blocks limit all objects",
         "Blocks limit Namespace b",
     ];
     assert_findings(&report, &expected);

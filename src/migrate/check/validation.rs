@@ -10,7 +10,7 @@ use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::definitions::bundled;
 use coracle_apiserver::encoding::codec;
-use coracle_apiserver::footprint::{self, OVERRIDES, Weight};
+use coracle_apiserver::footprint::{self, OVERRIDES, Scale, TOTAL_KEY, Weight};
 use coracle_apiserver::kinds::resources::Resource;
 use coracle_apiserver::routing::{call::Call, query::Query, request::RequestInfo};
 use coracle_apiserver::writing::bounds::{self, Headroom};
@@ -36,6 +36,8 @@ pub(super) struct Validator {
     writer: Writer,
     /// By namespace.
     footprints: BTreeMap<String, Weight>,
+    scale: Scale,
+    total: u64,
 }
 
 /// Validation needs no log.
@@ -71,7 +73,7 @@ impl Validator {
         for definition in bundled::traefik().iter().chain([&bundled::HELM_CHARTS, &bundled::HELM_CHART_CONFIGS]) {
             server.registry().add_bundled(definition);
         }
-        Ok(Validator { server, writer, footprints: BTreeMap::new() })
+        Ok(Validator { server, writer, footprints: BTreeMap::new(), scale: Scale::default(), total: 0 })
     }
 
     /// Returns whether the object is valid. Namespaces and definitions must precede the other kinds.
@@ -87,6 +89,7 @@ impl Validator {
         if !namespace.is_empty() && kind != "Event" {
             *self.footprints.entry(namespace.to_owned()).or_default() += footprint::of_object(&resource, &value);
         }
+        self.total += self.scale.weigh(&resource, namespace, &value);
         let is_valid = self.judge(&resource, object, &value, report);
         let is_read = matches!((group, kind), DEFINITION | ("", "Namespace" | "Node"));
         if is_read || (namespace, name) == (NAMESPACE, OVERRIDES) {
@@ -163,8 +166,25 @@ impl Validator {
         prepare::validate(&call, &context, &new, None, &[])
     }
 
-    /// Reports the namespaces that are near their limit. Controllers may fill a quarter of it with one kind.
+    fn report_total(&self, report: &mut Report) -> Result<(), StoreError> {
+        let limit = footprint::total_limit(self.server.backend().store())?;
+        if self.total <= limit {
+            return Ok(());
+        }
+        let size = (self.total >> 20) + 1;
+        let text =
+            format!("they count {size} MiB against a limit of {} MiB, so new ones would be refused", limit >> 20);
+        let remedy = format!(
+            "delete objects, give the server more memory, or set `{TOTAL_KEY}: {}Mi` in the ConfigMap {NAMESPACE}/{OVERRIDES}",
+            size + size / 2
+        );
+        report.blocks("limit", "all objects", text, remedy);
+        Ok(())
+    }
+
+    /// Reports a full cluster, and the namespaces that are near their limit. Controllers may fill a quarter of that with one kind.
     pub(super) fn finish(self, report: &mut Report) -> Result<(), StoreError> {
+        self.report_total(report)?;
         for (namespace, weight) in self.footprints {
             let Some(limit) = footprint::limit_of(self.server.backend().store(), &namespace, weight)? else { continue };
             let proposed = (8 * ((weight.memory >> 20) + 1)).max(weight.stored >> 20);
