@@ -135,7 +135,8 @@ impl Object {
 
     /// Whether the JSON contains one of the texts.
     pub fn mentions_any(&self, texts: &[&str]) -> bool {
-        std::str::from_utf8(&self.json()).is_ok_and(|json| texts.iter().any(|text| json.contains(text)))
+        let json = self.json();
+        texts.iter().any(|text| memchr::memmem::find(&json, text.as_bytes()).is_some())
     }
 
     /// The owner reference with `controller: true`.
