@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use super::splitter::{ListMeta, Splitter};
 use super::versions::{CHANGED_SINCE, Digest};
 use super::watch::{LIST_METADATA, Target};
-use super::{ApiError, ApiResult, ByteCost, Client, JSON, WaitForServer};
+use super::{ApiError, ApiResult, ByteCost, Client, JSON, PREFER_GZIP, WaitForServer};
 use crate::body::Body;
 use crate::reading::{Gaps, Item, Partial, Step, Unreadable};
 use crate::{budget, scan};
@@ -202,7 +202,7 @@ impl Scan {
         let accept = if self.target.metadata_only { LIST_METADATA } else { JSON };
         let mut request = Request::get(uri).header(header::ACCEPT, accept);
         if self.is_compressed {
-            request = request.header(header::ACCEPT_ENCODING, "gzip");
+            request = request.header(header::ACCEPT_ENCODING, PREFER_GZIP);
         }
         if self.waits_for_server {
             request = request.extension(WaitForServer);

@@ -7,6 +7,7 @@ use crate::routing::call::Call;
 use crate::routing::metering::Meter;
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
+use coracle_apimachinery::client::PREFER_GZIP;
 use coracle_apimachinery::status::Status;
 use coracle_storage::heavy;
 use flate2::{Compress, Compression, Crc, FlushCompress};
@@ -33,8 +34,7 @@ const LAST_BLOCK: [u8; 5] = [1, 0, 0, 0xff, 0xff];
 #[derive(Clone)]
 pub struct Compressible {
     meter: Meter,
-    /// A node accepts gzip only where bytes cost more than time.
-    is_for_node: bool,
+    is_thorough: bool,
     is_stopped: Arc<AtomicBool>,
 }
 
@@ -43,7 +43,7 @@ impl Compressible {
     pub fn of(call: &Call<'_>) -> Option<Compressible> {
         accepts_gzip(call.headers).then(|| Compressible {
             meter: Meter::of(call),
-            is_for_node: is_of_node(call),
+            is_thorough: prefers_gzip(call),
             is_stopped: Arc::default(),
         })
     }
@@ -55,8 +55,10 @@ impl Compressible {
     }
 }
 
-fn is_of_node(call: &Call<'_>) -> bool {
-    call.identity.user().as_node().is_some()
+/// Whether the caller gets small responses compressed too, and all at a higher level.
+fn prefers_gzip(call: &Call<'_>) -> bool {
+    call.headers.get(header::ACCEPT_ENCODING).is_some_and(|value| value == PREFER_GZIP)
+        && call.identity.user().as_node().is_some()
 }
 
 fn accepts_gzip(headers: &HeaderMap) -> bool {
@@ -66,7 +68,7 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 
 /// Marks the response of a verb if it is large. A list is streamed only when it has several pieces.
 pub fn mark(call: &Call<'_>, response: &mut Response<Body>) {
-    let threshold = if is_of_node(call) { SLICE_MIN as u64 } else { THRESHOLD };
+    let threshold = if prefers_gzip(call) { SLICE_MIN as u64 } else { THRESHOLD };
     let is_large = match response.body().size_hint().exact() {
         Some(length) => length > threshold,
         None => call.info.verb == "list",
@@ -118,8 +120,9 @@ impl Encoder {
         let meter = self.compressible.meter;
         let mut blocks = None;
         if slice.len() >= SLICE_MIN && !self.compressible.is_stopped.load(Ordering::Relaxed) {
-            let level = if self.compressible.is_for_node { Compression::default() } else { Compression::fast() };
-            let work = async { Ok::<_, Status>(heavy::run(heavy::LONG, pin!(async { deflate(&slice, level) })).await) };
+            let level = if self.compressible.is_thorough { Compression::default() } else { Compression::fast() };
+            let cost = slice.len().min(heavy::LONG);
+            let work = async { Ok::<_, Status>(heavy::run(cost, pin!(async { deflate(&slice, level) })).await) };
             blocks = meter.part(Box::pin(work)).await.map_err(|status| BoxError::from(status.to_string()))?;
         }
         Ok(Some(meter.backlog.hold(blocks.unwrap_or_else(|| store(&slice)).into())))
@@ -153,6 +156,7 @@ fn store(slice: &[u8]) -> Vec<u8> {
 mod tests {
     use super::*;
     use crate::testing::Harness;
+    use coracle_auth::Identity;
     use serde_json::json;
     use std::io::{Read, Write};
 
@@ -183,6 +187,23 @@ mod tests {
                 flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut decoded).unwrap();
                 assert!(decoded == plain, "{path}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn small_responses_are_compressed_only_for_a_node_that_prefers_it() {
+        let h = Harness::new();
+        let node = json!({"metadata": {"name": "one", "annotations": {"a": "x".repeat(2 * SLICE_MIN)}}});
+        assert_eq!(h.post("/api/v1/nodes", node).await.0, 201);
+        for (caller, accepted, is_compressed) in [
+            (Identity::node("one"), PREFER_GZIP, true),
+            (Identity::node("one"), "gzip", false),
+            (Identity::apiserver(), PREFER_GZIP, false),
+        ] {
+            let headers = [("accept-encoding", accepted)];
+            let response = encode(h.raw_as(&caller, "GET", "/api/v1/nodes/one", &headers, String::new()).await);
+            assert_eq!(response.status(), 200);
+            assert_eq!(response.headers().contains_key(header::CONTENT_ENCODING), is_compressed, "{accepted}");
         }
     }
 

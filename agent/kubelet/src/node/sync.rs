@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_apimachinery::client::{ApiError, Backoff, Client, Exchange, PatchKind};
+use coracle_apimachinery::client::{ApiError, Backoff, Client, Exchange, PREFER_GZIP, PatchKind};
 use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::metered;
@@ -79,7 +79,7 @@ impl NodeSync {
         changes: watch::Receiver<()>,
     ) -> Self {
         let compressing = context.api.clone().with_layer(|mut request, send| -> Exchange {
-            request.headers_mut().insert(header::ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+            request.headers_mut().insert(header::ACCEPT_ENCODING, HeaderValue::from_static(PREFER_GZIP));
             send(request)
         });
         Self {
