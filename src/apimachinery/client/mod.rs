@@ -59,6 +59,7 @@ pub use self::watch::Target;
 /// The media type of nearly everything.
 pub const JSON: &str = "application/json";
 /// The `Accept-Encoding` of a node for which bytes cost more than time. Plain `gzip` says nothing, because Go's clients always send it.
+/// Servers compare this text exactly, so it must be the same in all releases.
 pub const PREFER_GZIP: &str = "gzip, identity;q=0.5";
 /// The header, with its value, by which a node declines the body of a successful response (RFC 7240).
 pub const PREFER_MINIMAL: (&str, &str) = ("prefer", "return=minimal");
