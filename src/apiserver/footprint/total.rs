@@ -135,7 +135,7 @@ impl Total {
         let now = Instant::now();
         let mut state = self.state.lock();
         if state.limit_read.is_none_or(|at| now >= at + LIMIT_TTL) {
-            let default = default_limit();
+            let default = limit_for(coracle_tasks::capacity::memory() as u64);
             if state.limit_read.replace(now).is_none() {
                 state.limit = default;
             }
@@ -279,16 +279,12 @@ fn change(call: &Call<'_>, weight: Weight, is_new: bool) -> Change {
     }
 }
 
-/// The limit of all objects together on this machine. Blocks.
+/// The limit of all objects together on a server with `memory` bytes. Without those, only a configured limit is known. Blocks.
 ///
 /// # Errors
 /// The store cannot be read.
-pub fn limit(store: &Store) -> Result<u64, StoreError> {
-    Ok(census::configured(store, KEY)?.unwrap_or_else(default_limit))
-}
-
-fn default_limit() -> u64 {
-    limit_for(coracle_tasks::capacity::memory() as u64)
+pub fn limit(store: &Store, memory: Option<u64>) -> Result<Option<u64>, StoreError> {
+    Ok(census::configured(store, KEY)?.or(memory.map(limit_for)))
 }
 
 /// The other half is for the reserve, for the store, and for the work on the objects.

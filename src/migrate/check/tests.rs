@@ -57,6 +57,24 @@ async fn objects_meet_the_validation_of_updates_and_of_creates() {
     assert_findings(&report, &expected);
 }
 
+#[tokio::test]
+async fn the_smallest_server_decides_whether_all_objects_fit() {
+    for (role, is_blocked) in [("control-plane", true), ("worker", false)] {
+        let (mut validator, mut report) = (validation::Validator::new(Vec::new()).unwrap(), Report::default());
+        for (name, role, memory) in [("small", role, "64Mi"), ("large", "control-plane", "8Gi")] {
+            let mut node = object("v1", "Node", name, json!({}));
+            node["metadata"]["labels"][format!("node-role.kubernetes.io/{role}")] = "true".into();
+            node["status"]["capacity"]["memory"] = memory.into();
+            validator.check(&node, &mut report).unwrap();
+        }
+        let large =
+            object("traefik.io/v1alpha1", "Middleware", "b/large", json!({"plugin": {"a": "x".repeat(5 << 20)}}));
+        validator.check(&large, &mut report).unwrap();
+        validator.finish(&mut report).unwrap();
+        assert_eq!(report.items().iter().any(|item| item.subject == "all objects"), is_blocked, "{report}");
+    }
+}
+
 #[test]
 fn a_route_blocks_only_if_an_application_would_be_lost() {
     let route = |name: &str, middlewares: Value, service: Value| {

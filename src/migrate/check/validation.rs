@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_apimachinery::defaults::NAMESPACE;
-use coracle_apimachinery::json::text;
+use coracle_apimachinery::json::{text, text_at};
+use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::definitions::bundled;
 use coracle_apiserver::encoding::codec;
@@ -27,6 +28,7 @@ use serde_json::Value;
 
 use super::{controller, describe, kind_of, name_of};
 use crate::report::{Report, Verdict};
+use crate::switch::machines::is_server;
 
 const DEFINITION: (&str, &str) = ("apiextensions.k8s.io", "CustomResourceDefinition");
 
@@ -38,6 +40,8 @@ pub(super) struct Validator {
     footprints: BTreeMap<String, Weight>,
     scale: Scale,
     total: u64,
+    /// The memory of the smallest server. The check may run on any other machine.
+    server_memory: Option<u64>,
 }
 
 /// Validation needs no log.
@@ -73,7 +77,14 @@ impl Validator {
         for definition in bundled::traefik().iter().chain([&bundled::HELM_CHARTS, &bundled::HELM_CHART_CONFIGS]) {
             server.registry().add_bundled(definition);
         }
-        Ok(Validator { server, writer, footprints: BTreeMap::new(), scale: Scale::default(), total: 0 })
+        Ok(Validator {
+            server,
+            writer,
+            footprints: BTreeMap::new(),
+            scale: Scale::default(),
+            total: 0,
+            server_memory: None,
+        })
     }
 
     /// Returns whether the object is valid. Namespaces and definitions must precede the other kinds.
@@ -90,6 +101,9 @@ impl Validator {
             *self.footprints.entry(namespace.to_owned()).or_default() += footprint::of_object(&resource, &value);
         }
         self.total += self.scale.weigh(&resource, namespace, &value);
+        if (group, kind) == ("", "Node") && is_server(object) {
+            self.server_memory = self.server_memory.into_iter().chain(memory_of(object)).min();
+        }
         let is_valid = self.judge(&resource, object, &value, report);
         let is_read = matches!((group, kind), DEFINITION | ("", "Namespace" | "Node"));
         if is_read || (namespace, name) == (NAMESPACE, OVERRIDES) {
@@ -167,15 +181,13 @@ impl Validator {
     }
 
     fn report_total(&self, report: &mut Report) -> Result<(), StoreError> {
-        let limit = footprint::total_limit(self.server.backend().store())?;
-        if self.total <= limit {
-            return Ok(());
-        }
+        let limit = footprint::total_limit(self.server.backend().store(), self.server_memory)?;
+        let Some(limit) = limit.filter(|limit| self.total > *limit) else { return Ok(()) };
         let size = (self.total >> 20) + 1;
         let text =
             format!("they count {size} MiB against a limit of {} MiB, so new ones would be refused", limit >> 20);
         let remedy = format!(
-            "delete objects, give the server more memory, or set `{TOTAL_KEY}: {}Mi` in the ConfigMap {NAMESPACE}/{OVERRIDES}",
+            "delete objects, give the smallest server more memory, or set `{TOTAL_KEY}: {}Mi` in the ConfigMap {NAMESPACE}/{OVERRIDES}",
             size + size / 2
         );
         report.blocks("limit", "all objects", text, remedy);
@@ -214,6 +226,11 @@ fn report_invalid(verdict: Verdict, object: &Value, text: &str, report: &mut Rep
     let cause = text.replacen(&format!("{:?}", name_of(object).1), "", 1);
     let remedy = "correct the field, also where the object comes from, or delete the object";
     report.add_caused(&cause, verdict, "invalid-object", &describe(object), &text, &remedy);
+}
+
+fn memory_of(node: &Value) -> Option<u64> {
+    let memory = Quantity::parse(text_at(node, "/status/capacity/memory")).ok()?;
+    u64::try_from(memory.value()).ok()
 }
 
 fn version(object: &Value) -> &str {

@@ -35,6 +35,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_RESPONSE: usize = 64 << 20;
 
+pub(crate) fn is_server(node: &Value) -> bool {
+    SERVER_LABELS.iter().any(|label| node["metadata"]["labels"].get(label).is_some())
+}
+
 /// What the first server publishes on every Node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Offer {
@@ -106,7 +110,7 @@ impl Machine {
         let (metadata, annotations) = (&node["metadata"], &node["metadata"]["annotations"]);
         Machine {
             name: text(metadata, "name").to_owned(),
-            is_server: SERVER_LABELS.iter().any(|label| metadata["labels"].get(label).is_some()),
+            is_server: is_server(node),
             is_pending: annotations.get(migration::PENDING).is_some(),
             is_committed: annotations.get(COMMITTED).is_some(),
             offer: serde_json::from_str(text(annotations, OFFER)).ok(),
