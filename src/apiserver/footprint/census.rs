@@ -103,7 +103,10 @@ fn parse_limit(text: &str) -> Option<u64> {
     u64::try_from(Quantity::parse(text).ok()?.value()).ok().filter(|limit| *limit >= MIN_LIMIT)
 }
 
-/// Refuses a ConfigMap of [`SYSTEM`] if it is [`OVERRIDES`] and has a value that is no limit.
+/// Checks a ConfigMap of `kube-system`.
+///
+/// # Errors
+/// It is [`OVERRIDES`] and has a value that is no limit.
 pub fn check_overrides(json: &[u8]) -> Result<(), Status> {
     let is_overrides = scan::text(json, &["metadata", "name"]).is_some_and(|name| name == OVERRIDES);
     let Some(data) = scan::find(json, &["data"]).filter(|_| is_overrides) else { return Ok(()) };

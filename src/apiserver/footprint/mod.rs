@@ -26,8 +26,8 @@ mod total;
 mod weight;
 
 use self::account::{Account, Ceiling, Growth, Limit, SMALL_GROWTH};
-pub use self::census::OVERRIDES;
 use self::census::{Census, SYSTEM};
+pub use self::census::{OVERRIDES, check_overrides};
 use self::total::Total;
 pub use self::total::{KEY as TOTAL_KEY, Scale, limit as total_limit};
 use self::weight::Form;
@@ -125,7 +125,7 @@ impl Footprints {
 pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_run: bool) -> Result<(), Status> {
     let (resource, namespace) = (call.resource, call.namespace());
     if namespace == SYSTEM && resource.group.is_empty() && resource.kind == "ConfigMap" {
-        return census::check_overrides(value);
+        return check_overrides(value);
     }
     let scope = scope(call);
     // Most of these are heartbeats, which are not worth weighing.

@@ -279,7 +279,7 @@ fn change(call: &Call<'_>, weight: Weight, is_new: bool) -> Change {
     }
 }
 
-/// The limit of all objects together on a server with `memory` bytes. Without those, only a configured limit is known. Blocks.
+/// The limit of all objects together on a server with `memory` bytes. Without `memory`, only a configured limit is known. Blocks.
 ///
 /// # Errors
 /// The store cannot be read.

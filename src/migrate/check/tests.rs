@@ -55,13 +55,25 @@ async fn objects_meet_the_validation_of_updates_and_of_creates() {
         "Blocks limit Namespace b",
     ];
     assert_findings(&report, &expected);
+    assert!(!report.to_string().contains("more memory"), "memory does not raise a configured limit: {report}");
+}
+
+#[tokio::test]
+async fn a_malformed_limit_is_reported() {
+    let (mut validator, mut report) = (validation::Validator::new(Vec::new()).unwrap(), Report::default());
+    let mut limits = object("v1", "ConfigMap", "kube-system/coracle-namespace-limits", Value::Null);
+    limits["data"] = json!({"_total": "63MB"});
+    validator.check(&limits, &mut report).unwrap();
+    assert_findings(&report, &["Blocks invalid-object ConfigMap kube-system/coracle-namespace-limits"]);
 }
 
 #[tokio::test]
 async fn the_smallest_server_decides_whether_all_objects_fit() {
     for (role, is_blocked) in [("control-plane", true), ("worker", false)] {
         let (mut validator, mut report) = (validation::Validator::new(Vec::new()).unwrap(), Report::default());
-        for (name, role, memory) in [("small", role, "64Mi"), ("large", "control-plane", "8Gi")] {
+        for (name, role, memory) in
+            [("small", role, "64Mi"), ("large", "control-plane", "8Gi"), ("unknown", "etcd", "0")]
+        {
             let mut node = object("v1", "Node", name, json!({}));
             node["metadata"]["labels"][format!("node-role.kubernetes.io/{role}")] = "true".into();
             node["status"]["capacity"]["memory"] = memory.into();

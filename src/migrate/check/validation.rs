@@ -117,7 +117,10 @@ impl Validator {
         // Pods and Jobs gain fields that no new one may have, and controllers do not create copies of their objects.
         let is_authored =
             controller(object).is_none() && !matches!(kind_of(object), ("", "Pod" | "Event") | ("batch", "Job"));
-        if let Err(status) = bounds::check_object(json, None, Headroom::NONE) {
+        let is_system_map = kind_of(object) == ("", "ConfigMap") && name_of(object).0 == NAMESPACE;
+        if is_system_map && let Err(status) = footprint::check_overrides(json) {
+            report_invalid(Verdict::Blocks, object, &format!("the limit would be ignored: {status}"), report);
+        } else if let Err(status) = bounds::check_object(json, None, Headroom::NONE) {
             let text = format!("it moves, but cannot grow or be created again: {status}");
             report.differs("limit", describe(object), text, "split it; see docs/limits.md");
         } else if let Err(status) = self.validate(resource, object, Some(object)) {
@@ -181,13 +184,16 @@ impl Validator {
     }
 
     fn report_total(&self, report: &mut Report) -> Result<(), StoreError> {
-        let limit = footprint::total_limit(self.server.backend().store(), self.server_memory)?;
+        let store = self.server.backend().store();
+        let limit = footprint::total_limit(store, self.server_memory)?;
         let Some(limit) = limit.filter(|limit| self.total > *limit) else { return Ok(()) };
         let size = (self.total >> 20) + 1;
         let text =
             format!("they count {size} MiB against a limit of {} MiB, so new ones would be refused", limit >> 20);
+        let is_configured = footprint::total_limit(store, None)?.is_some();
+        let more_memory = if is_configured { "" } else { " give the smallest server more memory," };
         let remedy = format!(
-            "delete objects, give the smallest server more memory, or set `{TOTAL_KEY}: {}Mi` in the ConfigMap {NAMESPACE}/{OVERRIDES}",
+            "delete objects,{more_memory} or set `{TOTAL_KEY}: {}Mi` in the ConfigMap {NAMESPACE}/{OVERRIDES}",
             size + size / 2
         );
         report.blocks("limit", "all objects", text, remedy);
@@ -230,7 +236,7 @@ fn report_invalid(verdict: Verdict, object: &Value, text: &str, report: &mut Rep
 
 fn memory_of(node: &Value) -> Option<u64> {
     let memory = Quantity::parse(text_at(node, "/status/capacity/memory")).ok()?;
-    u64::try_from(memory.value()).ok()
+    u64::try_from(memory.value()).ok().filter(|bytes| *bytes > 0)
 }
 
 fn version(object: &Value) -> &str {
