@@ -13,6 +13,7 @@ use coracle_host::field_ref::NodeFacts;
 use coracle_host::key_generation::KeyGeneration;
 use coracle_images::folder::watch_folder;
 use coracle_images::registry::Registries;
+use coracle_images::registry::cluster::ClusterRegistry;
 use coracle_images::{Collector, ImageError, ImageStore, Images, LocalImages, Puller};
 use coracle_ingress::supervisor;
 use coracle_kubelet::AgentConfig;
@@ -45,7 +46,7 @@ use tokio_util::task::TaskTracker;
 use crate::autonomy::{Autonomy, SLOW_REQUEST};
 use crate::cri::{External, NodeRuntime};
 use crate::servers::relay::{self, LinkService};
-use crate::servers::{Servers, learn, tunnels};
+use crate::servers::{Servers, learn, transfers, tunnels};
 use crate::startup::Startup;
 
 /// Why the agent could not start.
@@ -193,7 +194,8 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         coracle_runtime::swap::watch(run_dir, findings)
     }));
 
-    let context = make_context(&config, &instance, client.clone(), runtime, (images, store), keys, &shutdown);
+    let images = (images, store, cluster_registry(&config, &client, servers.as_ref()));
+    let context = make_context(&config, &instance, client.clone(), runtime, images, keys, &shutdown);
     if let Some(problem) = coracle_kubelet::setup::resolv_conf::check(&config) {
         context.recorder.node(&config.node_name, EventType::Warning, "CheckLimitsForResolvConf", problem);
     }
@@ -504,6 +506,17 @@ fn make_registries(config: &AgentConfig) -> Result<Arc<Registries>, AgentError> 
     Ok(Arc::new(registries))
 }
 
+/// A server's own node gets pushed images from that server, which fetches what it lacks from the others.
+fn cluster_registry(config: &AgentConfig, client: &Client, servers: Option<&Servers>) -> ClusterRegistry {
+    let (api, contact) = (client.clone().with_user_agent("coracle-kubelet"), config.contact.clone());
+    match servers {
+        Some(servers) if servers.own.is_none() => {
+            ClusterRegistry::new(api, transfers::clients(servers.clone()), contact)
+        }
+        _ => ClusterRegistry::in_process(api, contact),
+    }
+}
+
 /// Reports settings that name what is missing or broken. A round costs two `stat(2)`, and with `--node-ip` a list of addresses.
 async fn report_settings(
     registries: Arc<Registries>,
@@ -558,7 +571,7 @@ fn make_context(
     instance: &coracle_common::instance::Instance,
     client: Client,
     runtime: Arc<dyn NodeRuntime>,
-    (images, store): (Arc<dyn Images>, Arc<ImageStore>),
+    (images, store, cluster_registry): (Arc<dyn Images>, Arc<ImageStore>, ClusterRegistry),
     keys: KeyGeneration,
     shutdown: &CancellationToken,
 ) -> Arc<Context> {
@@ -582,6 +595,7 @@ fn make_context(
         stats: runtime.clone(),
         runtime,
         images,
+        cluster_registry,
         devices: Devices::load(config.agent_dir(), &config.devices),
         volumes,
         node,

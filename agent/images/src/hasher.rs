@@ -9,7 +9,13 @@ use ring::digest::{Context, SHA256};
 
 /// The hash of the bytes seen so far.
 #[derive(Clone)]
-pub(crate) struct Hasher(Context);
+pub struct Hasher(Context);
+
+impl Default for Hasher {
+    fn default() -> Self {
+        Self::new()
+    }
+}
 
 impl Hasher {
     pub fn new() -> Self {

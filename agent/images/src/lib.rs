@@ -21,6 +21,7 @@
 //! | `layers` | unpacked layers and their lifetime |
 //! | `import` | images from archives |
 //! | `inherit` | images from the store of another runtime |
+//! | `lend` | a cache whose layers several stores use |
 //! | [`pull`] | images from registries |
 //! | `pull_queue` | one pull at a time for a name and its credentials |
 //! | `pull_stored` | pulls that the store can satisfy once the digest is known |
@@ -49,6 +50,7 @@ mod import;
 mod inherit;
 pub mod json;
 mod layers;
+mod lend;
 mod marks;
 pub mod overlay;
 pub mod platform;
@@ -68,6 +70,7 @@ pub mod unpack;
 pub use access::{PullCredentials, SecretRef};
 pub use collect::Collector;
 pub use folder::watch_folder;
+pub use hasher::Hasher;
 pub use pull::{Puller, Requester};
 pub use reference::Reference;
 pub use store::{BUILTIN_PREFIX, ImageStore};
@@ -80,6 +83,7 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use crate::registry::RegistryOptions;
+use crate::registry::cluster::Grant;
 
 pub use crate::registry::download::Progress;
 
@@ -220,6 +224,10 @@ pub trait Images: Send + Sync + 'static {
         progress: &'a Progress,
     ) -> BoxFuture<'a, ImageResult<Image>>;
 
+    /// Pulls an image that was pushed to the cluster, unless the node has its digest. [`Images::status`] then finds it by its
+    /// tag and digest, but [`Images::resolve`] gives it to no pod.
+    fn pull_pushed<'a>(&'a self, grant: &'a Grant, progress: &'a Progress) -> BoxFuture<'a, ImageResult<Image>>;
+
     /// Imports an archive (OCI layout or docker; tar, plain or compressed; one or many images). All or nothing per image.
     fn import<'a>(&'a self, archive: &'a Path) -> BoxFuture<'a, ImageResult<Imported>>;
 
@@ -255,6 +263,15 @@ impl LocalImages {
     #[must_use]
     pub fn new(puller: Arc<Puller>, collector: Arc<Collector>) -> Self {
         Self { store: puller.store().clone(), puller, collector }
+    }
+
+    /// Removes unused images after a pull has exceeded the namespace's share, so that they do not keep the next attempt out.
+    async fn relieve(&self, namespace: &str) {
+        let Some(shortage) = self.store.over_share.lock().remove(namespace) else { return };
+        let (collector, namespace) = (self.collector.clone(), namespace.to_owned());
+        if let Err(error) = blocking(&self.store, move |_| collector.relieve(&namespace, shortage)).await {
+            tracing::warn!(%error, "image garbage collection failed");
+        }
     }
 }
 
@@ -307,13 +324,18 @@ impl Images for LocalImages {
     ) -> BoxFuture<'a, ImageResult<Image>> {
         Box::pin(async move {
             let result = self.puller.pull(reference, Requester::Pod(namespace, credentials), progress).await;
-            // Unused images must not keep the next attempt out.
-            let shortage = result.as_ref().err().and_then(|_| self.store.over_share.lock().remove(namespace));
-            if let Some(shortage) = shortage {
-                let (collector, namespace) = (self.collector.clone(), namespace.to_owned());
-                if let Err(error) = blocking(&self.store, move |_| collector.relieve(&namespace, shortage)).await {
-                    tracing::warn!(%error, "image garbage collection failed");
-                }
+            if result.is_err() {
+                self.relieve(namespace).await;
+            }
+            result
+        })
+    }
+
+    fn pull_pushed<'a>(&'a self, grant: &'a Grant, progress: &'a Progress) -> BoxFuture<'a, ImageResult<Image>> {
+        Box::pin(async move {
+            let result = self.puller.pull_pushed(grant, progress).await;
+            if result.is_err() {
+                self.relieve(&grant.namespace).await;
             }
             result
         })

@@ -39,7 +39,7 @@ pub fn stack(layers: &[String]) -> Vec<&str> {
 ///
 /// # Errors
 /// When a layer cannot be opened or the kernel refuses the mount.
-pub fn mount(folder: &Path, stack: &[&str], upper: Option<Upper<'_>>, target: &Path) -> io::Result<()> {
+pub fn mount(folder: &Path, stack: &[impl AsRef<Path>], upper: Option<Upper<'_>>, target: &Path) -> io::Result<()> {
     let lower = stack.iter().map(|layer| File::open(folder.join(layer))).collect::<io::Result<Vec<File>>>()?;
     let writable = match upper {
         Some(upper) => Some((File::open(upper.folder)?, File::open(upper.work)?)),

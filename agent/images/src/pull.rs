@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use coracle_tasks::fair::{Lane, Owner, Turn};
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, Method};
 
@@ -18,6 +19,7 @@ use super::pull_queue::PullQueue;
 use super::share::Meter;
 use super::store::NewImage;
 use super::{Image, ImageError, ImageResult, ImageStore, Reference};
+use crate::registry::cluster::Grant;
 use crate::registry::download::{Blob, Locks, Partial, Progress, download};
 use crate::registry::manifest::{Descriptor, ImageManifest, MAX_MANIFEST, Manifest, Search, accept};
 use crate::registry::{Attempt, Credentials, Failures, Registries, RegistryError};
@@ -125,9 +127,7 @@ impl Puller {
         let name = Reference::parse(reference)?;
         let full = name.digested().or_else(|| name.tagged()).unwrap_or_default();
         let key = (full.clone(), requester.credentials(), requester.namespace(), requester.keeper());
-        let (arrived, mut queued) = (Instant::now(), None);
         let pull = Box::pin(async {
-            queued = Some(arrived.elapsed());
             self.pull_named(&name, &full, requester, progress).await.map_err(|why| {
                 match self.registries.warnings().first() {
                     Some(warning) => format!("{why} (registries.yaml: {warning})"),
@@ -135,10 +135,51 @@ impl Puller {
                 }
             })
         });
-        let result = self.queue.run(key, pull).await;
+        self.in_turn(key, progress, pull).await.map_err(|why| ImageError::Pull { image: full, why })
+    }
+
+    /// Pulls an image that was pushed to the cluster, unless the node has its digest already.
+    ///
+    /// # Errors
+    /// [`ImageError::Pull`] with the reason.
+    pub async fn pull_pushed(&self, grant: &Grant, progress: &Progress) -> ImageResult<Image> {
+        let image = grant.tagged().unwrap_or_else(|| grant.digested());
+        let key = (format!("{image} {}", grant.digest), Vec::new(), Some(grant.namespace.clone()), None);
+        let pull = Box::pin(self.pull_granted(grant, progress));
+        self.in_turn(key, progress, pull).await.map_err(|why| ImageError::Pull { image, why })
+    }
+
+    /// Runs a pull or shares another's result, and records how long it has waited for that.
+    async fn in_turn(
+        &self,
+        key: PullKey,
+        progress: &Progress,
+        pull: BoxFuture<'_, Result<Image, String>>,
+    ) -> Result<Image, String> {
+        let (arrived, mut queued) = (Instant::now(), None);
+        let timed = async {
+            queued = Some(arrived.elapsed());
+            pull.await
+        };
+        let result = self.queue.run(key, timed).await;
         let queued = queued.unwrap_or_else(|| arrived.elapsed());
         progress.queued.store(u64::try_from(queued.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
-        result.map_err(|why| ImageError::Pull { image: full, why })
+        result
+    }
+
+    async fn pull_granted(&self, grant: &Grant, progress: &Progress) -> Result<Image, String> {
+        let requester = Requester::Pod(&grant.namespace, &[]);
+        let attempt = Attempt { session: grant.session(), pod_credentials: None };
+        let (name, digest) = (grant.name.clone(), grant.digest.clone());
+        let pulled = requester.pulled(&name, &attempt);
+        let stored = self.blocking(move |store| store.adopt(&name, &digest, pulled, None)).await;
+        if let Some(image) = stored.map_err(|error| error.to_string())? {
+            return Ok(image);
+        }
+        // The tag may have moved since the lookup.
+        let by_digest = Reference { digest: Some(grant.digest.clone()), ..grant.name.clone() };
+        let found = find_manifest(&by_digest, &attempt).await.map_err(|error| error.to_string())?;
+        self.complete(&grant.name, requester, found, &[attempt], progress).await.map_err(|error| error.to_string())
     }
 
     async fn pull_named(
@@ -347,7 +388,7 @@ pub(crate) fn blob(descriptor: &Descriptor) -> Blob {
 /// The digest that the name stands for, by a HEAD, which registries do not count as a pull. `None` when it takes a GET to find
 /// out: not every registry implements HEAD, and only the response to a GET explains a refusal.
 async fn find_digest(name: &Reference, attempt: &Attempt) -> Result<Option<String>, RegistryError> {
-    let wanted = name.digest.as_ref().or(name.tag.as_ref()).map_or("latest", String::as_str);
+    let wanted = name.manifest();
     match attempt.session.request(Method::HEAD, "manifests", wanted, &accept()).await {
         Ok(response) if response.status().is_success() => {
             let announced = response.headers().get("docker-content-digest").and_then(|digest| digest.to_str().ok());
@@ -364,7 +405,7 @@ async fn find_digest(name: &Reference, attempt: &Attempt) -> Result<Option<Strin
 
 /// Follows the name to the manifest for this machine.
 pub(crate) async fn find_manifest(name: &Reference, attempt: &Attempt) -> Result<Found, RegistryError> {
-    let wanted = name.digest.as_ref().or(name.tag.as_ref()).map_or("latest", String::as_str);
+    let wanted = name.manifest();
     let (digest, mut manifest) = fetch_manifest(attempt, wanted, name.digest.as_deref()).await?;
     let mut search = Search::new(Fit::Unstated);
     loop {

@@ -58,6 +58,29 @@ impl Reference {
     pub fn digested(&self) -> Option<String> {
         self.digest.as_ref().map(|digest| format!("{}@{digest}", self.name))
     }
+
+    /// The digest or tag by which a registry finds the manifest.
+    pub fn manifest(&self) -> &str {
+        self.digest.as_ref().or(self.tag.as_ref()).map_or("latest", String::as_str)
+    }
+
+    /// The registry's host, without its port and without the brackets of an IPv6 address.
+    pub fn host(&self) -> &str {
+        let host = match self.name.strip_prefix('[') {
+            Some(rest) => rest.split(']').next(),
+            None => self.name.split([':', '/']).next(),
+        };
+        host.unwrap_or_default()
+    }
+
+    /// The name without its registry, if that is on the loopback interface.
+    pub fn loopback_repository(&self) -> Option<&str> {
+        let is_loopback = match self.host().parse::<std::net::IpAddr>() {
+            Ok(address) => address.to_canonical().is_loopback(),
+            Err(_) => coracle_http::addresses::is_localhost(self.host()),
+        };
+        if is_loopback { self.name.split_once('/').map(|(_, repository)| repository) } else { None }
+    }
 }
 
 /// 64 hexadecimal digits: an id without its algorithm.
@@ -88,7 +111,8 @@ fn split_domain(path: &str) -> (String, String) {
     }
 }
 
-fn is_tag(tag: &str) -> bool {
+/// Whether a text is a tag.
+pub fn is_tag(tag: &str) -> bool {
     let mut bytes = tag.bytes();
     tag.len() <= 128
         && bytes.next().is_some_and(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -123,7 +147,7 @@ fn is_port(port: &str) -> bool {
 }
 
 /// Lower-case letters and digits with single separators `.`, `_`, `__` or dashes between them.
-fn is_component(component: &str) -> bool {
+pub fn is_component(component: &str) -> bool {
     let bytes = component.as_bytes();
     let alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let (Some(&first), Some(&last)) = (bytes.first(), bytes.last()) else { return false };

@@ -2,8 +2,9 @@
 
 use std::fs::{self, Permissions};
 use std::io;
+use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use coracle_host::idmap::{Attached, UserNamespace};
 use coracle_host::tree;
@@ -14,6 +15,8 @@ use super::{ImageResult, ImageStore};
 
 /// Where the layers are mounted for a moment, in a container's writable folder.
 const SHIFTED: &str = "lower";
+/// The same for borrowed layers.
+const SHIFTED_BORROWED: &str = "shifted-borrowed";
 
 impl ImageStore {
     /// Mounts a container's root filesystem: the image's layers below a writable folder of its own.
@@ -60,21 +63,35 @@ impl ImageStore {
             (folder, names) = (empty, vec!["."]);
         }
         // Needed until the layers are mounted: the kernel keeps copies of its own.
-        let mut shifted = None;
+        let mut shifted = Vec::new();
+        let mut paths: Vec<PathBuf> = names.into_iter().map(PathBuf::from).collect();
         if let Some(user) = user {
             let owner = Some(user.ids.first);
             chown(&upper, owner, owner).map_err(io_error("change the owner of the writable layer to the pod's ids"))?;
-            let place = writable.join(SHIFTED);
-            let attached =
-                Attached::new(&folder, &user.file, place).map_err(io_error("map the owners of the layers"))?;
-            folder = attached.path().to_owned();
-            shifted = Some(attached);
+            shifted = shift(&folder, &mut paths, user, writable).map_err(io_error("map the owners of the layers"))?;
         }
-        let mounted = overlay::mount(&folder, &names, Some(Upper { folder: &upper, work: &work, label }), target)
+        let mounted = overlay::mount(&folder, &paths, Some(Upper { folder: &upper, work: &work, label }), target)
             .map_err(io_error("mount the container's root filesystem"));
         drop(shifted);
         mounted
     }
+}
+
+/// Replaces the names of layers in `folder` with their paths in mounts that show the ids of `user`.
+fn shift(folder: &Path, layers: &mut [PathBuf], user: &UserNamespace, writable: &Path) -> io::Result<Vec<Attached>> {
+    let own = Attached::new(folder, &user.file, writable.join(SHIFTED))?;
+    // The link of a borrowed layer leads out of that mount, into the one cache that lends layers.
+    let link = layers.iter().find_map(|layer| folder.join(layer).read_link().ok());
+    let cache = link.as_deref().and_then(Path::parent);
+    let borrowed = cache.map(|cache| Attached::new(cache, &user.file, writable.join(SHIFTED_BORROWED))).transpose()?;
+    for layer in layers {
+        let mount = match &borrowed {
+            Some(borrowed) if folder.join(&layer).is_symlink() => borrowed,
+            _ => &own,
+        };
+        *layer = std::path::absolute(mount.path().join(&layer))?;
+    }
+    Ok(std::iter::once(own).chain(borrowed).collect())
 }
 
 /// Removes the writable folder of [`ImageStore::mount_rootfs`], also when that was killed half-way.
@@ -83,6 +100,7 @@ impl ImageStore {
 /// What the file system says, also when the folder is not there.
 pub fn remove_writable(folder: &Path) -> io::Result<()> {
     Attached::clean(folder.join(SHIFTED));
+    Attached::clean(folder.join(SHIFTED_BORROWED));
     tree::remove(folder)
 }
 

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::mirror;
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::files;
+use coracle_common::{cluster_images, files};
 use coracle_host::tree;
 use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
@@ -233,7 +233,7 @@ impl ImageStore {
             let access = new.pulled.as_ref().and_then(|(repository, used)| {
                 // What the administrator has put here stays for all.
                 let mut access = known.map_or_else(|| Some(BTreeMap::new()), |known| known.access.clone())?;
-                access.entry(repository.clone()).or_default().record(used.as_ref());
+                record_pull(&mut access, repository.clone(), used.as_ref());
                 Some(access)
             });
             let keeper = new.keeper.clone().or_else(|| known.and_then(|known| known.keeper.clone()));
@@ -261,9 +261,7 @@ impl ImageStore {
         self.change(|index| {
             let stored = index.images.get_mut(id).ok_or_else(|| ImageError::NotFound(id.to_owned()))?;
             match (pulled, &mut stored.access) {
-                (Some((repository, used)), Some(access)) => {
-                    access.entry(repository).or_default().record(used.as_ref());
-                }
+                (Some((repository, used)), Some(access)) => record_pull(access, repository, used.as_ref()),
                 _ => stored.access = None,
             }
             if keeper.is_some() {
@@ -386,8 +384,17 @@ pub(crate) fn find<'a>(index: &'a Index, reference: &str) -> Option<&'a Stored> 
     index.images.values().find(|stored| stored.image.repo_tags.contains(&tag))
 }
 
+/// A pushed image gets an entry that allows nobody, because only a server decides on it. Earlier releases read it the same way.
+fn record_pull(access: &mut BTreeMap<String, Access>, repository: String, used: Option<&PullCredentials>) {
+    let is_pushed = cluster_images::is_in_domain(&repository);
+    let entry = access.entry(repository).or_default();
+    if !is_pushed {
+        entry.record(used);
+    }
+}
+
 /// A name belongs to one image: the newest takes it.
-fn insert(index: &mut Index, mut stored: Stored) -> Image {
+pub(crate) fn insert(index: &mut Index, mut stored: Stored) -> Image {
     for other in index.images.values_mut() {
         other.image.repo_tags.retain(|tag| !stored.image.repo_tags.contains(tag));
         other.image.repo_digests.retain(|digest| !stored.image.repo_digests.contains(digest));

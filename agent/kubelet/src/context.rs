@@ -11,6 +11,7 @@ use coracle_common::pod::containers;
 use coracle_host::events::Recorder;
 use coracle_host::field_ref::NodeFacts;
 use coracle_images::Images;
+use coracle_images::registry::cluster::ClusterRegistry;
 use coracle_runtime::{Runtime, StatsProvider, StreamServer};
 use coracle_volumes::VolumeHost;
 use k8s_openapi::api::core::v1::Pod;
@@ -40,6 +41,8 @@ pub struct Context {
     pub stats: Arc<dyn StatsProvider>,
     /// Knows images.
     pub images: Arc<dyn Images>,
+    /// Decides which pods may use the images that were pushed to the cluster.
+    pub cluster_registry: ClusterRegistry,
     /// Writes events.
     pub recorder: Recorder,
     /// Wakes workers when an object in a volume changes.

@@ -11,6 +11,7 @@ use coracle_apimachinery::client::Client;
 use coracle_host::events::Recorder;
 use coracle_host::field_ref::NodeFacts;
 use coracle_host::key_generation::KeyGeneration;
+use coracle_images::registry::cluster::{ClusterRegistry, Grant};
 use coracle_images::{Image, ImageError, ImageResult, Images, Imported, Progress, PullCredentials, PullPolicy};
 use coracle_runtime::fake::FakeRuntime;
 use coracle_runtime::{
@@ -132,6 +133,7 @@ fn context(runtime: &FakeRuntime, api: &FakeApi, folder: &Path, agent: &Cancella
         cgroup_root: "coracle-test".to_owned(),
         recorder: Recorder::start(client.clone(), config.node_name.clone(), agent.clone()),
         watches: ObjectWatches::new(client.clone(), agent.clone()),
+        cluster_registry: ClusterRegistry::in_process(client.clone(), config.contact.clone()),
         api: client,
         runtime: Arc::new(runtime.clone()),
         streams: Arc::new(NoStreams),
@@ -393,6 +395,10 @@ impl Images for AllImages {
         _: &'a Progress,
     ) -> BoxFuture<'a, ImageResult<Image>> {
         Box::pin(std::future::ready(image(reference)))
+    }
+
+    fn pull_pushed<'a>(&'a self, grant: &'a Grant, _: &'a Progress) -> BoxFuture<'a, ImageResult<Image>> {
+        Box::pin(std::future::ready(image(&grant.digested())))
     }
 
     fn import<'a>(&'a self, _: &'a Path) -> BoxFuture<'a, ImageResult<Imported>> {

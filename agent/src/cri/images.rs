@@ -8,9 +8,12 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
+use coracle_common::cluster_images::is_in_domain;
 use coracle_images::access::Access;
 use coracle_images::collect::{self, InsufficientSpaceFreed, Thresholds};
 use coracle_images::reference::{is_digest, is_identifier};
+use coracle_images::registry::cluster::Grant;
+use coracle_images::registry::gateway::Gateway;
 use coracle_images::registry::{Credentials, Registries};
 use coracle_images::{
     Image, ImageConfig, ImageError, ImageResult, Images, Imported, Progress, PullCredentials, PullPolicy, Reference,
@@ -22,6 +25,7 @@ use parking_lot::Mutex;
 use super::Remote;
 use super::endpoint::{CHANGE_TIMEOUT, Endpoint};
 use super::messages::{self as wire, Text};
+use super::pushed::PushedNames;
 
 const COLLECTION_INTERVAL: Duration = Duration::from_secs(300);
 /// The node's status lists the images, and its lease must not wait long for that.
@@ -38,6 +42,7 @@ pub(crate) struct RemoteImages {
     thresholds: Thresholds,
     /// Who has pulled from each repository. Images of the others came without a pod, and are for all.
     access: Mutex<BTreeMap<String, Access>>,
+    pushed: PushedNames,
     /// When each image was first seen, or last pulled or used.
     last_used: Mutex<BTreeMap<String, Instant>>,
 }
@@ -101,6 +106,7 @@ impl RemoteImages {
     ) -> Self {
         let access = Mutex::new(record::load(&runtime.options.agent_dir.join(ACCESS_FILE)).unwrap_or_default());
         Self {
+            pushed: PushedNames::load(&runtime.options.agent_dir),
             runtime,
             endpoint: Endpoint::images(socket),
             registries,
@@ -201,6 +207,10 @@ impl RemoteImages {
             if let Some(name) = name.filter(|name| names.contains(name)) {
                 names = vec![name];
             }
+            // Only a server decides on a pushed image.
+            if names.iter().any(|name| is_in_domain(name)) {
+                return false;
+            }
             names.iter().filter_map(|name| access.get(name)).all(|access| access.allows(credentials))
         });
         match found {
@@ -241,6 +251,30 @@ impl RemoteImages {
         }
         Err(ImageError::Pull { image: reference.to_owned(), why: first_error.unwrap_or_default() })
     }
+
+    async fn fetch_pushed(&self, grant: &Grant) -> ImageResult<Image> {
+        let digested = grant.digested();
+        if self.status(&digested).await?.is_none() {
+            let pull_error = |why: String| ImageError::Pull { image: digested.clone(), why };
+            let gateway = Gateway::open(grant).await;
+            let gateway =
+                gateway.map_err(|error| pull_error(format!("listen on loopback for the runtime: {error}")))?;
+            let request = wire::PullImageRequest {
+                image: named(&gateway.reference),
+                auth: Some(auth(gateway.credentials.clone())),
+            };
+            let pulled = gateway.serve_during(self.endpoint.call::<Text>("PullImage", &request, PULL_TIMEOUT)).await;
+            pulled.map_err(|error| pull_error(error.cause.to_string()))?;
+        }
+        let images = self.list().await?;
+        if let Some(tag) = grant.tagged() {
+            self.pushed.tag(tag, digested.clone(), &images).map_err(failed)?;
+        }
+        let image = images.into_iter().find(|image| image.repo_digests.contains(&digested));
+        let image = image.ok_or(ImageError::NotFound(digested))?;
+        self.last_used.lock().insert(image.id.clone(), Instant::now());
+        Ok(image)
+    }
 }
 
 impl Images for RemoteImages {
@@ -248,7 +282,8 @@ impl Images for RemoteImages {
         Box::pin(async move {
             let listed: wire::ListImagesResponse =
                 self.endpoint.call("ListImages", &(), LIST_TIMEOUT).await.map_err(failed)?;
-            let mut images: Vec<Image> = listed.images.into_iter().map(image).collect();
+            let mut images: Vec<Image> =
+                listed.images.into_iter().map(|listed| self.pushed.rename(image(listed))).collect();
             // Runtimes list them in any order, and every change would be a write of the node's status.
             images.order_by(|one, other| other.size.cmp(&one.size).then_with(|| one.id.cmp(&other.id)));
             Ok(images)
@@ -257,10 +292,15 @@ impl Images for RemoteImages {
 
     fn status<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<Option<Image>>> {
         Box::pin(async move {
+            if is_in_domain(reference) {
+                let has_name =
+                    |image: &Image| image.repo_digests.iter().chain(&image.repo_tags).any(|name| name == reference);
+                return Ok(self.list().await?.into_iter().find(has_name));
+            }
             let request = wire::ImageRequest { image: named(reference) };
             let found: wire::ImageStatusResponse =
                 self.endpoint.query("ImageStatus", &request).await.map_err(failed)?;
-            Ok(found.image.map(image))
+            Ok(found.image.map(|found| self.pushed.rename(image(found))))
         })
     }
 
@@ -281,6 +321,10 @@ impl Images for RemoteImages {
         _: &'a Progress,
     ) -> BoxFuture<'a, ImageResult<Image>> {
         Box::pin(self.fetch(namespace, reference, credentials))
+    }
+
+    fn pull_pushed<'a>(&'a self, grant: &'a Grant, _: &'a Progress) -> BoxFuture<'a, ImageResult<Image>> {
+        Box::pin(self.fetch_pushed(grant))
     }
 
     fn import<'a>(&'a self, archive: &'a Path) -> BoxFuture<'a, ImageResult<Imported>> {

@@ -12,6 +12,7 @@
 //! | `traits` | what the runtime reports about itself: features, cgroup driver, CNI folders |
 //! | `convert` | configurations and statuses to and from messages, as pure functions |
 //! | `sandboxes`, `containers`, `streams`, `stats`, `images` | the calls |
+//! | `pushed` | the cluster's names of pushed images |
 //! | `mount_options` | what CRI cannot pass, through containerd's own API |
 //! | [`cni`] | the CNI plug-in through which the runtime gets the built-in network |
 //! | `poll` | the one task: health, changes, leftovers |
@@ -28,6 +29,7 @@ mod logs;
 pub mod messages;
 mod mount_options;
 mod poll;
+mod pushed;
 mod sandboxes;
 mod select;
 mod stats;

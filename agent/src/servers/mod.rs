@@ -10,6 +10,7 @@
 //! | `routes` | whether a server is reached at its own address or through a port forward |
 //! | [`channel`] | one HTTP/2 connection to one server |
 //! | [`pool`] | the API over whichever server is well |
+//! | `transfers` | a connection of its own for pushed images |
 //! | `gzip` | decodes compressed responses |
 //! | `detour` | the lease of a server's own node, while that server lags behind a slow link |
 //! | `served` | the version of the API, from the servers' responses |
@@ -34,6 +35,7 @@ pub mod pool;
 pub mod relay;
 mod routes;
 mod served;
+pub(crate) mod transfers;
 pub mod tunnels;
 
 pub use dial::{DialError, Dialer};

@@ -259,7 +259,7 @@ impl Pool {
         let mut is_first = true;
         loop {
             identity.borrow_and_update();
-            match self.connect(None).await {
+            match connect(&self.inner.servers, None).await {
                 Ok((channel, is_ready)) => {
                     self.set_accepted(is_ready);
                     tracing::info!(server = channel.address, "connected to the API");
@@ -315,7 +315,7 @@ impl Pool {
                 () = tokio::time::sleep(interval) => {}
             }
             let address = channel.address.clone();
-            let mut spare = Box::pin(maybe_done(self.connect(Some(&address))));
+            let mut spare = Box::pin(maybe_done(connect(&self.inner.servers, Some(&address))));
             let probed = Box::pin(prepare_if_late(channel.probe(&self.inner.servers.dialer), spare.as_mut())).await;
             self.set_accepted(matches!(probed, Ok(true)));
             let is_silent = probed.is_err();
@@ -343,37 +343,36 @@ impl Pool {
             tokio::time::sleep(DIAL_DELAY).await;
         }
     }
+}
 
-    /// The first server that is ready; else one that at least answers. Fallbacks are tried after all others.
-    async fn connect(&self, not: Option<&str>) -> Result<(Channel, bool), ChannelError> {
-        let servers = &self.inner.servers;
-        let mut current = servers.list.current();
-        current.shuffle(&mut rand::rng());
-        let mut answering = None;
-        let mut last = ChannelError::Timeout;
-        for group in [current, servers.list.fallbacks()] {
-            let others = group.iter().filter(|address| Some(address.as_str()) != not);
-            let mut attempts: FuturesUnordered<_> =
-                others.zip(0u32..).map(|(address, turn)| self.try_one(address, DIAL_DELAY * turn)).collect();
-            while let Some(result) = attempts.next().await {
-                match result {
-                    Ok((channel, true)) => return Ok((channel, true)),
-                    Ok((channel, false)) => answering = answering.or(Some(channel)),
-                    Err(error) => last = error,
-                }
+/// The first server that is ready; else one that at least answers. Fallbacks are tried after all others.
+pub(super) async fn connect(servers: &Servers, not: Option<&str>) -> Result<(Channel, bool), ChannelError> {
+    let mut current = servers.list.current();
+    current.shuffle(&mut rand::rng());
+    let mut answering = None;
+    let mut last = ChannelError::Timeout;
+    for group in [current, servers.list.fallbacks()] {
+        let others = group.iter().filter(|address| Some(address.as_str()) != not);
+        let mut attempts: FuturesUnordered<_> =
+            others.zip(0u32..).map(|(address, turn)| try_one(servers, address, DIAL_DELAY * turn)).collect();
+        while let Some(result) = attempts.next().await {
+            match result {
+                Ok((channel, true)) => return Ok((channel, true)),
+                Ok((channel, false)) => answering = answering.or(Some(channel)),
+                Err(error) => last = error,
             }
         }
-        answering.map(|channel| (channel, false)).ok_or(last)
     }
+    answering.map(|channel| (channel, false)).ok_or(last)
+}
 
-    async fn try_one(&self, address: &str, after: Duration) -> Result<(Channel, bool), ChannelError> {
-        tokio::time::sleep(after).await;
-        let channel = Channel::open(&self.inner.servers.dialer, address).await.inspect_err(|error| {
-            tracing::debug!(error = explain(error), server = address, "failed to reach a server");
-        })?;
-        let ready = channel.is_ready().await?;
-        Ok((channel, ready))
-    }
+async fn try_one(servers: &Servers, address: &str, after: Duration) -> Result<(Channel, bool), ChannelError> {
+    tokio::time::sleep(after).await;
+    let channel = Channel::open(&servers.dialer, address).await.inspect_err(|error| {
+        tracing::debug!(error = explain(error), server = address, "failed to reach a server");
+    })?;
+    let ready = channel.is_ready().await?;
+    Ok((channel, ready))
 }
 
 /// Runs `prepare` beside a probe that a slow link prolongs, because the fence does not leave time for one after the other.

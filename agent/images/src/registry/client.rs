@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use url::Url;
 
 use super::challenge::Challenge;
+use super::cluster::PodRequests;
 use super::config::{Config, Endpoint};
 use super::credentials::Credentials;
 use super::error::RegistryError;
@@ -57,7 +58,7 @@ pub struct Session {
     endpoint: Endpoint,
     /// The endpoint's base with the scheme that it turned out to speak.
     base: OnceLock<Url>,
-    clients: Arc<Clients>,
+    route: Route,
     pauses: Arc<Pauses>,
     credentials: Option<Credentials>,
     /// Has the credentials for registries that the endpoint redirects to.
@@ -65,6 +66,12 @@ pub struct Session {
     /// By origin. Locked while a token is fetched, so that parallel requests share it.
     tokens: tokio::sync::Mutex<HashMap<String, Token>>,
     shown: AtomicBool,
+}
+
+/// How the requests of a session travel.
+enum Route {
+    Network(Arc<Clients>),
+    Cluster(PodRequests),
 }
 
 /// The response at the end of the redirects.
@@ -83,7 +90,12 @@ impl Session {
         credentials: Option<Credentials>,
     ) -> Self {
         let (base, tokens, shown) = Default::default();
-        Self { endpoint, base, clients, pauses, credentials, config, tokens, shown }
+        Self { endpoint, base, route: Route::Network(clients), pauses, credentials, config, tokens, shown }
+    }
+
+    pub(super) fn for_cluster(endpoint: Endpoint, requests: PodRequests) -> Self {
+        let (base, pauses, config, tokens, shown) = Default::default();
+        Self { endpoint, base, route: Route::Cluster(requests), pauses, credentials: None, config, tokens, shown }
     }
 
     /// Where the requests go.
@@ -248,7 +260,10 @@ impl Session {
             if let Some(token) = token.filter(|token| token.expires.is_none_or(|expires| Instant::now() < expires)) {
                 request.headers.insert(AUTHORIZATION, token.header);
             }
-            let response = self.clients.send(base, &first.url, &request).await?;
+            let response = match &self.route {
+                Route::Network(clients) => clients.send(base, &first.url, &request).await?,
+                Route::Cluster(requests) => requests.send(&request).await?,
+            };
             match response.redirect(&request.url)? {
                 Some(target) => request.url = target,
                 None => return Ok(Outcome { response, request }),
@@ -264,6 +279,7 @@ impl Session {
         refused: &Request,
         challenge: &Challenge,
     ) -> Result<Result<(), &'static str>, RegistryError> {
+        let Route::Network(clients) = &self.route else { return Ok(Err("")) };
         let (server, sent) = (origin(&refused.url), refused.headers.get(AUTHORIZATION));
         let mut tokens = self.tokens.lock().await;
         let current = tokens.get(&server).filter(|token| token.expires.is_none_or(|expires| Instant::now() < expires));
@@ -295,7 +311,7 @@ impl Session {
                 if refused.url.scheme() == "https" && base.scheme() == "http" {
                     let _ = guard.set_scheme("https");
                 }
-                request.fetch(&self.clients, &guard).await.map_err(|error| RegistryError::Token(Box::new(error)))?
+                request.fetch(clients, &guard).await.map_err(|error| RegistryError::Token(Box::new(error)))?
             }
         };
         tokens.insert(server, token);

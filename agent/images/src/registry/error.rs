@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::transport::{Response, Scheme};
 
 /// Largest description of an error that is read.
-const MAX_DESCRIPTION: u64 = 16 << 10;
+pub(super) const MAX_DESCRIPTION: u64 = 16 << 10;
 /// How much of a registry's words is shown, in characters.
 const SHOWN: usize = 300;
 /// Errors of one pull that are shown.

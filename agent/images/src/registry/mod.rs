@@ -12,6 +12,8 @@
 //! | [`challenge`] | how a registry wants to be authorized |
 //! | `token` | bearer tokens from a token service |
 //! | [`client`] | requests to one endpoint: authorization, redirects, retries |
+//! | [`cluster`] | the cluster's API as the registry of pushed images |
+//! | [`gateway`] | a loopback registry through which a CRI runtime pulls a pushed image |
 //! | [`manifest`] | manifests and indexes, the entry for this machine |
 //! | [`download`] | blobs on their way to the disk |
 //! | [`file`](mod@file) | downloads of other files, over the same transport |
@@ -23,11 +25,13 @@
 pub mod addresses;
 pub mod challenge;
 pub mod client;
+pub mod cluster;
 pub mod config;
 pub mod credentials;
 pub mod download;
 pub mod error;
 pub mod file;
+pub mod gateway;
 pub mod manifest;
 pub mod provider;
 #[cfg(test)]
@@ -50,6 +54,7 @@ use self::config::{ConfigFile, Endpoint, Tls};
 use self::provider::Providers;
 use self::transport::Clients;
 use crate::Reference;
+use coracle_common::cluster_images::DOMAIN;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::Finding;
 use coracle_http::addresses::is_loopback;
@@ -156,13 +161,19 @@ impl Registries {
     /// All ways to get an image, in the order in which they are to be tried. `pod` are credentials that fit it.
     ///
     /// # Errors
-    /// When the configuration is not usable.
+    /// When the configuration is not usable, or the name is that of a pushed image.
     pub async fn attempts(
         self: &Arc<Self>,
         image: &Reference,
         namespace: &str,
         pod: &[Credentials],
     ) -> Result<Vec<Attempt>, RegistryError> {
+        if image.host().eq_ignore_ascii_case(DOMAIN) {
+            return Err(RegistryError::Config(format!(
+                "a node pulls a pushed image only for a pod that names it as {DOMAIN}/NAMESPACE/REPOSITORY[:TAG]; \
+                 to have it on every node in advance, run it in a DaemonSet"
+            )));
+        }
         let provided = self.node_credentials(image, namespace).await;
         let (registries, image, pod) = (self.clone(), image.clone(), pod.to_vec());
         // Certificates are read from files.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
 use coracle_http::addresses::literal;
@@ -16,7 +17,6 @@ use coracle_http::tls::{self, OwnCertificate, Trust};
 use http::header::{ACCEPT, LOCATION};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use parking_lot::Mutex;
 use url::{Position, Url};
 
@@ -27,7 +27,7 @@ use super::error::{Fault, RegistryError};
 /// Redirects that one request may follow, as in Go.
 pub(super) const MAX_REDIRECTS: usize = 10;
 /// Until the head of a response, and between two pieces of its body.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// For a whole body that is kept in memory.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -55,7 +55,7 @@ pub struct Response {
     pub request: String,
     /// The scheme of the URL that was requested first, before any redirect.
     pub(super) scheme: Scheme,
-    inner: http::Response<Incoming>,
+    pub(super) inner: http::Response<Body>,
 }
 
 /// Connections to one endpoint and to what it refers to.
@@ -119,7 +119,7 @@ impl Clients {
                     self.record_peer(base, inner.extensions().get());
                 }
                 let scheme = if first.scheme() == "http" { Scheme::Http } else { Scheme::Https };
-                Ok(Response { request: shown, scheme, inner })
+                Ok(Response { request: shown, scheme, inner: inner.map(Body::new) })
             }
             Ok(Err(error)) => Err(transport_error(shown, &error)),
             Err(_) => {
@@ -184,7 +184,7 @@ impl Response {
             // Trailers end the body.
             Ok(Some(Ok(frame))) => return Ok(frame.into_data().ok()),
             Ok(None) => return Ok(None),
-            Ok(Some(Err(error))) => explain(&error),
+            Ok(Some(Err(error))) => explain(&*error),
             Err(_) => "timed out while reading the response".to_owned(),
         };
         Err(RegistryError::interrupted(self.request.clone(), &why))

@@ -5,15 +5,23 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use coracle_apimachinery::budget;
+use coracle_common::cluster_images::is_in_domain;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
+use coracle_images::reference::{is_digest, is_identifier};
 use coracle_images::registry::Keyring;
-use coracle_images::{Image, ImageError, Progress, PullCredentials, PullPolicy, Reference, SecretRef, format_size};
+use coracle_images::{
+    Image, ImageError, ImageResult, Progress, PullCredentials, PullPolicy, Reference, SecretRef, format_size,
+};
+use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 
 use super::backoff::{Backoffs, INITIAL_RESTART_DELAY, go_duration};
+use super::pushed_image::{Need, Source};
 use crate::context::Context;
 
+/// An annotation of a container in the runtime: the `imageID` of its status. The runtime knows only the first name of an image.
+pub const IMAGE_REF: &str = "coracle.dev/image-ref";
 /// How often a long pull says how far it is.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -36,6 +44,34 @@ pub struct ImageFailure {
     pub retry: Duration,
 }
 
+/// The image of a container.
+#[derive(Debug)]
+pub struct PodImage {
+    pub image: Image,
+    /// The value of [`IMAGE_REF`], if the runtime might report a name that is not this pod's.
+    pub reference: Option<String>,
+}
+
+/// One attempt to get the image of a container.
+struct Attempt<'a> {
+    need: Need<'a>,
+    reference: &'a str,
+    failed: &'a FailedPulls,
+}
+
+/// Why an attempt has ended without an image.
+enum AttemptError {
+    /// The delay after an earlier failure has not passed.
+    BackOff(ImageFailure),
+    Image(ImageError),
+}
+
+impl From<ImageError> for AttemptError {
+    fn from(error: ImageError) -> Self {
+        Self::Image(error)
+    }
+}
+
 /// Finds or pulls the image of a container. Dropping the future interrupts the pull; the next one continues it.
 ///
 /// `has_run`: the pod has used the image before. A node that is alone then takes the stored one, whatever the policy.
@@ -48,50 +84,31 @@ pub async fn ensure(
     container: &Container,
     has_run: bool,
     failed: &mut FailedPulls,
-) -> Result<Image, ImageFailure> {
+) -> Result<PodImage, ImageFailure> {
     let reference = container.image.as_deref().unwrap_or_default();
     let policy = match container.image_pull_policy.as_deref() {
         Some("Always") if !(has_run && context.config.contact.is_alone()) => PullPolicy::Always,
         Some("Never") => PullPolicy::Never,
         _ => PullPolicy::IfNotPresent,
     };
-    let event = |kind, reason, message: String| {
-        context.recorder.container(pod, &container.name, kind, reason, message);
-    };
-    let (credentials, missing) = credentials(context, pod, reference).await;
-    let result = match context.images.resolve(reference, policy, &credentials).await {
-        Ok(Some(image)) => {
-            let message =
-                format!("Container image {reference:?} already present on machine and can be accessed by the pod");
-            event(EventType::Normal, "Pulled", message);
-            return Ok(image);
+    let attempt = Attempt { need: Need { context, pod, container, policy }, reference, failed };
+    let (result, missing) = match Reference::parse(reference) {
+        Ok(name) if is_in_domain(&name.name) => (Box::pin(attempt.pushed(&name)).await, Vec::new()),
+        name => {
+            let (credentials, missing) = credentials(context, pod, reference).await;
+            (attempt.other(name.ok(), &credentials).await, missing)
         }
-        Ok(None) => {
-            if let Some(waiting) = failed.waiting(reference) {
-                event(EventType::Normal, "BackOff", format!("Back-off pulling image {reference:?}"));
-                event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
-                return Err(waiting);
-            }
-            pull(context, containers::namespace(pod), reference, &credentials, event).await
-        }
-        Err(error) => Err(error),
     };
     let error = match result {
         Ok(image) => {
             failed.forget(reference);
             return Ok(image);
         }
-        Err(error) => error,
+        Err(AttemptError::BackOff(waiting)) => return Err(waiting),
+        Err(AttemptError::Image(error)) => error,
     };
+    attempt.report(&error);
     let (reason, message) = (error.reason(), error.to_string());
-    let (first, text) = match &error {
-        ImageError::NeverPull { .. } => ("ErrImageNeverPull", message.clone()),
-        ImageError::InvalidName { .. } => ("InspectFailed", message.clone()),
-        ImageError::Pull { why, .. } => ("Failed", format!("Failed to pull image {reference:?}: {why}")),
-        _ => ("Failed", message.clone()),
-    };
-    event(EventType::Warning, first, text);
-    event(EventType::Warning, "Failed", format!("Error: {reason}"));
     if !matches!(error, ImageError::Pull { .. } | ImageError::NotFound(_)) {
         return Err(ImageFailure { reason, message, retry: INITIAL_RESTART_DELAY });
     }
@@ -106,36 +123,140 @@ pub async fn ensure(
     Err(ImageFailure { reason, message, retry: Duration::from_secs(1) })
 }
 
-async fn pull(
-    context: &Context,
-    namespace: &str,
-    reference: &str,
-    credentials: &[PullCredentials],
-    event: impl Fn(EventType, &'static str, String),
-) -> Result<Image, ImageError> {
-    event(EventType::Normal, "Pulling", format!("Pulling image {reference:?}"));
-    let (begin, progress) = (Instant::now(), Progress::default());
-    // Its cost depends on the size of the image, which has limits of its own.
-    let mut pull = budget::unmetered(context.images.pull(namespace, reference, credentials, &progress));
-    let image = loop {
-        match tokio::time::timeout(REPORT_INTERVAL, &mut pull).await {
-            Ok(result) => break result?,
-            Err(_) => {
-                let [received, total] =
-                    [&progress.received, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed));
-                let far = format!("{} of {}", format_size(received), format_size(total));
-                event(EventType::Normal, "Pulling", format!("Pulling image {reference:?}: {far}"));
-            }
+impl Attempt<'_> {
+    /// For a name in the cluster's domain.
+    async fn pushed(&self, name: &Reference) -> Result<PodImage, AttemptError> {
+        if let Some(kept) = self.need.kept().await {
+            return self.take(kept).await;
         }
-    };
-    let (elapsed, queued) = (begin.elapsed(), Duration::from_millis(progress.queued.load(Ordering::Relaxed)));
-    let (took, total) = (go_milliseconds(elapsed.saturating_sub(queued)), go_milliseconds(elapsed));
-    let size = image.size;
-    let message = format!(
-        "Successfully pulled image {reference:?} in {took} ({total} including waiting). Image size: {size} bytes."
-    );
-    event(EventType::Normal, "Pulled", message);
-    Ok(image)
+        self.check_backoff()?;
+        self.take(self.need.find(name).await?).await
+    }
+
+    /// For any other name, and for an image ID.
+    async fn other(&self, name: Option<Reference>, credentials: &[PullCredentials]) -> Result<PodImage, AttemptError> {
+        let Need { context, pod, policy, .. } = self.need;
+        let resolved = context.images.resolve(self.reference, policy, credentials).await;
+        if let Ok(Some(image)) = resolved {
+            self.report_present();
+            return Ok(PodImage::not_pushed(image));
+        }
+        if let Some(source) = Box::pin(self.pushed_equivalent(name.as_ref())).await? {
+            return Box::pin(self.take(source)).await;
+        }
+        resolved?;
+        self.check_backoff()?;
+        let progress = Progress::default();
+        let pull = context.images.pull(containers::namespace(pod), self.reference, credentials, &progress);
+        Ok(PodImage::not_pushed(self.pull(pull, &progress).await?))
+    }
+
+    /// The pushed image that an ID or the digest of a loopback registry stands for. Neither can shadow another image.
+    async fn pushed_equivalent(&self, name: Option<&Reference>) -> Result<Option<Source>, AttemptError> {
+        let is_id = is_identifier(self.reference) || is_digest(self.reference);
+        let loopback = name.filter(|name| name.digest.is_some() && name.loopback_repository().is_some());
+        if !is_id && loopback.is_none() {
+            return Ok(None);
+        }
+        if let Some(kept) = self.need.kept().await {
+            return Ok(Some(kept));
+        }
+        self.check_backoff()?;
+        Ok(match loopback {
+            Some(name) => self.need.find_loopback(name).await,
+            None => self.need.find_by_id().await,
+        })
+    }
+
+    async fn take(&self, source: Source) -> Result<PodImage, AttemptError> {
+        let (images, progress) = (&self.need.context.images, Progress::default());
+        let (image, digested) = match source {
+            Source::Stored(image, digested) => {
+                self.report_present();
+                (*image, digested)
+            }
+            Source::Granted(grant) if images.status(&grant.digested()).await?.is_some() => {
+                // This only moves the tag.
+                let image = budget::unmetered(images.pull_pushed(&grant, &progress)).await?;
+                self.report_present();
+                (image, grant.digested())
+            }
+            Source::Granted(grant) => {
+                (self.pull(images.pull_pushed(&grant, &progress), &progress).await?, grant.digested())
+            }
+        };
+        self.need.pin(&digested);
+        Ok(PodImage { image, reference: Some(digested) })
+    }
+
+    fn check_backoff(&self) -> Result<(), AttemptError> {
+        let Some(waiting) = self.failed.waiting(self.reference) else { return Ok(()) };
+        self.event(EventType::Normal, "BackOff", format!("Back-off pulling image {:?}", self.reference));
+        self.event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
+        Err(AttemptError::BackOff(waiting))
+    }
+
+    /// Awaits a pull, and reports it in events.
+    async fn pull(&self, pull: BoxFuture<'_, ImageResult<Image>>, progress: &Progress) -> ImageResult<Image> {
+        let reference = self.reference;
+        self.event(EventType::Normal, "Pulling", format!("Pulling image {reference:?}"));
+        let begin = Instant::now();
+        // Its cost depends on the size of the image, which has limits of its own.
+        let mut pull = budget::unmetered(pull);
+        let image = loop {
+            match tokio::time::timeout(REPORT_INTERVAL, &mut pull).await {
+                Ok(result) => break result?,
+                Err(_) => {
+                    let [received, total] =
+                        [&progress.received, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed));
+                    let far = format!("{} of {}", format_size(received), format_size(total));
+                    self.event(EventType::Normal, "Pulling", format!("Pulling image {reference:?}: {far}"));
+                }
+            }
+        };
+        let (elapsed, queued) = (begin.elapsed(), Duration::from_millis(progress.queued.load(Ordering::Relaxed)));
+        let (took, total) = (go_milliseconds(elapsed.saturating_sub(queued)), go_milliseconds(elapsed));
+        let size = image.size;
+        let message = format!(
+            "Successfully pulled image {reference:?} in {took} ({total} including waiting). Image size: {size} bytes."
+        );
+        self.event(EventType::Normal, "Pulled", message);
+        Ok(image)
+    }
+
+    fn report_present(&self) {
+        let reference = self.reference;
+        let message =
+            format!("Container image {reference:?} already present on machine and can be accessed by the pod");
+        self.event(EventType::Normal, "Pulled", message);
+    }
+
+    fn report(&self, error: &ImageError) {
+        let (reason, message) = match error {
+            ImageError::NeverPull { .. } => ("ErrImageNeverPull", error.to_string()),
+            ImageError::InvalidName { .. } => ("InspectFailed", error.to_string()),
+            ImageError::Pull { why, .. } => ("Failed", format!("Failed to pull image {:?}: {why}", self.reference)),
+            _ => ("Failed", error.to_string()),
+        };
+        self.event(EventType::Warning, reason, message);
+        self.event(EventType::Warning, "Failed", format!("Error: {}", error.reason()));
+    }
+
+    fn event(&self, kind: EventType, reason: &'static str, message: String) {
+        let Need { context, pod, container, .. } = self.need;
+        context.recorder.container(pod, &container.name, kind, reason, message);
+    }
+}
+
+impl PodImage {
+    /// The same image may also have been pushed, under a name that is another namespace's business.
+    fn not_pushed(image: Image) -> Self {
+        let mut reference = None;
+        if image.repo_digests.iter().any(|name| is_in_domain(name)) {
+            reference = Some(image.repo_digests.iter().find(|name| !is_in_domain(name)).unwrap_or(&image.id).clone());
+        }
+        Self { image, reference }
+    }
 }
 
 /// Credentials for the image from the pod's `imagePullSecrets`, among which admission has put those of its service account.

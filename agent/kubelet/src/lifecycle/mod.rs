@@ -6,6 +6,8 @@
 //! | [`backoff`] | the restart delays that users see as `CrashLoopBackOff` and `ImagePullBackOff` |
 //! | [`hooks`] | lifecycle hooks: `postStart` and `preStop` |
 //! | [`image_pull`] | makes sure that a container has its image |
+//! | `pushed_image` | decides which pushed image a pod may run |
+//! | `image_pins` | the digests of the pushed images that a pod has used |
 //! | [`observed`] | the observed state of a pod |
 //! | [`plan`] | what to do next for a pod that should run |
 //! | [`resize`] | compares cgroups with the specification, and updates them |
@@ -16,9 +18,11 @@
 
 pub mod backoff;
 pub mod hooks;
+mod image_pins;
 pub mod image_pull;
 pub mod observed;
 pub mod plan;
+mod pushed_image;
 pub mod resize;
 pub mod restart_all;
 mod start;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_host::events::EventType;
-use coracle_images::Image;
 use coracle_runtime::{ContainerState, RuntimeError, SecurityProfile, capabilities, labels};
 use coracle_volumes::{PodVolumes, env_file, subpath};
 use k8s_openapi::api::core::v1::Container;
 
+use super::image_pull::PodImage;
 use super::observed::{Observed, WaitReason};
 use super::steps::{NodeFailure, Progress, Run, Tools};
 use super::{hooks, image_pull, stop};
@@ -82,7 +82,7 @@ impl Run {
         files::last_log(&self.context.log_dir(&self.pod).join(&container.name)).map_or(0, |last| last + 1)
     }
 
-    async fn image(&self, container: &Container, tools: &mut Tools) -> Result<Image, StartError> {
+    async fn image(&self, container: &Container, tools: &mut Tools) -> Result<PodImage, StartError> {
         // A migration must neither depend on a registry nor change the image.
         let is_inherited = container.image_pull_policy.as_deref() == Some("Always")
             && self.observed.has_inherited(&container.name, container.image.as_deref().unwrap_or_default());
@@ -165,7 +165,7 @@ impl Run {
         container: &Container,
         kind: ContainerKind,
         attempt: u32,
-        image: &Image,
+        image: &PodImage,
         environment: &Environment,
         grants: &[Grant],
         sandbox: &str,
@@ -193,7 +193,7 @@ impl Run {
         let input = ContainerInput {
             kind,
             attempt,
-            image,
+            image: &image.image,
             environment,
             volumes: tools.volumes.mounted(),
             pod_dir: &pod_dir,
@@ -220,6 +220,9 @@ impl Run {
         setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
         if let Some(prefix) = &self.context.config.runtime.id_prefix {
             setup.config.annotations.insert(labels::ID_PREFIX.to_owned(), prefix.clone());
+        }
+        if let Some(reference) = &image.reference {
+            setup.config.annotations.insert(image_pull::IMAGE_REF.to_owned(), reference.clone());
         }
         for grant in grants {
             grant.extend_config(&mut setup.config, self.context.config.nonroot_devices);

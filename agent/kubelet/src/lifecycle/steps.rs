@@ -289,7 +289,7 @@ impl Run {
                 () = self.cancel.cancelled() => return Err(NodeFailure),
             };
             match found {
-                Ok(image) => tools.volumes.found_image(volume, image.id),
+                Ok(found) => tools.volumes.found_image(volume, found.image.id),
                 Err(failure) => {
                     self.report_failed_mount(volume, &failure.message);
                     return Err(NodeFailure);

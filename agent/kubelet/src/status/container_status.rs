@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::resources;
+use crate::lifecycle::image_pull;
 use crate::lifecycle::observed::{Observed, ProbeKind, ProbeResults, WaitReasons, api_time};
 use crate::lifecycle::restart_all;
 
@@ -185,7 +186,7 @@ fn convert(found: &ContainerStatus, container: &Container, old: Option<&ApiStatu
         name: container.name.clone(),
         restart_count,
         image: if found.image.is_empty() { container.image.clone().unwrap_or_default() } else { found.image.clone() },
-        image_id: found.image_ref.clone(),
+        image_id: found.annotations.get(image_pull::IMAGE_REF).unwrap_or(&found.image_ref).clone(),
         container_id: Some(id),
         state: Some(state),
         volume_mounts: mounts(container),
