@@ -4,6 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`child`] | the environment of the programs that Coracle runs |
+//! | [`cluster_images`] | the names and the protocol of the images that are pushed to the cluster |
 //! | [`dns`] | DNS messages, and name resolution without the C library |
 //! | [`exposition`] | the formats in which metrics are served |
 //! | [`files`] | atomic file writes and folder changes |
@@ -26,6 +27,7 @@
 #![forbid(unsafe_code)]
 
 pub mod child;
+pub mod cluster_images;
 pub mod dns;
 pub mod exposition;
 pub mod files;

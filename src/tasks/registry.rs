@@ -60,6 +60,7 @@ registry! {
         Snapshots = "snapshots",
         Upgrade = "upgrade",
         Alerts = "alerts",
+        PushedImages = "pushed-images",
         NodeLabels = "node-labels",
         /// Not restarted: the server continues without its node.
         OwnNode = "own-node",
