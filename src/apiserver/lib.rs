@@ -13,6 +13,7 @@
 //! | [`flowcontrol`] | API Priority and Fairness (KEP-1040) |
 //! | [`footprint`] | the limit on what the objects of a namespace occupy in memory and in the store |
 //! | [`health`] | `/livez`, `/readyz`, `/healthz`, `/ping`, `/version` |
+//! | `images` | who may use the images that were pushed to the cluster |
 //! | [`kinds`] | the kinds that are served |
 //! | [`metrics`] | request metrics |
 //! | [`nodes`] | requests from the API server to nodes |
@@ -42,6 +43,7 @@ pub mod failures;
 pub mod flowcontrol;
 pub mod footprint;
 pub mod health;
+mod images;
 pub mod kinds;
 pub mod metrics;
 pub mod nodes;

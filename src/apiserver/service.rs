@@ -15,7 +15,7 @@ use super::metrics::Observed;
 use super::reviews::Answers;
 use super::subresource::{self, connect};
 use super::zpages::{self, Pages};
-use super::{discovery, openapi, request_span};
+use super::{discovery, images, openapi, request_span};
 use crate::encoding::compression;
 use crate::kinds::registry::{Registry, Snapshot};
 use crate::kinds::resources::{Resource, is_builtin_group};
@@ -96,10 +96,14 @@ struct Inner {
     closed: RwLock<Option<String>>,
     is_closed: AtomicBool,
     paths: RwLock<Vec<(String, PathHandler)>>,
+    images: OnceLock<ImageHandler>,
 }
 
 /// Answers a path outside of the resources.
 pub type PathHandler = Arc<dyn Fn(Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
+
+/// Answers an authorized request for a pushed image, given with its decoded path.
+pub type ImageHandler = Box<dyn Fn(String, Request<Body>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
 impl ApiServer {
     /// A service over its parts.
@@ -127,6 +131,7 @@ impl ApiServer {
                 closed: RwLock::default(),
                 is_closed: AtomicBool::new(false),
                 paths: RwLock::default(),
+                images: OnceLock::new(),
             }),
         }
     }
@@ -245,6 +250,12 @@ impl ApiServer {
         self.inner.paths.write().push((path.to_owned(), handler));
     }
 
+    /// Serves the images that are pushed to the cluster; only the first call counts.
+    pub fn serve_images(&self, handler: ImageHandler) {
+        // A second one would mean two starts of the same server.
+        let _ = self.inner.images.set(handler);
+    }
+
     fn path_handler(&self, path: &str) -> Option<PathHandler> {
         let paths = self.inner.paths.read();
         let found = paths.iter().find(|(served, _)| {
@@ -330,7 +341,10 @@ impl ApiServer {
         let flow = &self.inner.flow;
         *class = flow.classify(identity, &info);
         let class = class.as_ref();
-        let decision = subresource::kubelet_paths::authorize(self.authorizer(), identity, &info).await;
+        let mut decision = subresource::kubelet_paths::authorize(self.authorizer(), identity, &info).await;
+        if info.is_image && !decision.allowed {
+            decision = Box::pin(images::decide_for_pod(self, identity.user(), &info, &parts.headers, decision)).await?;
+        }
         audit::authorized(&decision);
         if !decision.allowed {
             return Err(info.forbidden(identity.user(), &decision.reason));
@@ -407,6 +421,10 @@ impl ApiServer {
             return Box::pin(self.non_resource(&parts.method, info, query, &parts.headers)).await;
         }
         self.check_open()?;
+        if info.is_image {
+            let handler = self.inner.images.get().ok_or_else(Status::no_such_resource)?;
+            return Ok(handler(info.path.to_owned(), Request::from_parts(parts.clone(), body)).await);
+        }
         let mut snapshot = self.inner.registry.snapshot();
         let is_known = (is_builtin_group(info.group) && kubernetes::serves(kubernetes::MINOR))
             || snapshot.find(info.group, info.version, info.resource).is_some()

@@ -80,6 +80,7 @@ pub const ROUTES: &[Route] = &[
     row(Listener, "POST", "/coracle/v1/peer/announce", Servers),
     row(Listener, "GET", "/coracle/v1/peer/api-address/*", Servers),
     row(Listener, "PUT", "/coracle/v1/peer/api-address/*", Servers),
+    row(Listener, "*", "/coracle/v1/peer/images/*/*/*", Servers),
     row(Listener, "GET", "/coracle/v1/peer/lineage", Servers),
     row(Listener, "GET", "/coracle/v1/peer/offsite", Servers),
     row(Listener, "GET", "/coracle/v1/peer/reseed", Servers),

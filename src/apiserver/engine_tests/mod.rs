@@ -7,6 +7,7 @@ mod defaults;
 mod emulation;
 mod gates;
 mod golden;
+mod images;
 mod mutating_policies;
 mod node_features;
 mod node_writes;

@@ -27,7 +27,7 @@ mod weight;
 
 use self::account::{Account, Ceiling, Growth, Limit, SMALL_GROWTH};
 use self::census::{Census, SYSTEM};
-pub use self::census::{OVERRIDES, check_overrides};
+pub use self::census::{OVERRIDES, check_overrides, configured};
 use self::total::Total;
 pub use self::total::{KEY as TOTAL_KEY, Scale, limit as total_limit};
 use self::weight::Form;

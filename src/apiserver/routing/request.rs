@@ -7,6 +7,7 @@ use coracle_apimachinery::names;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::status::Status;
 use coracle_auth::{Attributes, UserInfo};
+use coracle_common::cluster_images::{self, Route};
 use coracle_storage::heavy;
 use http::Method;
 
@@ -35,6 +36,8 @@ pub struct RequestInfo<'a> {
     pub label_selector: String,
     /// A list or watch in the view of [`pod_network`].
     pub is_network_view: bool,
+    /// A request of the registry's protocol, which is authorized as one for a resource.
+    pub is_image: bool,
 }
 
 fn lower(method: &Method) -> &'static str {
@@ -74,6 +77,9 @@ impl<'a> RequestInfo<'a> {
     /// The text of a `watch/` or `proxy/` prefix with nothing behind it.
     pub fn new(method: &Method, path: &'a str, query: &Query<'_>) -> Result<RequestInfo<'a>, String> {
         let mut info = RequestInfo { path, verb: lower(method), ..RequestInfo::default() };
+        if let Some(route) = Route::parse(path) {
+            return Ok(Self::of_image(method, path, route));
+        }
         let trimmed = path.trim_matches('/');
         let (prefix, Some(rest)) = segment(trimmed) else { return Ok(info) };
         let (group, rest) = match prefix {
@@ -133,6 +139,21 @@ impl<'a> RequestInfo<'a> {
         Ok(info)
     }
 
+    fn of_image(method: &Method, path: &'a str, route: Route<'a>) -> RequestInfo<'a> {
+        RequestInfo {
+            is_resource: true,
+            is_image: true,
+            path,
+            verb: route.verb(method),
+            group: cluster_images::GROUP,
+            version: "v1",
+            resource: cluster_images::RESOURCE,
+            namespace: route.namespace,
+            name: route.repository.to_owned(),
+            ..RequestInfo::default()
+        }
+    }
+
     /// What depends on the query: list or watch, and the name in a field selector.
     fn select(&mut self, query: &Query<'_>) {
         if self.name.is_empty() && self.verb == "get" {
@@ -173,9 +194,12 @@ impl<'a> RequestInfo<'a> {
         }
     }
 
-    /// Whether it becomes a connection to a pod, node or service that lasts as long as the caller likes.
+    /// Whether it becomes a connection to a pod, node or service that lasts as long as the caller likes, or the transfer of an image,
+    /// which the registry limits itself.
     pub fn stays_open(&self) -> bool {
-        self.verb == "proxy" || matches!(self.subresource, "attach" | "exec" | "log" | "portforward" | "proxy")
+        self.is_image
+            || self.verb == "proxy"
+            || matches!(self.subresource, "attach" | "exec" | "log" | "portforward" | "proxy")
     }
 
     /// The 403 that refuses this request to a user; `reason` is the authorizer's.
