@@ -196,6 +196,13 @@ impl Invocation {
                 self.instance.data_dir.join(CLUSTER_KEY).display()
             ));
         }
+        let images = self.instance.data_dir.join(coracle_registry::FOLDER);
+        if images.exists() {
+            print_line(format_args!(
+                "It has the tags of pushed images, but not their files: copy {} too, or push them again after a restore on a fresh machine.",
+                images.display()
+            ));
+        }
         Ok(())
     }
 

@@ -35,6 +35,7 @@
 //! | [`revocation`], `withdrawal` | revokes the credentials of a node; deletes what it has published |
 //! | [`kubeconfigs`] | issues and revokes credentials for other machines |
 //! | [`identities`] | in-process clients under their own identities |
+//! | `images` | connects the registry of pushed images to the API and the peers |
 //! | `ingress_feed` | what nodes read for their ingress proxies |
 //! | `relay` | connects [`coracle_relay`] to this server's port, store and tunnels |
 //! | `kubelet_certificates` | the serving certificates of agents |
@@ -102,6 +103,7 @@ pub mod encryption;
 mod finding_counts;
 mod holder;
 pub mod identities;
+mod images;
 mod ingress_feed;
 pub mod join;
 pub mod keys;

@@ -130,6 +130,7 @@ impl Server {
         upgrader.set_readiness(Box::new(move || checked.health().unready()));
         let machines = upgrade_host::machines(&cluster, &settings, api.links().clone(), upgrader);
         protocols.on_path(coracle_upgrade::machines::PEER_PREFIX, machines.peer_handler());
+        let images = crate::images::attach(&api, &protocols, &cluster, &settings);
         let names = address::certificate_names(&settings, &cluster);
         let (listener, leaf) = security.listen(settings.listen(), names, protocols.clone()).await?;
         let admin = Admin {
@@ -141,6 +142,7 @@ impl Server {
             links: api.links().clone(),
             footprints: api.footprints().clone(),
             machines,
+            images,
             probes: Default::default(),
             restart: restart.clone(),
         };

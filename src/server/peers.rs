@@ -35,6 +35,8 @@ use crate::nat::paths::Paths;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request may make no progress on a fast link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a request whose handler may have to sync a file to a slow disk.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest answer, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
 /// The name that every server's certificate carries.
@@ -309,6 +311,14 @@ impl Peers {
         request: Request<Full<Bytes>>,
     ) -> io::Result<Response<Bytes>> {
         exchange(self.reach(id, address, PeerProtocol::Http).await?, request, limit).await
+    }
+
+    /// A request whose body and response may be long. The response's body keeps the connection.
+    pub(crate) async fn stream(&self, id: u64, address: &str, request: Request<Body>) -> io::Result<Response<Body>> {
+        let (stream, progress) = self.reach(id, address, PeerProtocol::Http).await?;
+        let sent = progress.unless_stalled(STREAM_TIMEOUT, client::http1_once(Http1Options::new(), stream, request));
+        let (response, connection) = sent.await.ok_or_else(|| timed_out(STREAM_TIMEOUT))?.map_err(io::Error::other)?;
+        Ok(response.map(|body| Body::new(body).holding(connection)))
     }
 
     /// One request to whichever server of the cluster is at this address.

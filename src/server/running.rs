@@ -97,6 +97,10 @@ impl Running {
             spawn("witness", Task::Peering.until(stop).about("witness"), |_, admin| {
                 crate::witness::hand_over(admin.cluster.node).boxed()
             });
+        } else {
+            spawn("pushed images", Task::PushedImages.until(stop), |this, admin| {
+                crate::images::run(admin, this.readiness.clone()).boxed()
+            });
         }
         if self.settings.alerts.is_some() {
             spawn("alerts", Task::Alerts.until(stop), |_, admin| crate::alerts::run(admin).boxed());

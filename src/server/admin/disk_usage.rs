@@ -36,6 +36,10 @@ pub fn measure_all(settings: &Settings) -> Vec<DiskUsage> {
     if replaced > 0 {
         parts.push(part("replaced states", replaced, "5 snapshots and 2 copies of damaged files"));
     }
+    let pushed = size(&settings.data_dir.join(coracle_registry::FOLDER));
+    if pushed > 0 {
+        parts.push(part("pushed images", pushed, "the quota of each namespace"));
+    }
     if settings.agent {
         let node = settings.node.agent_config(&settings.data_dir);
         let images = format!("unused images are removed when the disk is {}% full", node.images.collection.high);

@@ -28,7 +28,7 @@ pub fn list(cluster: &Cluster) -> Vec<MemberView> {
 ///
 /// # Errors
 /// 404 when there is none, 409 when it is this one or the cluster would lose its majority, 503 without a leader.
-pub async fn remove(cluster: &Cluster, who: &str) -> Result<Vec<MemberView>, Status> {
+pub async fn remove(super::Admin { cluster, images, .. }: &super::Admin, who: &str) -> Result<Vec<MemberView>, Status> {
     let members = cluster.node.members();
     let by_id = from_text(who);
     let mut found = members.iter().filter(|member| member.name == who || Some(member.id) == by_id);
@@ -48,6 +48,9 @@ pub async fn remove(cluster: &Cluster, who: &str) -> Result<Vec<MemberView>, Sta
     if members.len() > 1 && members.iter().all(|other| other.id == member.id || witnesses.contains(&other.id)) {
         let why = format!("only witnesses would be left without {}: first restart one without --witness", member.name);
         return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
+    }
+    if members.len() > 1 {
+        Box::pin(images.check_removal(member.id)).await?;
     }
     cluster.remove(member.id).await?;
     Ok(list(cluster))

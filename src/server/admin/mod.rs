@@ -74,6 +74,8 @@ pub struct Admin {
     pub footprints: coracle_apiserver::footprint::Footprints,
     /// The ways to all machines, for upgrades.
     pub machines: coracle_upgrade::machines::Machines,
+    /// The images that were pushed to the cluster.
+    pub images: Arc<coracle_registry::Registry>,
     /// What the nodes last reported about their network.
     pub(crate) probes: network::History,
     /// Ends this run of the server.
@@ -148,7 +150,7 @@ impl Admin {
             (&Method::GET, ["holder"]) => json(&crate::holder::own_problem(&self.cluster.node)),
             (&Method::GET, ["time"]) => json(&coracle_apimachinery::clock::timestamp()),
             (&Method::GET, ["members"]) => json(&members::list(&self.cluster)),
-            (&Method::DELETE, ["members", who]) => json(&members::remove(&self.cluster, who).await?),
+            (&Method::DELETE, ["members", who]) => json(&members::remove(self, who).await?),
             (&Method::POST, ["keep", "majority"]) => {
                 Box::pin(dispute::keep_majority(self)).await?;
                 json(&serde_json::json!({}))

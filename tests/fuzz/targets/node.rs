@@ -230,8 +230,9 @@ pub const ARCHIVE: Target = Target {
     shapes: &[],
 };
 
-/// What a registry answers before any of it is verified, and what pods bring to log in there.
+/// What a registry answers before any of it is verified, what pods bring to log in there, and what clients push.
 fn registry(bytes: &[u8]) {
+    let _ = coracle_registry::is_valid_manifest(bytes, "application/vnd.oci.image.manifest.v1+json");
     if let Ok(Manifest::Index(index)) = Manifest::parse(bytes) {
         let mut search = Search::new(Fit::Unstated);
         search.enter(index);

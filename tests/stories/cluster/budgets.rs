@@ -25,7 +25,7 @@ const WITHOUT_UNITS: [&str; 4] = [
      kernel-notifications host-network overlay cni lost-servers",
     // They copy or index objects one by one.
     "event-recorder audit-log audit-webhook state-hash snapshots informer informer-handler pod-watch object-watch network-watch
-     network-recall policy-watch autonomy ingress-watch ingress-feed ingress-relay alerts",
+     network-recall policy-watch autonomy ingress-watch ingress-feed ingress-relay alerts pushed-images",
     // They act on what a unit of another task has accepted.
     "blocking-work pod-manager pod-worker probe node-status node-shutdown usage eviction runtime-upkeep full-volumes
      health-check-ports dns-listener announcer pod-certificate",

@@ -1,0 +1,301 @@
+//! The records of a namespace in the store: one for each manifest and tag.
+//!
+//! Every change also writes the namespace's head key, and compares its revision. The rules that span records therefore hold:
+//! the manifest of a tag and the children of an index exist, and the limits are kept.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_storage::objects::Objects;
+use coracle_store::{Compare, Op, Store, Txn, prefix_end};
+use jiff::Timestamp;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::Registry;
+use crate::error::{Error, Result};
+use crate::names::{Digest, Space};
+use crate::references::{Blob, References};
+
+/// The prefix of the head keys. Only namespaces with records have one.
+pub const HEADS: &str = "/coracle/images/heads/";
+const RECORDS: &str = "/coracle/images/records/";
+/// The manifests of one namespace, and also its tags.
+const MAX_RECORDS: usize = 2000;
+/// The bytes of one namespace's records.
+const MAX_RECORD_BYTES: usize = 8 << 20;
+/// How often a change is tried while other servers change the same namespace.
+const ATTEMPTS: usize = 16;
+
+/// The record of a manifest.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Manifest {
+    #[serde(flatten)]
+    pub references: References,
+    pub size: u64,
+    /// The size with everything that it refers to.
+    pub total_size: u64,
+    /// Seconds since 1970.
+    pub pushed: i64,
+    /// When it was pushed or lost a tag.
+    pub changed: i64,
+    /// It has had a tag or an index. Any other manifest may be part of a running push.
+    pub is_settled: bool,
+}
+
+/// The record of a tag.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tag {
+    pub digest: Digest,
+    /// Seconds since 1970.
+    pub pushed: i64,
+}
+
+/// A repository and a digest.
+pub type ManifestKey = (String, Digest);
+/// A repository and a tag.
+pub type TagKey = (String, String);
+
+/// All records of a namespace.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    pub manifests: BTreeMap<ManifestKey, Manifest>,
+    pub tags: BTreeMap<TagKey, Tag>,
+    /// The revision of the head key, which is 0 without records.
+    revision: u64,
+}
+
+impl Catalog {
+    /// Reads the records at one revision, which blocks.
+    pub fn read(store: &Store, space: &Space) -> Result<Self> {
+        // The head is read first, so a change in between fails the comparison.
+        let revision = store.get(&head_key(space))?.map_or(0, |row| row.mod_revision);
+        let mut catalog = Self { revision, ..Self::default() };
+        let prefix = prefix(space);
+        for row in store.reader()?.rows(prefix.as_bytes()) {
+            let row = row?;
+            let name = String::from_utf8_lossy(&row.key[prefix.len()..]);
+            if let Some((repository, digest)) = name.split_once('@') {
+                catalog
+                    .manifests
+                    .insert((repository.to_owned(), Digest::parse(digest)?), serde_json::from_slice(&row.value)?);
+            } else if let Some((repository, tag)) = name.split_once(':') {
+                catalog.tags.insert((repository.to_owned(), tag.to_owned()), serde_json::from_slice(&row.value)?);
+            }
+        }
+        Ok(catalog)
+    }
+
+    /// The size of each file that the records refer to.
+    pub fn files(&self) -> BTreeMap<&Digest, u64> {
+        let mut files = BTreeMap::new();
+        for ((_, digest), manifest) in &self.manifests {
+            files.insert(digest, manifest.size);
+            files.extend(manifest.references.blobs.iter().map(|blob| (&blob.digest, blob.size)));
+        }
+        files
+    }
+
+    pub fn used(&self) -> u64 {
+        self.files().into_values().fold(0, u64::saturating_add)
+    }
+
+    /// Adds a manifest, and returns the other digest that its tag had.
+    pub fn add(&mut self, push: &Push, now: Timestamp) -> Result<Option<Digest>> {
+        let mut total_size =
+            push.references.blobs.iter().map(|blob| blob.size).fold(push.manifest.size, u64::saturating_add);
+        for Blob { digest, size } in &push.references.children {
+            let child = self.manifests.get_mut(&(push.repository.clone(), digest.clone()));
+            let child = child.ok_or_else(|| Error::MissingReference(digest.clone()))?;
+            if child.size != *size {
+                return Err(Error::WrongSize { digest: digest.clone(), declared: *size, found: child.size });
+            }
+            child.is_settled = true;
+            total_size = total_size.saturating_add(child.total_size);
+        }
+        let digest = &push.manifest.digest;
+        let manifest = Manifest {
+            references: push.references.clone(),
+            size: push.manifest.size,
+            total_size,
+            pushed: now.as_second(),
+            changed: now.as_second(),
+            is_settled: push.tag.is_some(),
+        };
+        self.manifests.insert((push.repository.clone(), digest.clone()), manifest);
+        let Some(tag) = &push.tag else { return Ok(None) };
+        let key = (push.repository.clone(), tag.clone());
+        let previous = self.untag(&key, now);
+        self.tags.insert(key, Tag { digest: digest.clone(), pushed: now.as_second() });
+        Ok(previous.filter(|previous| previous != digest))
+    }
+
+    /// Removes a tag, and returns its digest. The retention of that manifest starts now.
+    pub fn untag(&mut self, key: &TagKey, now: Timestamp) -> Option<Digest> {
+        let digest = self.tags.remove(key)?.digest;
+        if let Some(manifest) = self.manifests.get_mut(&(key.0.clone(), digest.clone())) {
+            manifest.changed = now.as_second();
+            manifest.is_settled = true;
+        }
+        Some(digest)
+    }
+
+    /// Removes a manifest with its tags, and returns whether it existed.
+    pub fn remove(&mut self, key: &ManifestKey) -> Result<bool> {
+        let contains = |index: &Manifest| index.references.children.iter().any(|child| child.digest == key.1);
+        if let Some(((_, index), _)) =
+            self.manifests.iter().find(|((repository, _), it)| *repository == key.0 && contains(it))
+        {
+            return Err(Error::InIndex(index.clone()));
+        }
+        self.tags.retain(|(repository, _), tag| (repository, &tag.digest) != (&key.0, &key.1));
+        Ok(self.manifests.remove(key).is_some())
+    }
+
+    /// Refuses a change from `before` that goes beyond a limit. A namespace that exceeds a lowered quota may still change its tags.
+    pub fn check_limits(&self, before: &Self, space: &Space, quota: u64) -> Result<()> {
+        if self.used() > quota.max(before.used()) {
+            return Err(Error::OverQuota { namespace: space.namespace().to_owned(), quota });
+        }
+        for (what, count) in [("manifests", self.manifests.len()), ("tags", self.tags.len())] {
+            if count > MAX_RECORDS {
+                return Err(Error::TooMany { what, limit: MAX_RECORDS });
+            }
+        }
+        let mut bytes = 0;
+        for manifest in self.manifests.values() {
+            bytes += serde_json::to_vec(manifest)?.len();
+        }
+        if bytes > MAX_RECORD_BYTES {
+            return Err(Error::TooMany { what: "bytes in the records of its manifests", limit: MAX_RECORD_BYTES });
+        }
+        Ok(())
+    }
+
+    /// The transaction that turns `before` into this catalog, unless they are equal.
+    fn changes_from(&self, before: &Self, space: &Space) -> Result<Option<Txn>> {
+        let key = head_key(space);
+        let mut then = Vec::new();
+        if self.manifests.is_empty() && !before.manifests.is_empty() {
+            let start = Bytes::from(prefix(space));
+            then.push(Op::DeleteRange { end: prefix_end(&start), start });
+            then.push(Op::Delete { key: key.clone() });
+        } else {
+            push_changes(&mut then, &before.manifests, &self.manifests, |key| manifest_key(space, &key.0, &key.1))?;
+            push_changes(&mut then, &before.tags, &self.tags, |key| tag_key(space, &key.0, &key.1))?;
+            if then.is_empty() {
+                return Ok(None);
+            }
+            then.push(Op::Put { key: key.clone(), value: Bytes::from_static(b"{}"), lease: 0 });
+        }
+        Ok(Some(Txn {
+            compare: vec![Compare::ModRevision { key, equals: before.revision }],
+            then,
+            or_else: Vec::new(),
+        }))
+    }
+}
+
+/// A manifest that a client has sent.
+#[derive(Clone, Debug)]
+pub struct Push {
+    pub repository: String,
+    pub tag: Option<String>,
+    pub manifest: Blob,
+    pub references: References,
+}
+
+/// A change of a catalog, which may be repeated and may block.
+pub type Change<T> = Arc<dyn Fn(&Registry, &mut Catalog) -> Result<T> + Send + Sync>;
+
+impl Registry {
+    /// Changes the records of a namespace atomically.
+    pub(crate) async fn change<T: Send + 'static>(self: &Arc<Self>, space: &Space, change: Change<T>) -> Result<T> {
+        let _turn = self.scans.enter(space.owner()).await;
+        for _ in 0..ATTEMPTS {
+            let (space, change) = (space.clone(), change.clone());
+            let planned = self.blocking(move |this| {
+                let before = Catalog::read(this.backend.store(), &space)?;
+                let mut catalog = before.clone();
+                let outcome = change(this, &mut catalog)?;
+                Ok((outcome, catalog.changes_from(&before, &space)?))
+            });
+            let (outcome, txn) = planned.await?;
+            let Some(txn) = txn else { return Ok(outcome) };
+            if self.backend.txn(txn).await?.succeeded {
+                return Ok(outcome);
+            }
+        }
+        Err(Error::Busy("changes at once"))
+    }
+
+    /// Derives something from the records of a namespace.
+    pub(crate) async fn inspect<T: Send + 'static>(
+        self: &Arc<Self>,
+        space: &Space,
+        read: impl FnOnce(&Registry, &Space, Catalog) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let turn = self.scans.enter(space.owner()).await;
+        let space = space.clone();
+        self.blocking(move |this| {
+            let _turn = turn;
+            read(this, &space, Catalog::read(this.backend.store(), &space)?)
+        })
+        .await
+    }
+}
+
+/// The spaces that have records, each with the revision of its last change.
+pub fn heads(store: &Store) -> Result<Vec<(Space, u64)>> {
+    let rows = Objects::new(store.clone()).records(HEADS)?;
+    let space = |key: &[u8]| Space::parse(std::str::from_utf8(&key[HEADS.len()..]).ok()?);
+    Ok(rows.iter().filter_map(|row| Some((space(&row.key)?, row.mod_revision))).collect())
+}
+
+/// Whether images have been pushed to the cluster.
+pub fn has_images(store: &Store) -> bool {
+    heads(store).is_ok_and(|heads| !heads.is_empty())
+}
+
+pub fn read_manifest(store: &Store, space: &Space, repository: &str, digest: &Digest) -> Result<Option<Manifest>> {
+    read_record(store, &manifest_key(space, repository, digest))
+}
+
+pub fn read_tag(store: &Store, space: &Space, repository: &str, tag: &str) -> Result<Option<Tag>> {
+    read_record(store, &tag_key(space, repository, tag))
+}
+
+fn read_record<T: DeserializeOwned>(store: &Store, key: &[u8]) -> Result<Option<T>> {
+    Ok(store.get(key)?.map(|row| serde_json::from_slice(&row.value)).transpose()?)
+}
+
+fn push_changes<K: Ord, V: PartialEq + Serialize>(
+    ops: &mut Vec<Op>,
+    before: &BTreeMap<K, V>,
+    after: &BTreeMap<K, V>,
+    key_of: impl Fn(&K) -> Bytes,
+) -> Result<()> {
+    ops.extend(before.keys().filter(|key| !after.contains_key(key)).map(|key| Op::Delete { key: key_of(key) }));
+    for (key, value) in after.iter().filter(|(key, value)| before.get(key) != Some(value)) {
+        ops.push(Op::Put { key: key_of(key), value: serde_json::to_vec(value)?.into(), lease: 0 });
+    }
+    Ok(())
+}
+
+fn head_key(space: &Space) -> Bytes {
+    format!("{HEADS}{space}").into()
+}
+
+fn prefix(space: &Space) -> String {
+    format!("{RECORDS}{space}/")
+}
+
+fn manifest_key(space: &Space, repository: &str, digest: &Digest) -> Bytes {
+    format!("{}{repository}@{digest}", prefix(space)).into()
+}
+
+fn tag_key(space: &Space, repository: &str, tag: &str) -> Bytes {
+    format!("{}{repository}:{tag}", prefix(space)).into()
+}

@@ -1,0 +1,38 @@
+//! What the registry needs from its server.
+
+use std::io;
+
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::status::Status;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+
+/// A server that keeps images, which a witness does not.
+#[derive(Clone, Debug)]
+pub struct Server {
+    pub id: u64,
+    pub name: String,
+    /// A server that is still joining does not count towards a majority.
+    pub is_voter: bool,
+}
+
+/// The cluster around a registry.
+pub trait Host: Send + Sync {
+    /// The ID of this server.
+    fn id(&self) -> u64;
+
+    /// Whether this server is the leader.
+    fn is_leader(&self) -> bool;
+
+    /// The servers that keep images, including this one.
+    fn servers(&self) -> Vec<Server>;
+
+    /// Sends a request to another server, and returns when the head of its response has arrived or the connection has stalled.
+    fn send(&self, server: u64, request: Request<Body>) -> BoxFuture<'_, io::Result<Response<Body>>>;
+
+    /// The size that the administrator has set under a key of the namespaces' limits.
+    fn configured_limit(&self, key: &str) -> Result<Option<u64>, Status>;
+
+    /// Passes if the cluster has at least [`CLUSTER_VERSION`](crate::CLUSTER_VERSION).
+    fn require_version(&self) -> BoxFuture<'_, Result<(), Status>>;
+}

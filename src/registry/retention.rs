@@ -1,0 +1,118 @@
+//! Which manifests are kept.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_storage::objects::Objects;
+use coracle_store::Store;
+use jiff::Timestamp;
+use memchr::memmem::Finder;
+
+use crate::catalog::{Catalog, Manifest, ManifestKey};
+use crate::error::{Error, Result};
+use crate::names::Digest;
+
+/// How long a manifest stays after it was pushed or lost its tag, so that a mistake can be undone.
+const UNTAGGED_RETENTION: Duration = Duration::from_secs(24 * 3600);
+/// How long the parts of an unfinished push are protected even when room is short.
+pub const PUSH_GRACE: Duration = Duration::from_secs(600);
+
+/// The kinds whose objects can start a pod with an image, now or after a rollback.
+const USERS: [(&str, &str); 10] = [
+    ("", "pods"),
+    ("", "podtemplates"),
+    ("", "replicationcontrollers"),
+    ("apps", "controllerrevisions"),
+    ("apps", "daemonsets"),
+    ("apps", "deployments"),
+    ("apps", "replicasets"),
+    ("apps", "statefulsets"),
+    ("batch", "cronjobs"),
+    ("batch", "jobs"),
+];
+
+/// A borrowed [`ManifestKey`].
+type Key<'a> = (&'a String, &'a Digest);
+/// For each manifest, some others of its repository.
+type Edges<'a> = BTreeMap<Key<'a>, Vec<&'a Digest>>;
+
+/// How urgent a collection is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    Routine,
+    /// A push needs the room, so nothing is kept only as a way back.
+    NeedsRoom,
+}
+
+impl Urgency {
+    fn protects(self, manifest: &Manifest, now: Timestamp) -> bool {
+        let age = Duration::from_secs(now.as_second().abs_diff(manifest.changed));
+        match self {
+            Self::Routine => age < UNTAGGED_RETENTION,
+            Self::NeedsRoom => !manifest.is_settled && age < PUSH_GRACE,
+        }
+    }
+}
+
+/// The manifests that have no tag, are not `used` or recent, and do not belong to one that is kept.
+pub fn unneeded(catalog: &Catalog, used: &BTreeSet<Digest>, urgency: Urgency, now: Timestamp) -> Vec<ManifestKey> {
+    let mut roots: Vec<Key<'_>> = catalog.tags.iter().map(|(key, tag)| (&key.0, &tag.digest)).collect();
+    let mut dependants = Edges::new();
+    for ((repository, digest), manifest) in &catalog.manifests {
+        if used.contains(digest) || urgency.protects(manifest, now) {
+            roots.push((repository, digest));
+        }
+        dependants
+            .entry((repository, digest))
+            .or_default()
+            .extend(manifest.references.children.iter().map(|it| &it.digest));
+        if let Some(referrer) = &manifest.references.referrer {
+            dependants.entry((repository, &referrer.subject)).or_default().push(digest);
+        }
+    }
+    let kept = reachable(roots, &dependants);
+    catalog.manifests.keys().filter(|key| !kept.contains(&(&key.0, &key.1))).cloned().collect()
+}
+
+/// The manifests that need one of these files, themselves or through a child.
+pub fn containing<'a>(catalog: &'a Catalog, files: &BTreeSet<Digest>) -> BTreeSet<Key<'a>> {
+    let (mut roots, mut parents) = (Vec::new(), Edges::new());
+    for ((repository, digest), manifest) in &catalog.manifests {
+        if files.contains(digest) || manifest.references.blobs.iter().any(|blob| files.contains(&blob.digest)) {
+            roots.push((repository, digest));
+        }
+        for child in &manifest.references.children {
+            parents.entry((repository, &child.digest)).or_default().push(digest);
+        }
+    }
+    reachable(roots, &parents)
+}
+
+fn reachable<'a>(mut pending: Vec<Key<'a>>, edges: &Edges<'a>) -> BTreeSet<Key<'a>> {
+    let mut reached = BTreeSet::new();
+    while let Some(key) = pending.pop() {
+        if reached.insert(key) {
+            pending.extend(edges.get(&key).into_iter().flatten().map(|digest| (key.0, *digest)));
+        }
+    }
+    reached
+}
+
+/// Those of the `candidates` that occur in a pod or a workload of any namespace, under any registry's name. This blocks.
+pub fn find_used(store: &Store, candidates: &BTreeSet<Digest>) -> Result<BTreeSet<Digest>> {
+    const MARK: &[u8] = b"@sha256:";
+    const DIGITS: usize = 64;
+    let (objects, finder) = (Objects::new(store.clone()).pinned()?, Finder::new(MARK));
+    let mut used = BTreeSet::new();
+    for (group, plural) in USERS {
+        let read = objects.scan(group, plural, "").raw(|item| {
+            for start in finder.find_iter(item.json) {
+                let digits = item.json[start + MARK.len()..].get(..DIGITS).and_then(|it| std::str::from_utf8(it).ok());
+                used.extend(digits.and_then(Digest::from_hex).filter(|digest| candidates.contains(digest)));
+            }
+            Ok(())
+        });
+        coracle_storage::objects::required(read).map_err(Error::Api)?;
+    }
+    Ok(used)
+}

@@ -1,0 +1,110 @@
+//! From a request to its handler.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::body::Body;
+use coracle_common::cluster_images::{BASE, Route, Target};
+use coracle_common::query::Query;
+use coracle_tasks::fair::Owner;
+use futures::future::{BoxFuture, FutureExt};
+use http::header::{CONTENT_TYPE, HeaderName};
+use http::{HeaderMap, Method, Request, Response};
+use serde::Serialize;
+
+use crate::Registry;
+use crate::error::{Error, Result};
+use crate::names::{Digest, Space, excerpt};
+
+/// The digest of a response's content, or of what a request has stored.
+pub const DIGEST_HEADER: &str = "docker-content-digest";
+/// How long a request waits for its turn. A node gives up after 30 s.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A request for a valid repository of an existing namespace.
+pub struct Call {
+    pub space: Space,
+    pub repository: String,
+    pub method: Method,
+    pub headers: HeaderMap,
+    pub query: Query,
+}
+
+impl Call {
+    /// The path of something in this repository.
+    pub fn path(&self, rest: impl std::fmt::Display) -> String {
+        format!("{BASE}/{}/{}/{rest}", self.space.namespace(), self.repository)
+    }
+
+    pub fn header(&self, name: HeaderName) -> Option<&str> {
+        self.headers.get(name).map(|value| value.to_str().unwrap_or_default())
+    }
+}
+
+impl Registry {
+    /// Responds to a request below [`BASE`]. `path` is the decoded path for which it was authorized.
+    pub fn respond(self: Arc<Self>, path: String, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        async move { self.admit(&path, request).await.unwrap_or_else(Error::into_response) }.boxed()
+    }
+
+    async fn admit(self: &Arc<Self>, path: &str, request: Request<Body>) -> Result<Response<Body>> {
+        let route = Route::parse(path).ok_or(Error::UnknownPath)?;
+        let has_content = match route.target {
+            Target::Listing | Target::Tags | Target::Referrers(_) => false,
+            _ => !matches!(*request.method(), Method::HEAD | Method::DELETE),
+        };
+        let lane = if has_content { &self.transfers } else { &self.lookups };
+        let turn = tokio::time::timeout(QUEUE_TIMEOUT, lane.enter(Owner::new(route.namespace, ""))).await;
+        let turn = turn.map_err(|_| Error::Busy("requests at once"))?;
+        self.backend.barrier().await?;
+        let response = self.dispatch(route, request).await?;
+        Ok(response.map(|body| body.holding(turn)))
+    }
+
+    async fn dispatch(self: &Arc<Self>, route: Route<'_>, request: Request<Body>) -> Result<Response<Body>> {
+        let (parts, body) = request.into_parts();
+        let is_read = matches!(parts.method, Method::GET | Method::HEAD);
+        if route.namespace.is_empty() {
+            return if is_read { self.list_all().boxed().await } else { Err(Error::UnsupportedMethod) };
+        }
+        let space = Space::current(self.backend.store(), route.namespace)?;
+        let space = space.ok_or_else(|| Error::UnknownNamespace(excerpt(route.namespace)))?;
+        if route.target != Target::Listing {
+            space.check_repository(route.repository)?;
+        }
+        if !is_read {
+            self.host.require_version().await?;
+        }
+        let call = Call {
+            space,
+            repository: route.repository.to_owned(),
+            method: parts.method,
+            headers: parts.headers,
+            query: Query::parse(parts.uri.query().unwrap_or_default()),
+        };
+        let handler = match (route.target, &call.method) {
+            (Target::Listing, _) if is_read => self.list_namespace(&call).boxed(),
+            (Target::Tags, _) if is_read => self.list_tags(&call).boxed(),
+            (Target::Referrers(digest), _) if is_read => self.list_referrers(&call, Digest::parse(digest)?).boxed(),
+            (Target::Blob(digest), _) if is_read => self.get_blob(&call, Digest::parse(digest)?).boxed(),
+            (Target::Manifest(reference), _) if is_read => self.get_manifest(&call, reference).boxed(),
+            (Target::Manifest(reference), &Method::PUT) => self.put_manifest(&call, reference, body).boxed(),
+            (Target::Manifest(reference), &Method::DELETE) => self.delete_manifest(&call, reference).boxed(),
+            (Target::Uploads, &Method::POST) => self.start_upload(&call, body).boxed(),
+            (Target::Upload(id), _) => self.route_upload(&call, id, body).boxed(),
+            _ => return Err(Error::UnsupportedMethod),
+        };
+        handler.await
+    }
+}
+
+/// A successful response with a JSON document. The body is a stream, so that it keeps its turn until the client has read it.
+pub fn json(media_type: &str, document: &impl Serialize) -> Result<Response<Body>> {
+    const PIECE: usize = 64 << 10;
+    let bytes = bytes::Bytes::from(serde_json::to_vec(document)?);
+    let response =
+        Response::builder().header(CONTENT_TYPE, media_type).header(http::header::CONTENT_LENGTH, bytes.len());
+    let pieces =
+        (0..bytes.len()).step_by(PIECE).map(move |start| Ok(bytes.slice(start..bytes.len().min(start + PIECE))));
+    Ok(response.body(Body::stream(futures::stream::iter(pieces)))?)
+}

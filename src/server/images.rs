@@ -1,0 +1,69 @@
+//! Connects the registry of pushed images to this server's API and peers.
+
+use std::io;
+use std::sync::Arc;
+
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::ApiServer;
+use coracle_apiserver::transport::protocols::Protocols;
+use coracle_registry::{CLUSTER_VERSION, FOLDER, Host, PEER_PREFIX, Registry, Server};
+use coracle_upgrade::cluster_version;
+use futures::future::{BoxFuture, FutureExt};
+use http::{Request, Response};
+
+use crate::Settings;
+use crate::admin::Admin;
+use crate::cluster::Cluster;
+use crate::startup::Readiness;
+
+impl Host for Cluster {
+    fn id(&self) -> u64 {
+        self.node.id()
+    }
+
+    fn is_leader(&self) -> bool {
+        self.leader() == Some(self.node.id())
+    }
+
+    fn servers(&self) -> Vec<Server> {
+        let witnesses = crate::witness::all(&self.node);
+        let members = self.node.members().into_iter().filter(|member| !witnesses.contains(&member.id));
+        members.map(|member| Server { id: member.id, name: member.name, is_voter: !member.learner }).collect()
+    }
+
+    fn send(&self, server: u64, request: Request<Body>) -> BoxFuture<'_, io::Result<Response<Body>>> {
+        Box::pin(async move {
+            let member = self.node.members().into_iter().find(|member| member.id == server);
+            let member = member.ok_or_else(|| io::Error::other("it is no longer a member"))?;
+            self.peers.stream(member.id, &member.address, request).await
+        })
+    }
+
+    fn configured_limit(&self, key: &str) -> Result<Option<u64>, Status> {
+        coracle_apiserver::footprint::configured(self.node.store(), key).map_err(Status::internal)
+    }
+
+    fn require_version(&self) -> BoxFuture<'_, Result<(), Status>> {
+        cluster_version::require(&self.node, CLUSTER_VERSION, "pushing an image").boxed()
+    }
+}
+
+/// Serves the registry to clients and to the other servers. A witness serves neither.
+pub(crate) fn attach(api: &ApiServer, protocols: &Protocols, cluster: &Cluster, settings: &Settings) -> Arc<Registry> {
+    let folder = settings.data_dir.join(FOLDER);
+    let registry = Registry::new(api.backend().clone(), Box::new(cluster.clone()), folder, api.shutdown());
+    if !settings.is_witness {
+        let (for_clients, for_peers) = (registry.clone(), registry.clone());
+        api.serve_images(Box::new(move |path, request| for_clients.clone().respond(path, request)));
+        protocols.on_path(PEER_PREFIX, Arc::new(move |request, _, _| for_peers.clone().respond_to_peer(request)));
+    }
+    registry
+}
+
+/// The registry's upkeep, which begins when the API is ready.
+pub(crate) async fn run(admin: Admin, readiness: Readiness) {
+    // `readiness` holds the sender, so the channel stays open.
+    let _ = readiness.waiting.subscribe().wait_for(Option::is_none).await;
+    admin.images.keep(admin.settings.node.findings).await;
+}
