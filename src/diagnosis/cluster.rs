@@ -1,11 +1,12 @@
 //! A snapshot with indexes, and a budget for the comparisons that remain.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use coracle_apimachinery::selector::{Labels, Selector};
 use coracle_common::findings::Reference;
 
+use crate::image_index::ImageIndex;
 use crate::kind::Kind;
 use crate::model::network::{NetworkPolicy, Service};
 use crate::model::other::{Claim, Event, Node, PersistentVolume};
@@ -69,6 +70,7 @@ pub(crate) struct Cluster<'a> {
     /// By their direct controller.
     pods: HashMap<Ref<'a>, Vec<&'a Pod>>,
     existing: HashSet<Ref<'a>>,
+    images: OnceCell<ImageIndex<'a>>,
     /// By subject and namespace, which is empty for all.
     unchecked: RefCell<BTreeMap<(&'static str, String), String>>,
 }
@@ -82,6 +84,7 @@ impl<'a> Cluster<'a> {
             claims: all.claims.iter().map(|one| (one.id(), one)).collect(),
             volumes: all.volumes.iter().map(|one| (&*one.metadata.name, one)).collect(),
             existing: HashSet::new(),
+            images: OnceCell::new(),
             crowded: RefCell::default(),
             nodes: HashMap::new(),
             namespaces: HashMap::new(),
@@ -155,6 +158,14 @@ impl<'a> Cluster<'a> {
                 .policies
                 .extend(selector.map(|it| (policy, it)));
         }
+    }
+
+    pub(crate) fn images(&self) -> &ImageIndex<'a> {
+        self.images.get_or_init(|| ImageIndex::new(self.all))
+    }
+
+    pub(crate) fn architecture(&self, node: &str) -> Option<&'a str> {
+        self.nodes.get(node)?.metadata.labels.get("kubernetes.io/arch")
     }
 
     /// Seconds since then; 0 if the time is not set.

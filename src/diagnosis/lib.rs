@@ -8,6 +8,7 @@
 //! | `model`, `snapshot` | the fields that are kept of their objects; all objects |
 //! | `allowance` | the memory that they may take |
 //! | `cluster`, `reference` | indexes over a snapshot; names of objects, and commands about them |
+//! | `image_index` | which nodes have an image |
 //! | `rules` | the rules that find faults |
 //! | `redact` | messages of nodes without what may be secret |
 //! | `faults` | their results, grouped by cause |
@@ -19,6 +20,7 @@
 mod allowance;
 mod cluster;
 mod faults;
+mod image_index;
 mod kind;
 mod model;
 mod overview;

@@ -19,6 +19,7 @@ macro_rules! fields {
     };
 }
 
+pub(crate) mod images;
 pub(crate) mod network;
 pub(crate) mod other;
 pub(crate) mod pod;

@@ -2,9 +2,11 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
+use super::images::NodeImages;
+use super::pool::Shared;
 use super::{Condition, Conditions, List, Metadata, Object, OwnerReference, Present, Text, Time, Uid, nullable};
 
-pub(crate) type Node = Object<NodeSpec, Conditions>;
+pub(crate) type Node = Object<NodeSpec, NodeStatus>;
 pub(crate) type Claim = Object<ClaimSpec, Phase>;
 pub(crate) type PersistentVolume = Object<VolumeSpec, Phase>;
 pub(crate) type Autoscaler = Object<AutoscalerSpec, Conditions>;
@@ -19,6 +21,11 @@ fields! {
         /// The annotation with its findings, which is kept for no other kind.
         #[serde(skip)]
         published: String,
+    }
+
+    struct NodeStatus {
+        conditions: List<Condition>,
+        images: Shared<NodeImages>,
     }
 
     struct Taint {

@@ -2,6 +2,7 @@
 
 use coracle_apimachinery::selector::Labels;
 
+use super::images::ImageId;
 use super::pool::Shared;
 use super::{Condition, List, Metadata, Named, Port, Present, Text, Time, condition, nullable};
 use crate::kind::Kind;
@@ -56,6 +57,7 @@ fields! {
     struct Container {
         name: Text,
         image: Text,
+        image_pull_policy: Text,
         /// `Always` for a sidecar.
         restart_policy: Text,
         stdin: bool,
@@ -158,6 +160,8 @@ fields! {
         name: Text,
         #[serde(rename = "containerID")]
         runtime: Runtime,
+        #[serde(rename = "imageID")]
+        image_id: ImageId,
         ready: bool,
         started: Option<bool>,
         restart_count: i64,

@@ -12,6 +12,7 @@ use coracle_apimachinery::selector::Labels;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::{Deserialize, Deserializer};
 
+use super::images::{ImageId, ListedName, NodeImages};
 use super::pod::{Pod, Runtime};
 use super::routes::Tls;
 use super::workload::Active;
@@ -127,7 +128,7 @@ macro_rules! scalars {
     };
 }
 
-scalars!(bool, u16, u32, i32, i64, Time, Uid, Runtime);
+scalars!(bool, u16, u32, i32, i64, Time, Uid, Runtime, ImageId, ListedName);
 
 impl Part for Text {
     fn compact(&mut self, pool: &mut Pool) {
@@ -182,6 +183,12 @@ impl Part for Pod {
         self.address.compact(pool);
         self.spec.compact(pool);
         self.status.compact(pool);
+    }
+}
+
+impl Part for NodeImages {
+    fn compact(&mut self, pool: &mut Pool) {
+        self.names.compact(pool);
     }
 }
 

@@ -4,9 +4,8 @@ use coracle_apimachinery::quantity::Quantity;
 use coracle_common::findings::Code;
 
 use super::pods::{Subject, first_problem};
-use super::{detail, duration};
+use super::{detail, duration, images};
 use crate::faults::Fault;
-use crate::kind::Kind;
 use crate::model::condition;
 use crate::model::other::Event;
 use crate::model::pod::{Container, ContainerStatus, Pod, Probe, Runtime, SANDBOX_READY, Terminated, Waiting};
@@ -48,7 +47,7 @@ fn not_created<'a>(subject: &Subject<'_, 'a>, container: &Container, waiting: &W
     match &**reason {
         "" | "ContainerCreating" | "PodInitializing" | "CrashLoopBackOff" => None,
         reason if reason.contains("Image") || reason == "RegistryUnavailable" => {
-            Some(image(subject, container, waiting))
+            Some(images::unavailable(subject, container, waiting))
         }
         "CreateContainerConfigError" => {
             subject.missing_key(message).or_else(|| subject.missing_source(true)).or_else(|| {
@@ -68,8 +67,17 @@ fn not_created<'a>(subject: &Subject<'_, 'a>, container: &Container, waiting: &W
         _ if let Some(remedy) = profile_remedy(message, &subject.pod.node_name) => {
             Some(subject.fault(Code::ContainerCannotStart, what, remedy))
         }
-        _ => Some(subject.to_edit(Code::ContainerCannotStart, what, "correct its command, image or mounts")),
+        _ => Some(cannot_start(subject, what, message)),
     }
+}
+
+fn cannot_start<'a>(subject: &Subject<'_, 'a>, what: String, message: &str) -> Fault<'a> {
+    let remedy = images::format_remedy(subject, message);
+    subject.to_edit(
+        Code::ContainerCannotStart,
+        what,
+        remedy.as_deref().unwrap_or("correct its command, image or mounts"),
+    )
 }
 
 /// The remedy if the node lacks a profile of type Localhost. The built-in runtime and containerd use the same words for that.
@@ -82,44 +90,6 @@ fn profile_remedy(message: &str, node: &str) -> Option<String> {
         return None;
     };
     Some(format!("{action}, and the container starts by itself; if the name is wrong, correct localhostProfile"))
-}
-
-fn image<'a>(subject: &Subject<'_, 'a>, container: &Container, waiting: &Waiting) -> Fault<'a> {
-    let Subject { cluster, pod, .. } = *subject;
-    let is_failure = |event: &&Event| event.message.starts_with("Failed to pull image");
-    let event = events_of(subject, &container.name).find(is_failure).filter(|_| &*waiting.reason == "ImagePullBackOff");
-    let why = event.map_or(&*waiting.message, |event| &event.message);
-    let Container { name, image, .. } = container;
-    let secrets = pod.spec.image_pull_secrets.iter().filter(|secret| !secret.name.is_empty());
-    let mut secrets = secrets.map(|secret| Kind::Secret.named(&pod.metadata.namespace, &secret.name));
-    let says = |words: &[&str]| words.iter().any(|word| why.to_ascii_lowercase().contains(word));
-    let remedy = match &*waiting.reason {
-        "InvalidImageName" => "write the image as REGISTRY/NAME:TAG, with the name in lower case",
-        "ErrImageNeverPull" => "import the image on its node (`coracle images import FILE`), or change imagePullPolicy",
-        _ if let Some(secret) = secrets.find(|secret| cluster.is_missing(*secret)) => {
-            let what = format!(
-                "does not start: the pull Secret {:?} does not exist, and {image} cannot be pulled: {why}",
-                secret.name
-            );
-            let remedy = "create it with `kubectl create secret docker-registry`, or correct imagePullSecrets";
-            return subject.to_edit(Code::SecretMissing, what, remedy).related(secret);
-        }
-        _ if says(&["too many requests", "toomanyrequests"]) => {
-            "sign in to the registry with imagePullSecrets, or use a mirror"
-        }
-        _ if says(&["platform"]) => "use an image that was built for the node's architecture",
-        _ if says(&["x509", "certificate"]) => {
-            "give the nodes the registry's CA in registries.yaml, or correct the image"
-        }
-        _ if says(&["denied", "unauthorized", "authoriz"]) => {
-            "correct the image's name, or add its registry's imagePullSecrets"
-        }
-        _ if says(&["not found", "manifest unknown"]) => "correct the image's name or tag",
-        _ => "make the registry reachable from the node, or correct the image's name",
-    };
-    let what =
-        format!("does not start: the image {image} of container {name} is not available ({}): {why}", waiting.reason);
-    subject.to_edit(Code::ImageUnavailable, what, remedy)
 }
 
 /// Between two back-offs a crashing container is running or has just ended, and the fault must last through these states.
@@ -178,7 +148,7 @@ fn looping<'a>(
     let name = &*container.name;
     if matches!(&*end.reason, "StartError" | "ContainerCannotRun") {
         let what = format!("does not start: container {name}: {}{}", end.reason, subject.message(&end.message));
-        return subject.to_edit(Code::ContainerCannotStart, what, "correct its command, image or mounts");
+        return cannot_start(subject, what, &end.message);
     }
     // Events are thinned out, so that of the latest restart may be missing. With these codes programs end on a signal.
     let earliest = if matches!(end.exit_code, 0 | 2 | 137 | 143) { 0 } else { end.started_at.0 };
@@ -289,7 +259,7 @@ pub(super) fn probe_failure(subject: &Subject<'_, '_>, container: &str, probe: O
     if is_of_kubelet { subject.message(result) } else { subject.output(result) }
 }
 
-fn events_of<'a>(subject: &Subject<'_, 'a>, container: &str) -> impl Iterator<Item = &'a Event> + use<'a> {
+pub(super) fn events_of<'a>(subject: &Subject<'_, 'a>, container: &str) -> impl Iterator<Item = &'a Event> + use<'a> {
     let path = format!("{{{container}}}");
     subject.cluster.events(&subject.pod.metadata).filter(move |event| event.involved_object.field_path.ends_with(&path))
 }

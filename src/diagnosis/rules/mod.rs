@@ -6,7 +6,9 @@ mod collectors;
 mod containers;
 mod creation;
 mod deletion;
+mod digests;
 mod extensions;
+mod images;
 mod jobs;
 pub(crate) mod logs;
 mod nodes;
@@ -49,6 +51,8 @@ pub(crate) fn apply<'a>(cluster: &Cluster<'a>) -> Faults<'a> {
     autoscalers::apply(cluster, &mut faults);
     deletion::apply(cluster, &mut faults);
     collectors::apply(cluster, &mut faults);
+    // Last, because nothing else fails because of it.
+    digests::apply(cluster, &mut faults);
     faults
 }
 

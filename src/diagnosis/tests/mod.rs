@@ -3,6 +3,7 @@
 mod causes;
 mod costs;
 mod grouping;
+mod images;
 mod overview;
 mod situations;
 mod traces;

@@ -28,6 +28,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use coracle_apimachinery::metrics::KUBELET_PORT;
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::quantity::{Notation, Quantity as Amount};
 use coracle_apimachinery::resource::{ApiResourceList, is_extended};
 use coracle_apimachinery::{kubernetes, node_features};
@@ -249,6 +250,17 @@ pub fn node(input: &Input<'_>) -> Node {
     }
 }
 
+/// If not all fit, those that no registry can supply come first, since the diagnosis looks for them, and those without a tag last.
+fn listed_images(images: &[Image]) -> Vec<&Image> {
+    let mut listed: Vec<&Image> = images.iter().collect();
+    if listed.len() > MAX_IMAGES {
+        let is_from_registry = |image: &Image| image.repo_digests.iter().any(|name| !name.starts_with("localhost/"));
+        listed.order_by_key(|image| (image.repo_tags.is_empty(), is_from_registry(image)));
+        listed.truncate(MAX_IMAGES);
+    }
+    listed
+}
+
 /// The status.
 pub fn status(input: &Input<'_>) -> NodeStatus {
     let of_type = |type_: &'static str, ips: &[IpAddr]| {
@@ -259,7 +271,7 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
     let names = input.config.node_dns_names.iter();
     addresses.extend(names.map(|(type_, name)| NodeAddress { type_: (*type_).to_owned(), address: name.clone() }));
     addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: input.config.node_name.clone() });
-    let images = input.images.iter().take(MAX_IMAGES).map(|image| ContainerImage {
+    let images = listed_images(input.images).into_iter().map(|image| ContainerImage {
         names: Some(image.repo_digests.iter().chain(&image.repo_tags).take(5).cloned().collect()),
         size_bytes: i64::try_from(image.size).ok(),
     });
