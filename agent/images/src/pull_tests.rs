@@ -13,6 +13,9 @@ use crate::registry::RegistryOptions;
 use crate::registry::testing::{Answer, FakeRegistry};
 use crate::{PullPolicy, SecretRef};
 
+#[path = "pull_pushed_tests.rs"]
+mod pushed;
+
 /// What a registry holds: by the last part of the path.
 type Content = Arc<Mutex<BTreeMap<String, Vec<u8>>>>;
 

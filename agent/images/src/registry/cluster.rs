@@ -254,9 +254,7 @@ fn refusal(status: StatusCode, body: &[u8], name: &Reference) -> LookupError {
         (404, Some("NAME_UNKNOWN")) => LookupError::UnknownNamespace(message),
         (404, Some(_)) => not_pushed(name),
         (403, Some(_)) => LookupError::Denied(message),
-        (403, None) if message.contains(GROUP) => LookupError::Denied(format!(
-            "{message}; for static pods, bind the ClusterRole system:coracle:image-puller to the group system:nodes"
-        )),
+        (403, None) if message.contains(GROUP) => LookupError::Denied(message),
         (403 | 404, None) => LookupError::OlderServer,
         _ => LookupError::Refused(message),
     }

@@ -29,7 +29,7 @@ pub struct Credentials {
 
 impl Credentials {
     /// The value of an authorization header with the scheme `Basic`.
-    pub(super) fn basic(&self) -> String {
+    pub(crate) fn basic(&self) -> String {
         format!("Basic {}", STANDARD.encode(format!("{}:{}", self.username, self.secret)))
     }
 }
