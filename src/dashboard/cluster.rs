@@ -17,7 +17,9 @@ use coracle_common::dns::resolve::Resolver;
 use coracle_http::connect::Connector;
 use coracle_http::kubeconfig::{Kubeconfig, KubeconfigError};
 use coracle_http::kubeconfig_file::{Context, User};
-use coracle_http::pool::{HttpClient, PoolOptions};
+use coracle_http::pool::{self, HttpClient, PoolOptions, SendErrorKind};
+use coracle_http::proxy::Proxies;
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
@@ -51,8 +53,46 @@ pub enum AccessError {
     Credential(#[from] CredentialError),
     #[error("server {0}: expected https://, or without --bind-address a loopback address such as 127.0.0.1")]
     NotEncrypted(String),
-    #[error("its context now names the server {0}; start the dashboard again")]
+    #[error("its context now names the server {0}; start this command again")]
     Moved(String),
+}
+
+/// A request that got no response.
+#[derive(Debug)]
+pub struct SendFailure {
+    pub cause: Cause,
+    pub status: Status,
+}
+
+/// Whether another attempt may get a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The kubeconfig, the request or the server's certificate is at fault.
+    Lasting,
+    /// The connection could not be opened, or broke.
+    Connection,
+    Timeout,
+}
+
+impl Cause {
+    fn of(kind: SendErrorKind) -> Cause {
+        match kind {
+            SendErrorKind::Invalid | SendErrorKind::Certificate | SendErrorKind::NotTls => Cause::Lasting,
+            SendErrorKind::Connect | SendErrorKind::Handshake | SendErrorKind::Interrupted => Cause::Connection,
+        }
+    }
+}
+
+impl SendFailure {
+    fn unusable(error: &dyn std::error::Error) -> SendFailure {
+        let message = format!("the kubeconfig cannot be used: {}", explain(error));
+        SendFailure { cause: Cause::Lasting, status: Status::new(StatusCode::BAD_GATEWAY, "Kubeconfig", message) }
+    }
+
+    fn unreachable(server: &str, cause: Cause, why: &dyn std::fmt::Display) -> SendFailure {
+        let message = format!("the cluster at {server} is unreachable: {why}");
+        SendFailure { cause, status: Status::new(StatusCode::BAD_GATEWAY, "Unreachable", message) }
+    }
 }
 
 /// One cluster, which stays the same when the current context of its kubeconfig changes.
@@ -63,6 +103,8 @@ pub struct Cluster {
     server: String,
     namespace: String,
     uses_credential: bool,
+    uses_proxies: bool,
+    pool: PoolOptions,
     /// Replaces the address of `server`, but not the name that its certificate must have.
     address: Option<SocketAddr>,
     access: Arc<tokio::sync::Mutex<Option<Arc<Access>>>>,
@@ -97,10 +139,10 @@ impl Caller {
         self.token.is_some()
     }
 
-    fn client(&self, access: &Arc<Access>) -> HttpClient {
+    fn client(&self, access: &Arc<Access>, options: PoolOptions) -> HttpClient {
         let (current, mut connections) = (Arc::downgrade(access), self.connections.lock());
         connections.take_if(|(used, _)| !used.ptr_eq(&current));
-        connections.get_or_insert_with(|| (current, HttpClient::new(access.connector.clone(), POOL))).1.clone()
+        connections.get_or_insert_with(|| (current, HttpClient::new(access.connector.clone(), options))).1.clone()
     }
 }
 
@@ -118,6 +160,8 @@ impl Cluster {
             server: cluster.server,
             namespace,
             uses_credential: true,
+            uses_proxies: false,
+            pool: POOL,
             address: None,
             access,
         })
@@ -129,6 +173,18 @@ impl Cluster {
     /// As [`Cluster::open`].
     pub fn through(&self, address: SocketAddr) -> Result<Cluster, AccessError> {
         Ok(Cluster { address: Some(address), ..Cluster::open(self.paths.clone(), Some(&self.context))? })
+    }
+
+    /// Follows `proxy-url`, or else `HTTPS_PROXY` and `NO_PROXY`, as kubectl does.
+    #[must_use]
+    pub fn with_proxies(self) -> Cluster {
+        Cluster { uses_proxies: true, ..self }
+    }
+
+    /// Replaces the dashboard's user agent and the limits of its connections.
+    #[must_use]
+    pub fn with_pool(self, pool: PoolOptions) -> Cluster {
+        Cluster { pool, ..self }
     }
 
     /// A server without TLS may be `kubectl proxy`, which would lend its own rights to any token.
@@ -182,13 +238,14 @@ impl Cluster {
             context.user = User::default();
         }
         let expires = credential::run_plugin(&mut context).await?;
+        let proxies = if self.uses_proxies { take_proxies(&mut context)? } else { Proxies::default() };
         let config = Kubeconfig::of(&context)?;
         let host = config.url.host().unwrap_or_default().trim_matches(['[', ']']);
         let is_local = host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
         if config.url.scheme_str() != Some("https") && !is_local {
             return Err(AccessError::NotEncrypted(context.cluster.server));
         }
-        let connector = config.connector(Arc::new(Resolver::new("/etc/resolv.conf".into())), Arc::default())?;
+        let connector = config.connector(Arc::new(Resolver::new("/etc/resolv.conf".into())), Arc::new(proxies))?;
         let connector = connector.with_timeout(CONNECT_TIMEOUT);
         let impersonation = credential::impersonation(&context.user)?;
         Ok(Access { config, connector, impersonation, loaded: Instant::now(), expires })
@@ -199,29 +256,52 @@ impl Cluster {
     /// # Errors
     /// The kubeconfig cannot be used, or the cluster is unreachable.
     pub async fn send(&self, request: Request<Bytes>, caller: &Caller) -> Result<Response<Incoming>, Status> {
-        let failed = |reason, message: String| Status::new(StatusCode::BAD_GATEWAY, reason, message);
-        let unusable = |error: &dyn std::error::Error| {
-            failed("Kubeconfig", format!("the kubeconfig cannot be used: {}", explain(error)))
-        };
-        let access = self.access().await.map_err(|error| unusable(&error))?;
+        let deadline = Box::pin(async { tokio::time::sleep(RESPONSE_TIMEOUT).await });
+        self.exchange(request.map(Body::full), caller, deadline).await.map_err(|failure| failure.status)
+    }
+
+    /// As [`Cluster::send`], for a body of any size. It fails when no data has moved for `stall_limit` before the response begins.
+    ///
+    /// # Errors
+    /// As [`Cluster::send`].
+    pub async fn transfer(
+        &self,
+        mut request: Request<Body>,
+        caller: &Caller,
+        stall_limit: Duration,
+    ) -> Result<Response<Incoming>, SendFailure> {
+        let deadline = pool::stalled(&mut request, stall_limit);
+        self.exchange(request, caller, deadline).await
+    }
+
+    /// `deadline` is first polled after a credential plug-in has run.
+    async fn exchange(
+        &self,
+        request: Request<Body>,
+        caller: &Caller,
+        deadline: BoxFuture<'static, ()>,
+    ) -> Result<Response<Incoming>, SendFailure> {
+        let access = self.access().await.map_err(|error| SendFailure::unusable(&error))?;
         let (mut parts, body) = request.into_parts();
         let server = self.address.map_or_else(|| self.server.clone(), |address| format!("https://{address}"));
         let uri = format!("{}{}", server.trim_end_matches('/'), parts.uri);
-        parts.uri = uri.parse().map_err(|_| Status::bad_request("the path is not valid"))?;
-        let own = access.config.authorization().map_err(|error| unusable(error.as_ref()))?;
+        let invalid = |_| SendFailure { cause: Cause::Lasting, status: Status::bad_request("the path is not valid") };
+        parts.uri = uri.parse().map_err(invalid)?;
+        let own = access.config.authorization().map_err(|error| SendFailure::unusable(error.as_ref()))?;
         parts.headers.extend(caller.token.clone().or(own).map(|value| (header::AUTHORIZATION, value)));
         parts.headers.extend(access.impersonation.clone());
-        let client = caller.client(&access);
-        let response = client.send(Request::from_parts(parts, Body::full(body)));
-        let response = match tokio::time::timeout(RESPONSE_TIMEOUT, response).await {
-            Ok(response) => response.map_err(|error| error.to_string()),
-            Err(_) => Err("the request timed out".to_owned()),
+        let client = caller.client(&access, self.pool);
+        let response = tokio::select! {
+            response = client.send(Request::from_parts(parts, body)) => {
+                response.map_err(|error| SendFailure::unreachable(&server, Cause::of(error.kind), &error))
+            }
+            () = deadline => Err(SendFailure::unreachable(&server, Cause::Timeout, &"the request timed out")),
         };
         let is_rejected = |response: &Response<_>| !caller.has_token() && response.status() == StatusCode::UNAUTHORIZED;
         if response.as_ref().map_or(true, is_rejected) && access.loaded.elapsed() >= RELOAD_INTERVAL {
             self.access.lock().await.take_if(|known| Arc::ptr_eq(known, &access));
         }
-        response.map_err(|why| failed("Unreachable", format!("the cluster at {server} is unreachable: {why}")))
+        response
     }
 
     /// Sends a request without a body.
@@ -278,6 +358,13 @@ impl Cluster {
     }
 }
 
+fn take_proxies(context: &mut Context) -> Result<Proxies, KubeconfigError> {
+    match context.cluster.proxy_url.take() {
+        Some(url) => Proxies::fixed(&url).ok_or(KubeconfigError::Damaged("proxy-url")),
+        None => Ok(Proxies::of_api_server(|name| std::env::var(name).ok())),
+    }
+}
+
 /// The `Status` of an unsuccessful response, or one made of its text.
 pub(crate) async fn refusal(response: Response<Body>) -> Status {
     let code = response.status();
@@ -292,7 +379,7 @@ pub(crate) fn status_in(body: &[u8]) -> Option<Status> {
 }
 
 /// Empty if the body is too long, too slow or interrupted.
-pub(crate) async fn read_short(body: Body) -> Bytes {
+pub async fn read_short(body: Body) -> Bytes {
     let collected = tokio::time::timeout(CONNECT_TIMEOUT, body.collect(SHORT_RESPONSE_MAX)).await;
     collected.ok().and_then(Result::ok).unwrap_or_default()
 }

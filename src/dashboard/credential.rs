@@ -43,7 +43,7 @@ pub(crate) async fn run_plugin(context: &mut Context) -> Result<Option<jiff::Tim
     Ok(member("expirationTimestamp").and_then(|time| time.parse().ok()))
 }
 
-/// The plug-in's messages go to the terminal. It gets no input, which belongs to the dashboard.
+/// The plug-in's messages go to the terminal. It gets no input, which belongs to the command.
 async fn output(exec: &Exec, cluster: &Cluster) -> Result<Vec<u8>, String> {
     let mut request =
         json!({ "apiVersion": exec.api_version, "kind": "ExecCredential", "spec": { "interactive": false } });

@@ -28,11 +28,34 @@ pub(crate) fn protect(headers: &mut HeaderMap) {
     }
 }
 
-/// Refuses a request under a foreign host name (DNS rebinding) or from a foreign page. `local` is the address on which it arrived.
+/// Why a request may come from another web site.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Foreign {
+    /// It has this foreign host name, as after DNS rebinding.
+    Host(String),
+    /// A page whose origin is not this one has sent it.
+    Page { own_origin: String },
+}
+
+/// Whether other sites may link to a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Links {
+    Allowed,
+    Refused,
+}
+
+/// Checks the host name and the origin of a request. `local` is the address on which it arrived.
 /// The port is not compared, since `ssh -L` may change it.
-pub(crate) fn check(headers: &HeaderMap, local: IpAddr, certificate: Option<&Certificate>) -> Result<(), Status> {
+///
+/// # Errors
+/// One of them is foreign.
+pub fn require_own(
+    headers: &HeaderMap,
+    local: IpAddr,
+    certificate: Option<&Certificate>,
+    links: Links,
+) -> Result<(), Foreign> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-    let refuse = |message: String| Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", message));
     let authority = text(header::HOST.as_str()).unwrap_or_default();
     let parsed = authority.parse::<Authority>().ok().filter(|_| !authority.contains('@'));
     let host = parsed.as_ref().map_or("", |parsed| parsed.host().trim_matches(['[', ']']));
@@ -40,18 +63,30 @@ pub(crate) fn check(headers: &HeaderMap, local: IpAddr, certificate: Option<&Cer
         || host.parse().is_ok_and(|address: IpAddr| address.is_loopback() || address == local)
         || certificate.is_some_and(|certificate| certificate.covers(host));
     if !is_own {
-        let remedy = match certificate {
-            Some(_) => "use a name in its certificate, or add this one with --tls-san",
-            None => "use localhost or 127.0.0.1, or start it with --bind-address",
-        };
-        return refuse(format!("the dashboard does not respond under the host name {host:?}: {remedy}"));
+        return Err(Foreign::Host(host.to_owned()));
     }
     let own_origin = format!("{}://{authority}", if certificate.is_some() { "https" } else { "http" });
-    // Another site may link to a page, which holds no data until its script has run.
     let is_link = text("sec-fetch-mode") == Some("navigate") && text("sec-fetch-dest") == Some("document");
+    let is_allowed_link = is_link && links == Links::Allowed;
     let is_foreign = text("origin").is_some_and(|origin| !origin.eq_ignore_ascii_case(&own_origin))
-        || !is_link && text("sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none"));
-    if is_foreign { refuse(format!("the dashboard accepts requests only from {own_origin}")) } else { Ok(()) }
+        || !is_allowed_link && text("sec-fetch-site").is_some_and(|site| !matches!(site, "same-origin" | "none"));
+    if is_foreign { Err(Foreign::Page { own_origin }) } else { Ok(()) }
+}
+
+/// Another site may link to a page of the dashboard, which holds no data until its script has run.
+pub(crate) fn check(headers: &HeaderMap, local: IpAddr, certificate: Option<&Certificate>) -> Result<(), Status> {
+    let message = match require_own(headers, local, certificate, Links::Allowed) {
+        Ok(()) => return Ok(()),
+        Err(Foreign::Page { own_origin }) => format!("the dashboard accepts requests only from {own_origin}"),
+        Err(Foreign::Host(host)) => {
+            let remedy = match certificate {
+                Some(_) => "use a name in its certificate, or add this one with --tls-san",
+                None => "use localhost or 127.0.0.1, or start it with --bind-address",
+            };
+            format!("the dashboard does not respond under the host name {host:?}: {remedy}")
+        }
+    };
+    Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", message))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | `listener` | connections, with or without TLS |
 //! | [`certificate`] | the certificate of `--bind-address` |
-//! | `guard` | which host names and origins are served, and the headers of every response |
+//! | [`guard`] | which host names and origins are served, and the headers of every response |
 //! | `routes` | the paths |
 //! | `assets` | the files of `web/`, whose `main.js` has the map of the page |
 //! | `sessions` | one-time links, sign-in by token, and the sessions that result |
@@ -30,7 +30,7 @@ mod documents;
 mod findings;
 mod forward;
 pub mod gather;
-mod guard;
+pub mod guard;
 mod listener;
 mod probe;
 mod routes;
