@@ -34,8 +34,8 @@ pub enum Command {
     /// Run a node that joins an existing cluster
     #[command(mut_args = super::help::abridge, after_help = super::help::FOOTER, after_long_help = super::help::LONG_FOOTER)]
     Agent(Box<super::node::NodeArgs>),
-    /// List, pull, import and remove container images on this machine
-    Images(ImagesArgs),
+    /// Push container images to the cluster; list, pull, import and remove those on this machine
+    Images(super::images::args::ImagesArgs),
     /// Run kubectl against the server on this machine; kubectl is fetched if it is not installed
     Kubectl(KubectlArgs),
     /// Print a revocable kubeconfig or merge it into ~/.kube/config; list and revoke those
@@ -48,6 +48,8 @@ pub enum Command {
     Report(super::report::ReportArgs),
     /// Serve a web interface of the cluster, and print a link to it
     Dashboard(super::dashboard::DashboardArgs),
+    /// Create and remove throw-away clusters on this machine, without an installation
+    Dev(super::dev::DevArgs),
     /// List and remove the servers of the cluster
     Member(super::member::MemberArgs),
     /// Add, remove or revoke machines
@@ -252,64 +254,6 @@ pub struct ServerArgs {
     /// Admission plug-ins.
     #[command(flatten)]
     pub admission: super::admission::AdmissionArgs,
-}
-
-/// `coracle images`.
-#[derive(Debug, Args)]
-pub struct ImagesArgs {
-    /// Which instance.
-    #[command(flatten)]
-    pub instance: super::client::Instance,
-    /// What to do with them.
-    #[command(subcommand)]
-    pub command: ImagesCommand,
-}
-
-/// What to do with images.
-#[derive(Debug, Subcommand)]
-pub enum ImagesCommand {
-    /// List the images on this machine
-    #[command(visible_alias = "list")]
-    Ls {
-        /// Print full digests
-        #[arg(long)]
-        digests: bool,
-    },
-    /// Import OCI or Docker archives (tar, gzip or zstd)
-    Import {
-        /// Archives to import; - reads standard input, as in `docker save app | coracle images import -`
-        #[arg(required = true, value_name = "FILE")]
-        files: Vec<PathBuf>,
-    },
-    /// Pull images from their registries for use by all pods on this machine
-    Pull(PullArgs),
-    /// Remove images by name or digest
-    #[command(visible_alias = "remove")]
-    Rm {
-        /// Names or digests of the images to remove
-        #[arg(required_unless_present = "prune", value_name = "IMAGE")]
-        images: Vec<String>,
-        /// Remove all images that no pod on this machine uses, except those from DATA/agent/images
-        #[arg(long, conflicts_with = "images")]
-        prune: bool,
-    },
-}
-
-/// `coracle images pull`.
-#[derive(Debug, Args)]
-pub struct PullArgs {
-    /// Images to pull, such as busybox:1.37 or registry.example.com/team/app@sha256:...
-    #[arg(required = true, value_name = "IMAGE")]
-    pub images: Vec<String>,
-    /// User name for the registry; the password is read from standard input
-    #[arg(long, short, value_name = "NAME")]
-    pub username: Option<String>,
-    /// Resolver configuration used to look up registries
-    #[arg(long, env = "CORACLE_RESOLV_CONF", default_value = "/etc/resolv.conf", value_name = "FILE")]
-    pub resolv_conf: PathBuf,
-    /// The same as for the node.
-    #[command(flatten)]
-    pub registries: super::node_images::RegistryArgs,
 }
 
 /// `coracle kubectl`.

@@ -5,11 +5,13 @@
 //! | file | what it holds |
 //! | --- | --- |
 //! | `merge` | `--merge`: the choice of the file, and of the credential in it |
+//! | `dev_context` | the context of a throw-away cluster |
 //! | `account` | the user who ran sudo |
 //! | `file` | a user's kubeconfig on disk |
 //! | `document` | its entries and their names |
 
-mod account;
+pub(super) mod account;
+pub(super) mod dev_context;
 mod document;
 mod file;
 mod merge;

@@ -10,6 +10,9 @@ const EXAMPLES: &str = "\
 server --tls-san k8s.example.com
 server --server https://192.0.2.1:6443 --token-file server-token
 agent --server https://192.0.2.1:6443 --token-file agent-token
+images push app:1 --restart
+images serve --namespace shop
+images ls --cluster
 images import app.tar
 images pull nginx:1.29
 kubectl get pods --all-namespaces
@@ -29,6 +32,11 @@ report
 report /tmp/report.tar.gz --timeout 2m
 dashboard
 dashboard --bind-address 0.0.0.0 --tls-san dashboard.example.com
+dev up --publish 8080:80
+dev up shop --servers 3 --agents 2 -- --disable ingress
+dev kill shop-server-1
+dev exec shop-server-2 coracle status
+dev down shop
 member list
 member hash
 member remove server-3

@@ -1,11 +1,25 @@
-//! `coracle images`: the images of this machine, with or without a running server.
+//! `coracle images`. This file handles the images of this machine, with or without a running server.
+//!
+//! # Layout
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | [`args`] | the subcommands and their flags |
+//! | `cluster` | the choice of the cluster; `ls --cluster` and `rm --cluster` |
+//! | `push` | `push`, and the report on outdated workloads |
+//! | `serve` | `serve` |
+//! | `progress` | progress and notes on standard error |
 
-use std::io::IsTerminal;
+pub mod args;
+mod cluster;
+mod progress;
+mod push;
+mod serve;
+
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use coracle_apimachinery::error_chain::explain;
@@ -14,33 +28,43 @@ use coracle_images::registry::{Credentials, Registries};
 use coracle_images::{Collector, ImageStore, Progress, Puller, Requester, format_size};
 use coracle_volumes::pod_copy;
 
-use super::args::{ImagesArgs, ImagesCommand, PullArgs};
+use self::args::{ImagesArgs, ImagesCommand, PullArgs};
+use super::client::Instance;
 use super::terminal::{escape, print_error};
 
 /// The image store, in the data directory.
 pub(super) const STORE: &str = coracle_images::store::FOLDER;
-/// How often the progress of a pull is shown: on a terminal, and elsewhere.
-const REFRESH: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 
 /// Runs the command.
-pub fn run(args: ImagesArgs) -> anyhow::Result<ExitCode> {
+pub fn run(ImagesArgs { instance, command }: ImagesArgs) -> anyhow::Result<ExitCode> {
+    match command {
+        ImagesCommand::Push(args) => push::run(&instance, &args),
+        ImagesCommand::Serve(args) => serve::run(&instance, &args),
+        ImagesCommand::Ls(args) if args.cluster => cluster::list(&instance, &args),
+        ImagesCommand::Rm(args) if args.cluster => cluster::remove(&instance, &args),
+        ImagesCommand::Ls(args) => list(&open(&instance)?, args.digests),
+        ImagesCommand::Import { files } => import(&open(&instance)?, &files),
+        ImagesCommand::Pull(args) => {
+            let store = Arc::new(open(&instance)?);
+            super::runtime()?.block_on(pull(store, args))
+        }
+        ImagesCommand::Rm(args) if args.prune => {
+            prune(&Arc::new(open(&instance)?), &instance.data_dir.join("agent/pods"))
+        }
+        ImagesCommand::Rm(args) => remove(&open(&instance)?, &args.images),
+    }
+}
+
+fn open(instance: &Instance) -> anyhow::Result<ImageStore> {
     coracle_agent::reset_umask();
-    if !args.instance.data_dir.exists() {
+    if !instance.data_dir.exists() {
         bail!(
             "--data-dir {:?}: no such directory; start a server first or specify its data directory",
-            args.instance.data_dir.display()
+            instance.data_dir.display()
         );
     }
-    let folder = args.instance.data_dir.join(STORE);
-    let store =
-        ImageStore::open(&folder, false).with_context(|| format!("open the image store {}", folder.display()))?;
-    match args.command {
-        ImagesCommand::Ls { digests } => list(&store, digests),
-        ImagesCommand::Import { files } => import(&store, &files),
-        ImagesCommand::Pull(args) => super::runtime()?.block_on(pull(Arc::new(store), args)),
-        ImagesCommand::Rm { prune: true, .. } => prune(&Arc::new(store), &args.instance.data_dir.join("agent/pods")),
-        ImagesCommand::Rm { images, .. } => remove(&store, &images),
-    }
+    let folder = instance.data_dir.join(STORE);
+    ImageStore::open(&folder, false).with_context(|| format!("open the image store {}", folder.display()))
 }
 
 fn list(store: &ImageStore, digests: bool) -> anyhow::Result<ExitCode> {
@@ -80,6 +104,9 @@ fn import(store: &ImageStore, files: &[impl AsRef<Path>]) -> anyhow::Result<Exit
             println!("{}", escape(name));
         }
     }
+    eprintln!(
+        "note: imported images are only on this node; `coracle images push` makes an image available to all nodes"
+    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -115,25 +142,7 @@ async fn pull(store: Arc<ImageStore>, args: PullArgs) -> anyhow::Result<ExitCode
 
 /// Shows on standard error how far a pull is until it ends.
 pub(super) async fn show_progress<T>(image: &str, progress: &Progress, pull: impl Future<Output = T>) -> T {
-    let terminal = std::io::stderr().is_terminal();
-    let mut refresh = tokio::time::interval(if terminal { REFRESH.0 } else { REFRESH.1 });
-    let mut pull = std::pin::pin!(pull);
-    loop {
-        let done = tokio::select! {
-            result = &mut pull => Some(result),
-            _ = refresh.tick() => None,
-        };
-        let line = describe(image, progress);
-        match (terminal, &done) {
-            // Back to the start of the line, and nothing left of the last text.
-            (true, None) => eprint!("\r{line}\x1b[K"),
-            (true, Some(_)) => eprintln!("\r{line}\x1b[K"),
-            (false, _) => eprintln!("{line}"),
-        }
-        if let Some(result) = done {
-            return result;
-        }
-    }
+    progress::show(|| describe(image, progress), pull).await
 }
 
 fn describe(image: &str, progress: &Progress) -> String {

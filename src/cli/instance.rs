@@ -8,7 +8,7 @@ use anyhow::Context;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-use super::args::{CONFIG, Cli};
+use super::args::{CONFIG, Cli, Command};
 use super::uninstall;
 use crate::configuration::sources::{find_flag, variable, variable_of};
 use crate::configuration::value::{self, Origin, Value};
@@ -150,6 +150,9 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
     let lookup = Lookup::new(typed("config"), typed("data-dir"));
     let is_status = matches.subcommand_name() == Some("status");
     let falls_back_to_variable = is_status && super::kubectl::variable().is_some() && !nix::unistd::geteuid().is_root();
+    let uses_cluster =
+        matches!(Cli::from_arg_matches(&matches)?.command, Command::Images(it) if it.command.uses_cluster());
+    let may_lack_instance = falls_back_to_variable || (uses_cluster && !nix::unistd::geteuid().is_root());
     let mut added: Vec<OsString> = Vec::new();
     // `uninstall` must know what was named and what was found.
     for flag in shared().filter(|flag| !is_typed(flag.get_id().as_str()) && command.get_name() != "uninstall") {
@@ -157,7 +160,7 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
             Some("config") => {}
             // The configuration of this machine may be closed to a user who names a cluster.
             Some("data-dir") if path_of(chosen, "kubeconfig").is_some() => {}
-            Some("data-dir") if falls_back_to_variable && lookup.data_dir().is_err() => {}
+            Some("data-dir") if may_lack_instance && lookup.data_dir().is_err() => {}
             Some("data-dir") => added.extend(["--data-dir".into(), lookup.data_dir()?.into()]),
             _ => {
                 let values =
@@ -193,7 +196,7 @@ fn without_variables(command: clap::Command) -> clap::Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::args::{Command, ImagesCommand};
+    use crate::cli::images::args::ImagesCommand;
 
     #[test]
     fn commands_take_their_instance_from_the_configuration() {

@@ -48,6 +48,7 @@
 //! | [`secrets_encrypt`] | `coracle secrets-encrypt` |
 //! | [`agent_status`] | `coracle status` where only an agent runs |
 //! | [`dashboard`] | `coracle dashboard` |
+//! | [`dev`] | `coracle dev` |
 //! | [`images`] | `coracle images` |
 //! | [`kubectl`] | `coracle kubectl` |
 //! | [`credentials`] | `coracle kubeconfig` |
@@ -78,6 +79,7 @@ mod cluster_reset;
 pub mod control_plane;
 pub mod credentials;
 pub mod dashboard;
+pub mod dev;
 mod duration;
 mod examples;
 mod groups;
@@ -186,6 +188,9 @@ fn run() -> anyhow::Result<ExitCode> {
     if argv.get(1).is_some_and(|name| name == machines::worker::COMMAND) {
         return machines::worker::run();
     }
+    if let Some(outcome) = dev::run_helper_if_requested(&argv) {
+        return outcome.map(|()| ExitCode::SUCCESS);
+    }
     if let Some(error) = kubectl::misdirected(&argv) {
         return Err(error.into());
     }
@@ -207,6 +212,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Alert(args) => return alert::run(&args),
         Command::Report(args) => return report::run(&args),
         Command::Dashboard(args) => return dashboard::run(&args),
+        Command::Dev(args) => return dev::run(args),
         Command::Member(args) => return member::run(args),
         Command::Node(args) => return machines::run(args),
         Command::Token(args) => return token::run(args),
@@ -228,7 +234,7 @@ fn run() -> anyhow::Result<ExitCode> {
 /// The instance of a command that cannot work without reading its data directory.
 fn required_instance(command: &Command) -> Option<&client::Instance> {
     match command {
-        Command::Images(args) => Some(&args.instance),
+        Command::Images(args) if !args.command.uses_cluster() => Some(&args.instance),
         Command::Kubeconfig(args) => Some(&args.instance),
         Command::Upgrade(args) => Some(&args.instance),
         Command::Member(args) => Some(&args.instance),

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::bounds::{SMALL, check_room};
@@ -14,9 +14,9 @@ use super::tar_reader::{Kind, Reader, clean, invalid};
 use super::{ImageError, ImageResult};
 
 /// Largest manifest, index or configuration.
-pub(crate) const MAX_JSON: u64 = 8 << 20;
+pub const MAX_JSON: u64 = 8 << 20;
 /// Bytes of all documents that are read from one archive, which may refer to the same one any number of times.
-const MAX_DOCUMENTS: u64 = 128 << 20;
+pub const MAX_DOCUMENTS: u64 = 128 << 20;
 
 /// An image found in an archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -45,7 +45,12 @@ impl Archive {
     /// Opens an archive. One that comes through a pipe or is compressed is first written to a nameless file in `scratch`.
     pub fn open(path: &Path, scratch: &Path) -> ImageResult<Self> {
         let io_error = |source| ImageError::Io { what: format!("read {}", path.display()), source };
-        let mut file = File::open(path).map_err(io_error)?;
+        Self::of_file(File::open(path).map_err(io_error)?, path, scratch)
+    }
+
+    /// As [`Archive::open`], for a file that is open at its start. Messages call it `path`.
+    pub fn of_file(mut file: File, path: &Path, scratch: &Path) -> ImageResult<Self> {
+        let io_error = |source| ImageError::Io { what: format!("read {}", path.display()), source };
         if !file.metadata().map_err(io_error)?.is_file() {
             file = spool(file, scratch).map_err(io_error)?;
         }
@@ -58,6 +63,11 @@ impl Archive {
         }
         let entries = scan(&file).map_err(|error| damaged(path, format!("not a readable tar archive: {error}")))?;
         Ok(Self { path: path.to_owned(), file, entries, documents: Cell::new(0) })
+    }
+
+    /// The uncompressed tar, and the offset and length of each file's data in it.
+    pub fn into_parts(self) -> (File, HashMap<String, (u64, u64)>) {
+        (self.file, self.entries)
     }
 
     /// The uncompressed tar stream of a layer.
@@ -153,7 +163,7 @@ pub fn architecture() -> &'static str {
 }
 
 /// The name under which an [`Archive`] knows the entry at a path.
-pub(crate) fn entry_name(path: impl AsRef<Path>) -> String {
+pub fn entry_name(path: impl AsRef<Path>) -> String {
     clean(path.as_ref()).to_string_lossy().into_owned()
 }
 
@@ -161,11 +171,17 @@ fn damaged(path: &Path, why: impl Into<String>) -> ImageError {
     ImageError::Damaged { what: path.display().to_string(), why: why.into() }
 }
 
+/// Creates a file in `scratch` that disappears when it is closed.
+pub fn nameless_file(scratch: &Path) -> io::Result<File> {
+    let temporary = scratch.join(format!("archive-{:016x}", rand::random::<u64>()));
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let _ = fs::remove_file(&temporary);
+    Ok(file)
+}
+
 /// Keeps a stream in a file without a name. How much comes is known only at the end.
 fn spool(mut source: impl Read, scratch: &Path) -> io::Result<File> {
-    let temporary = scratch.join(format!("archive-{:016x}", rand::random::<u64>()));
-    let mut file = File::options().read(true).write(true).create_new(true).open(&temporary)?;
-    let _ = fs::remove_file(&temporary);
+    let mut file = nameless_file(scratch)?;
     while io::copy(&mut source.by_ref().take(SMALL), &mut file)? == SMALL {
         check_room(&file, SMALL)?;
     }
@@ -174,7 +190,7 @@ fn spool(mut source: impl Read, scratch: &Path) -> io::Result<File> {
 }
 
 /// The compression of a part of a file.
-fn compression(file: &File, start: u64, length: u64) -> io::Result<Compression> {
+pub fn compression(file: &File, start: u64, length: u64) -> io::Result<Compression> {
     let mut magic = [0; MAGIC_LENGTH];
     let read = file.read_at(&mut magic[..length.min(MAGIC_LENGTH as u64) as usize], start)?;
     Ok(Compression::of(&magic[..read]))

@@ -29,10 +29,10 @@ struct Listed {
 
 /// An item of `manifest.json`.
 #[derive(Default)]
-struct DockerImage {
-    config: String,
-    repo_tags: Vec<String>,
-    layers: Vec<String>,
+pub struct DockerImage {
+    pub config: String,
+    pub repo_tags: Vec<String>,
+    pub layers: Vec<String>,
 }
 
 impl Field for DockerImage {
@@ -228,13 +228,15 @@ fn platform_of(config: &[u8]) -> Platform {
     parse_config(config).map(|parsed| parsed.platform).unwrap_or_default()
 }
 
-fn annotated_name(descriptor: &Descriptor) -> Option<&String> {
+/// The image name that an entry of `index.json` states.
+pub fn annotated_name(descriptor: &Descriptor) -> Option<&String> {
     // containerd writes the full name; the OCI annotation may hold just a tag, which names nothing.
     let full = descriptor.annotations.get("io.containerd.image.name").filter(|name| !name.is_empty());
     let reference = descriptor.annotations.get("org.opencontainers.image.ref.name");
     full.or_else(|| reference.filter(|name| name.contains(['/', ':'])))
 }
 
-fn blob(digest: &str) -> String {
+/// The path of a blob in an OCI layout.
+pub fn blob(digest: &str) -> String {
     format!("blobs/{}", digest.replacen(':', "/", 1))
 }

@@ -4,7 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`mod@reference`] | names of images and how short ones are completed |
-//! | `compression` | gzip, zstd, bzip2 and lz4, recognised by content |
+//! | [`compression`] | gzip, zstd, bzip2 and lz4, recognised by content |
 //! | `hasher` | SHA-256 of blobs and layers |
 //! | `tar_reader` | tar streams, read as Go reads them |
 //! | [`json`] | JSON, read as Go reads it |
@@ -40,7 +40,7 @@ mod bounds;
 mod builtin;
 pub mod catalog;
 pub mod collect;
-mod compression;
+pub mod compression;
 pub mod config;
 pub mod extract;
 pub mod folder;

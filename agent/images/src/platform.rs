@@ -33,7 +33,9 @@ impl Platform {
         self.fit_on(architecture())
     }
 
-    fn fit_on(&self, machine: &str) -> Fit {
+    /// How well it suits a Linux machine of the given architecture.
+    #[must_use]
+    pub fn fit_on(&self, machine: &str) -> Fit {
         if !(self.os.is_empty() || self.os.eq_ignore_ascii_case("linux")) || !self.os_features.is_empty() {
             return Fit::Foreign;
         }

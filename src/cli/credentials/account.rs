@@ -8,7 +8,7 @@ use nix::unistd::{Gid, Uid, geteuid, setgid, setgroups, setuid};
 #[derive(Debug, PartialEq, Eq)]
 pub struct Account {
     pub uid: Uid,
-    gid: Gid,
+    pub gid: Gid,
     groups: Vec<Gid>,
     pub home: Option<PathBuf>,
 }
@@ -27,13 +27,22 @@ impl Account {
         if uid == 0 {
             return Ok(None);
         }
-        let read = |path| coracle_schema::text::read_lossy(std::path::Path::new(path)).unwrap_or_default();
-        let mut account = Account::find(uid, number("SUDO_GID")?, &read("/etc/passwd"), &read("/etc/group"));
+        let mut account = Account::of(uid, number("SUDO_GID")?);
         // sudo 1.9.16 and later set it, also for the users of a directory service.
         if let Some(home) = std::env::var_os("SUDO_HOME").filter(|home| !home.is_empty()) {
             account.home = Some(home.into());
         }
         Ok(Some(account))
+    }
+
+    pub fn of(uid: u32, gid: u32) -> Account {
+        let read = |path| coracle_schema::text::read_lossy(std::path::Path::new(path)).unwrap_or_default();
+        Account::find(uid, gid, &read("/etc/passwd"), &read("/etc/group"))
+    }
+
+    /// The arguments of [`Account::of`].
+    pub fn ids(&self) -> (u32, u32) {
+        (self.uid.as_raw(), self.gid.as_raw())
     }
 
     fn find(uid: u32, gid: u32, passwd: &str, group: &str) -> Account {

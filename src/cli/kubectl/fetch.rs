@@ -22,7 +22,8 @@ use nix::fcntl::{Flock, FlockArg};
 
 use super::elf::machine_of;
 use super::{DIRECTORY, NAME, OWN_EXECUTABLE};
-use crate::cli::args::{Command, ImagesArgs, ImagesCommand};
+use crate::cli::args::Command;
+use crate::cli::images::args::{ImagesArgs, ImagesCommand};
 use crate::cli::{images, instance};
 
 /// Upstream's image. Its tag is the Kubernetes version that the server implements.

@@ -1,0 +1,103 @@
+//! `coracle images serve`: runs the [registry on loopback](coracle_push::serve) until it is interrupted.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context;
+use coracle_common::cluster_images::DOMAIN;
+use coracle_push::serve::{Hosting, Listener, Registry};
+use http::StatusCode;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
+
+use super::args::ServeArgs;
+use super::cluster::Target;
+use super::progress::note;
+use super::push::{report_outdated, sudo_user};
+use crate::cli::client::{Instance, print_line};
+use crate::cli::runtime;
+
+/// Pushes that have not been printed yet.
+const PUSHES_QUEUED: usize = 256;
+/// How long the end of the command waits for a cluster that does not respond.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
+const NOT_WITHDRAWN: &str =
+    "the ConfigMap remains; remove it with `kubectl delete configmap -n kube-public local-registry-hosting`";
+
+/// The signals that end the command.
+struct Signals([Signal; 2]);
+
+impl Signals {
+    fn new() -> std::io::Result<Signals> {
+        Ok(Signals([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?]))
+    }
+
+    async fn receive(&mut self) {
+        let [interrupt, terminate] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    }
+}
+
+pub fn run(instance: &Instance, args: &ServeArgs) -> anyhow::Result<ExitCode> {
+    let target = Target::open(instance, &args.target)?;
+    let mut users = vec![nix::unistd::geteuid().as_raw()];
+    users.extend(sudo_user()?.map(|user| user.uid));
+    // Each connection of a client needs another to the cluster.
+    coracle_node::process::use_all_descriptors();
+    runtime()?.block_on(Box::pin(async {
+        let listener = Listener::bind(args.port).await?;
+        let mut signals = Signals::new()?;
+        let hosting = tokio::select! {
+            prepared = prepare(&target, args, listener.port()) => prepared?,
+            () = signals.receive() => return Ok(ExitCode::SUCCESS),
+        };
+        tokio::select! {
+            () = serve(listener, &target, users, args) => {}
+            () = signals.receive() => {}
+        }
+        if let Some(hosting) = hosting {
+            let withdrawn = tokio::time::timeout(WITHDRAW_TIMEOUT, hosting.withdraw()).await;
+            withdrawn.context(NOT_WITHDRAWN)?.context(NOT_WITHDRAWN)?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }))
+}
+
+/// Checks that the cluster stores images, and writes the ConfigMap if that was requested.
+async fn prepare(target: &Target, args: &ServeArgs, port: u16) -> anyhow::Result<Option<Hosting>> {
+    // A user may have the right to push without the right to list.
+    if let Err(error) = target.remote.list(Some(target.namespace.as_str())).await
+        && error.status() != Some(StatusCode::FORBIDDEN)
+    {
+        return Err(error.into());
+    }
+    if !args.configmap {
+        return Ok(None);
+    }
+    let hosting = Hosting::announce(&target.remote, &target.namespace, port).await?;
+    if hosting.has_replaced {
+        note("warning: replaced the ConfigMap local-registry-hosting of another `coracle images serve`");
+    }
+    Ok(Some(hosting))
+}
+
+async fn serve(listener: Listener, target: &Target, users: Vec<u32>, args: &ServeArgs) {
+    let Target { remote, namespace } = target;
+    print_line(format_args!("localhost:{}/NAME is {DOMAIN}/{}/NAME", listener.port(), namespace.as_str()));
+    note(format_args!(
+        "serving the images of {}; use the second name in pods, and press Ctrl-C to stop",
+        remote.server()
+    ));
+    let (pushes, mut pushed) = mpsc::channel(PUSHES_QUEUED);
+    let registry = Registry { remote: remote.clone(), namespace: namespace.clone(), users, pushes };
+    let report = async {
+        while let Some(image) = pushed.recv().await {
+            print_line(format_args!("pushed {}", image.name));
+            report_outdated(remote, &image, &args.target).await;
+        }
+    };
+    tokio::join!(listener.serve(registry), report);
+}
