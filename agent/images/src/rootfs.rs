@@ -2,7 +2,6 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
@@ -16,7 +15,7 @@ use super::{ImageResult, ImageStore};
 /// Where the layers are mounted for a moment, in a container's writable folder.
 const SHIFTED: &str = "lower";
 /// The same for borrowed layers.
-const SHIFTED_BORROWED: &str = "shifted-borrowed";
+const SHIFTED_BORROWED: &str = "lower-borrowed";
 
 impl ImageStore {
     /// Mounts a container's root filesystem: the image's layers below a writable folder of its own.

@@ -90,7 +90,7 @@ use std::path::PathBuf;
 use futures::future::BoxFuture;
 
 pub use config::NetworkConfig;
-pub use firewall::purge;
+pub use firewall::{guest, purge};
 pub use network::{Network, Parts};
 pub use teardown::teardown;
 

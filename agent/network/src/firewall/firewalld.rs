@@ -32,6 +32,14 @@ struct Binding {
     values: Vec<Vec<u8>>,
 }
 
+impl Binding {
+    fn of_link(name: &str) -> Self {
+        let padded = |length| name.bytes().chain(std::iter::repeat(0)).take(length).collect();
+        let values = vec![padded(name.len() + 1), padded(libc::IFNAMSIZ)];
+        Binding { option: format!("interface={name}"), values }
+    }
+}
+
 /// The bindings of an instance.
 pub struct Bindings {
     all: Vec<Binding>,
@@ -53,11 +61,7 @@ impl Bindings {
         };
         if !links.is_empty() {
             // By link: a neighbour can forge a source address.
-            all.extend(links.iter().map(|name| {
-                let padded = |length| name.bytes().chain(std::iter::repeat(0)).take(length).collect();
-                let values = vec![padded(name.len() + 1), padded(libc::IFNAMSIZ)];
-                Binding { option: format!("interface={name}"), values }
-            }));
+            all.extend(links.iter().map(|name| Binding::of_link(name)));
         } else {
             all.extend(config.cluster_cidrs.iter().map(|range| {
                 let whole = octets(range.network());
@@ -67,6 +71,10 @@ impl Bindings {
             }));
         }
         Self { all, file: config.agent_dir.join(FILE) }
+    }
+
+    pub fn of_link(name: &str, folder: &Path) -> Self {
+        Self { all: vec![Binding::of_link(name)], file: folder.join(FILE) }
     }
 
     /// Adds those that are missing, if firewalld filters in the namespace of the calling thread.

@@ -11,12 +11,14 @@
 //! | `legacy`, `table` | the tables of `iptables-legacy`: the socket options, and their binary format (pure) |
 //! | `firewalld` | the zone `trusted` of firewalld, whose table is its own |
 //! | `verdict`, `expressions` | whether a chain drops a packet for certain (pure); the rules of nftables as input for that |
+//! | [`guest`] | the same rules for a network namespace behind one link |
 //! | [`purge`] | removes the chains and rules of other programs |
 //! | `advice` | which firewalls drop a connection, and their commands |
 
 pub mod advice;
 mod expressions;
 mod firewalld;
+pub mod guest;
 pub(crate) mod legacy;
 mod nft;
 pub mod purge;

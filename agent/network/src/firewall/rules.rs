@@ -100,12 +100,18 @@ pub struct Rules {
     has_overlay: bool,
     /// Probes of other nodes also arrive on the machine's own links.
     routes_directly: bool,
+    /// The ranges are those of a guest, which only opens connections through the host.
+    is_guest: bool,
 }
 
 impl Rules {
     pub fn of(config: &NetworkConfig) -> Rules {
         let (pod_ranges, has_overlay) = (config.cluster_cidrs.clone(), config.backend.port().is_some());
         Rules { pod_ranges, has_overlay, routes_directly: config.routes_directly(), ..Rules::none(&config.instance_id) }
+    }
+
+    pub fn of_guest(id: &str, source: IpNet) -> Rules {
+        Rules { pod_ranges: vec![source], is_guest: true, ..Rules::none(id) }
     }
 
     /// Those of an instance that wants none.
@@ -115,6 +121,7 @@ impl Rules {
             pod_ranges: Vec::new(),
             has_overlay: false,
             routes_directly: false,
+            is_guest: false,
         }
     }
 
@@ -134,6 +141,15 @@ impl Rules {
     }
 
     fn wanted(&self, chain: Chain, pods: IpNet) -> Vec<Rule> {
+        let rules = if self.is_guest { for_guest(chain, pods) } else { self.for_pods(chain, pods) };
+        let named = |(purpose, rule): (&str, Rule)| {
+            let hash = names::content_hash(&format!("{rule:?}"));
+            Rule { comment: format!("{}{purpose} {hash:.8}", self.tag), ..rule }
+        };
+        rules.into_iter().map(named).collect()
+    }
+
+    fn for_pods(&self, chain: Chain, pods: IpNet) -> Vec<(&'static str, Rule)> {
         let any = Rule::default;
         let from_pod = Rule { link: Some(LINK_PREFIX), source: Some(pods), ..any() };
         let replies = Rule { source: Some(pods), matches: vec![Match::State(ESTABLISHED_OR_RELATED)], ..any() };
@@ -158,10 +174,18 @@ impl Rules {
             rules.push(("overlay probe", Rule { protocol: Some(icmp as u8), ..probe.clone() }));
             rules.push(("overlay probe", Rule { protocol: Some(udp), matches, ..probe }));
         }
-        let named = |(purpose, rule): (&str, Rule)| {
-            let hash = names::content_hash(&format!("{rule:?}"));
-            Rule { comment: format!("{}{purpose} {hash:.8}", self.tag), ..rule }
-        };
-        rules.into_iter().map(named).collect()
+        rules
+    }
+}
+
+/// The guest's own table drops its address on any other link.
+fn for_guest(chain: Chain, guest: IpNet) -> Vec<(&'static str, Rule)> {
+    let is_reply = vec![Match::State(ESTABLISHED_OR_RELATED)];
+    match chain {
+        Chain::Forward => vec![
+            ("from the cluster", Rule { source: Some(guest), ..Rule::default() }),
+            ("replies to the cluster", Rule { destination: Some(guest), matches: is_reply, ..Rule::default() }),
+        ],
+        Chain::Input => Vec::new(),
     }
 }

@@ -22,6 +22,7 @@ const RTM_NEWNETCONF: u16 = 80;
 pub(super) const IFLA_ADDRESS: u16 = 1;
 pub(super) const IFLA_IFNAME: u16 = 3;
 pub(super) const IFLA_MTU: u16 = 4;
+const IFLA_MASTER: u16 = 10;
 pub(super) const IFLA_LINKINFO: u16 = 18;
 pub(super) const IFLA_IFALIAS: u16 = 20;
 /// State as RFC 2863 has it.
@@ -304,6 +305,27 @@ impl Batch {
         });
     }
 
+    /// Takes a link down. The other end of a veth pair loses its carrier.
+    pub fn set_down(&mut self, index: u32) {
+        self.push("take the link down", &[], RTM_SETLINK, ACK, |message| link_header(message, index, 0, IFF_UP));
+    }
+
+    /// Makes a link a port of a bridge.
+    pub fn set_master(&mut self, index: u32, bridge: u32) {
+        self.push("add the link to the bridge", &[], RTM_SETLINK, ACK, |message| {
+            link_header(message, index, 0, 0);
+            message.attr_u32(IFLA_MASTER, bridge);
+        });
+    }
+
+    /// Sets a link's hardware address.
+    pub fn set_mac(&mut self, index: u32, mac: Mac) {
+        self.push("set the link's hardware address", &[], RTM_SETLINK, ACK, |message| {
+            link_header(message, index, 0, 0);
+            message.attr(IFLA_ADDRESS, &mac);
+        });
+    }
+
     /// Deletes a link by name; one that is gone already is fine.
     pub fn delete_link(&mut self, name: &str) {
         self.push("delete the link", &[libc::ENODEV], RTM_DELLINK, ACK, |message| {
@@ -490,6 +512,16 @@ impl Socket {
         Ok(found)
     }
 
+    /// The names of the bridges.
+    pub fn bridges(&mut self) -> Result<Vec<String>, NetlinkError> {
+        let mut batch = Batch::new();
+        batch.push("list the links", &[], RTM_GETLINK, DUMP, |message| link_header(message, 0, 0, 0));
+        self.list(&mut batch, |payload| {
+            let kind = attribute(attribute(payload.get(16..)?, IFLA_LINKINFO)?, IFLA_INFO_KIND)?;
+            (text(kind) == "bridge").then_some(link(payload)?.name)
+        })
+    }
+
     /// All links of the namespace.
     pub fn links(&mut self) -> Result<Vec<Link>, NetlinkError> {
         let mut batch = Batch::new();
@@ -516,6 +548,15 @@ impl Socket {
         let mut found = Vec::new();
         self.dump(&mut batch, |_, payload| found.extend(link_address(payload)))?;
         Ok(found)
+    }
+
+    /// The destinations of the IPv4 routes in all tables, except default routes.
+    pub fn ipv4_destinations(&mut self) -> Result<Vec<IpNet>, NetlinkError> {
+        let mut batch = Batch::new();
+        batch.push("list the routes", &[], RTM_GETROUTE, DUMP, |message| {
+            message.raw(&[libc::AF_INET as u8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+        });
+        self.list(&mut batch, |payload| IpNet::new(ip(attribute(payload.get(12..)?, RTA_DST)?)?, *payload.get(1)?).ok())
     }
 
     /// Our routes in the main table, of both families.
