@@ -147,6 +147,12 @@ impl Client {
         Client { restart_timeout: Duration::ZERO, ..self }
     }
 
+    /// For a server behind a forwarded port, which may accept a connection and never respond.
+    #[must_use]
+    pub fn through(self, address: SocketAddr, timeout: Duration) -> Client {
+        Client { address, timeout, ..self.without_waiting() }
+    }
+
     /// The time by which the server checks credentials. One of an earlier release uses the system clock.
     ///
     /// # Errors

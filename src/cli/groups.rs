@@ -6,7 +6,7 @@ use clap::Command;
 
 /// Each heading with its commands, the most common first.
 pub(super) const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run a machine", &["server", "agent", "install", "uninstall"]),
+    ("Run a machine", &["server", "agent", "install", "uninstall", "dev"]),
     ("Use the cluster", &["kubectl", "kubeconfig", "dashboard", "images"]),
     ("Find problems", &["status", "ready", "check-config", "show-config", "report", "alert"]),
     ("Add and remove machines", &["token", "member", "node", "stop-pods", "reset-identity"]),

@@ -1,5 +1,7 @@
 //! Adds a cluster, a user and a context to a kubeconfig. The file stays untyped, so that the fields of other programs survive.
 
+mod marked;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_auth::pki::user_tokens::id_of_token;
@@ -7,6 +9,8 @@ use coracle_common::pem;
 use coracle_schema::text::{self, Error};
 use coracle_schema::yaml;
 use serde_json::{Map, Value, json};
+
+pub use self::marked::Marked;
 
 const CURRENT: &str = "current-context";
 const AUTHORITY: &str = "certificate-authority-data";

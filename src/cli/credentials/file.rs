@@ -60,6 +60,11 @@ impl LockedFile {
         if let Some(backup) = &backup {
             write_durably(backup, self.content(), MODE).map_err(failed("write", backup))?;
         }
+        self.replace_without_backup(content).map(|()| backup)
+    }
+
+    /// For changes that Coracle undoes itself. A backup would outlast them, with their credential.
+    pub fn replace_without_backup(&self, content: &[u8]) -> Result<(), FileError> {
         // A direct write would stage the content in `config.tmp`, which may be a file of the user.
         let staged = beside(&self.path, ".coracle-new");
         write_durably(&staged, content, MODE).map_err(failed("write", &staged))?;
@@ -69,7 +74,15 @@ impl LockedFile {
         }
         // The file is in place, so a failure here must not make the caller revoke its credential.
         let _ = File::open(self.path.parent().unwrap_or(&self.path)).and_then(|directory| directory.sync_all());
-        Ok(backup)
+        Ok(())
+    }
+
+    pub fn exists(&self) -> bool {
+        self.content.is_some()
+    }
+
+    pub fn delete(&self) -> Result<(), FileError> {
+        fs::remove_file(&self.path).map_err(failed("remove", &self.path))
     }
 
     /// Closes a file whose content stays to other users.

@@ -48,6 +48,15 @@ pub struct Merged {
 impl Destination {
     /// Under sudo this process then has only the rights of the invoking user, unless the file is root's own.
     pub fn choose(named: Option<&Path>, data_dir: &Path) -> anyhow::Result<Destination> {
+        let (destination, account) = Destination::find(named, data_dir, "--merge")?;
+        if let Some(account) = account {
+            account.assume().with_context(|| format!("change to the user with ID {}", account.uid))?;
+        }
+        Ok(destination)
+    }
+
+    /// Also returns the user with whose rights the file must be changed. `flag` is the one that names a file.
+    pub fn find(named: Option<&Path>, data_dir: &Path, flag: &str) -> anyhow::Result<(Destination, Option<Account>)> {
         let variable = kubectl::variable().unwrap_or_default();
         let listed: Vec<PathBuf> =
             std::env::split_paths(&variable).filter_map(|path| std::path::absolute(path).ok()).collect();
@@ -55,14 +64,19 @@ impl Destination {
         let chosen = named.or(listed.first().map(PathBuf::as_path));
         let path = match chosen {
             Some(path) => std::path::absolute(path)?,
-            None => std::path::absolute(home(account.as_ref())?.join(".kube/config"))?,
+            None => std::path::absolute(home(account.as_ref(), flag)?.join(".kube/config"))?,
         };
-        refuse_file_of_server(&path, data_dir)?;
+        refuse_file_of_server(&path, data_dir, flag)?;
         let stays_root = chosen.is_some() && file::is_only_for_root(&path);
-        if !stays_root && let Some(account) = account {
-            account.assume().with_context(|| format!("change to the user with ID {}", account.uid))?;
-        }
-        Ok(Destination { path, listed })
+        Ok((Destination { path, listed }, if stays_root { None } else { account }))
+    }
+
+    pub fn is(&self, file: &Path) -> bool {
+        is_same_file(&self.path, file)
+    }
+
+    pub fn into_path(self) -> PathBuf {
+        self.path
     }
 }
 
@@ -144,21 +158,21 @@ impl Target {
     }
 }
 
-fn home(account: Option<&Account>) -> anyhow::Result<PathBuf> {
+fn home(account: Option<&Account>, flag: &str) -> anyhow::Result<PathBuf> {
     let home = match account {
         Some(account) => account.home.clone(),
         None => std::env::var_os("HOME").filter(|home| !home.is_empty()).map(PathBuf::from),
     };
-    home.context("the home directory is unknown; name the file: --merge ~/.kube/config")
+    home.with_context(|| format!("the home directory is unknown; name the file: {flag} ~/.kube/config"))
 }
 
 /// The server rewrites these files, and Coracle's commands read them.
-fn refuse_file_of_server(path: &Path, data_dir: &Path) -> anyhow::Result<()> {
+fn refuse_file_of_server(path: &Path, data_dir: &Path, flag: &str) -> anyhow::Result<()> {
     let configured = Invocation::find(data_dir).and_then(|server| server.value("write-kubeconfig"));
     let own = [coracle_server::admin_kubeconfig(data_dir), configured.as_deref().unwrap_or(KUBECONFIG).into()];
     ensure!(
         !own.iter().any(|own| is_same_file(own, path)),
-        "{} is the kubeconfig that the server writes; name another file, such as --merge ~/.kube/config",
+        "{} is the kubeconfig that the server writes; name another file, such as {flag} ~/.kube/config",
         path.display()
     );
     Ok(())

@@ -37,7 +37,7 @@ const MEMFD_EXECUTABLE: MFdFlags = MFdFlags::from_bits_retain(0x10);
 /// Replaces this process with kubectl.
 pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
     let is_named = variable().is_some() || names_kubeconfig(&args.args);
-    let kubeconfig = if is_named { None } else { Some(kubeconfig_of(&data_dir()?)?) };
+    let kubeconfig = if is_named { None } else { Some(default_kubeconfig(&data_dir()?)?) };
     let exec = |program: &Path| {
         let variables = kubeconfig.iter().map(|path| ("KUBECONFIG", path));
         // Multi-call binaries such as k3s select kubectl by this name.
@@ -81,6 +81,16 @@ fn data_dir() -> anyhow::Result<PathBuf> {
     // Other users may be unable to read the configuration.
     let is_root = nix::unistd::geteuid().is_root();
     Lookup::new(None, None).data_dir().or_else(|error| if is_root { Err(error) } else { Ok(DATA_DIR.into()) })
+}
+
+/// On a machine without an instance, `coracle dev up` may have given the user a cluster.
+fn default_kubeconfig(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    let has_no_instance =
+        data_dir == Path::new(DATA_DIR) && !coracle_node::lock::pid_file(data_dir).try_exists().unwrap_or(true);
+    match kubeconfig_of(data_dir) {
+        Err(error) if has_no_instance => super::credentials::dev_context::current_file().ok_or(error),
+        found => found,
+    }
 }
 
 /// The instance's own kubeconfig; for a user who may not read that, the one that its server writes for users.
