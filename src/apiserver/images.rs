@@ -58,11 +58,18 @@ pub(crate) async fn decide_for_pod(
         return decide(false, as_node());
     };
     server.check_open()?;
-    // The node may have learned of the pod from another server.
-    server.backend().barrier().await?;
     let objects = Objects::new(server.backend().store().clone());
-    let pod: Option<Pod> = objects.get("", "pods", namespace, name).map_err(Status::internal)?;
-    let Some(pod) = pod.filter(|pod| pod.spec.node_name == node) else {
+    let own_pod = || {
+        let pod: Option<Pod> = objects.get("", "pods", namespace, name).map_err(Status::internal)?;
+        Ok::<_, Status>(pod.filter(|pod| pod.spec.node_name == node))
+    };
+    let mut pod = own_pod()?;
+    if pod.is_none() {
+        // The node may have learned of the pod from another server.
+        server.backend().barrier().await?;
+        pod = own_pod()?;
+    }
+    let Some(pod) = pod else {
         return decide(false, format!("this node has no pod {name:?} in the namespace {namespace:?}"));
     };
     if pod.metadata.annotations.mirror.is_some() {

@@ -513,7 +513,9 @@ impl Gate {
                 Box::pin(self.impersonate(&caller, wanted, method, uri)).await.map_err(refused)?
             }
         };
-        if declared_length(request.headers()).is_some_and(|length| length > MAX_BODY as u64) {
+        // The registry streams its bodies, within the namespace's quota.
+        let is_large = declared_length(request.headers()).is_some_and(|length| length > MAX_BODY as u64);
+        if is_large && coracle_common::cluster_images::Route::parse(request.uri().path()).is_none() {
             return Err(refused(Status::too_large(format_args!("limit is {MAX_BODY}"))));
         }
         // The credential has done its work; nothing behind this gate can leak it.

@@ -37,7 +37,7 @@ async fn api(request: Request<Body>) -> Result<Response<Body>, Infallible> {
             };
             let name = caller.user().name.clone();
             assert!(!request.headers().contains_key(header::AUTHORIZATION));
-            let length = match request.into_body().collect(MAX_BODY).await {
+            let length = match request.into_body().collect(2 * MAX_BODY).await {
                 Ok(bytes) => bytes.len(),
                 Err(error) => return Ok(Status::too_large(error).into_response()),
             };
@@ -155,6 +155,15 @@ async fn bodies_above_the_limit_get_413() {
     let declared = Request::post("/api").header("content-length", "3145729").body(Full::default()).unwrap();
     let (code, body) = scene.ask(Some(&jane), declared).await;
     assert_eq!((code, status(&body)["message"].as_str()), (413, Some("Request entity too large: limit is 3145728")));
+}
+
+#[tokio::test]
+async fn the_layer_of_a_pushed_image_reaches_its_handler_whatever_its_size() {
+    let scene = scene(Limits::default()).await;
+    let jane = scene.certificate("jane", "dev");
+    let upload = Request::post("/coracle/images/v2/shop/web/blobs/uploads/").header("host", "x");
+    let (_, body) = scene.ask(Some(&jane), upload.body(Full::from(vec![b'x'; MAX_BODY + 1])).unwrap()).await;
+    assert_eq!(body, format!("jane {}", MAX_BODY + 1));
 }
 
 #[tokio::test]
