@@ -199,7 +199,7 @@ impl Invocation {
         let images = self.instance.data_dir.join(coracle_registry::FOLDER);
         if images.exists() {
             print_line(format_args!(
-                "It has the tags of pushed images, but not their files: copy {} too, or push them again after a restore on a fresh machine.",
+                "Snapshots do not contain the files of pushed images: copy {} too, or push the images again after a restore on a fresh machine.",
                 images.display()
             ));
         }

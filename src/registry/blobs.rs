@@ -16,7 +16,6 @@ use http::{Method, Response, StatusCode};
 
 use crate::Registry;
 use crate::error::{Error, Result};
-use crate::files::Folder;
 use crate::names::{Digest, Space};
 use crate::partial::PIECE;
 use crate::service::{Call, DIGEST_HEADER};
@@ -38,7 +37,12 @@ impl Download {
     /// Reads the next piece. The last piece of a damaged file is withheld, and the file is replaced by another server's.
     fn read(&mut self, registry: &Registry) -> Result<Bytes> {
         let mut piece = vec![0; usize::try_from(self.rest.end - self.rest.start).map_or(PIECE, |rest| rest.min(PIECE))];
-        self.file.read_exact_at(&mut piece, self.rest.start)?;
+        if let Err(error) = self.file.read_exact_at(&mut piece, self.rest.start) {
+            if error.raw_os_error() == Some(nix::libc::EIO) {
+                registry.remove_damaged(&self.space, &self.digest)?;
+            }
+            return Err(error.into());
+        }
         self.rest.start += piece.len() as u64;
         if let Some(hasher) = &mut self.hasher {
             hasher.update(&piece);
@@ -143,7 +147,7 @@ impl Registry {
     /// Removes a file whose content is not that of its digest, so that the upkeep or a push replaces it. This blocks.
     pub(crate) fn remove_damaged(&self, space: &Space, digest: &Digest) -> Result<()> {
         tracing::warn!(namespace = space.namespace(), %digest, "removing a damaged file of a pushed image");
-        self.files.remove(space, Folder::Blobs, digest.hex())?;
+        self.files.set_aside(space, digest)?;
         self.files_changed.notify_one();
         Ok(())
     }

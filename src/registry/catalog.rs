@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use coracle_storage::objects::Objects;
@@ -96,6 +97,20 @@ impl Catalog {
             files.extend(manifest.references.blobs.iter().map(|blob| (&blob.digest, blob.size)));
         }
         files
+    }
+
+    /// When the last push of each file had ended.
+    pub fn push_times(&self) -> BTreeMap<Digest, SystemTime> {
+        let mut times = BTreeMap::new();
+        for ((_, digest), manifest) in &self.manifests {
+            let pushed =
+                SystemTime::from(Timestamp::from_second(manifest.pushed.saturating_add(1)).unwrap_or_default());
+            for digest in manifest.references.blobs.iter().map(|blob| &blob.digest).chain([digest]) {
+                let time = times.entry(digest.clone()).or_insert(pushed);
+                *time = pushed.max(*time);
+            }
+        }
+        times
     }
 
     pub fn used(&self) -> u64 {
@@ -213,10 +228,11 @@ pub type Change<T> = Arc<dyn Fn(&Registry, &mut Catalog) -> Result<T> + Send + S
 impl Registry {
     /// Changes the records of a namespace atomically.
     pub(crate) async fn change<T: Send + 'static>(self: &Arc<Self>, space: &Space, change: Change<T>) -> Result<T> {
-        let _turn = self.scans.enter(space.owner()).await;
+        let turn = Arc::new(self.scans.enter(space.owner()).await);
         for _ in 0..ATTEMPTS {
-            let (space, change) = (space.clone(), change.clone());
+            let (space, change, turn) = (space.clone(), change.clone(), turn.clone());
             let planned = self.blocking(move |this| {
+                let _turn = turn;
                 let before = Catalog::read(this.backend.store(), &space)?;
                 let mut catalog = before.clone();
                 let outcome = change(this, &mut catalog)?;

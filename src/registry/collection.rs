@@ -3,7 +3,7 @@
 //! A file that loses its last record goes to the trash, from which any lookup brings it back. Restoring an older snapshot, and undoing
 //! that, therefore loses no image while the trash has room.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -17,44 +17,50 @@ use crate::catalog::Catalog;
 use crate::error::Result;
 use crate::files::Folder;
 use crate::names::{Digest, Space};
-use crate::retention::{self, PUSH_GRACE, Urgency};
+use crate::retention::{self, Urgency};
 use crate::room::MAX_FILES;
 
-/// How long the files of an unfinished push stay while there is room.
-const UNFINISHED_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// How long a file stays in the trash while there is room.
 const TRASH_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A namespace pauses this many times as long as a search of the workloads took, if that freed nothing.
+const PAUSE_FACTOR: u32 = 4;
 
 impl Registry {
-    /// Removes everything of a namespace that is not tagged, in use or part of a running push.
-    pub(crate) fn reclaim<'a>(self: &'a Arc<Self>, space: &'a Space) -> BoxFuture<'a, Result<()>> {
+    /// Removes what a namespace does not need at this urgency.
+    pub(crate) fn reclaim<'a>(self: &'a Arc<Self>, space: &'a Space, urgency: Urgency) -> BoxFuture<'a, Result<()>> {
         let reclaim = async move {
-            self.collect_records(space, Urgency::NeedsRoom).await?;
-            self.sweep(space, Urgency::NeedsRoom).await
+            if urgency > Urgency::Trash {
+                let turn = self.reclaims.enter(space.owner()).await;
+                let begin = tokio::time::Instant::now();
+                if self.collect_records(space, urgency).await? == 0 {
+                    let pause = tokio::time::sleep(begin.elapsed() * PAUSE_FACTOR);
+                    coracle_tasks::spawn(pause.map(move |()| drop(turn)));
+                }
+            }
+            self.sweep(space, urgency).await
         };
         reclaim.boxed()
     }
 
-    /// Tries to free `shortage` bytes of the disk: first in the namespace that needs them, and then from the trash of all.
-    pub(crate) async fn reclaim_disk(self: &Arc<Self>, space: &Space, shortage: u64) -> Result<()> {
-        let own = space.clone();
-        let (goal, gain) = self.blocking(move |this| Ok((this.disk()?.available, this.reclaimable(&own)?))).await?;
-        // A push that cannot fit must not cost anybody a way back.
-        if gain < shortage {
-            return Ok(());
+    /// The most bytes that reclaiming can free in a namespace. This blocks.
+    pub(crate) fn reclaimable(&self, space: &Space, mut catalog: Catalog) -> Result<u64> {
+        for key in retention::unneeded(&catalog, &BTreeSet::new(), Urgency::Unfinished, Timestamp::now()) {
+            catalog.manifests.remove(&key);
         }
-        self.reclaim(space).await?;
-        self.blocking(move |this| this.empty_trash_until(goal.saturating_add(shortage))).await
+        let kept = catalog.files();
+        let mut bytes = self.files.size(space, Folder::Trash)?;
+        for folder in [Folder::Blobs, Folder::Partial] {
+            for entry in self.files.entries(space, folder)? {
+                let is_kept = Digest::from_hex(&entry.name).is_some_and(|digest| kept.contains_key(&digest));
+                if !is_kept && entry.age >= Urgency::Unfinished.grace() {
+                    bytes += entry.size;
+                }
+            }
+        }
+        Ok(bytes)
     }
 
-    /// An upper bound on what [`Self::reclaim_disk`] can free.
-    fn reclaimable(&self, space: &Space) -> Result<u64> {
-        let size = |space: &Space, folder| Ok(self.files.entries(space, folder)?.iter().map(|it| it.size).sum::<u64>());
-        let trash: Result<u64> = self.files.spaces()?.iter().map(|space| size(space, Folder::Trash)).sum();
-        Ok(trash? + size(space, Folder::Blobs)? + size(space, Folder::Partial)?)
-    }
-
-    /// Removes files from the trash until the disk has this many bytes available. This blocks.
+    /// Removes files from the trash of all namespaces until the disk has this many bytes available. This blocks.
     pub(crate) fn empty_trash_until(&self, available: u64) -> Result<()> {
         for space in self.files.spaces()? {
             for entry in self.files.entries(&space, Folder::Trash)? {
@@ -68,42 +74,40 @@ impl Registry {
         Ok(())
     }
 
-    /// Removes the records of the manifests that are not kept, or all if the namespace is gone.
-    pub(crate) async fn collect_records(self: &Arc<Self>, space: &Space, urgency: Urgency) -> Result<()> {
+    /// Removes the records of the manifests that are not kept, or all if the namespace is gone. Returns their number.
+    pub(crate) async fn collect_records(self: &Arc<Self>, space: &Space, urgency: Urgency) -> Result<usize> {
         self.backend.barrier().await?;
         let own = space.clone();
         let collect = move |this: &Registry, catalog: &mut Catalog| {
             if !own.is_current(this.backend.store())? {
-                catalog.manifests.clear();
                 catalog.tags.clear();
-                return Ok(());
+                return Ok(std::mem::take(&mut catalog.manifests).len());
             }
             let now = Timestamp::now();
             let candidates = retention::unneeded(catalog, &BTreeSet::new(), urgency, now);
             if candidates.is_empty() {
-                return Ok(());
+                return Ok(0);
             }
             let used = retention::find_used(this.backend.store(), &candidates.into_iter().map(|key| key.1).collect())?;
-            for key in retention::unneeded(catalog, &used, urgency, now) {
-                catalog.manifests.remove(&key);
-            }
-            Ok(())
+            let unneeded = retention::unneeded(catalog, &used, urgency, now);
+            catalog.manifests.retain(|key, _| unneeded.binary_search(key).is_err());
+            Ok(unneeded.len())
         };
         self.change(space, Arc::new(collect)).await
     }
 
-    /// Ends the protection of the files that have a record, so that deleting their image frees its quota at once.
-    pub(crate) async fn release_listed(self: &Arc<Self>, space: &Space) {
+    /// Ends the protection of files that have a record, so that deleting their image frees its quota at once.
+    /// Each is given with the time of its push. A later claim belongs to another push, and stays.
+    pub(crate) async fn release(self: &Arc<Self>, space: &Space, files: BTreeMap<Digest, SystemTime>) {
         // A sweep that has read the catalog without a new record must still see the protection.
-        let sweeping = self.sweeping.clone().lock_owned().await;
+        let turn = self.sweeps.enter(space.owner()).await;
         let space = space.clone();
         let released = self.blocking(move |this| {
-            let (_sweeping, since) = (sweeping, SystemTime::now());
-            let catalog = Catalog::read(this.backend.store(), &space)?;
-            Ok(catalog.files().into_keys().try_for_each(|digest| this.files.release(&space, digest, since))?)
+            let _turn = turn;
+            Ok(files.iter().try_for_each(|(digest, pushed)| this.files.release(&space, digest, *pushed))?)
         });
         if let Err(error) = released.await {
-            tracing::warn!(error = error.explain(), "failed to date the files of pushed images");
+            tracing::warn!(error = error.explain(), "failed to update the modification times of pushed images");
         }
     }
 
@@ -111,29 +115,27 @@ impl Registry {
     pub(crate) async fn sweep(self: &Arc<Self>, space: &Space, urgency: Urgency) -> Result<()> {
         // A store that is behind would lack the records of new images.
         self.backend.barrier().await?;
-        let sweeping = self.sweeping.clone().lock_owned().await;
-        let space = space.clone();
-        self.blocking(move |this| {
-            let _sweeping = sweeping;
-            let swept = this.discard_unlisted(&space, urgency).and_then(|()| this.expire_trash(&space, urgency));
-            this.usage.lock().remove(&space);
+        let turn = self.sweeps.enter(space.owner()).await;
+        self.inspect(space, move |this, space, catalog| {
+            let _turn = turn;
+            let swept =
+                this.discard_unlisted(space, &catalog, urgency).and_then(|()| this.expire_trash(space, urgency));
+            this.usage.lock().remove(space);
             swept
         })
         .await
     }
 
-    fn discard_unlisted(&self, space: &Space, urgency: Urgency) -> Result<()> {
-        let grace = if urgency == Urgency::NeedsRoom { PUSH_GRACE } else { UNFINISHED_RETENTION };
-        let catalog = Catalog::read(self.backend.store(), space)?;
-        let listed = catalog.files();
-        let is_listed = |name: &str| Digest::from_hex(name).filter(|digest| listed.contains_key(digest));
+    fn discard_unlisted(&self, space: &Space, catalog: &Catalog, urgency: Urgency) -> Result<()> {
+        let (listed, grace) = (catalog.files(), urgency.grace());
+        let if_listed = |name: &str| Digest::from_hex(name).filter(|digest| listed.contains_key(digest));
         for entry in self.files.entries(space, Folder::Trash)? {
-            if let Some(digest) = is_listed(&entry.name) {
+            if let Some(digest) = if_listed(&entry.name) {
                 self.files.open(space, &digest)?;
             }
         }
         for entry in self.files.entries(space, Folder::Blobs)? {
-            if entry.age >= grace && is_listed(&entry.name).is_none() {
+            if entry.age >= grace && if_listed(&entry.name).is_none() {
                 self.files.discard(space, &entry.name, grace)?;
             }
         }
@@ -149,7 +151,7 @@ impl Registry {
         let (mut usage, quota) = (self.measure(space)?, self.quota(space)?);
         for entry in self.files.entries(space, Folder::Trash)? {
             let has_expired = entry.age >= TRASH_RETENTION && clock::is_trusted();
-            if urgency == Urgency::NeedsRoom || has_expired || usage.bytes > quota || usage.files > MAX_FILES {
+            if urgency >= Urgency::Trash || has_expired || usage.bytes > quota || usage.files > MAX_FILES {
                 self.files.remove(space, Folder::Trash, &entry.name)?;
                 usage.bytes = usage.bytes.saturating_sub(entry.size);
                 usage.files = usage.files.saturating_sub(1);

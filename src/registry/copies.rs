@@ -8,7 +8,7 @@ use std::time::Duration;
 use coracle_tasks::fair::Lane;
 use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use http::StatusCode;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -131,9 +131,8 @@ impl Registry {
 
     /// Responds to another server's request for copies.
     pub(crate) async fn report_copies(self: &Arc<Self>, space: &Space, files: &[Blob]) -> Result<Report> {
-        let fetches = self.start_fetches(space, files).await?;
-        Ok(match tokio::time::timeout(REPORT_INTERVAL, futures::future::try_join_all(fetches)).await {
-            Ok(Ok(_)) => {
+        Ok(match tokio::time::timeout(REPORT_INTERVAL, self.fetch_missing(space, files)).await {
+            Ok(Ok(())) => {
                 self.confirm(space, files).await?;
                 Report::Stored
             }
@@ -144,7 +143,7 @@ impl Registry {
 
     /// Returns when this server has synced these files.
     pub(crate) async fn obtain(self: &Arc<Self>, space: &Space, files: &[Blob]) -> Result<(), Arc<Error>> {
-        futures::future::try_join_all(self.start_fetches(space, files).await?).await?;
+        self.fetch_missing(space, files).await?;
         Ok(self.confirm(space, files).await?)
     }
 
@@ -164,7 +163,8 @@ impl Registry {
         .await
     }
 
-    async fn start_fetches(self: &Arc<Self>, space: &Space, files: &[Blob]) -> Result<Vec<Fetch>> {
+    /// Only a few fetches are started at a time, since they continue after a failure or a cancellation.
+    async fn fetch_missing(self: &Arc<Self>, space: &Space, files: &[Blob]) -> Result<(), Arc<Error>> {
         let (own, files) = (space.clone(), files.to_vec());
         let missing = self.blocking(move |this| {
             let mut missing = Vec::new();
@@ -175,7 +175,8 @@ impl Registry {
             }
             Ok(missing)
         });
-        Ok(missing.await?.into_iter().map(|digest| self.start_fetch(space, digest)).collect())
+        let fetches = futures::stream::iter(missing.await?).map(|digest| self.start_fetch(space, digest));
+        fetches.buffer_unordered(FETCHES / 2).try_collect().await
     }
 
     fn start_fetch(self: &Arc<Self>, space: &Space, digest: Digest) -> Fetch {
@@ -218,7 +219,7 @@ impl Registry {
         self.create_partial(space, &name).await?;
         let mut partial = self.open_partial(space, &name).await?;
         if partial.length < size {
-            self.make_room(space, Usage { bytes: size - partial.length, files: 0 }, Limits::Disk).await?;
+            self.check_fit(space, Usage { bytes: size - partial.length, files: 0 }, Limits::Disk).await?;
             let range = format!("bytes={}-", partial.length);
             let response = self.download_from(&server, space, digest, Some(&range)).await?;
             if response.status() != StatusCode::PARTIAL_CONTENT {

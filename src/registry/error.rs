@@ -78,11 +78,11 @@ pub enum Error {
     #[error("a namespace can have at most {limit} {what}; remove some images with `coracle images rm --cluster`")]
     TooMany { what: &'static str, limit: usize },
     #[error(
-        "the disk of a server has {} free, which is too little to write {} and leave {} to its other work; free disk space",
+        "the disk of a server has {} free, which is too little to write {} and keep {} in reserve; free disk space",
         format_size(*available), format_size(*bytes), format_size(*reserve)
     )]
     DiskFull { available: u64, bytes: u64, reserve: u64 },
-    #[error("the namespace has too many {0}; try again")]
+    #[error("there are too many {0}; try again")]
     Busy(&'static str),
     #[error("the image must be on {needed} servers, but only {stored} could store it ({causes})")]
     NoMajority { needed: usize, stored: usize, causes: String },

@@ -72,13 +72,14 @@ impl Files {
 
     /// Creates the folders of a space durably, and returns whether they were missing.
     pub fn prepare(&self, space: &Space) -> io::Result<bool> {
-        let _moves = self.moves.lock();
+        let moves = self.moves.lock();
         let folders = Folder::ALL.map(|folder| self.folder(space, folder));
         if folders.iter().all(|folder| folder.is_dir()) {
             return Ok(false);
         }
         private_folder(&self.root)?;
         folders.iter().try_for_each(fs::create_dir_all)?;
+        drop(moves);
         folders[0].ancestors().skip(1).take(3).try_for_each(sync_folder)?;
         Ok(true)
     }
@@ -94,6 +95,11 @@ impl Files {
         }
         entries.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.age));
         Ok(entries)
+    }
+
+    /// The bytes in a folder.
+    pub fn size(&self, space: &Space, folder: Folder) -> io::Result<u64> {
+        Ok(self.entries(space, folder)?.iter().map(|entry| entry.size).sum())
     }
 
     /// Opens a finished file, and takes it out of the trash if it is there.
@@ -159,6 +165,12 @@ impl Files {
         fs::rename(path, self.path(space, Folder::Trash, name))
     }
 
+    /// Moves a damaged file to the trash, under a name that no lookup finds.
+    pub fn set_aside(&self, space: &Space, digest: &Digest) -> io::Result<()> {
+        let target = self.path(space, Folder::Trash, &format!("damaged-{}", digest.hex()));
+        optional(fs::rename(self.path(space, Folder::Blobs, digest.hex()), target)).map(drop)
+    }
+
     pub fn remove(&self, space: &Space, folder: Folder, name: &str) -> io::Result<()> {
         optional(fs::remove_file(self.path(space, folder, name))).map(drop)
     }
@@ -183,7 +195,7 @@ pub fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// A file from the future, which a wrong clock has dated, must not stay until then.
+/// A file with a modification time in the future must not stay until then.
 fn age(modified: SystemTime) -> Duration {
     modified.elapsed().unwrap_or_else(|ahead| ahead.duration())
 }

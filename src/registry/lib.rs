@@ -24,6 +24,7 @@
 //! | `listing` | lists of images, tags and referrers |
 //! | `retention` | which manifests are kept |
 //! | `collection` | removes records and files that nothing needs |
+//! | `removal` | keeps a server from leaving with the last copy of a file |
 //! | `upkeep` | the task that completes this server's files and collects |
 #![forbid(unsafe_code)]
 
@@ -40,6 +41,7 @@ mod names;
 mod partial;
 mod peers;
 mod references;
+mod removal;
 mod retention;
 mod room;
 mod service;
@@ -55,7 +57,7 @@ use std::sync::Arc;
 
 use coracle_storage::backend::StoreHandle;
 use coracle_tasks::fair::Lane;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 pub use catalog::has_images;
@@ -69,12 +71,14 @@ pub const FOLDER: &str = "server/images";
 /// The cluster version that pushing needs. Earlier releases would neither serve nor collect the records.
 pub const CLUSTER_VERSION: u32 = 5;
 
-/// Uploads and downloads that a server runs at once. Each holds up to 1 MiB.
+/// Uploads and downloads that a server runs at once. Each holds about 1 MiB.
 const TRANSFERS: usize = 128;
 /// The share of one namespace in the transfers.
 const NAMESPACE_TRANSFERS: usize = 32;
-/// Requests without content that a server handles at once for one namespace.
+/// Other requests that a server handles at once for one namespace.
 const NAMESPACE_LOOKUPS: usize = 8;
+/// The registry's share of the process's blocking threads, which a slow disk would otherwise let it exhaust.
+const THREADS: usize = 16;
 
 /// The registry of one server.
 pub struct Registry {
@@ -90,7 +94,9 @@ pub struct Registry {
     /// Work that reads a whole catalog, or all pods.
     scans: Lane,
     /// Held from the read of a catalog until the files that it does not list are in the trash.
-    sweeping: Arc<tokio::sync::Mutex<()>>,
+    sweeps: Lane,
+    reclaims: Lane,
+    threads: Arc<Semaphore>,
     /// Wakes the upkeep, which then checks every namespace.
     files_changed: Notify,
     shutdown: CancellationToken,
@@ -110,7 +116,9 @@ impl Registry {
             lookups: Lane::per_owner(NAMESPACE_LOOKUPS),
             large_manifests: Lane::with_share(4, 1),
             scans: Lane::with_share(4, 1),
-            sweeping: Arc::default(),
+            sweeps: Lane::per_owner(1),
+            reclaims: Lane::per_owner(1),
+            threads: Arc::new(Semaphore::new(THREADS)),
             files_changed: Notify::new(),
             shutdown,
         })
@@ -121,9 +129,12 @@ impl Registry {
         self: &Arc<Self>,
         work: impl FnOnce(&Registry) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let this = self.clone();
-        let done = coracle_tasks::spawn_blocking(move || work(&this)).await;
-        done.map_err(|error| Error::Io(std::io::Error::other(error)))?
+        let (this, permit) = (self.clone(), self.threads.clone().acquire_owned().await);
+        let done = coracle_tasks::spawn_blocking(move || {
+            let _permit = permit;
+            work(&this)
+        });
+        done.await.map_err(|error| Error::Io(std::io::Error::other(error)))?
     }
 }
 

@@ -14,21 +14,13 @@ use crate::Registry;
 use crate::catalog::{self, Catalog};
 use crate::error::{Error, Result};
 use crate::names::{Digest, Space, excerpt};
-use crate::references::OCI_INDEX;
-use crate::service::{Call, json};
+use crate::references::{OCI_INDEX, References};
+use crate::service::{Call, document, json};
 
 #[derive(Serialize)]
 struct Tags {
     name: String,
     tags: Vec<String>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Index {
-    schema_version: u8,
-    media_type: &'static str,
-    manifests: Vec<Descriptor>,
 }
 
 #[derive(Serialize)]
@@ -39,8 +31,8 @@ struct Descriptor {
     size: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     artifact_type: Option<String>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    annotations: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    annotations: Option<BTreeMap<String, String>>,
 }
 
 impl Registry {
@@ -51,11 +43,11 @@ impl Registry {
                 listing.namespaces.push(self.inspect(&space, describe).await?);
             }
         }
-        json("application/json", &listing)
+        json(&listing)
     }
 
     pub(crate) async fn list_namespace(self: &Arc<Self>, call: &Call) -> Result<Response<Body>> {
-        json("application/json", &Listing { namespaces: vec![self.inspect(&call.space, describe).await?] })
+        json(&Listing { namespaces: vec![self.inspect(&call.space, describe).await?] })
     }
 
     pub(crate) async fn list_tags(self: &Arc<Self>, call: &Call) -> Result<Response<Body>> {
@@ -72,8 +64,7 @@ impl Registry {
         let next = (tags.len() > limit && limit > 0)
             .then(|| call.path(format_args!("tags/list?n={limit}&last={}", tags[limit - 1])));
         tags.truncate(limit);
-        let mut response =
-            json("application/json", &Tags { name: format!("{}/{}", call.space.namespace(), call.repository), tags })?;
+        let mut response = json(&Tags { name: format!("{}/{}", call.space.namespace(), call.repository), tags })?;
         if let Some(next) = next {
             let link = HeaderValue::try_from(format!("<{next}>; rel=\"next\"")).map_err(http::Error::from)?;
             response.headers_mut().insert(LINK, link);
@@ -82,28 +73,28 @@ impl Registry {
     }
 
     pub(crate) async fn list_referrers(self: &Arc<Self>, call: &Call, subject: Digest) -> Result<Response<Body>> {
-        let repository = call.repository.clone();
-        let found = self.inspect(&call.space, move |_, _, catalog| {
-            let mut found = Vec::new();
+        let (repository, wanted) = (call.repository.clone(), call.query.get("artifactType").map(str::to_owned));
+        let is_filtered = wanted.is_some();
+        let index = self.inspect(&call.space, move |_, _, catalog| {
+            let mut entries = Vec::new();
             for ((_, digest), manifest) in catalog.manifests.into_iter().filter(|(key, _)| key.0 == repository) {
-                let Some(referrer) = manifest.references.referrer.filter(|it| it.subject == subject) else { continue };
-                found.push(Descriptor {
-                    media_type: manifest.references.media_type,
+                let References { media_type, referrer, .. } = manifest.references;
+                let Some(referrer) = referrer.filter(|it| it.subject == subject) else { continue };
+                if is_filtered && referrer.artifact_type != wanted {
+                    continue;
+                }
+                entries.push(serde_json::to_string(&Descriptor {
+                    media_type,
                     digest,
                     size: manifest.size,
                     artifact_type: referrer.artifact_type,
-                    annotations: referrer.annotations,
-                });
+                    annotations: referrer.annotations.as_deref().map(serde_json::from_str).transpose()?,
+                })?);
             }
-            Ok(found)
+            Ok(format!(r#"{{"schemaVersion":2,"mediaType":"{OCI_INDEX}","manifests":[{}]}}"#, entries.join(",")))
         });
-        let mut manifests = found.await?;
-        let wanted = call.query.get("artifactType");
-        if wanted.is_some() {
-            manifests.retain(|descriptor| descriptor.artifact_type.as_deref() == wanted);
-        }
-        let mut response = json(OCI_INDEX, &Index { schema_version: 2, media_type: OCI_INDEX, manifests })?;
-        if wanted.is_some() {
+        let mut response = document(OCI_INDEX, index.await?.into())?;
+        if is_filtered {
             response.headers_mut().insert("oci-filters-applied", HeaderValue::from_static("artifactType"));
         }
         Ok(response)

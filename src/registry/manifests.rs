@@ -1,11 +1,13 @@
 //! The requests for manifests.
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
-use coracle_common::cluster_images::{MAX_MANIFEST, PREVIOUS_DIGEST_HEADER};
+use coracle_common::cluster_images::{MAX_MANIFEST, POD_HEADER, PREVIOUS_DIGEST_HEADER};
 use coracle_images::reference::is_tag;
+use coracle_tasks::fair::Turn;
 use futures::FutureExt;
 use http::header::{CONTENT_TYPE, LOCATION};
 use http::{HeaderValue, Method, Response, StatusCode};
@@ -18,12 +20,17 @@ use crate::error::{Error, Result};
 use crate::names::{Digest, Space, excerpt};
 use crate::partial::next_frame;
 use crate::references::{Blob, References};
+use crate::retention::Urgency;
 use crate::room::{Limits, Usage};
 use crate::service::{Call, DIGEST_HEADER};
 use crate::uploads::random_name;
 
 /// A manifest up to this size is received without waiting for the other large ones of the server.
 const SMALL_MANIFEST: usize = 256 << 10;
+/// The largest manifest needs nine minutes at 64 kbit/s.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The manifests of an index whose files are checked when a client asks whether it exists.
+const CHECKED_MANIFESTS: usize = 32;
 
 /// What names a manifest in a path.
 enum Reference<'a> {
@@ -58,9 +65,18 @@ impl Registry {
         let digest = digest.ok_or_else(|| reference.unknown(call))?;
         let manifest = catalog::read_manifest(store, &call.space, &call.repository, &digest)?;
         let manifest = manifest.ok_or_else(|| reference.unknown(call))?;
-        let mut response = match self.download(&call.space, &digest, None).await {
-            Ok(_) if call.method == Method::HEAD => blobs::head(&digest, manifest.size).body(Body::empty())?,
-            // A client that found the manifest would not push the image again.
+        let found = if call.method == Method::GET {
+            self.download(&call.space, &digest, None).await
+        } else {
+            let head = blobs::head(&digest, manifest.size).body(Body::empty())?;
+            // A node may have the image although the servers have lost it. Any other client would not push it again.
+            if call.headers.contains_key(POD_HEADER) {
+                Ok(head)
+            } else {
+                self.check_files(call, &digest).await.map(|()| head)
+            }
+        };
+        let mut response = match found {
             Err(Error::UnknownBlob(_)) => return Err(Error::LostManifest(call.space.image_name(&call.repository))),
             other => other?,
         };
@@ -80,14 +96,15 @@ impl Registry {
         let push = Arc::new(self.accept_manifest(call, reference, body).boxed().await?);
         let files: Vec<Blob> = push.references.blobs.iter().chain([&push.manifest]).cloned().collect();
         self.replicate(&call.space, &files).boxed().await?;
-        let previous = match self.commit(&call.space, &push).await {
-            Err(Error::OverQuota { .. } | Error::TooMany { .. }) => {
-                self.reclaim(&call.space).await?;
-                self.commit(&call.space, &push).await?
+        let mut committed = self.commit(&call.space, &push).await;
+        for urgency in [Urgency::Untagged, Urgency::Unfinished] {
+            if matches!(committed, Err(Error::OverQuota { .. } | Error::TooMany { .. })) {
+                self.reclaim(&call.space, urgency).await?;
+                committed = self.commit(&call.space, &push).await;
             }
-            other => other?,
-        };
-        self.release_listed(&call.space).await;
+        }
+        let (previous, now) = (committed?, SystemTime::now());
+        self.release(&call.space, files.into_iter().map(|blob| (blob.digest, now)).collect()).await;
         let digest = &push.manifest.digest;
         let mut response = Response::builder()
             .status(StatusCode::CREATED)
@@ -102,28 +119,59 @@ impl Registry {
         Ok(response.body(Body::empty())?)
     }
 
-    /// Receives and validates a manifest, and stores it as a file.
-    async fn accept_manifest(self: &Arc<Self>, call: &Call, reference: &str, mut body: Body) -> Result<Push> {
+    /// Fails if a file of an image is on no server. Only the first that this server lacks is looked up.
+    async fn check_files(self: &Arc<Self>, call: &Call, digest: &Digest) -> Result<()> {
+        let (space, repository, mut pending) = (call.space.clone(), call.repository.clone(), vec![digest.clone()]);
+        let missing = self.blocking(move |this| {
+            for _ in 0..CHECKED_MANIFESTS {
+                let Some(digest) = pending.pop() else { break };
+                let manifest = catalog::read_manifest(this.backend.store(), &space, &repository, &digest)?;
+                let References { blobs, children, .. } = manifest.unwrap_or_default().references;
+                for digest in blobs.into_iter().map(|blob| blob.digest).chain([digest]) {
+                    if this.files.open(&space, &digest)?.is_none() {
+                        return Ok(Some(digest));
+                    }
+                }
+                pending.extend(children.into_iter().map(|child| child.digest));
+            }
+            Ok(None)
+        });
+        let Some(missing) = missing.await? else { return Ok(()) };
+        self.locate(&call.space, &missing).await.map(drop)
+    }
+
+    /// Returns the bytes of a manifest, and the turn that allows a large one to be in memory.
+    async fn receive_manifest(&self, space: &Space, mut body: Body) -> Result<(Bytes, Option<Turn>)> {
         let (mut bytes, mut turn) = (Vec::new(), None);
         while let Some(frame) = next_frame(&mut body).await? {
             if bytes.len() + frame.len() > MAX_MANIFEST {
                 return Err(Error::ManifestTooLarge);
             }
             if turn.is_none() && bytes.len() + frame.len() > SMALL_MANIFEST {
-                turn = Some(self.large_manifests.enter(call.space.owner()).await);
+                turn = Some(self.large_manifests.enter(space.owner()).await);
             }
             bytes.extend_from_slice(&frame);
         }
-        let bytes = Bytes::from(bytes);
-        let manifest = Blob { digest: Digest::of(&bytes), size: bytes.len() as u64 };
+        Ok((bytes.into(), turn))
+    }
+
+    /// Receives and validates a manifest, and stores it as a file.
+    async fn accept_manifest(self: &Arc<Self>, call: &Call, reference: &str, body: Body) -> Result<Push> {
+        let received = tokio::time::timeout(RECEIVE_TIMEOUT, self.receive_manifest(&call.space, body)).await;
+        let (bytes, turn) =
+            received.map_err(|_| Error::Interrupted("the manifest arrived too slowly".to_owned()))??;
+        let (content, content_type) = (bytes.clone(), call.header(CONTENT_TYPE).unwrap_or_default().to_owned());
+        let parsed =
+            self.blocking(move |_| Ok((Digest::of(&content), References::parse(&content, &content_type), turn)));
+        let (digest, references, _turn) = parsed.await?;
+        let manifest = Blob { digest, size: bytes.len() as u64 };
         let tag = match Reference::parse(reference)? {
             Reference::Tag(tag) if is_tag(tag) => Some(tag.to_owned()),
             Reference::Tag(tag) => return Err(Error::InvalidTag(excerpt(tag))),
             Reference::Digest(digest) if digest == manifest.digest => None,
             Reference::Digest(expected) => return Err(Error::WrongDigest { expected, found: manifest.digest }),
         };
-        let references =
-            References::parse(&bytes, call.header(CONTENT_TYPE).unwrap_or_default()).map_err(Error::InvalidManifest)?;
+        let references = references.map_err(Error::InvalidManifest)?;
         if self.claim(&call.space, &manifest.digest).await? != Some(manifest.size) {
             self.store_file(&call.space, &manifest, bytes).await?;
         }

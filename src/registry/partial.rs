@@ -71,7 +71,7 @@ impl Partials {
     }
 
     fn slot(&self, space: &Space, name: &str) -> Arc<Slot> {
-        /// Abandoned uploads leave slots behind. Beyond this number, running uploads pay with another read of their files.
+        /// Abandoned uploads leave slots behind. Beyond this number, running uploads must read their files again.
         const MAX_SLOTS: usize = 1024;
         if self.0.lock().len() >= MAX_SLOTS {
             self.forget_idle();

@@ -20,7 +20,7 @@ use crate::names::{Digest, Space};
 use crate::references::Blob;
 use crate::service::{Call, json};
 use crate::uploads::UploadId;
-use crate::{Registry, Server, blobs, has_images};
+use crate::{Registry, Server, blobs};
 
 /// What the paths between servers begin with.
 pub const PEER_PREFIX: &str = "/coracle/v1/peer/images/";
@@ -44,8 +44,9 @@ impl Registry {
     async fn dispatch_peer(self: &Arc<Self>, request: Request<Body>) -> Result<Response<Body>> {
         let (parts, body) = request.into_parts();
         let path: Vec<&str> = parts.uri.path().strip_prefix(PEER_PREFIX).unwrap_or_default().split('/').collect();
-        if path == [NONE, "missing", NONE] {
-            return json("application/json", &self.count_missing().await?);
+        if let [NONE, "needs", other] = path[..] {
+            let other = other.parse().map_err(|_| Error::UnknownPath)?;
+            return json(&self.needs(other).boxed().await?);
         }
         let [space, kind, name] = path[..] else { return Err(Error::UnknownPath) };
         let call = Call {
@@ -69,7 +70,7 @@ impl Registry {
             }
             ("copies", &Method::POST) => {
                 let files: Vec<Blob> = serde_json::from_slice(&body.collect(MAX_MESSAGE).await.map_err(Status::from)?)?;
-                json("application/json", &self.report_copies(&call.space, &files).boxed().await?)
+                json(&self.report_copies(&call.space, &files).boxed().await?)
             }
             ("uploads", _) => self.continue_upload(&call, &UploadId::parse(name)?, body).boxed().await,
             _ => Err(Error::UnknownPath),
@@ -99,18 +100,23 @@ impl Registry {
         Err(failed(entry.map_or_else(|| format!("it responded with {}", parts.status), |entry| entry.message)))
     }
 
+    /// The size of a file, if another server has it.
+    pub(crate) async fn probe(&self, server: &Server, space: &Space, digest: &Digest) -> Result<Option<u64>> {
+        let response = self.send(server, request(Method::HEAD, space, "blobs", digest).body(Body::empty())?).await?;
+        let size = response.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
+        match (response.status(), size) {
+            (StatusCode::OK, Some(size)) => Ok(Some(size)),
+            (StatusCode::NOT_FOUND, _) => Ok(None),
+            (status, _) => {
+                Err(Error::Peer { server: server.name.clone(), cause: format!("it responded with {status}") })
+            }
+        }
+    }
+
     /// The first other server that has a file, and the file's size. A file is unknown only if every server says so.
     pub(crate) async fn locate(&self, space: &Space, digest: &Digest) -> Result<(Server, u64)> {
-        let probe = |server: Server| async move {
-            let response =
-                self.send(&server, request(Method::HEAD, space, "blobs", digest).body(Body::empty())?).await?;
-            let size = response.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-            match (response.status(), size) {
-                (StatusCode::OK, Some(size)) => Ok(Some((server, size))),
-                (StatusCode::NOT_FOUND, _) => Ok(None),
-                (status, _) => Err(Error::Peer { server: server.name, cause: format!("it responded with {status}") }),
-            }
-        };
+        let probe =
+            |server: Server| async move { Ok(self.probe(&server, space, digest).await?.map(|size| (server, size))) };
         let mut probes: FuturesUnordered<_> =
             self.other_servers().into_iter().map(|server| probe(server).boxed()).collect();
         let mut failure = Error::UnknownBlob(digest.clone());
@@ -158,34 +164,7 @@ impl Registry {
         self.send(&server, request.body(body)?).await.map_err(|_| Error::UnknownUpload)
     }
 
-    /// Refuses the removal of a running server while it has files of images that no other single server has yet.
-    ///
-    /// # Errors
-    /// 409 with the remedy.
-    pub async fn check_removal(self: &Arc<Self>, leaving: u64) -> Result<(), Status> {
-        if !has_images(self.backend.store()) {
-            return Ok(());
-        }
-        let count = |server: Server| async move {
-            let missing = if server.id == self.host.id() {
-                self.count_missing().await.ok()
-            } else {
-                let request = request(Method::GET, NONE, "missing", NONE).body(Body::empty()).ok()?;
-                self.exchange(&server, request).await.ok()
-            };
-            Some((server, missing?))
-        };
-        let counts = futures::future::join_all(self.host.servers().into_iter().map(count)).await;
-        let (leaving, others): (Vec<(Server, usize)>, Vec<_>) =
-            counts.into_iter().flatten().partition(|(it, _)| it.id == leaving);
-        let Some((server, missing)) = leaving.first() else { return Ok(()) };
-        if others.iter().any(|(_, other)| other <= missing) {
-            return Ok(());
-        }
-        let why = format!(
-            "no other server has all the pushed images of {} yet; wait until they are copied, or see `coracle status` on the other servers",
-            server.name
-        );
-        Err(Status::new(StatusCode::CONFLICT, "Conflict", why))
+    pub(crate) async fn request_needs(&self, server: &Server, other: u64) -> Result<bool> {
+        self.exchange(server, request(Method::GET, NONE, "needs", other).body(Body::empty())?).await
     }
 }

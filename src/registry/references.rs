@@ -13,8 +13,8 @@ const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+j
 const MANIFEST_TYPES: [&str; 4] = [OCI_INDEX, DOCKER_LIST, OCI_MANIFEST, DOCKER_MANIFEST];
 /// The layers or manifests that one manifest may list.
 const MAX_REFERENCES: usize = 1000;
-/// The bytes of a referrer's type and annotations, which its record repeats.
-const MAX_REFERRER: usize = 64 << 10;
+/// The bytes of a manifest with a subject, whose record repeats its annotations.
+const MAX_REFERRER: usize = 256 << 10;
 
 /// Why a manifest is refused.
 #[derive(Debug, thiserror::Error)]
@@ -33,8 +33,8 @@ pub enum Invalid {
     Ambiguous,
     #[error("it lists {0} entries, but may list at most {MAX_REFERENCES}")]
     TooManyReferences(usize),
-    #[error("it has a subject, so its annotations may have at most {MAX_REFERRER} bytes")]
-    LargeAnnotations,
+    #[error("it has a subject, so it may have at most {MAX_REFERRER} bytes")]
+    LargeReferrer,
 }
 
 /// A file that a manifest needs.
@@ -50,7 +50,8 @@ pub struct Blob {
 pub struct Referrer {
     pub subject: Digest,
     pub artifact_type: Option<String>,
-    pub annotations: BTreeMap<String, String>,
+    /// A JSON object. As a map, many short annotations would take far more memory.
+    pub annotations: Option<String>,
 }
 
 /// What a valid manifest refers to.
@@ -78,7 +79,7 @@ struct Document {
     subject: Option<Descriptor>,
 }
 
-/// Only a referrer's annotations are read, because many short ones take far more memory than their text.
+/// Only a referrer's annotations are read.
 #[derive(Deserialize)]
 struct Annotated {
     annotations: Option<BTreeMap<String, String>>,
@@ -151,12 +152,12 @@ fn media_type(document: Option<&str>, content_type: &str) -> Result<&'static str
 }
 
 fn referrer(bytes: &[u8], subject: Digest, artifact_type: Option<String>) -> Result<Referrer, Invalid> {
-    let annotations = coracle_apimachinery::scan::find(bytes, &["annotations"]).map_or(0, <[u8]>::len);
-    if annotations + artifact_type.as_ref().map_or(0, String::len) > MAX_REFERRER {
-        return Err(Invalid::LargeAnnotations);
+    if bytes.len() > MAX_REFERRER {
+        return Err(Invalid::LargeReferrer);
     }
     let annotated: Annotated = serde_json::from_slice(bytes).map_err(Invalid::Json)?;
-    Ok(Referrer { subject, artifact_type, annotations: annotated.annotations.unwrap_or_default() })
+    let annotations = annotated.annotations.filter(|map| !map.is_empty()).map(|map| serde_json::to_string(&map));
+    Ok(Referrer { subject, artifact_type, annotations: annotations.transpose().map_err(Invalid::Json)? })
 }
 
 #[cfg(test)]
@@ -203,7 +204,7 @@ mod tests {
             (json!({"schemaVersion": 2, "config": config, "manifests": []}), OCI_MANIFEST, "mixes"),
             (json!({"schemaVersion": 2, "config": {"digest": "sha256:../x", "size": 1}}), OCI_MANIFEST, "sha256:../x"),
             (json!({"schemaVersion": 2, "manifests": vec![&config; MAX_REFERENCES + 1]}), OCI_INDEX, "at most 1000"),
-            (json!({"schemaVersion": 2, "subject": config, "annotations": large}), OCI_INDEX, "annotations"),
+            (json!({"schemaVersion": 2, "subject": config, "annotations": large}), OCI_INDEX, "has a subject"),
         ] {
             let message = parse(&document, content_type).unwrap_err().to_string();
             assert!(message.contains(expected), "{message}");

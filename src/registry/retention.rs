@@ -12,10 +12,10 @@ use crate::catalog::{Catalog, Manifest, ManifestKey};
 use crate::error::{Error, Result};
 use crate::names::Digest;
 
-/// How long a manifest stays after it was pushed or lost its tag, so that a mistake can be undone.
-const UNTAGGED_RETENTION: Duration = Duration::from_secs(24 * 3600);
+/// How long a manifest stays after it was pushed or lost its tag, and how long the files of an unfinished push stay.
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// How long the parts of an unfinished push are protected even when room is short.
-pub const PUSH_GRACE: Duration = Duration::from_secs(600);
+const PUSH_GRACE: Duration = Duration::from_secs(600);
 
 /// The kinds whose objects can start a pod with an image, now or after a rollback.
 const USERS: [(&str, &str); 10] = [
@@ -36,25 +36,35 @@ type Key<'a> = (&'a String, &'a Digest);
 /// For each manifest, some others of its repository.
 type Edges<'a> = BTreeMap<Key<'a>, Vec<&'a Digest>>;
 
-/// How urgent a collection is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a collection gives up early because a push needs the room. Each step includes the previous ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     Routine,
-    /// A push needs the room, so nothing is kept only as a way back.
-    NeedsRoom,
+    Trash,
+    /// Unused images that have lost their tags.
+    Untagged,
+    /// The parts of pushes that seem abandoned.
+    Unfinished,
 }
 
 impl Urgency {
+    /// The steps that a push tries, until it fits.
+    pub const STEPS: [Self; 3] = [Self::Trash, Self::Untagged, Self::Unfinished];
+
+    /// How long the parts of an unfinished push are protected.
+    pub fn grace(self) -> Duration {
+        if self == Self::Unfinished { PUSH_GRACE } else { RETENTION }
+    }
+
     fn protects(self, manifest: &Manifest, now: Timestamp) -> bool {
-        let age = Duration::from_secs(now.as_second().abs_diff(manifest.changed));
-        match self {
-            Self::Routine => age < UNTAGGED_RETENTION,
-            Self::NeedsRoom => !manifest.is_settled && age < PUSH_GRACE,
+        if manifest.is_settled && self >= Self::Untagged {
+            return false;
         }
+        Duration::from_secs(now.as_second().abs_diff(manifest.changed)) < self.grace()
     }
 }
 
-/// The manifests that have no tag, are not `used` or recent, and do not belong to one that is kept.
+/// The manifests that have no tag, are not `used` or recent, and do not belong to one that is kept. They are sorted.
 pub fn unneeded(catalog: &Catalog, used: &BTreeSet<Digest>, urgency: Urgency, now: Timestamp) -> Vec<ManifestKey> {
     let mut roots: Vec<Key<'_>> = catalog.tags.iter().map(|(key, tag)| (&key.0, &tag.digest)).collect();
     let mut dependants = Edges::new();

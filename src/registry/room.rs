@@ -11,6 +11,7 @@ use crate::Registry;
 use crate::error::{Error, Result};
 use crate::files::Folder;
 use crate::names::Space;
+use crate::retention::Urgency;
 
 /// The bytes that a namespace may store, unless the administrator sets another limit.
 const DEFAULT_QUOTA: u64 = 20 << 30;
@@ -48,9 +49,9 @@ impl Disk {
         Self { available, reserve: 2 * (size / 100 * u64::from(EVICTION_PERCENT)).min(EVICTION_MAX) }
     }
 
-    fn check(self, bytes: u64) -> Result<()> {
+    fn check(self, bytes: u64, reclaimable: u64) -> Result<()> {
         let Self { available, reserve } = self;
-        if available >= bytes.saturating_add(reserve) {
+        if available.saturating_add(reclaimable) >= bytes.saturating_add(reserve) {
             Ok(())
         } else {
             Err(Error::DiskFull { available, bytes, reserve })
@@ -98,7 +99,7 @@ impl Registry {
                 return Err(Error::TooMany { what: "layers and other files", limit: MAX_FILES });
             }
         }
-        self.disk()?.check(more.bytes)
+        self.disk()?.check(more.bytes, 0)
     }
 
     /// Counts what has been written.
@@ -109,22 +110,56 @@ impl Registry {
         }
     }
 
-    /// Checks that `more` fits, if necessary after removing what nothing needs.
-    pub(crate) async fn make_room(self: &Arc<Self>, space: &Space, more: Usage, limits: Limits) -> Result<()> {
-        let check = || {
-            let space = space.clone();
-            self.blocking(move |this| this.check_room(&space, more, limits))
-        };
-        match check().await {
-            // What can never fit must not cost the namespace its old images.
-            Err(error @ Error::OverQuota { quota, .. }) if more.bytes > quota => return Err(error),
-            Err(Error::OverQuota { .. } | Error::TooMany { .. }) => self.reclaim(space).await?,
-            Err(Error::DiskFull { available, bytes, reserve }) => {
-                self.reclaim_disk(space, bytes.saturating_add(reserve) - available).await?;
-            }
-            other => return other,
+    /// Refuses what cannot fit even after reclaiming, and returns whether it fits without. Nothing is removed.
+    pub(crate) async fn check_fit(self: &Arc<Self>, space: &Space, more: Usage, limits: Limits) -> Result<bool> {
+        if self.recheck(space, more, limits).await.is_ok() {
+            return Ok(true);
         }
-        check().await
+        self.inspect(space, move |this, space, catalog| {
+            let own = this.reclaimable(space, catalog)?;
+            let mut others = 0;
+            for other in this.files.spaces()?.iter().filter(|other| *other != space) {
+                others += this.files.size(other, Folder::Trash)?;
+            }
+            let quota = this.quota(space)?;
+            let remaining = this.measure(space)?.bytes.saturating_sub(own);
+            if limits == Limits::QuotaAndDisk && remaining.saturating_add(more.bytes) > quota {
+                return Err(Error::OverQuota { namespace: space.namespace().to_owned(), quota });
+            }
+            this.disk()?.check(more.bytes, own + others).map(|()| false)
+        })
+        .await
+    }
+
+    /// Checks that `more` fits, if necessary after removing what nothing needs. What is least valuable goes first.
+    pub(crate) async fn make_room(self: &Arc<Self>, space: &Space, more: Usage, limits: Limits) -> Result<()> {
+        /// Bytes that are freed beyond the shortage, so that the next pieces of an upload fit too.
+        const SLACK: u64 = 16 << 20;
+        if self.check_fit(space, more, limits).await? {
+            return Ok(());
+        }
+        for urgency in Urgency::STEPS {
+            self.reclaim(space, urgency).await?;
+            if let Err(Error::DiskFull { reserve, .. }) = self.recheck(space, more, limits).await {
+                self.blocking(move |this| this.empty_trash_until(reserve + more.bytes + SLACK)).await?;
+            }
+            if self.recheck(space, more, limits).await.is_ok() {
+                return Ok(());
+            }
+        }
+        self.recheck(space, more, limits).await
+    }
+
+    /// Measures again before it refuses, because the running count includes files that replaced equal ones.
+    async fn recheck(self: &Arc<Self>, space: &Space, more: Usage, limits: Limits) -> Result<()> {
+        let space = space.clone();
+        self.blocking(move |this| {
+            this.check_room(&space, more, limits).or_else(|_| {
+                this.usage.lock().remove(&space);
+                this.check_room(&space, more, limits)
+            })
+        })
+        .await
     }
 }
 
@@ -134,9 +169,9 @@ mod tests {
 
     #[test]
     fn a_push_leaves_twice_the_threshold_of_evictions() {
-        assert!(Disk::new(3000, 10_000).check(2000).is_ok());
-        assert!(Disk::new(3000, 10_000).check(2001).is_err());
-        assert!(Disk::new(900, 10_000).check(0).is_err());
+        assert!(Disk::new(3000, 10_000).check(2000, 0).is_ok());
+        assert!(Disk::new(3000, 10_000).check(2001, 0).is_err());
+        assert!(Disk::new(900, 10_000).check(0, 0).is_err());
         assert_eq!(Disk::new(1 << 40, 1 << 41).reserve, 4 << 30);
     }
 }

@@ -3,23 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::body::Body;
+use bytes::Bytes;
+use coracle_apimachinery::body::{Body, BoxError};
 use coracle_common::cluster_images::{BASE, Route, Target};
 use coracle_common::query::Query;
-use coracle_tasks::fair::Owner;
+use coracle_tasks::fair::{Owner, Turn};
 use futures::future::{BoxFuture, FutureExt};
-use http::header::{CONTENT_TYPE, HeaderName};
+use futures::stream;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName};
 use http::{HeaderMap, Method, Request, Response};
 use serde::Serialize;
+use tokio::sync::mpsc;
 
 use crate::Registry;
 use crate::error::{Error, Result};
 use crate::names::{Digest, Space, excerpt};
+use crate::partial::{PIECE, next_frame};
 
 /// The digest of a response's content, or of what a request has stored.
 pub const DIGEST_HEADER: &str = "docker-content-digest";
 /// How long a request waits for its turn. A node gives up after 30 s.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a client may take for one piece of a response. At 64 kbit/s, three downloads at once need 100 s.
+const READER_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A request for a valid repository of an existing namespace.
 pub struct Call {
@@ -49,16 +55,17 @@ impl Registry {
 
     async fn admit(self: &Arc<Self>, path: &str, request: Request<Body>) -> Result<Response<Body>> {
         let route = Route::parse(path).ok_or(Error::UnknownPath)?;
-        let has_content = match route.target {
-            Target::Listing | Target::Tags | Target::Referrers(_) => false,
-            _ => !matches!(*request.method(), Method::HEAD | Method::DELETE),
+        let is_transfer = match (route.target, request.method()) {
+            (_, &Method::HEAD | &Method::DELETE) => false,
+            (Target::Blob(_) | Target::Uploads | Target::Upload(_), _) => true,
+            (_, method) => method != Method::GET,
         };
-        let lane = if has_content { &self.transfers } else { &self.lookups };
+        let lane = if is_transfer { &self.transfers } else { &self.lookups };
         let turn = tokio::time::timeout(QUEUE_TIMEOUT, lane.enter(Owner::new(route.namespace, ""))).await;
         let turn = turn.map_err(|_| Error::Busy("requests at once"))?;
         self.backend.barrier().await?;
         let response = self.dispatch(route, request).await?;
-        Ok(response.map(|body| body.holding(turn)))
+        Ok(response.map(|body| send_in_turn(body, turn)))
     }
 
     async fn dispatch(self: &Arc<Self>, route: Route<'_>, request: Request<Body>) -> Result<Response<Body>> {
@@ -98,13 +105,35 @@ impl Registry {
     }
 }
 
-/// A successful response with a JSON document. The body is a stream, so that it keeps its turn until the client has read it.
-pub fn json(media_type: &str, document: &impl Serialize) -> Result<Response<Body>> {
-    const PIECE: usize = 64 << 10;
-    let bytes = bytes::Bytes::from(serde_json::to_vec(document)?);
-    let response =
-        Response::builder().header(CONTENT_TYPE, media_type).header(http::header::CONTENT_LENGTH, bytes.len());
-    let pieces =
-        (0..bytes.len()).step_by(PIECE).map(move |start| Ok(bytes.slice(start..bytes.len().min(start + PIECE))));
-    Ok(response.body(Body::stream(futures::stream::iter(pieces)))?)
+/// A successful response with a value as JSON.
+pub fn json(value: &impl Serialize) -> Result<Response<Body>> {
+    document("application/json", serde_json::to_vec(value)?.into())
+}
+
+/// A successful response. It is sent in pieces, so that a long one keeps its turn until the client has read it.
+pub fn document(media_type: &str, bytes: Bytes) -> Result<Response<Body>> {
+    let response = Response::builder().header(CONTENT_TYPE, media_type).header(CONTENT_LENGTH, bytes.len());
+    let starts = (0..bytes.len()).step_by(PIECE);
+    let pieces = starts.map(move |start| Ok(bytes.slice(start..bytes.len().min(start + PIECE))));
+    Ok(response.body(Body::stream(stream::iter(pieces)))?)
+}
+
+/// Keeps a turn while a body is sent. A client that stops reading loses both, and its response ends early.
+fn send_in_turn(mut body: Body, turn: Turn) -> Body {
+    if body.whole().is_some() {
+        return body;
+    }
+    let (sender, mut receiver) = mpsc::channel(1);
+    coracle_tasks::spawn(async move {
+        let _turn = turn;
+        while let Ok(Ok(slot)) = tokio::time::timeout(READER_TIMEOUT, sender.reserve()).await {
+            let Some(frame) = next_frame(&mut body).await.transpose() else { return };
+            let has_failed = frame.is_err();
+            slot.send(frame.map_err(BoxError::from));
+            if has_failed {
+                return;
+            }
+        }
+    });
+    Body::stream(stream::poll_fn(move |context| receiver.poll_recv(context)))
 }

@@ -91,7 +91,7 @@ async fn a_namespace_sees_no_blob_of_another_or_of_its_predecessor() {
 }
 
 #[tokio::test]
-async fn an_interrupted_upload_resumes_by_its_digest_through_any_server() {
+async fn an_interrupted_upload_resumes_by_its_digest_and_continues_through_any_server() {
     let cluster = Cluster::new(2).await;
     let start = format!("POST shop/web/blobs/uploads/?resume={}", digest("abcdef"));
     let location = cluster.call(0, &start, "").await.expect(202).location().to_owned();
@@ -164,6 +164,9 @@ async fn a_server_that_missed_a_push_catches_up_and_only_then_lets_the_others_le
 async fn lost_files_are_a_finding_until_the_image_is_pushed_again() {
     let cluster = Cluster::new(1).await;
     cluster.push(0, "v1", "layer").await.expect(201);
+    fs::remove_file(cluster.file(0, Folder::Blobs, "layer")).unwrap();
+    cluster.call(0, "HEAD shop/web/manifests/v1", "").await.expect(404);
+    cluster.send(0, "HEAD shop/web/manifests/v1", &[("coracle-pod", "shop/p")], Body::empty()).await.expect(200);
     fs::remove_dir_all(&cluster.servers[0].files.root).unwrap();
     assert!(cluster.manifest("v1").await.expect(404).text().contains("push it again"));
     let (findings, _upkeep) = start_upkeep(&cluster, 0);
@@ -216,7 +219,7 @@ async fn a_deleted_image_can_return_from_the_trash_and_an_unfinished_push_is_lef
     cluster.servers[0].sweep(&cluster.shop(), Urgency::Routine).await.unwrap();
     assert!(cluster.file(0, Folder::Trash, "layer").exists());
     cluster.call(0, "PUT shop/web/manifests/v1", &manifest("layer")).await.expect(201);
-    cluster.servers[0].reclaim(&cluster.shop()).await.unwrap();
+    cluster.servers[0].reclaim(&cluster.shop(), Urgency::Unfinished).await.unwrap();
     assert!(cluster.file(0, Folder::Blobs, "layer").exists());
     assert!(cluster.file(0, Folder::Blobs, "pending").exists());
 }
@@ -305,17 +308,41 @@ async fn the_files_and_the_unfinished_uploads_of_a_namespace_are_bounded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_downloads_of_one_namespace_delay_no_other_and_no_lookup() {
+async fn slow_downloads_of_one_namespace_delay_no_other_and_end() {
     let cluster = Cluster::new(1).await;
+    let large = "x".repeat(3 * PIECE);
     cluster.push(0, "v1", "layer").await.expect(201);
-    let path = format!("{BASE}/shop/web/blobs/{}", digest("layer"));
+    cluster.upload(0, &large).await.expect(201);
+    let path = format!("{BASE}/shop/web/blobs/{}", digest(&large));
     let mut unread = Vec::new();
     for _ in 0..crate::NAMESPACE_TRANSFERS {
         unread.push(cluster.servers[0].clone().respond(path.clone(), http::Request::new(Body::empty())).await);
     }
     cluster.blob(0, "layer").await.expect(429);
-    cluster.call(0, "HEAD shop/web/manifests/v1", "").await.expect(200);
+    cluster.manifest("v1").await.expect(200);
     cluster.call(0, "POST other/web/blobs/uploads/", "").await.expect(202);
-    unread.pop();
+    tokio::time::sleep(std::time::Duration::from_secs(200)).await;
     cluster.blob(0, "layer").await.expect(200);
+}
+
+#[tokio::test]
+async fn room_is_made_from_the_trash_first_and_not_at_all_for_a_push_that_cannot_fit() {
+    let cluster = Cluster::new(1).await;
+    let [trashed, replaced, current, new] = ["1", "2", "3", "4"].map(|text| text.repeat(3000));
+    cluster.network.lock().limits = [("shop.images".to_owned(), 12_000)].into();
+    for layer in [&trashed, &replaced, &current] {
+        cluster.push(0, "v1", layer).await.expect(201);
+    }
+    cluster.call(0, &format!("DELETE shop/web/manifests/{}", digest(&manifest(&trashed))), "").await.expect(202);
+    cluster.servers[0].sweep(&cluster.shop(), Urgency::Routine).await.unwrap();
+
+    cluster.upload(0, &"5".repeat(9000)).await.expect(403);
+    let huge = Usage { bytes: u64::MAX / 2, files: 0 };
+    let refusal = cluster.servers[0].make_room(&cluster.shop(), huge, Limits::Disk).await.unwrap_err();
+    assert_eq!(refusal.into_response().status(), 507);
+    assert!(cluster.file(0, Folder::Trash, &trashed).exists());
+
+    cluster.push(0, "v2", &new).await.expect(201);
+    assert!(!cluster.file(0, Folder::Trash, &trashed).exists());
+    cluster.manifest(digest(&manifest(&replaced))).await.expect(200);
 }

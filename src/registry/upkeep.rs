@@ -30,6 +30,8 @@ const BATCH_DELAY: Duration = Duration::from_millis(500);
 const FINDING_DELAY: Duration = Duration::from_secs(10);
 /// The failed fetches after which a pass goes on to the next namespace.
 const MAX_FAILURES: usize = 8;
+/// The time after which it does so. The running fetch continues.
+const TIME_SLICE: Duration = Duration::from_secs(20);
 /// The images that a finding names.
 const NAMED: usize = 3;
 
@@ -39,6 +41,13 @@ struct Incomplete {
     cause: String,
 }
 
+/// How far a pass came with a namespace.
+enum Outcome {
+    Complete,
+    Fetching,
+    Failed(Incomplete),
+}
+
 /// What the task remembers between passes.
 #[derive(Default)]
 struct State {
@@ -46,6 +55,8 @@ struct State {
     complete: BTreeMap<Space, u64>,
     failing_since: Option<Instant>,
     collected: Option<Instant>,
+    /// The last pass has left a namespace while it made progress, so the next follows at once.
+    is_fetching: bool,
 }
 
 impl Registry {
@@ -76,7 +87,11 @@ impl Registry {
             if is_complete {
                 retry.reset();
             }
-            let delay = if is_complete { COLLECTION_INTERVAL } else { retry.delay() };
+            let delay = match (state.is_fetching, is_complete) {
+                (true, _) => Duration::ZERO,
+                (false, true) => COLLECTION_INTERVAL,
+                (false, false) => retry.delay(),
+            };
             tokio::select! {
                 batch = watcher.next() => if batch.is_err() { return Ok(()) },
                 () = self.files_changed.notified() => state.complete.clear(),
@@ -87,22 +102,26 @@ impl Registry {
         }
     }
 
-    /// Collects if that is due, fetches what is missing, and returns whether nothing is.
+    /// Collects if that is due, fetches what is missing, and returns whether no fetch has failed.
     async fn pass(self: &Arc<Self>, state: &mut State, findings: &Findings) -> Result<bool> {
         if state.collected.is_none_or(|last| last.elapsed() >= COLLECTION_INTERVAL) {
             state.collected = Some(Instant::now());
             state.complete.clear();
-            self.collect().await?;
+            if let Err(error) = self.collect().await {
+                tracing::warn!(error = error.explain(), "failed to collect pushed images");
+            }
         }
         let heads = catalog::heads(self.backend.store())?;
         let mut failures = Vec::new();
+        state.is_fetching = false;
         for (space, revision) in heads {
             if state.complete.get(&space) == Some(&revision) {
                 continue;
             }
             match self.complete(&space).await {
-                Ok(None) => drop(state.complete.insert(space, revision)),
-                Ok(Some(incomplete)) => failures.push(incomplete),
+                Ok(Outcome::Complete) => drop(state.complete.insert(space, revision)),
+                Ok(Outcome::Fetching) => state.is_fetching = true,
+                Ok(Outcome::Failed(incomplete)) => failures.push(incomplete),
                 Err(error) => failures.push(Incomplete { images: vec![space.image_name("*")], cause: error.explain() }),
             }
         }
@@ -126,7 +145,7 @@ impl Registry {
         if self.backend.barrier().await.is_ok() {
             if self.host.is_leader() && clock::is_trusted() {
                 for (space, _) in catalog::heads(self.backend.store())? {
-                    log(&space, self.collect_records(&space, Urgency::Routine).await);
+                    log(&space, self.collect_records(&space, Urgency::Routine).await.map(drop));
                 }
             }
             for space in self.blocking(|this| Ok(this.files.spaces()?)).await? {
@@ -138,28 +157,31 @@ impl Registry {
     }
 
     /// Fetches the files of a namespace that this server lacks.
-    async fn complete(self: &Arc<Self>, space: &Space) -> Result<Option<Incomplete>> {
-        let mut missing = self.inspect(space, |this, space, catalog| this.missing(space, &catalog)).await?;
+    async fn complete(self: &Arc<Self>, space: &Space) -> Result<Outcome> {
+        let read =
+            self.inspect(space, |this, space, catalog| Ok((this.missing(space, &catalog)?, catalog.push_times())));
+        let (mut missing, pushed) = read.await?;
+        self.release(space, pushed).await;
         // Files that no server has must not keep the same others waiting in every pass.
         missing.shuffle(&mut rand::rng());
-        let mut causes = Vec::new();
+        let (mut causes, deadline) = (Vec::new(), Instant::now() + TIME_SLICE);
         for blob in missing {
-            if let Err(error) = self.obtain(space, &[blob]).await {
-                causes.push(error.explain());
+            match tokio::time::timeout_at(deadline, self.obtain(space, &[blob])).await {
+                Ok(result) => causes.extend(result.err().map(|error| error.explain())),
+                Err(_) if causes.is_empty() => return Ok(Outcome::Fetching),
+                Err(_) => break,
             }
             if causes.len() == MAX_FAILURES {
                 break;
             }
         }
-        self.release_listed(space).await;
-        // The same cause in each pass keeps the finding from changing.
-        let Some(cause) = causes.into_iter().min() else { return Ok(None) };
+        let Some(cause) = causes.into_iter().min() else { return Ok(Outcome::Complete) };
         let images = self.inspect(space, |this, space, catalog| this.incomplete_tags(space, &catalog)).await?;
-        Ok(Some(Incomplete { images, cause }))
+        Ok(Outcome::Failed(Incomplete { images, cause }))
     }
 
     /// The files of a namespace that this server lacks. A file with another size than its record is damaged. This blocks.
-    fn missing(&self, space: &Space, catalog: &Catalog) -> Result<Vec<Blob>> {
+    pub(crate) fn missing(&self, space: &Space, catalog: &Catalog) -> Result<Vec<Blob>> {
         let mut missing = Vec::new();
         if !space.is_current(self.backend.store())? {
             return Ok(missing);
@@ -181,16 +203,6 @@ impl Registry {
         let broken = retention::containing(catalog, &missing);
         let tags = catalog.tags.iter().filter(|(key, tag)| broken.contains(&(&key.0, &tag.digest)));
         Ok(tags.map(|((repository, tag), _)| format!("{}:{tag}", space.image_name(repository))).collect())
-    }
-
-    /// The number of files of all namespaces that this server lacks.
-    pub(crate) async fn count_missing(self: &Arc<Self>) -> Result<usize> {
-        self.backend.barrier().await?;
-        let mut count = 0;
-        for (space, _) in catalog::heads(self.backend.store())? {
-            count += self.inspect(&space, |this, space, catalog| this.missing(space, &catalog)).await?.len();
-        }
-        Ok(count)
     }
 }
 

@@ -141,7 +141,7 @@ impl Registry {
             return Ok(response.map(|_| refusal.into_body()));
         }
         if let Some(bytes) = call.header(CONTENT_LENGTH).and_then(|text| text.parse().ok()).filter(|bytes| *bytes > 0) {
-            self.make_room(&call.space, Usage { bytes, files: 0 }, Limits::QuotaAndDisk).await?;
+            self.check_fit(&call.space, Usage { bytes, files: 0 }, Limits::QuotaAndDisk).await?;
         }
         let partial = self.receive(partial, body, Limits::QuotaAndDisk).boxed().await?;
         let size = partial.length;
