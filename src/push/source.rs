@@ -29,6 +29,10 @@ pub enum SourceError {
     NoFile(PathBuf),
     #[error("there is no file {name:?}, and no local image of that name was found:{attempts}")]
     NoImage { name: String, attempts: Attempts },
+    #[error("the directory {0:?} is no OCI layout, since it has no index.json; build an image from it first")]
+    NoLayout(PathBuf),
+    #[error("the directory {name:?} is no OCI layout, and no local image of that name was found:{attempts}")]
+    NoLayoutOrImage { name: String, attempts: Attempts },
     #[error("{0}; the archive is unpacked in {1:?}, so make room there or set TMPDIR to another directory")]
     NoRoom(ImageError, PathBuf),
     #[error(transparent)]
@@ -73,13 +77,16 @@ impl Source {
     /// The directory of a program's sources often has the name of its image.
     fn of_directory(path: &Path, sudo: Option<&SudoUser>) -> Result<Source, SourceError> {
         let files = Files::of_directory(path);
-        if !files.contains("oci-layout")
-            && !files.contains("index.json")
-            && let Ok(local) = Source::of_engine(path, sudo)
-        {
-            return Ok(local);
+        // The sources of a web application may have a manifest.json too, but that is no list.
+        let is_docker = files.document("manifest.json").is_ok_and(|json| json.trim_ascii_start().starts_with(b"["));
+        if is_docker || files.contains("index.json") {
+            return Ok(Source { files, origin: path.display().to_string(), name: None });
         }
-        Ok(Source { files, origin: path.display().to_string(), name: None })
+        Source::of_engine(path, sudo).map_err(|error| match error {
+            SourceError::NoFile(path) => SourceError::NoLayout(path),
+            SourceError::NoImage { name, attempts } => SourceError::NoLayoutOrImage { name, attempts },
+            other => other,
+        })
     }
 
     fn of_archive(file: File, origin: String) -> Result<Source, SourceError> {

@@ -147,7 +147,10 @@ impl<'a> Upload<'a> {
     fn body(&self, start: u64, read_error: Arc<Mutex<Option<io::Error>>>) -> Body {
         let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
         let extent = self.blob.extent.clone();
-        coracle_tasks::spawn_blocking(move || *read_error.lock() = read(&extent, start, &sender).err());
+        coracle_tasks::spawn_blocking(move || {
+            let outcome = read(&extent, start, &sender);
+            *read_error.lock() = outcome.err();
+        });
         let position = self.position.clone();
         Body::stream(futures::stream::poll_fn(move |context| {
             let chunk: Option<Bytes> = std::task::ready!(receiver.poll_recv(context));

@@ -101,7 +101,7 @@ pub fn remove(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<ExitCode
             Ok(()) => print_line(format_args!("removed {name}")),
             Err(error) if error.status().is_none() => return Err(error.into()),
             Err(error) => {
-                print_error(escape(format_args!("{name}: {}", explain(&error))));
+                print_error(escape(explain(&error)));
                 code = ExitCode::FAILURE;
             }
         }

@@ -10,8 +10,8 @@ use super::Rejection;
 use crate::name::is_repository;
 
 const ROOT: &str = "/v2/";
-/// The parameters of the distribution specification, except `from`.
-const PARAMETERS: [&str; 5] = ["artifactType", "digest", "last", "mount", "n"];
+/// The parameters of the distribution specification, except `from`: all repositories of a namespace share their blobs.
+const PARAMETERS: [&str; 6] = ["artifactType", "digest", "digest-algorithm", "last", "mount", "n"];
 
 /// The cluster's path for one of the registry. It is valid only if [`route`] accepts it.
 pub(super) fn to_cluster(namespace: &str, path: &str) -> Result<String, Rejection> {
@@ -38,16 +38,9 @@ pub(super) fn route(path: &str) -> Result<Route<'_>, Rejection> {
 }
 
 /// The query for the cluster, with its `?` unless it is empty.
-pub(super) fn query(namespace: &str, original: &str) -> String {
-    let mut kept = form_urlencoded::Serializer::new(String::new());
-    for (name, value) in form_urlencoded::parse(original.as_bytes()) {
-        if PARAMETERS.contains(&&*name) {
-            kept.append_pair(&name, &value);
-        } else if name == "from" && is_repository(&value) {
-            kept.append_pair(&name, &format!("{namespace}/{value}"));
-        }
-    }
-    let kept = kept.finish();
+pub(super) fn query(original: &str) -> String {
+    let known = form_urlencoded::parse(original.as_bytes()).filter(|(name, _)| PARAMETERS.contains(&&**name));
+    let kept = form_urlencoded::Serializer::new(String::new()).extend_pairs(known).finish();
     if kept.is_empty() { kept } else { format!("?{kept}") }
 }
 
@@ -102,9 +95,8 @@ mod tests {
 
     #[test]
     fn only_the_parameters_of_the_protocol_are_forwarded() {
-        assert_eq!(query("shop", "watch=1&resume=x"), "");
-        assert_eq!(query("shop", "mount=sha256:1&from=a/b&origin=c"), "?mount=sha256%3A1&from=shop%2Fa%2Fb");
-        assert_eq!(query("shop", "from=../other/a&n=1"), "?n=1");
+        assert_eq!(query("watch=1&resume=x"), "");
+        assert_eq!(query("mount=sha256:1&from=../other/a&n=1"), "?mount=sha256%3A1&n=1");
     }
 
     #[test]

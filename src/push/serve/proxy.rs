@@ -108,7 +108,7 @@ impl Registry {
         path: &str,
         route: Route<'_>,
     ) -> Result<Response<Body>, Rejection> {
-        let query = paths::query(route.namespace, parts.uri.query().unwrap_or_default());
+        let query = paths::query(parts.uri.query().unwrap_or_default());
         let head = Request::builder().method(&parts.method).uri(format!("{path}{query}")).body(());
         let mut head =
             head.map_err(|error| Rejection::new(StatusCode::BAD_REQUEST, "UNSUPPORTED", error.to_string()))?;
