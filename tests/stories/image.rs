@@ -80,6 +80,15 @@ impl ImageFiles {
 
     /// The same for the nodes with these data folders.
     pub fn import_into(&self, data_dirs: &[PathBuf], name: &str, config: Value) {
+        let archive = self.archive(name, config);
+        for data_dir in data_dirs {
+            run(Command::new(binary()).args(["images", "import"]).arg(&archive).arg("--data-dir").arg(data_dir));
+        }
+        std::fs::remove_dir_all(&self.dir).unwrap();
+    }
+
+    /// Packs the image as a Docker archive in its folder.
+    pub fn archive(&self, name: &str, config: Value) -> PathBuf {
         let tar = |archive: &str, folder: &str, what: &[&str]| {
             let owner = ["--owner=0", "--group=0", "-cf", archive, "-C", folder];
             run(Command::new("tar").current_dir(&self.dir).args(owner).args(what));
@@ -95,10 +104,6 @@ impl ImageFiles {
             std::fs::write(self.dir.join(file), text.to_string()).unwrap();
         }
         tar("image.tar", ".", &["manifest.json", "config.json", "layer.tar"]);
-        for data_dir in data_dirs {
-            let mut import = Command::new(binary());
-            run(import.args(["images", "import"]).arg(self.dir.join("image.tar")).arg("--data-dir").arg(data_dir));
-        }
-        std::fs::remove_dir_all(&self.dir).unwrap();
+        self.dir.join("image.tar")
     }
 }

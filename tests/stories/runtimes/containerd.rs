@@ -172,3 +172,21 @@ fn mount_options_apply_although_cri_cannot_pass_them() {
         assert!(mounts.contains(&format!(" {point} ro,nosuid,nodev,noexec,noatime ")), "{mounts}");
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn containerd_runs_pushed_images_for_their_own_namespace_only() {
+    use crate::pushed_pods::{Pod, push};
+    let node = Node::start();
+    let (server, app) = (&node.server, "cluster.coracle.local/default/app:1");
+    push(server, "v1");
+    let digested = Pod::new(server, "default", "first", app, "IfNotPresent").runs("v1").image_id();
+    assert!(digested.starts_with("cluster.coracle.local/default/app@sha256:"), "{digested}");
+    let id = coracle_images::archive::digest_of(&std::fs::read(server.dir.path().join("v1/config.json")).unwrap());
+    server.kubectl(&["create", "namespace", "other"]);
+    Pod::new(server, "other", "digest", &digested, "IfNotPresent").waits("denied by the cluster");
+    Pod::new(server, "other", "id", &id, "Never").waits("ErrImageNeverPull");
+    push(server, "v2");
+    Pod::new(server, "default", "second", app, "IfNotPresent").runs("v2");
+    Pod::new(server, "default", "never", app, "Never").runs("v2");
+}
