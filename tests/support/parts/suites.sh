@@ -166,6 +166,11 @@ part_network-policy() {
 	CGO_ENABLED=0 go run -C tests/cyclonus -trimpath . >"$log/cyclonus.json"
 	CYCLONUS_STEPS=$log/cyclonus.json network tests::cyclonus
 }
+install_ko() {
+	[ ! -x "$tools/ko/bin/ko" ] || return 0
+	if command -v micromamba >/dev/null; then micromamba create -q -y -p "$tools/ko" -c conda-forge ko=0.18.1
+	else GOBIN=$tools/ko/bin go install github.com/google/ko@v0.18.1; fi
+}
 part_real-images() {
 	local checks
 	install_packages buildah umoci mmdebstrap jq openssl tzdata
@@ -173,10 +178,7 @@ part_real-images() {
 	command -v javac >/dev/null || install_packages default-jdk-headless
 	install_go tests/real-images/ko/go.mod
 	install_kubectl
-	if [ ! -x "$tools/ko/bin/ko" ]; then
-		if command -v micromamba >/dev/null; then micromamba create -q -y -p "$tools/ko" -c conda-forge ko=0.18.1
-		else GOBIN=$tools/ko/bin go install github.com/google/ko@v0.18.1; fi
-	fi
+	install_ko
 	use_binary
 	read -ra checks <<<"${CHECKS:-}"
 	PATH=$tools/ko/bin:$PATH tests/real-images/run "${checks[@]}"
