@@ -273,6 +273,16 @@ impl Members {
         }
     }
 
+    /// Returns once the voters are no longer `known`. It never returns after the engine has ended.
+    pub async fn voters_changed(&self, known: &BTreeSet<u64>) {
+        let mut metrics = self.raft.server_metrics();
+        while metrics.borrow_watched().membership_config.membership().voter_ids().eq(known.iter().copied()) {
+            if metrics.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
     /// As the leader: gives learners that have caught up their vote, and ends changes that a former leader left half
     /// done. Runs until the engine ends.
     pub async fn promote(self: Arc<Self>) {

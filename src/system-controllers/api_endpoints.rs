@@ -80,8 +80,9 @@ pub fn start(term: &Term, client: &Client, node: &Node) {
             Servers { node: node.clone(), client: client.clone(), seen: HashMap::new(), written: None, rounds: 0 };
         async move {
             loop {
+                let voters = servers.node.members().iter().filter(|m| !m.learner).map(|m| m.id).gather();
                 servers.step().await;
-                servers.pause().await;
+                servers.pause(&voters).await;
             }
         }
     });
@@ -119,8 +120,8 @@ impl Servers {
         }
     }
 
-    /// Until the next round, or until a server says that it leaves.
-    async fn pause(&self) {
+    /// Until the next round, or until a server says that it leaves or the voters change.
+    async fn pause(&self, voters: &BTreeSet<u64>) {
         let prefix = Bytes::from_static(LEAVING.as_bytes());
         let request = WatchRequest { end: prefix_end(&prefix), start: prefix, from_revision: None };
         let changed = async {
@@ -129,8 +130,11 @@ impl Servers {
                 Err(_) => std::future::pending().await,
             }
         };
-        // Either begins the next round.
-        let _ = tokio::time::timeout(POLL_INTERVAL, changed).await;
+        tokio::select! {
+            () = changed => {}
+            () = self.node.voters_changed(voters) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
     }
 
     fn alive(&mut self, now: Instant) -> BTreeSet<SocketAddr> {

@@ -229,6 +229,11 @@ impl Node {
         states.map(|state| MemberState { leader: state.leader && has_majority, ..state }).collect()
     }
 
+    /// Returns once the IDs of the voters are no longer `known`.
+    pub async fn voters_changed(&self, known: &std::collections::BTreeSet<u64>) {
+        self.inner.members.voters_changed(known).await;
+    }
+
     /// Adds a member, as a learner; the leader gives it a vote when it has caught up. A member of the same name or
     /// address that can't be reached is replaced: it lost its disk. Does nothing when it is a member already.
     ///
