@@ -77,7 +77,9 @@ fn start(
     let cluster = &locked.cluster;
     let mut status = locked.start()?;
     // In a cluster that was running already, the start undoes `cut` and `kill`.
-    for node in status.nodes.iter().filter(|node| node.cut || node.state == NodeState::Killed) {
+    for node in
+        status.nodes.iter().filter(|node| node.cut || matches!(node.state, NodeState::Killed | NodeState::Exited))
+    {
         cluster.request(&Request::Heal(node.name.clone()))?;
     }
     loop {

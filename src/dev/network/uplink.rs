@@ -148,5 +148,5 @@ pub(crate) fn disconnect(cluster: &Cluster) -> Result<(), DevError> {
     route_socket()?.apply(&mut batch)?;
     forwarding.restore_if_unused()?;
     tables::delete(&names.table)?;
-    Ok(guest::withdraw(&names.owner, &cluster.dir)?)
+    Ok(guest::withdraw(&names.owner, &names.link, &cluster.dir)?)
 }

@@ -133,7 +133,8 @@ fn create_folders() -> Result<(), DevError> {
 
 fn mount_kernel_file_systems(plan: &Plan) -> Result<(), DevError> {
     mount_new("proc", "/proc", NO_SUID_DEV_EXEC, "")?;
-    mount_new("sysfs", "/sys", NO_SUID_DEV_EXEC | MsFlags::MS_RDONLY, "")?;
+    // A pod with a user namespace can mount sysfs only if this mount is writable.
+    mount_new("sysfs", "/sys", NO_SUID_DEV_EXEC, "")?;
     mount_new("tmpfs", "/run", MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "mode=755,size=20%")?;
     mount_new("tmpfs", "/dev", MsFlags::MS_NOSUID, "mode=755,size=1m")?;
     mount_new("devpts", "/dev/pts", MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC, "newinstance,ptmxmode=666,mode=620")?;

@@ -91,6 +91,15 @@ impl Bindings {
         firewall_cmd("add", &missing)
     }
 
+    /// Drops the record if a reboot or a reload has removed all bindings, because `firewall-cmd` may refuse to remove them again.
+    pub fn forget_if_lost(&self) -> Result<(), NetworkError> {
+        if !self.file.exists() || self.missing()?.len() < self.all.len() {
+            return Ok(());
+        }
+        let unremoved = |source| NetworkError::Storage { step: "remove", path: self.file.clone(), source };
+        std::fs::remove_file(&self.file).map_err(unremoved)
+    }
+
     fn missing(&self) -> Result<BTreeSet<String>, NetlinkError> {
         let mut socket = Socket::netfilter()?;
         let mut missing: Vec<&Binding> = self.all.iter().collect();

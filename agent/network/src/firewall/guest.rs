@@ -21,6 +21,7 @@ pub fn admit(id: &str, link: &str, source: IpNet, folder: &Path) -> Result<(), N
 ///
 /// # Errors
 /// The kernel or `firewall-cmd` has refused a change.
-pub fn withdraw(id: &str, folder: &Path) -> Result<(), NetworkError> {
+pub fn withdraw(id: &str, link: &str, folder: &Path) -> Result<(), NetworkError> {
+    Bindings::of_link(link, folder).forget_if_lost()?;
     super::remove(id, folder)
 }
