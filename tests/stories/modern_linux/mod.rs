@@ -3,6 +3,7 @@
 
 mod apparmor;
 mod delegation;
+mod dev;
 mod limits;
 mod nested_cgroups;
 mod quickstart;

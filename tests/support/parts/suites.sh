@@ -54,6 +54,7 @@ part_security() {
 	step runtime escape::
 	step stories --test-threads=2 security::
 }
+part_dev-rounds() { stories --ignored --nocapture dev::rounds::; }
 part_growth() { step pairs --quick; pairs --count 500 --seed "$(commit_day)"; }
 part_fuzz-long() { tests/fuzz/long 20; }
 
