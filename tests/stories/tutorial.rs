@@ -26,7 +26,13 @@ log_in() {
 }
 END
 . "$MACHINES/log-in"
-buildah() { command buildah --root "$HOME/buildah" --runroot "$HOME/buildah-run" --storage-driver vfs "$@"; }
+export CORACLE_DEV_DIR="$MACHINES/dev" CONTAINERS_STORAGE_CONF="$MACHINES/storage.conf"
+cat >"$CONTAINERS_STORAGE_CONF" <<END
+[storage]
+driver = "vfs"
+graphroot = "$MACHINES/buildah"
+runroot = "$MACHINES/buildah-run"
+END
 sudo() {
     case $* in
     # The tests would run themselves.
@@ -82,7 +88,7 @@ fn stable_words(line: &str) -> Vec<&str> {
     line.split_whitespace().map(|word| if varies(word) { "*" } else { word }).collect()
 }
 
-/// Two machines with the tutorial's addresses. Dropping them uninstalls both instances.
+/// Two machines with the tutorial's addresses. Dropping them removes their throw-away clusters and both instances.
 struct Machines {
     host: Host,
     dir: tempfile::TempDir,
@@ -135,6 +141,12 @@ impl Machines {
 
 impl Drop for Machines {
     fn drop(&mut self) {
+        let _ = self
+            .host
+            .command(binary())
+            .args(["dev", "down", "--all", "--dir"])
+            .arg(self.dir.path().join("dev"))
+            .output();
         for (name, mut coracle) in [("two", self.host.outside(binary())), ("one", self.host.command(binary()))] {
             let _ = coracle.args(["uninstall", "--data-dir"]).arg(self.dir.path().join(name).join("data")).output();
         }
@@ -191,6 +203,10 @@ pub fn follow(page: &str, prepare: &dyn Fn(&Path)) {
     run(Command::new("buildah").arg("--version"));
     let steps = steps(page);
     assert!(steps.last().is_some_and(|step| !step.expected.is_empty()), "the tutorial must end with a result");
+
+    let first_half = page.split_once("coracle dev down").unwrap().0;
+    assert!(!first_half.contains("install.sh"), "the first half must need no installation");
+    assert!(!first_half.contains("SECOND"), "the first half must need one machine");
 
     let machines = Machines::new();
     prepare(&machines.first_data_dir());
