@@ -2,7 +2,12 @@
 //!
 //! The API's port serves the OCI distribution specification below [`BASE`]. The first component of a repository is its namespace.
 
+use std::time::Duration;
+
+use coracle_apimachinery::body::Body;
 use http::Method;
+use http_body::Body as _;
+use http_body_util::BodyExt;
 use serde::{Deserialize, Serialize};
 
 /// The registry part of the name of a pushed image. No request for it leaves the cluster.
@@ -43,6 +48,16 @@ pub fn listing_path(namespace: Option<&str>) -> String {
     match namespace {
         Some(namespace) => format!("{BASE}/{namespace}/{LISTING}"),
         None => format!("{BASE}/{LISTING}"),
+    }
+}
+
+/// Reads the rest of a refused upload in the background, for a few seconds. Closing an HTTP/1.1 connection with unread data resets it,
+/// and the client would miss the response.
+pub fn discard_body(mut body: Body) {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    if !body.is_end_stream() {
+        let drain = async move { while let Some(Ok(_)) = body.frame().await {} };
+        coracle_tasks::spawn(async move { drop(tokio::time::timeout(TIMEOUT, drain).await) });
     }
 }
 

@@ -18,7 +18,7 @@ use crate::copies::Report;
 use crate::error::{Error, Result};
 use crate::names::{Digest, Space};
 use crate::references::Blob;
-use crate::service::{Call, json};
+use crate::service::{Call, drain_if_refused, json};
 use crate::uploads::UploadId;
 use crate::{Registry, Server, blobs};
 
@@ -38,6 +38,7 @@ fn request(method: Method, space: impl std::fmt::Display, kind: &str, name: impl
 impl Registry {
     /// Responds to a request of another server.
     pub fn respond_to_peer(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        let request = drain_if_refused(request);
         async move { self.dispatch_peer(request).await.unwrap_or_else(Error::into_response) }.boxed()
     }
 

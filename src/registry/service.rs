@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
-use coracle_common::cluster_images::{BASE, Route, Target};
+use coracle_common::cluster_images::{BASE, Route, Target, discard_body};
 use coracle_common::query::Query;
 use coracle_tasks::fair::{Owner, Turn};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName};
-use http::{HeaderMap, Method, Request, Response};
+use http::{HeaderMap, Method, Request, Response, Version};
+use http_body_util::BodyExt;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -50,6 +51,7 @@ impl Call {
 impl Registry {
     /// Responds to a request below [`BASE`]. `path` is the decoded path for which it was authorized.
     pub fn respond(self: Arc<Self>, path: String, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        let request = drain_if_refused(request);
         async move { self.admit(&path, request).await.unwrap_or_else(Error::into_response) }.boxed()
     }
 
@@ -116,6 +118,29 @@ pub fn document(media_type: &str, bytes: Bytes) -> Result<Response<Body>> {
     let starts = (0..bytes.len()).step_by(PIECE);
     let pieces = starts.map(move |start| Ok(bytes.slice(start..bytes.len().min(start + PIECE))));
     Ok(response.body(Body::stream(stream::iter(pieces)))?)
+}
+
+/// A body whose rest is read in the background when it is dropped.
+struct Draining(Body);
+
+impl Drop for Draining {
+    fn drop(&mut self) {
+        discard_body(std::mem::take(&mut self.0));
+    }
+}
+
+/// Lets the client of a refused upload receive the reason. HTTP/2 ends the stream without losing the response.
+pub fn drain_if_refused(request: Request<Body>) -> Request<Body> {
+    if request.version() == Version::HTTP_2 || request.body().whole().is_some() {
+        return request;
+    }
+    request.map(|body| {
+        let mut body = Draining(body);
+        Body::stream(stream::poll_fn(move |context| {
+            let body = &mut body;
+            body.0.frame().poll_unpin(context).map_ok(|frame| frame.into_data().unwrap_or_default())
+        }))
+    })
 }
 
 /// Keeps a turn while a body is sent. A client that stops reading loses both, and its response ends early.
