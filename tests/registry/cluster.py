@@ -9,7 +9,7 @@ import socket
 import ssl
 from contextlib import contextmanager
 
-from harness import DEADLINE, TESTS, Unavailable, assert_equal, attempt, background, eventually, run
+from harness import DEADLINE, TESTS, Unavailable, assert_equal, attempt, background, eventually, run, uninterrupted
 from images import INDEX, MANIFEST
 
 DOMAIN = "cluster.coracle.local"
@@ -56,7 +56,8 @@ def hosts(folder, servers, agents, *flags, site=""):
             raise
         finally:
             enter_network(outside)
-            cluster.hosts("down")
+            with uninterrupted():
+                cluster.hosts("down", start_new_session=True)
 
 
 class Cluster:
@@ -163,9 +164,15 @@ class Cluster:
     def pod_output(self, namespace, name):
         """Returns the log of a pod once it has succeeded."""
         self.await_pod(namespace, name, "Succeeded")
-        status, content = self.request_any("GET", f"/api/v1/namespaces/{namespace}/pods/{name}/log")
-        assert_equal(status, 200, f"the status for the log of {name} ({content})")
-        return content.decode().strip()
+
+        def read_log():
+            status, content = self.request_any("GET", f"/api/v1/namespaces/{namespace}/pods/{name}/log")
+            # A node that has just restarted may not have listed its pods yet.
+            if status != 200:
+                raise Unavailable(f"{status} {content}")
+            return content.decode()
+
+        return eventually(f"the log of {name} is readable", read_log).strip()
 
     def assert_runs(self, namespace, name, image, node, output):
         self.start_pod(namespace, name, image, node)

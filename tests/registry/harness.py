@@ -48,6 +48,17 @@ def workspace():
         yield Path(work)
 
 
+@contextmanager
+def uninterrupted():
+    """Ignores Ctrl-C and SIGTERM meanwhile, so that a removal leaves nothing behind."""
+    previous = {number: signal.signal(number, lambda *_: None) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
 def attempt(*command, timeout=3 * DEADLINE, env=None, **options):
     """Runs a command that may fail. `env` adds to the environment."""
     if "input" not in options:

@@ -55,6 +55,7 @@ class Trial:
             command = self.cluster.push_command(NAMESPACE, push.image, push.name, server)
 
         def once():
+            assert not self.ended.is_set(), "the trial has ended"
             push.attempts += 1
             result = attempt(*command)
             if result.returncode:
