@@ -130,7 +130,7 @@ impl Machine {
     #[track_caller]
     pub fn assert_no_trace_of(&self, cluster: &str, before: &str) {
         assert_same(before, &self.state());
-        assert_eq!(self.cgroups(cluster), [PathBuf::new(); 0]);
+        assert_eq!(self.cgroups(cluster), Vec::<PathBuf>::new());
     }
 }
 
