@@ -148,6 +148,7 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
         path_of(chosen, id).filter(|_| is_typed(id))
     };
     let lookup = Lookup::new(typed("config"), typed("data-dir"));
+    let names_instance = typed("config").is_some() || typed("data-dir").is_some();
     let is_status = matches.subcommand_name() == Some("status");
     let falls_back_to_variable = is_status && super::kubectl::variable().is_some() && !nix::unistd::geteuid().is_root();
     let uses_cluster =
@@ -173,7 +174,11 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
     }
     let end = arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
     arguments.splice(end..end, added);
-    Ok(Cli::from_arg_matches(&cli.try_get_matches_from(arguments)?)?)
+    let mut parsed = Cli::from_arg_matches(&cli.try_get_matches_from(arguments)?)?;
+    if names_instance && let Command::Images(images) = &mut parsed.command {
+        images.command.prefer_instance();
+    }
+    Ok(parsed)
 }
 
 fn server_flag(name: &str) -> Option<clap::Arg> {

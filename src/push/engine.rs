@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use coracle_images::archive::nameless_file;
+use nix::sys::signal::{SigSet, SigmaskHow, Signal};
 
 const PROGRAMS: [Program; 3] = [Program::Docker, Program::Podman, Program::Buildah];
 /// Variables that would lead another user's program to root's directories.
@@ -27,6 +28,13 @@ pub struct SudoUser {
 /// What each program said about an image that none has.
 #[derive(Debug, Default)]
 pub struct Attempts(Vec<String>);
+
+/// Why there is no archive.
+pub(crate) enum Failure {
+    NotFound(Attempts),
+    /// A program has the image, but failed with this message.
+    Export(String),
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Program {
@@ -55,19 +63,21 @@ enum ExportError {
 
 /// The archive from the first program that has the image, and the name of that program.
 /// Under sudo the user's own storage comes first, because people usually build without sudo.
-pub(crate) fn export(image: &str, sudo: Option<&SudoUser>, scratch: &Path) -> Result<(File, String), Attempts> {
+pub(crate) fn export(image: &str, sudo: Option<&SudoUser>, scratch: &Path) -> Result<(File, String), Failure> {
     let mut attempts = Attempts::default();
-    for program in PROGRAMS {
-        for user in sudo.map(Some).into_iter().chain([None]) {
+    for user in sudo.map(Some).into_iter().chain([None]) {
+        for program in PROGRAMS {
             let engine = Engine { program, user };
             match engine.export(image, scratch) {
                 Ok(file) => return Ok((file, engine.to_string())),
                 Err(ExportError::NotInstalled) if user.is_some() => {}
+                // The next program may have an outdated image of the same name.
+                Err(error) if engine.has(image) => return Err(Failure::Export(format!("{engine}: {error}"))),
                 Err(error) => attempts.0.push(format!("{engine}: {error}")),
             }
         }
     }
-    Err(attempts)
+    Err(Failure::NotFound(attempts))
 }
 
 impl Program {
@@ -101,16 +111,28 @@ impl Engine<'_> {
         Ok(file)
     }
 
+    fn has(&self, image: &str) -> bool {
+        let arguments: &[&str] = match self.program {
+            Program::Docker | Program::Podman => &["image", "inspect", image],
+            Program::Buildah => &["inspect", "--type", "image", image],
+        };
+        self.run(arguments, Stdio::null()).is_ok()
+    }
+
     /// Only an OCI archive can hold a list of several platforms, and the programs write one only to a real path.
     fn export_list(&self, image: &str, scratch: &Path) -> Result<File, ExportError> {
         let directory = std::path::absolute(scratch)?.join(format!("coracle-push-{:016x}", rand::random::<u64>()));
-        fs::DirBuilder::new().mode(0o700).create(&directory)?;
+        // Ctrl-C still ends the program, but this process ends only after it has removed the directory.
+        let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]);
+        let mask = signals.thread_swap_mask(SigmaskHow::SIG_BLOCK).map_err(io::Error::from)?;
         let written = self.write_list(image, &directory);
-        fs::remove_dir_all(&directory)?;
+        let _ = fs::remove_dir_all(&directory);
+        mask.thread_set_mask().map_err(io::Error::from)?;
         written
     }
 
     fn write_list(&self, image: &str, directory: &Path) -> Result<File, ExportError> {
+        fs::DirBuilder::new().mode(0o700).create(directory)?;
         let path = directory.join("image.tar");
         // The file is opened before the directory changes its owner, so the user cannot substitute another.
         let file = File::create_new(&path)?;
@@ -156,7 +178,7 @@ impl Engine<'_> {
 impl fmt::Display for Engine<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.user {
-            Some(user) => write!(out, "{} of {}", self.program.name(), user.name),
+            Some(user) => write!(out, "{} (as {})", self.program.name(), user.name),
             None => out.write_str(self.program.name()),
         }
     }

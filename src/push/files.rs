@@ -25,6 +25,8 @@ pub enum FileError {
     TooLarge(String),
     #[error("the manifests and configurations exceed {} MiB", MAX_DOCUMENTS >> 20)]
     TooMany,
+    #[error("{0} is a link that leads out of the directory")]
+    Outside(String),
     #[error("read {name}")]
     Read { name: String, source: io::Error },
 }
@@ -93,6 +95,18 @@ impl Files {
                 }
             }
         }
+    }
+
+    /// As [`Files::find`], for a file whose content no digest determines. A link must not make a push send any file of the user.
+    pub(crate) fn find_inside(&self, name: &str) -> Result<Extent, FileError> {
+        let extent = self.find(name)?;
+        if let (Container::Directory(directory), Location::Path(path)) = (&self.container, &extent.location) {
+            let resolve = |path: &Path| path.canonicalize().map_err(|source| extent.failed(source));
+            if !resolve(path)?.starts_with(resolve(directory)?) {
+                return Err(FileError::Outside(extent.name));
+            }
+        }
+        Ok(extent)
     }
 
     /// The bytes of a manifest, an index or a configuration.

@@ -66,6 +66,8 @@ pub(crate) struct Manifest {
     /// The configuration of an image, and then its layers.
     pub blobs: Vec<Blob>,
     pub children: Vec<Arc<Manifest>>,
+    /// How many levels of indexes it has.
+    pub height: usize,
     /// The platform of an image. An index and an artifact have none.
     pub platform: Option<Platform>,
     /// The digest of the manifest that it signs or describes.
@@ -118,6 +120,11 @@ impl Manifest {
         Manifest { digest: digest_of(&bytes), media_type: media_type.to_owned(), bytes, ..Manifest::default() }
     }
 
+    pub fn with_children(self, children: Vec<Arc<Manifest>>) -> Manifest {
+        let height = children.iter().map(|child| child.height).max().unwrap_or(0) + 1;
+        Manifest { children, height, ..self }
+    }
+
     /// The manifest for an image of a Docker archive, which has none. It depends only on the image, so it is the same in each push.
     pub fn of_docker(files: &Files, image: &DockerImage) -> Result<Manifest, ManifestError> {
         let config = files.document(&image.config)?;
@@ -126,13 +133,13 @@ impl Manifest {
             let name = image.config.clone();
             return Err(ManifestError::LayerCount { name, found: image.layers.len(), stated: parsed.diff_ids.len() });
         }
-        let config = Blob { digest: digest_of(&config), extent: files.find(&image.config)? };
+        let config = Blob { digest: digest_of(&config), extent: files.find_inside(&image.config)? };
         let mut document =
             json!({ "schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config.describe(OCI_CONFIG) });
         let mut blobs = vec![config];
         let mut layers = Vec::new();
         for (name, diff_id) in image.layers.iter().zip(parsed.diff_ids) {
-            let (layer, suffix) = docker_layer(files.find(name)?, diff_id)?;
+            let (layer, suffix) = docker_layer(files.find_inside(name)?, diff_id)?;
             layers.push(layer.describe(&format!("{OCI_LAYER}{suffix}")));
             blobs.push(layer);
         }
@@ -204,6 +211,10 @@ impl<'a> Reader<'a> {
             (None, Some(entries)) => self.index(manifest, entries, depth)?,
             (None, None) => return Err(ManifestError::UnknownKind(blob(&entry.digest))),
         };
+        // The depth alone does not bound a chain whose lower parts were read before.
+        if manifest.height > DEPTH_MAX {
+            return Err(ManifestError::TooDeep);
+        }
         self.known.insert(entry.digest.clone(), manifest.clone());
         Ok(manifest)
     }
@@ -245,7 +256,7 @@ impl<'a> Reader<'a> {
         }
         let is_unchanged = found.iter().all(|(position, child)| child.digest == entries[*position].digest);
         if first_missing.is_none() && is_unchanged {
-            return Ok(Arc::new(Manifest { children: found.into_iter().map(|(_, child)| child).collect(), ..whole }));
+            return Ok(Arc::new(whole.with_children(found.into_iter().map(|(_, child)| child).collect())));
         }
         let present: HashSet<&String> = found.iter().map(|(position, _)| &entries[*position].digest).collect();
         found
@@ -285,7 +296,7 @@ pub(crate) fn reduced(
     let entries = kept.iter().map(|(position, child)| child.describe(&all[*position])).collect();
     document.insert("manifests".to_owned(), Value::Array(entries));
     let manifest = Manifest::new(media_type, Value::Object(document).to_string().into());
-    Ok(Manifest { children: kept.into_iter().map(|(_, child)| child).collect(), ..manifest })
+    Ok(manifest.with_children(kept.into_iter().map(|(_, child)| child).collect()))
 }
 
 /// Also returns the suffix of its media type. An uncompressed layer is not hashed here: its digest is its diff ID, and the server verifies that.

@@ -25,6 +25,10 @@ pub enum NameError {
     Incomplete(String),
     #[error("image {0:?}: its name in the cluster would exceed {NAME_MAX} characters")]
     TooLong(String),
+    #[error(
+        "the archive names the image {image}; confirm that with -n {namespace}, or choose another namespace with -n"
+    )]
+    OtherNamespace { image: String, namespace: String },
     #[error("-n {flag} contradicts the namespace of {image:?}; give only one of them")]
     Contradiction { flag: String, image: String },
 }
@@ -75,7 +79,15 @@ impl Namespace {
         Name::new(namespace, rest, text)
     }
 
-    /// The name in the cluster of an image that has this name elsewhere. It loses its registry and `library/`.
+    /// Refuses a name from inside an archive that lies in another namespace: only the user chooses where an image goes.
+    pub(crate) fn require_own(&self, name: Name) -> Result<Name, NameError> {
+        if name.namespace == self.name {
+            return Ok(name);
+        }
+        Err(NameError::OtherNamespace { image: name.to_string(), namespace: name.namespace })
+    }
+
+    /// The name in the cluster of an image that has this name elsewhere. The registry and `library/` are dropped.
     ///
     /// # Errors
     /// The text is not an image name.

@@ -95,8 +95,10 @@ impl Plan {
             Some(text) => rename(entries, namespace, text)?,
             None => planner.adopt(entries, namespace)?,
         };
+        let is_typed = chosen.is_some() || source.name.is_some();
         let mut images = Vec::new();
         for (name, entries) in group(named) {
+            let name = if is_typed { name } else { namespace.require_own(name)? };
             images.push(planner.image(name, entries)?);
         }
         Ok(Plan { images, warnings: planner.warnings })
@@ -241,7 +243,7 @@ impl Planner<'_> {
         };
         if entries.len() == self.index_length {
             let children = entries.into_iter().map(|entry| entry.manifest).collect();
-            return Ok(Manifest { children, ..Manifest::new(OCI_INDEX, index.clone()) });
+            return Ok(Manifest::new(OCI_INDEX, index.clone()).with_children(children));
         }
         let kept = entries.into_iter().map(|entry| (entry.position, entry.manifest)).collect();
         Ok(manifest::reduced(OCI_INDEX, index, kept)?)

@@ -154,6 +154,27 @@ fn every_image_needs_a_name_of_its_own() {
 }
 
 #[test]
+fn an_archive_does_not_choose_its_namespace() {
+    let layout = Layout::new();
+    layout.list(&[named(&layout.image("amd64", "1"), "cluster.coracle.local/prod/web:1")]);
+    assert!(layout.plan(None).unwrap_err().contains("confirm that with -n prod"));
+    assert_eq!(
+        names(&layout.plan(Some("cluster.coracle.local/prod/web")).unwrap()),
+        ["cluster.coracle.local/prod/web:latest"]
+    );
+}
+
+#[test]
+fn an_unpacked_docker_archive_cannot_send_other_files() {
+    let layout = Layout::new();
+    let outside = Layout::new();
+    outside.write("secret", "{}");
+    std::os::unix::fs::symlink(outside.0.path().join("secret"), layout.0.path().join("config")).unwrap();
+    layout.write(DOCKER_LIST, r#"[{"Config": "config", "RepoTags": ["app:1"]}]"#);
+    assert!(layout.plan(None).unwrap_err().contains("config is a link that leads out"));
+}
+
+#[test]
 fn a_referrer_goes_with_its_subject() {
     let layout = Layout::new();
     let [signed, other] = ["1", "2"].map(|layer| layout.image("amd64", layer));
@@ -198,6 +219,9 @@ fn a_damaged_layout_is_refused() {
     let image = layout.image("amd64", "layer");
     let nested = (0..10).fold(image.clone(), |inner, _| layout.index(&[&inner]));
     assert!(layout.list(&[nested]).plan(Some("app")).unwrap_err().contains("nested"));
+    let upwards: Vec<Value> =
+        std::iter::successors(Some(image.clone()), |it| Some(layout.index(&[it]))).take(11).collect();
+    assert!(layout.list(&upwards).plan(Some("app")).unwrap_err().contains("nested"));
     layout.list(&[named(&image, "app:1")]);
     layout.write(&blob(&digest_of(b"layer")), "cut");
     assert!(layout.plan(None).unwrap_err().contains("it has 3 bytes"));

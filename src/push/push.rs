@@ -39,17 +39,16 @@ impl<'a> Push<'a> {
         Push { plan, uploads, complete: AtomicUsize::new(0) }
     }
 
-    /// Returns the images in the order of the plan.
+    /// Adds each image to `pushed` when its tag is written, so the first ones are there even after a failure.
     ///
     /// # Errors
     /// A file cannot be read, or the cluster refuses or stays unreachable.
-    pub async fn run(&self, remote: &Remote) -> Result<Vec<Pushed>, UploadError> {
-        let mut pushed = Vec::new();
+    pub async fn run(&self, remote: &Remote, pushed: &mut Vec<Pushed>) -> Result<(), UploadError> {
         let mut round = 1;
         loop {
             self.send_blobs(remote).await?;
-            match self.send_manifests(remote, &mut pushed).await {
-                Ok(()) => return Ok(pushed),
+            match self.send_manifests(remote, pushed).await {
+                Ok(()) => return Ok(()),
                 Err(error) if error.has_code("MANIFEST_BLOB_UNKNOWN") && round < ROUNDS => round += 1,
                 Err(error) => return Err(error.into()),
             }
@@ -113,6 +112,7 @@ async fn put(remote: &Remote, image: &Name, reference: &str, manifest: &Manifest
         .header(header::CONTENT_TYPE, &manifest.media_type)
         .body(manifest.bytes.clone());
     let mut retry = remote.retry();
+    retry.awaits_copies = true;
     let response = retry.send(&request.map_err(RemoteError::malformed)?).await?;
     Ok(retry.has_repeated || response.headers().contains_key(PREVIOUS_DIGEST_HEADER))
 }

@@ -24,8 +24,9 @@ const POOL: PoolOptions = PoolOptions {
     max_idle_per_host: 8,
     buffer_max: 512 << 10,
 };
-/// How long no data may move. It doubles after each stall, because a server sends nothing while it copies layers to the others.
+/// How long no data may move.
 const STALL_LIMIT: Duration = Duration::from_secs(60);
+/// For a manifest the limit doubles up to this, because a server sends nothing while it copies the layers to the others.
 const STALL_LIMIT_MAX: Duration = Duration::from_secs(32 * 60);
 /// How long requests are repeated without progress. It outlasts a server's restart and an election.
 const RETRY_PERIOD: Duration = Duration::from_secs(120);
@@ -78,6 +79,8 @@ pub(crate) struct Retry<'a> {
     failing_since: Option<Instant>,
     was_unauthorized: bool,
     pub stall_limit: Duration,
+    /// Whether the request writes a manifest.
+    pub awaits_copies: bool,
     pub has_repeated: bool,
 }
 
@@ -136,6 +139,22 @@ impl Remote {
         serde_json::from_slice(&body).map_err(RemoteError::malformed)
     }
 
+    /// Checks that the cluster stores images and has the namespace.
+    ///
+    /// # Errors
+    /// It does not, or it is unreachable.
+    pub async fn check(&self, namespace: &str) -> Result<(), RemoteError> {
+        match self.call(Method::GET, &listing_path(Some(namespace))).await {
+            // A user may have the right to push without the right to list.
+            Err(error) if error.status() == Some(StatusCode::FORBIDDEN) => Ok(()),
+            outcome => outcome.map(drop),
+        }
+    }
+
+    pub(crate) fn notify(&self, text: &str) {
+        (self.0.notify)(text);
+    }
+
     /// Removes a tag, or a manifest with all its tags.
     ///
     /// # Errors
@@ -150,7 +169,7 @@ impl Remote {
         }
     }
 
-    /// Sends a request without a body until it has a lasting result.
+    /// Sends a request without a body until it succeeds or fails permanently.
     pub(crate) async fn call(&self, method: Method, path: &str) -> Result<Response<Body>, RemoteError> {
         let request = Request::builder().method(method).uri(path).body(Bytes::new());
         self.retry().send(&request.map_err(RemoteError::malformed)?).await
@@ -178,6 +197,7 @@ impl Remote {
             failing_since: None,
             was_unauthorized: false,
             stall_limit: STALL_LIMIT,
+            awaits_copies: false,
             has_repeated: false,
         }
     }
@@ -200,7 +220,7 @@ impl Remote {
 }
 
 impl Retry<'_> {
-    /// Sends a request until it has a lasting result.
+    /// Sends a request until it succeeds or fails permanently.
     pub async fn send(&mut self, request: &Request<Bytes>) -> Result<Response<Body>, RemoteError> {
         loop {
             match self.remote.attempt(request.clone().map(Body::full), self.stall_limit).await {
@@ -219,15 +239,17 @@ impl Retry<'_> {
                 self.was_unauthorized = true;
                 Ok(())
             }
-            RemoteError::NoResponse { cause: Cause::Timeout, .. } if has_responded => {
+            RemoteError::NoResponse { cause: Cause::Timeout, .. } if self.awaits_copies => {
                 if self.stall_limit >= STALL_LIMIT_MAX {
                     return Err(error);
                 }
                 self.stall_limit *= 2;
+                self.has_repeated = true;
                 self.note_progress();
-                self.wait(error).await
+                self.remote.notify("still waiting for the servers to store the image");
+                Ok(())
             }
-            RemoteError::NoResponse { cause: Cause::Timeout, .. } => Err(error),
+            RemoteError::NoResponse { cause: Cause::Timeout, .. } if !has_responded => Err(error),
             _ if error.is_transient() => self.wait(error).await,
             _ => Err(error),
         }
@@ -241,7 +263,7 @@ impl Retry<'_> {
             return Err(error);
         }
         if !shared.is_failing.swap(true, Ordering::Relaxed) {
-            (shared.notify)(&format!("retrying: {error}"));
+            self.remote.notify(&format!("retrying: {error}"));
         }
         self.has_repeated = true;
         let requested = error.refusal().and_then(|refusal| number(&refusal.headers, header::RETRY_AFTER.as_str()));

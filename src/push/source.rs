@@ -9,7 +9,7 @@ use coracle_images::archive::Archive;
 use coracle_images::{ImageError, Reference};
 use nix::unistd::{AccessFlags, access};
 
-use crate::engine::{self, Attempts, SudoUser};
+use crate::engine::{self, Attempts, Failure, SudoUser};
 use crate::files::Files;
 use crate::name::DEFAULT_TAG;
 
@@ -29,10 +29,14 @@ pub enum SourceError {
     NoFile(PathBuf),
     #[error("there is no file {name:?}, and no local image of that name was found:{attempts}")]
     NoImage { name: String, attempts: Attempts },
-    #[error("the directory {0:?} is no OCI layout, since it has no index.json; build an image from it first")]
+    #[error("the directory {0:?} is not an OCI layout, since it has no file oci-layout; build an image from it first")]
     NoLayout(PathBuf),
-    #[error("the directory {name:?} is no OCI layout, and no local image of that name was found:{attempts}")]
+    #[error("the directory {name:?} is not an OCI layout, and no local image of that name was found:{attempts}")]
     NoLayoutOrImage { name: String, attempts: Attempts },
+    #[error("cannot export {image} with {message}")]
+    Export { image: String, message: String },
+    #[error("{0}; if you mean the local image and not this file, name it {1}")]
+    Shadowed(ImageError, String),
     #[error("{0}; the archive is unpacked in {1:?}, so make room there or set TMPDIR to another directory")]
     NoRoom(ImageError, PathBuf),
     #[error(transparent)]
@@ -65,7 +69,7 @@ impl Source {
         let origin = argument.display().to_string();
         match argument.metadata() {
             Ok(found) if found.is_dir() => Source::of_directory(argument, sudo),
-            Ok(_) => Source::of_archive(File::open(argument).map_err(unreadable)?, origin),
+            Ok(_) => Source::of_file(File::open(argument).map_err(unreadable)?, origin),
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 Source::of_engine(argument, sudo)
             }
@@ -77,15 +81,24 @@ impl Source {
     /// The directory of a program's sources often has the name of its image.
     fn of_directory(path: &Path, sudo: Option<&SudoUser>) -> Result<Source, SourceError> {
         let files = Files::of_directory(path);
-        // The sources of a web application may have a manifest.json too, but that is no list.
+        // The sources of a web application may have a manifest.json too, but that is not a list.
         let is_docker = files.document("manifest.json").is_ok_and(|json| json.trim_ascii_start().starts_with(b"["));
-        if is_docker || files.contains("index.json") {
+        if is_docker || files.contains("oci-layout") {
             return Ok(Source { files, origin: path.display().to_string(), name: None });
         }
         Source::of_engine(path, sudo).map_err(|error| match error {
             SourceError::NoFile(path) => SourceError::NoLayout(path),
             SourceError::NoImage { name, attempts } => SourceError::NoLayoutOrImage { name, attempts },
             other => other,
+        })
+    }
+
+    /// A compiled program often has the name of its image.
+    fn of_file(file: File, path: String) -> Result<Source, SourceError> {
+        let image = local_name(&path).filter(|_| !path.contains(['.', ':', '/']));
+        Source::of_archive(file, path).map_err(|error| match (error, image) {
+            (SourceError::Archive(error), Some(image)) => SourceError::Shadowed(error, image),
+            (error, _) => error,
         })
     }
 
@@ -104,7 +117,10 @@ impl Source {
         let text = argument.to_str().unwrap_or_default();
         let image = local_name(text).ok_or_else(|| SourceError::NoFile(argument.to_owned()))?;
         let exported = engine::export(&image, sudo, &scratch());
-        let (file, program) = exported.map_err(|attempts| SourceError::NoImage { name: text.to_owned(), attempts })?;
+        let (file, program) = exported.map_err(|failure| match failure {
+            Failure::NotFound(attempts) => SourceError::NoImage { name: text.to_owned(), attempts },
+            Failure::Export(message) => SourceError::Export { image: image.clone(), message },
+        })?;
         let source = Source::of_archive(file, format!("{image} from {program}"))?;
         Ok(Source { name: if is_image_id(text) { None } else { Some(image) }, ..source })
     }

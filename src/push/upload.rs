@@ -19,6 +19,8 @@ use crate::remote::{Remote, RemoteError, number, text};
 
 /// The bytes that the server has of an upload.
 const LENGTH_HEADER: &str = "coracle-upload-length";
+/// So many bytes can leave this process without reaching the server.
+const IN_FLIGHT_MAX: u64 = 16 << 20;
 /// Buffers of one upload: one is being filled, one waits, and one is being sent.
 const BUFFERS: usize = 3;
 
@@ -69,6 +71,7 @@ impl<'a> Upload<'a> {
         let mut retry = remote.retry();
         let mut resumes = true;
         let mut last_start = 0;
+        let mut last_end = 0;
         loop {
             let Some(session) = self.begin(remote, resumes).await? else { return Ok(()) };
             if session.length > self.blob.extent.length {
@@ -76,14 +79,17 @@ impl<'a> Upload<'a> {
                 resumes = false;
                 continue;
             }
-            if session.length > last_start {
-                retry.note_progress();
-            }
-            last_start = session.length;
             let error = match self.finish(remote, &session, retry.stall_limit).await {
                 Err(UploadError::Remote(error)) => error,
                 outcome => return outcome,
             };
+            let position = self.position.load(Ordering::Relaxed);
+            // The server has kept more than before, or this attempt got further than the last one.
+            if session.length > last_start || position > last_end + IN_FLIGHT_MAX {
+                retry.note_progress();
+            }
+            last_start = session.length;
+            last_end = position;
             match error.status() {
                 _ if error.has_code("DIGEST_INVALID") && session.length == 0 => return Err(self.damaged()),
                 // Either the resumed part was wrong, or another push of this blob has taken the upload over.
@@ -105,7 +111,13 @@ impl<'a> Upload<'a> {
         let response = remote.call(Method::POST, &self.image.path(format_args!("blobs/uploads/{query}"))).await?;
         let location = text(response.headers(), header::LOCATION.as_str()).filter(|path| path.starts_with(BASE));
         let location = location.ok_or_else(|| RemoteError::malformed("it has no location for the upload"))?;
-        let length = if resumes { number(response.headers(), LENGTH_HEADER).unwrap_or(0) } else { 0 };
+        let mut length = if resumes { number(response.headers(), LENGTH_HEADER).unwrap_or(0) } else { 0 };
+        // The server may still be writing what an earlier request has sent. An empty chunk ends that request.
+        if length > 0
+            && let Ok(settled) = remote.call(Method::PATCH, location).await
+        {
+            length = number(settled.headers(), LENGTH_HEADER).unwrap_or(length);
+        }
         Ok(Some(Session { location: location.to_owned(), length }))
     }
 

@@ -54,6 +54,9 @@ pub struct TargetArgs {
     /// Context of the kubeconfig (default: the current one)
     #[arg(long, value_name = "NAME")]
     pub context: Option<String>,
+    /// Whether `--data-dir` or `--config` was typed. The parsed `--data-dir` may also come from the configuration.
+    #[arg(skip)]
+    pub names_instance: bool,
 }
 
 /// `coracle images push`.
@@ -151,6 +154,17 @@ impl ImagesCommand {
             ImagesCommand::Ls(args) => args.cluster,
             ImagesCommand::Rm(args) => args.cluster,
             ImagesCommand::Import { .. } | ImagesCommand::Pull(_) => false,
+        }
+    }
+
+    /// Makes the instance's server come before `KUBECONFIG`.
+    pub fn prefer_instance(&mut self) {
+        match self {
+            ImagesCommand::Push(PushArgs { target, .. })
+            | ImagesCommand::Serve(ServeArgs { target, .. })
+            | ImagesCommand::Ls(ListArgs { target, .. })
+            | ImagesCommand::Rm(RemoveArgs { target, .. }) => target.names_instance = true,
+            ImagesCommand::Import { .. } | ImagesCommand::Pull(_) => {}
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The choice of the cluster, and `coracle images ls --cluster` and `rm --cluster`.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -15,8 +16,7 @@ use super::args::{ListArgs, RemoveArgs, TargetArgs};
 use super::progress::note;
 use crate::cli::client::{Instance, Output, age, print_line, print_table};
 use crate::cli::dashboard::kubeconfigs;
-use crate::cli::instance::Lookup;
-use crate::cli::terminal::{escape, print_error, print_json};
+use crate::cli::terminal::{escape, print_error, print_json, shell_word};
 use crate::cli::{kubectl, runtime};
 
 /// The length of a digest in a table, with `sha256:`.
@@ -26,28 +26,37 @@ const SHORT_DIGEST: usize = 19;
 pub struct Target {
     pub remote: Remote,
     pub namespace: Namespace,
+    /// The flags that lead kubectl to the same cluster, each with a leading blank.
+    pub kubectl_flags: String,
 }
 
 impl Target {
-    /// Sends no request.
+    /// Chooses the cluster that `coracle kubectl` would use, unless flags name another. It sends no request.
     pub fn open(instance: &Instance, args: &TargetArgs) -> anyhow::Result<Target> {
-        let cluster = choose(instance, args)?;
+        let own = kubectl::kubeconfig_of(&instance.data_dir);
+        let own_path = own.as_ref().ok().cloned();
+        let paths = match &args.kubeconfig {
+            None if args.names_instance => vec![own?],
+            named => kubeconfigs(named.as_deref(), &instance.data_dir).map_err(mention_sudo)?,
+        };
+        let own_path = own_path.filter(|own| args.kubeconfig.is_none() && paths == [own.as_path()]);
+        let cluster = open_cluster(paths, args.context.as_deref(), own_path.is_some()).map_err(mention_sudo)?;
         let namespace = Namespace::choose(args.namespace.as_deref(), cluster.namespace())?;
-        Ok(Target { remote: Remote::new(cluster, Box::new(|text| note(text))), namespace })
+        let mut kubectl_flags = String::new();
+        if let Some(path) = args.kubeconfig.as_ref().or(own_path.as_ref()) {
+            kubectl_flags.push_str(&format!(" --kubeconfig {}", shell_word(&path.to_string_lossy())));
+        }
+        if let Some(context) = &args.context {
+            kubectl_flags.push_str(&format!(" --context {}", shell_word(context)));
+        }
+        Ok(Target { remote: Remote::new(cluster, Box::new(|text| note(text))), namespace, kubectl_flags })
     }
 }
 
-/// The cluster that `coracle kubectl` would use, unless `--data-dir` or `--config` names another instance than the installed one.
-fn choose(instance: &Instance, args: &TargetArgs) -> anyhow::Result<Cluster> {
-    let data_dir = &instance.data_dir;
-    let names_instance = Lookup::new(None, None).data_dir().is_ok_and(|installed| installed != *data_dir);
-    let paths = match &args.kubeconfig {
-        None if names_instance => vec![kubectl::kubeconfig_of(data_dir)?],
-        named => kubeconfigs(named.as_deref(), data_dir)?,
-    };
-    let is_own = args.kubeconfig.is_none() && kubectl::kubeconfig_of(data_dir).is_ok_and(|own| paths == [own]);
+/// `is_own` means that the file is that of the server on this machine, which is reached without a proxy.
+fn open_cluster(paths: Vec<PathBuf>, context: Option<&str>, is_own: bool) -> anyhow::Result<Cluster> {
     let open = |context| Cluster::open(paths.clone(), context);
-    let opened = match args.context.as_deref() {
+    let opened = match context {
         // `coracle kubectl config use-context` changes the server's file, and must not redirect the command.
         None if is_own => open(Some(ADMIN.context)).or_else(|_| open(None)),
         context => open(context),
@@ -57,8 +66,15 @@ fn choose(instance: &Instance, args: &TargetArgs) -> anyhow::Result<Cluster> {
     Ok(if is_own { cluster } else { cluster.with_proxies() })
 }
 
+fn mention_sudo(error: anyhow::Error) -> anyhow::Error {
+    if std::env::var_os("SUDO_UID").is_none() {
+        return error;
+    }
+    anyhow::anyhow!("{}; to use your own ~/.kube/config, run the command without sudo", explain(error.as_ref()))
+}
+
 pub fn list(instance: &Instance, args: &ListArgs) -> anyhow::Result<ExitCode> {
-    let Target { remote, namespace } = Target::open(instance, &args.target)?;
+    let Target { remote, namespace, .. } = Target::open(instance, &args.target)?;
     let within = if args.all_namespaces { None } else { Some(namespace.as_str()) };
     let listing = runtime()?.block_on(remote.list(within))?;
     match args.output {
@@ -92,7 +108,7 @@ fn row(namespace: &str, image: &ListedImage, full_digest: bool) -> [String; 4] {
 }
 
 pub fn remove(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<ExitCode> {
-    let Target { remote, namespace } = Target::open(instance, &args.target)?;
+    let Target { remote, namespace, .. } = Target::open(instance, &args.target)?;
     let names = args.images.iter().map(|text| namespace.parse(text)).collect::<Result<Vec<_>, _>>()?;
     let runtime = runtime()?;
     let mut code = ExitCode::SUCCESS;

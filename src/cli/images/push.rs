@@ -1,6 +1,7 @@
 //! `coracle images push`, and the report on the workloads that run another digest of a pushed tag.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -13,7 +14,7 @@ use coracle_push::remote::Remote;
 use coracle_push::source::Source;
 use coracle_push::workloads::{self, Pushed, Workload};
 
-use super::args::{PushArgs, TargetArgs};
+use super::args::PushArgs;
 use super::cluster::Target;
 use super::progress::{self, note};
 use crate::cli::client::{Instance, print_line};
@@ -22,34 +23,44 @@ use crate::cli::runtime;
 use crate::cli::terminal::{escape, print_error, shell_word};
 
 pub fn run(instance: &Instance, args: &PushArgs) -> anyhow::Result<ExitCode> {
-    let Target { remote, namespace } = Target::open(instance, &args.target)?;
-    // A mistake in the name is reported before a large image is exported.
-    args.name.as_deref().map(|name| namespace.parse(name)).transpose().context("--name")?;
-    let source = Source::open(&args.source, sudo_user()?.as_ref())?;
-    let plan = Plan::new(&source, &namespace, args.name.as_deref());
-    let plan = plan.with_context(|| format!("cannot push {}", source.origin))?;
-    for warning in &plan.warnings {
-        note(format_args!("warning: {warning}"));
-    }
-    note(format_args!("pushing {} to {}", source.origin, remote.server()));
+    let target = Target::open(instance, &args.target)?;
+    let plan = plan(&target, args)?;
     runtime()?.block_on(Box::pin(async {
-        let push = Push::new(&plan);
-        let pushed = progress::show(|| format!("pushing: {}", push.progress()), push.run(&remote)).await?;
-        for warning in nodes::warnings(&remote, &plan).await {
+        let remote = &target.remote;
+        for warning in plan.warnings.iter().chain(&nodes::warnings(remote, &plan).await) {
             note(format_args!("warning: {warning}"));
         }
-        note(push.summary());
+        let push = Push::new(&plan);
+        let mut pushed = Vec::new();
+        let outcome = progress::show(|| format!("pushing: {}", push.progress()), push.run(remote, &mut pushed)).await;
         for image in &pushed {
             print_line(&image.name);
         }
+        outcome?;
+        note(push.summary());
         if args.restart {
-            return restart(&remote, &pushed).await;
+            return restart(remote, &pushed).await;
         }
         for image in &pushed {
-            report_outdated(&remote, image, &args.target).await;
+            report_outdated(&target, image).await;
         }
         Ok(ExitCode::SUCCESS)
     }))
+}
+
+/// A wrong name or an unusable cluster is reported before a large image is exported.
+fn plan(Target { remote, namespace, .. }: &Target, args: &PushArgs) -> anyhow::Result<Plan> {
+    let chosen = args.name.as_deref().map(|name| namespace.parse(name)).transpose().context("--name")?;
+    // This runtime ends before the export, which must be the only thread when it blocks signals.
+    runtime()?.block_on(remote.check(chosen.as_ref().map_or(namespace.as_str(), |name| &name.namespace)))?;
+    if args.source != Path::new("-") {
+        note(format_args!("reading {}", args.source.display()));
+    }
+    let source = Source::open(&args.source, sudo_user()?.as_ref())?;
+    let plan = Plan::new(&source, namespace, args.name.as_deref());
+    let plan = plan.with_context(|| format!("cannot push {}", source.origin))?;
+    note(format_args!("pushing {} to {}", source.origin, remote.server()));
+    Ok(plan)
 }
 
 pub fn sudo_user() -> anyhow::Result<Option<SudoUser>> {
@@ -62,11 +73,11 @@ pub fn sudo_user() -> anyhow::Result<Option<SudoUser>> {
 }
 
 /// Lists the workloads that run an older digest of a tag that has moved, with the commands that restart them.
-pub async fn report_outdated(remote: &Remote, image: &Pushed, target: &TargetArgs) {
+pub async fn report_outdated(target: &Target, image: &Pushed) {
     if !image.may_have_moved {
         return;
     }
-    let outdated = match workloads::outdated(remote, image).await {
+    let outdated = match workloads::outdated(&target.remote, image).await {
         Ok(outdated) => outdated,
         Err(error) => return note(format_args!("pods may still run an older {}: {}", image.name, explain(&error))),
     };
@@ -78,19 +89,16 @@ pub async fn report_outdated(remote: &Remote, image: &Pushed, target: &TargetArg
     }
 }
 
-fn remedy(workload: &Workload, target: &TargetArgs) -> String {
+fn remedy(workload: &Workload, target: &Target) -> String {
     if !workload.can_restart() {
         return "only a new pod gets the new image".to_owned();
     }
-    let mut command =
-        format!("kubectl rollout restart -n {} {}", workload.namespace, shell_word(&workload.to_string()));
-    if let Some(path) = &target.kubeconfig {
-        command.push_str(&format!(" --kubeconfig {}", shell_word(&path.to_string_lossy())));
-    }
-    if let Some(context) = &target.context {
-        command.push_str(&format!(" --context {}", shell_word(context)));
-    }
-    command
+    format!(
+        "kubectl rollout restart -n {} {}{}",
+        workload.namespace,
+        shell_word(&workload.to_string()),
+        target.kubectl_flags
+    )
 }
 
 /// It does not matter whether a tag has moved, since an earlier push may have left pods outdated.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::Context;
 use coracle_common::cluster_images::DOMAIN;
 use coracle_push::serve::{Hosting, Listener, Registry};
-use http::StatusCode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -25,20 +24,27 @@ const NOT_WITHDRAWN: &str =
     "the ConfigMap remains; remove it with `kubectl delete configmap -n kube-public local-registry-hosting`";
 
 /// The signals that end the command.
-struct Signals([Signal; 2]);
+struct Signals(Vec<Signal>);
 
 impl Signals {
     fn new() -> std::io::Result<Signals> {
-        Ok(Signals([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?]))
+        let mut signals = vec![signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
+        if !ignores_hangup() {
+            signals.push(signal(SignalKind::hangup())?);
+        }
+        Ok(Signals(signals))
     }
 
     async fn receive(&mut self) {
-        let [interrupt, terminate] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
+        futures::future::select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
     }
+}
+
+/// Whether the command was started as by nohup. SIGHUP is the lowest bit of the mask.
+fn ignores_hangup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & 1 == 1)
 }
 
 pub fn run(instance: &Instance, args: &ServeArgs) -> anyhow::Result<ExitCode> {
@@ -55,7 +61,7 @@ pub fn run(instance: &Instance, args: &ServeArgs) -> anyhow::Result<ExitCode> {
             () = signals.receive() => return Ok(ExitCode::SUCCESS),
         };
         tokio::select! {
-            () = serve(listener, &target, users, args) => {}
+            () = serve(listener, &target, users) => {}
             () = signals.receive() => {}
         }
         if let Some(hosting) = hosting {
@@ -68,12 +74,7 @@ pub fn run(instance: &Instance, args: &ServeArgs) -> anyhow::Result<ExitCode> {
 
 /// Checks that the cluster stores images, and writes the ConfigMap if that was requested.
 async fn prepare(target: &Target, args: &ServeArgs, port: u16) -> anyhow::Result<Option<Hosting>> {
-    // A user may have the right to push without the right to list.
-    if let Err(error) = target.remote.list(Some(target.namespace.as_str())).await
-        && error.status() != Some(StatusCode::FORBIDDEN)
-    {
-        return Err(error.into());
-    }
+    target.remote.check(target.namespace.as_str()).await?;
     if !args.configmap {
         return Ok(None);
     }
@@ -84,19 +85,17 @@ async fn prepare(target: &Target, args: &ServeArgs, port: u16) -> anyhow::Result
     Ok(Some(hosting))
 }
 
-async fn serve(listener: Listener, target: &Target, users: Vec<u32>, args: &ServeArgs) {
-    let Target { remote, namespace } = target;
-    print_line(format_args!("localhost:{}/NAME is {DOMAIN}/{}/NAME", listener.port(), namespace.as_str()));
-    note(format_args!(
-        "serving the images of {}; use the second name in pods, and press Ctrl-C to stop",
-        remote.server()
-    ));
+async fn serve(listener: Listener, target: &Target, users: Vec<u32>) {
+    let Target { remote, namespace, .. } = target;
+    let in_cluster = format!("{DOMAIN}/{}/NAME", namespace.as_str());
+    print_line(format_args!("localhost:{}/NAME is {in_cluster}", listener.port()));
+    note(format_args!("forwarding to {} until Ctrl-C; pods must name the images {in_cluster}", remote.server()));
     let (pushes, mut pushed) = mpsc::channel(PUSHES_QUEUED);
-    let registry = Registry { remote: remote.clone(), namespace: namespace.clone(), users, pushes };
+    let registry = Registry::new(remote.clone(), namespace.clone(), users, pushes);
     let report = async {
         while let Some(image) = pushed.recv().await {
             print_line(format_args!("pushed {}", image.name));
-            report_outdated(remote, &image, &args.target).await;
+            report_outdated(target, &image).await;
         }
     };
     tokio::join!(listener.serve(registry), report);

@@ -10,8 +10,9 @@ use http::{HeaderMap, Method, StatusCode, header};
 use super::Rejection;
 use crate::remote::text;
 
-/// The user agents of a node's pulls and probes. A node runs as root, and acts for every tenant.
-const NODE_AGENTS: [&str; 2] = ["coracle/", "kube-probe/"];
+/// The user agents of a node's pulls, probes and hooks. A node runs as root, and acts for every tenant.
+/// This stops pulls. A probe can set another user agent and so learn which images exist, and root in a pod with `hostNetwork` is root.
+const NODE_AGENTS: [&str; 3] = ["coracle/", "kube-lifecycle/", "kube-probe/"];
 /// The user agents of CRI runtimes. Tools such as nerdctl push with them too, which needs no GET.
 const RUNTIME_AGENTS: [&str; 2] = ["containerd/", "cri-o/"];
 

@@ -76,7 +76,7 @@ impl Listener {
         // A connection that fails concerns only its client, which reports that itself.
         let serve = |stream, peer, slot| serve_connection(registry.clone(), stream, peer, slot).map(drop).boxed();
         let accept = async |socket| Connections::new(CONNECTIONS).accept(socket, &serve).await;
-        futures::future::join_all(self.sockets.iter().map(|socket| accept(socket))).await;
+        futures::future::join_all(self.sockets.iter().map(accept)).await;
     }
 }
 

@@ -7,13 +7,14 @@
 //! | `peer` | the user at the other end of a connection |
 //! | `guard` | which requests are served |
 //! | `paths` | paths and queries of the registry, and those of the cluster |
-//! | `proxy` | requests and responses |
+//! | `proxy`, `payload` | requests and responses; the body of a request |
 //! | `hosting` | the ConfigMap that announces the registry to tools |
 
 mod guard;
 mod hosting;
 mod listener;
 mod paths;
+mod payload;
 mod peer;
 mod proxy;
 
@@ -22,6 +23,7 @@ use coracle_apimachinery::client::JSON;
 use coracle_common::cluster_images::{ErrorEntry, Errors};
 use coracle_http::server;
 use http::{Response, StatusCode};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 pub use self::hosting::{Hosting, HostingError};
@@ -32,12 +34,19 @@ use crate::workloads::Pushed;
 
 /// What the connections of a registry share.
 pub struct Registry {
-    pub remote: Remote,
-    pub namespace: Namespace,
-    /// The users who may connect, besides root.
-    pub users: Vec<u32>,
-    /// Receives each image that a client has tagged. A push waits while the channel is full.
-    pub pushes: mpsc::Sender<Pushed>,
+    remote: Remote,
+    namespace: Namespace,
+    users: Vec<u32>,
+    pushes: mpsc::Sender<Pushed>,
+    /// It is not printed again for each layer.
+    last_refusal: Mutex<Option<String>>,
+}
+
+impl Registry {
+    /// `users` may connect, besides root. `pushes` receives each image that a client has tagged, and a push waits while it is full.
+    pub fn new(remote: Remote, namespace: Namespace, users: Vec<u32>, pushes: mpsc::Sender<Pushed>) -> Registry {
+        Registry { remote, namespace, users, pushes, last_refusal: Mutex::default() }
+    }
 }
 
 /// A response with an error of the distribution specification.

@@ -1,27 +1,23 @@
 //! The requests of the loopback registry and their responses. Blobs are streamed in both directions.
 
 use std::collections::BTreeSet;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
-use coracle_apimachinery::body::{Body, BoxError, CollectError};
+use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{JSON, query_escape};
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::cluster_images::{MAX_MANIFEST, PREVIOUS_DIGEST_HEADER, Route, Target};
+use coracle_common::cluster_images::{PREVIOUS_DIGEST_HEADER, Route, Target};
 use coracle_http::server;
 use coracle_images::archive::digest_of;
 use coracle_images::reference::is_tag;
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body::{Body as _, Frame};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::guard::{self, Connection};
+use super::payload::Payload;
 use super::{Registry, Rejection, paths};
 use crate::manifest::Document;
 use crate::name::Name;
@@ -51,26 +47,14 @@ const OWN_HEADERS: [(&str, &str); 3] = [
     ("content-security-policy", "sandbox"),
     ("x-content-type-options", "nosniff"),
 ];
-/// A stream is sent only once, and its client may pause while it compresses or downloads a layer.
-const STREAM_STALL_LIMIT: Duration = Duration::from_secs(300);
+/// A stream is sent only once. This is longer than a server waits for a client that pauses, so that the server's message arrives.
+const STREAM_STALL_LIMIT: Duration = Duration::from_secs(150);
 const TAG_LIST_MAX: usize = 4 << 20;
 
 #[derive(Deserialize, Serialize)]
 struct TagList {
     name: String,
     tags: Option<Vec<String>>,
-}
-
-/// The body of a client's request. It can be sent again as long as nothing has been read from it.
-enum Payload {
-    Whole(Bytes),
-    Stream(Arc<Mutex<Option<Body>>>),
-}
-
-/// Takes the body of a [`Payload`] when it is first polled.
-struct Claim {
-    unread: Arc<Mutex<Option<Body>>>,
-    taken: Option<Body>,
 }
 
 impl Registry {
@@ -116,7 +100,10 @@ impl Registry {
         let payload = Payload::new(body, route.target).await?;
         let (upstream, was_repeated) = match self.send(&head, &payload).await {
             Ok(outcome) => outcome,
-            Err(error) => return Ok(self.failure(error)),
+            Err(error) => {
+                payload.discard();
+                return Ok(self.failure(error));
+            }
         };
         if let (&Method::PUT, Target::Manifest(tag), Payload::Whole(manifest)) = (&parts.method, route.target, &payload)
             && is_tag(tag)
@@ -141,11 +128,12 @@ impl Registry {
     /// Also returns whether the request was repeated.
     async fn send(&self, head: &Request<()>, payload: &Payload) -> Result<(Response<Body>, bool), RemoteError> {
         let mut retry = self.remote.retry();
+        retry.awaits_copies = head.method() == Method::PUT && matches!(payload, Payload::Whole(it) if !it.is_empty());
         loop {
             let limit = if matches!(payload, Payload::Stream(_)) { STREAM_STALL_LIMIT } else { retry.stall_limit };
             match self.remote.attempt(head.clone().map(|()| payload.body()), limit).await {
                 Ok(response) => return Ok((response, retry.has_repeated)),
-                Err(error) if payload.is_intact() => retry.after(error).await?,
+                Err(error) if payload.reclaim() => retry.after(error).await?,
                 Err(error) => return Err(error),
             }
         }
@@ -169,6 +157,13 @@ impl Registry {
         let RemoteError::Refused(refusal) = error else {
             return Rejection::new(StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE", explain(&error)).into_response();
         };
+        // Some clients stop at a refused HEAD, whose response has no message.
+        if matches!(refusal.status.as_u16(), 401 | 403 | 507) {
+            let previous = self.last_refusal.lock().replace(refusal.error.message.clone());
+            if previous.as_ref() != Some(&refusal.error.message) {
+                self.remote.notify(&format!("refused: {}", refusal.error.message));
+            }
+        }
         let status = match refusal.status {
             // A client would look for a password, although the fault is in the kubeconfig.
             StatusCode::UNAUTHORIZED => StatusCode::FORBIDDEN,
@@ -188,51 +183,6 @@ impl Registry {
             if let Some(value) = mapped.and_then(|value| value.parse().ok()) {
                 to.insert(name, value);
             }
-        }
-    }
-}
-
-impl Payload {
-    async fn new(body: Body, target: Target<'_>) -> Result<Payload, Rejection> {
-        if matches!(target, Target::Uploads | Target::Upload(_)) && !body.is_end_stream() {
-            return Ok(Payload::Stream(Arc::new(Mutex::new(Some(body)))));
-        }
-        body.collect(MAX_MANIFEST).await.map(Payload::Whole).map_err(|error| match error {
-            CollectError::TooLarge { limit } => {
-                let message = format!("a manifest may have at most {} MiB", limit >> 20);
-                Rejection::new(StatusCode::PAYLOAD_TOO_LARGE, "MANIFEST_INVALID", message)
-            }
-            CollectError::Read(_) => Rejection::new(StatusCode::BAD_REQUEST, "MANIFEST_INVALID", error.to_string()),
-        })
-    }
-
-    fn body(&self) -> Body {
-        match self {
-            Payload::Whole(bytes) => Body::full(bytes.clone()),
-            Payload::Stream(unread) => Body::new(Claim { unread: unread.clone(), taken: None }),
-        }
-    }
-
-    fn is_intact(&self) -> bool {
-        match self {
-            Payload::Whole(_) => true,
-            Payload::Stream(unread) => unread.lock().is_some(),
-        }
-    }
-}
-
-impl http_body::Body for Claim {
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        if self.taken.is_none() {
-            let body = self.unread.lock().take();
-            self.taken = body;
-        }
-        match &mut self.taken {
-            Some(body) => Pin::new(body).poll_frame(context),
-            None => Poll::Ready(Some(Err("an earlier attempt has read the request's body".into()))),
         }
     }
 }
@@ -302,14 +252,5 @@ mod tests {
         assert_eq!(page("n=1").unwrap().1.unwrap(), r#"</v2/_catalog?n=1&last=a%2Fb>; rel="next""#);
         assert_eq!(page("n=2&last=a%2Fb").unwrap(), (vec!["c".into(), "d".into()], None));
         assert!(page("n=-1").is_err());
-    }
-
-    #[tokio::test]
-    async fn a_stream_can_be_sent_again_only_until_it_is_read() {
-        let payload = Payload::new(Body::full("layer"), Target::Upload("1")).await.unwrap();
-        drop(payload.body());
-        assert!(payload.is_intact());
-        assert_eq!(payload.body().collect(5).await.unwrap(), "layer");
-        assert!(!payload.is_intact());
     }
 }

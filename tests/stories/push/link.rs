@@ -7,7 +7,7 @@ use std::sync::Arc;
 use nix::sched::{CloneFlags, setns};
 use parking_lot::Mutex;
 
-use crate::harness::Server;
+use crate::harness::{Server, run};
 
 #[derive(Clone, Copy)]
 pub enum Fault {
@@ -31,6 +31,9 @@ struct State {
 
 impl Link {
     pub fn new(server: &Server) -> Link {
+        // What is in the buffers at a failure is sent again, so they must be small beside a layer.
+        let limit = "for name in tcp_rmem tcp_wmem; do echo 4096 131072 524288 >/proc/sys/net/ipv4/$name; done";
+        run(server.host.command("sh").args(["-ec", limit]));
         let listener = server.host.listen_inside("127.0.0.1:0");
         let link = Link { url: format!("http://{}", listener.local_addr().unwrap()), state: Arc::default() };
         let namespace = std::fs::File::open(format!("/proc/{}/ns/net", server.pid())).unwrap();

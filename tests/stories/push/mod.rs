@@ -61,12 +61,18 @@ fn an_image_is_pushed_from_each_kind_of_source_and_travels_once() {
         assert!(mistyped.contains(text), "{mistyped}");
     }
 
+    laptop.program("docker", r#"[ "$1" = image ] || { echo 'no space left' >&2; exit 1; }"#);
+    assert!(laptop.images("push web").failure().contains("cannot export web:latest with docker: no space left"));
+    laptop.program("docker", "exit 1");
+
     // Under sudo, only the calling user's storage has this image.
     laptop.program("buildah", &format!(r#"[ "$(id -u) $1" = "{USER} push" ] && cat {} >/dev/stdout"#, file.display()));
     let mut sudo = server.host.command(binary());
     sudo.args(["images", "push", "rootless", "-n", "shop", "--data-dir"]).arg(server.data_dir());
     sudo.env("PATH", laptop.search_path()).envs([("SUDO_UID", USER), ("SUDO_GID", USER), ("SUDO_USER", "jane")]);
-    assert!(finish(&mut sudo).success().stderr.contains("from buildah of jane"));
+    // The typed data directory comes first.
+    sudo.env("KUBECONFIG", "/dev/null");
+    assert!(finish(&mut sudo).success().stderr.contains("from buildah (as jane)"));
 
     let images = listed(&laptop);
     assert_eq!(images.len(), 5, "{images:?}");

@@ -129,7 +129,9 @@ fn the_registry_refuses_other_users_web_pages_and_nodes() {
 fn the_configmap_exists_while_the_registry_runs_and_another_tools_is_kept() {
     let server = Server::start(&[]);
     let serve = || {
-        let mut command = server.host.command(binary());
+        // The tests may run under nohup.
+        let mut command = server.host.command("env");
+        command.arg("--default-signal=HUP").arg(binary());
         command.args(["images", "serve", "--port", "0", "--configmap", "--data-dir"]).arg(server.data_dir());
         command
     };
@@ -139,7 +141,7 @@ fn the_configmap_exists_while_the_registry_runs_and_another_tools_is_kept() {
     let hosting =
         format!(r#"host: \"localhost:{}\"\nhostFromContainerRuntime: \"cluster.coracle.local/default\""#, second.port);
     assert!(server.kubectl(&HOSTING).contains(&hosting), "{}", server.kubectl(&HOSTING));
-    second.stop(Signal::SIGTERM);
+    second.stop(Signal::SIGHUP);
     assert!(server.kubectl_try(&HOSTING).unwrap_err().contains("NotFound"));
 
     server.kubectl(&["create", "configmap", "-n=kube-public", "local-registry-hosting", "--from-literal=by=kind"]);
