@@ -143,7 +143,7 @@ fn a_copy_on_the_node_grants_nothing_to_another_namespace() {
         ("never", APP, "Never", "ErrImageNeverPull"),
         ("id", &id, "IfNotPresent", "no image on this node has this id"),
         ("prefix", &id["sha256:".len()..][..12], "Never", "ErrImageNeverPull"),
-        ("loopback", &loopback, "IfNotPresent", "localhost:5000/v2/"),
+        ("loopback", &loopback, "IfNotPresent", "as a pushed image: not found in the cluster"),
     ] {
         Pod::new(&server, "other", name, image, policy).waits(error);
     }
@@ -155,6 +155,8 @@ fn a_copy_on_the_node_grants_nothing_to_another_namespace() {
     server.kubectl(&std::iter::once("create").chain(command.split(' ')).collect::<Vec<_>>());
     Pod::new(&server, "other", "allowed", APP, "IfNotPresent").runs("v1");
     Pod::new(&server, "other", "still-never", APP, "Never").waits("ErrImageNeverPull");
+    server.kubectl(&["delete", "rolebinding", "pull-other-default"]);
+    Pod::new(&server, "other", "revoked", APP, "IfNotPresent").waits("denied by the cluster");
 }
 
 #[test]
@@ -198,19 +200,22 @@ fn an_agent_that_is_alone_starts_pods_from_its_copy() {
     cluster.hosts[agent].kill9();
     kill9(before);
     let data = cluster.hosts[agent].data_dir();
-    for namespace in ["another", "default"] {
+    let add_static = |namespace: &str| {
         let file = data.join(format!("agent/pod-manifests/{namespace}.json"));
         std::fs::write(file, pod(namespace, "static", APP, "IfNotPresent").to_string()).unwrap();
-    }
+    };
+    add_static("another");
     cluster.start(agent);
     assert_eventually!(TIMEOUT, "the container runs again", {
         if container_of(&uid)? == before { Err("it is the old one".to_owned()) } else { Ok(()) }
     });
+    // The node is alone by now, so the other pod has had its chance before this one.
+    add_static("default");
     let has_run = |namespace: &str| {
         let copies = std::fs::read_dir(data.join("agent/pods")).unwrap().flatten();
         copies.filter(|folder| container_of(&folder.file_name().to_string_lossy()).is_ok()).any(|folder| {
-            let hosts = std::fs::read_to_string(folder.path().join("resolv.conf")).unwrap_or_default();
-            folder.file_name() != *uid && hosts.contains(&format!("{namespace}.svc"))
+            let resolver = std::fs::read_to_string(folder.path().join("resolv.conf")).unwrap_or_default();
+            folder.file_name() != *uid && resolver.contains(&format!("{namespace}.svc"))
         })
     };
     assert_eventually!(TIMEOUT, "a new pod of the image's namespace runs", {

@@ -282,7 +282,7 @@ impl Puller {
         from: &str,
         namespace: Option<String>,
     ) -> ImageResult<()> {
-        if self.claim(diff_id).await? {
+        if self.claim(diff_id, from).await? {
             progress.received.fetch_add(blob.size, Ordering::Relaxed);
             progress.complete.fetch_add(1, Ordering::Relaxed);
             return Ok(());
@@ -295,7 +295,7 @@ impl Puller {
         let path = folder.join(download_name(from, blob));
         let partial = Partial::claim_file(path, &self.locks, blob, progress).await.map_err(io_error)?;
         // Whoever had it before us may have finished.
-        if self.claim(diff_id).await? {
+        if self.claim(diff_id, from).await? {
             progress.received.fetch_add(blob.size.saturating_sub(partial.length()), Ordering::Relaxed);
             partial.remove();
         } else {
@@ -358,9 +358,11 @@ impl Puller {
         Err(damaged(from, &failures))
     }
 
-    async fn claim(&self, diff_id: &str) -> ImageResult<bool> {
-        let diff_id = diff_id.to_owned();
-        self.blocking(move |store| Ok(store.claim_layer(&diff_id)?.is_some())).await
+    /// Whether the layer is unpacked, and the image `from` may use it without a transfer.
+    async fn claim(&self, diff_id: &str, from: &str) -> ImageResult<bool> {
+        let (diff_id, from) = (diff_id.to_owned(), from.to_owned());
+        self.blocking(move |store| Ok(!store.needs_proof(&diff_id, &from)? && store.claim_layer(&diff_id)?.is_some()))
+            .await
     }
 
     async fn blocking<T: Send + 'static>(

@@ -24,7 +24,7 @@ fn serving(content: &Content, log: &Log) -> Client {
     let (content, log) = (content.clone(), log.clone());
     client(move |request| {
         assert_eq!(request.headers()["coracle-pod"], "shop/web");
-        let rest = request.uri().path().strip_prefix("/coracle/images/v2/shop/app/").unwrap();
+        let rest = request.uri().path().split_once("/app/").unwrap().1;
         let (kind, name) = rest.split_once('/').unwrap();
         let range = request.headers().get("range").map_or("", |range| range.to_str().unwrap());
         log.lock().push(format!("{} {kind} {range}", request.method()).trim_end().to_owned());
@@ -69,6 +69,25 @@ async fn a_pushed_image_is_resumed_on_the_transfer_client_and_granted_to_nobody(
     }
     let refused = node.pull(NAME, &[]).await.unwrap_err().to_string();
     assert!(refused.contains("only for a pod"), "{refused}");
+}
+
+#[tokio::test]
+async fn naming_the_layer_of_another_namespace_does_not_grant_it() {
+    let (content, node) = (Content::default(), Node::new());
+    push(&content, "1", &["secret"]);
+    let config = json!({"rootfs": {"type": "layers", "diff_ids": [digest_of(&layer("secret"))]}});
+    let config = put(&content, config.to_string().into_bytes());
+    let manifest = json!({"config": config, "layers": [put(&content, layer("decoy"))]}).to_string().into_bytes();
+    put(&content, manifest.clone());
+    content.lock().insert("forged".to_owned(), manifest);
+    let cluster = ClusterRegistry::in_process(serving(&content, &Log::default()), Contact::default());
+    let pull = async |name: &str| {
+        let name = Reference::parse(&format!("cluster.coracle.local/{name}")).unwrap();
+        node.puller.pull_pushed(&cluster.look_up(&name, POD).await.unwrap(), &Progress::default()).await
+    };
+    pull("shop/app:1").await.unwrap();
+    pull("other/app:forged").await.unwrap_err();
+    pull("other/app:1").await.unwrap();
 }
 
 #[tokio::test]

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use coracle_common::cluster_images::split_name;
+
 use super::access::PullCredentials;
 use super::store::{Index, Stored};
 use super::{Image, ImageResult, ImageStore, Reference};
@@ -36,6 +38,19 @@ impl ImageStore {
             Ok(Some(id))
         })?;
         id.map(|id| self.grant(&id, pulled, keeper)).transpose()
+    }
+
+    /// Whether a pushed image must bring the content of a layer that the node has. Whoever pushes can name any layer in a
+    /// configuration, and so must not get one that only the private images of others have.
+    pub(crate) fn needs_proof(&self, diff_id: &str, image: &str) -> ImageResult<bool> {
+        let Some((namespace, _)) = split_name(image) else { return Ok(false) };
+        let is_own = |name: &String| split_name(name).is_some_and(|(owner, _)| owner == namespace);
+        self.read(|index| {
+            let has_layer = |stored: &&Stored| stored.layers.iter().any(|layer| layer == diff_id);
+            let mut users = index.images.values().filter(has_layer).peekable();
+            users.peek().is_some()
+                && !users.any(|stored| stored.is_for_all() || stored.image.repo_digests.iter().any(is_own))
+        })
     }
 }
 

@@ -172,7 +172,10 @@ impl RemoteImages {
         let (freed, gone) = remove_each(images, wanted, |id| async move { self.remove(&id).await }).await;
         if !gone.is_empty() {
             let left: BTreeSet<String> = self.list().await?.iter().flat_map(repositories).gather();
-            self.change_access(|access| access.retain(|name, _| left.contains(name) || !gone.contains(name)))?;
+            let is_needed = |name: &str| left.contains(name) || !gone.contains(name);
+            self.change_access(|access| {
+                access.retain(|name, _| is_needed(Gateway::cluster_name(name).unwrap_or(name)))
+            })?;
         }
         Ok(freed)
     }
@@ -208,7 +211,7 @@ impl RemoteImages {
                 names = vec![name];
             }
             // Only a server decides on a pushed image.
-            if names.iter().any(|name| is_in_domain(name)) {
+            if names.extract_if(.., |name| is_in_domain(name)).count() > 0 && names.is_empty() {
                 return false;
             }
             names.iter().filter_map(|name| access.get(name)).all(|access| access.allows(credentials))
@@ -252,21 +255,31 @@ impl RemoteImages {
         Err(ImageError::Pull { image: reference.to_owned(), why: first_error.unwrap_or_default() })
     }
 
+    async fn pull_through_gateway(&self, grant: &Grant) -> ImageResult<()> {
+        let pull_error = |why: String| ImageError::Pull { image: grant.digested(), why };
+        let gateway = Gateway::open(grant).await;
+        let gateway = gateway.map_err(|error| pull_error(format!("listen on loopback for the runtime: {error}")))?;
+        // The previous release would give an image without an entry to every pod.
+        let repository = Reference::parse(&gateway.reference)?.name;
+        let is_new = self.change_access(|access| access.insert(repository.clone(), Access::default()).is_none())?;
+        // With the address, the runtime shows the password to no mirror.
+        let server_address = format!("http://{}", repository.split('/').next().unwrap_or_default());
+        let auth = Some(wire::AuthConfig { server_address, ..auth(gateway.credentials.clone()) });
+        let request = wire::PullImageRequest { image: named(&gateway.reference), auth };
+        let pulled = gateway.serve_during(self.endpoint.call::<Text>("PullImage", &request, PULL_TIMEOUT)).await;
+        if pulled.is_err() && is_new {
+            self.change_access(|access| access.remove(&repository))?;
+        }
+        pulled.map(drop).map_err(|error| pull_error(error.cause.to_string()))
+    }
+
     async fn fetch_pushed(&self, grant: &Grant) -> ImageResult<Image> {
         let digested = grant.digested();
-        if self.status(&digested).await?.is_none() {
-            let pull_error = |why: String| ImageError::Pull { image: digested.clone(), why };
-            let gateway = Gateway::open(grant).await;
-            let gateway =
-                gateway.map_err(|error| pull_error(format!("listen on loopback for the runtime: {error}")))?;
-            let request = wire::PullImageRequest {
-                image: named(&gateway.reference),
-                auth: Some(auth(gateway.credentials.clone())),
-            };
-            let pulled = gateway.serve_during(self.endpoint.call::<Text>("PullImage", &request, PULL_TIMEOUT)).await;
-            pulled.map_err(|error| pull_error(error.cause.to_string()))?;
+        let mut images = self.list().await?;
+        if !images.iter().any(|image| image.repo_digests.contains(&digested)) {
+            self.pull_through_gateway(grant).await?;
+            images = self.list().await?;
         }
-        let images = self.list().await?;
         if let Some(tag) = grant.tagged() {
             self.pushed.tag(tag, digested.clone(), &images).map_err(failed)?;
         }

@@ -328,6 +328,7 @@ messages! {
     AuthConfig {
         1 username: String [string]
         2 password: String [string]
+        4 server_address: String [string]
         5 identity_token: String [string]
     }
     ListImagesResponse { 1 images: Vec<Image> [message, repeated] }

@@ -4,22 +4,30 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use coracle_common::pod::containers;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Container, Pod};
 
 const FILE: &str = "pushed-images.json";
 
-/// `name@digest` by the name in the pod's specification. Without a readable file, the pod is checked like a new one.
+const ALWAYS: &str = " Always";
+
+/// Containers with the same image name share a digest. Those with `Always` move theirs, and so share another.
+pub(super) fn key(container: &Container) -> String {
+    let suffix = if container.image_pull_policy.as_deref() == Some("Always") { ALWAYS } else { "" };
+    format!("{}{suffix}", container.image.as_deref().unwrap_or_default())
+}
+
+/// `name@digest` by [`key`]. Without a readable file, the pod is checked like a new one.
 pub(super) fn load(pod_dir: &Path) -> BTreeMap<String, String> {
     let text = std::fs::read(pod_dir.join(FILE)).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
 /// Records one digest, and drops those of names that the pod no longer has.
-pub(super) fn save(pod_dir: &Path, pod: &Pod, reference: &str, digested: &str) {
+pub(super) fn save(pod_dir: &Path, pod: &Pod, key: String, digested: &str) {
     let before = load(pod_dir);
     let mut pins = before.clone();
-    pins.retain(|known, _| names_image(pod, known));
-    pins.insert(reference.to_owned(), digested.to_owned());
+    pins.retain(|known, _| names_image(pod, known.trim_end_matches(ALWAYS)));
+    pins.insert(key, digested.to_owned());
     if pins == before {
         return;
     }

@@ -24,6 +24,8 @@ use crate::context::Context;
 pub const IMAGE_REF: &str = "coracle.dev/image-ref";
 /// How often a long pull says how far it is.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// Failed lookups of a pushed image before the delay begins to grow. They are cheap, and a push often follows `kubectl apply`.
+const QUICK_LOOKUPS: u32 = 60;
 
 /// Failed pulls of one pod.
 #[derive(Default)]
@@ -31,6 +33,8 @@ pub struct FailedPulls {
     backoffs: Backoffs,
     /// When and why the last pull failed, by image.
     last: HashMap<String, (SystemTime, String)>,
+    /// How many lookups of pushed images have failed.
+    lookups: u32,
 }
 
 /// Why a container has no image: what its state shows, and when to try again.
@@ -63,6 +67,8 @@ struct Attempt<'a> {
 enum AttemptError {
     /// The delay after an earlier failure has not passed.
     BackOff(ImageFailure),
+    /// The cluster has not granted a pushed image.
+    Lookup(ImageError),
     Image(ImageError),
 }
 
@@ -99,13 +105,14 @@ pub async fn ensure(
             (attempt.other(name.ok(), &credentials).await, missing)
         }
     };
+    let is_lookup = matches!(result, Err(AttemptError::Lookup(_)));
     let error = match result {
         Ok(image) => {
             failed.forget(reference);
             return Ok(image);
         }
         Err(AttemptError::BackOff(waiting)) => return Err(waiting),
-        Err(AttemptError::Image(error)) => error,
+        Err(AttemptError::Lookup(error) | AttemptError::Image(error)) => error,
     };
     attempt.report(&error);
     let (reason, message) = (error.reason(), error.to_string());
@@ -119,6 +126,10 @@ pub async fn ensure(
         );
         context.recorder.pod(pod, EventType::Warning, "FailedToRetrieveImagePullSecret", message);
     }
+    if is_lookup && failed.lookups < QUICK_LOOKUPS {
+        failed.lookups += 1;
+        failed.forget(reference);
+    }
     failed.note(reference, message.clone());
     Err(ImageFailure { reason, message, retry: Duration::from_secs(1) })
 }
@@ -130,7 +141,7 @@ impl Attempt<'_> {
             return self.take(kept).await;
         }
         self.check_backoff()?;
-        self.take(self.need.find(name).await?).await
+        self.take(self.need.find(name).await.map_err(AttemptError::Lookup)?).await
     }
 
     /// For any other name, and for an image ID.
@@ -141,20 +152,27 @@ impl Attempt<'_> {
             self.report_present();
             return Ok(PodImage::not_pushed(image));
         }
-        if let Some(source) = Box::pin(self.pushed_equivalent(name.as_ref())).await? {
-            return Box::pin(self.take(source)).await;
-        }
+        let in_cluster = match Box::pin(self.pushed_equivalent(name.as_ref())).await {
+            Ok(Some(source)) => return Box::pin(self.take(source)).await,
+            Err(AttemptError::BackOff(waiting)) => return Err(AttemptError::BackOff(waiting)),
+            Err(AttemptError::Lookup(ImageError::Pull { why, .. })) => format!("; as a pushed image: {why}"),
+            _ => String::new(),
+        };
         resolved?;
         self.check_backoff()?;
         let progress = Progress::default();
         let pull = context.images.pull(containers::namespace(pod), self.reference, credentials, &progress);
-        Ok(PodImage::not_pushed(self.pull(pull, &progress).await?))
+        match self.pull(pull, &progress).await {
+            Ok(image) => Ok(PodImage::not_pushed(image)),
+            Err(ImageError::Pull { image, why }) => Err(ImageError::Pull { image, why: why + &in_cluster }.into()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// The pushed image that an ID or the digest of a loopback registry stands for. Neither can shadow another image.
     async fn pushed_equivalent(&self, name: Option<&Reference>) -> Result<Option<Source>, AttemptError> {
         let is_id = is_identifier(self.reference) || is_digest(self.reference);
-        let loopback = name.filter(|name| name.digest.is_some() && name.loopback_repository().is_some());
+        let loopback = name.and_then(|name| name.loopback_repository().zip(name.digest.as_deref()));
         if !is_id && loopback.is_none() {
             return Ok(None);
         }
@@ -162,10 +180,12 @@ impl Attempt<'_> {
             return Ok(Some(kept));
         }
         self.check_backoff()?;
-        Ok(match loopback {
-            Some(name) => self.need.find_loopback(name).await,
-            None => self.need.find_by_id().await,
-        })
+        match loopback {
+            Some((repository, digest)) => {
+                self.need.find_loopback(repository, digest).await.map(Some).map_err(AttemptError::Lookup)
+            }
+            None => Ok(self.need.find_by_id().await),
+        }
     }
 
     async fn take(&self, source: Source) -> Result<PodImage, AttemptError> {

@@ -3,13 +3,14 @@
 //! | the pod | what it runs |
 //! | --- | --- |
 //! | is new | the digest that a server returns for it |
-//! | is new, and no server responds | the node's copy, if the image is of the pod's namespace |
+//! | is new, on a node that is alone | the node's copy, if the image is of the pod's namespace |
 //! | has used the name before | the same digest, without a request |
 //! | has used it, with `Always` | the current digest; the same one if the tag is gone or no server responds |
 //! | has the policy `Never` | the node's copy, if the image is of the pod's namespace and a server does not deny that it exists |
 
 use coracle_common::cluster_images::{self, DOMAIN};
 use coracle_common::pod::containers::{self, ContainerKind};
+use coracle_host::events::EventType;
 use coracle_images::registry::cluster::{Consumer, Grant, LookupError};
 use coracle_images::{Image, ImageError, PullPolicy, Reference};
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -50,14 +51,14 @@ impl Need<'_> {
         if self.is_ephemeral() {
             return None;
         }
-        let digested = image_pins::load(&self.context.pod_dir(self.pod)).remove(self.reference())?;
+        let digested = image_pins::load(&self.context.pod_dir(self.pod)).remove(&image_pins::key(self.container))?;
         Reference::parse(&digested).ok()
     }
 
     /// Records the digest that the pod now uses under this name.
     pub(super) fn pin(&self, digested: &str) {
         if !self.is_ephemeral() {
-            image_pins::save(&self.context.pod_dir(self.pod), self.pod, self.reference(), digested);
+            image_pins::save(&self.context.pod_dir(self.pod), self.pod, image_pins::key(self.container), digested);
         }
     }
 
@@ -98,18 +99,29 @@ impl Need<'_> {
         let fallback = match (&error, &pinned) {
             (LookupError::Denied(_), _) => None,
             (_, Some(pinned)) => self.stored(pinned).await,
-            (LookupError::Unavailable(_), None) if self.is_own(name) => self.stored(name).await,
+            // A node that has contact must not start a stale tag because one server is busy.
+            (LookupError::Unavailable(_), None) if self.is_own(name) && self.context.config.contact.is_alone() => {
+                self.stored(name).await
+            }
             _ => None,
         };
+        if let Some(Source::Stored(_, digested)) = &fallback {
+            let message = format!("Using the node's copy {digested} of {:?}: {error}", self.reference());
+            self.context.recorder.container(
+                self.pod,
+                &self.container.name,
+                EventType::Warning,
+                "ImageNotChecked",
+                message,
+            );
+        }
         fallback.ok_or_else(|| pull_error(error))
     }
 
     /// Looks for a digest of a loopback registry in the pod's namespace, where `coracle images serve` has put it.
-    pub(super) async fn find_loopback(&self, name: &Reference) -> Option<Source> {
-        let repository = name.loopback_repository()?;
-        let digest = name.digest.as_ref()?;
+    pub(super) async fn find_loopback(&self, repository: &str, digest: &str) -> Result<Source, ImageError> {
         let mapped = format!("{DOMAIN}/{}/{repository}@{digest}", containers::namespace(self.pod));
-        self.find(&Reference::parse(&mapped).ok()?).await.ok()
+        self.find(&Reference::parse(&mapped)?).await
     }
 
     /// Decides on an image ID by the names under which the node has pulled that image from the cluster.

@@ -49,6 +49,8 @@ use crate::AgentConfig;
 
 /// Images shown in the status.
 const MAX_IMAGES: usize = 50;
+/// Names shown of each.
+const MAX_IMAGE_NAMES: usize = 5;
 
 /// What the machine is; read once.
 #[derive(Debug, Clone, Default)]
@@ -250,7 +252,7 @@ pub fn node(input: &Input<'_>) -> Node {
     }
 }
 
-/// If not all fit, those that no registry can supply come first, since the diagnosis looks for them, and those without a tag last.
+/// If not all fit, those that are certainly imported come first, since the diagnosis looks for them, and those without a tag last.
 fn listed_images(images: &[Image]) -> Vec<&Image> {
     let mut listed: Vec<&Image> = images.iter().collect();
     if listed.len() > MAX_IMAGES {
@@ -259,6 +261,12 @@ fn listed_images(images: &[Image]) -> Vec<&Image> {
         listed.truncate(MAX_IMAGES);
     }
     listed
+}
+
+/// Digests do not displace the first two tags.
+fn listed_names(image: &Image) -> Vec<String> {
+    let digests = image.repo_digests.iter().take(MAX_IMAGE_NAMES - image.repo_tags.len().min(2));
+    digests.chain(&image.repo_tags).take(MAX_IMAGE_NAMES).cloned().collect()
 }
 
 /// The status.
@@ -271,10 +279,9 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
     let names = input.config.node_dns_names.iter();
     addresses.extend(names.map(|(type_, name)| NodeAddress { type_: (*type_).to_owned(), address: name.clone() }));
     addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: input.config.node_name.clone() });
-    let images = listed_images(input.images).into_iter().map(|image| ContainerImage {
-        names: Some(image.repo_digests.iter().chain(&image.repo_tags).take(5).cloned().collect()),
-        size_bytes: i64::try_from(image.size).ok(),
-    });
+    let images = listed_images(input.images)
+        .into_iter()
+        .map(|image| ContainerImage { names: Some(listed_names(image)), size_bytes: i64::try_from(image.size).ok() });
     let mut info = input.machine.info.clone();
     // After a rollback, a release that does not know the field takes it for a change and rewrites the status without end.
     if input.config.reserves.swap_behavior == reserves::SwapBehavior::LimitedSwap && input.machine.swap > 0 {
