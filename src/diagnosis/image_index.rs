@@ -12,14 +12,12 @@ use crate::snapshot::Snapshot;
 pub(crate) struct ImageIndex<'a> {
     /// Two nodes are enough to name one that is not a given one.
     holders: HashMap<NameKey, (&'a str, Option<&'a str>)>,
-    /// Some node may have more images than it lists.
-    pub is_incomplete: bool,
 }
 
 impl<'a> ImageIndex<'a> {
     pub(crate) fn new(all: &'a Snapshot) -> ImageIndex<'a> {
         let is_incomplete = all.nodes.iter().any(|node| node.status.images.may_be_cut);
-        let mut index = ImageIndex { holders: HashMap::new(), is_incomplete };
+        let mut index = ImageIndex { holders: HashMap::new() };
         for node in &all.nodes {
             for name in &node.status.images.names {
                 index.add(name.key, &node.metadata.name);

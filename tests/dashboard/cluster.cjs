@@ -38,8 +38,8 @@ function ingress(name, host, backends) {
   return object("networking.k8s.io/v1", "Ingress", name, { spec: { rules: [{ host, http: { paths } }] } });
 }
 
-/** Imports Debian's static busybox as an image on both hosts. */
-function importShell() {
+/** Packs Debian's static busybox as an image, and returns the archive's path. Each version has another digest. */
+function shellArchive(name, version = "1") {
   const folder = fs.mkdtempSync(path.join(HOSTS, "image"));
   fs.mkdirSync(path.join(folder, "root/bin"), { recursive: true });
   fs.copyFileSync("/bin/busybox", path.join(folder, "root/bin/busybox"));
@@ -47,13 +47,19 @@ function importShell() {
   run("tar", ["-cf", "layer.tar", "-C", "root", "."], { cwd: folder });
   const layer = `sha256:${createHash("sha256").update(fs.readFileSync(path.join(folder, "layer.tar"))).digest("hex")}`;
   const architecture = process.arch === "x64" ? "amd64" : process.arch;
-  fs.writeFileSync(path.join(folder, "config.json"), JSON.stringify({ architecture, os: "linux", config: {}, rootfs: { type: "layers", diff_ids: [layer] } }));
-  fs.writeFileSync(path.join(folder, "manifest.json"), JSON.stringify([{ Config: "config.json", RepoTags: [SHELL_IMAGE], Layers: ["layer.tar"] }]));
+  fs.writeFileSync(path.join(folder, "config.json"), JSON.stringify({ architecture, os: "linux", config: { Env: [`IMAGE_VERSION=${version}`] }, rootfs: { type: "layers", diff_ids: [layer] } }));
+  fs.writeFileSync(path.join(folder, "manifest.json"), JSON.stringify([{ Config: "config.json", RepoTags: [name], Layers: ["layer.tar"] }]));
   run("tar", ["-cf", "image.tar", "manifest.json", "config.json", "layer.tar"], { cwd: folder });
+  return path.join(folder, "image.tar");
+}
+
+/** Imports that image on both hosts. */
+function importShell() {
+  const archive = shellArchive(SHELL_IMAGE);
   for (const host of ["s1", "a1"]) {
-    coracle(host, "images", "import", path.join(folder, "image.tar"));
+    coracle(host, "images", "import", archive);
     // Only images from this folder are kept between two stories on a disk that is 85 % full.
-    fs.cpSync(path.join(folder, "image.tar"), path.join(HOSTS, host, "data/agent/images/shell.tar"));
+    fs.cpSync(archive, path.join(HOSTS, host, "data/agent/images/shell.tar"));
   }
 }
 
@@ -79,4 +85,4 @@ async function startDashboard(...args) {
   return { output, link, origin: new URL(link).origin, nextLink, pid: child.pid, stop: () => child.kill() };
 }
 
-module.exports = { HOSTS, KUBECONFIG, apply, coracle, deployment, hello, hosts, importShell, ingress, kubectl, object, pod, service, shell, startDashboard };
+module.exports = { HOSTS, KUBECONFIG, apply, coracle, deployment, hello, hosts, importShell, ingress, kubectl, object, pod, service, shell, shellArchive, startDashboard };

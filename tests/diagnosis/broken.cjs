@@ -3,7 +3,7 @@
 // Sources name an analyzer of k8sgpt (pkg/analyzer), a code of Popeye (codes.md) or a thread on GitHub.
 // "common" marks a well-known mistake without a particular thread.
 
-const { deployment, hello, hosts, object, pod, service, shell } = require("../dashboard/cluster.cjs");
+const { coracle, deployment, hello, hosts, object, pod, service, shell, shellArchive } = require("../dashboard/cluster.cjs");
 const { ABSENT_IMAGE, HOST, NAMESPACE, annotated, autoscaler, basicAuth, budget, claim, configMap, cronJob, daemonSet, gateway, headless, httpRoute, httpd, job } = require("./objects.cjs");
 const { mounting, onNode, policy, quota, secret, site, statefulSet, usingClaim, volume, web, webIngress, webService, webhook, withSpec } = require("./objects.cjs");
 
@@ -107,6 +107,29 @@ const containers = {
     source: "k8sgpt pod: an image that was built elsewhere, with imagePullPolicy Never",
     objects: site({ image: ABSENT_IMAGE, imagePullPolicy: "Never" }),
     first: ["image-unavailable", WEB, /Never/],
+  },
+  "image-elsewhere": {
+    source: "canonical/microk8s 2526: the image was imported on another node",
+    objects: site(shell("sleep 9999", { image: "localhost/elsewhere:1" }), onNode("a1")),
+    next: () => coracle("s1", "images", "import", shellArchive("localhost/elsewhere:1")),
+    first: ["image-unavailable", WEB, /on the node s1.*images push.*images import FILE`? on a1/s],
+  },
+  "image-always": {
+    source: "common: an imported image with the tag latest is always pulled",
+    objects: site(shell("sleep 9999", { image: "localhost/always" }), onNode("a1")),
+    next: () => coracle("a1", "images", "import", shellArchive("localhost/always:latest")),
+    first: ["image-unavailable", WEB, /on its node a1.*IfNotPresent/s],
+  },
+  "image-not-pushed": {
+    source: "common: the manifest was applied, but its image was not pushed",
+    objects: site({ image: `cluster.coracle.local/${NAMESPACE}/web:1` }),
+    first: ["image-unavailable", WEB, /coracle images push/],
+  },
+  "two-builds": {
+    source: "common: a new build of one tag was imported on only one node",
+    objects: [daemonSet(shell("sleep 9999", { image: "localhost/builds:1" }))],
+    next: () => ["s1", "a1"].forEach((host) => coracle(host, "images", "import", shellArchive("localhost/builds:1", host))),
+    first: ["image-digests-differ", "DaemonSet/web", /localhost\/builds:1/],
   },
   "image-name": {
     source: "k8sgpt pod: a placeholder was left in the image's name",

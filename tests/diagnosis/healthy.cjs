@@ -1,6 +1,6 @@
 // Situations that look unusual and must give no finding. situations.cjs describes the fields.
 
-const { hello, object, pod, shell } = require("../dashboard/cluster.cjs");
+const { coracle, hello, object, pod, shell, shellArchive } = require("../dashboard/cluster.cjs");
 const { autoscaler, basicAuth, budget, claim, cronJob, daemonSet, gateway, headless, httpRoute, httpd, job } = require("./objects.cjs");
 const { mounting, policy, quota, secret, site, statefulSet, usingClaim, web, webIngress, webService, withSpec } = require("./objects.cjs");
 
@@ -26,6 +26,19 @@ const healthy = {
     reached: field("deployment/web", ".status.readyReplicas", 3),
   },
   "rolled-out": { objects: site(), next: update(web({ env: [{ name: "VERSION", value: "2" }] })), reached: field("deployment/web", ".status.observedGeneration", 2) },
+  "pushed-again": {
+    objects: [],
+    next(namespace) {
+      const push = (version) => coracle("s1", "images", "push", "-n", namespace.name, shellArchive("web:1", version));
+      const replicas = (env) => web(shell("sleep 9999", { image: `cluster.coracle.local/${namespace.name}/web:1`, env }), {}, 2);
+      push("1");
+      namespace.apply(replicas([]));
+      namespace.wait(...AVAILABLE);
+      push("2");
+      namespace.apply(withSpec(replicas([{ name: "RESTARTED", value: "1" }]), { minReadySeconds: 3000, progressDeadlineSeconds: 3600 }));
+    },
+    reached: field("deployment/web", ".status.readyReplicas", 3),
+  },
   "paused-unchanged": { objects: site(), next: update(withSpec(web(), { paused: true })), reached: AVAILABLE },
   "scaled-to-zero": { objects: [web({}, {}, 0), webService()], reached: AVAILABLE },
   "restarted-once": {

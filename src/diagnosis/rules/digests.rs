@@ -59,9 +59,10 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
     }
 }
 
+/// The other kinds can stay partly updated for good, and their pods are compared within each revision.
 fn is_being_replaced(workload: &Workload) -> bool {
-    workload.metadata.is_deleted()
-        || (rolls_out(workload.id()) && workload.status.updated_replicas < workload.status.replicas)
+    let status = &workload.status;
+    workload.metadata.is_deleted() || (workload.is(Kind::Deployment) && status.updated_replicas < status.replicas)
 }
 
 fn rolls_out(workload: Ref<'_>) -> bool {
@@ -114,7 +115,10 @@ fn fault<'a>(owner: Ref<'a>, versions: &[Version<'a>]) -> Fault<'a> {
              `coracle images push`; or import or pull the current image on every node and {restart}"
         ),
     };
-    let is_restart_enough = !(cluster_images::is_in_domain(image) && &**image_pull_policy == "Never");
+    let is_restart_enough = match &**image_pull_policy {
+        "Never" => false,
+        policy => policy == "Always" || cluster_images::is_in_domain(image),
+    };
     let command = if is_restart_enough && rolls_out(owner) { owner.command("rollout restart", "") } else { None };
     Fault::new(Code::ImageDigestsDiffer, owner, what, remedy).command(command)
 }

@@ -70,10 +70,16 @@ impl<'a> Case<'_, '_, 'a> {
     }
 
     fn says(&self, words: &[&str]) -> bool {
-        let why = self.why.to_ascii_lowercase();
+        // The kubelet appends the cluster's response to that of a loopback registry.
+        let mut why = self.why.split("; as a pushed image").next().unwrap_or_default().to_ascii_lowercase();
         // The image's own name may contain such a word.
-        let path = Reference::parse(&self.container.image).map(|name| short_path(&name).to_owned()).unwrap_or_default();
-        words.iter().any(|word| !path.contains(word) && why.contains(word))
+        if let Ok(name) = Reference::parse(&self.container.image) {
+            let path = short_path(&name);
+            for part in [name.host().to_ascii_lowercase(), format!("/{path}"), format!("\"{path}")] {
+                why = why.replace(&part, "");
+            }
+        }
+        words.iter().any(|word| why.contains(word))
     }
 
     /// `place` precedes the node's message, whose end a finding may cut off.
@@ -103,6 +109,15 @@ impl<'a> Case<'_, '_, 'a> {
             return self
                 .to_edit("", "remove imagePullPolicy: Never, so that the node pulls the image from the cluster");
         }
+        if self.says(&["failed to resolve reference"]) {
+            return self.to_retry(&format!("upgrade the node {}, whose release has no pushed images", self.node()));
+        }
+        if self.says(&["static pods"]) {
+            return self.to_retry(&format!(
+                "let static pods use these images with `coracle kubectl -n {namespace} create rolebinding pull-nodes \
+                 --clusterrole system:coracle:image-puller --group system:nodes`"
+            ));
+        }
         if self.says(&["denied by the cluster"]) && namespace != own {
             let account = &*self.subject.pod.spec.service_account_name;
             let account = if account.is_empty() { "default" } else { account };
@@ -131,10 +146,19 @@ impl<'a> Case<'_, '_, 'a> {
     }
 
     fn named(&self, name: &Reference) -> Fault<'a> {
-        let holder = self.holder(name);
-        let Some(Holder { node, other_name }) = holder else {
-            return self.missing_secret().unwrap_or_else(|| self.to_edit("", &self.remedy_without_holder(name)));
+        if let Some(fault) = self.missing_secret() {
+            return fault;
+        }
+        let Some(Holder { node, other_name }) = self.holder(name) else {
+            return self.to_edit("", &self.remedy_without_holder(name));
         };
+        if let Some(remedy) = self.registry_failure(name) {
+            if node == self.node() || other_name.is_some() {
+                return self.to_edit("", remedy);
+            }
+            let remedy = format!("{remedy}; or, since the node {node} has it, {}", self.push_or_import(name, ""));
+            return self.to_edit("", &remedy);
+        }
         let alias = other_name.as_ref().map(|other| format!(" as {other}")).unwrap_or_default();
         let always = if self.is_always() { " with imagePullPolicy: IfNotPresent" } else { "" };
         match other_name {
@@ -150,18 +174,29 @@ impl<'a> Case<'_, '_, 'a> {
                     "set imagePullPolicy: IfNotPresent (Always is the default for :latest); or, for all nodes, {}",
                     self.push(name)
                 );
+                let remedy = remedy + &self.registry_alternative(name);
                 self.to_edit(&format!("is on its node {node}, but imagePullPolicy: Always requires a pull"), &remedy)
             }
-            other => self.missing_secret().unwrap_or_else(|| {
+            other => {
                 let rename = other.map(|other| format!(" and name it {other}")).unwrap_or_default();
                 let place = format!("is on the node {node}{alias}, but not available on {}", self.node());
                 self.to_edit(&place, &(self.push_or_import(name, &rename) + &self.registry_alternative(name)))
-            }),
+            }
         }
+    }
+
+    /// The remedy if the response of a registry is the cause. Docker Hub also denies a name that only a local build has.
+    fn registry_failure(&self, name: &Reference) -> Option<&'static str> {
+        let may_be_local = self.is_short() && !self.says(&["too many requests", "toomanyrequests", "x509", "platform"]);
+        if may_be_local || name.loopback_repository().is_some() { None } else { self.specific_remedy() }
     }
 
     /// The pod's own node comes first, and then its own name.
     fn holder(&self, name: &Reference) -> Option<Holder<'a>> {
+        // Such a digest is looked up in the pod's namespace, whichever node has it.
+        if name.digest.is_some() && name.loopback_repository().is_some() {
+            return None;
+        }
         let (cluster, own_node) = (self.subject.cluster, self.node());
         let is_here = |key| cluster.nodes.get(own_node).is_some_and(|node| node.status.images.has(key));
         let elsewhere = |key| cluster.images().other_holder(key, own_node);
@@ -169,7 +204,7 @@ impl<'a> Case<'_, '_, 'a> {
         let key = NameKey::of(&exact);
         if is_here(key) {
             // With another policy, the pod lacks the pull secret with which the image came.
-            return self.is_always().then_some(Holder { node: own_node, other_name: None });
+            return (self.is_always() && name.digest.is_none()).then_some(Holder { node: own_node, other_name: None });
         }
         if let Some(node) = elsewhere(key) {
             return Some(Holder { node, other_name: None });
@@ -208,7 +243,7 @@ impl<'a> Case<'_, '_, 'a> {
         if name.loopback_repository().is_some() || self.reason == NEVER {
             return self.push_or_import(name, "");
         }
-        if self.is_short() && self.subject.cluster.images().is_incomplete {
+        if self.is_short() && self.registry_failure(name).is_none() {
             return format!("{}; if it is your own build, {}", self.usual_remedy(), self.push_or_import(name, ""));
         }
         self.usual_remedy().to_owned()

@@ -86,9 +86,21 @@ fn an_image_on_its_own_node_needs_another_policy_or_name() {
 }
 
 #[test]
+fn the_refusal_of_a_registry_comes_before_a_copy_on_a_node() {
+    let image = "example.com/platform-api:1";
+    for (node, message, remedy) in [
+        ("n1", "/v2/platform-api/manifests/1: 401 Unauthorized", "correct the image's name, or add"),
+        ("n2", "x509: unknown authority", "give the nodes the registry's CA"),
+        ("n2", "no match for platform linux/arm64", "use an image that was built for"),
+    ] {
+        let finding = World::shop().lists(node, &[&[image]]).lacking(image, "Always", message);
+        assert!(finding.remedy.starts_with(remedy), "{finding:?}");
+    }
+}
+
+#[test]
 fn a_list_that_is_cut_is_completed_by_running_pods() {
     let mut world = World::shop();
-    assert!(!world.lacking("app:1", "IfNotPresent", "denied").remedy.contains("import"));
     world.lists("n2", &[&["example.com/other:1"][..]; 50]);
     assert_has(&world.lacking("app:1", "IfNotPresent", "denied").remedy, &["imagePullSecrets", "images import"]);
     world.application("api", 1).runs("api-0", "n2", "docker.io/app:1", &digest('1'));
@@ -117,6 +129,8 @@ fn a_pushed_name_has_its_own_remedies() {
         ("base/app:1", "Always", "denied by the cluster", "image-puller --serviceaccount shop:default"),
         ("shop/app:1", "Always", "no match for platform linux/arm64", "the node's architecture, arm64"),
         ("shop/app:1", "Always", "the server is of an older release", "upgrade all servers"),
+        ("shop/app:1", "Always", "failed to resolve reference: no such host", "upgrade the node n1"),
+        ("shop/app:1", "Always", "denied by the cluster: static pods have the rights of the node", "system:nodes"),
         ("shop/app:1", "Never", "", "remove imagePullPolicy: Never"),
     ] {
         let image = format!("cluster.coracle.local/{name}");
@@ -145,7 +159,8 @@ fn replicas_with_different_digests_of_one_tag_are_reported() {
         assert_eq!(world.found(), ["image-digests-differ Deployment/web"], "{image}");
         let finding = world.report().findings.remove(0);
         assert_has(&finding.what, &["sha256:111111111111 in web-0 on n1", "sha256:222222222222 in web-1 on n2"]);
-        assert_has(&finding.remedy, &[remedy, "coracle kubectl -n shop rollout restart deployment web"]);
+        assert_has(&finding.remedy, &[remedy]);
+        assert_eq!(finding.remedy.ends_with("rollout restart deployment web"), image.starts_with(pushed), "{image}");
     }
 }
 
