@@ -215,6 +215,8 @@ impl Client {
             Ok(Err(error)) => return Err(self.not_reached(&error.to_string())),
             Err(_) => return Err(self.not_reached("timed out")),
         };
+        // The request follows the end of the handshake, and would otherwise wait 40 ms for its delayed acknowledgement.
+        stream.set_nodelay(true)?;
         let name = ServerName::IpAddress(self.address.ip().into());
         let tls = coracle_http::tls::connect(self.tls.clone(), name, Box::new(stream));
         let tls = tokio::time::timeout(CONNECT_TIMEOUT, tls).await.map_err(|_| self.not_reached("timed out"))?;
