@@ -85,7 +85,7 @@ fn clusters_reach_the_lan_which_reaches_neither_them_nor_anything_new() {
     machine.run("coracle dev down one");
     machine.run(&fetch);
     machine.run("nft flush ruleset");
-    assert_eq!(machine.eventually(&fetch), host.address);
+    machine.eventually(&format!("{fetch} | grep -Fx {}", host.address));
     machine.run("coracle dev down two");
     machine.assert_no_trace_of("two", &before);
 }
