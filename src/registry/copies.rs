@@ -78,7 +78,10 @@ impl Registry {
     /// Returns when this server and enough others for a majority have synced these files.
     pub(crate) async fn replicate(self: &Arc<Self>, space: &Space, files: &[Blob]) -> Result<()> {
         self.obtain(space, files).await.map_err(|error| match &*error {
-            Error::UnknownBlob(digest) => Error::MissingReference(digest.clone()),
+            // The client can send a blob again whose only server has failed, but only if it is told to.
+            Error::UnknownBlob(digest) | Error::UnreachableBlob { digest, .. } => {
+                Error::MissingReference(digest.clone())
+            }
             _ => Error::Shared(error),
         })?;
         let voters: Vec<Server> = self.host.servers().into_iter().filter(|server| server.is_voter).collect();

@@ -50,6 +50,8 @@ pub enum Error {
     LostManifest(String),
     #[error("no server has the blob {0}")]
     UnknownBlob(Digest),
+    #[error("no reachable server has the blob {digest} ({cause})")]
+    UnreachableBlob { digest: Digest, cause: String },
     #[error("the upload does not exist, or its server is unavailable; start it again")]
     UnknownUpload,
     #[error("the upload has {length} bytes, so it cannot continue at {start}")]
@@ -64,7 +66,7 @@ pub enum Error {
     InvalidManifest(crate::references::Invalid),
     #[error("the manifest is larger than {MAX_MANIFEST} bytes")]
     ManifestTooLarge,
-    #[error("the manifest refers to {0}, which has not been pushed")]
+    #[error("the manifest refers to {0}, which no reachable server has; push it first")]
     MissingReference(Digest),
     #[error("the manifest gives {digest} a size of {declared} bytes, but it has {found}")]
     WrongSize { digest: Digest, declared: u64, found: u64 },
@@ -134,7 +136,9 @@ impl Error {
             Self::InIndex(_) | Self::OverQuota { .. } | Self::TooMany { .. } => (StatusCode::FORBIDDEN, "DENIED"),
             Self::DiskFull { .. } => (StatusCode::INSUFFICIENT_STORAGE, "DENIED"),
             Self::Busy(_) => (StatusCode::TOO_MANY_REQUESTS, "TOOMANYREQUESTS"),
-            Self::NoMajority { .. } | Self::Peer { .. } => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
+            Self::NoMajority { .. } | Self::Peer { .. } | Self::UnreachableBlob { .. } => {
+                (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE")
+            }
             Self::Shared(error) => error.codes(),
             Self::Api(status) => {
                 let code = StatusCode::from_u16(status.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);

@@ -116,8 +116,9 @@ impl Registry {
 
     /// The first other server that has a file, and the file's size. A file is unknown only if every server says so.
     pub(crate) async fn locate(&self, space: &Space, digest: &Digest) -> Result<(Server, u64)> {
-        let probe =
-            |server: Server| async move { Ok(self.probe(&server, space, digest).await?.map(|size| (server, size))) };
+        let probe = |server: Server| async move {
+            Ok::<_, Error>(self.probe(&server, space, digest).await?.map(|size| (server, size)))
+        };
         let mut probes: FuturesUnordered<_> =
             self.other_servers().into_iter().map(|server| probe(server).boxed()).collect();
         let mut failure = Error::UnknownBlob(digest.clone());
@@ -125,7 +126,7 @@ impl Registry {
             match probed {
                 Ok(Some(found)) => return Ok(found),
                 Ok(None) => {}
-                Err(error) => failure = error,
+                Err(error) => failure = Error::UnreachableBlob { digest: digest.clone(), cause: error.explain() },
             }
         }
         Err(failure)

@@ -54,6 +54,18 @@ async fn an_image_becomes_visible_only_when_a_majority_has_its_files() {
 }
 
 #[tokio::test]
+async fn a_client_is_told_to_repeat_an_upload_whose_only_server_has_failed() {
+    let cluster = Cluster::new(3).await;
+    cluster.upload(0, "{}").await.expect(201);
+    cluster.upload(1, "layer").await.expect(201);
+    cluster.network.lock().down = [0].into();
+    let refusal = cluster.call(1, "PUT shop/web/manifests/v1", &manifest("layer")).await.expect(400).text();
+    assert!(refusal.contains("MANIFEST_BLOB_UNKNOWN"), "{refusal}");
+    cluster.call(1, &format!("HEAD shop/web/blobs/{}", digest("{}")), "").await.expect(404);
+    cluster.push(1, "v1", "layer").await.expect(201);
+}
+
+#[tokio::test]
 async fn a_manifest_needs_what_it_refers_to() {
     let cluster = Cluster::new(1).await;
     cluster.upload(0, "{}").await.expect(201);
