@@ -2,6 +2,7 @@
 
 use coracle_common::cluster_images::{self, DOMAIN};
 use coracle_common::findings::Code;
+use coracle_images::BUILTIN_PREFIX;
 use coracle_images::Reference;
 
 use super::containers::events_of;
@@ -41,6 +42,14 @@ pub(super) fn unavailable<'a>(subject: &Subject<'_, 'a>, container: &Container, 
     }
     match Reference::parse(&container.image) {
         Ok(name) if cluster_images::is_in_domain(&name.name) => case.pushed(&name),
+        Ok(name) if name.name.starts_with(BUILTIN_PREFIX) && case.says(&["no such built-in image"]) => {
+            let rest = container.image.trim_start_matches(BUILTIN_PREFIX);
+            let namespace = if rest.contains('/') { String::new() } else { format!("{}/", case.namespace()) };
+            case.to_edit(
+                "",
+                &format!("correct the image's name; a pushed image is written as {DOMAIN}/{namespace}{rest}"),
+            )
+        }
         Ok(name) => case.named(&name),
         Err(_) => case.missing_secret().unwrap_or_else(|| case.to_edit("", case.usual_remedy())),
     }
@@ -163,7 +172,11 @@ impl<'a> Case<'_, '_, 'a> {
         let always = if self.is_always() { " with imagePullPolicy: IfNotPresent" } else { "" };
         match other_name {
             Some(other) if cluster_images::is_in_domain(&other) => {
-                self.to_edit(&format!("was pushed to the cluster{alias}"), &format!("write the image as {other}"))
+                let never = if self.reason == NEVER { " without imagePullPolicy: Never" } else { "" };
+                self.to_edit(
+                    &format!("was pushed to the cluster{alias}"),
+                    &format!("write the image as {other}{never}"),
+                )
             }
             Some(other) if node == self.node() => {
                 let remedy = format!("write the image as {other}{always}; or, for all nodes, {}", self.push(name));

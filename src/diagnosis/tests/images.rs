@@ -56,6 +56,17 @@ fn assert_has(text: &str, parts: &[&str]) {
 }
 
 #[test]
+fn a_near_miss_of_a_pushed_name_gets_the_whole_correction() {
+    for image in ["coracle.local/shop/app:1", "coracle.local/app:1"] {
+        let finding = World::shop().lacking(image, "IfNotPresent", "no such built-in image; try coracle.local/hello");
+        assert_has(&finding.remedy, &["written as cluster.coracle.local/shop/app:1"]);
+    }
+    let finding =
+        World::shop().lists("n2", &[&["cluster.coracle.local/shop/app:1"]]).lacking("app:1", "Never", REFUSED);
+    assert_has(&finding.remedy, &["as cluster.coracle.local/shop/app:1 without imagePullPolicy: Never"]);
+}
+
+#[test]
 fn an_image_on_another_node_is_pushed_or_imported() {
     for (image, listed, policy, extra) in [
         ("localhost/app:1", "localhost/app:1", "IfNotPresent", "cluster.coracle.local/shop/app:1"),
