@@ -59,7 +59,8 @@ fn open(instance: &Instance) -> anyhow::Result<ImageStore> {
     coracle_agent::reset_umask();
     if !instance.data_dir.exists() {
         bail!(
-            "--data-dir {:?}: no such directory; start a server first or specify its data directory",
+            "--data-dir {:?}: no such directory; start a server first or specify its data directory. \
+             For the images of a kubeconfig's cluster, use `push`, `ls --cluster` and `rm --cluster`",
             instance.data_dir.display()
         );
     }

@@ -147,7 +147,8 @@ fn section(path: &str, command: &Command) -> String {
         let lines: Vec<&str> = examples.lines().skip(1).map(str::trim).collect();
         text.push_str(&format!("\n```sh\n{}\n```\n", lines.join("\n")));
     }
-    let rows: String = command.get_arguments().filter(|flag| !flag.is_global_set()).map(option_row).collect();
+    let is_own = |flag: &&Arg| !flag.is_global_set() || (!path.contains(' ') && !has_instance(&command));
+    let rows: String = command.get_arguments().filter(is_own).map(option_row).collect();
     if !rows.is_empty() {
         text.push_str(&format!("\n| Option {COLUMNS}{rows}"));
     }
@@ -157,8 +158,11 @@ fn section(path: &str, command: &Command) -> String {
     text
 }
 
+fn has_instance(command: &&Command) -> bool {
+    command.get_arguments().any(|flag| flag.is_global_set() && flag.get_long() == Some("data-dir"))
+}
+
 fn options(cli: &Command) -> String {
-    let has_instance = |command: &&Command| command.get_arguments().any(Arg::is_global_set);
     let users: Vec<String> = cli.get_subcommands().filter(has_instance).map(|one| code(one.get_name())).collect();
     let mut text = format!(
         "\n## Options of the other commands\n\nThese options select the instance for {}.\n\n| Option {COLUMNS}",

@@ -35,7 +35,7 @@ const FIRST_CONTACT_PERIOD: Duration = Duration::from_secs(5);
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(4));
 const LISTING_MAX: usize = 256 << 20;
 const RBAC_REMEDY: &str =
-    "the ClusterRoles edit, system:coracle:image-pusher and system:coracle:image-puller grant rights to images";
+    "the ClusterRole edit grants all rights to images, and system:coracle:image-pusher all except removal";
 
 /// Why a request has failed.
 #[derive(Debug, thiserror::Error)]

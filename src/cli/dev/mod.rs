@@ -203,7 +203,7 @@ fn change(clusters: &Clusters, named: &NamedNode, request: fn(String) -> Request
 fn down(cluster: &Cluster) -> anyhow::Result<()> {
     let name = cluster.name();
     let Some(locked) = cluster.lock()? else {
-        print_line(format_args!("There is no cluster {name}."));
+        print_line(format_args!("There is no cluster {name}. `coracle dev ls` lists the clusters."));
         return Ok(());
     };
     let current = remove(locked)?;

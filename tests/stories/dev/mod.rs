@@ -139,5 +139,5 @@ fn a_cluster_that_cannot_be_created_is_explained_and_leaves_nothing() {
     machine
         .assert_fails(&format!("{SUDO} coracle dev up --no-wait --kubeconfig \"$DIR/home/link\""), "ID 4321 may not");
     assert_eq!(machine.run("ls private"), "");
-    assert_eq!(machine.run("coracle dev down"), "There is no cluster dev.");
+    assert_eq!(machine.run("coracle dev down"), "There is no cluster dev. `coracle dev ls` lists the clusters.");
 }
