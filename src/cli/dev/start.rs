@@ -82,22 +82,25 @@ fn start(
     {
         cluster.request(&Request::Heal(node.name.clone()))?;
     }
-    loop {
+    let removed = loop {
         status = cluster.request(&Request::Status)?;
         ensure!(interruptions.read_signal()?.is_none(), "the start was interrupted");
         if let Some(node) = status.nodes.iter().find(|node| node.state == NodeState::Exited) {
             bail!("the node {} has exited{}", node.name, end_of_log(cluster, node));
         }
         match check(cluster, &status, goal) {
-            Ok(()) => break,
+            Ok(removed) => break removed,
             Err(reason) if began.elapsed() > timeout => return Err(timed_out(cluster, &status, timeout, &reason)),
             Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
-    }
+    };
     let record = cluster.record()?;
     let context = dev_context::add(locked, &record.kubeconfig, status.api_port)?;
     for warning in &status.warnings {
         print_error(format_args!("warning: {warning}"));
+    }
+    for name in removed {
+        print_error(format_args!("warning: the server {name} is not a member of the cluster, and runs no pods"));
     }
     let subject = if goal == Goal::Api { "The API of the cluster" } else { "The cluster" };
     print_line(format_args!("{subject} {} is ready after {:.1}s.", cluster.name(), began.elapsed().as_secs_f64()));
@@ -108,10 +111,12 @@ fn start(
     Ok(())
 }
 
-/// The error is what the cluster still lacks. The cheap checks come first, because polling the API slows its start.
-fn check(cluster: &Cluster, status: &Status, goal: Goal) -> anyhow::Result<()> {
+/// Returns the servers that the user has removed, which never become Ready. The error is what the cluster still lacks.
+/// The cheap checks come first, because polling the API slows its start.
+fn check(cluster: &Cluster, status: &Status, goal: Goal) -> anyhow::Result<Vec<String>> {
+    let may_be_removed = |node: &NodeStatus| goal == Goal::Nodes && node.role == Role::Server;
     if goal != Goal::Api
-        && let Some(node) = status.nodes.iter().find(|node| node.state != NodeState::Ready)
+        && let Some(node) = status.nodes.iter().find(|node| node.state != NodeState::Ready && !may_be_removed(node))
     {
         bail!("the node {} is not Ready", node.name);
     }
@@ -124,9 +129,12 @@ fn check(cluster: &Cluster, status: &Status, goal: Goal) -> anyhow::Result<()> {
     let client = client.through(SocketAddr::from((Ipv4Addr::LOCALHOST, status.api_port)), REQUEST_TIMEOUT);
     client.send(Method::GET, "/readyz", &()).context("the API is not ready")?;
     if goal == Goal::Api {
-        return Ok(());
+        return Ok(Vec::new());
     }
-    for NodeStatus { name, .. } in &status.nodes {
+    let members: Vec<MemberView> = client.call(Method::GET, &format!("{PREFIX}members"), &())?;
+    let is_removed = |node: &&NodeStatus| may_be_removed(node) && members.iter().all(|it| it.name != node.name);
+    for NodeStatus { name, state, .. } in status.nodes.iter().filter(|node| !is_removed(node)) {
+        ensure!(*state == NodeState::Ready, "the node {name} is not Ready");
         let node: Node = client.call(Method::GET, &format!("/api/v1/nodes/{name}"), &())?;
         let taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
         ensure!(
@@ -135,12 +143,11 @@ fn check(cluster: &Cluster, status: &Status, goal: Goal) -> anyhow::Result<()> {
         );
     }
     if goal == Goal::NewCluster {
-        let members: Vec<MemberView> = client.call(Method::GET, &format!("{PREFIX}members"), &())?;
         let servers = status.nodes.iter().filter(|node| node.role == Role::Server).count();
         ensure!(members.iter().filter(|member| !member.learner).count() == servers, "a server has no vote yet");
         NEEDED_BY_PODS.iter().try_for_each(|path| client.send(Method::GET, path, &()).map(drop))?;
     }
-    Ok(())
+    Ok(status.nodes.iter().filter(is_removed).map(|node| node.name.clone()).collect())
 }
 
 fn timed_out(cluster: &Cluster, status: &Status, timeout: Duration, reason: &anyhow::Error) -> anyhow::Error {

@@ -108,6 +108,19 @@ fn the_kubeconfig_keeps_working_while_nodes_are_killed_cut_off_and_healed() {
 }
 
 #[test]
+fn a_start_does_not_wait_for_a_server_that_was_removed() {
+    let host = Host::new();
+    let machine = Machine::on(&host);
+    machine.run("coracle dev up --offline --servers 3");
+    machine.run("coracle dev exec server-1 coracle member remove dev-server-3; coracle dev stop");
+
+    let output = machine.run("coracle dev start 2>&1");
+
+    assert!(output.contains("the server dev-server-3 is not a member"), "{output}");
+    assert!(output.contains("The cluster dev is ready"), "{output}");
+}
+
+#[test]
 fn a_cluster_that_cannot_be_created_is_explained_and_leaves_nothing() {
     let host = Host::new();
     let machine = Machine::on(&host);
