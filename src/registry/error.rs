@@ -4,6 +4,7 @@ use std::io;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::status::{ServerFailure, Status};
 use coracle_common::cluster_images::{ErrorEntry, Errors, MAX_MANIFEST};
 use coracle_images::format_size;
@@ -74,7 +75,7 @@ pub enum Error {
     InIndex(Digest),
     #[error(
         "the images of the namespace {namespace} would exceed its quota of {}; remove some with `coracle images rm --cluster`, or set `{namespace}.images` in the ConfigMap kube-system/coracle-namespace-limits",
-        format_size(*quota)
+        Quantity::from_int(i64::try_from(*quota).unwrap_or(i64::MAX), Notation::Binary)
     )]
     OverQuota { namespace: String, quota: u64 },
     #[error("a namespace can have at most {limit} {what}; remove some images with `coracle images rm --cluster`")]

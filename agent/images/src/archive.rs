@@ -61,7 +61,10 @@ impl Archive {
                 None => damaged(path, format!("cannot be decompressed: {error}")),
             })?;
         }
-        let entries = scan(&file).map_err(|error| damaged(path, format!("not a readable tar archive: {error}")))?;
+        let entries = scan(&file).map_err(|error| {
+            let formats = "it may be compressed with gzip, zstd, bzip2 or lz4, but not with xz or zip";
+            damaged(path, format!("not a readable tar archive: {error}; {formats}"))
+        })?;
         Ok(Self { path: path.to_owned(), file, entries, documents: Cell::new(0) })
     }
 
