@@ -317,7 +317,7 @@ impl Puller {
                     Err(source) => Err(ImageError::Io { what: format!("read layer {diff_id}"), source }),
                 };
                 partial.remove();
-                unpacked
+                unpacked.inspect(|_| store.note_proof(&diff_id, &from))
             })
             .await?;
         }

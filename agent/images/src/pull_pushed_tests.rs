@@ -85,6 +85,11 @@ async fn naming_the_layer_of_another_namespace_does_not_grant_it() {
         let name = Reference::parse(&format!("cluster.coracle.local/{name}")).unwrap();
         node.puller.pull_pushed(&cluster.look_up(&name, POD).await.unwrap(), &Progress::default()).await
     };
+    // Another pull has unpacked the layer, and has not yet added its image.
+    let (store, secret) = (node.puller.store(), layer("secret"));
+    let meter = crate::share::Meter::new(store, Some("shop"), secret.len() as u64);
+    store.unpack_layer(&digest_of(&secret), Box::new(std::io::Cursor::new(secret)), "private", meter).unwrap();
+    pull("other/app:forged").await.unwrap_err();
     pull("shop/app:1").await.unwrap();
     pull("other/app:forged").await.unwrap_err();
     pull("other/app:1").await.unwrap();

@@ -12,7 +12,7 @@
 //! ```
 //! A layer is complete when its folder has its final name; an image is in the index only after its layers are on disk.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -96,6 +96,8 @@ pub struct ImageStore {
     pub(crate) held: Mutex<HashMap<String, String>>,
     /// Namespaces that have exceeded their share since their unused images were last removed.
     pub(crate) over_share: Mutex<HashMap<String, Shortage>>,
+    /// The namespaces and layers of the latest proofs, which no image in the index may show yet.
+    pub(crate) proven: Mutex<VecDeque<(String, String)>>,
     /// Only one import unpacks at a time.
     pub(crate) importing: Mutex<()>,
     /// Whether this process runs the containers and may delete layers.
@@ -141,6 +143,7 @@ impl ImageStore {
             index: Mutex::default(),
             held: Mutex::default(),
             over_share: Mutex::default(),
+            proven: Mutex::default(),
             importing: Mutex::default(),
             agent,
             extra_registries: Vec::new(),
