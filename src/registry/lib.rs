@@ -90,6 +90,8 @@ pub struct Registry {
     copies: copies::Copies,
     transfers: Lane,
     lookups: Lane,
+    /// HEAD requests, which start pods and never wait for a client that reads slowly.
+    heads: Lane,
     large_manifests: Lane,
     /// Work that reads a whole catalog, or all pods.
     scans: Lane,
@@ -114,6 +116,7 @@ impl Registry {
             copies: copies::Copies::default(),
             transfers: Lane::with_share(TRANSFERS, NAMESPACE_TRANSFERS),
             lookups: Lane::per_owner(NAMESPACE_LOOKUPS),
+            heads: Lane::per_owner(NAMESPACE_LOOKUPS),
             large_manifests: Lane::with_share(4, 1),
             scans: Lane::with_share(4, 1),
             sweeps: Lane::per_owner(1),

@@ -1,5 +1,6 @@
 //! The requests for manifests.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -20,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::names::{Digest, Space, excerpt};
 use crate::partial::next_frame;
 use crate::references::{Blob, References};
-use crate::retention::Urgency;
+use crate::retention::{self, Urgency};
 use crate::room::{Limits, Usage};
 use crate::service::{Call, DIGEST_HEADER};
 use crate::uploads::random_name;
@@ -31,6 +32,8 @@ const SMALL_MANIFEST: usize = 256 << 10;
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The manifests of an index whose files are checked when a client asks whether it exists.
 const CHECKED_MANIFESTS: usize = 32;
+/// The most files that one such check opens.
+const CHECKED_FILES: usize = 1000;
 
 /// What names a manifest in a path.
 enum Reference<'a> {
@@ -99,6 +102,7 @@ impl Registry {
         let mut committed = self.commit(&call.space, &push).await;
         for urgency in [Urgency::Untagged, Urgency::Unfinished] {
             if matches!(committed, Err(Error::OverQuota { .. } | Error::TooMany { .. })) {
+                self.check_reclaimable(&call.space, &push).await?;
                 self.reclaim(&call.space, urgency).await?;
                 committed = self.commit(&call.space, &push).await;
             }
@@ -123,12 +127,16 @@ impl Registry {
     async fn check_files(self: &Arc<Self>, call: &Call, digest: &Digest) -> Result<()> {
         let (space, repository, mut pending) = (call.space.clone(), call.repository.clone(), vec![digest.clone()]);
         let missing = self.blocking(move |this| {
+            let mut checked = BTreeSet::new();
             for _ in 0..CHECKED_MANIFESTS {
                 let Some(digest) = pending.pop() else { break };
                 let manifest = catalog::read_manifest(this.backend.store(), &space, &repository, &digest)?;
                 let References { blobs, children, .. } = manifest.unwrap_or_default().references;
                 for digest in blobs.into_iter().map(|blob| blob.digest).chain([digest]) {
-                    if this.files.open(&space, &digest)?.is_none() {
+                    if checked.len() == CHECKED_FILES {
+                        return Ok(None);
+                    }
+                    if checked.insert(digest.clone()) && this.files.open(&space, &digest)?.is_none() {
                         return Ok(Some(digest));
                     }
                 }
@@ -201,6 +209,21 @@ impl Registry {
             Ok(previous)
         };
         self.change(space, Arc::new(add)).await
+    }
+
+    /// Fails if the image would exceed a limit even after reclaiming, which then would destroy old images for nothing.
+    async fn check_reclaimable(self: &Arc<Self>, space: &Space, push: &Arc<Push>) -> Result<()> {
+        let (own, push) = (space.clone(), push.clone());
+        let check = move |this: &Registry, catalog: &mut Catalog| {
+            let (mut reclaimed, now) = (catalog.clone(), Timestamp::now());
+            for key in retention::unneeded(catalog, &BTreeSet::new(), Urgency::Unfinished, now) {
+                reclaimed.manifests.remove(&key);
+            }
+            let before = reclaimed.clone();
+            reclaimed.add(&push, now)?;
+            reclaimed.check_limits(&before, &own, this.quota(&own)?)
+        };
+        self.change(space, Arc::new(check)).await
     }
 
     pub(crate) async fn delete_manifest(self: &Arc<Self>, call: &Call, reference: &str) -> Result<Response<Body>> {

@@ -57,12 +57,13 @@ impl Registry {
 
     async fn admit(self: &Arc<Self>, path: &str, request: Request<Body>) -> Result<Response<Body>> {
         let route = Route::parse(path).ok_or(Error::UnknownPath)?;
-        let is_transfer = match (route.target, request.method()) {
-            (_, &Method::HEAD | &Method::DELETE) => false,
-            (Target::Blob(_) | Target::Uploads | Target::Upload(_), _) => true,
-            (_, method) => method != Method::GET,
+        let lane = match (route.target, request.method()) {
+            (_, &Method::HEAD) => &self.heads,
+            (_, &Method::DELETE) => &self.lookups,
+            (Target::Blob(_) | Target::Uploads | Target::Upload(_), _) => &self.transfers,
+            (_, &Method::GET) => &self.lookups,
+            _ => &self.transfers,
         };
-        let lane = if is_transfer { &self.transfers } else { &self.lookups };
         let turn = tokio::time::timeout(QUEUE_TIMEOUT, lane.enter(Owner::new(route.namespace, ""))).await;
         let turn = turn.map_err(|_| Error::Busy("requests at once"))?;
         self.backend.barrier().await?;

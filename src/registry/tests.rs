@@ -337,6 +337,39 @@ async fn slow_downloads_of_one_namespace_delay_no_other_and_end() {
     cluster.blob(0, "layer").await.expect(200);
 }
 
+#[tokio::test(start_paused = true)]
+async fn slow_readers_of_a_manifest_do_not_delay_the_start_of_pods() {
+    let cluster = Cluster::new(1).await;
+    cluster.push(0, "v1", "layer").await.expect(201);
+    let padded = manifest("layer") + &" ".repeat(3 * PIECE);
+    cluster.call(0, "PUT shop/web/manifests/large", &padded).await.expect(201);
+    let path = format!("{BASE}/shop/web/manifests/large");
+    let mut unread = Vec::new();
+    for _ in 0..crate::NAMESPACE_LOOKUPS {
+        unread.push(cluster.servers[0].clone().respond(path.clone(), http::Request::new(Body::empty())).await);
+    }
+    cluster.manifest("v1").await.expect(429);
+    cluster.call(0, "HEAD shop/web/manifests/v1", "").await.expect(200);
+}
+
+#[tokio::test]
+async fn a_tag_too_many_costs_no_replaced_image() {
+    let cluster = Cluster::new(1).await;
+    for layer in ["replaced", "current"] {
+        cluster.push(0, "v1", layer).await.expect(201);
+    }
+    let fill = |_: &crate::Registry, catalog: &mut Catalog| {
+        let tag = catalog.tags.values().next().unwrap().clone();
+        catalog.tags.extend((1..2000).map(|number| (("web".to_owned(), number.to_string()), tag.clone())));
+        Ok(())
+    };
+    cluster.servers[0].change(&cluster.shop(), std::sync::Arc::new(fill)).await.unwrap();
+
+    assert!(cluster.push(0, "another", "current").await.text().contains("2000 tags"));
+
+    cluster.manifest(digest(&manifest("replaced"))).await.expect(200);
+}
+
 #[tokio::test]
 async fn room_is_made_from_the_trash_first_and_not_at_all_for_a_push_that_cannot_fit() {
     let cluster = Cluster::new(1).await;
