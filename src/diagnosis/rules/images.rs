@@ -118,7 +118,8 @@ impl<'a> Case<'_, '_, 'a> {
             return self
                 .to_edit("", "remove imagePullPolicy: Never, so that the node pulls the image from the cluster");
         }
-        if self.says(&["failed to resolve reference"]) {
+        // Only an older release asks a registry for such a name.
+        if self.why.contains(&format!("failed to resolve reference \"{DOMAIN}/")) {
             return self.to_retry(&format!("upgrade the node {}, whose release has no pushed images", self.node()));
         }
         if self.says(&["static pods"]) {

@@ -140,7 +140,18 @@ fn a_pushed_name_has_its_own_remedies() {
         ("base/app:1", "Always", "denied by the cluster", "image-puller --serviceaccount shop:default"),
         ("shop/app:1", "Always", "no match for platform linux/arm64", "the node's architecture, arm64"),
         ("shop/app:1", "Always", "the server is of an older release", "upgrade all servers"),
-        ("shop/app:1", "Always", "failed to resolve reference: no such host", "upgrade the node n1"),
+        (
+            "shop/app:1",
+            "Always",
+            "failed to resolve reference \"cluster.coracle.local/shop/app:1\"",
+            "upgrade the node n1",
+        ),
+        (
+            "shop/app:1",
+            "Always",
+            "failed to resolve reference \"127.0.0.1:4000/shop/app:1\"",
+            "correct what the message",
+        ),
         ("shop/app:1", "Always", "denied by the cluster: static pods have the rights of the node", "system:nodes"),
         ("shop/app:1", "Never", "", "remove imagePullPolicy: Never"),
     ] {
