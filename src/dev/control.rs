@@ -77,6 +77,8 @@ pub enum NodeState {
     Waiting,
     NotReady,
     Ready,
+    /// The server runs, but is no longer a member of the cluster.
+    Removed,
     Killed,
     /// Its process has ended without a request.
     Exited,

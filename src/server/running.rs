@@ -154,6 +154,7 @@ impl Running {
             api,
             settings.data_dir.clone(),
             readiness,
+            settings.node.findings.clone(),
             superseded.clone(),
             shutdown,
         );

@@ -15,7 +15,9 @@ use coracle_apimachinery::kubernetes;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::health::Health;
 use coracle_auth::rbac;
+use coracle_common::findings::{Code, Findings};
 use coracle_raft::MembershipStatus;
+use coracle_status::member_health;
 use coracle_system_controllers::api_endpoints::{self, Absence};
 use coracle_system_controllers::{flow_objects, server_aliases};
 use tokio::sync::watch;
@@ -188,10 +190,10 @@ pub async fn follow_membership(
     api: ApiServer,
     data_dir: PathBuf,
     readiness: Readiness,
+    findings: Findings,
     restart: CancellationToken,
     shutdown: CancellationToken,
 ) {
-    let mut removed = false;
     let work = async {
         let mut voter = cluster.node.voter();
         let mut standing = cluster.node.standing();
@@ -218,7 +220,7 @@ pub async fn follow_membership(
             tokio::select! {
                 changed = voter.changed() => if changed.is_err() { return },
                 changed = standing.changed() => {
-                    if changed.is_err() || act_on(settled(&mut standing).await, &mut removed, &api, &restart) { return }
+                    if changed.is_err() || act_on(settled(&mut standing).await, &findings, &api, &restart) { return }
                 }
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
@@ -232,10 +234,12 @@ pub async fn follow_membership(
                 // What it holds grows old from now on.
                 api.close(REMOVED);
             }
-            match settled(&mut standing).await {
-                MembershipStatus::Member => api.open(),
-                other if act_on(other, &mut removed, &api, &restart) => return,
-                _ => {}
+            let now = settled(&mut standing).await;
+            if act_on(now, &findings, &api, &restart) {
+                return;
+            }
+            if now == MembershipStatus::Member {
+                api.open();
             }
         }
     };
@@ -246,26 +250,21 @@ pub async fn follow_membership(
 
 /// The standing once it stays. While a cluster is restored, and until a newcomer is let in, servers pass for removed that are not.
 async fn settled(standing: &mut watch::Receiver<MembershipStatus>) -> MembershipStatus {
-    loop {
-        let now = *standing.borrow_and_update();
-        if now != MembershipStatus::Removed
-            || !matches!(tokio::time::timeout(REMOVAL_GRACE, standing.changed()).await, Ok(Ok(())))
-        {
-            return now;
-        }
+    // Each refusal by another server is a change, and must not prolong the wait.
+    let other = standing.wait_for(|now| *now != MembershipStatus::Removed);
+    match tokio::time::timeout(REMOVAL_GRACE, other).await {
+        Ok(Ok(now)) => *now,
+        _ => MembershipStatus::Removed,
     }
 }
 
 /// Whether there is nothing more to follow.
-fn act_on(standing: MembershipStatus, removed: &mut bool, api: &ApiServer, restart: &CancellationToken) -> bool {
+fn act_on(standing: MembershipStatus, findings: &Findings, api: &ApiServer, restart: &CancellationToken) -> bool {
+    findings.set(Code::ServerRemoved, (standing == MembershipStatus::Removed).then(member_health::removed));
     match standing {
         MembershipStatus::Member => false,
-        MembershipStatus::Removed if std::mem::replace(removed, true) => false,
         MembershipStatus::Removed => {
             api.close(REMOVED);
-            tracing::error!(
-                "this server was removed from the cluster; stop it, or join it again after `coracle uninstall --data-dir`"
-            );
             false
         }
         MembershipStatus::Superseded => {
@@ -300,5 +299,18 @@ mod tests {
             };
             assert_eq!(tokio::join!(settled(&mut receiver), decide).0, expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_refusals_do_not_postpone_the_verdict() {
+        let (sender, mut receiver) = watch::channel(MembershipStatus::Removed);
+        let refuse = async {
+            for _ in 0..4 {
+                tokio::time::sleep(REMOVAL_GRACE / 3).await;
+                sender.send_replace(MembershipStatus::Removed);
+            }
+            sender.send_replace(MembershipStatus::Member);
+        };
+        assert_eq!(tokio::join!(settled(&mut receiver), refuse).0, MembershipStatus::Removed);
     }
 }

@@ -100,6 +100,7 @@ fn fault(node: &NodeStatus) -> Option<&'static str> {
     match node.state {
         NodeState::Killed => Some("is killed"),
         NodeState::Exited => Some("has exited"),
+        NodeState::Removed => Some("was removed from the cluster"),
         _ if node.cut => Some("is cut off"),
         NodeState::Waiting => Some("waits for the first server"),
         NodeState::NotReady => Some("is not Ready"),

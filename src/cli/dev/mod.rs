@@ -111,7 +111,7 @@ pub struct Wait {
     /// How long to wait for the cluster, such as 30s or 5m
     #[arg(long, default_value = "2m", value_name = "TIME", value_parser = super::duration::parse)]
     pub timeout: Duration,
-    /// Wait only for the API, for a cluster whose nodes need a CNI plug-in to become Ready
+    /// Wait only for the API, and not until the nodes are Ready
     #[arg(long)]
     pub no_wait: bool,
 }

@@ -82,25 +82,25 @@ fn start(
     {
         cluster.request(&Request::Heal(node.name.clone()))?;
     }
-    let removed = loop {
+    loop {
         status = cluster.request(&Request::Status)?;
         ensure!(interruptions.read_signal()?.is_none(), "the start was interrupted");
         if let Some(node) = status.nodes.iter().find(|node| node.state == NodeState::Exited) {
             bail!("the node {} has exited{}", node.name, end_of_log(cluster, node));
         }
         match check(cluster, &status, goal) {
-            Ok(removed) => break removed,
+            Ok(()) => break,
             Err(reason) if began.elapsed() > timeout => return Err(timed_out(cluster, &status, timeout, &reason)),
             Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
-    };
+    }
     let record = cluster.record()?;
     let context = dev_context::add(locked, &record.kubeconfig, status.api_port)?;
     for warning in &status.warnings {
         print_error(format_args!("warning: {warning}"));
     }
-    for name in removed {
-        print_error(format_args!("warning: the server {name} is not a member of the cluster, and runs no pods"));
+    for node in status.nodes.iter().filter(|node| node.state == NodeState::Removed) {
+        print_error(format_args!("warning: the server {} was removed from the cluster, and runs no pods", node.name));
     }
     let subject = if goal == Goal::Api { "The API of the cluster" } else { "The cluster" };
     print_line(format_args!("{subject} {} is ready after {:.1}s.", cluster.name(), began.elapsed().as_secs_f64()));
@@ -111,12 +111,10 @@ fn start(
     Ok(())
 }
 
-/// Returns the servers that the user has removed, which never become Ready. The error is what the cluster still lacks.
-/// The cheap checks come first, because polling the API slows its start.
-fn check(cluster: &Cluster, status: &Status, goal: Goal) -> anyhow::Result<Vec<String>> {
-    let may_be_removed = |node: &NodeStatus| goal == Goal::Nodes && node.role == Role::Server;
+/// The error is what the cluster still lacks. The cheap checks come first, because polling the API slows its start.
+fn check(cluster: &Cluster, status: &Status, goal: Goal) -> anyhow::Result<()> {
     if goal != Goal::Api
-        && let Some(node) = status.nodes.iter().find(|node| node.state != NodeState::Ready && !may_be_removed(node))
+        && let Some(node) = awaited_node(status)
     {
         bail!("the node {} is not Ready", node.name);
     }
@@ -129,12 +127,9 @@ fn check(cluster: &Cluster, status: &Status, goal: Goal) -> anyhow::Result<Vec<S
     let client = client.through(SocketAddr::from((Ipv4Addr::LOCALHOST, status.api_port)), REQUEST_TIMEOUT);
     client.send(Method::GET, "/readyz", &()).context("the API is not ready")?;
     if goal == Goal::Api {
-        return Ok(Vec::new());
+        return Ok(());
     }
-    let members: Vec<MemberView> = client.call(Method::GET, &format!("{PREFIX}members"), &())?;
-    let is_removed = |node: &&NodeStatus| may_be_removed(node) && members.iter().all(|it| it.name != node.name);
-    for NodeStatus { name, state, .. } in status.nodes.iter().filter(|node| !is_removed(node)) {
-        ensure!(*state == NodeState::Ready, "the node {name} is not Ready");
+    for NodeStatus { name, .. } in status.nodes.iter().filter(|node| node.state != NodeState::Removed) {
         let node: Node = client.call(Method::GET, &format!("/api/v1/nodes/{name}"), &())?;
         let taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
         ensure!(
@@ -143,15 +138,20 @@ fn check(cluster: &Cluster, status: &Status, goal: Goal) -> anyhow::Result<Vec<S
         );
     }
     if goal == Goal::NewCluster {
+        let members: Vec<MemberView> = client.call(Method::GET, &format!("{PREFIX}members"), &())?;
         let servers = status.nodes.iter().filter(|node| node.role == Role::Server).count();
         ensure!(members.iter().filter(|member| !member.learner).count() == servers, "a server has no vote yet");
         NEEDED_BY_PODS.iter().try_for_each(|path| client.send(Method::GET, path, &()).map(drop))?;
     }
-    Ok(status.nodes.iter().filter(is_removed).map(|node| node.name.clone()).collect())
+    Ok(())
+}
+
+fn awaited_node(status: &Status) -> Option<&NodeStatus> {
+    status.nodes.iter().find(|node| !matches!(node.state, NodeState::Ready | NodeState::Removed))
 }
 
 fn timed_out(cluster: &Cluster, status: &Status, timeout: Duration, reason: &anyhow::Error) -> anyhow::Error {
-    let details = match status.nodes.iter().find(|node| node.state != NodeState::Ready) {
+    let details = match awaited_node(status) {
         Some(node) if node.findings.is_empty() => end_of_log(cluster, node),
         Some(node) => node.findings.iter().map(|finding| format!("\n{}: {}", finding.what, finding.remedy)).collect(),
         None => String::new(),

@@ -166,6 +166,7 @@ impl Keeper {
     fn upkeep(&mut self) {
         let error = self.uplink.as_mut().and_then(|uplink| uplink.repair().err());
         self.uplink_error = error.map(|error| format!("the link to the host is not maintained: {}", explain(&error)));
+        self.nodes.notice_removals();
         for name in self.nodes.names() {
             let _ = rotate(&self.cluster.node_log(name));
         }

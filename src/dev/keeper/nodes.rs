@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::error_chain::explain;
+use coracle_common::findings::{Code, Report};
 use nix::sys::signal::Signal;
 use tokio::sync::watch;
 
@@ -39,6 +40,8 @@ struct Slot {
     node: Node,
     phase: Phase,
     is_cut: bool,
+    /// What the server said last about its membership.
+    is_removed: bool,
 }
 
 /// All nodes of the cluster.
@@ -75,7 +78,7 @@ impl Nodes {
         targets: watch::Sender<Vec<Target>>,
     ) -> Result<Nodes, DevError> {
         fs::create_dir_all(cluster.nodes_dir()).step("create the folder of the nodes")?;
-        let slot = |node| Slot { node, phase: Phase::Waiting, is_cut: false };
+        let slot = |node| Slot { node, phase: Phase::Waiting, is_cut: false, is_removed: false };
         let slots = record.spec.nodes(cluster.name()).into_iter().map(slot).collect();
         let cache = Cache::open(&cluster.clusters())?;
         Ok(Nodes { cluster: cluster.clone(), slots, switch, cache, variables, targets, stop_began: None })
@@ -148,11 +151,22 @@ impl Nodes {
         }
     }
 
+    /// A removed server keeps its port open and refuses every request, so it must get no connections.
+    pub fn notice_removals(&mut self) {
+        for slot in self.slots.iter_mut().filter(|slot| slot.node.role == Role::Server) {
+            let root = self.cluster.node_root(&slot.node.name);
+            if let Some(Report { findings, .. }) = slot.process().and_then(|process| process.report(&root)) {
+                slot.is_removed = findings.iter().any(|finding| finding.code == Code::ServerRemoved);
+            }
+        }
+        self.update_targets();
+    }
+
     pub fn status(&self) -> Vec<NodeStatus> {
         self.slots.iter().map(|slot| self.status_of(slot)).collect()
     }
 
-    fn status_of(&self, Slot { node, phase, is_cut }: &Slot) -> NodeStatus {
+    fn status_of(&self, Slot { node, phase, is_cut, is_removed }: &Slot) -> NodeStatus {
         let (state, process) = match phase {
             Phase::Waiting => (NodeState::Waiting, None),
             Phase::Running(process) | Phase::Stopping(process) => (NodeState::NotReady, Some(process)),
@@ -161,11 +175,16 @@ impl Nodes {
         };
         let report = process.and_then(|process| process.report(&self.cluster.node_root(&node.name)));
         let is_ready = report.as_ref().is_some_and(|report| report.node_ready == Some(true));
+        let state = match state {
+            NodeState::NotReady if *is_removed => NodeState::Removed,
+            NodeState::NotReady if is_ready => NodeState::Ready,
+            other => other,
+        };
         NodeStatus {
             name: node.name.clone(),
             role: node.role,
             address: addresses::host(self.switch.subnet, node.host),
-            state: if is_ready { NodeState::Ready } else { state },
+            state,
             cut: *is_cut,
             pid: process.map(Process::pid),
             findings: report
@@ -250,7 +269,7 @@ impl Nodes {
             role: node.role,
         };
         let reachable: Vec<Target> =
-            self.slots.iter().filter(|slot| slot.is_alive() && !slot.is_cut).map(target).collect();
+            self.slots.iter().filter(|slot| slot.is_alive() && !slot.is_cut && !slot.is_removed).map(target).collect();
         self.targets.send_modify(|targets| {
             targets.retain(|target| reachable.contains(target));
             for target in reachable {

@@ -106,6 +106,8 @@ pub(crate) async fn of_machine(admin: &Admin) -> Vec<Finding> {
     // The node's own record of its address may be seconds old.
     findings.set(Code::NodeIp, cluster.address.machine.problem().map(|(what, remedy)| Finding::new(what, remedy)));
     let mut all = findings.list();
+    // The check of the members reports it.
+    all.retain(|finding| finding.code != Code::ServerRemoved);
     match crate::holder::own_problem(&cluster.node) {
         Some(inactive) => {
             all.retain(|other| other.code != inactive.code);

@@ -108,15 +108,18 @@ fn the_kubeconfig_keeps_working_while_nodes_are_killed_cut_off_and_healed() {
 }
 
 #[test]
-fn a_start_does_not_wait_for_a_server_that_was_removed() {
+fn a_server_that_was_removed_gets_no_connections_and_is_not_awaited() {
     let host = Host::new();
     let machine = Machine::on(&host);
     machine.run("coracle dev up --offline --servers 3");
-    machine.run("coracle dev exec server-1 coracle member remove dev-server-3; coracle dev stop");
+    machine.run("coracle dev exec server-2 coracle member remove dev-server-1");
+    assert_eq!(machine.eventually("kubectl get --raw /readyz"), "ok");
+    machine.eventually("coracle dev ls | grep 'dev-server-1 was removed'");
+    machine.run("coracle dev stop");
 
     let output = machine.run("coracle dev start 2>&1");
 
-    assert!(output.contains("the server dev-server-3 is not a member"), "{output}");
+    assert!(output.contains("the server dev-server-1 was removed"), "{output}");
     assert!(output.contains("The cluster dev is ready"), "{output}");
 }
 
@@ -137,7 +140,7 @@ fn a_cluster_that_cannot_be_created_is_explained_and_leaves_nothing() {
         ("up -- --data-dir /var/lib/coracle", "--data-dir cannot be passed"),
         ("up --publish 8080:80", "cannot listen on 127.0.0.1:8080"),
         ("up --agents 1 -- --no-such-flag", "--no-such-flag"),
-        ("up --timeout 1s -- --flannel-backend none", "not ready within --timeout 1s"),
+        ("up --timeout 1s -- --container-runtime-endpoint /run/missing.sock", "not ready within --timeout 1s"),
         ("up --kubeconfig /etc/coracle/coracle.yaml", "the kubeconfig that the server writes"),
         ("up --no-wait --kubeconfig pod.yaml", "expected a kubeconfig"),
         ("up --dir /tmp", "writable only by root"),
