@@ -314,7 +314,7 @@ impl Kernel {
         self.outliers = wanted.values().filter(|it| !is_overlay_route(it, &self.clusters)).map(|it| it.to).collect();
         for route in missing.into_values() {
             let mut batch = Batch::new();
-            batch.add_route(route);
+            set_route(&mut batch, route);
             let remedy = if route.device == 0 && route.via.is_some() {
                 "host-gw needs all nodes on one L2 segment; use --flannel-backend=vxlan"
             } else {
@@ -345,6 +345,17 @@ impl Kernel {
     pub fn remove_routes(&mut self) -> Result<(), NetlinkError> {
         self.routes(&[], &mut Outcome::default())
     }
+}
+
+/// Linux 6 refuses an IPv6 gateway while another link's route covers it, such as the route that is being replaced. A route to the
+/// gateway alone therefore exists for the duration of the batch, which is one system call and so cannot be interrupted.
+fn set_route(batch: &mut Batch, route: &Route) {
+    let is_covered = |gateway: &IpAddr| gateway.is_ipv6() && route.to.contains(gateway);
+    let Some(gateway) = route.via.filter(is_covered) else { return batch.add_route(route) };
+    let to_gateway = Route { to: gateway.into(), via: None, ..*route };
+    batch.add_route(&to_gateway);
+    batch.add_route(route);
+    batch.delete_route(&to_gateway);
 }
 
 fn describe(route: &Route) -> String {

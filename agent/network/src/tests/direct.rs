@@ -116,12 +116,12 @@ fn a_machine_that_starts_to_masquerade_its_link_returns_to_vxlan() {
     if !can_vxlan() {
         return;
     }
-    let pair = Pair::new("0000d1f", Families::V4, &[1, 2], |_| ());
+    let pair = Pair::new("0000d1f", Families::Both, &[1, 2], |_| ());
     pair.await_routes(true);
     let router = &pair.cluster.hosts[0].node;
-    router.command("nft add table ip router");
-    router.command("nft add chain ip router out { type nat hook postrouting priority 100 ; }");
-    router.command("nft add rule ip router out oifname wire masquerade");
+    router.command("nft add table inet router");
+    router.command("nft add chain inet router out { type nat hook postrouting priority 100 ; }");
+    router.command("nft add rule inet router out oifname wire masquerade");
     pair.await_routes(false);
 }
 
