@@ -322,7 +322,7 @@ impl Kernel {
             };
             let mut one = Outcome::default();
             self.change(&mut batch, remedy, &mut one)?;
-            outcome.changes += one.changes;
+            outcome.changes += usize::from(one.refusals.is_empty());
             let to = |refusal: Refusal| Refusal { what: format!("{} to {}", refusal.what, describe(route)), ..refusal };
             outcome.refusals.extend(one.refusals.into_iter().map(to));
         }
@@ -350,7 +350,7 @@ impl Kernel {
 /// Linux 6 refuses an IPv6 gateway while another link's route covers it, such as the route that is being replaced. A route to the
 /// gateway alone therefore exists for the duration of the batch, which is one system call and so cannot be interrupted.
 fn set_route(batch: &mut Batch, route: &Route) {
-    let is_covered = |gateway: &IpAddr| gateway.is_ipv6() && route.to.contains(gateway);
+    let is_covered = |gateway: &IpAddr| gateway.is_ipv6() && route.device != 0 && route.to.contains(gateway);
     let Some(gateway) = route.via.filter(is_covered) else { return batch.add_route(route) };
     let to_gateway = Route { to: gateway.into(), via: None, ..*route };
     batch.add_route(&to_gateway);
