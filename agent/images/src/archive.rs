@@ -61,9 +61,9 @@ impl Archive {
                 None => damaged(path, format!("cannot be decompressed: {error}")),
             })?;
         }
-        let entries = scan(&file).map_err(|error| {
-            let formats = "it may be compressed with gzip, zstd, bzip2 or lz4, but not with xz or zip";
-            damaged(path, format!("not a readable tar archive: {error}; {formats}"))
+        let entries = scan(&file).map_err(|error| match unsupported_format(&file) {
+            Some((format, command)) => damaged(path, format!("{format} is not supported; unpack it with `{command}`")),
+            None => damaged(path, format!("not a readable tar archive: {error}")),
         })?;
         Ok(Self { path: path.to_owned(), file, entries, documents: Cell::new(0) })
     }
@@ -109,6 +109,17 @@ impl Archive {
 
     fn place(&self, name: &str) -> ImageResult<(u64, u64)> {
         self.entries.get(name).copied().ok_or_else(|| self.damaged(format!("{name} is missing")))
+    }
+}
+
+/// The name of a common format that has no decoder here, and the command that unpacks it.
+fn unsupported_format(file: &File) -> Option<(&'static str, &'static str)> {
+    let mut magic = [0; 4];
+    file.read_exact_at(&mut magic, 0).ok()?;
+    match &magic {
+        b"\xfd7zX" => Some(("xz", "xz -dc FILE > image.tar")),
+        b"PK\x03\x04" => Some(("zip", "unzip FILE")),
+        _ => None,
     }
 }
 

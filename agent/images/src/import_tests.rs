@@ -154,6 +154,15 @@ fn layers_may_be_links_and_a_damaged_image_does_not_stop_the_others() {
 }
 
 #[test]
+fn only_a_format_without_a_decoder_gets_the_advice_to_unpack() {
+    let place = Place::new();
+    for (start, expected) in [(&b"\xfd7zXZ\0"[..], "`xz -dc"), (b"PK\x03\x04", "`unzip"), (b"text", "readable tar")] {
+        let error = place.store.import(&place.file("x", &[start, &[1; 600]].concat())).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn too_many_layers_are_refused_before_any_is_unpacked() {
     let place = Place::new();
     let error = place.store.import(&place.file("x.tar", &docker_archive(&["x"], &[&b""[..]; 500]))).unwrap_err();
