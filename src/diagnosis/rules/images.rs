@@ -176,7 +176,7 @@ impl<'a> Case<'_, '_, 'a> {
                 let never = if self.reason == NEVER { " without imagePullPolicy: Never" } else { "" };
                 self.to_edit(
                     &format!("was pushed to the cluster{alias}"),
-                    &format!("write the image as {other}{never}"),
+                    &format!("write the image as {other}{never}{}", self.registry_alternative(name)),
                 )
             }
             Some(other) if node == self.node() => {
@@ -232,12 +232,25 @@ impl<'a> Case<'_, '_, 'a> {
 
     /// The names that a push, Podman and Docker give to an image that was built as `app:1`.
     fn similar_names(&self, name: &Reference) -> Vec<String> {
-        if name.digest.is_some() || !(self.is_short() || name.loopback_repository().is_some()) {
+        if name.digest.is_some() {
             return Vec::new();
         }
         let short = short_name(name);
-        let names = [format!("{DOMAIN}/{}/{short}", self.namespace()), format!("localhost/{short}"), short];
+        let mut names = Vec::from_iter(self.with_domain(name));
+        if self.is_short() || name.loopback_repository().is_some() {
+            names.extend([format!("{DOMAIN}/{}/{short}", self.namespace()), format!("localhost/{short}"), short]);
+        }
         names.iter().filter_map(|other| Reference::parse(other).ok()?.tagged()).collect()
+    }
+
+    /// A path that begins with the pod's namespace may be that of a pushed image, with a missing or mistyped domain.
+    fn without_namespace(&self, name: &Reference) -> Option<String> {
+        Some(short_name(name).strip_prefix(self.namespace())?.strip_prefix('/')?.to_owned())
+    }
+
+    fn with_domain(&self, name: &Reference) -> Option<String> {
+        let rest = self.without_namespace(name).filter(|_| name.digest.is_none())?;
+        Some(format!("{DOMAIN}/{}/{rest}", self.namespace()))
     }
 
     fn remedy_without_holder(&self, name: &Reference) -> String {
@@ -260,11 +273,14 @@ impl<'a> Case<'_, '_, 'a> {
         if self.is_short() && self.registry_failure(name).is_none() {
             return format!("{}; if it is your own build, {}", self.usual_remedy(), self.push_or_import(name, ""));
         }
-        self.usual_remedy().to_owned()
+        match self.with_domain(name).filter(|_| self.specific_remedy().is_none()) {
+            Some(pushed) => format!("{}; if you have pushed it, write the image as {pushed}", self.usual_remedy()),
+            None => self.usual_remedy().to_owned(),
+        }
     }
 
     fn push(&self, name: &Reference) -> String {
-        push(self.namespace(), &short_name(name))
+        push(self.namespace(), &self.without_namespace(name).unwrap_or_else(|| short_name(name)))
     }
 
     fn push_or_import(&self, name: &Reference, rename: &str) -> String {

@@ -133,6 +133,18 @@ fn a_loopback_name_is_mapped_to_the_cluster() {
 }
 
 #[test]
+fn a_pushed_name_with_a_missing_or_mistyped_domain_is_corrected() {
+    let remedy = "write the image as cluster.coracle.local/shop/app:1";
+    for image in ["shop/app:1", "cluster.local/shop/app:1"] {
+        assert_has(&World::shop().lacking(image, "IfNotPresent", REFUSED).remedy, &[remedy]);
+        let mut world = World::shop();
+        let in_use =
+            world.lists("n2", &[&["cluster.coracle.local/shop/app:1"]]).lacking(image, "IfNotPresent", REFUSED);
+        assert!(in_use.remedy.starts_with(remedy), "{in_use:?}");
+    }
+}
+
+#[test]
 fn a_pushed_name_has_its_own_remedies() {
     for (name, policy, message, remedy) in [
         ("shop/platform:1", "Always", "not found in the cluster", "push -n shop FILE|NAME --name platform:1"),
