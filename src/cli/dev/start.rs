@@ -100,7 +100,11 @@ fn start(
         print_error(format_args!("warning: {warning}"));
     }
     for node in status.nodes.iter().filter(|node| node.state == NodeState::Removed) {
-        print_error(format_args!("warning: the server {} was removed from the cluster, and runs no pods", node.name));
+        print_error(format_args!(
+            "warning: the server {0} was removed from the cluster, and runs no pods; if kubectl still lists it, run \
+             `kubectl delete node {0}`",
+            node.name
+        ));
     }
     let subject = if goal == Goal::Api { "The API of the cluster" } else { "The cluster" };
     print_line(format_args!("{subject} {} is ready after {:.1}s.", cluster.name(), began.elapsed().as_secs_f64()));

@@ -8,9 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, join_all};
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::dns;
 use crate::DevError;
@@ -24,6 +27,11 @@ use crate::spec::Role;
 /// Further connections to a port wait in its backlog.
 const MAX_CONNECTIONS: usize = 4096;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(30);
+/// After this time, the next candidate is tried beside one that has not responded.
+const PATIENCE: Duration = Duration::from_secs(2);
+const TLS_HANDSHAKE: u8 = 22;
+const TLS_HEADER: usize = 5;
 /// The pause after a failure such as a lack of file descriptors.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -136,17 +144,43 @@ async fn serve(listener: TcpListener, route: Route) {
 
 impl Route {
     /// Closes the client's connection if no candidate accepts it.
-    async fn forward(mut self, mut client: TcpStream) {
-        for (address, node) in self.candidates() {
-            let Ok(mut server) = self.connect(address, node.is_some()).await else { continue };
-            let _ = client.set_nodelay(true).and(server.set_nodelay(true));
-            // A node that is cut off or killed sends no reset, and the client would wait instead of connecting to another.
-            let is_lost = |targets: &Vec<Target>| node.is_some_and(|node| !targets.contains(&node));
+    async fn forward(self, mut client: TcpStream) {
+        let mut hello = Vec::new();
+        if matches!(self.destination, Destination::Api) {
+            let Ok(Ok(record)) = timeout(HELLO_TIMEOUT, read_client_hello(&mut client)).await else { return };
+            hello = record;
+        }
+        let Some((mut server, node)) = self.choose(&hello).await else { return };
+        let _ = client.set_nodelay(true).and(server.set_nodelay(true));
+        tokio::select! {
+            _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
+            () = self.loss_of(node) => {}
+        }
+    }
+
+    /// A node that is cut off or killed sends no reset, and the client would wait instead of connecting to another.
+    async fn loss_of(&self, node: Option<Target>) {
+        let is_lost = |targets: &Vec<Target>| node.is_some_and(|node| !targets.contains(&node));
+        let _ = self.targets.clone().wait_for(is_lost).await;
+    }
+
+    /// The connection to the first candidate that responds. A slow one is not given up, since the others may be no better.
+    async fn choose(&self, hello: &[u8]) -> Option<(TcpStream, Option<Target>)> {
+        let attempt = |(address, node): (SocketAddr, Option<Target>)| async move {
             tokio::select! {
-                _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
-                _ = self.targets.wait_for(is_lost) => {}
+                server = self.connect(address, node.is_some(), hello) => Some((server.ok()?, node)),
+                () = self.loss_of(node) => None,
             }
-            return;
+        };
+        let mut candidates = self.candidates().into_iter();
+        let mut attempts = FuturesUnordered::new();
+        loop {
+            attempts.extend(candidates.next().map(attempt));
+            if let Ok(outcome) = timeout(PATIENCE, attempts.next()).await
+                && let Some(connection) = outcome?
+            {
+                return Some(connection);
+            }
         }
     }
 
@@ -161,9 +195,33 @@ impl Route {
         }
     }
 
-    async fn connect(&self, address: SocketAddr, is_in_cluster: bool) -> io::Result<TcpStream> {
+    /// The kernel also accepts connections for a server that hangs, so only the response to `hello` shows that it works.
+    async fn connect(&self, address: SocketAddr, is_in_cluster: bool, hello: &[u8]) -> io::Result<TcpStream> {
         let create = if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
         let socket = if is_in_cluster { self.switch.inside(create).map_err(io::Error::other)? } else { create() };
-        tokio::time::timeout(CONNECT_TIMEOUT, socket?.connect(address)).await?
+        let mut server = timeout(CONNECT_TIMEOUT, socket?.connect(address)).await??;
+        if !hello.is_empty() {
+            server.write_all(hello).await?;
+            if timeout(HELLO_TIMEOUT, server.peek(&mut [0])).await?? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        Ok(server)
     }
+}
+
+/// Takes the first record of a TLS client, which can be sent to several servers without effect. Other clients' data stays unread.
+async fn read_client_hello(client: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut start = [0; TLS_HEADER + 4];
+    let peeked = client.peek(&mut start).await?;
+    let [kind, _, _, record_high, record_low, _, top, high, low] = start;
+    let length = u16::from_be_bytes([record_high, record_low]);
+    // No server responds to a part of a message.
+    let is_whole = u32::from_be_bytes([0, top, high, low]) + 4 == u32::from(length);
+    if peeked < start.len() || kind != TLS_HANDSHAKE || !is_whole {
+        return Ok(Vec::new());
+    }
+    let mut record = vec![0; TLS_HEADER + usize::from(length)];
+    client.read_exact(&mut record).await?;
+    Ok(record)
 }

@@ -108,6 +108,18 @@ fn the_kubeconfig_keeps_working_while_nodes_are_killed_cut_off_and_healed() {
 }
 
 #[test]
+fn the_kubeconfig_keeps_working_while_a_server_hangs() {
+    let host = Host::new();
+    let machine = Machine::on(&host);
+    machine.run("coracle dev up --offline --servers 3");
+    let node = machine.clusters()[0]["nodes"][0]["pid"].clone();
+
+    machine.run(&format!("kill -STOP $(pgrep --parent {node})"));
+
+    machine.eventually("kubectl --request-timeout 10s annotate --overwrite namespace/default written=without-server-1");
+}
+
+#[test]
 fn a_server_that_was_removed_gets_no_connections_and_is_not_awaited() {
     let host = Host::new();
     let machine = Machine::on(&host);
