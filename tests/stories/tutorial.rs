@@ -60,8 +60,18 @@ log_in two
 TMPDIR=$HOME exec $ENTER_SECOND sh -c "$2"
 END
 chmod +x "$INSTALL_CORACLE_BIN_DIR/ssh"
+# `images push` must not contact an engine of the machine that runs the tests.
+for engine in docker podman; do ln -s /bin/false "$INSTALL_CORACLE_BIN_DIR/$engine"; done
 ln -s "$BINARY" "$INSTALL_CORACLE_BIN_DIR/coracle"
 export INSTALL_CORACLE_SKIP_DOWNLOAD=true BUILDAH_ISOLATION=chroot
+"#;
+
+/// The README assumes that its reader has built an image.
+const OWN_IMAGE: &str = r#"
+container=$(buildah from scratch)
+buildah copy "$container" /bin/busybox /busybox
+buildah config --cmd '/busybox sleep 1000' "$container"
+buildah commit --rm "$container" app:1
 "#;
 
 struct Step<'a> {
@@ -164,8 +174,9 @@ pub fn page() -> String {
 /// Follows a page that begins with an installation and ends with its removal.
 fn follow_to_uninstall(path: &str) {
     let page = read(path);
-    let steps = steps(&page);
+    let mut steps = steps(&page);
     assert!(steps[0].commands.contains("install.sh --quickstart"), "{path} must begin with the installation");
+    steps.insert(0, Step { commands: OWN_IMAGE, expected: "" });
 
     let machines = Machines::new();
     machines.follow(&steps);
