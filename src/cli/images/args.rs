@@ -132,7 +132,7 @@ pub struct PullArgs {
 #[derive(Debug, Args)]
 #[command(mut_group("target", |group| group.requires("cluster").conflicts_with("prune")))]
 pub struct RemoveArgs {
-    /// Names or digests of the images to remove; with --cluster, REPO[:TAG] or REPO@DIGEST
+    /// Names or digests of the images to remove; with --cluster, REPO, REPO:TAG or REPO@DIGEST
     #[arg(required_unless_present = "prune", value_name = "IMAGE")]
     pub images: Vec<String>,
     /// Remove all images that no pod on this machine uses, except those from DATA/agent/images
