@@ -37,7 +37,7 @@ grep -rs . /proc/sys/net/ipv4/conf /proc/sys/net/ipv4/ip_forward /proc/sys/net/i
 ";
 
 const REST: &str = r#"
-ss -Hltun | sort
+ss -Hltun | awk '{ print $1, $5 }' | sort
 grep -F "$DIR" /proc/self/mountinfo
 find /run "$DIR/etc" /var/lib /var/log "$CORACLE_DEV_DIR" "$HOME" -path "$HOME/.kube" -prune -o -print | sort
 find "$HOME" -path "$HOME/.kube/*" | sort
