@@ -75,7 +75,7 @@ pub enum Error {
     InIndex(Digest),
     #[error(
         "the images of the namespace {namespace} would exceed its quota of {}; remove some with `coracle images rm --cluster`, or set `{namespace}.images` in the ConfigMap kube-system/coracle-namespace-limits",
-        Quantity::from_int(i64::try_from(*quota).unwrap_or(i64::MAX), Notation::Binary)
+        as_written(*quota)
     )]
     OverQuota { namespace: String, quota: u64 },
     #[error("a namespace can have at most {limit} {what}; remove some images with `coracle images rm --cluster`")]
@@ -170,5 +170,24 @@ impl Error {
             response.extensions_mut().insert(ServerFailure(message));
         }
         response
+    }
+}
+
+/// The shorter of the two notations, which is the one that people write.
+fn as_written(bytes: u64) -> String {
+    let written = |notation| Quantity::from_int(i64::try_from(bytes).unwrap_or(i64::MAX), notation).to_string();
+    std::cmp::min_by_key(written(Notation::Binary), written(Notation::Decimal), String::len)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_is_named_as_it_was_written() {
+        for (quota, written) in [(20 << 30, "20Gi"), (20_000_000_000, "20G"), (500_000_000, "500M")] {
+            let message = Error::OverQuota { namespace: "shop".to_owned(), quota }.to_string();
+            assert!(message.contains(&format!("its quota of {written};")), "{message}");
+        }
     }
 }
