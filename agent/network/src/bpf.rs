@@ -1,5 +1,6 @@
 //! Maps and programs of eBPF without a library or a compiler (bpf(2), RFC 9669). All our architectures are little-endian.
 
+use std::fs::File;
 use std::io;
 use std::marker::PhantomData;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -9,13 +10,15 @@ const MAP_LOOKUP_ELEM: i32 = 1;
 const MAP_UPDATE_ELEM: i32 = 2;
 const MAP_DELETE_ELEM: i32 = 3;
 const PROG_LOAD: i32 = 5;
+const PROG_ATTACH: i32 = 8;
 const PROG_QUERY: i32 = 16;
 const MAP_LOOKUP_AND_DELETE_ELEM: i32 = 21;
 const LINK_CREATE: i32 = 28;
-const PROG_TYPE_SCHED_CLS: u32 = 3;
+const CGROUP_DEVICE: u32 = 6;
 /// Linux 6.6 has added this place for programs, which run before the filters of tc.
 const TCX_INGRESS: u32 = 46;
 const F_NO_PREALLOC: u32 = 1;
+const F_ALLOW_MULTI: u32 = 2;
 
 /// The start of `union bpf_attr`. It is longer than any request here, because the kernel writes results beyond the request.
 type Attributes = [u64; 16];
@@ -26,6 +29,15 @@ pub enum MapType {
     Hash = 1,
     Array = 2,
     Queue = 22,
+}
+
+/// What a program decides on.
+#[derive(Debug, Clone, Copy)]
+pub enum ProgramType {
+    /// The packets of a link.
+    Packets = 3,
+    /// The accesses of a cgroup to devices.
+    Devices = 15,
 }
 
 /// A type that maps can hold.
@@ -184,11 +196,11 @@ impl Assembler {
         self.push(0x95, 0, 0, 0, 0);
     }
 
-    /// Loads the program as one for the packets of a link. `bpftool` shows its name.
-    pub fn finish(&self, name: &[u8; 7]) -> io::Result<OwnedFd> {
+    /// Loads the program. `bpftool` shows its name.
+    pub fn finish(&self, kind: ProgramType, name: &[u8; 7]) -> io::Result<OwnedFd> {
         let mut padded = [0; 8];
         padded[..7].copy_from_slice(name);
-        let head = pair(PROG_TYPE_SCHED_CLS, self.0.len() as u32);
+        let head = pair(kind as u32, self.0.len() as u32);
         let license = address(c"Apache-2.0".as_ptr());
         // SAFETY: the pointers lead to as many instructions as stated and to a C string. The command returns a descriptor.
         unsafe { create(PROG_LOAD, &[head, address(self.0.as_ptr()), license, 0, 0, 0, u64::from_ne_bytes(padded)]) }
@@ -211,6 +223,13 @@ impl Assembler {
 pub fn attach(program: &OwnedFd, link: u32) -> io::Result<OwnedFd> {
     // SAFETY: the request has no pointer, and the command returns a descriptor.
     unsafe { create(LINK_CREATE, &[pair(program.as_raw_fd().cast_unsigned(), link), TCX_INGRESS.into()]) }
+}
+
+/// Adds a program for devices to those of a cgroup, for as long as that exists.
+pub fn attach_to_cgroup(program: &OwnedFd, cgroup: &File) -> io::Result<()> {
+    let descriptors = pair(cgroup.as_raw_fd().cast_unsigned(), program.as_raw_fd().cast_unsigned());
+    // SAFETY: the request has no pointer.
+    unsafe { call(PROG_ATTACH, &[descriptors, pair(CGROUP_DEVICE, F_ALLOW_MULTI)]) }.map(drop)
 }
 
 /// How many programs are attached to a link in the way of [`attach`].

@@ -37,7 +37,7 @@
 //! | `firewall` | accept rules in the host's iptables and firewalld |
 //! | [`nft`] | nftables transactions |
 //! | [`netlink`] | sockets, messages, links, routes, conntrack |
-//! | `bpf` | maps and programs of eBPF |
+//! | [`bpf`] | maps and programs of eBPF |
 //! | `feed` | one shared watch per collection |
 //! | [`recall`] | last known objects on disk, for a start without a server |
 //! | [`autonomy`] | the endpoints of Services while the node has no API |
@@ -52,7 +52,7 @@ pub mod attach;
 mod attempts;
 pub mod autonomy;
 pub mod bandwidth;
-mod bpf;
+pub mod bpf;
 pub mod check;
 pub mod cni;
 pub mod config;

@@ -5,27 +5,14 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// One instruction of eBPF: opcode, registers, offset, immediate value.
-#[repr(C)]
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Instruction {
-    code: u8,
-    registers: u8,
-    offset: i16,
-    immediate: i32,
-}
+use coracle_network::bpf::Operand::{Of, Value};
+use coracle_network::bpf::{self, Assembler, Comparison, Label, Operation, ProgramType, Size};
 
-const LOAD_WORD: u8 = 0x61;
-const MOVE: u8 = 0xb7;
-const MOVE_REGISTER: u8 = 0xbf;
-const AND: u8 = 0x57;
-const SHIFT_RIGHT: u8 = 0x77;
-const JUMP_NOT_EQUAL: u8 = 0x55;
-const EXIT: u8 = 0x95;
-
+const RESULT: u8 = 0;
+const CONTEXT: u8 = 1;
 /// Registers: the request's kind of device, access, major and minor, and one to count with.
 const KIND: u8 = 2;
 const ACCESS: u8 = 3;
@@ -46,68 +33,35 @@ pub fn probe() -> io::Result<()> {
 
 /// Attaches rules, written as for `devices.allow` of version 1, to the cgroup in `folder`.
 pub fn attach(folder: &Path, rules: &[String]) -> io::Result<()> {
-    let program = load(&compile(rules)?)?;
-    let cgroup = File::open(folder)?;
-    #[repr(C)]
-    struct Attach {
-        target: u32,
-        program: u32,
-        kind: u32,
-        flags: u32,
-        replace: u32,
-        padding: u32,
-    }
-    const CGROUP_DEVICE: u32 = 6;
-    const ALLOW_MULTI: u32 = 2;
-    let request = Attach {
-        target: cgroup.as_raw_fd() as u32,
-        program: program.as_raw_fd() as u32,
-        kind: CGROUP_DEVICE,
-        flags: ALLOW_MULTI,
-        replace: 0,
-        padding: 0,
-    };
-    const PROG_ATTACH: i32 = 8;
-    bpf(PROG_ATTACH, &request).map(drop)
+    bpf::attach_to_cgroup(&load(&compile(rules)?)?, &File::open(folder)?)
 }
 
-fn compile(rules: &[String]) -> io::Result<Vec<Instruction>> {
-    let step = |code, target: u8, source: u8, offset, immediate| Instruction {
-        code,
-        registers: target | source << 4,
-        offset,
-        immediate,
-    };
+fn compile(rules: &[String]) -> io::Result<Assembler> {
+    let mut program = Assembler::default();
     // The context is access << 16 | kind, major, minor.
-    let mut program = vec![
-        step(LOAD_WORD, KIND, 1, 0, 0),
-        step(MOVE_REGISTER, ACCESS, KIND, 0, 0),
-        step(AND, KIND, 0, 0, 0xffff),
-        step(SHIFT_RIGHT, ACCESS, 0, 0, 16),
-        step(LOAD_WORD, MAJOR, 1, 4, 0),
-        step(LOAD_WORD, MINOR, 1, 8, 0),
-    ];
+    program.load(Size::Word, KIND, CONTEXT, 0);
+    program.compute(ACCESS, Operation::Move, Of(KIND));
+    program.compute(KIND, Operation::And, Value(0xffff));
+    program.compute(ACCESS, Operation::ShiftRight, Value(16));
+    program.load(Size::Word, MAJOR, CONTEXT, 4);
+    program.load(Size::Word, MINOR, CONTEXT, 8);
     for rule in rules {
         let rule = Rule::parse(rule).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, rule.clone()))?;
-        // Each test jumps behind the rule when it fails.
-        let mut tests = vec![(KIND, rule.kind)];
-        tests.extend(rule.major.map(|major| (MAJOR, major)));
-        tests.extend(rule.minor.map(|minor| (MINOR, minor)));
-        let mut left = tests.len() as i16 + 5;
-        let mut body = Vec::new();
-        for (register, value) in tests {
-            left -= 1;
-            body.push(step(JUMP_NOT_EQUAL, register, 0, left, value));
+        let mut next_rule = Label::default();
+        for (register, expected) in [(KIND, Some(rule.kind)), (MAJOR, rule.major), (MINOR, rule.minor)] {
+            if let Some(expected) = expected {
+                program.jump_if(register, Comparison::NotEqual, Value(expected), &mut next_rule);
+            }
         }
-        body.push(step(MOVE_REGISTER, SCRATCH, ACCESS, 0, 0));
-        body.push(step(AND, SCRATCH, 0, 0, !rule.access & 7));
-        body.push(step(JUMP_NOT_EQUAL, SCRATCH, 0, 2, 0));
-        body.push(step(MOVE, 0, 0, 0, 1));
-        body.push(step(EXIT, 0, 0, 0, 0));
-        program.extend(body);
+        program.compute(SCRATCH, Operation::Move, Of(ACCESS));
+        program.compute(SCRATCH, Operation::And, Value(!rule.access & 7));
+        program.jump_if(SCRATCH, Comparison::NotEqual, Value(0), &mut next_rule);
+        program.compute(RESULT, Operation::Move, Value(1));
+        program.exit();
+        program.place(next_rule);
     }
-    program.push(step(MOVE, 0, 0, 0, 0));
-    program.push(step(EXIT, 0, 0, 0, 0));
+    program.compute(RESULT, Operation::Move, Value(0));
+    program.exit();
     Ok(program)
 }
 
@@ -144,41 +98,8 @@ impl Rule {
     }
 }
 
-fn load(program: &[Instruction]) -> io::Result<OwnedFd> {
-    #[repr(C)]
-    struct Load {
-        kind: u32,
-        count: u32,
-        instructions: u64,
-        license: u64,
-        log_level: u32,
-        log_size: u32,
-        log: u64,
-        kernel_version: u32,
-        flags: u32,
-    }
-    const CGROUP_DEVICE: u32 = 15;
-    const PROG_LOAD: i32 = 5;
-    let request = Load {
-        kind: CGROUP_DEVICE,
-        count: program.len() as u32,
-        instructions: program.as_ptr() as u64,
-        license: c"Apache-2.0".as_ptr() as u64,
-        log_level: 0,
-        log_size: 0,
-        log: 0,
-        kernel_version: 0,
-        flags: 0,
-    };
-    let fd = bpf(PROG_LOAD, &request)?;
-    // SAFETY: the kernel just made this descriptor for us.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
-}
-
-fn bpf<T>(command: i32, request: &T) -> io::Result<i32> {
-    // SAFETY: the request is as long as said, and what it points to outlives the call.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, command, request as *const T, size_of::<T>()) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
+fn load(program: &Assembler) -> io::Result<OwnedFd> {
+    program.finish(ProgramType::Devices, b"devices")
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::bpf::Comparison::{Equal, Greater, HasBits, Less, NotEqual};
 use crate::bpf::Operand::{Of, Value};
 use crate::bpf::Operation::{Add, And, Move, ShiftRight, Subtract};
 use crate::bpf::Size::{Byte, Double, Half, Word};
-use crate::bpf::{Assembler, Label, Map, MapType, Plain, Register};
+use crate::bpf::{Assembler, Label, Map, MapType, Plain, ProgramType, Register};
 use crate::netlink::route::Mac;
 
 /// How many connections can take the fast path.
@@ -141,7 +141,7 @@ pub fn load(pods: Ipv4Net) -> io::Result<(OwnedFd, Maps)> {
     let Program { mut code, pass, .. } = program;
     code.place(pass);
     leave(&mut code);
-    Ok((code.finish(b"coracle")?, maps))
+    Ok((code.finish(ProgramType::Packets, b"coracle")?, maps))
 }
 
 /// Each step continues with the next one, or leaves the packet to the ordinary path.
