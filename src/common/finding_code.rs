@@ -210,6 +210,7 @@ codes! {
         NetworkOverlap "network-overlap",
         SecondInstance "second-instance",
         NetworkManagerConflict "network-manager-conflict",
+        FastPathUnavailable "fast-path-unavailable",
         NetworkRepairFailed "network-repair-failed",
         NetworkCacheDamaged "network-cache-damaged",
         FirewallUpdateFailed "firewall-update-failed",

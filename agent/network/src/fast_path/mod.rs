@@ -29,6 +29,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::error_chain::explain;
+use coracle_common::findings::{Code, Finding, Findings, Severity};
 use coracle_tasks::Task;
 use ipnet::{IpNet, Ipv4Net};
 
@@ -41,7 +42,7 @@ use crate::repair::Input;
 const BUSY_RATE: u64 = 1000;
 /// The node's rate is measured over at least this time.
 const MEASURING_TIME: Duration = Duration::from_secs(1);
-/// The pause after a failure, as on a kernel without tcx.
+/// The pause after a failure, as on a kernel without tcx. An idle node checks its finding again after the same time.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// What the fast path needs to know of the node.
@@ -58,10 +59,23 @@ struct Settings {
 enum Unavailable {
     #[error("another program has firewall rules or IPsec policies for forwarded packets")]
     Filtered,
-    #[error("the kernel refuses the eBPF program, which needs Linux 6.6")]
+    #[error("the kernel refuses the eBPF program")]
     Kernel(#[source] std::io::Error),
     #[error("a request to the kernel failed")]
     Request(#[from] NetlinkError),
+}
+
+impl Unavailable {
+    fn finding(&self) -> Finding {
+        let remedy = match self {
+            Self::Filtered => "none is needed, because the traffic must pass those rules",
+            Self::Kernel(_) => "use Linux 6.6 or later, and allow Coracle the system call bpf",
+            Self::Request(_) => "wait, because the node tries again every 10 minutes",
+        };
+        let what = format!("busy connections of pods do not take the fast path: {}", explain(self));
+        let remedy = format!("{remedy}; this advice ends if you turn off the switch `fast-path`");
+        Finding::new(what, remedy).with_severity(Severity::Advice)
+    }
 }
 
 /// Whether the cluster allows the fast path. It is off until the node has read that. Clones share the value.
@@ -86,8 +100,9 @@ pub(crate) struct Trigger {
     switch: Switch,
     /// The thread returns `None` after a panic.
     worker: Option<JoinHandle<Option<Result<(), Unavailable>>>>,
-    /// The reason that was logged last.
-    logged: String,
+    findings: Findings,
+    /// When the latest worker has found the fast path unavailable.
+    refused: Option<Instant>,
     paused_until: Instant,
     forwarded: u64,
     measured: Instant,
@@ -110,7 +125,8 @@ impl Trigger {
             owner,
             switch,
             worker: None,
-            logged: String::new(),
+            findings: config.findings.clone(),
+            refused: None,
             paused_until: now,
             forwarded: forwarded_packets(),
             measured: now,
@@ -128,10 +144,15 @@ impl Trigger {
         if let Some(ended) = self.worker.take_if(|worker| worker.is_finished()) {
             self.note_end(ended.join().ok().flatten());
         }
-        if self.worker.is_some() || self.measured < self.paused_until || !is_busy(before, self.forwarded, elapsed) {
+        // A worker that is refused ends at once, so one that still runs has succeeded.
+        if self.worker.is_some() || !self.switch.is_on() {
+            return self.report(None);
+        }
+        let is_stale = self.refused.is_some_and(|at| at.elapsed() >= RETRY_DELAY);
+        if self.measured < self.paused_until || !(is_stale || is_busy(before, self.forwarded, elapsed)) {
             return;
         }
-        let Some(settings) = self.settings.clone().filter(|_| self.switch.is_on()) else { return };
+        let Some(settings) = self.settings.clone() else { return };
         let owner = self.owner.clone();
         let switch = self.switch.clone();
         let is_wanted = move || owner.has_receiver() && switch.is_on();
@@ -143,11 +164,12 @@ impl Trigger {
         if !matches!(outcome, Some(Ok(()) | Err(Unavailable::Filtered))) {
             self.paused_until = Instant::now() + RETRY_DELAY;
         }
-        let reason = outcome.and_then(Result::err).map(|error| explain(&error)).unwrap_or_default();
-        if !reason.is_empty() && reason != self.logged {
-            tracing::info!(reason, "the connections of pods do not take the fast path");
-        }
-        self.logged = reason;
+        self.report(outcome.and_then(Result::err));
+    }
+
+    fn report(&mut self, reason: Option<Unavailable>) {
+        self.refused = reason.is_some().then(Instant::now);
+        self.findings.set(Code::FastPathUnavailable, reason.as_ref().map(Unavailable::finding));
     }
 }
 

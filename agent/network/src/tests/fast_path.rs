@@ -237,6 +237,27 @@ fn rules_and_filters_of_the_host_see_all_packets() {
 }
 
 #[test]
+fn a_foreign_firewall_is_a_finding_until_it_is_gone_or_the_switch_is_off() {
+    let Some(pair) = Pair::new("0000f1s", &[]) else { return };
+    let ends = pair.connect(SERVICE);
+    let host = &pair.cluster.hosts[0];
+    let await_finding = |is_expected: bool| {
+        until(&format!("there is a finding: {is_expected}"), || {
+            pair.node(0).run(wake_trigger);
+            (0..ROUND_TRIPS).for_each(|_| ends.exchange(100));
+            host.config.findings.list().iter().any(|finding| finding.what.contains("firewall rules")) == is_expected
+        });
+    };
+    pair.node(0).command("nft table ip own { chain own { type filter hook forward priority 0 ; counter ; } ; }");
+    for is_on in [true, false, true] {
+        host.network.allow_fast_path(is_on);
+        await_finding(is_on);
+    }
+    pair.node(0).command("nft delete table ip own");
+    await_finding(false);
+}
+
+#[test]
 fn the_switch_takes_effect_on_a_running_connection() {
     let Some(pair) = Pair::new("0000f1h", &[]) else { return };
     let ends = pair.fast_connection(SERVICE);
