@@ -148,7 +148,7 @@ impl Order<'_> {
             }
             // Parts that stop resting one after the other must not use up the attempts.
             if attempt == ATTEMPTS / 2 {
-                copiers.iter_mut().for_each(|copier| copier.leave_out(Vec::new()));
+                totals = self.include_resting(&mut copiers);
             }
             match self.copy_ahead(&mut copiers, &mut totals).and_then(|expected| self.finish(&mut copiers, expected)) {
                 Err(Failure::Interrupted) => {}
@@ -160,6 +160,19 @@ impl Order<'_> {
             }
         }
         Err(Failure::Interrupted)
+    }
+
+    /// Returns what the next pass must copy in addition, so that it stops at once if that does not fit.
+    fn include_resting(&self, copiers: &mut [Copier]) -> Option<Vec<Progress>> {
+        let include = |(copier, (source, _)): (&mut Copier, &(&Path, &Path))| {
+            let mut added = size(source, &[]);
+            let copied = size(source, copier.left_out());
+            added.entries = added.entries.saturating_sub(copied.entries);
+            added.read = added.read.saturating_sub(copied.read);
+            copier.leave_out(Vec::new());
+            added
+        };
+        (count_left_out(copiers) > 0).then(|| copiers.iter_mut().zip(self.pairs).map(include).collect())
     }
 
     /// Waits while a pod of the volumes starts or stops, which may include an image pull or a grace period.
@@ -201,7 +214,7 @@ impl Order<'_> {
         Ok(took)
     }
 
-    /// Returns how long it took without syncs, and the bytes that it read. Only the first pass has `totals`, since only it copies everything.
+    /// Returns how long it took without syncs, and the bytes that it read. Only a pass that copies whole trees has `totals`.
     fn pass_ahead(&self, copiers: &mut [Copier], totals: Option<Vec<Progress>>) -> Result<(Duration, u64), Failure> {
         let (totals, mut took, mut read) = (totals.unwrap_or_default(), Duration::ZERO, 0_u64);
         let all: u64 = totals.iter().map(Progress::weight).sum();
