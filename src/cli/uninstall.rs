@@ -18,8 +18,8 @@ use coracle_node::lock::DataDirLock;
 use coracle_runtime::watchdog::Watchdog;
 use coracle_server::recovery::survey::{LostMajority, majority_without};
 use coracle_server::{admin_kubeconfig, user_kubeconfig_link};
-use coracle_volumes::csi;
 use coracle_volumes::deleted::DeletedVolumes;
+use coracle_volumes::{csi, hidden};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -150,6 +150,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if let Some(device) = watchdog.filter(|device| !is_stopped(device)) {
         errors.push(format!("the watchdog {device:?} still runs, and will reset this machine"));
     }
+    hidden::uninstall(&data_dir.join("agent/pods"));
     super::standard_dirs::release(&data_dir, whole);
     // On NFS, an open file keeps its directory from being removed.
     drop(lock);

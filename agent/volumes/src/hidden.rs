@@ -54,10 +54,18 @@ impl Drop for Hidden {
 
 /// Removes, in the background, the folders that an earlier agent left.
 pub fn remove_left(pods_dir: &Path) {
-    let records = fs::read_dir(pods_dir.with_file_name(RECORDS)).into_iter().flatten().flatten();
-    for record in records.map(|entry| entry.path()) {
+    for record in records(pods_dir) {
         drop(coracle_tasks::spawn_blocking(move || discard(&record)));
     }
+}
+
+/// Removes those folders and their mounts for an uninstall, after which no agent would. It blocks.
+pub fn uninstall(pods_dir: &Path) {
+    records(pods_dir).for_each(|record| discard(&record));
+}
+
+fn records(pods_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(pods_dir.with_file_name(RECORDS)).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// Removes the hidden folder of a record, and then the record.

@@ -149,15 +149,27 @@ fn what_rests_in_a_busy_volume_is_read_in_place_and_no_change_of_it_is_missed() 
     rest();
     site.volume("backup");
     site.await_tidy();
-    let host = &site.cluster.hosts[0];
-    let mut command = host.command(binary());
-    command.args(["volume", "backup", "-d"]).arg(host.data_dir()).stdout(Stdio::null()).stderr(Stdio::null());
-    let _backup = Background(command.spawn().unwrap());
-    let mount = await_mount(&site);
-    site.cluster.hosts[0].kill9();
+    let kill_during_backup = |site: &mut Site| {
+        let host = &site.cluster.hosts[0];
+        let mut command = host.command(binary());
+        command.args(["volume", "backup", "-d"]).arg(host.data_dir()).stdout(Stdio::null()).stderr(Stdio::null());
+        let _backup = Background(command.spawn().unwrap());
+        let mount = await_mount(site);
+        site.cluster.hosts[0].kill9();
+        mount
+    };
+    let mount = kill_during_backup(&mut site);
     assert_eq!(std::fs::remove_file(mount.join("7")).unwrap_err().kind(), std::io::ErrorKind::ReadOnlyFilesystem);
     site.restart(0);
     assert_eventually!(120, "the copy is removed", if mount.exists() { Err("it exists".to_owned()) } else { Ok(()) });
+    assert_eq!(std::fs::read_dir(folder.join("archive")).unwrap().count(), 301);
+
+    // So does an uninstall that keeps the data.
+    site.volume("backup");
+    site.await_tidy();
+    let mount = kill_during_backup(&mut site);
+    site.cluster.hosts[0].coracle(&["uninstall", "--keep-data"]).unwrap();
+    assert!(!mount.exists());
     assert_eq!(std::fs::read_dir(folder.join("archive")).unwrap().count(), 301);
 }
 
