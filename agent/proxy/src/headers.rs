@@ -127,6 +127,11 @@ pub(crate) fn clean_response(headers: &mut HeaderMap) {
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
     }
+    // The lengths of a body are equal, but HTTP/2 clients reset a stream that has more than one.
+    let repeated = list(headers, &CONTENT_LENGTH).nth(1).map(HeaderValue::from_bytes);
+    if let Some(Ok(length)) = repeated {
+        headers.insert(CONTENT_LENGTH, length);
+    }
     remove_named_by_connection(headers);
     remove_where(headers, is_hop_by_hop);
 }
@@ -148,6 +153,15 @@ pub(crate) fn forwarded_client(headers: &HeaderMap, peer: IpAddr, trusted: &[IpN
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_repeated_length_is_forwarded_once() {
+        for values in [&["2"][..], &["2", "2"], &["2, 2"]] {
+            let mut headers: HeaderMap = values.iter().map(|value| (CONTENT_LENGTH, value.parse().unwrap())).collect();
+            clean_response(&mut headers);
+            assert_eq!(headers.get_all(CONTENT_LENGTH).iter().collect::<Vec<_>>(), ["2"]);
+        }
+    }
 
     #[test]
     fn authorities_are_split_or_refused() {

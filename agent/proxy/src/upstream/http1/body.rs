@@ -6,7 +6,7 @@ use http::{HeaderMap, Response, Version};
 use http_body::Frame;
 
 use super::Malformed;
-use super::head::{append_field, take_line};
+use super::head::{append_trailer, take_line};
 use crate::headers;
 
 /// hyper, which frames the body anew for the client, reserves the two larger numbers.
@@ -36,6 +36,8 @@ impl Decoder {
         match headers::list(head.headers(), &TRANSFER_ENCODING).next_back() {
             Some(_) if head.version() == Version::HTTP_10 => return Err(Malformed::Coding),
             Some(coding) if coding.eq_ignore_ascii_case(b"chunked") => return Ok(Self::ChunkSize),
+            // RFC 2616 had this name for the absence of a coding.
+            Some(coding) if coding.eq_ignore_ascii_case(b"identity") => {}
             Some(_) => return Ok(Self::UntilClosed),
             None => {}
         }
@@ -86,7 +88,7 @@ impl Decoder {
                 Self::Trailers { fields, size } => {
                     let Some(line) = take_strict_line(buffer, size)? else { break };
                     if !line.is_empty() {
-                        append_field(fields, line)?;
+                        append_trailer(fields, line)?;
                         continue;
                     }
                     let fields = std::mem::take(fields);

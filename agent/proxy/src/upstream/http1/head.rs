@@ -1,4 +1,6 @@
 //! The status line and the fields of a response (RFC 9112, 4 and 5). Each line is parsed once, when it is complete.
+//!
+//! Like Traefik, it accepts the mistakes of old servers: folded lines, spaces in names, and several spaces before the status.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
@@ -9,7 +11,7 @@ use super::Malformed;
 use crate::headers;
 use crate::options::MAX_HEAD;
 
-const MAX_FIELDS: usize = 100;
+const MAX_FIELDS: usize = 1000;
 /// Most responses fit into a map of this size.
 const USUAL_FIELDS: usize = 12;
 const PROTOCOL: &[u8] = b"HTTP/1.";
@@ -20,6 +22,12 @@ pub(super) struct Parser {
     head: Option<Response<()>>,
     /// The bytes of the complete lines.
     size: usize,
+    /// The latest field, which the next line may continue.
+    field: Bytes,
+    /// That field with its continuations, if it has any.
+    unfolded: Vec<u8>,
+    /// A field had to be repaired or dropped, so the backend may have meant another length.
+    pub(super) is_doubtful: bool,
 }
 
 impl Parser {
@@ -29,10 +37,15 @@ impl Parser {
             if line.ends_with(b"\r") {
                 line.truncate(line.len() - 1);
             }
+            if !self.field.is_empty() && line.first().is_some_and(is_space) {
+                self.unfold(&line);
+                continue;
+            }
+            self.end_field()?;
             match &mut self.head {
                 None if line.is_empty() => {}
                 None => self.head = Some(parse_status(&line)?),
-                Some(head) if !line.is_empty() => append_field(head.headers_mut(), line)?,
+                Some(_) if !line.is_empty() => self.field = line,
                 Some(head) if head.status().is_informational() && head.status() != StatusCode::SWITCHING_PROTOCOLS => {
                     *self = Self::default();
                 }
@@ -43,6 +56,44 @@ impl Parser {
         let may_be_status = buffer[..] == *b"\r" || buffer.iter().zip(PROTOCOL).all(|(got, expected)| got == expected);
         if self.head.is_some() || may_be_status { Ok(None) } else { Err(Malformed::Version) }
     }
+
+    fn unfold(&mut self, line: &[u8]) {
+        if self.unfolded.is_empty() {
+            self.unfolded.extend_from_slice(trim_end(&self.field));
+        }
+        self.unfolded.push(b' ');
+        self.unfolded.extend_from_slice(trim_end(trim_start(line)));
+        self.is_doubtful = true;
+    }
+
+    fn end_field(&mut self) -> Result<(), Malformed> {
+        let Some(head) = self.head.as_mut().filter(|_| !self.field.is_empty()) else { return Ok(()) };
+        let mut line = std::mem::take(&mut self.field);
+        if !self.unfolded.is_empty() {
+            line = std::mem::take(&mut self.unfolded).into();
+        }
+        let colon = memchr::memchr(b':', &line).ok_or(Malformed::Header)?;
+        let name = trim_end(&line[..colon]);
+        if name.contains(&b' ') {
+            self.is_doubtful = true;
+            return Ok(());
+        }
+        self.is_doubtful |= name.len() < colon;
+        let name = HeaderName::from_bytes(name).map_err(|_| Malformed::Header)?;
+        append(head.headers_mut(), name, line, colon)
+    }
+}
+
+fn is_space(byte: &u8) -> bool {
+    matches!(byte, b' ' | b'\t')
+}
+
+fn trim_start(text: &[u8]) -> &[u8] {
+    &text[text.iter().take_while(|byte| is_space(byte)).count()..]
+}
+
+fn trim_end(text: &[u8]) -> &[u8] {
+    &text[..text.len() - text.iter().rev().take_while(|byte| is_space(byte)).count()]
 }
 
 /// Returns a line without its LF, and adds its length to `size`, which is limited to that of a head.
@@ -64,7 +115,7 @@ fn parse_status(line: &[u8]) -> Result<Response<()>, Malformed> {
         Some([b'0', b' ', rest @ ..]) => (Version::HTTP_10, rest),
         _ => return Err(Malformed::Version),
     };
-    let (code, reason) = match rest.split_at_checked(3) {
+    let (code, reason) = match trim_start(rest).split_at_checked(3) {
         Some((code, reason @ [] | [b' ', reason @ ..])) => (code, reason),
         _ => return Err(Malformed::Status),
     };
@@ -80,17 +131,19 @@ fn parse_status(line: &[u8]) -> Result<Response<()>, Malformed> {
     Ok(head)
 }
 
-/// A folded line and a space before the colon are refused, because a name cannot contain a space.
-pub(super) fn append_field(fields: &mut HeaderMap, mut line: Bytes) -> Result<(), Malformed> {
+/// A trailer is not repaired, because the end of the body depends on its lines.
+pub(super) fn append_trailer(fields: &mut HeaderMap, line: Bytes) -> Result<(), Malformed> {
+    let colon = memchr::memchr(b':', &line).ok_or(Malformed::Header)?;
+    let name = HeaderName::from_bytes(&line[..colon]).map_err(|_| Malformed::Header)?;
+    append(fields, name, line, colon)
+}
+
+fn append(fields: &mut HeaderMap, name: HeaderName, mut line: Bytes, colon: usize) -> Result<(), Malformed> {
     if fields.len() == MAX_FIELDS {
         return Err(Malformed::TooLarge);
     }
-    let colon = line.iter().position(|byte| *byte == b':').ok_or(Malformed::Header)?;
-    let name = HeaderName::from_bytes(&line[..colon]).map_err(|_| Malformed::Header)?;
-    let is_text = |byte: &u8| !matches!(byte, b' ' | b'\t');
-    line.truncate(line.iter().rposition(is_text).unwrap_or(colon) + 1);
-    let padding = line[colon + 1..].iter().position(is_text).unwrap_or(0);
-    line.advance(colon + 1 + padding);
+    line.truncate(trim_end(&line).len());
+    line.advance(line.len() - trim_start(&line[colon + 1..]).len());
     fields.append(name, HeaderValue::from_maybe_shared(line).map_err(|_| Malformed::Header)?);
     Ok(())
 }

@@ -34,6 +34,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::body::Decoder;
 use self::head::Parser;
 pub(super) use self::sender::Sender;
+use super::attempts::DEFAULT_READ_TIMEOUT;
 use crate::options::MAX_BUFFER;
 use crate::upload::Incomplete;
 
@@ -93,6 +94,10 @@ impl ExchangeError {
             other => matches!(other, Self::Malformed(_)),
         }
     }
+
+    fn is_reset(&self) -> bool {
+        matches!(self, Self::Io(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset))
+    }
 }
 
 impl Connection {
@@ -119,8 +124,9 @@ impl Connection {
             }
             // A backend that refuses an upload may respond and close, so a response that is readable precedes a failed write.
             let polled = self.poll_head(cx, &mut parser);
+            // After a reset, the runtime may not know yet that the response is readable, but reading is certain to end.
             if polled.is_pending()
-                && let Some(Err(error)) = sent.take_if(|result| result.is_err())
+                && let Some(Err(error)) = sent.take_if(|result| result.as_ref().is_err_and(|error| !error.is_reset()))
             {
                 return Poll::Ready(Err(error));
             }
@@ -128,7 +134,8 @@ impl Connection {
         })
         .await?;
         self.body = Decoder::new(&head, sender.is_head)?;
-        self.is_reusable = !sender.closes && head::keeps_alive(&head) && !self.body.ends_with_connection();
+        let has_clear_end = !parser.is_doubtful && !self.body.ends_with_connection();
+        self.is_reusable = has_clear_end && !sender.closes && head::keeps_alive(&head);
         match sent {
             Some(Ok(())) => {}
             Some(Err(_)) => self.is_reusable = false,
@@ -214,9 +221,11 @@ impl Connection {
     pub(super) fn finish(&mut self) -> bool {
         self.is_reusable &= self.body.has_ended() && self.buffer.is_empty();
         if let Some(upload) = self.upload.take() {
-            if self.is_reusable {
-                // A backend that keeps the connection open may still be reading the upload.
-                drop(upload.detach());
+            if self.is_reusable
+                && let Ok(runtime) = tokio::runtime::Handle::try_current()
+            {
+                // A backend that keeps the connection open may still be reading the upload. No route's timeout watches it any more.
+                runtime.spawn(async { tokio::time::timeout(DEFAULT_READ_TIMEOUT, upload).await });
             }
             self.is_reusable = false;
         }

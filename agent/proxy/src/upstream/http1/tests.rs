@@ -65,13 +65,50 @@ async fn receive(connection: &mut Connection) -> Result<Received, ExchangeError>
 
 async fn receive_with_hyper(io: Io) -> hyper::Result<Received> {
     let mut options = Http1Options::new();
-    options.max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER);
+    options.max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER).max_headers(1000);
     let (mut response, _connection) = client::http1_once(options, io, Request::new(Body::empty())).await?;
     let mut received = Received::new(&response);
     while let Some(frame) = response.body_mut().frame().await {
         received.add(frame?);
     }
     Ok(received)
+}
+
+/// Whether a space is before the status, at the start of a line, or in the name of a field.
+fn has_stray_space(response: &[u8]) -> bool {
+    response.split(|byte| *byte == b'\n').any(|line| match line.strip_prefix(b"HTTP/1.") {
+        Some(status) => matches!(status, [_, b' ', b' ' | b'\t', ..]),
+        None => line.iter().take_while(|byte| **byte != b':').any(|byte| b" \t".contains(byte)),
+    })
+}
+
+#[tokio::test]
+async fn the_mistakes_of_old_servers_are_repaired_and_end_the_connection() {
+    for (field, expected) in [
+        ("A: b \r\n \t c\r\n\td", Some("b c d")),
+        ("A \t: b", Some("b")),
+        ("A b: c", None),
+        ("Transfer-Encoding: identity", None),
+    ] {
+        let response = format!("HTTP/1.1  200 OK\r\n{field}\r\nContent-Length: 2\r\n\r\nhi");
+        for step in [1, MIN_READ] {
+            let mut connection = Connection::new(backend(response.as_bytes(), step, false));
+            let received =
+                tokio::time::timeout(Duration::from_secs(30), receive(&mut connection)).await.unwrap().unwrap();
+            assert_eq!(received.headers.get("a").map(|value| value.to_str().unwrap()), expected, "{field}");
+            assert_eq!(received.body, b"hi");
+            assert!(!connection.finish(), "{field}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_response_that_becomes_readable_after_a_failed_write_is_received() {
+    let (reader, mut far) = tokio::io::duplex(64);
+    let (closed, _) = tokio::io::duplex(64);
+    tokio::spawn(async move { far.write_all(b"HTTP/1.1 413 \r\n\r\n").await });
+    let received = receive(&mut Connection::new(Box::new(tokio::io::join(reader, closed)))).await;
+    assert_eq!(received.unwrap().status, StatusCode::PAYLOAD_TOO_LARGE);
 }
 
 #[tokio::test]
@@ -93,7 +130,7 @@ async fn mutated_responses_mean_what_they_mean_to_hyper_however_they_arrive() {
         }
         responses.extend((0..=input.len()).map(|length| input[..length].to_vec()));
     }
-    for (count, length) in [(100, 1), (101, 1), (1, MAX_HEAD - 25), (1, MAX_HEAD - 24), (1, MAX_HEAD - 23)] {
+    for (count, length) in [(1000, 1), (1001, 1), (1, MAX_HEAD - 25), (1, MAX_HEAD - 24), (1, MAX_HEAD - 23)] {
         let fields = format!("a: {}\r\n", "b".repeat(length)).repeat(count);
         responses.push(format!("HTTP/1.1 200 OK\r\n{fields}\r\n").into());
     }
@@ -108,7 +145,12 @@ async fn mutated_responses_mean_what_they_mean_to_hyper_however_they_arrive() {
         let has_bare_line_feed = response.windows(2).any(|pair| pair[0] != b'\r' && pair[1] == b'\n');
         accepted += usize::from(expected.is_some());
         for step in [MAX_BUFFER, 1 + index % 40 + response.len() / 100] {
-            let received = receive(&mut Connection::new(backend(response, step, true))).await;
+            let mut connection = Connection::new(backend(response, step, true));
+            let received = receive(&mut connection).await;
+            // hyper refuses the heads that are repaired here.
+            if expected.is_none() && received.is_ok() && has_stray_space(response) {
+                continue;
+            }
             // hyper accepts one among trailers, where it makes the end of the body ambiguous.
             if has_bare_line_feed && matches!(received, Err(ExchangeError::Malformed(Malformed::Chunk))) {
                 continue;
@@ -159,5 +201,24 @@ async fn a_request_arrives_whole_through_partial_writes() {
         let mut request = String::new();
         far.read_to_string(&mut request).await.unwrap();
         assert_eq!(request, "PUT /a?b HTTP/1.1\r\nCookie: a=1; b=2\r\nContent-Length: 6\r\n\r\na body");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_outlasts_its_response_but_not_for_ever() {
+    for (pause, is_whole) in [(DEFAULT_READ_TIMEOUT / 2, true), (DEFAULT_READ_TIMEOUT * 2, false)] {
+        let (near, mut far) = tokio::io::duplex(64);
+        far.write_all(b"HTTP/1.1 204 \r\n\r\n").await.unwrap();
+        let body = Bytes::from(vec![b'x'; 1000]);
+        let mut sender = Sender::new(&Method::PUT, &PathAndQuery::from_static("/"), false, body.clone().into());
+        sender.end_head();
+        let mut connection = Connection::new(Box::new(near));
+        connection.send(sender).await.unwrap();
+        assert!(!connection.finish());
+        drop(connection);
+        tokio::time::sleep(pause).await;
+        let mut request = Vec::new();
+        far.read_to_end(&mut request).await.unwrap();
+        assert_eq!(request.ends_with(&body), is_whole);
     }
 }
