@@ -217,7 +217,7 @@ fn fill(
 /// The state as it was left, or why it can't be used.
 fn reopen(options: Options, snapshot: Option<&SnapshotFile>) -> Result<(Store, Writer, Applied), &'static str> {
     let (store, writer) = Store::open(options).map_err(|error| {
-        tracing::warn!(%error, "the state directory can't be opened");
+        tracing::warn!(?error, "the state directory can't be opened; it is rebuilt from snapshot and log");
         "the state directory can't be opened"
     })?;
     let applied = Applied::decode(writer.meta().clone()).map_err(|_| "its position can't be read")?;
