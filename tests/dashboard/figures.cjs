@@ -56,6 +56,8 @@ async function scrollPlainTable(browser) {
 async function main() {
   const [dashboard, browser] = await Promise.all([startDashboard(), launch()]);
   try {
+    row(`in Chromium ${browser.version()}`, "result");
+    row("---", "---");
     await scrollPlainTable(browser);
     const page = await open(browser, dashboard.link);
     await page.addInitScript(() => {

@@ -24,3 +24,14 @@ coracle_binary() { # cargo profile (default: release)
 	[ -f "$binary" ] && [ -x "$binary" ] || fail "no binary at $binary; run 'cargo build --profile $profile' or set CORACLE_BIN"
 	realpath "$binary"
 }
+
+# Prints the version of the program in an installed Debian package.
+package_version() { dpkg-query --show --showformat '${source:Upstream-Version}' "$1"; }
+
+# Begins a Markdown table.
+header() { # titles of the columns
+	printf '| %s ' "$@"
+	printf '|\n'
+	printf '| --- %.0s' "$@"
+	printf '|\n'
+}

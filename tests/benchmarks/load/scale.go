@@ -123,6 +123,7 @@ func scale(nodes int) {
 	admin, pods := newClient(0, ""), int64(nodes*podsPerNode)
 	var running atomic.Int64
 	admin.ensure("POST", configMaps, probe(-1))
+	fmt.Println("| measurement | result |\n| --- | --- |")
 	phase(fmt.Sprintf("%d nodes register", nodes), func() { parallel(nodes, 16, func(i int) { hollowNode(i, &running) }) })
 
 	starting := func(int) bool { return running.Load() < pods }

@@ -11,6 +11,7 @@ import (
 	"os"
 	"runtime"
 	"sort"
+	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -78,6 +79,7 @@ func soak(minutes int) {
 			second = last
 		}
 	}
+	printGauges(fmt.Sprintf("median of minute %d", minutes), all, last)
 	results := map[bool]int{}
 	report := func(ok bool, format string, values ...any) {
 		results[ok]++
@@ -95,6 +97,22 @@ func soak(minutes int) {
 	}
 	fmt.Printf("%d passed, %d failed\n", results[true], results[false])
 	os.Exit(results[false])
+}
+
+// printGauges prints a table of the samples of sampleMinute.
+func printGauges(title string, all []host, samples [][][]float64) {
+	fmt.Printf("| %s |", title)
+	for _, host := range all {
+		fmt.Printf(" %s |", host)
+	}
+	fmt.Printf("\n|%s\n", strings.Repeat(" --- |", 1+len(all)))
+	for g, gauge := range gauges {
+		fmt.Printf("| %s |", gauge.name)
+		for _, values := range samples[g] {
+			fmt.Printf(" %.0f |", values[len(values)/2])
+		}
+		fmt.Println()
+	}
 }
 
 // sampleMinute prints the medians of a minute and returns its sorted samples by gauge and host.

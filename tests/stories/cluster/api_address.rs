@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::agents::node_is;
 use super::client::Client;
+use super::figures::print_times;
 use super::hosts::{Cluster, Host, Role};
 use super::network_policy::Pod;
 use crate::assert_eventually;
@@ -236,17 +237,14 @@ fn an_address_in_use_is_refused_or_reported() {
 #[ignore = "takes two minutes"]
 fn figures() {
     let (mut cluster, client) = cluster();
-    let mut times: [Vec<u128>; FAULTS.len()] = Default::default();
+    let mut times: [Vec<Duration>; FAULTS.len()] = Default::default();
     // In turns: a server needs seconds to reconnect after a partition, and a second one would leave no majority.
     for _ in 0..10 {
         for (fault, took) in FAULTS.into_iter().zip(&mut times) {
             let old = holder(&cluster, client, None);
-            took.push(measure(&mut cluster, client, old, fault).as_millis());
+            took.push(measure(&mut cluster, client, old, fault));
             recover(&mut cluster, old, fault);
         }
     }
-    for (fault, mut took) in FAULTS.into_iter().zip(times) {
-        took.sort_unstable();
-        println!("{fault}: p50 {} ms, of {took:?}", took[took.len() / 2]);
-    }
+    print_times("fault", FAULTS.into_iter().zip(times));
 }

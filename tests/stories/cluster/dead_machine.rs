@@ -11,6 +11,7 @@ use coracle_node::lock::DataDirLock;
 use serde_json::json;
 
 use super::agents::node_is;
+use super::figures::print_times;
 use super::hosts::{Cluster, Role};
 use super::switch::{Weather, inside};
 use crate::assert_eventually;
@@ -158,6 +159,8 @@ fn no_call_fails_and_connections_last_until_their_endpoint_is_removed() {
 fn figures() {
     let mut cluster = site(1);
     let cases = ["power cut", "cable", "frozen"].map(|fault| ["leader", "follower", "agent"].map(|role| (fault, role)));
+    let mut affected = [Vec::new(), Vec::new()];
+    let mut successes = Vec::new();
     for (fault, role) in cases.concat().repeat(2) {
         let leader = cluster.wait_leader();
         let dead =
@@ -180,17 +183,12 @@ fn figures() {
             std::thread::sleep(Duration::from_millis(20));
         }
         let calls: Vec<_> = calls.into_iter().map(|both| both.map(|call| call.join().unwrap())).collect();
-        for (at, way) in ["Service", "Ingress"].iter().enumerate() {
+        for (at, times) in affected.iter_mut().enumerate() {
             let slow =
                 calls.iter().map(|both| both[at]).filter(|(start, _, end)| *end - *start > Duration::from_millis(500));
-            let failed = calls.iter().filter(|both| !both[at].1).count();
-            let last = slow.clone().map(|call| call.0).max().unwrap_or_default().as_millis();
-            let longest = slow.map(|call| call.2 - call.0).max().unwrap_or_default().as_millis();
-            println!(
-                "| {fault} | {role} | {way} | affected for {last} ms | longest {longest} ms | {failed} of {} failed |",
-                calls.len()
-            );
+            times.push(slow.map(|call| call.0).max().unwrap_or_default());
         }
+        successes.extend(calls.iter().flatten().map(|call| call.1));
         cluster.switch.heal();
         if fault != "cable" {
             cluster.hosts[dead].kill9();
@@ -198,6 +196,9 @@ fn figures() {
         }
         (0..4).for_each(|host| await_all(&cluster, host));
     }
+    let failed = successes.iter().filter(|has_succeeded| !**has_succeeded).count();
+    let title = format!("time until the last slow call begins ({failed} of {} calls failed)", successes.len());
+    print_times(&title, ["to a Service", "through an Ingress"].into_iter().zip(affected));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use rand::seq::IndexedRandom;
 
+use super::figures::print_times;
 use super::hosts::{Cluster, Role};
 use super::load::Load;
 use crate::assert_eventually;
@@ -128,11 +129,5 @@ fn how_long_the_loss_of_a_leader_lasts() {
         cluster.wait_ready(leader);
     }
     load.finish(&cluster);
-    took.sort();
-    println!(
-        "leader lost to next accepted write, {} rounds: p50 {:?}, max {:?}",
-        took.len(),
-        took[took.len() / 2],
-        took[took.len() - 1]
-    );
+    print_times("time until a write is acknowledged", [("the leader is killed", took)]);
 }

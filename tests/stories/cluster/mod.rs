@@ -15,6 +15,7 @@
 
 mod client;
 pub mod disks;
+mod figures;
 mod history;
 pub mod hosts;
 mod load;

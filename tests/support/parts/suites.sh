@@ -125,6 +125,7 @@ part_cargo-install() { # the quick start with a binary that was built without .c
 }
 
 part_soak() { use_release_binary; tests/benchmarks/figures soak 5; }
+part_leader-figures() { stories --ignored --nocapture cluster::kill::how_long_the_loss_of_a_leader_lasts; }
 part_api-address-figures() { stories --ignored --nocapture cluster::api_address::figures; }
 part_dead-machine-figures() { stories --test-threads=1 --ignored --nocapture cluster::dead_machine::figures cluster::failover::fence::figures; }
 part_fence-faults() { stories --ignored --nocapture cluster::failover::fence::never_; }

@@ -13,6 +13,7 @@ use super::{await_ready, forecast, placement, workload};
 use crate::assert_eventually;
 use crate::cluster::agents::node_is;
 use crate::cluster::dead_machine::{reset, unplug};
+use crate::cluster::figures::print_times;
 use crate::cluster::hosts::{Cluster, Role};
 use crate::cluster::switch::Weather;
 
@@ -335,14 +336,20 @@ fn figures() {
                     Err(format!("{pods:?}"))
                 }
             });
-            begun.elapsed().as_secs_f32()
+            begun.elapsed()
         });
         assert_eq!((site.writers().len(), placement(&site.cluster, alive, "web").unwrap().len()), (2, 1));
-        println!("| {fault} | {role} | Deployment {web:.1} s | StatefulSet {writer:.1} s |");
+        (web, writer)
     };
-    for fault in ["power cut", "cable", "frozen"] {
+    let times = ["power cut", "cable", "frozen"].map(|fault| {
         std::thread::scope(|scope| {
-            _ = ["leader", "follower", "agent"].map(|role| scope.spawn(move || measure(fault, role)))
-        });
-    }
+            let rounds = ["leader", "follower", "agent"].map(|role| scope.spawn(move || measure(fault, role)));
+            rounds.map(|round| round.join().unwrap())
+        })
+    });
+    let (web, writer) = times.concat().into_iter().unzip();
+    print_times(
+        "time until it is ready again",
+        [("a Deployment's only pod", web), ("a fenced StatefulSet's pod", writer)],
+    );
 }
