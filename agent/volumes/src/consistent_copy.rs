@@ -164,15 +164,15 @@ impl Order<'_> {
 
     /// Returns what the next pass must copy in addition, so that it stops at once if that does not fit.
     fn include_resting(&self, copiers: &mut [Copier]) -> Option<Vec<Progress>> {
-        let include = |(copier, (source, _)): (&mut Copier, &(&Path, &Path))| {
+        let lists: Vec<_> = copiers.iter_mut().map(|copier| copier.leave_out(Vec::new())).collect();
+        let measure = |(parts, (source, _)): (&Vec<RestingPart>, &(&Path, &Path))| {
             let mut added = size(source, &[]);
-            let copied = size(source, copier.left_out());
+            let copied = size(source, parts);
             added.entries = added.entries.saturating_sub(copied.entries);
             added.read = added.read.saturating_sub(copied.read);
-            copier.leave_out(Vec::new());
             added
         };
-        (count_left_out(copiers) > 0).then(|| copiers.iter_mut().zip(self.pairs).map(include).collect())
+        lists.iter().any(|parts| !parts.is_empty()).then(|| lists.iter().zip(self.pairs).map(measure).collect())
     }
 
     /// Waits while a pod of the volumes starts or stops, which may include an image pull or a grace period.

@@ -139,9 +139,9 @@ impl Copier {
         })
     }
 
-    /// Has the passes leave out those parts whose own entry is still as it was found.
-    pub fn leave_out(&mut self, parts: Vec<RestingPart>) {
-        self.resting = parts;
+    /// Has the passes leave out those parts whose own entry is still as it was found. Returns the earlier list.
+    pub fn leave_out(&mut self, parts: Vec<RestingPart>) -> Vec<RestingPart> {
+        std::mem::replace(&mut self.resting, parts)
     }
 
     /// The parts for which the latest pass has put only a mount point into the target.
