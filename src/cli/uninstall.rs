@@ -150,7 +150,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if let Some(device) = watchdog.filter(|device| !is_stopped(device)) {
         errors.push(format!("the watchdog {device:?} still runs, and will reset this machine"));
     }
-    hidden::uninstall(&data_dir.join("agent/pods"));
+    errors.extend(hidden::uninstall(&data_dir.join("agent/pods")).iter().map(ToString::to_string));
     super::standard_dirs::release(&data_dir, whole);
     // On NFS, an open file keeps its directory from being removed.
     drop(lock);

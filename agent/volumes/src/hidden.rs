@@ -12,6 +12,7 @@ use super::{VolumeError, remove_folder};
 
 /// Beside the pods' folders: a link to each hidden folder, by which the next agent removes it.
 const RECORDS: &str = "copies";
+const PREFIX: &str = ".copy-";
 const DATA: &str = "data";
 /// A Job may still be writing to a folder that is removed.
 const REMOVALS_MAX: usize = 10;
@@ -28,7 +29,7 @@ pub(crate) struct Hidden {
 impl Hidden {
     /// An empty folder on the disk of a place, with a quota unless that is 0.
     pub fn create(pods_dir: &Path, place: &Place, quota: u64) -> Result<Self, VolumeError> {
-        let (name, records) = (format!(".copy-{:016x}", rand::random::<u64>()), pods_dir.with_file_name(RECORDS));
+        let (name, records) = (format!("{PREFIX}{:016x}", rand::random::<u64>()), pods_dir.with_file_name(RECORDS));
         let folder = place.base.join(&name);
         let mut hidden = Self { record: records.join(name), data: folder.join(DATA), is_limited: false };
         fs::create_dir_all(&records)
@@ -60,26 +61,51 @@ pub fn remove_left(pods_dir: &Path) {
 }
 
 /// Removes those folders and their mounts for an uninstall, after which no agent would. It blocks.
-pub fn uninstall(pods_dir: &Path) {
-    records(pods_dir).for_each(|record| discard(&record));
+#[must_use]
+pub fn uninstall(pods_dir: &Path) -> Vec<VolumeError> {
+    records(pods_dir).filter_map(|record| remove(&record).err()).collect()
 }
 
 fn records(pods_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(pods_dir.with_file_name(RECORDS)).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// Removes the hidden folder of a record, and then the record.
 fn discard(record: &Path) {
-    let Ok(folder) = fs::read_link(record) else { return };
+    if let Err(error) = remove(record) {
+        tracing::warn!(%error, "failed to remove an unfinished copy of a volume");
+    }
+}
+
+/// Removes the hidden folder of a record, and then the record.
+fn remove(record: &Path) -> Result<(), VolumeError> {
+    let Ok(folder) = fs::read_link(record) else { return Ok(()) };
+    // An uninstall may be given the directory of another user, whose links can lead anywhere.
+    if !folder.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PREFIX.as_bytes())) {
+        return Ok(());
+    }
     // A copy for a backup may have parts of its volume mounted, which the removal does not enter.
     let detached = folder.canonicalize().map_or(Ok(()), |real| mounts::detach_below(&real));
     let cleared =
         project_quota::clear_limit(&folder.join(DATA)).map_err(VolumeError::io("clear the quota of", &folder));
     let removed =
         (1..REMOVALS_MAX).fold(remove_folder(&folder), |result, _| result.or_else(|_| remove_folder(&folder)));
-    if let Err(error) =
-        detached.map_err(VolumeError::from).and(removed).and(cleared).and_then(|()| remove_folder(record))
-    {
-        tracing::warn!(%error, "failed to remove an unfinished copy of a volume");
+    detached.map_err(VolumeError::from).and(removed).and(cleared).and_then(|()| remove_folder(record))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_uninstall_follows_only_the_records_of_copies() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join(RECORDS)).unwrap();
+        let folders = [".copy-1", "photos"].map(|name| dir.path().join(name));
+        for (number, folder) in folders.iter().enumerate() {
+            fs::create_dir(folder).unwrap();
+            symlink(folder, dir.path().join(RECORDS).join(format!("{PREFIX}{number}"))).unwrap();
+        }
+        assert!(uninstall(&dir.path().join("pods")).is_empty());
+        assert_eq!(folders.map(|folder| folder.exists()), [false, true]);
     }
 }

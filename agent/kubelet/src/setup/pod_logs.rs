@@ -13,6 +13,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use coracle_common::pod::containers;
@@ -111,7 +112,12 @@ pub fn remove_all(pod_dir: &Path) -> io::Result<()> {
 pub fn purge(pods_dir: &Path) -> Vec<io::Error> {
     let mut errors = Vec::new();
     for entry in fs::read_dir(pods_dir).into_iter().flatten().flatten() {
-        let folder = fs::read_link(entry.path().join(LINK));
+        let link = entry.path().join(LINK);
+        // The link of another user can lead anywhere.
+        if !link.symlink_metadata().is_ok_and(|it| it.uid() == nix::unistd::geteuid().as_raw()) {
+            continue;
+        }
+        let folder = fs::read_link(link);
         errors.extend(remove_all(&entry.path()).err());
         if let Some(root) = folder.ok().as_deref().and_then(Path::parent) {
             remove_empty(root);
