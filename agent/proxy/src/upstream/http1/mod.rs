@@ -134,10 +134,9 @@ impl Connection {
         })
         .await?;
         self.body = Decoder::new(&head, sender.is_head)?;
-        let has_clear_end = !parser.is_doubtful && !self.body.ends_with_connection();
-        self.is_reusable = has_clear_end && !sender.closes && head::keeps_alive(&head);
+        self.is_reusable = !sender.closes && head::keeps_alive(&head) && !self.body.ends_with_connection();
         match sent {
-            Some(Ok(())) => {}
+            Some(Ok(())) => self.is_reusable &= !parser.is_doubtful,
             Some(Err(_)) => self.is_reusable = false,
             None if head.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 poll_fn(|cx| sender.poll_send(cx, &mut self.io)).await?;
