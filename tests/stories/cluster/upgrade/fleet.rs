@@ -22,20 +22,23 @@ pub const AGENTS: [usize; 2] = [3, 4];
 /// Seconds for one pass over all machines, with a debug build on a busy machine.
 pub const PASS: u64 = 600;
 
-/// Runs until its input ends; prints the number of calls, then each failure.
+/// Runs until its input ends; prints the number of calls, then each failure with the time at which its call began.
+/// It tells a late DNS response, which means that the node has stalled, from a lost one.
 const CALLER: &str = r#"
 import http.client, select, socket, struct, sys, time
 name = b"".join(bytes([len(part)]) + part for part in b"web.default.svc.cluster.local".split(b".")) + b"\0"
 calls, failures = 0, []
 while not select.select([sys.stdin], [], [], 0.1)[0]:
     calls += 1
+    began = time.time()
     try:
         step = "DNS"
         with socket.socket(type=socket.SOCK_DGRAM) as dns:
-            dns.settimeout(10)
+            dns.settimeout(60)
             dns.connect(("10.43.0.10", 53))
             dns.send(struct.pack(">6H", 7, 0x100, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1))
             response = dns.recv(1500)
+        assert time.time() - began < 10, f"the response took {time.time() - began:.1f} s"
         assert response[7] == 1, response
         step = "HTTP"
         service = http.client.HTTPConnection(socket.inet_ntoa(response[-4:]), timeout=10)
@@ -43,7 +46,7 @@ while not select.select([sys.stdin], [], [], 0.1)[0]:
         assert service.getresponse().status == 200
         service.close()
     except Exception as error:
-        failures.append(f"{time.strftime('%T')} {step}: {error!r}")
+        failures.append(f"{time.strftime('%T', time.localtime(began))} {step}: {error!r}")
 print(calls, *failures[:20], sep="\n")
 "#;
 
