@@ -6,6 +6,7 @@ mod target;
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -132,6 +133,8 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     }
     let mut errors = Vec::new();
     let run_dir = Instance::of(&data_dir).run_dir();
+    let agent_dir = data_dir.join("agent");
+    let trusts_records = adopt_records(&agent_dir, &run_dir);
     if fence::running_watchdog(&run_dir).is_some() {
         // Without an agent, the watchdog is stopped below.
         let _ = coracle_kubelet::shutdown::request::end_fenced_pods(&run_dir);
@@ -143,24 +146,35 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     // A server that starts now would mount its run directory again. A failed disk cannot be locked, and must not stop the cleanup.
     let lock = owns_pid_file(&data_dir).then(|| DataDirLock::take(&data_dir));
     let (watchdog, before) = (fence::running_watchdog(&run_dir), errors.len());
-    remove_pods(&data_dir, &mut errors);
+    if trusts_records {
+        remove_pods(&data_dir, &mut errors);
+    } else {
+        println!(
+            "{} does not belong to root, so what it records outside the data directory stays",
+            agent_dir.display()
+        );
+    }
     // A fenced pod that may be left must not outlast its lease.
     let is_stopped =
         |device: &PathBuf| errors.len() == before && Watchdog::open(device).and_then(Watchdog::stop).is_ok();
     if let Some(device) = watchdog.filter(|device| !is_stopped(device)) {
         errors.push(format!("the watchdog {device:?} still runs, and will reset this machine"));
     }
-    errors.extend(hidden::uninstall(&data_dir.join("agent/pods")).iter().map(ToString::to_string));
+    if trusts_records {
+        errors.extend(hidden::uninstall(&agent_dir.join("pods")).iter().map(ToString::to_string));
+        if args.keep_data {
+            data::unmount_volumes(&data_dir, &mut errors);
+        } else {
+            errors.extend(DeletedVolumes::load(&agent_dir).uninstall().iter().map(ToString::to_string));
+        }
+    }
     super::standard_dirs::release(&data_dir, whole);
     // On NFS, an open file keeps its directory from being removed.
     drop(lock);
-    if args.keep_data {
-        data::unmount_volumes(&data_dir, &mut errors);
-    } else {
+    if !args.keep_data {
         if let Some(kubeconfig) = own_kubeconfig(&data_dir) {
             remove(&kubeconfig, &mut errors);
         }
-        errors.extend(DeletedVolumes::load(&data_dir.join("agent")).uninstall().iter().map(ToString::to_string));
         for place in data::remove_data(&data_dir, exclusive, &mut errors).iter().chain(&others) {
             println!("not removed, and may hold data or keys: {}", place.display());
         }
@@ -306,9 +320,27 @@ fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
 
 /// Locking writes the pid file. In another user's directory it could be a link to any file.
 pub(super) fn owns_pid_file(data_dir: &Path) -> bool {
-    use std::os::unix::fs::MetadataExt;
-    let is_own = |path: &Path| path.symlink_metadata().is_ok_and(|it| it.uid() == nix::unistd::geteuid().as_raw());
+    let is_own = |path: &Path| path.symlink_metadata().is_ok() && !belongs_to_another_user(path);
     coracle_node::lock::pid_file(data_dir).ancestors().take_while(|path| path.starts_with(data_dir)).all(is_own)
+}
+
+/// Returns whether the agent's records may be followed. They name files and mounts anywhere, so another user's are not.
+fn adopt_records(agent_dir: &Path, run_dir: &Path) -> bool {
+    if !belongs_to_another_user(agent_dir) {
+        return true;
+    }
+    // If root has run the instance, it has trusted them already. The new owner tells that to a later uninstall,
+    // because this one removes the run directory.
+    let has_run = run_dir.exists();
+    if has_run {
+        let _ = std::os::unix::fs::lchown(agent_dir, Some(0), None);
+    }
+    has_run
+}
+
+/// A link counts by its own owner.
+fn belongs_to_another_user(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|it| it.uid() != nix::unistd::geteuid().as_raw())
 }
 
 fn is_running(pid: i32) -> bool {

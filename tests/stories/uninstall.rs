@@ -1,6 +1,7 @@
 //! Nothing is left behind.
 
 use std::io::Read;
+use std::os::unix::fs::{lchown, symlink};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -70,6 +71,48 @@ fn a_mistyped_data_folder_loses_nothing() {
         String::from_utf8_lossy(&output.stderr).contains("contains no Coracle instance")
             && dir.path().join("photo").exists()
     );
+}
+
+const NOBODY: u32 = 65_534;
+
+#[test]
+fn uninstall_follows_only_the_records_that_belong_to_root() {
+    for (owner, is_linked) in [(0, false), (0, true), (NOBODY, false), (NOBODY, true)] {
+        let (host, dir) = (Host::new(), tempfile::tempdir().unwrap());
+        let data_dir = dir.path().join("data");
+        let agent = if is_linked { dir.path().join("other/agent") } else { data_dir.join("agent") };
+        let records = [("copies/.copy-1", "disk/.copy-1"), ("pods/1/logs", "log/pods/default_web_1")];
+        let targets = records.map(|(record, target)| {
+            let (record, target) = (agent.join(record), dir.path().join(target));
+            std::fs::create_dir_all(record.parent().unwrap()).unwrap();
+            std::fs::create_dir_all(&target).unwrap();
+            symlink(&target, record).unwrap();
+            target
+        });
+        if is_linked {
+            std::fs::create_dir(&data_dir).unwrap();
+            symlink(&agent, data_dir.join("agent")).unwrap();
+        }
+        lchown(data_dir.join("agent"), Some(owner), None).unwrap();
+        let output = run(host.command(binary()).args(["uninstall", "--data-dir"]).arg(&data_dir));
+        let is_foreign = owner != 0;
+        assert_eq!(targets.map(|target| target.exists()), [is_foreign; 2], "owner {owner}, linked: {is_linked}");
+        assert_eq!(String::from_utf8_lossy(&output.stdout).contains("does not belong to root"), is_foreign);
+        assert!(!data_dir.exists());
+    }
+}
+
+#[test]
+fn an_instance_that_root_has_run_in_the_folder_of_a_user_is_removed_whole() {
+    let mut server = Server::start(&[]);
+    web::deploy(&server);
+    let data_dir = server.data_dir();
+    lchown(data_dir.join("agent"), Some(NOBODY), None).unwrap();
+    run(server.host.command(binary()).args(["uninstall", "--keep-data", "--data-dir"]).arg(&data_dir));
+    assert_eq!(server.host.leftovers(), "");
+    let output = server.uninstall();
+    assert!(output.status.success() && !data_dir.exists(), "{output:?}");
+    assert!(!String::from_utf8_lossy(&output.stdout).contains("does not belong to root"), "{output:?}");
 }
 
 #[test]

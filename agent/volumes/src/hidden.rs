@@ -79,7 +79,7 @@ fn discard(record: &Path) {
 /// Removes the hidden folder of a record, and then the record.
 fn remove(record: &Path) -> Result<(), VolumeError> {
     let Ok(folder) = fs::read_link(record) else { return Ok(()) };
-    // An uninstall may be given the directory of another user, whose links can lead anywhere.
+    // A link that someone else has put among the records must not cost its target.
     if !folder.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PREFIX.as_bytes())) {
         return Ok(());
     }
