@@ -128,13 +128,21 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if warn_of_lost_majority(&data_dir)? && !args.yes {
         super::terminal::confirm("Uninstall anyway?")?;
     }
-    if !args.yes && !args.keep_data && super::terminal::is_interactive() {
-        confirm(&data::volumes_with_data(&data_dir))?;
-    }
-    let mut errors = Vec::new();
     let run_dir = Instance::of(&data_dir).run_dir();
     let agent_dir = data_dir.join("agent");
-    let trusts_records = adopt_records(&agent_dir, &run_dir);
+    let trusts_records = may_follow_records(&data_dir);
+    if !args.yes && !args.keep_data && super::terminal::is_interactive() {
+        let mut volumes = data::volumes_with_data(&data_dir);
+        if trusts_records {
+            volumes.extend(data::deleted_volumes_elsewhere(&data_dir));
+        }
+        confirm(&volumes)?;
+    }
+    let mut errors = Vec::new();
+    if trusts_records && belongs_to_another_user(&agent_dir) {
+        // This run removes the run directory, so the new owner tells a later run that the records are trusted.
+        let _ = std::os::unix::fs::lchown(&agent_dir, Some(0), None);
+    }
     if fence::running_watchdog(&run_dir).is_some() {
         // Without an agent, the watchdog is stopped below.
         let _ = coracle_kubelet::shutdown::request::end_fenced_pods(&run_dir);
@@ -150,7 +158,8 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         remove_pods(&data_dir, &mut errors);
     } else {
         println!(
-            "{} does not belong to root, so what it records outside the data directory stays",
+            "{} does not belong to root, so what it records outside the data directory stays: \
+             look for pod logs in /var/log/pods, and for deleted volumes in `.deleted` beside the volumes on other disks",
             agent_dir.display()
         );
     }
@@ -237,6 +246,8 @@ fn is_own_link(link: &Path) -> bool {
 /// Removes the pods of a stopped instance, with their network and logs.
 pub(super) fn remove_pods(data_dir: &Path, errors: &mut Vec<String>) {
     let instance = Instance::of(data_dir);
+    // This is decided first, because the run directory is removed below.
+    let trusts_records = may_follow_records(data_dir);
     let report = |errors: &mut Vec<String>, error: anyhow::Error| errors.push(explain(error.as_ref()));
     if let Err(error) = coracle_agent::cri::leave::purge(&instance, &data_dir.join("agent")) {
         report(errors, error.into());
@@ -247,8 +258,10 @@ pub(super) fn remove_pods(data_dir: &Path, errors: &mut Vec<String>) {
     for error in coracle_network::teardown(instance.id(), &data_dir.join("agent")) {
         report(errors, error.into());
     }
-    for error in coracle_kubelet::setup::pod_logs::purge(&data_dir.join("agent/pods")) {
-        errors.push(format!("remove the logs of a pod: {error}"));
+    if trusts_records {
+        for error in coracle_kubelet::setup::pod_logs::purge(&data_dir.join("agent/pods")) {
+            errors.push(format!("remove the logs of a pod: {error}"));
+        }
     }
     coracle_kubelet::deleted_pods::purge(&data_dir.join("agent"));
     errors.extend(csi::root::purge(&data_dir.join("agent/pods")).iter().map(ToString::to_string));
@@ -324,18 +337,10 @@ pub(super) fn owns_pid_file(data_dir: &Path) -> bool {
     coracle_node::lock::pid_file(data_dir).ancestors().take_while(|path| path.starts_with(data_dir)).all(is_own)
 }
 
-/// Returns whether the agent's records may be followed. They name files and mounts anywhere, so another user's are not.
-fn adopt_records(agent_dir: &Path, run_dir: &Path) -> bool {
-    if !belongs_to_another_user(agent_dir) {
-        return true;
-    }
-    // If root has run the instance, it has trusted them already. The new owner tells that to a later uninstall,
-    // because this one removes the run directory.
-    let has_run = run_dir.exists();
-    if has_run {
-        let _ = std::os::unix::fs::lchown(agent_dir, Some(0), None);
-    }
-    has_run
+/// The agent's records name files and mounts anywhere. Those of another user count only if root has run the instance,
+/// and has thus trusted them already.
+fn may_follow_records(data_dir: &Path) -> bool {
+    !belongs_to_another_user(&data_dir.join("agent")) || Instance::of(data_dir).run_dir().exists()
 }
 
 /// A link counts by its own owner.

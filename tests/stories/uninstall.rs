@@ -1,8 +1,8 @@
 //! Nothing is left behind.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::unix::fs::{lchown, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::harness::{Background, Host, Server, binary, run};
@@ -107,12 +107,73 @@ fn an_instance_that_root_has_run_in_the_folder_of_a_user_is_removed_whole() {
     let mut server = Server::start(&[]);
     web::deploy(&server);
     let data_dir = server.data_dir();
-    lchown(data_dir.join("agent"), Some(NOBODY), None).unwrap();
+    let pods = std::fs::read_dir(data_dir.join("agent/pods")).unwrap();
+    let records: Vec<_> = pods.map(|pod| pod.unwrap().path().join("logs")).collect();
+    let logs: Vec<_> = records.iter().map(|record| record.canonicalize().unwrap()).collect();
+    assert_eq!(logs.len(), 3);
+    for path in records.iter().chain([&data_dir.join("agent")]) {
+        lchown(path, Some(NOBODY), None).unwrap();
+    }
     run(server.host.command(binary()).args(["uninstall", "--keep-data", "--data-dir"]).arg(&data_dir));
     assert_eq!(server.host.leftovers(), "");
+    assert!(!logs.iter().any(|folder| folder.exists()), "{logs:?}");
     let output = server.uninstall();
     assert!(output.status.success() && !data_dir.exists(), "{output:?}");
     assert!(!String::from_utf8_lossy(&output.stdout).contains("does not belong to root"), "{output:?}");
+}
+
+/// Writes the record of a deleted volume on the disk `base`, and returns the folder of its data.
+fn deleted_volume(data_dir: &Path, base: &Path) -> PathBuf {
+    let (records, folder) = (data_dir.join("agent/deleted-volumes"), base.join(".deleted/1"));
+    for path in [&records, &folder, &data_dir.join("server")] {
+        std::fs::create_dir_all(path).unwrap();
+    }
+    let record = serde_json::json!({"origin": {}, "base": base, "deletedAt": 0, "since": {"secs": 0, "nanos": 0}});
+    std::fs::write(records.join("1.json"), record.to_string()).unwrap();
+    std::fs::write(data_dir.join("server/coracle.pid"), "").unwrap();
+    std::fs::write(folder.join("note"), "x").unwrap();
+    folder.canonicalize().unwrap()
+}
+
+/// Returns what the terminal has shown.
+fn uninstall_on_terminal(host: &Host, data_dir: &Path, response: &str) -> String {
+    let line = format!("'{}' uninstall --data-dir '{}'", binary().display(), data_dir.display());
+    let mut command = host.command("script");
+    command.args(["-qc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut script = command.spawn().unwrap();
+    let mut input = script.stdin.take().unwrap();
+    writeln!(input, "{response}").unwrap();
+    String::from_utf8(script.wait_with_output().unwrap().stdout).unwrap()
+}
+
+#[test]
+fn deleted_volumes_on_any_disk_are_erased_only_after_a_question() {
+    for (base, is_linked) in [("data/storage", false), ("data/storage", true), ("disk", false)] {
+        let (host, dir) = (Host::new(), tempfile::tempdir().unwrap());
+        let data_dir = dir.path().join("data");
+        if is_linked {
+            std::fs::create_dir(&data_dir).unwrap();
+            std::fs::create_dir(dir.path().join("disk")).unwrap();
+            symlink(dir.path().join("disk"), data_dir.join("storage")).unwrap();
+        }
+        let folder = deleted_volume(&data_dir, &dir.path().join(base));
+        let shown = uninstall_on_terminal(&host, &data_dir, "n");
+        assert!(folder.join("note").exists(), "{base}, linked: {is_linked}: {shown}");
+        assert_eq!(shown.matches(folder.parent().unwrap().to_str().unwrap()).count(), 1, "{shown}");
+        let shown = uninstall_on_terminal(&host, &data_dir, "y");
+        assert!(!folder.exists() && !shown.contains("not removed"), "{shown}");
+    }
+}
+
+#[test]
+fn a_deleted_volume_in_the_records_of_another_user_stays_with_a_hint() {
+    let (host, dir) = (Host::new(), tempfile::tempdir().unwrap());
+    let data_dir = dir.path().join("data");
+    let folder = deleted_volume(&data_dir, &dir.path().join("disk"));
+    lchown(data_dir.join("agent"), Some(NOBODY), None).unwrap();
+    let shown = uninstall_on_terminal(&host, &data_dir, "n");
+    assert!(shown.contains("deleted volumes in `.deleted`"), "{shown}");
+    assert!(folder.join("note").exists() && !data_dir.exists());
 }
 
 #[test]

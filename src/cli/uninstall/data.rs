@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use coracle_host::mounts;
+use coracle_volumes::deleted::DeletedVolumes;
 
 use super::remove;
 use crate::cli::kubectl;
@@ -87,6 +88,14 @@ pub(in crate::cli) fn volumes_with_data(data_dir: &Path) -> Vec<PathBuf> {
     }
     let volumes = std::fs::read_dir(storage).into_iter().flatten().flatten().map(|entry| entry.path());
     volumes.filter(|volume| has_entries(volume)).collect()
+}
+
+/// The data of deleted volumes outside the folder `storage`, or behind a link in its place.
+pub(super) fn deleted_volumes_elsewhere(data_dir: &Path) -> Vec<PathBuf> {
+    let storage = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned()).join("storage");
+    let folders = DeletedVolumes::load(&data_dir.join("agent")).kept_folders();
+    let real = folders.into_iter().map(|folder| folder.canonicalize().unwrap_or(folder));
+    real.filter(|folder| !folder.starts_with(&storage)).collect()
 }
 
 fn kubectl_files(data_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {

@@ -13,7 +13,6 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use coracle_common::pod::containers;
@@ -109,17 +108,17 @@ pub fn remove_all(pod_dir: &Path) -> io::Result<()> {
 }
 
 /// Removes the logs of all pods of an instance, whose own folders lie in `pods_dir`, and shared folders that are empty then.
+/// The links in those folders can lead anywhere, so the caller must trust their owner.
 pub fn purge(pods_dir: &Path) -> Vec<io::Error> {
     let mut errors = Vec::new();
     for entry in fs::read_dir(pods_dir).into_iter().flatten().flatten() {
-        let link = entry.path().join(LINK);
-        // The link of another user can lead anywhere.
-        if !link.symlink_metadata().is_ok_and(|it| it.uid() == nix::unistd::geteuid().as_raw()) {
+        let Ok(folder) = fs::read_link(entry.path().join(LINK)) else { continue };
+        // A link that someone else has put among the records must not cost its target.
+        if !folder.to_string_lossy().ends_with(&format!("_{}", entry.file_name().display())) {
             continue;
         }
-        let folder = fs::read_link(link);
         errors.extend(remove_all(&entry.path()).err());
-        if let Some(root) = folder.ok().as_deref().and_then(Path::parent) {
+        if let Some(root) = folder.parent() {
             remove_empty(root);
         }
     }
@@ -166,7 +165,7 @@ mod tests {
 
     /// A pod with a container that logs; its own folder.
     fn log(base: &Path, name: &str) -> PathBuf {
-        let (pod, own) = (pod(name), base.join("own").join(name));
+        let (pod, own) = (pod(name), base.join(format!("own/uid-{name}")));
         let folder = folder(&base.join("log/pods"), &own, &pod);
         claim(&folder, &own).unwrap();
         announce(&folder, &pod, "main", 0, "c0ffee").unwrap();
@@ -200,6 +199,15 @@ mod tests {
         assert_eq!(names(&base.join("log/pods")), ["default_b_uid-b", "kube-system_others_1"]);
         assert!(purge(&base.join("own")).is_empty());
         assert_eq!(names(&base.join("log/pods")), ["kube-system_others_1"]);
+    }
+
+    #[test]
+    fn a_purge_follows_only_links_to_the_logs_of_their_pod() {
+        let dir = tempfile::tempdir().unwrap();
+        let (own, photos) = (dir.path().join("own"), dir.path().join("home/photos"));
+        fs::create_dir_all(&photos).unwrap();
+        claim(&photos, &own.join("uid-a")).unwrap();
+        assert!(purge(&own).is_empty() && photos.exists());
     }
 
     #[test]

@@ -167,7 +167,7 @@ impl Entry {
         self.record.base.join(FOLDER)
     }
 
-    fn kept(&self) -> PathBuf {
+    pub fn kept(&self) -> PathBuf {
         self.parent().join(&self.id)
     }
 

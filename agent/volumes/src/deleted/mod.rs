@@ -186,6 +186,12 @@ impl DeletedVolumes {
         self.purge(&entry, Reason::Requested)
     }
 
+    /// The folders whose data could be brought back, on any disk.
+    pub fn kept_folders(&self) -> Vec<PathBuf> {
+        let all = self.all();
+        all.iter().filter(|entry| matches!(entry.state(), Ok(State::Kept))).map(|entry| entry.kept()).collect()
+    }
+
     /// Purges all, since nothing would do so later on the disks that an uninstall leaves. Returns the failures.
     pub fn uninstall(&self) -> Vec<DeletedError> {
         let all = self.all();
