@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{ArgAction, Args};
 use coracle_apimachinery::names;
 use coracle_common::dns::resolve;
@@ -44,6 +45,8 @@ pub struct NodeArgs {
     pub config: PathBuf,
     /// Directory for all state
     #[arg(long, short, env = "CORACLE_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
+    // Paths below it are stored in volumes and links, where no working directory applies.
+    #[arg(value_parser = PathBufValueParser::new().try_map(std::path::absolute))]
     pub data_dir: PathBuf,
     /// URL of a server to join, `https://ADDRESS:6443`.
     ///

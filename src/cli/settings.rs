@@ -301,6 +301,12 @@ mod tests {
     }
 
     #[test]
+    fn a_relative_data_directory_becomes_absolute() {
+        let settings = parse(&["--data-dir=./data"]).unwrap();
+        assert_eq!(settings.data_dir, std::env::current_dir().unwrap().join("data"));
+    }
+
+    #[test]
     fn all_faults_are_reported_together_with_what_would_do() {
         let flags = [
             "--cluster-cidr=10.0.0.0/8",
