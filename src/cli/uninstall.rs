@@ -159,7 +159,8 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     } else {
         println!(
             "{} does not belong to root, so what it records outside the data directory stays: \
-             look for pod logs in /var/log/pods, and for deleted volumes in `.deleted` beside the volumes on other disks",
+             look for pod logs (by default in /var/log/pods and /var/log/containers), \
+             and for deleted volumes in `.deleted` beside the volumes on other disks",
             agent_dir.display()
         );
     }
