@@ -293,14 +293,18 @@ impl Cluster {
 
     /// Gives a host that has not started a disk of its own.
     pub fn disk(&self, host: usize) -> Disk {
-        let host = &self.hosts[host];
-        Disk::new(self.dir.clone(), &host.dir.join("disk.img"), &host.data_dir(), 1 << 30)
+        self.disk_of_size(host, 1 << 30)
     }
 
     /// As [`Cluster::disk`], and quick to fill.
     pub fn small_disk(&self, host: usize) -> Disk {
+        self.disk_of_size(host, 200 << 20)
+    }
+
+    /// As [`Cluster::disk`], with this number of bytes.
+    pub fn disk_of_size(&self, host: usize, size: u64) -> Disk {
         let host = &self.hosts[host];
-        Disk::new(self.dir.clone(), &host.dir.join("disk.img"), &host.data_dir(), 200 << 20)
+        Disk::new(self.dir.clone(), &host.dir.join("disk.img"), &host.data_dir(), size)
     }
 
     /// The next start of a stopped server is the first after a reboot. Only for hosts without a node: a private mount
