@@ -22,6 +22,20 @@ pub(crate) const NO_SERVICE: Log = Log { name: "no-service", subject: Subject::F
 /// Connections of pods to addresses in the range of pods that a node has reported as unreachable.
 pub(crate) const NO_POD: Log = Log { name: "no-pod", subject: Subject::IcmpError };
 
+/// The base chains that a copy follows, with its hook and priority.
+///
+/// A transaction is not atomic for a packet that is in a chain at the commit: it can see the rules of one generation and the maps
+/// of the other, and then match nothing. The copy gives it a second pass. Copies are NAT chains, which see only the first packet
+/// of a connection, and only until it is translated. A packet whose processor is held up for a whole rebuild can still miss both.
+const REPEATED: [(&str, u32, i32); 6] = [
+    ("guard", NF_PREROUTING, -106),
+    ("firewall-check", NF_PREROUTING, -105),
+    ("firewall-check-output", NF_OUTPUT, -105),
+    ("prerouting", NF_PREROUTING, -99),
+    ("output", NF_OUTPUT, -99),
+    ("postrouting", NF_POSTROUTING, 101),
+];
+
 /// The fixed maps and sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Map {
@@ -330,8 +344,11 @@ impl Settings {
             transaction.add_chain(family, &log.name(family), None);
         }
         for (chain, rules) in self.rules() {
-            for rule in rules {
-                transaction.add_rule(family, chain, &rule);
+            rules.iter().for_each(|rule| transaction.add_rule(family, chain, rule));
+            if let Some((_, number, priority)) = REPEATED.into_iter().find(|(name, ..)| *name == chain) {
+                let again = format!("{chain}-again");
+                transaction.add_chain(family, &again, Some(Hook { kind: "nat", number, priority }));
+                rules.iter().for_each(|rule| transaction.add_rule(family, &again, rule));
             }
         }
     }

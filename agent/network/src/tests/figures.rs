@@ -104,3 +104,10 @@ fn thousands_of_nodes() {
         });
     }
 }
+
+#[test]
+#[ignore = "prints figures"]
+fn new_connections_during_transactions() {
+    changing_rules::count_misses("00000025", "rebuilds", |world, _| world.proxy.send(Input::Disturbed));
+    changing_rules::count_misses("00000026", "changes of endpoints", changing_rules::resize);
+}

@@ -6,6 +6,7 @@
 //! | `space` | a network namespace with programs in it |
 //! | `node` | a node |
 //! | `services`, `dns`, `lifecycle` | stories of one node |
+//! | `changing_rules` | packets that meet a transaction on the Service tables |
 //! | `cluster` | stories of several nodes |
 //! | `pod_routes` | pods that read and change their routes |
 //! | `direct` | direct routes beside VXLAN |
@@ -21,6 +22,7 @@
 //! | `figures` | what large clusters cost |
 
 mod announce;
+mod changing_rules;
 mod closed_ports;
 mod cluster;
 mod cyclonus;
