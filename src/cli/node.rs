@@ -13,6 +13,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{ArgAction, Args};
 use coracle_apimachinery::names;
 use coracle_common::dns::resolve;
+use coracle_common::files;
 use coracle_host::addresses;
 use coracle_kubelet::eviction::signals::{TRANSITION_PERIOD, Thresholds};
 use coracle_kubelet::lifecycle::backoff::MAX_RESTART_DELAY;
@@ -46,7 +47,7 @@ pub struct NodeArgs {
     /// Directory for all state
     #[arg(long, short, env = "CORACLE_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     // Paths below it are stored in volumes and links, where no working directory applies.
-    #[arg(value_parser = PathBufValueParser::new().try_map(std::path::absolute))]
+    #[arg(value_parser = PathBufValueParser::new().try_map(|path| files::plain_path(&path)))]
     pub data_dir: PathBuf,
     /// URL of a server to join, `https://ADDRESS:6443`.
     ///
@@ -225,12 +226,8 @@ impl NodeArgs {
         if self.max_pods == 0 {
             faults.0.push("--max-pods 0: expected at least 1; use --disable-agent to run without a node".to_owned());
         }
-        if let Some(folder) = self.default_local_storage_path.as_deref().filter(|folder| !folder.is_absolute()) {
-            faults.0.push(format!("--default-local-storage-path {folder:?}: expected an absolute path"));
-        }
-        if let Some(folder) = self.kubelet_root_dir.as_deref().filter(|folder| !folder.is_absolute()) {
-            faults.0.push(format!("--kubelet-root-dir {folder:?}: expected an absolute path"));
-        }
+        let storage_dir = faults.folder("default-local-storage-path", self.default_local_storage_path.as_deref());
+        let kubelet_root = faults.folder("kubelet-root-dir", self.kubelet_root_dir.as_deref());
         let well_known = super::standard_dirs::belong_to(&self.data_dir).then(|| csi::root::WELL_KNOWN.into());
         let eviction = self
             .eviction_hard
@@ -283,8 +280,8 @@ impl NodeArgs {
             seccomp_default: self.seccomp_default,
             selinux: self.selinux,
             allowed_unsafe_sysctls: sysctls,
-            storage_dir: self.default_local_storage_path.clone(),
-            kubelet_root: self.kubelet_root_dir.clone().or(well_known),
+            storage_dir,
+            kubelet_root: kubelet_root.or(well_known),
             metrics: coracle_node::metrics::opening::Addresses {
                 all: self.metrics_bind_address,
                 service_proxy: self.service_proxy_metrics_address.filter(|_| !disabled("kube-proxy")),

@@ -49,9 +49,7 @@ pub struct NodeLogArgs {
 impl NodeLogArgs {
     /// As the agent takes them; what is wrong is noted.
     pub(super) fn check(&self, data_dir: &Path, faults: &mut Faults) -> LogOptions {
-        if let Some(folder) = self.pod_logs_dir.as_deref().filter(|folder| !folder.is_absolute()) {
-            faults.0.push(format!("--pod-logs-dir {folder:?}: expected an absolute path"));
-        }
+        let dir = faults.folder("pod-logs-dir", self.pod_logs_dir.as_deref());
         if self.container_log_max_files < 2 {
             faults.0.push(format!("--container-log-max-files {}: expected 2 or more", self.container_log_max_files));
         }
@@ -64,7 +62,7 @@ impl NodeLogArgs {
         let deleted_max_bytes = faults.check("deleted-pod-logs-size", size, bytes_or_zero(size)).unwrap_or_default();
         // Of several instances on a machine one has the folders that everybody knows.
         let known = || super::standard_dirs::belong_to(data_dir).then(|| POD_LOGS.into());
-        let dir = self.pod_logs_dir.clone().or_else(known);
+        let dir = dir.or_else(known);
         LogOptions {
             dir,
             max_bytes,

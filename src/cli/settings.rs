@@ -1,6 +1,7 @@
 //! Raw flags become checked settings, once. Every fault is reported in one go, with the flag, the value and what would do.
 
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 use coracle_apimachinery::names;
@@ -26,6 +27,16 @@ impl Faults {
         parsed: Result<T, E>,
     ) -> Option<T> {
         parsed.map_err(|e| self.0.push(format!("--{flag} {value:?}: {e}"))).ok()
+    }
+
+    /// The folder that a flag names by an absolute path; a failure is noted.
+    pub(super) fn folder(&mut self, flag: &str, given: Option<&Path>) -> Option<PathBuf> {
+        let given = given?;
+        let text = given.to_string_lossy();
+        if !given.is_absolute() {
+            return self.check(flag, &text, Err("expected an absolute path"));
+        }
+        self.check(flag, &text, coracle_common::files::plain_path(given))
     }
 }
 
@@ -304,6 +315,25 @@ mod tests {
     fn a_relative_data_directory_becomes_absolute() {
         let settings = parse(&["--data-dir=./data"]).unwrap();
         assert_eq!(settings.data_dir, std::env::current_dir().unwrap().join("data"));
+    }
+
+    #[test]
+    fn folders_lose_their_parent_components_as_the_kernel_resolves_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        std::fs::create_dir_all(root.join("disk/inner")).unwrap();
+        std::os::unix::fs::symlink("disk/inner", root.join("link")).unwrap();
+        for (given, expected) in
+            [("disk/inner/../../data", "data"), ("link/../data", "disk/data"), ("link/missing/../data", "link/data")]
+        {
+            let flags = ["data-dir", "default-local-storage-path", "kubelet-root-dir", "pod-logs-dir"]
+                .map(|flag| format!("--{flag}={}/{given}", root.display()));
+            let settings = parse(&flags.each_ref().map(String::as_str)).unwrap();
+            let node = settings.node;
+            for folder in [Some(settings.data_dir), node.storage_dir, node.kubelet_root, node.logs.dir] {
+                assert_eq!(folder, Some(root.join(expected)), "{given}");
+            }
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 
 use coracle_tasks::disk;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
@@ -35,6 +35,25 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 pub fn private_folder(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o700))
+}
+
+/// The absolute path without `..`, which the API refuses in the paths of volumes. Only a link before a `..` is resolved.
+///
+/// # Errors
+/// The path is empty, or the working directory or the target of such a link is missing.
+pub fn plain_path(path: &Path) -> io::Result<PathBuf> {
+    let mut plain = PathBuf::new();
+    for part in std::path::absolute(path)?.components() {
+        if part != Component::ParentDir {
+            plain.push(part);
+            continue;
+        }
+        if plain.is_symlink() {
+            plain = plain.canonicalize()?;
+        }
+        plain.pop();
+    }
+    Ok(plain)
 }
 
 /// The unit of a file system's block counts, in bytes.
