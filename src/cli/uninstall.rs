@@ -141,7 +141,12 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     let mut errors = Vec::new();
     if trusts_records && belongs_to_another_user(&agent_dir) {
         // This run removes the run directory, so the new owner tells a later run that the records are trusted.
-        let _ = std::os::unix::fs::lchown(&agent_dir, Some(0), None);
+        if let Err(error) = std::os::unix::fs::lchown(&agent_dir, Some(0), None) {
+            println!(
+                "{} cannot be given to root ({error}), so a later run will not follow its records",
+                agent_dir.display()
+            );
+        }
     }
     if fence::running_watchdog(&run_dir).is_some() {
         // Without an agent, the watchdog is stopped below.

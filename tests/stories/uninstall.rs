@@ -138,8 +138,8 @@ fn deleted_volume(data_dir: &Path, base: &Path) -> PathBuf {
 /// Returns what the terminal has shown.
 fn uninstall_on_terminal(host: &Host, data_dir: &Path, response: &str) -> String {
     let line = format!("'{}' uninstall --data-dir '{}'", binary().display(), data_dir.display());
-    let mut command = host.command("script");
-    command.args(["-qc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut command = host.command("timeout");
+    command.args(["120", "script", "-qc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut script = command.spawn().unwrap();
     let mut input = script.stdin.take().unwrap();
     writeln!(input, "{response}").unwrap();
