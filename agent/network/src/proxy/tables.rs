@@ -22,11 +22,14 @@ pub(crate) const NO_SERVICE: Log = Log { name: "no-service", subject: Subject::F
 /// Connections of pods to addresses in the range of pods that a node has reported as unreachable.
 pub(crate) const NO_POD: Log = Log { name: "no-pod", subject: Subject::IcmpError };
 
-/// The base chains that a copy follows, with its hook and priority.
+/// The base chains that have a copy, with the hook and priority of the copy.
 ///
 /// A transaction is not atomic for a packet that is in a chain at the commit: it can see the rules of one generation and the maps
 /// of the other, and then match nothing. The copy gives it a second pass. Copies are NAT chains, which see only the first packet
-/// of a connection, and only until it is translated. A packet whose processor is held up for a whole rebuild can still miss both.
+/// of a connection, and only until it is translated.
+///
+/// Two gaps remain. A packet whose processor is held up for a whole rebuild misses both passes. One that misses only its local
+/// endpoints is translated in the first pass as if `externalTrafficPolicy` were `Cluster`.
 const REPEATED: [(&str, u32, i32); 6] = [
     ("guard", NF_PREROUTING, -106),
     ("firewall-check", NF_PREROUTING, -105),
@@ -345,7 +348,9 @@ impl Settings {
         }
         for (chain, rules) in self.rules() {
             rules.iter().for_each(|rule| transaction.add_rule(family, chain, rule));
-            if let Some((_, number, priority)) = REPEATED.into_iter().find(|(name, ..)| *name == chain) {
+            if let Some((_, number, priority)) = REPEATED.into_iter().find(|(name, ..)| *name == chain)
+                && !rules.is_empty()
+            {
                 let again = format!("{chain}-again");
                 transaction.add_chain(family, &again, Some(Hook { kind: "nat", number, priority }));
                 rules.iter().for_each(|rule| transaction.add_rule(family, &again, rule));

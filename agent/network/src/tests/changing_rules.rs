@@ -27,7 +27,7 @@ fn balance(world: &World, name: &str, port: u16, sources: &str, endpoint: IpAddr
     world.slice(name, TO_8080, &[(&endpoint.to_string(), "me")]);
 }
 
-/// To such a packet, a chain is as good as empty.
+/// To a packet that meets a commit, a chain is effectively empty.
 #[test]
 fn a_packet_that_misses_the_first_pass_is_still_translated_and_checked() {
     if !is_root() {

@@ -14,7 +14,7 @@ use super::super::switch::Weather;
 use super::publisher::Publisher;
 use super::{add, command, installed, status, upgrade};
 use crate::assert_eventually;
-use crate::harness::{Background, binary, container_of, kill9, run};
+use crate::harness::{Background, container_of, kill9, run};
 use crate::web::WEB;
 
 pub const SERVERS: [usize; 3] = [0, 1, 2];
@@ -85,12 +85,10 @@ impl Fleet {
     /// Servers have no nodes, and keep their data and their binary on disks that can lose power.
     pub fn start_with_disks() -> Fleet {
         let (publisher, mut cluster) = (Publisher::new(), Cluster::empty());
-        // The binary is on a disk four times: installed, kept for a rollback, received, and on trial. An unoptimized one is large.
-        let size = (1 << 30) + 4 * binary().metadata().unwrap().len();
         let mut disks = Vec::new();
         for _ in SERVERS {
             let server = cluster.add(Role::Server, &["--disable-agent"]);
-            disks.push(cluster.disk_of_size(server, size));
+            disks.push(cluster.disk(server));
             let program = publisher.install_in(&disks[server].at.join("bin"));
             run(Command::new("sync").arg("--file-system").arg(&program));
             cluster.hosts[server].program = Some(program);
