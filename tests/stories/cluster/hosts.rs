@@ -301,8 +301,13 @@ impl Cluster {
         self.disk_of_size(host, 200 << 20)
     }
 
-    /// As [`Cluster::disk`], with this number of bytes.
-    pub fn disk_of_size(&self, host: usize, size: u64) -> Disk {
+    /// As [`Cluster::disk`], with room for an upgrade. It needs the binary up to four times: installed, kept for a rollback,
+    /// received, and on trial. An unoptimized binary is several times larger than a release.
+    pub fn disk_for_upgrades(&self, host: usize) -> Disk {
+        self.disk_of_size(host, (1 << 30) + 4 * binary().metadata().unwrap().len())
+    }
+
+    fn disk_of_size(&self, host: usize, size: u64) -> Disk {
         let host = &self.hosts[host];
         Disk::new(self.dir.clone(), &host.dir.join("disk.img"), &host.data_dir(), size)
     }

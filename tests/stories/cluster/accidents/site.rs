@@ -81,7 +81,7 @@ impl Site {
         for machine in site.machines.clone() {
             let role = if machine < servers { Role::Server } else { Role::Agent };
             site.cluster.add(role, &["--eviction-pressure-transition-period=2s"]);
-            site.disks.push(site.cluster.disk(machine));
+            site.disks.push(site.cluster.disk_for_upgrades(machine));
             let host = &mut site.cluster.hosts[machine];
             host.program = Some(site.publisher.install(&host.name));
             host.config = host.kubeconfig().with_file_name("config.yaml");

@@ -88,7 +88,7 @@ impl Fleet {
         let mut disks = Vec::new();
         for _ in SERVERS {
             let server = cluster.add(Role::Server, &["--disable-agent"]);
-            disks.push(cluster.disk(server));
+            disks.push(cluster.disk_for_upgrades(server));
             let program = publisher.install_in(&disks[server].at.join("bin"));
             run(Command::new("sync").arg("--file-system").arg(&program));
             cluster.hosts[server].program = Some(program);
