@@ -143,7 +143,10 @@ fn uninstall_on_terminal(host: &Host, data_dir: &Path, response: &str) -> String
     let mut script = command.spawn().unwrap();
     let mut input = script.stdin.take().unwrap();
     writeln!(input, "{response}").unwrap();
-    String::from_utf8(script.wait_with_output().unwrap().stdout).unwrap()
+    let output = script.wait_with_output().unwrap();
+    let shown = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "the command did not end: {shown}");
+    shown
 }
 
 #[test]
