@@ -319,20 +319,24 @@ mod tests {
 
     #[test]
     fn folders_lose_their_parent_components_as_the_kernel_resolves_them() {
+        const FOLDER_FLAGS: [&str; 4] = ["data-dir", "default-local-storage-path", "kubelet-root-dir", "pod-logs-dir"];
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
-        std::fs::create_dir_all(root.join("disk/inner")).unwrap();
+        std::fs::create_dir_all(root.join("disk/inner/deep")).unwrap();
         std::os::unix::fs::symlink("disk/inner", root.join("link")).unwrap();
         for (given, expected) in
-            [("disk/inner/../../data", "data"), ("link/../data", "disk/data"), ("link/missing/../data", "link/data")]
+            [("disk/inner/../../data", "data"), ("link/../data", "disk/data"), ("link/deep/../data", "link/data")]
         {
-            let flags = ["data-dir", "default-local-storage-path", "kubelet-root-dir", "pod-logs-dir"]
-                .map(|flag| format!("--{flag}={}/{given}", root.display()));
+            let flags = FOLDER_FLAGS.map(|flag| format!("--{flag}={}/{given}", root.display()));
             let settings = parse(&flags.each_ref().map(String::as_str)).unwrap();
             let node = settings.node;
             for folder in [Some(settings.data_dir), node.storage_dir, node.kubelet_root, node.logs.dir] {
                 assert_eq!(folder, Some(root.join(expected)), "{given}");
             }
+        }
+        for flag in FOLDER_FLAGS {
+            let error = parse(&[&format!("--{flag}={}/missing/../data", root.display())]).err().unwrap().to_string();
+            assert!(error.contains(flag) && error.contains("/missing is followed by \"..\""), "{error}");
         }
     }
 

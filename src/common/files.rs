@@ -37,16 +37,21 @@ pub fn private_folder(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o700))
 }
 
-/// The absolute path without `..`, which the API refuses in the paths of volumes. Only a link before a `..` is resolved.
+/// Makes a path absolute and resolves each `..`, because the path of a volume must not contain one. A link is resolved only if
+/// `..` follows it.
 ///
 /// # Errors
-/// The path is empty, or the working directory or the target of such a link is missing.
+/// The path is empty, or `..` follows something that is no folder. The kernel could not resolve that path for other commands.
 pub fn plain_path(path: &Path) -> io::Result<PathBuf> {
     let mut plain = PathBuf::new();
     for part in std::path::absolute(path)?.components() {
         if part != Component::ParentDir {
             plain.push(part);
             continue;
+        }
+        if !plain.is_dir() {
+            let message = format!("{} is followed by \"..\": expected an existing directory", plain.display());
+            return Err(io::Error::new(io::ErrorKind::NotADirectory, message));
         }
         if plain.is_symlink() {
             plain = plain.canonicalize()?;
