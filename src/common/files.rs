@@ -33,8 +33,30 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 /// # Errors
 /// What the file system says.
 pub fn private_folder(path: &Path) -> io::Result<()> {
-    fs::create_dir_all(path)?;
+    create_folders(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o700))
+}
+
+/// Makes a folder and its missing parents.
+///
+/// # Errors
+/// As [`check_way`], or what the file system says.
+pub fn create_folders(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path).or_else(|error| check_way(path).and(Err(error)))
+}
+
+/// Checks that the part of a folder's path that exists is a directory.
+///
+/// # Errors
+/// It is a file, or a link to a disk that is not mounted. The kernel only says "File exists" about either.
+pub fn check_way(path: &Path) -> io::Result<()> {
+    let existing = path.ancestors().find(|part| part.symlink_metadata().is_ok());
+    let Some(obstacle) = existing.filter(|part| !part.is_dir()) else { return Ok(()) };
+    let message = match obstacle.read_link() {
+        Ok(target) => format!("{} is a link to {}: expected a directory there", obstacle.display(), target.display()),
+        Err(_) => format!("{} is a file: expected a directory", obstacle.display()),
+    };
+    Err(io::Error::new(io::ErrorKind::NotADirectory, message))
 }
 
 /// Makes a path absolute and resolves each `..`, because the path of a volume must not contain one. A link is resolved only if
@@ -113,6 +135,21 @@ fn put(path: &Path, bytes: &[u8], mode: u32, sync: bool) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_is_in_the_way_of_a_folder_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("file"), "").unwrap();
+        std::os::unix::fs::symlink("/unmounted/disk", dir.path().join("link")).unwrap();
+        for (path, cause) in [
+            ("file/a", "/file is a file"),
+            ("link", "/link is a link to /unmounted/disk"),
+            ("link/a/b", "/link is a link"),
+        ] {
+            let error = private_folder(&dir.path().join(path)).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
 
     #[test]
     fn a_file_is_replaced_whole_with_its_mode() {

@@ -35,7 +35,7 @@ impl DataDirLock {
     /// Makes the folder (0700) if need be and locks it.
     pub fn take(data_dir: &Path) -> anyhow::Result<DataDirLock> {
         let server = data_dir.join("server");
-        std::fs::create_dir_all(&server)
+        coracle_common::files::create_folders(&server)
             .with_context(|| format!("--data-dir {:?}: cannot create {}", data_dir.display(), server.display()))?;
         for dir in [data_dir, &server] {
             std::fs::set_permissions(dir, Permissions::from_mode(0o700))
