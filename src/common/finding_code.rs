@@ -158,6 +158,7 @@ codes! {
         SettingWithoutEffect "setting-without-effect",
         DefaultNotSet "default-not-set",
         LogFile "log-file",
+        PodLogsDir "pod-logs-dir",
         TaskFailed "task-failed",
         TaskBlocked "task-blocked",
         SetAside "set-aside",

@@ -180,6 +180,24 @@ fn deleted_pods_need_the_right_to_read_logs_and_go_with_their_namespace() {
 }
 
 #[test]
+fn a_link_in_place_of_the_folder_of_logs_is_reported_and_stops_no_pod() {
+    let dir = tempfile::tempdir().unwrap();
+    let (link, target) = (dir.path().join("pods"), dir.path().join("disk"));
+    std::fs::create_dir(&target).unwrap();
+    std::os::unix::fs::symlink(&target, &link).unwrap();
+    let server = Server::start(&[&format!("--pod-logs-dir={}", link.display())]);
+    add_namespace(&server, "shop");
+    run_and_delete(&server, "shop", "job", "text");
+    assert_eq!(command(&server, "logs job -n shop"), "text\n");
+    assert_eq!(std::fs::read_dir(&target).unwrap().count(), 0);
+
+    let mut status = server.host.command(binary());
+    let status = status.args(["status", "-o", "json", "--data-dir"]).arg(server.data_dir()).output().unwrap();
+    let report = String::from_utf8(status.stdout).unwrap();
+    assert!(report.contains("\"pod-logs-dir\"") && report.contains(target.to_str().unwrap()), "{report}");
+}
+
+#[test]
 fn a_namespace_that_deletes_many_pods_displaces_only_its_own_logs() {
     let server = Server::start(&["--deleted-pod-logs-size=128Ki"]);
     for namespace in ["quiet", "noisy"] {

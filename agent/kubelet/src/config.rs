@@ -265,6 +265,6 @@ impl AgentConfig {
     /// Where pods have their folders of logs.
     #[must_use]
     pub fn pod_logs_dir(&self) -> PathBuf {
-        self.logs.dir.clone().unwrap_or_else(|| self.agent_dir().join("logs/pods"))
+        self.logs.dir.clone().unwrap_or_else(|| self.data_dir.join(crate::setup::pod_logs::IN_DATA_DIR))
     }
 }

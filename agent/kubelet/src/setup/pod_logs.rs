@@ -24,8 +24,23 @@ use nix::sys::stat::Mode;
 
 /// Name of the link in the pod's own folder.
 pub const LINK: &str = "logs";
+/// The folder that pods log in if no other is configured.
+pub const IN_DATA_DIR: &str = "agent/logs/pods";
 /// Longest name that file systems take, in bytes, less `.log`.
 const NAME_BYTES: usize = 251;
+
+/// Checks the folder that pods log in, or that of the links. It need not exist yet.
+///
+/// # Errors
+/// It cannot be made, or it is a link, which a pod that collects logs could have planted.
+pub fn check_folder(folder: &Path) -> io::Result<()> {
+    if let Ok(target) = folder.read_link() {
+        let message =
+            format!("{} is a link to {}, and links are not followed there", folder.display(), target.display());
+        return Err(io::Error::new(ErrorKind::NotADirectory, message));
+    }
+    coracle_common::files::check_way(folder)
+}
 
 /// Folder of the pod's logs: the one it has, else a new one in `root`.
 pub fn folder(root: &Path, pod_dir: &Path, pod: &Pod) -> PathBuf {
@@ -127,14 +142,20 @@ pub fn purge(pods_dir: &Path) -> Vec<io::Error> {
 
 /// Removes the folder that pods have their logs in, and that of the links, unless somebody else uses them.
 pub fn remove_empty(root: &Path) {
-    for folder in [root, &root.with_file_name("containers")] {
+    for folder in [root, &links_beside(root)] {
         let _ = fs::remove_dir(folder);
     }
 }
 
+/// The folder of links that belongs to the folder that pods log in.
+#[must_use]
+pub fn links_beside(root: &Path) -> PathBuf {
+    root.with_file_name("containers")
+}
+
 /// The folder of links beside the one that the pod's folder is in.
 fn links(folder: &Path) -> PathBuf {
-    folder.ancestors().nth(2).unwrap_or(Path::new("/")).join("containers")
+    links_beside(folder.parent().unwrap_or(Path::new("/")))
 }
 
 /// Opens the folder that holds those of pods; `None` when it is gone.
