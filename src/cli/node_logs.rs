@@ -4,9 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args};
 use coracle_apimachinery::quantity::Quantity;
-use coracle_common::findings::Finding;
 use coracle_kubelet::LogOptions;
-use coracle_kubelet::setup::pod_logs;
 
 use super::settings::Faults;
 
@@ -76,25 +74,6 @@ impl NodeLogArgs {
     }
 }
 
-/// Moves the logs of new pods into the data directory if no container could start with the configured folder.
-pub(super) fn avoid_unusable_folder(data_dir: &Path, logs: &mut LogOptions) -> Option<Finding> {
-    let own = data_dir.join(pod_logs::IN_DATA_DIR);
-    let root = logs.dir.as_ref().unwrap_or(&own);
-    let what = match (pod_logs::check_folder(root), pod_logs::check_folder(&pod_logs::links_beside(root))) {
-        (Ok(()), Ok(())) => return None,
-        (Ok(()), Err(cause)) => format!("log collectors get no links, and the logs of deleted pods stay: {cause}"),
-        (Err(cause), _) if *root == own => format!("no container can start, because it cannot log: {cause}"),
-        (Err(cause), _) => {
-            logs.dir = None;
-            format!("new pods log to {}, where no log collector looks: {cause}", own.display())
-        }
-    };
-    Some(Finding::new(
-        what,
-        "put a directory or a bind mount there, or set `pod-logs-dir` to a directory; then restart",
-    ))
-}
-
 fn bytes(text: &str) -> Result<u64, String> {
     parse(text).filter(|bytes| *bytes > 0).ok_or_else(|| "expected a size of more than 0, such as 10Mi".to_owned())
 }
@@ -134,26 +113,6 @@ mod tests {
         assert!(faults.0.is_empty(), "{:?}", faults.0);
         args(Some("logs"), "0", 1).check(Path::new(DATA_DIR), &mut faults);
         assert_eq!(faults.0.len(), 3, "{:?}", faults.0);
-    }
-
-    #[test]
-    fn only_an_unusable_folder_of_logs_is_given_up() {
-        for (link, configured, is_kept, effect) in [
-            ("other", "log/pods", true, None),
-            ("log/pods", "log/pods", false, Some("new pods log to")),
-            ("log/containers", "log/pods", true, Some("collectors get no links")),
-            ("log/disk", "log/disk/pods", true, None),
-            ("agent/logs/pods", "agent/logs/pods", true, Some("no container can start")),
-        ] {
-            let dir = tempfile::tempdir().unwrap();
-            let link = dir.path().join(link);
-            std::fs::create_dir_all(link.parent().unwrap()).unwrap();
-            std::os::unix::fs::symlink(dir.path(), &link).unwrap();
-            let mut logs = LogOptions { dir: Some(dir.path().join(configured)), ..LogOptions::default() };
-            let what = avoid_unusable_folder(dir.path(), &mut logs).map(|finding| finding.what);
-            assert_eq!((logs.dir.is_some(), what.is_some()), (is_kept, effect.is_some()), "{link:?}: {what:?}");
-            assert!(what.unwrap_or_default().contains(effect.unwrap_or_default()), "{link:?}");
-        }
     }
 
     #[test]

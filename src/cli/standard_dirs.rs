@@ -7,7 +7,6 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::{fs, io};
 
-use coracle_kubelet::setup::pod_logs;
 use coracle_node::NodeSettings;
 use coracle_volumes::csi::root::{self, WELL_KNOWN};
 
@@ -36,8 +35,7 @@ pub(super) fn claim(data_dir: &Path, node: &mut NodeSettings) {
     }
     let has_pods = fs::read_dir(Path::new(WELL_KNOWN).join("pods")).is_ok_and(|mut pods| pods.next().is_some());
     // Not membership: a server that is restored onto a new machine is a new node, and one whose identity was reset is not.
-    let has_run =
-        ["agent/pods", "agent/kubelet", pod_logs::IN_DATA_DIR].iter().any(|name| data_dir.join(name).exists());
+    let has_run = ["agent/pods", "agent/kubelet", "agent/logs/pods"].iter().any(|name| data_dir.join(name).exists());
     if !data_dir.join(MARKER).exists() && (has_run || has_pods) {
         return;
     }
@@ -66,7 +64,7 @@ pub(super) fn release(data_dir: &Path, is_installed: bool) {
         let _ = fs::remove_file(OWNER);
         coracle_kubelet::devices::remove_folders(Path::new(WELL_KNOWN));
         root::remove_empty(Path::new(WELL_KNOWN));
-        pod_logs::remove_empty(Path::new(POD_LOGS));
+        coracle_kubelet::setup::pod_logs::remove_empty(Path::new(POD_LOGS));
     }
 }
 

@@ -1,13 +1,12 @@
 //! `coracle server`, `coracle agent` and `coracle show-config`: from the configuration to a running process, or to its description.
 
-use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
 use coracle_common::findings::Code;
 use coracle_node::disk::Disk;
 use coracle_node::lock::DataDirLock;
-use coracle_node::{NodeSettings, service_watchdog};
+use coracle_node::service_watchdog;
 
 use super::client::print_line;
 use super::instance::Lookup;
@@ -64,8 +63,8 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     }
     match &mut checked {
         Checked::Server(all) if !all.agent => {}
-        Checked::Server(all) => settle_folders(&all.data_dir, &mut all.node),
-        Checked::Agent(all) => settle_folders(&all.data_dir, &mut all.node),
+        Checked::Server(all) => super::standard_dirs::claim(&all.data_dir, &mut all.node),
+        Checked::Agent(all) => super::standard_dirs::claim(&all.data_dir, &mut all.node),
     }
     let findings = match &checked {
         Checked::Server(settings) => &settings.node.findings,
@@ -92,13 +91,6 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     };
     let outcome = outcome.or_else(|error| runtime.block_on(disk.restart_after(error)));
     outcome.map(|()| ExitCode::SUCCESS).map_err(|error| configuration.locate(&error))
-}
-
-/// Chooses the folders that the node shares with drivers and log collectors.
-fn settle_folders(data_dir: &Path, node: &mut NodeSettings) {
-    super::standard_dirs::claim(data_dir, node);
-    let finding = super::node_logs::avoid_unusable_folder(data_dir, &mut node.logs);
-    node.findings.set(Code::PodLogsDir, finding);
 }
 
 /// Checks the configuration as a start does, and prints `NAME=VALUE` lines without secrets.

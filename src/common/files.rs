@@ -63,7 +63,7 @@ pub fn check_way(path: &Path) -> io::Result<()> {
 /// `..` follows it.
 ///
 /// # Errors
-/// The path is empty, or `..` follows something that is no folder. The kernel could not resolve that path for other commands.
+/// The path is empty, or `..` follows something that is not a directory. Other commands could not use such a path.
 pub fn plain_path(path: &Path) -> io::Result<PathBuf> {
     let mut plain = PathBuf::new();
     for part in std::path::absolute(path)?.components() {

@@ -187,14 +187,18 @@ fn a_link_in_place_of_the_folder_of_logs_is_reported_and_stops_no_pod() {
     std::os::unix::fs::symlink(&target, &link).unwrap();
     let server = Server::start(&[&format!("--pod-logs-dir={}", link.display())]);
     add_namespace(&server, "shop");
-    run_and_delete(&server, "shop", "job", "text");
-    assert_eq!(command(&server, "logs job -n shop"), "text\n");
-    assert_eq!(std::fs::read_dir(&target).unwrap().count(), 0);
+    run_pod(&server, "shop", "job", "text");
+    assert_eq!(kubectl(&server, "-n shop logs job"), "text");
+    let entries = |folder: PathBuf| std::fs::read_dir(folder).unwrap().count();
+    assert_eq!((entries(target.clone()), entries(server.data_dir().join("agent/logs/pods"))), (0, 1));
 
-    let mut status = server.host.command(binary());
-    let status = status.args(["status", "-o", "json", "--data-dir"]).arg(server.data_dir()).output().unwrap();
-    let report = String::from_utf8(status.stdout).unwrap();
-    assert!(report.contains("\"pod-logs-dir\"") && report.contains(target.to_str().unwrap()), "{report}");
+    assert_eventually!(60, "the status names the link", {
+        let mut status = server.host.command(binary());
+        let status = status.args(["status", "-o", "json", "--data-dir"]).arg(server.data_dir()).output().unwrap();
+        let report = String::from_utf8(status.stdout).unwrap();
+        let is_named = report.contains("\"pod-logs-dir\"") && report.contains(target.to_str().unwrap());
+        is_named.then_some(()).ok_or(report)
+    });
 }
 
 #[test]

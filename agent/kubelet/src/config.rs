@@ -265,6 +265,12 @@ impl AgentConfig {
     /// Where pods have their folders of logs.
     #[must_use]
     pub fn pod_logs_dir(&self) -> PathBuf {
-        self.logs.dir.clone().unwrap_or_else(|| self.data_dir.join(crate::setup::pod_logs::IN_DATA_DIR))
+        self.logs.dir.clone().unwrap_or_else(|| self.private_pod_logs_dir())
+    }
+
+    /// Where they have them if no other folder is configured, or that one is a link.
+    #[must_use]
+    pub fn private_pod_logs_dir(&self) -> PathBuf {
+        self.agent_dir().join("logs/pods")
     }
 }

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::quantity::Quantity;
+use coracle_common::findings::Code;
 use coracle_common::pod::containers;
 use coracle_host::events::Recorder;
 use coracle_host::field_ref::NodeFacts;
@@ -122,5 +123,11 @@ impl Context {
     /// Folder of a pod's logs.
     pub fn log_dir(&self, pod: &Pod) -> PathBuf {
         pod_logs::folder(&self.config.pod_logs_dir(), &self.pod_dir(pod), pod)
+    }
+
+    /// Renews the finding about the folders of logs. The node's start does not, because their disk may be late or hang.
+    pub fn check_log_folders(&self) {
+        let finding = pod_logs::finding(&self.config.pod_logs_dir(), &self.config.private_pod_logs_dir());
+        self.config.findings.set(Code::PodLogsDir, finding);
     }
 }

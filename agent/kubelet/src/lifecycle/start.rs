@@ -41,6 +41,7 @@ impl Run {
         for grant in &grants {
             grant.extend_environment(&mut environment);
         }
+        self.context.check_log_folders();
         let id = self.create(container, kind, attempt, &image, &environment, &grants, &sandbox.0, tools).await?;
         self.context.recorder.container(&self.pod, name, EventType::Normal, "Created", "Container created");
         if let Err(error) = pod_logs::announce(&self.context.log_dir(&self.pod), &self.pod, name, attempt, &id) {

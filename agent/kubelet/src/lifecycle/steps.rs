@@ -204,8 +204,8 @@ impl Run {
         Box::pin(self.reserve_devices()).await?;
         let names = files::hostname(&self.context, pod).map_err(failed)?;
         let dns = files::dns(&self.context, pod);
-        let log_dir = self.context.log_dir(pod);
-        pod_logs::claim(&log_dir, &self.context.pod_dir(pod))
+        let (root, fallback) = (self.context.config.pod_logs_dir(), self.context.config.private_pod_logs_dir());
+        let log_dir = pod_logs::settle(&root, &fallback, &self.context.pod_dir(pod), pod)
             .map_err(|error| failed(format!("create the link to the pod's log directory: {error}")))?;
         let input = SandboxInput {
             attempt,

@@ -102,8 +102,10 @@ fn stream(
     events: broadcast::Receiver<ContainerEvent>,
     options: Options,
 ) -> Result<Response<Body>, Refusal> {
-    let reader = LogReader::open(&path, options.tail);
-    let reader = reader.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    let reader = LogReader::open(&path, options.tail).map_err(|error| {
+        context.check_log_folders();
+        Refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to open log file {path:?}: {error}"))
+    })?;
     let (sender, receiver) = mpsc::channel(AHEAD);
     let stream = Stream { runtime: context.runtime.clone(), id, path, events, sender, left: options.limit };
     coracle_tasks::spawn(stream.run(reader, options.wanted, options.follow));

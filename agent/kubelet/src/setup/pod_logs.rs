@@ -8,6 +8,7 @@
 //!
 //! Other instances and other container runtimes may log there, too: the last of these links says what belongs to a pod of
 //! this instance, and nothing else is ever removed. Pods that collect logs may write there: their links lead nowhere.
+//! An administrator's link looks the same, so pods then log in the data directory.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -15,6 +16,8 @@ use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
+use coracle_common::files::check_way;
+use coracle_common::findings::Finding;
 use coracle_common::pod::containers;
 use coracle_host::tree;
 use coracle_shim::log_folder::LogFolder;
@@ -24,28 +27,50 @@ use nix::sys::stat::Mode;
 
 /// Name of the link in the pod's own folder.
 pub const LINK: &str = "logs";
-/// The folder that pods log in if no other is configured.
-pub const IN_DATA_DIR: &str = "agent/logs/pods";
+/// Name of the folder of links, which is beside the one that pods log in.
+const LINKS: &str = "containers";
 /// Longest name that file systems take, in bytes, less `.log`.
 const NAME_BYTES: usize = 251;
-
-/// Checks the folder that pods log in, or that of the links. It need not exist yet.
-///
-/// # Errors
-/// It cannot be made, or it is a link, which a pod that collects logs could have planted.
-pub fn check_folder(folder: &Path) -> io::Result<()> {
-    if let Ok(target) = folder.read_link() {
-        let message =
-            format!("{} is a link to {}, and links are not followed there", folder.display(), target.display());
-        return Err(io::Error::new(ErrorKind::NotADirectory, message));
-    }
-    coracle_common::files::check_way(folder)
-}
 
 /// Folder of the pod's logs: the one it has, else a new one in `root`.
 pub fn folder(root: &Path, pod_dir: &Path, pod: &Pod) -> PathBuf {
     let new = || format!("{}_{}_{}", containers::namespace(pod), containers::name(pod), containers::uid(pod));
     fs::read_link(pod_dir.join(LINK)).unwrap_or_else(|_| root.join(new()))
+}
+
+/// Chooses and claims the folder for a new sandbox: the one that the pod has, else one in `root`, else one in `fallback`.
+/// A folder behind a link is passed over.
+///
+/// # Errors
+/// What the file system says.
+pub fn settle(root: &Path, fallback: &Path, pod_dir: &Path, pod: &Pod) -> io::Result<PathBuf> {
+    let record = pod_dir.join(LINK);
+    if fs::read_link(&record).is_ok_and(|folder| folder.parent().is_some_and(Path::is_symlink)) {
+        fs::remove_file(&record)?;
+    }
+    let chosen = folder(if root.is_symlink() { fallback } else { root }, pod_dir, pod);
+    claim(&chosen, pod_dir)?;
+    Ok(chosen)
+}
+
+/// Reports a link or a file that is in the way of `root` or of the folder of links, with its effect.
+#[must_use]
+pub fn finding(root: &Path, fallback: &Path) -> Option<Finding> {
+    let obstacle = |folder: &Path| match folder.read_link() {
+        Ok(target) => Some(format!("{} is a link to {}, which is not followed", folder.display(), target.display())),
+        Err(_) => check_way(folder).err().map(|error| error.to_string()),
+    };
+    let what = match obstacle(root) {
+        Some(cause) if root.is_symlink() && obstacle(fallback).is_none() => {
+            format!("new pods log to {}, where no log collector looks: {cause}", fallback.display())
+        }
+        Some(cause) => format!("containers cannot start, because they cannot log: {cause}"),
+        None => format!("log collectors get no links to the logs: {}", obstacle(&root.with_file_name(LINKS))?),
+    };
+    Some(Finding::new(
+        what,
+        "put a directory or a bind mount there, restart Coracle, and delete the pods that do not start",
+    ))
 }
 
 /// Notes in the pod's own folder where it logs. Comes before its first log, so that none outlives the pod.
@@ -102,18 +127,19 @@ pub fn remove_earlier(folder: &Path, container: &str, attempt: u32) {
     }
 }
 
-/// Removes all logs of the pod whose own folder is `pod_dir`, and the links to them.
+/// Removes all logs of the pod whose own folder is `pod_dir`, and the links to them. What is behind a symbolic link is left.
 ///
 /// # Errors
-/// When something stays; calling again goes on where this ended.
+/// When something else stays; calling again goes on where this ended.
 pub fn remove_all(pod_dir: &Path) -> io::Result<()> {
     let Ok(folder) = fs::read_link(pod_dir.join(LINK)) else { return Ok(()) };
     let (Some(root), Some(name)) = (folder.parent(), folder.file_name()) else { return Ok(()) };
     let Some(root) = open(root)? else { return Ok(()) };
-    let links = LogFolder::create_links(&links(&folder))?;
-    for link in links.names(OsStr::new(""))? {
-        if links.target(&link).is_ok_and(|target| target.starts_with(&folder)) {
-            let _ = links.remove(&link);
+    if let Some(links) = unless_absent(LogFolder::create_links(&links(&folder)))? {
+        for link in links.names(OsStr::new(""))? {
+            if links.target(&link).is_ok_and(|target| target.starts_with(&folder)) {
+                let _ = links.remove(&link);
+            }
         }
     }
     match tree::remove_at(&root, name) {
@@ -142,27 +168,26 @@ pub fn purge(pods_dir: &Path) -> Vec<io::Error> {
 
 /// Removes the folder that pods have their logs in, and that of the links, unless somebody else uses them.
 pub fn remove_empty(root: &Path) {
-    for folder in [root, &links_beside(root)] {
+    for folder in [root, &root.with_file_name(LINKS)] {
         let _ = fs::remove_dir(folder);
     }
 }
 
-/// The folder of links that belongs to the folder that pods log in.
-#[must_use]
-pub fn links_beside(root: &Path) -> PathBuf {
-    root.with_file_name("containers")
-}
-
 /// The folder of links beside the one that the pod's folder is in.
 fn links(folder: &Path) -> PathBuf {
-    links_beside(folder.parent().unwrap_or(Path::new("/")))
+    folder.ancestors().nth(2).unwrap_or(Path::new("/")).join(LINKS)
 }
 
 /// Opens the folder that holds those of pods; `None` when it is gone.
 fn open(root: &Path) -> io::Result<Option<OwnedFd>> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    match nix::fcntl::open(root, flags, Mode::empty()).map_err(io::Error::from) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+    unless_absent(nix::fcntl::open(root, flags, Mode::empty()).map_err(io::Error::from))
+}
+
+/// `None` if a folder is gone, or a link or a file is in its place. No later attempt could open it either.
+fn unless_absent<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
+    match opened {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
         opened => opened.map(Some),
     }
 }
@@ -240,12 +265,44 @@ mod tests {
         for replaced in ["log/pods", "log/containers"] {
             fs::rename(base.join(replaced), base.join("away")).unwrap();
             symlink(&outside, base.join(replaced)).unwrap();
-            assert!(remove_all(&own).is_err() && announce(&base.join("log/pods/x"), &pod("x"), "c", 0, "1").is_err());
+            remove_all(&own).unwrap();
+            assert!(announce(&base.join("log/pods/x"), &pod("x"), "c", 0, "1").is_err());
             fs::remove_file(base.join(replaced)).unwrap();
             fs::rename(base.join("away"), base.join(replaced)).unwrap();
         }
         assert_eq!(names(&outside), ["default_a_uid-a"]);
-        remove_all(&own).unwrap();
+        assert!(!base.join("log/pods/default_a_uid-a").exists());
+    }
+
+    #[test]
+    fn a_new_sandbox_leaves_a_folder_that_has_become_a_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, fallback) = (dir.path().join("log/pods"), dir.path().join("data/pods"));
+        let (own, pod) = (log(dir.path(), "a"), pod("a"));
+        assert_eq!(settle(&root, &fallback, &own, &pod).unwrap(), root.join("default_a_uid-a"));
+        fs::rename(&root, dir.path().join("disk")).unwrap();
+        symlink(dir.path().join("disk"), &root).unwrap();
+        assert_eq!(settle(&root, &fallback, &own, &pod).unwrap(), fallback.join("default_a_uid-a"));
+        assert_eq!(folder(&root, &own, &pod), fallback.join("default_a_uid-a"));
+    }
+
+    #[test]
+    fn the_finding_says_what_a_link_causes() {
+        for (link, target, root, effect) in [
+            ("log/disk", ".", "log/disk/pods", None),
+            ("log/disk", "unmounted", "log/disk/pods", Some("containers cannot start")),
+            ("log/pods", ".", "log/pods", Some("new pods log to")),
+            ("log/containers", ".", "log/pods", Some("log collectors get no links")),
+            ("data/pods", ".", "data/pods", Some("containers cannot start")),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let link = dir.path().join(link);
+            fs::create_dir(link.parent().unwrap()).unwrap();
+            symlink(target, &link).unwrap();
+            let what = finding(&dir.path().join(root), &dir.path().join("data/pods")).map(|finding| finding.what);
+            assert_eq!(what.is_some(), effect.is_some(), "{link:?}: {what:?}");
+            assert!(what.unwrap_or_default().starts_with(effect.unwrap_or_default()), "{link:?}");
+        }
     }
 
     #[test]
