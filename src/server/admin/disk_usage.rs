@@ -45,7 +45,9 @@ pub fn measure_all(settings: &Settings) -> Vec<DiskUsage> {
         let images = format!("unused images are removed when the disk is {}% full", node.images.collection.high);
         let logs = format!("{} files of {} KiB per container", node.logs.max_files, node.logs.max_bytes >> 10);
         parts.push(part("images", size(&node.image_store_dir()), &images));
-        parts.push(part("pod logs", size(&node.pod_logs_dir()), &logs));
+        let (root, fallback) = (node.pod_logs_dir(), node.private_pod_logs_dir());
+        let in_fallback = if root == fallback { 0 } else { size(&fallback) };
+        parts.push(part("pod logs", size(&root) + in_fallback, &logs));
         let deleted = size(&node.agent_dir().join(coracle_kubelet::deleted_pods::FOLDER));
         if deleted > 0 {
             let bound = format!("one day, and {} KiB", node.logs.deleted_max_bytes >> 10);

@@ -46,6 +46,7 @@ pub fn folder(root: &Path, pod_dir: &Path, pod: &Pod) -> PathBuf {
 pub fn settle(root: &Path, fallback: &Path, pod_dir: &Path, pod: &Pod) -> io::Result<PathBuf> {
     let record = pod_dir.join(LINK);
     if fs::read_link(&record).is_ok_and(|folder| folder.parent().is_some_and(Path::is_symlink)) {
+        remove_all(pod_dir)?;
         fs::remove_file(&record)?;
     }
     let chosen = folder(if root.is_symlink() { fallback } else { root }, pod_dir, pod);
@@ -69,7 +70,7 @@ pub fn finding(root: &Path, fallback: &Path) -> Option<Finding> {
     };
     Some(Finding::new(
         what,
-        "put a directory or a bind mount there, restart Coracle, and delete the pods that do not start",
+        "mount the missing disk, or put a directory or a bind mount there; then replace the pods of this node",
     ))
 }
 
@@ -134,7 +135,10 @@ pub fn remove_earlier(folder: &Path, container: &str, attempt: u32) {
 pub fn remove_all(pod_dir: &Path) -> io::Result<()> {
     let Ok(folder) = fs::read_link(pod_dir.join(LINK)) else { return Ok(()) };
     let (Some(root), Some(name)) = (folder.parent(), folder.file_name()) else { return Ok(()) };
-    let Some(root) = open(root)? else { return Ok(()) };
+    let opened = open(root)?;
+    if opened.is_none() && !root.is_symlink() {
+        return Ok(());
+    }
     if let Some(links) = unless_absent(LogFolder::create_links(&links(&folder)))? {
         for link in links.names(OsStr::new(""))? {
             if links.target(&link).is_ok_and(|target| target.starts_with(&folder)) {
@@ -142,6 +146,7 @@ pub fn remove_all(pod_dir: &Path) -> io::Result<()> {
             }
         }
     }
+    let Some(root) = opened else { return Ok(()) };
     match tree::remove_at(&root, name) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -184,7 +189,7 @@ fn open(root: &Path) -> io::Result<Option<OwnedFd>> {
     unless_absent(nix::fcntl::open(root, flags, Mode::empty()).map_err(io::Error::from))
 }
 
-/// `None` if a folder is gone, or a link or a file is in its place. No later attempt could open it either.
+/// `None` if a folder is gone, or a link or a file is in its place. Neither may keep a pod from being removed.
 fn unless_absent<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
     match opened {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
@@ -284,6 +289,7 @@ mod tests {
         symlink(dir.path().join("disk"), &root).unwrap();
         assert_eq!(settle(&root, &fallback, &own, &pod).unwrap(), fallback.join("default_a_uid-a"));
         assert_eq!(folder(&root, &own, &pod), fallback.join("default_a_uid-a"));
+        assert!(names(&dir.path().join("log/containers")).is_empty());
     }
 
     #[test]
