@@ -63,6 +63,12 @@ fn a_packet_that_misses_the_first_pass_is_still_translated_and_checked() {
     private.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let length = private.recv(&mut buffer).unwrap();
     assert_eq!(&buffer[..length], b"node");
+
+    // Only the copy of the guard has kept the datagram out.
+    world.node.command("nft flush chain ip coracle-00000024 guard-again");
+    pod.datagram_socket().send_to(b"loopback", "127.0.0.1:9000").unwrap();
+    let length = private.recv(&mut buffer).unwrap();
+    assert_eq!(&buffer[..length], b"loopback");
 }
 
 /// Drops each datagram before its flow is recorded, so that all of them are the first of a connection.
