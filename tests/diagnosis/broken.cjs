@@ -477,6 +477,11 @@ const routes = {
     objects: [web(shell(FAILING_SITE)), webService(), gateway("coracle"), httpRoute({ name: "edge" }, "web"), visitor(["/"])],
     first: ["requests-failing", WEB, /responds with 500; its log has: .*\/data\/visits/],
   },
+  "failing-page": {
+    source: "common: a crawler keeps requesting one broken page, which shows nothing about the others",
+    objects: [web(shell(FAILING_SITE)), webService(), webIngress(), visitor(["/cgi-bin/index.cgi"])],
+    advice: ["requests-failing", WEB, /they may all be for one broken page/],
+  },
   "ingress-service": {
     source: "k8sgpt ingress: the backend does not exist",
     objects: behind(webIngress(["web-svc", 80])),

@@ -32,7 +32,6 @@
 //! | rest of an upload | when the response begins before its end | with the upload, or when the response is abandoned |
 //! | batch of writes | with the first small write of a turn | after one poll |
 //! | rest of a write | when a batch finds a socket full | when it is written, or with its connection |
-//! | checks of a backend | when its clients have got only server errors for a while | when a check passes, or an hour after the last client |
 //! | sweeper of a pool | with the first pooled connection | when the pool is empty |
 #![forbid(unsafe_code)]
 

@@ -41,8 +41,6 @@ pub struct Limits {
     pub bodies: usize,
     /// Between two parts of a request's body. gRPC streams are exempt.
     pub request_body: Duration,
-    /// Between two of the proxy's own requests, which failing clients cause a backend to get.
-    pub check_interval: Duration,
 }
 
 impl Default for Limits {
@@ -56,7 +54,6 @@ impl Default for Limits {
             download: Duration::from_secs(12 * 3600),
             bodies: 64 << 20,
             request_body: Duration::from_secs(60),
-            check_interval: Duration::from_secs(15),
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::regexp::{Exhausted, Steps};
 use coracle_http::server::Service;
+use coracle_routes::challenges;
 use coracle_routes::condition::Subject;
 use coracle_routes::table::Affinity;
 use http::header::{CONNECTION, COOKIE, HOST, PROXY_AUTHORIZATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
@@ -276,6 +277,9 @@ impl Exchange {
         record: &mut Record,
         upgraded: &mut Option<Upgraded>,
     ) -> Response {
+        if !route.backends.all.is_empty() && self.outgoing.headers.contains_key(challenges::CHECK_HEADER) {
+            return response::status(StatusCode::NOT_FOUND);
+        }
         if let Some(response) = route.filters.run(self, effects, record).await {
             health::count_filtered(route, self, record, response.status().as_u16());
             return response;
@@ -308,7 +312,7 @@ impl Exchange {
         }
         effects.send_mirrors(connection, self.upload().and_then(|upload| upload.take_kept()).as_ref());
         let status = result.as_ref().map_or_else(Failure::status, |reply| reply.response.status());
-        let received = result.as_ref().ok().map(|reply| reply.response.headers());
+        let received = result.as_ref().map(|reply| reply.response.headers());
         health::count(route, backend, self, record, status.as_u16(), received);
         if let Some(trace) = &mut record.trace {
             trace.receive(status, &policy);

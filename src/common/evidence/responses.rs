@@ -69,7 +69,7 @@ pub struct Failures {
     pub last: u32,
     /// That of the last.
     pub status: u16,
-    /// A failure that no client can have provoked, such as that of the proxy's own request.
+    /// A failure that a working backend would not have, such as that of a request which has worked before.
     pub confirmation: Option<Confirmation>,
     /// No other page than the front page has failed, or no upgrade if the backend has accepted one before.
     pub is_front_only: bool,

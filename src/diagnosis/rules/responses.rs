@@ -16,8 +16,8 @@ use crate::model::network::Service;
 use crate::model::pod::Pod;
 use crate::reference::Ref;
 
-/// Seconds for which failures that the proxy could not confirm are shown.
-const UNCONFIRMED_SHOWN: u32 = 300;
+/// Seconds after the last failure for which it shows the present state. Only a client's request can show a repair.
+const CURRENT: u32 = 300;
 /// Containers whose logs are read besides that of the serving one.
 const FURTHER_CONTAINERS: usize = 2;
 /// The status of the proxy, or of a web server, whose backend is too slow.
@@ -38,7 +38,7 @@ pub(super) fn apply<'a>(cluster: &Cluster<'a>, faults: &mut Faults<'a>) {
         let (Some(failures), Some(seconds)) = (entry.judged_failures(), entry.failed_for().map(i64::from)) else {
             continue;
         };
-        if seconds < OVERDUE || (failures.confirmation.is_none() && failures.last > UNCONFIRMED_SHOWN) {
+        if seconds < OVERDUE || (failures.confirmation.is_none() && failures.last > CURRENT) {
             continue;
         }
         if routes.is_empty() {
@@ -70,7 +70,7 @@ impl<'a> Outage<'_, 'a> {
             self.routes.extend(leading.iter().map(|(route, _)| route.id()).filter(|it| it.namespace != id.namespace));
         }
         let selection = cluster.select(service).unwrap_or_default();
-        if selection.is_scaled_to_zero() && self.failures.last <= UNCONFIRMED_SHOWN {
+        if selection.is_scaled_to_zero() && self.failures.last <= CURRENT {
             let what = format!("has had requests fail for {}, because it is scaled to zero", duration(self.seconds));
             let owner = selection.workloads.first().map_or(id, |workload| workload.id());
             let fault = Fault::new(Code::RequestsFailing, owner, what, "if it should serve them, raise its replicas");
@@ -84,7 +84,7 @@ impl<'a> Outage<'_, 'a> {
             return;
         }
         let fault = match (self.explanation(id, &ready, faults), failing) {
-            (Some(_), _) if self.failures.confirmation.is_none() => return,
+            (Some(_), _) if self.failures.confirmation.is_none() || self.failures.last > CURRENT => return,
             (Some(known), _) => known,
             (None, Some(pod)) => faults.add(self.of_pod(service, pod)),
             (None, None) => {
@@ -100,8 +100,7 @@ impl<'a> Outage<'_, 'a> {
 
     /// Whether the pod has served for a minute of the failures. A new pod or process is not blamed for the one that it replaces.
     fn has_failed(&self, pod: &Pod) -> bool {
-        // The proxy keeps renewing a confirmation.
-        let last = if self.failures.confirmation.is_some() { 0 } else { i64::from(self.failures.last) };
+        let last = i64::from(self.failures.last);
         let is_new = pod.last_start.is_set() && self.cluster.since(pod.last_start) - last < OVERDUE;
         // A snapshot does not distinguish longer times of readiness.
         !is_new && pod.ready_since().is_some_and(|time| self.cluster.since(time) >= OVERDUE)
@@ -149,6 +148,11 @@ impl<'a> Outage<'_, 'a> {
         };
         let why = describe(confirmation, backend);
         let what = format!("has failed its requests{through} for {lasted} without a success: {why}");
+        if self.failures.last > CURRENT {
+            let what = format!("{what}; the last of them was {} ago", duration(self.failures.last.into()));
+            let remedy = format!("test the site with `coracle status URL`; if it still fails, {remedy}");
+            return Fault::new(Code::RequestsFailing, object, what, remedy).advice();
+        }
         let fault = Fault::new(Code::RequestsFailing, object, what, remedy).critical();
         // The program is not involved before the handshake has succeeded.
         if confirmation.cause == Cause::Handshake { fault.conclusive() } else { fault }

@@ -78,7 +78,9 @@ fn failures_must_last_and_be_confirmed() {
     assert_eq!(found(&world, vec![unconfirmed.clone()]), ["advice requests-failing Deployment/web"]);
     unconfirmed.failures = unconfirmed.failures.map(|it| Failures { first: 500, last: 301, ..it });
     assert_eq!(found(&world, vec![unconfirmed]), NONE);
-    assert_eq!(found(&world, vec![changed(|it| (it.first, it.last) = (2000, 1800))]), PROBLEM);
+    assert_eq!(found(&world, vec![changed(|it| (it.first, it.last) = (400, 300))]), PROBLEM);
+    let without_visitors = changed(|it| (it.first, it.last) = (2000, 1800));
+    assert_eq!(found(&world, vec![without_visitors]), ["advice requests-failing Deployment/web"]);
 }
 
 #[test]

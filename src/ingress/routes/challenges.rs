@@ -16,6 +16,8 @@ use crate::{Kind, Objects};
 pub const PATH: &str = "/.well-known/acme-challenge/";
 /// The port that a CA connects to.
 pub const PORT: u16 = 80;
+/// Marks the leader's own request for a token. A proxy that lacks the token must not pass that request to an application.
+pub const CHECK_HEADER: http::HeaderName = http::HeaderName::from_static("coracle-challenge-check");
 
 /// The ConfigMap. Each key is a token, and its value is an [`entry`].
 pub fn config_map() -> Name {

@@ -1,46 +1,46 @@
 //! Whether the backends of routes work, as evidence for the diagnosis.
 //!
-//! Anyone can send requests, and most applications have a URL or a header that makes them fail. The failures of clients therefore
-//! prove nothing. When they last, the proxy sends requests of its own (`check`), and only their failure confirms a fault.
+//! The proxy sends no request of its own, because any request may act. It judges a backend by the requests of its clients. Most
+//! applications have a URL that makes them fail, so only failures that a working application would not have confirm a fault.
 
-mod check;
 mod series;
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::sync::Arc;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use coracle_common::evidence::responses::{Cause, Confirmation, Failures, Responses};
-use http::header::{LOCATION, SET_COOKIE};
-use http::{HeaderMap, HeaderName, Method};
+use coracle_routes::table::{Host, Match, PathMatch};
+use http::header::{AUTHORIZATION, COOKIE, LOCATION, SET_COOKIE};
+use http::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::check::Check;
-pub(crate) use self::check::FrontPage;
 use self::series::Tally;
 use crate::record::Record;
 use crate::request::Exchange;
 use crate::router::{Backend, Route};
 use crate::upstream::Failure;
 
-/// How long failures are kept, and checks go on, after the last failure of a client.
+/// How long failures are kept after the last one.
 const RETENTION: Duration = Duration::from_secs(3600);
-/// How long a confirmation holds unless it is renewed.
+/// How long a confirmation holds while only other requests fail.
 const CONFIRMATION_VALID: Duration = Duration::from_secs(300);
-/// The pages of so many first requests are remembered, and later that of one success in each second.
+/// So many first requests are remembered if they work, and later one success in each second.
 const EARLY_REQUESTS: u64 = 256;
-const PAGES: usize = 32;
-const PATH_MAX: usize = 256;
-/// Different pages that must fail before a backend that has never worked is checked with one of them.
+const REMEMBERED: usize = 32;
+/// Different pages that must fail to count against a backend that has never worked.
 const FAILED_PAGES_MIN: u32 = 3;
-/// Parts of the names of headers that identify a caller. Many applications fail without them, instead of refusing the request.
-const CREDENTIALS: [&str; 9] = ["auth", "cookie", "key", "token", "secret", "session", "signature", "cert", "tenant"];
-/// Parts of the paths at which applications commonly act on a GET.
-const ACTIONS: [&str; 3] = ["hook", "cron", "trigger"];
-/// The length from which a segment of a path with a digit is taken for a token.
-const TOKEN_MIN: usize = 16;
+/// Failures of requests that should work, which together confirm a fault.
+const UNEXPECTED_MIN: u32 = 3;
+
+/// Where the site of a route begins.
+pub(crate) struct FrontPage {
+    /// Without a final slash.
+    prefix: Box<str>,
+    /// Below a wildcard, a client can choose a name that the application does not know.
+    has_wildcard: bool,
+}
 
 /// The responses of one backend of one route. A success takes no lock, unless it is the first after a failure.
 pub(crate) struct Health {
@@ -53,8 +53,8 @@ pub(crate) struct Health {
     has_worked: AtomicBool,
     has_front_worked: AtomicBool,
     has_upgraded: AtomicBool,
-    /// The hashes of pages that have worked without credentials, each in the slot that it selects.
-    pages: [AtomicU32; PAGES],
+    /// The hashes of requests that have worked, each in the slot that it selects.
+    working: [AtomicU32; REMEMBERED],
     /// Whether `streak` is set. It changes only under the lock.
     is_failing: AtomicBool,
     state: Mutex<State>,
@@ -63,8 +63,6 @@ pub(crate) struct Health {
 #[derive(Default)]
 struct State {
     streak: Option<Box<Streak>>,
-    /// Whether a task runs the checks.
-    is_watched: bool,
     tallies: Option<Box<Tallies>>,
 }
 
@@ -84,11 +82,38 @@ struct Streak {
     pages: u64,
     /// Whether another page than the front page has failed, or an upgrade if the backend has accepted one before.
     is_beyond_front: bool,
-    /// What the next check requests.
-    check: Option<Arc<Check>>,
-    /// Before this time a failed check confirms nothing, because one has passed recently.
-    trusted_until: Instant,
-    confirmed: Option<(Instant, Confirmation)>,
+    /// Failures of requests that should work.
+    unexpected: u32,
+    confirmed: Option<Confirmed>,
+}
+
+/// The last failure that has confirmed the fault.
+#[derive(Clone, Copy)]
+struct Confirmed {
+    at: Instant,
+    how: Confirmation,
+    /// None if the backend could not be reached for any page.
+    page: Option<u32>,
+}
+
+impl FrontPage {
+    pub(crate) fn new(host: &Host, matches: &Match) -> Self {
+        let prefix = match &matches.path {
+            PathMatch::Segments(text) | PathMatch::Characters(text) => text.trim_end_matches('/'),
+            PathMatch::Any | PathMatch::Exact(_) | PathMatch::AnyCase(_) | PathMatch::Regex(_) => "",
+        };
+        Self { prefix: crate::path::encode(prefix).into(), has_wildcard: !matches!(host, Host::Exact(_) | Host::Any) }
+    }
+
+    /// Whether a client's request is a GET of this page.
+    fn is_requested(&self, exchange: &Exchange) -> bool {
+        exchange.outgoing.method == Method::GET && self.has_path(exchange)
+    }
+
+    fn has_path(&self, exchange: &Exchange) -> bool {
+        let path = exchange.target.path();
+        path.strip_suffix('/').unwrap_or(path) == &*self.prefix
+    }
 }
 
 impl Default for Health {
@@ -101,25 +126,28 @@ impl Default for Health {
             has_worked: AtomicBool::new(false),
             has_front_worked: AtomicBool::new(false),
             has_upgraded: AtomicBool::new(false),
-            pages: Default::default(),
+            working: Default::default(),
             is_failing: AtomicBool::new(false),
             state: Mutex::default(),
         }
     }
 }
 
-/// Accounts for the status that a backend, or the attempt to reach it, has given a request. Only a backend's response has `headers`.
+/// Accounts for the status that a backend, or the attempt to reach it, has given a request.
 pub(crate) fn count(
-    route: &Arc<Route>,
+    route: &Route,
     backend: &Backend,
     exchange: &Exchange,
     record: &Record,
     status: u16,
-    headers: Option<&HeaderMap>,
+    received: Result<&HeaderMap, &Failure>,
 ) {
     let health = &backend.health;
     let is_early = health.requests.fetch_add(1, Relaxed) < EARLY_REQUESTS;
     let is_working = status < 400 || matches!(status, 401 | 403);
+    if received.is_ok() && health.is_failing.load(Relaxed) {
+        health.refute(is_working.then(|| page(exchange)));
+    }
     if status == 101 {
         health.has_upgraded.store(true, Relaxed);
     } else if is_working && !health.has_front_worked.load(Relaxed) && route.front.is_requested(exchange) {
@@ -129,15 +157,15 @@ pub(crate) fn count(
         ..300 | 304 => {
             let should_remember = health.succeed(record.started) || is_early;
             if should_remember {
-                health.remember(exchange, record);
+                health.remember(exchange);
             }
         }
         413 => health.tally(status, |tallies| &mut tallies.large_bodies),
         300..500 => {
             if is_early && is_working {
-                health.remember(exchange, record);
+                health.remember(exchange);
             }
-            let is_loop = || status < 400 && headers.is_some_and(|headers| leads_back(exchange, headers));
+            let is_loop = || status < 400 && received.is_ok_and(|headers| leads_back(exchange, headers));
             // A WebSocket server refuses every plain request.
             let is_site = !health.has_upgraded.load(Relaxed) || health.has_front_worked.load(Relaxed);
             if is_site && route.front.is_requested(exchange) && (matches!(status, 400 | 403 | 404) || is_loop()) {
@@ -149,18 +177,19 @@ pub(crate) fn count(
             // The rules for routes report an invalid backend.
             if is_server_fault(status) && backend.upstream.endpoints.is_some() {
                 health.tally(status, |tallies| &mut tallies.server_errors);
-                fail(route, backend, exchange, record, status);
+                let cause = received.map_or_else(cause, |_| Cause::Response);
+                health.fail(&route.front, exchange, Confirmation { status, cause });
             }
         }
     }
 }
 
 /// Accounts for a response of the route's filters. Only their limit for bodies says something about the application.
-pub(crate) fn count_filtered(route: &Arc<Route>, exchange: &Exchange, record: &Record, status: u16) {
+pub(crate) fn count_filtered(route: &Route, exchange: &Exchange, record: &Record, status: u16) {
     if status == 413
         && let Some(backend) = route.backends.choose()
     {
-        count(route, backend, exchange, record, status, None);
+        count(route, backend, exchange, record, status, Err(&Failure::Upload(StatusCode::PAYLOAD_TOO_LARGE)));
     }
 }
 
@@ -170,8 +199,8 @@ fn leads_back(exchange: &Exchange, response: &HeaderMap) -> bool {
     !response.contains_key(SET_COOKIE) && response.get(LOCATION).and_then(|it| it.to_str().ok()).is_some_and(is_same)
 }
 
-/// Accounts for a request to the route's authentication server. A client cannot keep the proxy from connecting, so that needs no
-/// check.
+/// Accounts for a request to the route's authentication server. Its responses depend on the client, so only a failure to
+/// reach it counts.
 pub(crate) fn count_authentication(record: &Record, failure: Option<&Failure>) {
     let Some(stats) = &record.stats else { return };
     let health = stats.authentication.get_or_init(Box::default);
@@ -180,46 +209,49 @@ pub(crate) fn count_authentication(record: &Record, failure: Option<&Failure>) {
         return;
     };
     let cause = cause(failure);
-    if matches!(cause, Cause::NoAddress | Cause::Connection | Cause::Handshake) {
+    if is_unreachable(cause) {
         let mut state = health.state.lock();
         let streak = health.extend(&mut state, 500);
-        streak.confirmed = Some((streak.last, Confirmation { status: 500, cause }));
-    }
-}
-
-fn fail(route: &Arc<Route>, backend: &Backend, exchange: &Exchange, record: &Record, status: u16) {
-    let health = &backend.health;
-    let interval = record.connection.shared().options.limits.check_interval;
-    let page = page(exchange);
-    let mut state = health.state.lock();
-    let streak = health.extend(&mut state, status);
-    streak.pages |= page.map_or(0, |hash| 1 << (hash % u64::BITS));
-    let has_page_worked = page.is_some_and(|hash| health.slot(hash).load(Relaxed) == hash);
-    streak.is_beyond_front |= has_page_worked;
-    // The clients of a WebSocket server stay connected, so it may work although all plain requests fail.
-    let has_upgraded = health.has_upgraded.load(Relaxed);
-    streak.is_beyond_front |= if has_upgraded { exchange.outgoing.is_upgrade } else { !route.front.has_path(exchange) };
-    if streak.last - streak.first < check::DELAY * interval {
-        return;
-    }
-    let history = check::History {
-        has_worked: health.has_worked.load(Relaxed),
-        has_page_worked,
-        is_one_of_many: page.is_some() && streak.pages.count_ones() >= FAILED_PAGES_MIN,
-    };
-    if streak.confirmed.is_none()
-        && let Some(better) = Check::new(route, backend, exchange, history, streak.check.as_deref())
-    {
-        streak.check = Some(Arc::new(better));
-    }
-    if streak.check.is_some() && !state.is_watched {
-        state.is_watched = true;
-        let (shared, pool) = (record.connection.shared().clone(), record.connection.pool().clone());
-        tokio::spawn(check::watch(health.clone(), shared, pool));
+        streak.confirmed = Some(Confirmed { at: streak.last, how: Confirmation { status: 500, cause }, page: None });
     }
 }
 
 impl Health {
+    fn fail(&self, front: &FrontPage, exchange: &Exchange, how: Confirmation) {
+        let (page, request) = (page(exchange), request(exchange));
+        let has_request_worked = self.slot(request).load(Relaxed) == request;
+        let is_front = front.is_requested(exchange) && exchange.target.query().is_none();
+        let mut state = self.state.lock();
+        let streak = self.extend(&mut state, how.status);
+        streak.pages |= 1 << (page % u64::BITS);
+        streak.is_beyond_front |= has_request_worked;
+        // The clients of a WebSocket server stay connected, so it may work although all plain requests fail.
+        let has_upgraded = self.has_upgraded.load(Relaxed);
+        streak.is_beyond_front |= if has_upgraded { exchange.outgoing.is_upgrade } else { !front.has_path(exchange) };
+        let should_work = if self.has_worked.load(Relaxed) {
+            has_request_worked || is_front && !front.has_wildcard
+        } else {
+            is_front || streak.pages.count_ones() >= FAILED_PAGES_MIN
+        };
+        if is_unreachable(how.cause) {
+            streak.confirmed = Some(Confirmed { at: streak.last, how, page: None });
+        } else if should_work && how.cause != Cause::Unknown {
+            streak.unexpected = streak.unexpected.saturating_add(1);
+            if streak.unexpected >= UNEXPECTED_MIN {
+                streak.confirmed = Some(Confirmed { at: streak.last, how, page: Some(page) });
+            }
+        }
+    }
+
+    /// Ends a confirmation that a response contradicts. A site behind a login may have no success for long after its repair.
+    fn refute(&self, working_page: Option<u32>) {
+        if let Some(streak) = &mut self.state.lock().streak
+            && streak.confirmed.take_if(|it| it.page.is_none() || it.page == working_page).is_some()
+        {
+            streak.unexpected = 0;
+        }
+    }
+
     /// Returns whether this is the first success of its second.
     fn succeed(&self, started: Instant) -> bool {
         if self.is_failing.load(Relaxed) {
@@ -233,13 +265,10 @@ impl Health {
         is_first
     }
 
-    fn remember(&self, exchange: &Exchange, record: &Record) {
+    fn remember(&self, exchange: &Exchange) {
         self.has_worked.store(true, Relaxed);
-        if would_pass_check(&exchange.outgoing.headers, record.started.elapsed())
-            && let Some(hash) = page(exchange)
-        {
-            self.slot(hash).store(hash, Relaxed);
-        }
+        let request = request(exchange);
+        self.slot(request).store(request, Relaxed);
     }
 
     fn tally(&self, status: u16, select: fn(&mut Tallies) -> &mut Option<Tally>) {
@@ -249,7 +278,7 @@ impl Health {
     }
 
     fn slot(&self, hash: u32) -> &AtomicU32 {
-        &self.pages[hash as usize % PAGES]
+        &self.working[hash as usize % REMEMBERED]
     }
 
     /// Adds a failure.
@@ -264,8 +293,7 @@ impl Health {
                 status,
                 pages: 0,
                 is_beyond_front: false,
-                check: None,
-                trusted_until: now,
+                unexpected: 0,
                 confirmed: None,
             })
         });
@@ -295,7 +323,7 @@ impl Health {
             last: seconds(now - streak.last),
             status: streak.status,
             is_front_only: !streak.is_beyond_front,
-            confirmation: streak.confirmed.filter(|(at, _)| now - *at < CONFIRMATION_VALID).map(|(_, how)| how),
+            confirmation: streak.confirmed.filter(|it| streak.last - it.at < CONFIRMATION_VALID).map(|it| it.how),
         });
         let success = self.last_success.load(Relaxed).checked_sub(1);
         let last_success = success.map(|second| seconds(now - self.created).saturating_sub(second));
@@ -333,54 +361,28 @@ fn cause(failure: &Failure) -> Cause {
     }
 }
 
-/// Whether a request that has worked would have worked as a check too, which has no credentials and little time.
-fn would_pass_check(headers: &HeaderMap, duration: Duration) -> bool {
-    let is_credential = |name: &HeaderName| {
-        let name = name.as_str();
-        name.ends_with("-user") && name != "sec-fetch-user" || CREDENTIALS.iter().any(|part| name.contains(part))
-    };
-    duration < check::TIMEOUT / 2 && !headers.keys().any(is_credential)
+/// No client can cause these failures, because they precede its request.
+fn is_unreachable(cause: Cause) -> bool {
+    matches!(cause, Cause::NoAddress | Cause::Connection | Cause::Handshake)
 }
 
-/// Whether the path may be that of a webhook, or of a link in a mail. Each repetition of such a request could act again.
-fn looks_like_action(path: &str) -> bool {
-    let is_token = |segment: &str| segment.len() >= TOKEN_MIN && segment.bytes().any(|byte| byte.is_ascii_digit());
-    let has = |word: &str| path.as_bytes().windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()));
-    path.split('/').any(is_token) || ACTIONS.into_iter().any(has)
+fn page(exchange: &Exchange) -> u32 {
+    hash((exchange.authority.as_bytes(), exchange.target.path()))
 }
 
-/// The hash of a request that is safe to repeat: a GET without a query or a body. It is never zero, which marks an empty slot.
-fn page(exchange: &Exchange) -> Option<u32> {
+/// Tells the requests for a page apart. Many applications fail on an odd query, or without credentials, instead of refusing.
+fn request(exchange: &Exchange) -> u32 {
     let outgoing = &exchange.outgoing;
-    let path = outgoing.target.path();
-    let has_input = outgoing.target.query().is_some() || exchange.upload().is_some() || outgoing.is_upgrade;
-    if outgoing.method != Method::GET || has_input || path.len() > PATH_MAX || !crate::path::is_plain(path) {
-        return None;
-    }
-    if looks_like_action(path) {
-        return None;
-    }
-    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((exchange.authority.as_bytes(), path));
-    u32::try_from(hash >> 32).ok().filter(|hash| *hash != 0)
+    let credentials = [AUTHORIZATION, COOKIE].map(|name| outgoing.headers.contains_key(name));
+    hash((page(exchange), exchange.target.query(), &outgoing.method, outgoing.is_upgrade, credentials))
+}
+
+/// It is never zero, which marks an empty slot.
+fn hash(value: impl Hash) -> u32 {
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(value);
+    u32::try_from(hash >> 32).unwrap_or_default().max(1)
 }
 
 fn seconds(duration: Duration) -> u32 {
     u32::try_from(duration.as_secs()).unwrap_or(u32::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_page_that_needs_credentials_or_much_time_is_not_remembered() {
-        let with = |name| HeaderMap::from_iter([(HeaderName::from_static(name), 1.into())]);
-        for name in ["cookie", "authorization", "x-api-key", "x-auth-request-email", "remote-user"] {
-            assert!(!would_pass_check(&with(name), Duration::ZERO), "{name}");
-        }
-        for name in ["user-agent", "sec-fetch-user", "x-forwarded-for", "accept"] {
-            assert!(would_pass_check(&with(name), Duration::ZERO), "{name}");
-        }
-        assert!(!would_pass_check(&HeaderMap::new(), check::TIMEOUT));
-    }
 }

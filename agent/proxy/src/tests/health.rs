@@ -1,20 +1,16 @@
 //! The evidence about backends that fail, and about clients that make healthy ones fail.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use coracle_common::evidence::responses::{Cause, Confirmation, Responses};
 use coracle_routes::filter::Filter;
-use coracle_routes::table::{Host, PathMatch, VirtualHost};
+use coracle_routes::table::Host;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
-use super::support::{Stage, eventually, refusing, route, rule, site, soon};
-use crate::headers::HOP_COUNTS;
-use crate::{Limits, Options};
+use super::support::{Stage, check, refusing, route, rule, site};
 
-const INTERVAL: Duration = Duration::from_millis(10);
 const BROKEN: Option<Confirmation> = Some(Confirmation { status: 500, cause: Cause::Response });
 
 /// Returns the status, and perhaps headers, for the head of a request.
@@ -23,27 +19,24 @@ type Pages = fn(&str) -> &'static str;
 struct Site {
     stage: Stage,
     pages: Arc<Mutex<Pages>>,
-    /// The heads of the proxy's own requests.
-    checks: Arc<Mutex<Vec<String>>>,
+    /// The heads of all requests that the backend has received.
+    received: Arc<Mutex<Vec<String>>>,
 }
 
 impl Site {
     async fn new(pages: Pages) -> Site {
-        let limits = Limits { check_interval: INTERVAL, ..Limits::default() };
-        let stage = Stage::with(Options { limits, ..Options::default() }, route(vec![])).await;
+        let stage = Stage::new(route(vec![])).await;
         stage.sites(false, vec![site(Host::Exact("shop.test".into()), vec![rule("", route(vec![]))])]);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         stage.endpoints("web", &[listener.local_addr().unwrap()]);
-        let site = Site { stage, pages: Arc::new(Mutex::new(pages)), checks: Arc::default() };
-        let (pages, checks) = (site.pages.clone(), site.checks.clone());
+        let site = Site { stage, pages: Arc::new(Mutex::new(pages)), received: Arc::default() };
+        let (pages, received) = (site.pages.clone(), site.received.clone());
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let (mut stream, mut head) = (BufReader::new(stream), String::new());
                 while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap_or(0) > 0 {}
                 let status = pages.lock()(&head);
-                if head.contains("coracle-check") {
-                    checks.lock().push(head);
-                }
+                received.lock().push(head);
                 let response = format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
                 let _ = stream.write_all(response.as_bytes()).await;
             }
@@ -59,18 +52,11 @@ impl Site {
         self.responses().judged_failures()?.confirmation
     }
 
-    /// Sends the requests in turn until a fault is confirmed, or until enough checks have passed.
+    /// Requests each path several times.
     async fn visit(&self, paths: &[&str], headers: &str) -> Option<Confirmation> {
-        self.checks.lock().clear();
-        soon(async {
-            for path in paths.iter().cycle() {
-                self.stage.send(&format!("GET {path}"), &format!("{headers}\r\n")).await;
-                if self.confirmation().is_some() || self.checks.lock().len() > 30 {
-                    break;
-                }
-            }
-        })
-        .await;
+        for path in paths.repeat(5) {
+            self.stage.send(&format!("GET {path}"), &format!("{headers}\r\n")).await;
+        }
         self.confirmation()
     }
 }
@@ -84,23 +70,33 @@ fn has_no_front_page(head: &str) -> &'static str {
 }
 
 #[tokio::test]
-async fn a_fault_lasts_until_its_repair_also_without_clients() {
+async fn a_fault_is_confirmed_and_ended_by_the_requests_of_clients_alone() {
     let site = Site::new(|_| "500 Error").await;
-    assert_eq!(site.visit(&["/cart?item=1"], "Cookie: secret\r\n").await, BROKEN);
+    site.stage.get("/").await;
+    assert_eq!(site.confirmation(), None, "one failure");
+    assert_eq!(site.visit(&["/"], "Cookie: secret\r\n").await, BROKEN);
     let Responses { namespace, service, route_kind, route, requests, errors, .. } = site.responses();
     assert_eq!([namespace, service, route_kind, route], ["shop", "web", "HTTPRoute", "route"]);
-    assert_eq!(requests, errors);
-    let check = site.checks.lock()[0].clone();
-    assert!(check.starts_with("GET / HTTP/1.1\r\n"), "{check}");
-    assert!(check.contains("\nHost: shop.test\r\n"), "{check}");
-    assert!(!check.contains("secret"), "{check}");
+    assert_eq!([requests, errors], [6, 6]);
 
-    let before = site.checks.lock().len();
-    eventually(|| site.checks.lock().len() > before + 5).await;
-    assert_eq!(site.confirmation(), BROKEN);
     *site.pages.lock() = |_| "200 OK";
-    eventually(|| site.responses().failures.is_none()).await;
-    assert_eq!(site.responses().requests, requests, "checks are not counted");
+    site.stage.get("/").await;
+    assert_eq!(site.responses().failures, None);
+    assert_eq!(site.received.lock().len(), 7);
+}
+
+#[tokio::test]
+async fn the_check_of_an_acme_token_does_not_reach_the_application() {
+    let site = Site::new(|_| "200 OK").await;
+    let token = "GET /.well-known/acme-challenge/token";
+    let marked = format!("{}: 1\r\n\r\n", coracle_routes::challenges::CHECK_HEADER);
+    check(&site.stage.send(token, &marked).await, 404, &[]);
+    assert_eq!(*site.received.lock(), [""; 0]);
+    check(&site.stage.send(token, "\r\n").await, 200, &[]);
+
+    let answer = coracle_routes::table::Route { backends: Vec::new(), ..route(vec![Filter::Text("key".into())]) };
+    site.stage.rules(vec![rule("", answer)]);
+    check(&site.stage.send(token, &marked).await, 200, &["key"]);
 }
 
 #[tokio::test]
@@ -161,20 +157,28 @@ async fn only_a_success_ends_the_failures() {
 }
 
 #[tokio::test]
-async fn a_stranger_cannot_confirm_a_fault() {
-    let many = ["/item/a", "/item/b", "/c", "/d", "/e"];
-    let site = Site::new(has_front_page).await;
-    assert_eq!(site.visit(&many, "").await, None, "the front page works");
+async fn requests_that_have_never_worked_confirm_no_fault_of_a_backend_that_has() {
+    let many = ["/item/a", "/item/b", "/c", "/d", "/?id=%27"];
+    let site = Site::new(|head| if head.starts_with("GET / ") { "200 OK" } else { "500 Error" }).await;
     site.stage.get("/").await;
-    assert_eq!(site.visit(&["/"], "Cookie: malformed\r\n").await, None, "only a header fails");
+    assert_eq!(site.visit(&many, "").await, None, "the front page works");
 
     let site = Site::new(|head| if head.starts_with("GET / ") { "401 Unauthorized" } else { "500 Error" }).await;
+    site.stage.get("/").await;
     assert_eq!(site.visit(&many, "").await, None, "the site demands a login");
 
     let site = Site::new(|head| if head.contains("Authorization") { "200 OK" } else { has_no_front_page(head) }).await;
     assert_eq!(site.visit(&["/c"], "").await, None, "one page fails");
     site.stage.send("GET /c", "Authorization: a\r\n\r\n").await;
     assert_eq!(site.visit(&many, "").await, None, "the pages work with credentials");
+}
+
+#[tokio::test]
+async fn an_unknown_name_below_a_wildcard_confirms_no_fault() {
+    let shop = Site::new(|head| if head.contains("Host: known.test\r") { "200 OK" } else { "500 Error" }).await;
+    shop.stage.sites(false, vec![site(Host::Suffix(".test".into()), vec![rule("", route(vec![]))])]);
+    check(&shop.stage.raw("GET / HTTP/1.0\r\nHost: known.test\r\n\r\n").await, 200, &[]);
+    assert_eq!(shop.visit(&["/"], "").await, None);
 }
 
 #[tokio::test]
@@ -200,17 +204,6 @@ async fn neither_a_refused_header_nor_a_monitor_makes_such_a_front_page_count() 
 }
 
 #[tokio::test]
-async fn a_route_for_webhooks_is_confirmed_only_by_a_missing_response() {
-    let site = Site::new(|_| "500 Error").await;
-    site.stage.rules(vec![rule("/webhook", route(vec![]))]);
-    assert_eq!(site.visit(&["/webhook"], "").await, None);
-    assert!(site.checks.lock().iter().all(|check| check.starts_with("GET / ")));
-    let (_socket, closed) = refusing();
-    site.stage.endpoints("web", &[closed]);
-    assert_eq!(site.visit(&["/webhook"], "").await, Some(Confirmation { status: 502, cause: Cause::Connection }));
-}
-
-#[tokio::test]
 async fn a_site_that_also_serves_a_socket_is_judged_by_the_pages_that_have_worked() {
     const SWITCH: &str = "101 Switching Protocols\r\nUpgrade: websocket";
     for (page, later) in [("/items", (|_| "500 Error") as Pages), ("/", |_| "400 Bad Request")] {
@@ -228,58 +221,6 @@ async fn a_site_that_also_serves_a_socket_is_judged_by_the_pages_that_have_worke
 }
 
 #[tokio::test]
-async fn a_check_accepts_what_a_browser_accepts() {
-    let site = Site::new(|head| if head.contains("text/html") { "200 OK" } else { "500 Error" }).await;
-    assert_eq!(site.visit(&["/"], "").await, None);
-}
-
-#[tokio::test]
-async fn a_check_does_not_inherit_the_hops_that_a_client_claims() {
-    let site = Site::new(|head| if head.contains("Coracle-Hops: 1\r") { "200 OK" } else { "508 Loop" }).await;
-    let claim = format!("Coracle-Hops: {}\r\n", HOP_COUNTS[HOP_COUNTS.len() - 2]);
-    assert_eq!(site.visit(&["/"], &claim).await, None);
-}
-
-#[tokio::test]
-async fn a_client_cannot_choose_the_name_of_a_check_by_another_rule_of_the_route() {
-    let shop = Site::new(|head| if head.contains("Host: known.example\r") { "200 OK" } else { "500 Error" }).await;
-    let rules = vec![rule("", route(vec![]))];
-    let hosts = [Host::Exact("known.example".into()), Host::Suffix(".test".into())];
-    let mut both = site(Host::Any, Vec::new());
-    both.hosts = hosts.into_iter().map(|host| VirtualHost { host, rules: rules.clone() }).collect();
-    shop.stage.sites(false, vec![both]);
-    assert_eq!(shop.visit(&["/"], "").await, None);
-}
-
-#[tokio::test]
-async fn a_page_that_may_act_is_never_requested() {
-    let actions = ["/WebHook/deploy", "/wp-cron.php", "/confirm/5f0c2a9e7b314d68"];
-    let site = Site::new(|_| "200 OK").await;
-    for path in actions {
-        site.stage.get(path).await;
-    }
-    *site.pages.lock() = has_front_page;
-    assert_eq!(site.visit(&actions, "").await, None);
-    let checks = site.checks.lock();
-    assert!(checks.iter().all(|check| check.starts_with("GET / ")), "{checks:?}");
-}
-
-#[tokio::test]
-async fn a_front_page_that_the_route_does_not_publish_is_not_requested_of_a_backend_that_works() {
-    let site = Site::new(|head| if head.starts_with("POST") { "200 OK" } else { "500 Error" }).await;
-    let mut form = rule("", route(vec![]));
-    form.matches.path = PathMatch::Exact("/form".into());
-    site.stage.rules(vec![form]);
-    site.stage.send("POST /form", "\r\n").await;
-    for _ in 0..20 {
-        site.stage.get("/form").await;
-        tokio::time::sleep(INTERVAL).await;
-    }
-    assert_eq!(site.confirmation(), None);
-    assert_eq!(*site.checks.lock(), [""; 0]);
-}
-
-#[tokio::test]
 async fn a_fault_behind_a_front_page_that_does_not_fail_is_confirmed() {
     let site = Site::new(|_| "200 OK").await;
     site.stage.get("/api/orders").await;
@@ -288,20 +229,26 @@ async fn a_fault_behind_a_front_page_that_does_not_fail_is_confirmed() {
 
     let site = Site::new(has_no_front_page).await;
     assert_eq!(site.visit(&["/a", "/b", "/c", "/d"], "").await, BROKEN, "nothing has ever worked");
-
-    let site =
-        Site::new(|head| if head.starts_with("GET / ") { "302 Found\r\nLocation: /login" } else { "500 Error" }).await;
-    assert_eq!(site.visit(&["/", "/login"], "Cookie: a\r\n").await, BROKEN, "the front page only redirects");
 }
 
 #[tokio::test]
-async fn the_checks_of_a_route_end_with_it() {
-    let site = Site::new(has_front_page).await;
+async fn the_demand_for_a_login_ends_a_fault_only_on_the_page_that_has_failed() {
+    let site = Site::new(|head| if head.starts_with("GET / ") { "500 Error" } else { "401 Unauthorized" }).await;
+    assert_eq!(site.visit(&["/", "/admin"], "").await, BROKEN);
+    *site.pages.lock() = |_| "401 Unauthorized";
+    site.stage.get("/").await;
+    assert_eq!(site.confirmation(), None);
+}
+
+#[tokio::test]
+async fn a_backend_that_cannot_be_reached_is_a_fault_until_its_next_response() {
+    let stage = Stage::new(route(vec![])).await;
+    let confirmation = || stage.proxy.responses()[0].failures.unwrap().confirmation;
     let (_socket, closed) = refusing();
-    site.stage.endpoints("web", &[closed]);
-    assert_eq!(site.visit(&["/"], "").await, Some(Confirmation { status: 502, cause: Cause::Connection }));
-    site.stage.rules(vec![rule("/app", route(vec![]))]);
-    eventually(|| site.confirmation().is_none()).await;
-    site.stage.rules(Vec::new());
-    eventually(|| site.stage.proxy.responses().is_empty()).await;
+    stage.endpoints("web", &[closed]);
+    stage.get("/any?page").await;
+    assert_eq!(confirmation(), Some(Confirmation { status: 502, cause: Cause::Connection }));
+    stage.endpoints("web", &[stage.web.address]);
+    stage.send("GET /other", "X-Status: 404\r\n\r\n").await;
+    assert_eq!(confirmation(), None);
 }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use coracle_common::dns::resolve::{ResolveError, Resolver};
-use coracle_routes::challenges::{PATH, PORT};
+use coracle_routes::challenges::{CHECK_HEADER, PATH, PORT};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -95,7 +95,8 @@ async fn request(proxy: &Proxy, token: &str, entry: &str) -> Token {
     let Ok(Ok(mut stream)) = connect.await else { return Token::Unreachable };
     let mut response = Vec::new();
     let exchange = async {
-        let request = format!("GET {PATH}{token} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("GET {PATH}{token} HTTP/1.1\r\nHost: {host}\r\n{CHECK_HEADER}: 1\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
         stream.take(MAX_RESPONSE).read_to_end(&mut response).await
     };
