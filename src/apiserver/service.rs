@@ -538,6 +538,9 @@ impl ApiServer {
         if let Some(route) = info.deleted_pods {
             return crate::nodes::deleted_pods::answer(self, identity, route, query).await;
         }
+        if info.is_port_test {
+            return subresource::port::answer(self, info.namespace, &info.name).await;
+        }
         if let Some(route) = info.history {
             return crate::nodes::history::answer(self, route, query).await;
         }

@@ -373,7 +373,7 @@ pub async fn refusal(response: Response<Body>) -> Status {
         .unwrap_or_else(|| Status::new(code, "", format!("{code}: {}", String::from_utf8_lossy(&body).trim())))
 }
 
-pub(crate) fn status_in(body: &[u8]) -> Option<Status> {
+fn status_in(body: &[u8]) -> Option<Status> {
     let status: Value = serde_json::from_slice(body).ok()?;
     (status["kind"] == "Status").then(|| Status::from_value(&status))
 }

@@ -1,15 +1,16 @@
 //! The part of `coracle status` about the cluster's objects: runs the shared rules on the local store, so it needs no leader.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use coracle_apimachinery::budget::Budget;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::reading::Gaps;
+use coracle_apiserver::subresource::port;
+use coracle_common::evidence::port::PortState;
 use coracle_common::findings::{Code, Finding, Reference};
 use coracle_diagnosis::{Kind, Outcome, Overview, Probe, ROUTE_FINDINGS, Report, Snapshot, Unchecked};
 use coracle_storage::objects::{ObjectError, Objects};
-use coracle_webhook::{Pod, PodNetwork};
+use coracle_webhook::Pod;
 
 use crate::Server;
 use crate::fences::Fences;
@@ -137,20 +138,14 @@ fn of_coracle(objects: &Objects, own_node: Option<&str>, fences: Fences) -> Resu
     Ok(Report { findings, unchecked: Vec::from_iter(unchecked("Traefik's routes", &gaps)), ..Report::default() })
 }
 
-/// A server outside the pod network connects through the pod's node, which does not report why that failed.
+/// A failure at the pod's node may have other causes than a refusal, and is too uncertain for an alert.
 async fn connect(server: &Server, probe: &Probe) -> Option<Outcome> {
-    let address = probe.address.parse().ok().filter(coracle_webhook::endpoints::is_reachable)?;
-    let attempt = async {
-        let pod = Pod { node: probe.node.clone(), namespace: probe.namespace.clone(), name: probe.pod.clone() };
-        if !server.links.is_here() {
-            return server.links.connect(&pod, probe.port).await.ok().map(|_| Outcome::Open);
-        }
-        match tokio::net::TcpStream::connect(SocketAddr::new(server.links.resolve(&pod, address), probe.port)).await {
-            Ok(_) => Some(Outcome::Open),
-            Err(error) => (error.kind() == std::io::ErrorKind::ConnectionRefused).then_some(Outcome::Refused),
-        }
-    };
-    tokio::time::timeout(PROBE_TIMEOUT, attempt).await.ok().flatten()
+    let pod = Pod { node: probe.node.clone(), namespace: probe.namespace.clone(), name: probe.pod.clone() };
+    match port::connect(&server.links, &pod, probe.address.parse().ok()?, probe.port, PROBE_TIMEOUT).await {
+        PortState::Open => Some(Outcome::Open),
+        PortState::Refused => Some(Outcome::Refused),
+        PortState::FailedAtNode | PortState::Unknown => None,
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! `coracle status` for an object, a namespace and a URL, and for users who are not root on the server.
 
+use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
@@ -85,6 +86,44 @@ fn the_chain_of_a_url_names_its_first_broken_link_also_to_a_tenant_on_another_ma
     let view: Value = serde_json::from_str(&text).unwrap();
     assert!(!is_success && view["problems"][0]["code"] == "target-port-mismatch", "{text}");
     assert!(view["links"][0]["state"] == "affected" && view["unchecked"][0].is_object(), "{text}");
+}
+
+#[test]
+fn the_diagnosis_writes_nothing_to_an_application() {
+    let server = Server::start(&[]);
+    server.apply(&SHOP.replace("readinessProbe: {tcpSocket: {port: http}, periodSeconds: 1}", ""));
+    // The pod gets the addresses of the host, where the test listens in place of a printer.
+    let printer = server.host.listen_inside("0.0.0.0:9100");
+    printer.set_nonblocking(true).unwrap();
+    server.kubectl(&[
+        "patch",
+        "deployment",
+        "shop",
+        "-p",
+        r#"{"spec": {"template": {"spec": {"hostNetwork": true}}}}"#,
+    ]);
+    server.kubectl(&["patch", "service", "shop", "-p", r#"{"spec": {"ports": [{"port": 80, "targetPort": 9100}]}}"#]);
+    server.kubectl(&["rollout", "status", "deployment/shop"]);
+    for args in ["-n default", "deployment/shop", ""] {
+        assert_eventually!(90, "the port is tested", {
+            let (_, text) = status(&server, args);
+            let mut connections = 0;
+            while let Ok((mut connection, _)) = printer.accept() {
+                connections += 1;
+                let mut job = String::new();
+                connection.read_to_string(&mut job).unwrap();
+                assert_eq!(job, "", "status {args}");
+            }
+            let is_open = !text.contains("port 9100") && !text.contains("targetPort");
+            if connections > 0 && is_open { Ok(()) } else { Err(text) }
+        });
+    }
+
+    server.kubectl(&["create", "rolebinding", "jane", "--clusterrole=view", "--user=jane"]);
+    let refusal = server.kubectl_try(&["get", "--raw", "/coracle/ports/default/any:80", "--as=jane"]).unwrap_err();
+    assert!(refusal.contains("pods/proxy"), "{refusal}");
+    let refusal = server.kubectl_try(&["get", "--raw", "/coracle/ports/default/any:http"]).unwrap_err();
+    assert!(refusal.contains("expected POD:PORT"), "{refusal}");
 }
 
 #[test]

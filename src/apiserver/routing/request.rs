@@ -43,6 +43,8 @@ pub struct RequestInfo<'a> {
     pub is_image: bool,
     /// A request for [`evidence`], which is authorized as a list of pods.
     pub is_evidence: bool,
+    /// The [test of a pod's port](evidence::port), which is authorized as `get` of `pods/proxy`.
+    pub is_port_test: bool,
     /// A request for the logs of deleted pods, which is authorized as `get` of `pods/log`.
     pub deleted_pods: Option<deleted_pods::Route<'a>>,
     /// A request for the [`history`], which is authorized as one for `metrics.k8s.io`.
@@ -89,7 +91,7 @@ impl<'a> RequestInfo<'a> {
         if let Some(route) = Route::parse(path) {
             return Ok(Self::of_image(method, path, route));
         }
-        if let Some(info) = Self::of_evidence(method, path) {
+        if let Some(info) = Self::of_evidence(method, path).or_else(|| Self::of_port_test(method, path)) {
             return Ok(info);
         }
         if let Some(route) = deleted_pods::Route::parse(path).filter(|_| method == Method::GET) {
@@ -187,6 +189,22 @@ impl<'a> RequestInfo<'a> {
         })
     }
 
+    fn of_port_test(method: &Method, path: &'a str) -> Option<RequestInfo<'a>> {
+        let (namespace, target) = path.strip_prefix(evidence::port::PATH)?.strip_prefix('/')?.split_once('/')?;
+        (method == Method::GET && !namespace.is_empty() && !target.contains('/')).then(|| RequestInfo {
+            is_resource: true,
+            is_port_test: true,
+            path,
+            verb: "get",
+            version: "v1",
+            resource: "pods",
+            subresource: "proxy",
+            namespace,
+            name: target.to_owned(),
+            ..RequestInfo::default()
+        })
+    }
+
     fn of_deleted_pods(path: &'a str, route: deleted_pods::Route<'a>) -> RequestInfo<'a> {
         RequestInfo {
             is_resource: true,
@@ -261,9 +279,9 @@ impl<'a> RequestInfo<'a> {
         }
     }
 
-    /// Whether it requests evidence, history or the logs of deleted pods. It names a resource only to be authorized.
+    /// Whether it requests evidence, the test of a port, history or the logs of deleted pods. It names a resource only to be authorized.
     pub fn is_diagnostic(&self) -> bool {
-        self.is_evidence || self.history.is_some() || self.deleted_pods.is_some()
+        self.is_evidence || self.is_port_test || self.history.is_some() || self.deleted_pods.is_some()
     }
 
     /// Whether it becomes a connection to a pod, node or service that lasts as long as the caller likes, or the transfer of an image,

@@ -9,6 +9,7 @@
 //! | [`eviction`] | deletion of a pod within its disruption budget |
 //! | [`connect`] | log, exec, attach and portforward: requests that go on to a node |
 //! | [`proxy`], [`html`] | HTTP to nodes, pods and Services; links in their pages |
+//! | [`port`] | a bare connection to a pod, for the diagnosis |
 //! | [`kubelet_paths`] | who may reach which path of a node |
 //! | [`log_socket`] | `pods/log` over a WebSocket, for browsers: the log in messages, binary or base64 |
 
@@ -18,6 +19,7 @@ pub mod eviction;
 pub mod html;
 pub mod kubelet_paths;
 pub mod log_socket;
+pub mod port;
 pub mod proxy;
 pub mod scale;
 

@@ -127,13 +127,13 @@ fn unreachable(address: SocketAddr, why: &dyn std::fmt::Display) -> Status {
 }
 
 /// The addresses of a pod, the first one first.
-fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> {
+pub(super) fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> {
     let all = pod.pointer("/status/podIPs").and_then(Value::as_array).into_iter().flatten();
     all.filter_map(|entry| entry["ip"].as_str()?.parse().ok())
 }
 
 /// Who a pod is to those who reach it through its node.
-fn identity(pod: &Value) -> Pod {
+pub(super) fn identity(pod: &Value) -> Pod {
     let text = |pointer: &str| pod.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
     Pod { node: text("/spec/nodeName"), namespace: text("/metadata/namespace"), name: text("/metadata/name") }
 }

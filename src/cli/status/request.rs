@@ -1,4 +1,4 @@
-//! A GET request for a URL from this machine: the link of a chain that no object shows.
+//! One GET request for a URL from this machine: the link of a chain that no object shows.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -24,20 +24,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// For the TLS handshake and the head of the response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const ADDRESSES_MAX: usize = 4;
-const REDIRECTS_MAX: usize = 4;
 
 #[derive(Debug)]
 pub struct Response {
     from: SocketAddr,
     status: StatusCode,
     location: Option<String>,
-    sets_cookie: bool,
-    /// Whether its redirects return to an earlier URL although none has set a cookie, so that a browser would go round too.
+    /// Whether it redirects to its own URL and sets no cookie, so that a browser would go round.
     is_loop: bool,
-    /// The last response that its redirects on the same host have led to.
-    end: Option<(Url, StatusCode)>,
-    /// The certificate failure that one of those redirects has met.
-    untrusted: Option<String>,
 }
 
 /// Why there is no response.
@@ -59,55 +53,14 @@ pub enum Failure {
     Exchange(SocketAddr, String),
 }
 
-/// Sends the request, and follows redirects on the same host, since a broken site still redirects to HTTPS or to its login.
-/// `address` replaces name resolution.
+/// Sends the request, without a cookie, a password or a client certificate. It follows no redirect, since nobody has asked for
+/// that URL. `address` replaces name resolution.
+///
+/// An untrusted certificate ends the handshake before the request. The failure then includes the response of a front page
+/// without verification.
 pub async fn visit(url: &Url, address: Option<IpAddr>) -> Result<Response, Failure> {
     // Any other path or query may be a secret, which only a verified server may receive.
     let is_public = url.path == "/" && url.query.is_none();
-    match send(url, address, is_public).await {
-        Ok(first) => Ok(follow(url, first, is_public && !url.is_https).await),
-        Err(Failure::Certificate(from, why, Some(first))) => {
-            Err(Failure::Certificate(from, why, Some(Box::new(follow(url, *first, is_public).await))))
-        }
-        Err(failure) => Err(failure),
-    }
-}
-
-/// `is_public` means that the first redirect is no secret. One that a verified server has sent may be.
-async fn follow(url: &Url, mut first: Response, mut is_public: bool) -> Response {
-    let mut next = first.redirect(url);
-    let mut visited = vec![url.clone()];
-    let mut has_cookie = first.sets_cookie;
-    for _ in 0..REDIRECTS_MAX {
-        let Some(url) = next else { break };
-        if visited.contains(&url) {
-            first.is_loop = !has_cookie;
-            break;
-        }
-        visited.push(url.clone());
-        // The URL of the user works even if this machine cannot follow it, for example to a port that a router forwards.
-        let response = match send(&url, Some(first.from.ip()), is_public).await {
-            Ok(response) => {
-                is_public &= !url.is_https;
-                response
-            }
-            Err(Failure::Certificate(from, why, unverified)) => {
-                first.untrusted = Some(Failure::Certificate(from, why, None).to_string());
-                let Some(response) = unverified else { break };
-                *response
-            }
-            Err(_) => break,
-        };
-        has_cookie |= response.sets_cookie;
-        next = response.redirect(&url);
-        first.end = Some((url, response.status));
-    }
-    first
-}
-
-/// If the certificate is not trusted and the URL is public, the failure includes the response without verification.
-/// No request carries a cookie, a password or a client certificate.
-async fn send(url: &Url, address: Option<IpAddr>, is_public: bool) -> Result<Response, Failure> {
     match send_once(url, address, &Trust::SystemAnd(Vec::new())).await {
         Err(Failure::Certificate(from, why, _)) if is_public => {
             let unverified = send_once(url, Some(from.ip()), &Trust::Anybody).await;
@@ -170,8 +123,10 @@ async fn exchange(url: &Url, from: SocketAddr, mut stream: Io, trust: &Trust) ->
     let (response, _connection) =
         http1_once(Http1Options::new(), stream, request).await.map_err(|error| failed(&error))?;
     let location = response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let sets_cookie = response.headers().contains_key(header::SET_COOKIE);
-    Ok(Response { from, status: response.status(), location, sets_cookie, is_loop: false, end: None, untrusted: None })
+    let mut received = Response { from, status: response.status(), location, is_loop: false };
+    received.is_loop =
+        received.redirect(url).as_ref() == Some(url) && !response.headers().contains_key(header::SET_COOKIE);
+    Ok(received)
 }
 
 /// Makes the result the first link. Its finding follows the objects' problems, which are the likelier cause.
@@ -199,7 +154,12 @@ pub fn add_to(trace: &mut Trace, url: &Url, result: &Result<Response, Failure>, 
             findings.insert(problems, finding(&detail, fault));
             LinkState::Broken
         }
-        (Ok(_), None) => {
+        (Ok(response), None) => {
+            // A broken site still redirects to HTTPS or to its login.
+            if let Some(next) = response.redirect(url).filter(|next| next != url) {
+                let reason = format!("it is not followed; to request it, run `coracle status {next}`");
+                trace.report.unchecked.push(Unchecked::new("the redirect", reason));
+            }
             for finding in findings.iter_mut().filter(|finding| finding.code == Code::NoRoute) {
                 finding.severity = Severity::Advice;
                 finding.remedy.insert_str(0, "something else serves the URL; if a route of this cluster should, ");
@@ -224,34 +184,26 @@ impl Response {
     }
 
     fn describe(&self) -> String {
-        let redirect = match (&self.end, &self.location) {
-            _ if self.is_loop => ", and its redirects form a loop".to_owned(),
-            (Some((url, status)), _) => format!(", which leads to {status} from {url}"),
-            (None, Some(location)) if self.status.is_redirection() => format!(", to {location} (not followed)"),
-            (None, _) => String::new(),
+        let redirect = match &self.location {
+            _ if self.is_loop => ", to the same URL".to_owned(),
+            Some(location) if self.status.is_redirection() => format!(", to {location} (not followed)"),
+            _ => String::new(),
         };
-        let untrusted = self.untrusted.as_ref().map(|failure| format!("; {failure}")).unwrap_or_default();
-        format!("{} responds with {}{redirect}{untrusted}", self.from, self.status)
-    }
-
-    /// The status to judge. Without the cookies of a browser, a redirect of a healthy site may end in any but a server error.
-    fn outcome(&self) -> u16 {
-        let end = self.end.as_ref().map(|(_, status)| *status).filter(StatusCode::is_server_error);
-        end.unwrap_or(self.status).as_u16()
+        format!("{} responds with {}{redirect}", self.from, self.status)
     }
 
     /// A proxy sends 404 and 502 to 504 for many faults. Other errors come from the application, and a mere warning does not
     /// account for them unless it is about a backend.
     fn is_explained_by(&self, problems: &[Finding]) -> bool {
         let is_about_backend = |problem: &Finding| problem.related.as_ref().is_some_and(|it| it.kind == "Service");
-        match self.outcome() {
+        match self.status.as_u16() {
             404 | 502..=504 => !problems.is_empty(),
             _ => problems.iter().any(|problem| problem.severity == Severity::Critical || is_about_backend(problem)),
         }
     }
 
     fn fault(&self, is_ready: bool) -> Option<Fault> {
-        let remedy = match self.outcome() {
+        let remedy = match self.status.as_u16() {
             404 => {
                 let remedy =
                     "check the path, and that this address is the cluster's; the application may not have the page";
@@ -329,15 +281,7 @@ mod tests {
     const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), 443);
 
     fn response(status: StatusCode) -> Response {
-        Response {
-            from: ADDRESS,
-            status,
-            location: None,
-            sets_cookie: false,
-            is_loop: false,
-            end: None,
-            untrusted: None,
-        }
+        Response { from: ADDRESS, status, location: None, is_loop: false }
     }
 
     /// The state of the request's link, then the codes.
@@ -401,24 +345,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_untrusted_certificate_of_a_redirect_is_reported() {
-        let (target, requests) = serve("https", "500 Error".to_owned()).await;
-        let (url, _) = serve("http", format!("302 Found\r\nlocation: {target}/login")).await;
-        let response = visit_locally(&format!("{url}/secret")).await.unwrap();
-        assert!(response.describe().contains("is not trusted"), "{response:?}");
-        assert_eq!(*requests.lock(), [""; 0]);
+    async fn a_redirect_is_not_followed_but_listed_as_unchecked() {
+        let (url, requests) = serve("http", "302 Found\r\nlocation: /send-invoices".to_owned()).await;
+        let result = visit_locally(&url).await;
+        assert_eq!(requests.lock().len(), 1);
 
-        let response = visit_locally(&url).await.unwrap();
-        assert!(response.describe().contains("is not trusted"), "{response:?}");
-        assert_eq!(response.outcome(), 500);
+        let Ok(Subject::Url(parsed)) = Subject::parse(&url, None) else { panic!() };
+        let mut trace = Trace { links: Vec::new(), report: Report::default() };
+        add_to(&mut trace, &parsed, &result, None);
+        let reason = &trace.report.unchecked[0].reason;
+        assert!(reason.contains(&format!("coracle status {url}/send-invoices")), "{reason}");
     }
 
     #[tokio::test]
-    async fn a_redirect_loop_is_a_fault_unless_a_cookie_may_end_it() {
+    async fn a_redirect_to_the_same_url_is_a_fault_unless_a_cookie_may_end_it() {
         for (cookie, expected) in [("", "broken url-server-error"), ("\r\nset-cookie: a=1", "ok")] {
-            let (url, requests) = serve("http", format!("302 Found\r\nlocation: /login{cookie}")).await;
+            let (url, requests) = serve("http", format!("302 Found\r\nlocation: /{cookie}")).await;
             assert_eq!(added(visit_locally(&url).await, false, None), expected);
-            assert_eq!(requests.lock().len(), 2);
+            assert_eq!(requests.lock().len(), 1);
         }
     }
 
@@ -443,17 +387,13 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_is_a_fault_only_if_it_leads_to_a_server_error_on_the_same_host() {
+    fn only_a_redirect_on_the_same_host_has_a_target() {
         let Ok(Subject::Url(url)) = Subject::parse("http://shop.test", None) else { panic!() };
         let next = |location| url.redirected(location).map(|next| next.to_string());
         assert_eq!(next("/login?next=a#b").as_deref(), Some("http://shop.test/login"));
         assert_eq!(next("https://Shop.test/").as_deref(), Some("https://shop.test/"));
         assert_eq!(next("https://login.test/"), None);
         assert_eq!(next("//login.test/"), None);
-        for (end, expected) in [(500, "broken url-server-error"), (404, "ok"), (401, "ok")] {
-            let end = Some((url.clone(), StatusCode::from_u16(end).unwrap()));
-            assert_eq!(added(Ok(Response { end, ..response(StatusCode::FOUND) }), false, None), expected);
-        }
     }
 
     #[test]

@@ -14,6 +14,7 @@
 //! | [`container`] | throttling, killed processes, and what was peculiar at a container's start |
 //! | [`connection`] | calls between pods, and connections that policies dropped or that led nowhere |
 //! | [`refusal`] | requests of service accounts that the API refused |
+//! | [`port`] | the test of a pod's port |
 //! | `collected` | the entries of all machines, by namespace |
 //! | `encoding` | JSON of a bounded size |
 
@@ -21,6 +22,7 @@ mod collected;
 pub mod connection;
 pub mod container;
 mod encoding;
+pub mod port;
 pub mod refusal;
 pub mod responses;
 mod table;

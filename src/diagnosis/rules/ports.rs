@@ -56,7 +56,7 @@ pub(crate) fn untried<'a>(cluster: &Cluster<'a>, is_within: &dyn Fn(Ref<'a>) -> 
     let count = untried.iter().map(|(_, pod, port)| (pod, port)).collect::<HashSet<_>>().len();
     let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
     let mut reason = format!(
-        "no response from port {port} of {pod}{others}: the program hangs, is slow or does not speak HTTP, the pod is unreachable, or the right to get pods/proxy is missing"
+        "no connection to port {port} of {pod}{others}: the pod is unreachable, the right to get pods/proxy is missing, or the API server cannot test ports"
     );
     if count + cluster.all.outcomes.len() > PROBES_MAX {
         reason = format!("{reason}; one diagnosis tries at most {PROBES_MAX} ports");
