@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use serde::{Deserialize, Serialize};
 
 /// The cluster versions that this binary can serve. Version 2 has no record: it is that of every cluster that predates them.
-pub const CLUSTER_VERSIONS: ClusterVersions = ClusterVersions { min: 2, max: 5 };
+pub const CLUSTER_VERSIONS: ClusterVersions = ClusterVersions { min: 2, max: 6 };
 /// The path of a node's HTTP service by which servers upgrade it. The API server never proxies it.
 pub const UPGRADE_PATH: &str = "/coracle/upgrade";
 
