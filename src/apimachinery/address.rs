@@ -1,7 +1,7 @@
 //! How addresses are written, and which ones traffic may be sent to. Loopback and link-local addresses are those of whoever
 //! connects, the API server's among them.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
@@ -24,12 +24,18 @@ pub fn parse_range(text: &str) -> Option<IpNet> {
     IpNet::new(parse_ip(ip)?, bits.parse().ok().filter(|_| is_number)?).ok()
 }
 
-/// Whether unrelated networks may each have this address (RFC 1918, RFC 6598, RFC 4193).
+/// The ranges that unrelated networks may each use (RFC 1918, RFC 6598, RFC 4193).
+pub const PRIVATE_RANGES: [IpNet; 5] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 0)), 8),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(100, 64, 0, 0)), 10),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(172, 16, 0, 0)), 12),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(192, 168, 0, 0)), 16),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), 7),
+];
+
+/// Whether an address lies in [`PRIVATE_RANGES`].
 pub fn is_private(ip: IpAddr) -> bool {
-    match ip.to_canonical() {
-        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..=127, ..]),
-        IpAddr::V6(ip) => ip.is_unique_local(),
-    }
+    PRIVATE_RANGES.iter().any(|range| range.contains(&ip.to_canonical()))
 }
 
 /// Why an address can be no endpoint; empty when it can.
