@@ -219,6 +219,7 @@ codes! {
         OverlayUpdateFailed "overlay-update-failed",
         WireguardKeyRefused "wireguard-key-refused",
         WireguardRotationFailed "wireguard-rotation-failed",
+        PerimeterRejected "perimeter-rejected",
         ServiceRulesRejected "service-rules-rejected",
         ServicesWithheld "services-withheld",
         HostPortsWithheld "host-ports-withheld",
