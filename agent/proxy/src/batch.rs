@@ -20,6 +20,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The bytes that may wait for one socket. A larger write is not copied.
 const MAX_UNSENT: usize = 32 << 10;
+/// The same in the socket, besides the bytes in flight. It would take megabytes for a slow peer, and cgroup v2 charges them to the proxy.
+const MAX_UNSENT_IN_KERNEL: u32 = 256 << 10;
 
 /// The sockets with waiting bytes. It is `None` once its task has taken them.
 type Batch = Mutex<Option<Vec<Arc<Mutex<State>>>>>;
@@ -46,6 +48,8 @@ struct State {
 
 impl Batched {
     pub(crate) fn new(stream: TcpStream) -> Self {
+        // A sandboxed kernel may lack the option.
+        let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_IN_KERNEL);
         let state =
             State { stream, unsent: Vec::new(), is_in_batch: false, blocked: None, writer: None, failure: None };
         Self { state: Arc::new(Mutex::new(state)), is_immediate: false }

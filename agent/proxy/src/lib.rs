@@ -11,6 +11,7 @@
 //! | `oddities` | requests that only Traefik or only nginx refuses |
 //! | `clients` | the clients of a request that passes several times |
 //! | `work`, `queue` | the budget of a request; long work, for which namespaces take turns |
+//! | `gauge`, `paced` | how full the process's memory is; streams that give buffers back and keep within it |
 //! | `memory` | each namespace's share of the memory for buffered and compressed bodies |
 //! | `router` | the table, indexed by host and path |
 //! | `filters` | the steps between a match and a backend |
@@ -28,8 +29,8 @@
 //! | --- | --- | --- |
 //! | acceptor of a port | with [`Proxy::serve`] | when its [`Serving`] stops accepting |
 //! | client connection, HTTP/2 stream, tunnel | with the client | with the client, a limit or a drain |
-//! | backend connection with HTTP/2 or the dialect of nginx | with a request that finds none | when it is idle or its request is abandoned |
-//! | rest of an upload | when the response begins before its end | with the upload, or when the response is abandoned |
+//! | backend connection | with a request that finds none | when it is idle or its request is abandoned |
+//! | timeout of an upload | when the response ends before it | with the upload, or when the backend stops reading |
 //! | batch of writes | with the first small write of a turn | after one poll |
 //! | rest of a write | when a batch finds a socket full | when it is written, or with its connection |
 //! | sweeper of a pool | with the first pooled connection | when the pool is empty |
@@ -39,12 +40,14 @@ mod batch;
 mod clients;
 mod entrance;
 mod filters;
+mod gauge;
 mod headers;
 mod health;
 mod memory;
 mod metrics;
 mod oddities;
 mod options;
+mod paced;
 mod path;
 mod proxy;
 mod queue;
@@ -62,6 +65,7 @@ mod upload;
 mod upstream;
 mod work;
 
+pub use gauge::ProcessMemory;
 pub use options::{AccessLog, Limits, Options};
 pub use proxy::Proxy;
 pub use server::Serving;

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use crate::gauge::ProcessMemory;
+
 /// Receives each line of the access log (JSON, without a line end). It runs on the threads that serve, so it must not block.
 pub type AccessLog = Arc<dyn Fn(&str) + Send + Sync>;
 
@@ -22,6 +24,8 @@ pub struct Options {
     /// Completes names such as `web.shop` and `web.shop.svc` for `name_servers`.
     pub cluster_domain: String,
     pub limits: Limits,
+    /// Without it, only `limits` bound the proxy's memory.
+    pub memory: Option<Arc<dyn ProcessMemory>>,
 }
 
 /// What clients may occupy.

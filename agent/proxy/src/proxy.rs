@@ -13,6 +13,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::entrance::{Entrance, PrivatePorts};
 use crate::filters::{Limiter, MAX_MIRRORS, Passwords};
+use crate::gauge::Gauge;
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::queue::Queue;
@@ -43,6 +44,7 @@ pub(crate) struct Shared {
     /// For requests that take long to match or rewrite.
     pub matching: Queue,
     pub limiter: Limiter,
+    pub gauge: Arc<Gauge>,
     pub memory: Mutex<crate::memory::Usage>,
     /// Whether a route has needed the spelling of header names, which costs each request an allocation.
     pub keeps_case: AtomicBool,
@@ -74,6 +76,7 @@ impl Proxy {
             passthroughs: Passthroughs::default(),
             matching: Queue::default(),
             limiter: Limiter::default(),
+            gauge: Arc::new(Gauge::new(options.memory.clone())),
             memory: Mutex::default(),
             keeps_case: AtomicBool::new(false),
             passwords: Passwords::default(),

@@ -29,6 +29,8 @@ pub(crate) enum Overload {
     QueueFull,
     #[error("the namespace's share of the memory for bodies is in use")]
     Memory,
+    #[error("the proxy's memory is nearly full; add nodes, or memory to this node")]
+    ProxyMemory,
     #[error("the request takes {0}")]
     Budget(Exceeded),
 }

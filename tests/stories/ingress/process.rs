@@ -91,8 +91,12 @@ fn assert_confined(pid: u32) {
     for descriptor in std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten() {
         // A connection may have closed meanwhile.
         let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
+        let is_own_memory = target.to_string_lossy().contains("/ingress/")
+            && target.file_stem().is_some_and(|stem| stem == "memory")
+            // The link has the permissions with which the file was opened.
+            && descriptor.metadata().unwrap().permissions().readonly();
         assert!(
-            target.is_relative() || target.ends_with("dev/null") || target.ends_with("dev/urandom"),
+            target.is_relative() || target.ends_with("dev/null") || target.ends_with("dev/urandom") || is_own_memory,
             "it has {target:?} open"
         );
     }

@@ -17,6 +17,7 @@ use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{self, ForkResult};
 
+use super::memory::Cgroup;
 use super::{access_log, syscalls};
 use crate::protocol::{Launch, PROGRAM, STARTED};
 
@@ -29,6 +30,7 @@ pub(super) struct Inherited {
     pub agents: UnixListener,
     pub access_log: Option<access_log::Files>,
     pub null: File,
+    pub cgroup: Option<Cgroup>,
 }
 
 fn step<T>(what: &str, result: Result<T, impl Display>) -> Result<T, String> {
@@ -49,6 +51,7 @@ pub(super) fn enter(launch: &Launch) -> Result<Inherited, String> {
     let access_log =
         step("open the access log", launch.settings.access_log.as_deref().map(access_log::open).transpose())?;
     let null = step("open /dev/null", File::options().read(true).write(true).open("/dev/null"))?;
+    let cgroup = step("open the memory counters of its cgroup", Cgroup::open(&launch.cgroup_files))?;
     let filter = step("compile its seccomp filter", coracle_runtime::seccomp::compile(&syscalls::profile()))?;
     for (resource, limit) in [
         (Resource::RLIMIT_CORE, 0),
@@ -66,7 +69,7 @@ pub(super) fn enter(launch: &Launch) -> Result<Inherited, String> {
     privileges::take(USER_ID, USER_ID, &[], &CapabilitySets::default())?;
     privileges::forbid_new()?;
     privileges::load_filter(&filter)?;
-    Ok(Inherited { agents, access_log, null })
+    Ok(Inherited { agents, access_log, null, cgroup })
 }
 
 /// Until this call the agent reads standard error, and reports it as the reason of a failed start.

@@ -6,6 +6,7 @@
 //! | `syscalls` | its seccomp profile |
 //! | `serve` | the loop that applies the feed and the agent's messages |
 //! | `frontends` | the addresses that lead back to it |
+//! | `memory` | how much of its limit it uses |
 //! | `access_log` | the two files of the access log |
 //! | `log` | its own log, which the agent writes |
 
@@ -13,6 +14,7 @@ pub(crate) mod access_log;
 mod confinement;
 mod frontends;
 mod log;
+mod memory;
 mod serve;
 mod syscalls;
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::collections::OrdMap;
@@ -17,6 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::task::TaskTracker;
 
 use super::confinement::{self, Inherited};
+use super::memory::Memory;
 use super::{access_log, frontends, log};
 use crate::feed::{Changes, Mirror};
 use crate::protocol::{DRAIN_TIMEOUT, Launch, Link, Message};
@@ -74,6 +76,7 @@ pub(super) async fn run(launch: Launch, inherited: Inherited, release_memory: fn
         name_servers: settings.cluster_dns.iter().map(|ip| SocketAddr::new(*ip, coracle_network::dns::PORT)).collect(),
         cluster_domain: settings.cluster_domain.clone(),
         limits: coracle_proxy::Limits { bodies, ..Default::default() },
+        memory: Some(Arc::new(Memory { cgroup: inherited.cgroup, release: release_memory })),
     });
     confinement::report_started(inherited.null)?;
     let mut entries = log::start();

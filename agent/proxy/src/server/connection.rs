@@ -24,9 +24,11 @@ use super::proxy_protocol;
 use super::socket::Socket;
 use super::tls::{ACME_PROTOCOL, HTTP_PROTOCOLS, Hello, Session, Terms};
 use crate::batch::Batched;
+use crate::gauge::Level;
 use crate::memory::Share;
 use crate::metrics::Event;
 use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW, contains};
+use crate::paced::Paced;
 use crate::proxy::Shared;
 use crate::record::Record;
 use crate::router::Stream;
@@ -125,7 +127,8 @@ impl Connection {
     /// How long the client may take for the rest of its responses, if `limit` applies between requests.
     fn reading_limit(&self, limit: Duration) -> Duration {
         let (shared, limits) = (self.shared(), &self.shared().options.limits);
-        let may_pause = self.has_download.load(Relaxed) && shared.admission.open() < limits.connections / 2;
+        let has_room = || shared.admission.open() < limits.connections / 2 && shared.gauge.level() == Level::Ample;
+        let may_pause = self.has_download.load(Relaxed) && has_room();
         GRACE + if may_pause { limits.download.max(limit) } else { limit }
     }
 
@@ -195,7 +198,7 @@ async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Ar
     let local = stream.local_addr()?;
     let local = SocketAddr::new(local.ip().to_canonical(), local.port());
     let peer_port = stream.peer_addr().map_or(0, |address| address.port());
-    let mut socket = Socket::new(Box::new(Batched::new(stream)));
+    let mut socket = Socket::new(Box::new(Paced::new(Batched::new(stream), &shared.gauge)));
     if contains(&shared.options.proxy_protocol_from, peer) || contains(&slot.entrance.entry.proxy_protocol_from, peer) {
         peer = proxy_protocol::read(&mut socket).await?.unwrap_or(peer);
     }
@@ -225,7 +228,9 @@ async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Ar
             let offers_http = alpn.iter().any(|protocol| HTTP_PROTOCOLS.contains(&&protocol[..]));
             let is_http = stream.as_ref().is_none_or(|stream| offers_http && stream.tcp.condition.is_some());
             let accepted = shared.tls.accept(socket, hello, terms, if is_http { HTTP_PROTOCOLS } else { &[] }).await?;
-            (socket, session) = (accepted.0, Some(accepted.1));
+            // The buffer of hyper is above TLS.
+            socket = Socket::new(Box::new(Paced::new(accepted.0, &shared.gauge)));
+            session = Some(accepted.1);
         }
         forwarded = stream;
     } else if is_tls {

@@ -17,9 +17,11 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::workers::Worker;
 use super::{connection, keep_alive};
+use crate::gauge::Level;
 use crate::metrics::Event;
 use crate::options::{Options, contains};
 use crate::proxy::Shared;
+use crate::work::Overload;
 
 /// After running out of descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -110,6 +112,10 @@ fn dispatch(listener: &Arc<Listener>, own: &Arc<Worker>, stream: TcpStream, peer
     let entrance = shared.entrance(listener.port).unwrap_or_default();
     if !entrance.admits(shared, peer) || shared.bypasses_service(listener.port, &stream, peer) {
         return;
+    }
+    if shared.gauge.admit() >= Level::Short {
+        shared.metrics.warn("refused a connection", None, &Overload::ProxyMemory);
+        return shared.metrics.count(Event::ConnectionLimit);
     }
     let client = client_key(&shared.options, peer).filter(|_| !entrance.stands_for_many(peer));
     if !shared.admission.enter(&shared.options, client) {

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use coracle_http::tls::{OwnCertificate, accept_after, client_verifier};
+use coracle_http::tls::{OwnCertificate, ServerStream, accept_after, client_verifier};
 use coracle_routes::table::Certificate;
 use coracle_routes::tls::Policy;
 use rustls::crypto::ring;
@@ -135,7 +135,7 @@ impl TlsServer {
         hello: Hello,
         terms: Terms,
         protocols: &[&[u8]],
-    ) -> io::Result<(Socket, Session)> {
+    ) -> io::Result<(ServerStream, Session)> {
         let key = choose(&terms, &hello.accepted.client_hello()).cloned();
         let key = key.ok_or_else(|| io::Error::other("no certificate for the server name"))?;
         let mut config = self.config()?;
@@ -153,7 +153,7 @@ impl TlsServer {
         let client =
             ClientIdentity::new(terms.policy.as_deref(), stream.session().peer_certificates().unwrap_or_default());
         let client = client.ok_or_else(|| io::Error::other("the client's chain exceeds auth-tls-verify-depth"))?;
-        Ok((Socket::new(stream), Session { policy: terms.policy, suite, certificates, client }))
+        Ok((stream, Session { policy: terms.policy, suite, certificates, client }))
     }
 }
 

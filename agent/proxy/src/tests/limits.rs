@@ -1,5 +1,6 @@
 //! Bad requests, slow clients, and the end of a listener.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_routes::filter::Filter;
@@ -8,6 +9,7 @@ use http_body_util::BodyExt;
 use tokio::io::AsyncWriteExt;
 
 use super::support::*;
+use crate::gauge::FakeMemory;
 use crate::{Limits, Options};
 
 const GET: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -81,6 +83,31 @@ async fn connections_beyond_the_limits_are_closed() {
         stage.metric("coracle_ingress_connections 0").await;
         check(&stage.get("/").await, 200, &[]);
     }
+}
+
+#[tokio::test]
+async fn without_memory_connections_and_then_requests_are_refused_while_open_streams_go_on() {
+    let memory = Arc::new(FakeMemory::default());
+    let stage = Stage::with(Options { memory: Some(memory.clone()), ..Options::default() }, route(vec![])).await;
+    let (mut kept, mut tunnel) = (stage.connect().await, stage.connect().await);
+    let upgrade = b"GET /upgrade HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n";
+    tunnel.write_all(upgrade).await.unwrap();
+    read_until(&mut tunnel, "\r\n\r\n").await;
+
+    memory.set(&stage.proxy.0.gauge, 70);
+    assert_eq!(read_to_end(&mut stage.connect().await).await, "");
+    stage.metric("coracle_ingress_refused_connections_total 1").await;
+    kept.write_all(GET).await.unwrap();
+    check(&read_until(&mut kept, "body=.").await, 200, &[]);
+
+    memory.set(&stage.proxy.0.gauge, 80);
+    kept.write_all(GET).await.unwrap();
+    check(&read_to_end(&mut kept).await, 503, &["Connection: close"]);
+    tunnel.write_all(b"ping").await.unwrap();
+    read_until(&mut tunnel, "ping").await;
+
+    memory.set(&stage.proxy.0.gauge, 69);
+    check(&stage.get("/").await, 200, &[]);
 }
 
 #[tokio::test]

@@ -1,0 +1,216 @@
+//! A stream that keeps the buffers behind it within the proxy's memory. Every connection, to clients and to backends, is one.
+//!
+//! hyper keeps a read buffer at its largest size, and has no way to shrink it. It offers that buffer to each read, however, so an
+//! idle stream can return its pages. When memory is exhausted, small messages still pass and large transfers wait. If that does
+//! not help, the streams whose peers take nothing are broken off first, because their buffers are full.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
+
+use crate::gauge::{Gauge, Level, MEASUREMENT_VALID};
+use crate::timer::Stall;
+
+/// A buffer of this size is given back when its stream has been silent for [`IDLE`].
+const LARGE_BUFFER: usize = 16 << 10;
+const IDLE: Duration = Duration::from_millis(500);
+/// The bytes of one read while memory is exhausted. A stream that has that many is a large transfer.
+const SMALL_READ: usize = 4 << 10;
+/// How long a peer may take nothing while memory is exhausted.
+const BLOCKED_MAX: Duration = Duration::from_secs(2);
+
+pub(crate) struct Paced<S> {
+    stream: S,
+    gauge: Arc<Gauge>,
+    /// The bytes that were read since the buffer was last given back.
+    received: usize,
+    /// Whether reads wait for memory.
+    is_waiting: bool,
+    retry: Stall,
+    idle: Stall,
+    blocked: Stall,
+}
+
+impl<S> Paced<S> {
+    pub(crate) fn new(stream: S, gauge: &Arc<Gauge>) -> Self {
+        let (retry, idle, blocked) = Default::default();
+        Self { stream, gauge: gauge.clone(), received: 0, is_waiting: false, retry, idle, blocked }
+    }
+
+    fn unless_blocked<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if written.is_ready() {
+            self.blocked.end();
+            return written;
+        }
+        while self.blocked.expired(cx, || Instant::now() + BLOCKED_MAX) {
+            self.blocked.end();
+            if self.gauge.has_been_exhausted_for(BLOCKED_MAX) {
+                return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
+            }
+        }
+        Poll::Pending
+    }
+}
+
+impl<S: AsyncRead + Unpin> Paced<S> {
+    fn poll_within_memory(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let level = self.gauge.level();
+        if level < Level::Exhausted {
+            self.is_waiting = false;
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        }
+        if !self.is_waiting {
+            return self.poll_small_read(cx, buffer);
+        }
+        if level == Level::Critical {
+            return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
+        }
+        while self.retry.expired(cx, || Instant::now() + MEASUREMENT_VALID) {
+            self.retry.end();
+        }
+        Poll::Pending
+    }
+
+    fn poll_small_read(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut small = ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(SMALL_READ)));
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut small))?;
+        let count = small.filled().len();
+        self.is_waiting = small.remaining() == 0;
+        buffer.advance(count);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Paced<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let room = buffer.remaining();
+        let polled = self.poll_within_memory(cx, buffer);
+        if polled.is_ready() {
+            let count = room - buffer.remaining();
+            self.received = self.received.saturating_add(count);
+            self.gauge.grow(count);
+            self.idle.end();
+        } else if room.min(self.received) >= LARGE_BUFFER && self.idle.expired(cx, || Instant::now() + IDLE) {
+            self.received = 0;
+            self.gauge.give_back(buffer);
+        }
+        polled
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Paced<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(cx, data);
+        self.unless_blocked(cx, written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        data: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, data);
+        self.unless_blocked(cx, written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // A flush may succeed while writes are still blocked, so it does not count as progress.
+        match Pin::new(&mut self.stream).poll_flush(cx) {
+            Poll::Pending => self.unless_blocked(cx, Poll::Pending),
+            flushed => flushed,
+        }
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering::Relaxed;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::gauge::FakeMemory;
+
+    const CAPACITY: usize = 128 << 10;
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    fn pair() -> (Arc<FakeMemory>, Paced<DuplexStream>, DuplexStream) {
+        let memory = Arc::new(FakeMemory::default());
+        let (near, far) = duplex(CAPACITY);
+        (memory.clone(), Paced::new(near, &Arc::new(Gauge::new(Some(memory)))), far)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_stream_gives_its_buffer_back_once_after_each_burst() {
+        let (memory, mut near, mut far) = pair();
+        let mut buffer = vec![0; CAPACITY];
+        for (length, discarded) in [(100, 0), (CAPACITY, CAPACITY), (100, CAPACITY), (CAPACITY, 2 * CAPACITY)] {
+            far.write_all(&buffer[..length]).await.unwrap();
+            near.read_exact(&mut buffer[..length]).await.unwrap();
+            timeout(MINUTE, near.read(&mut buffer)).await.unwrap_err();
+            assert_eq!(memory.discarded.load(Relaxed), discarded);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_memory_small_messages_pass_and_a_large_transfer_waits() {
+        let (memory, mut near, mut far) = pair();
+        let mut buffer = vec![0; CAPACITY];
+        memory.set(&near.gauge, 95);
+        for _ in 0..10 {
+            far.write_all(&buffer[..1000]).await.unwrap();
+            assert_eq!(near.read(&mut buffer).await.unwrap(), 1000);
+            timeout(MINUTE, near.read(&mut buffer)).await.unwrap_err();
+        }
+
+        memory.set(&near.gauge, 0);
+        memory.set(&near.gauge, 85);
+        far.write_all(&buffer).await.unwrap();
+        assert_eq!(near.read(&mut buffer).await.unwrap(), SMALL_READ);
+        let begin = Instant::now();
+        let recovery = async {
+            tokio::time::sleep(BLOCKED_MAX).await;
+            memory.percent.store(75, Relaxed);
+        };
+        let (rest, ()) = tokio::join!(near.read(&mut buffer), recovery);
+        assert_eq!(rest.unwrap(), CAPACITY - SMALL_READ);
+        assert!(begin.elapsed() >= BLOCKED_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_transfer_fails_if_memory_stays_exhausted_or_nears_the_limit() {
+        for (percent, seconds) in [(85, 10), (95, 0)] {
+            let (memory, mut near, mut far) = pair();
+            let (mut buffer, begin) = (vec![0; CAPACITY], Instant::now());
+            memory.set(&near.gauge, percent);
+            far.write_all(&buffer).await.unwrap();
+            assert_eq!(near.read_exact(&mut buffer).await.unwrap_err().kind(), io::ErrorKind::OutOfMemory);
+            assert_eq!(begin.elapsed().as_secs(), seconds);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_that_takes_nothing_is_broken_off_only_while_memory_is_exhausted() {
+        let (memory, mut near, _far) = pair();
+        let data = vec![0; 2 * CAPACITY];
+        memory.set(&near.gauge, 75);
+        timeout(MINUTE, near.write_all(&data)).await.unwrap_err();
+        memory.percent.store(85, Relaxed);
+        let written = timeout(MINUTE, near.write_all(&data)).await.unwrap();
+        assert_eq!(written.unwrap_err().kind(), io::ErrorKind::OutOfMemory);
+    }
+}
