@@ -9,6 +9,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `io`, `executor` | the stream and the executor of every connection |
+//! | `lenient` | a stream to a server that may close it abruptly |
 //! | [`progress`] | deadlines that follow a connection's round trip and progress |
 //! | [`tls`] | handshakes, and trust in servers outside the cluster's own PKI |
 //! | [`listener`], [`places`] | the accept loop, and which connections are kept at the limit |
@@ -30,6 +31,7 @@ mod executor;
 mod io;
 pub mod kubeconfig;
 pub mod kubeconfig_file;
+mod lenient;
 pub mod listener;
 pub mod places;
 pub mod pool;
@@ -45,3 +47,4 @@ pub mod websocket;
 
 pub use executor::Executor;
 pub use io::{Io, Stream, minimize_latency};
+pub use lenient::Lenient;

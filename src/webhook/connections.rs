@@ -155,7 +155,7 @@ impl Connections {
                     let (stream, address) = dialer.dial_https(&self.target, first, config).await?;
                     let handshake = tls::connect(config.clone(), name.clone(), stream);
                     match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
-                        Ok(Ok(stream)) => (stream as Io, address),
+                        Ok(Ok(stream)) => (Box::new(coracle_http::Lenient::new(stream)) as Io, address),
                         Ok(Err(error)) => return Err(HandshakeError::from(error).to_string()),
                         Err(_) => return Err("net/http: TLS handshake timeout".to_owned()),
                     }

@@ -21,6 +21,7 @@ use hyper::upgrade::OnUpgrade;
 
 use crate::clients::{self, Clients};
 use crate::filters::Effects;
+use crate::gauge::Level;
 use crate::headers::{self, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PROTO, X_REAL_IP};
 use crate::oddities::Oddities;
 use crate::record::Record;
@@ -30,13 +31,17 @@ use crate::server::Connection;
 use crate::timer::FOREVER;
 use crate::tunnel::Upgraded;
 use crate::upload::Upload;
-use crate::upstream::{Failure, Outgoing, Payload, Policy, forward};
+use crate::upstream::{Failure, Logins, Outgoing, Payload, Policy, Visitor, forward, has_challenge};
 use crate::work::{self, Overload, Work};
 use crate::{health, path, tunnel};
 
+/// The longest body that is read to its end after an early response, only to keep the client's connection.
+const MAX_DRAINED: u64 = 256 << 10;
+
 /// The service of one connection.
 pub(crate) fn service(connection: Arc<Connection>) -> Service {
-    Service::new(move |request| handle(connection.clone(), request))
+    let logins = Arc::<Logins>::default();
+    Service::new(move |request| handle(connection.clone(), logins.clone(), request))
 }
 
 /// A request that has a route.
@@ -58,7 +63,11 @@ pub(crate) struct Exchange {
     client_upgrade: Option<OnUpgrade>,
 }
 
-async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -> http::Response<Body> {
+async fn handle(
+    connection: Arc<Connection>,
+    logins: Arc<Logins>,
+    request: http::Request<Incoming>,
+) -> http::Response<Body> {
     let (parts, body) = request.into_parts();
     if connection.entrance().entry.is_for_metrics() {
         connection.progress(false, false, tokio::time::Instant::now());
@@ -78,7 +87,7 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
     let redirect = connection.redirect(&parts);
     let outcome = {
         let responding = pin!(async {
-            let (mut exchange, route) = Exchange::new(&connection, parts, payload, &mut record).await?;
+            let (mut exchange, route) = Exchange::new(&connection, logins, parts, payload, &mut record).await?;
             record.stats = Some(route.stats.clone());
             if let Some(trace) = &mut record.trace {
                 trace.route.clone_from(&route.label);
@@ -110,8 +119,7 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
         tokio::spawn(tunnel::forward_upgraded(upgraded, record));
         return response.map(Body::new);
     }
-    // hyper closes a connection with an unread body only after it has sent the head, which would promise to keep it open.
-    must_close |= has_body && record.backend.is_none();
+    must_close = must_close || (is_http1 && !keep_connection(&record, &response));
     if is_grpc {
         response::adapt_to_grpc(&mut response);
     } else if is_http1 && (must_close || connection.is_draining()) {
@@ -122,6 +130,19 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
     record.progress(false);
     response.body_mut().record = Some(record);
     response.map(Body::new)
+}
+
+/// Arranges that the rest of the upload is read, where that is worth it. Otherwise the response must announce the end of the
+/// connection: hyper closes one with an unread body only after it has sent the head.
+fn keep_connection(record: &Record, response: &Response) -> bool {
+    let Some(upload) = &record.upload else { return true };
+    let is_short = upload.length().is_some_and(|length| length <= MAX_DRAINED);
+    let is_login = response.status() == StatusCode::UNAUTHORIZED && has_challenge(response.headers());
+    let is_kept = is_login || (record.backend.is_some() && (is_short || upload.has_arrived()));
+    if is_kept {
+        upload.drain();
+    }
+    is_kept
 }
 
 /// Refuses what another server could frame differently.
@@ -163,6 +184,7 @@ fn normalized_target(uri: &Uri) -> Option<PathAndQuery> {
 impl Exchange {
     async fn new(
         connection: &Connection,
+        logins: Arc<Logins>,
         mut request: Parts,
         payload: Payload,
         record: &mut Record,
@@ -170,6 +192,9 @@ impl Exchange {
         const MALFORMED: StatusCode = StatusCode::BAD_REQUEST;
         if request.method == Method::CONNECT {
             return Err(StatusCode::METHOD_NOT_ALLOWED);
+        }
+        if connection.shared().gauge.admit() >= Level::Exhausted {
+            return Err(record.overload(&Overload::ProxyMemory));
         }
         check_framing(connection, &request)?;
         let authority = authority(connection, &request).ok_or(MALFORMED)?;
@@ -183,6 +208,7 @@ impl Exchange {
         let oddities = Oddities::of(&request);
         request.uri = Uri::from(target.clone());
         let hops = headers::next_hop(&request.headers).ok_or(StatusCode::LOOP_DETECTED)?;
+        let visitor = Visitor::new(logins, &request.headers);
         let earlier = clients::take_earlier(&mut request.headers);
         let upgrade = headers::upgrade(&request.headers).filter(|_| request.version == Version::HTTP_11);
         let proxy_authorization = request.headers.get(PROXY_AUTHORIZATION).cloned();
@@ -233,6 +259,7 @@ impl Exchange {
             payload,
             hops,
             clients: Clients { last: client, earlier },
+            visitor: Some(visitor),
             is_upgrade,
             dialect: None,
             spelling: request.extensions,
@@ -285,7 +312,8 @@ impl Exchange {
             return response;
         }
         let sticky = route.affinity.as_ref().and_then(|affinity| self.sticky(route, affinity));
-        let Some(backend) = sticky.map(|(backend, _)| backend).or_else(|| route.backends.choose()) else {
+        let preferred = sticky.map(|(backend, _)| backend).or_else(|| self.backend_with_login(route));
+        let Some(backend) = preferred.or_else(|| route.backends.choose()) else {
             return failed(record, &Failure::NoBackend);
         };
         if let Some(response) = backend.filters.run(self, effects, record).await {
@@ -327,8 +355,8 @@ impl Exchange {
         if reply.response.status() == StatusCode::SWITCHING_PROTOCOLS {
             protocol = reply.response.headers().get(UPGRADE).cloned();
             let Some(client) = self.client_upgrade.take() else { return failed(record, &Failure::Upgrade) };
-            let Some((backend, received)) = reply.upgrade().await else { return failed(record, &Failure::Upgrade) };
-            *upgraded = Some(Upgraded { client, backend, received, idle: policy.read });
+            let Some(backend) = reply.upgrade().await else { return failed(record, &Failure::Upgrade) };
+            *upgraded = Some(Upgraded { client, backend, idle: policy.read });
         }
         let mut response = reply.into_response(&policy);
         if let Some(line) = record.line() {
@@ -345,6 +373,11 @@ impl Exchange {
             response.headers_mut().append(SET_COOKIE, cookie);
         }
         response
+    }
+
+    fn backend_with_login<'a>(&self, route: &'a Route) -> Option<&'a Backend> {
+        let visitor = self.outgoing.visitor.as_ref()?;
+        route.backends.all.iter().find(|backend| visitor.endpoint(&backend.upstream).is_some())
     }
 
     /// The backend and the token of the endpoint that the client's cookie names, if that still exists.

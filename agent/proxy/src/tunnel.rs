@@ -29,8 +29,6 @@ const READ_SIZE: usize = 64 << 10;
 pub(crate) struct Upgraded {
     pub client: OnUpgrade,
     pub backend: Io,
-    /// What the backend has sent after its response.
-    pub received: Bytes,
     pub idle: Duration,
 }
 
@@ -71,7 +69,7 @@ pub(crate) async fn forward_stream(connection: Arc<Connection>, client: Io, stre
             if let Err(error) = sent.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 return record.fail(&Failure::Connect(address, error));
             }
-            copy(client, backend, Bytes::new(), DEFAULT_READ_TIMEOUT, &mut record).await;
+            copy(client, backend, DEFAULT_READ_TIMEOUT, &mut record).await;
         }
         Err(failure) => record.fail(&failure),
     }
@@ -79,16 +77,16 @@ pub(crate) async fn forward_stream(connection: Arc<Connection>, client: Io, stre
 
 /// Begins when the response 101 has been sent.
 pub(crate) async fn forward_upgraded(upgraded: Upgraded, mut record: Record) {
-    let Upgraded { client, backend, received, idle } = upgraded;
+    let Upgraded { client, backend, idle } = upgraded;
     if let Ok(client) = client.await {
-        copy(Box::new(TokioIo::new(client)), backend, received, idle, &mut record).await;
+        copy(Box::new(TokioIo::new(client)), backend, idle, &mut record).await;
     }
 }
 
-/// Copies until both directions have ended, one has failed, or neither has moved for `idle`. The client gets `first` first.
-async fn copy(mut client: Io, mut backend: Io, first: Bytes, idle: Duration, record: &mut Record) {
+/// Copies until both directions have ended, one has failed, or neither has moved for `idle`.
+async fn copy(mut client: Io, mut backend: Io, idle: Duration, record: &mut Record) {
     let mut upward = Flow::default();
-    let mut downward = Flow { unwritten: first, ..Flow::default() };
+    let mut downward = Flow::default();
     let mut is_upward_first = false;
     let mut silence = Stall::default();
     let connection = record.connection.clone();

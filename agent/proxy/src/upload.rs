@@ -12,10 +12,11 @@ use http::StatusCode;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::memory::Share;
-use crate::timer::{LINGER, Stall};
+use crate::timer::{FOREVER, LINGER, Stall};
 
 /// What is kept of a body for another attempt, in bytes.
 const MAX_REPLAY: usize = 64 << 10;
@@ -27,7 +28,8 @@ pub(crate) struct Upload {
     /// As the client declared it, or as it was buffered.
     length: OnceLock<u64>,
     state: Mutex<State>,
-    lingers: bool,
+    /// Signals that an attempt has dropped its body.
+    dropped: Notify,
 }
 
 struct State {
@@ -44,6 +46,10 @@ struct State {
     limit: u64,
     /// Only the body of the last attempt may read.
     attempt: u32,
+    /// Whether that body still exists.
+    is_being_sent: bool,
+    /// How long an unread rest is discarded instead of being refused.
+    linger: Option<Duration>,
     failure: Option<StatusCode>,
     /// When the backend last took a part; `None` while the client owes one.
     progress: Option<Instant>,
@@ -64,12 +70,14 @@ impl Upload {
             received: 0,
             limit: u64::MAX,
             attempt: 0,
+            is_being_sent: false,
+            linger: lingers.then_some(LINGER),
             failure: None,
             progress: Some(Instant::now()),
             timeout,
             stall: Stall::default(),
         };
-        Arc::new(Self { length, state: Mutex::new(state), lingers })
+        Arc::new(Self { length, state: Mutex::new(state), dropped: Notify::new() })
     }
 
     pub(crate) fn length(&self) -> Option<u64> {
@@ -153,30 +161,65 @@ impl Upload {
         }
     }
 
+    /// Whether the client has sent all of it.
+    pub(crate) fn has_arrived(&self) -> bool {
+        self.state.lock().source.is_none()
+    }
+
+    /// Reads what no backend takes, so that the client's connection can carry another request. Its idle limit bounds that.
+    pub(crate) fn drain(&self) {
+        self.state.lock().linger = Some(FOREVER);
+    }
+
+    pub(crate) fn is_being_sent(&self) -> bool {
+        self.state.lock().is_being_sent
+    }
+
+    /// Waits until the last attempt has ended, or gives the body up when its backend has taken nothing for `timeout`.
+    pub(crate) async fn gets_stuck(&self, timeout: Duration) -> bool {
+        let started = Instant::now();
+        while self.is_being_sent() {
+            let deadline = self.backend_deadline(started, timeout, timeout);
+            if deadline <= Instant::now() {
+                let mut state = self.state.lock();
+                state.failure = Some(StatusCode::GATEWAY_TIMEOUT);
+                state.discard();
+                return true;
+            }
+            let _ = tokio::time::timeout_at(deadline, self.dropped.notified()).await;
+        }
+        false
+    }
+
     /// The body from its beginning, for a new attempt. Earlier attempts fail when they read on.
     pub(crate) fn rewind(self: &Arc<Self>) -> Option<RequestBody> {
         let mut state = self.state.lock();
         let kept = state.kept.as_deref().filter(|_| state.failure.is_none()).map(Bytes::copy_from_slice)?;
         state.attempt += 1;
+        state.is_being_sent = true;
         Some(RequestBody { first: kept, rest: Some((self.clone(), state.attempt)) })
     }
 }
 
 impl Drop for Upload {
-    /// Dropping the body of an HTTP/2 request resets its stream, and some clients (curl 7.88) then discard the response.
     fn drop(&mut self) {
-        if self.lingers
-            && let Some(mut source) = self.state.get_mut().source.take()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            runtime.spawn(tokio::time::timeout(LINGER, async move {
-                while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut source).poll_frame(cx)).await {}
-            }));
-        }
+        self.state.get_mut().discard();
     }
 }
 
 impl State {
+    /// Dropping the body of an HTTP/2 request resets its stream, and some clients (curl 7.88) then discard the response.
+    fn discard(&mut self) {
+        if let Some(mut source) = self.source.take()
+            && let Some(linger) = self.linger
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(tokio::time::timeout(linger, async move {
+                while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut source).poll_frame(cx)).await {}
+            }));
+        }
+    }
+
     fn has_ended(&self) -> bool {
         self.source.is_none() && self.buffered.is_empty()
     }
@@ -233,8 +276,19 @@ impl From<Bytes> for RequestBody {
 
 impl From<RequestBody> for coracle_apimachinery::body::Body {
     /// Only an upload needs an allocation.
-    fn from(body: RequestBody) -> Self {
-        if body.rest.is_some() { Self::new(body) } else { Self::full(body.first) }
+    fn from(mut body: RequestBody) -> Self {
+        if body.rest.is_some() { Self::new(body) } else { Self::full(std::mem::take(&mut body.first)) }
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        let Some((upload, attempt)) = &self.rest else { return };
+        let mut state = upload.state.lock();
+        if state.attempt == *attempt {
+            state.is_being_sent = false;
+            upload.dropped.notify_one();
+        }
     }
 }
 

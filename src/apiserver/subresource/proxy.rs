@@ -106,7 +106,7 @@ pub async fn proxy(call: &Call<'_>, incoming: Incoming) -> Result<Response<Body>
 async fn secure(stream: Io, address: IpAddr) -> Result<Io, String> {
     static TLS: Lazy<Result<Arc<ClientConfig>, String>> = Lazy::new(|| tls::config(Trust::Anybody, None));
     let stream = coracle_http::tls::connect(TLS.clone()?, ServerName::IpAddress(address.into()), stream).await;
-    stream.map(|stream| stream as Io).map_err(|error| error.to_string())
+    stream.map(|stream| Box::new(coracle_http::Lenient::new(stream)) as Io).map_err(|error| error.to_string())
 }
 
 async fn to_node(call: &Call<'_>, node: &str, target: &str, incoming: Incoming) -> Result<Response<Body>, Status> {

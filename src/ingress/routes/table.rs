@@ -362,6 +362,7 @@ pub struct Backend {
     /// `None` is a reference that is invalid or not permitted: its share gets 500 (gRPC: UNAVAILABLE), or is disconnected.
     pub target: Option<Target>,
     pub protocol: Protocol,
+    pub reuse: Reuse,
     pub tls: Option<Arc<BackendTls>>,
     pub filters: Vec<Filter>,
 }
@@ -381,6 +382,39 @@ pub enum Protocol {
     #[default]
     Http1,
     Http2,
+}
+
+/// Which requests share an HTTP/1.1 connection to a backend. Whatever it says, a login with NTLM or Negotiate binds a connection to
+/// its client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reuse {
+    /// The requests of all clients share connections.
+    #[default]
+    Shared,
+    /// They share those that have been idle for at most this long.
+    Within(Duration),
+    /// Each request has a connection of its own.
+    Never,
+}
+
+impl Reuse {
+    /// Applies an option of Traefik's ServersTransport, in any letter case. Returns whether it has an effect.
+    pub(crate) fn set(&mut self, option: &str, value: &str) -> bool {
+        if option.eq_ignore_ascii_case("maxIdleConnsPerHost") && value.parse::<i64>().is_ok_and(i64::is_negative) {
+            *self = Self::Never;
+            return true;
+        }
+        if !option.eq_ignore_ascii_case("idleConnTimeout") {
+            return false;
+        }
+        let Some(max_idle) = crate::cluster::seconds_or_duration(value).filter(|it| !it.is_zero()) else {
+            return false;
+        };
+        if *self != Self::Never {
+            *self = Self::Within(max_idle);
+        }
+        true
+    }
 }
 
 /// TLS towards a backend.

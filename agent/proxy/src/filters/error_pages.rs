@@ -46,6 +46,7 @@ async fn fetch(
         method: Method::GET,
         target,
         payload: Payload::None,
+        visitor: None,
         is_upgrade: false,
         ..exchange.outgoing.clone()
     };

@@ -184,6 +184,7 @@ fn request(auth: &ExternalAuth, exchange: &Exchange, payload: Payload, is_truste
         spelling: original.spelling.clone(),
         hops: original.hops.clone(),
         clients: original.clients.clone(),
+        visitor: original.visitor.clone(),
         is_upgrade: false,
     })
 }

@@ -30,7 +30,7 @@ impl Mirror {
         if let Some(upload) = original.payload.upload() {
             upload.keep(MAX_BODY);
         }
-        let mut request = Outgoing { payload: Payload::None, is_upgrade: false, ..original.clone() };
+        let mut request = Outgoing { payload: Payload::None, visitor: None, is_upgrade: false, ..original.clone() };
         request.headers.remove(CONNECTION);
         request.headers.remove(UPGRADE);
         Self { owner: Owner::new(namespace, ""), upstream: upstream.clone(), request, body_max }

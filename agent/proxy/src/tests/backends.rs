@@ -246,22 +246,6 @@ async fn an_upload_too_large_to_repeat_avoids_an_idle_connection() {
     assert_eq!(stage.web.seen.lock().accepted, 2);
 }
 
-/// Makes the test itself the backend.
-async fn scripted(stage: &Stage) -> TcpListener {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    stage.endpoints("web", &[listener.local_addr().unwrap()]);
-    listener
-}
-
-/// Sends `request` and returns the client's and the backend's connection, once the latter has received the head.
-async fn begin(stage: &Stage, listener: &TcpListener, request: &str) -> (Io, Io) {
-    let mut client = stage.connect().await;
-    client.write_all(request.as_bytes()).await.unwrap();
-    let mut backend: Io = Box::new(soon(listener.accept()).await.unwrap().0);
-    read_until(&mut backend, "\r\n\r\n").await;
-    (client, backend)
-}
-
 #[tokio::test]
 async fn an_idle_connection_is_closed_at_once_when_its_backend_ends_it_or_sends_more() {
     let stage = Stage::new(route(vec![])).await;

@@ -1,6 +1,7 @@
 //! The proxy between real clients and backends on loopback.
 
 mod backends;
+mod closing;
 mod filters;
 mod health;
 mod limits;
@@ -9,6 +10,7 @@ pub(crate) mod mutation;
 mod oddities;
 mod owners;
 mod protocols;
+mod reuse;
 mod support;
 mod telemetry;
 mod tenants;

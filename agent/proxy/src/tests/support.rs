@@ -13,8 +13,8 @@ use coracle_http::Io;
 use coracle_routes::Kind;
 use coracle_routes::filter::Filter;
 use coracle_routes::table::{
-    Backend, Certificate, Change, Host, Match, Name, Origin, PathMatch, Protocol, Route, Rule, Site, Target, Timeouts,
-    Transport, VirtualHost,
+    Backend, Certificate, Change, Host, Match, Name, Origin, PathMatch, Protocol, Reuse, Route, Rule, Site, Target,
+    Timeouts, Transport, VirtualHost,
 };
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body::{Body, Frame};
@@ -58,6 +58,7 @@ pub fn backend(service: &str) -> Backend {
         label: None,
         target: Some(target(service)),
         protocol: Protocol::Http1,
+        reuse: Reuse::Shared,
         tls: None,
         filters: Vec::new(),
     }
@@ -187,6 +188,22 @@ pub fn check(response: &str, status: u16, parts: &[&str]) {
         let (wanted, text) = part.strip_prefix('!').map_or((true, *part), |text| (false, text));
         assert_eq!(response.contains(text), wanted, "{part} in {response}");
     }
+}
+
+/// Makes the test itself the backend.
+pub async fn scripted(stage: &Stage) -> TcpListener {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    stage.endpoints("web", &[listener.local_addr().unwrap()]);
+    listener
+}
+
+/// Sends `request` and returns the client's and the backend's connection, once the latter has received the head.
+pub async fn begin(stage: &Stage, listener: &TcpListener, request: &str) -> (Io, Io) {
+    let mut client = stage.connect().await;
+    client.write_all(request.as_bytes()).await.unwrap();
+    let mut backend: Io = Box::new(soon(listener.accept()).await.unwrap().0);
+    read_until(&mut backend, "\r\n\r\n").await;
+    (client, backend)
 }
 
 /// An address that refuses connections for as long as the socket exists.

@@ -6,30 +6,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_http::Io;
 use coracle_routes::condition::Subject;
 use coracle_routes::filter::Dialect;
-use coracle_routes::table::{Protocol, Retry, Timeouts};
-use http::header::{CONTENT_LENGTH, COOKIE, HOST, TRANSFER_ENCODING};
-use http::uri::{Authority, PathAndQuery, Scheme};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, Version};
-use http_body::Body;
+use coracle_routes::table::{Protocol, Retry, Reuse, Timeouts};
+use http::header::{CONNECTION, CONTENT_LENGTH};
+use http::{HeaderValue, StatusCode, Version};
+use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout_at};
 
-use super::http1::Sender;
-use super::pool::{IDLE_TIMEOUT, Key, Prepared, dial};
+use super::link::{Link, dial};
+use super::pool::{IDLE_TIMEOUT, Key};
 use super::registry::{Endpoint, Endpoints};
 use super::watched::Connections;
-use super::{Failure, Lease, Pool, Upstream};
-use crate::clients::{self, Clients};
+use super::{Failure, Lease, Outgoing, Pool, Upstream, logins, spelling};
+use crate::clients::Clients;
 use crate::headers;
 use crate::metrics::Event;
 use crate::proxy::Shared;
 use crate::response::{Response, ResponseBody};
 use crate::router::Backend;
 use crate::timer::{FOREVER, limit};
-use crate::upload::{RequestBody, Upload};
+use crate::upload::RequestBody;
 
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Long enough for long polling, event streams and silent WebSockets.
@@ -41,31 +39,6 @@ const BROKEN_RETRIES: u32 = 2;
 const MAX_CONFIGURED_RETRIES: u32 = 10;
 /// A request that cannot be repeated avoids connections that the backend may be closing for idleness. Common servers do after 2 s.
 const FRESH: Duration = Duration::from_secs(1);
-/// Bytes of a body that a backend's kernel accepts even while the backend does not read.
-const RECEIVE_WINDOW: u64 = 16 << 10;
-
-/// A request for a backend.
-#[derive(Clone)]
-pub(crate) struct Outgoing {
-    pub method: Method,
-    pub target: PathAndQuery,
-    pub headers: HeaderMap,
-    pub payload: Payload,
-    /// Apart from `headers`, so that no filter can hide a loop.
-    pub hops: HeaderValue,
-    pub clients: Clients,
-    pub is_upgrade: bool,
-    pub dialect: Option<Dialect>,
-    /// hyper's record of how header names are spelled, for the dialect of nginx.
-    pub spelling: http::Extensions,
-}
-
-#[derive(Clone)]
-pub(crate) enum Payload {
-    None,
-    Whole(Bytes),
-    Upload(Arc<Upload>),
-}
 
 /// The timeouts and retries of one request.
 pub(crate) struct Policy<'a> {
@@ -99,21 +72,13 @@ enum Reach {
     Sent,
 }
 
-impl Payload {
-    pub(crate) fn upload(&self) -> Option<&Arc<Upload>> {
-        match self {
-            Self::Upload(upload) => Some(upload),
-            _ => None,
-        }
-    }
-
-    fn rewind(&self) -> Option<RequestBody> {
-        match self {
-            Self::None => Some(RequestBody::default()),
-            Self::Whole(bytes) => Some(bytes.clone().into()),
-            Self::Upload(upload) => upload.rewind(),
-        }
-    }
+/// Which requests share a connection with an attempt.
+enum Sharing<'a> {
+    /// Those of all clients share it, unless it has been idle for longer than this.
+    Shared(Duration),
+    /// Those of the visitor with this number share it, in the pool of the client's connection.
+    Bound(&'a Arc<Pool>, u64),
+    None,
 }
 
 impl Policy<'_> {
@@ -133,9 +98,9 @@ impl Policy<'_> {
 }
 
 impl Reply {
-    /// After the response 101, returns the stream and what has already been read from it.
-    pub(crate) async fn upgrade(&mut self) -> Option<(Io, Bytes)> {
-        self.lease.upgrade(&mut self.response).await
+    /// Returns the stream after the response 101.
+    pub(crate) async fn upgrade(&mut self) -> Option<Io> {
+        Some(Box::new(TokioIo::new(hyper::upgrade::on(&mut self.response).await.ok()?)))
     }
 
     pub(crate) fn into_response(self, policy: &Policy<'_>) -> Response {
@@ -148,76 +113,6 @@ impl Reply {
             response.headers_mut().remove(CONTENT_LENGTH);
         }
         response
-    }
-}
-
-impl Outgoing {
-    fn is_idempotent(&self) -> bool {
-        self.method.is_idempotent() || self.headers.contains_key("idempotency-key")
-    }
-
-    /// Passes the backend's headers to `add`. The framing headers follow from the body's `length` alone, whatever filters have set.
-    fn write_headers(
-        &self,
-        length: Option<u64>,
-        key: Key,
-        clients: Option<HeaderValue>,
-        mut add: impl FnMut(&HeaderName, &HeaderValue),
-    ) -> Option<()> {
-        let mut had_length = false;
-        for (name, value) in &self.headers {
-            let is_replaced = name == headers::HOPS || (clients.is_some() && name == clients::HEADER);
-            if name == CONTENT_LENGTH {
-                had_length = true;
-            } else if name == HOST && value.is_empty() {
-                add(name, &HeaderValue::try_from(key.address.to_string()).ok()?);
-            } else if name != TRANSFER_ENCODING && !is_replaced {
-                add(name, value);
-            }
-        }
-        add(&headers::HOPS, &self.hops);
-        if let Some(clients) = clients {
-            add(&clients::HEADER, &clients);
-        }
-        match length {
-            Some(0) if !had_length && !matches!(self.method, Method::POST | Method::PUT | Method::PATCH) => {}
-            Some(length) => add(&CONTENT_LENGTH, &HeaderValue::from(length)),
-            None if key.is_http2 => {}
-            None => add(&TRANSFER_ENCODING, &HeaderValue::from_static("chunked")),
-        }
-        Some(())
-    }
-
-    fn prepare(&self, body: RequestBody, key: Key, is_tls: bool, clients: Option<HeaderValue>) -> Option<Prepared> {
-        let length = body.size_hint().exact();
-        if !key.is_http2 && !key.keeps_case {
-            let mut sender = Sender::new(&self.method, &self.target, self.is_upgrade, body);
-            self.write_headers(length, key, clients, |name, value| sender.add_header(name, value))?;
-            sender.end_head();
-            return Some(Prepared::Http1(sender));
-        }
-        let mut headers = HeaderMap::with_capacity(self.headers.len() + 2);
-        self.write_headers(length, key, clients, |name, value| {
-            headers.append(name, value.clone());
-        })?;
-        let mut uri = http::uri::Parts::default();
-        uri.path_and_query = Some(self.target.clone());
-        if key.is_http2 {
-            uri.scheme = Some(if is_tls { Scheme::HTTPS } else { Scheme::HTTP });
-            uri.authority = Some(Authority::try_from(headers.remove(HOST)?.as_bytes()).ok()?);
-        } else if headers.get_all(COOKIE).iter().nth(1).is_some() {
-            // HTTP/2 clients split it (RFC 9113, 8.2.3).
-            let cookies = headers::join(&headers, &COOKIE, "; ", None)?;
-            headers.insert(COOKIE, cookies);
-        }
-        let mut request = Request::new(body);
-        *request.method_mut() = self.method.clone();
-        *request.uri_mut() = Uri::from_parts(uri).ok()?;
-        *request.headers_mut() = headers;
-        if key.keeps_case {
-            request.extensions_mut().clone_from(&self.spelling);
-        }
-        Some(Prepared::Hyper(Box::new(request)))
     }
 }
 
@@ -238,7 +133,10 @@ pub(crate) async fn forward(
     let spend = |budget: &mut u32| budget.checked_sub(1).map(|rest| *budget = rest).is_some();
     let mut tried = Vec::new();
     let mut body = outgoing.payload.rewind().unwrap_or_default();
-    let mut endpoint = endpoints.choose(policy.sticky, &tried, Instant::now()).ok_or(Failure::NoEndpoint)?;
+    let login = outgoing.visitor.as_ref().and_then(|visitor| visitor.endpoint(upstream));
+    let is_login = login.is_some() || logins::has_credentials(&outgoing.headers);
+    let sticky = login.or(policy.sticky);
+    let mut endpoint = endpoints.choose(sticky, &tried, Instant::now()).ok_or(Failure::NoEndpoint)?;
     let mut may_reuse = true;
     loop {
         let is_proxy = shared.resolver.nodes.leads_to_proxy(endpoint.address);
@@ -256,9 +154,9 @@ pub(crate) async fn forward(
             policy,
             endpoint,
             may_reuse,
-            clients,
+            is_login,
         }
-        .run(body)
+        .run(body, clients)
         .await;
         if let Some(status) = outgoing.payload.upload().and_then(|upload| upload.failure()) {
             return Err(Failure::Upload(status));
@@ -270,7 +168,7 @@ pub(crate) async fn forward(
             Err((Failure::Upload(_), _)) => (false, false),
             Err((_, Reach::Unconnected | Reach::Unsent)) => (spend(&mut unsent), true),
             Err(_) if !outgoing.is_idempotent() => (false, false),
-            Err((Failure::Exchange(error), _)) => (!error.is_malformed() && spend(&mut broken), true),
+            Err((Failure::Exchange(error), _)) => (!error.is_parse() && spend(&mut broken), true),
             Err((Failure::Unreachable(_), _)) => (spend(&mut broken), true),
             Err(_) => (false, true),
         };
@@ -283,7 +181,7 @@ pub(crate) async fn forward(
             return finish(result);
         }
         tried.push(endpoint.address);
-        let Some(next) = endpoints.choose(policy.sticky, &tried, Instant::now()) else { return finish(result) };
+        let Some(next) = endpoints.choose(sticky, &tried, Instant::now()) else { return finish(result) };
         // Without another endpoint, connecting again at once would fail again.
         let is_free = is_free && !(is_unreachable && tried.contains(&next.address));
         let backoff = policy.retry.filter(|_| !is_free).map_or(Duration::ZERO, |retry| retry.backoff.min(FOREVER));
@@ -328,47 +226,109 @@ struct Attempt<'a> {
     pool: &'a Arc<Pool>,
     connections: &'a Connections,
     upstream: &'a Upstream,
-    endpoints: &'a Endpoints,
+    endpoints: &'a Arc<Endpoints>,
     outgoing: &'a Outgoing,
     policy: &'a Policy<'a>,
     endpoint: Endpoint,
     may_reuse: bool,
-    /// The header for an endpoint that can be a proxy of this cluster.
-    clients: Option<HeaderValue>,
+    /// Whether the request has credentials for a connection, or its visitor may have logged in on one.
+    is_login: bool,
 }
 
 impl Attempt<'_> {
-    async fn run(self, body: RequestBody) -> Result<Reply, (Failure, Reach)> {
-        let Self { pool, connections, upstream, endpoints, outgoing, policy, endpoint, may_reuse, clients } = self;
-        let (started, tls) = (Instant::now(), upstream.tls.as_deref());
-        let deadline = policy.deadline.min(started + policy.attempt);
+    fn key(&self) -> Key {
+        let Self { upstream, outgoing, .. } = self;
         let protocol = match outgoing.dialect {
             _ if outgoing.is_upgrade => Protocol::Http1,
             // Traefik offers HTTP/2 to every backend with TLS, and only gRPC depends on that.
-            Some(Dialect::Traefik) if tls.is_some() && headers::is_grpc(&outgoing.headers) => Protocol::Http2,
+            Some(Dialect::Traefik) if upstream.has_tls() && headers::is_grpc(&outgoing.headers) => Protocol::Http2,
             _ => upstream.protocol,
         };
-        let mut key = Key::new(endpoint.address, protocol, tls);
-        key.keeps_case = !key.is_http2 && outgoing.dialect == Some(Dialect::Nginx);
+        Key {
+            address: self.endpoint.address,
+            is_http2: protocol == Protocol::Http2,
+            tls: upstream.tls.as_ref().map_or(0, |tls| tls.id),
+            keeps_case: protocol == Protocol::Http1 && outgoing.dialect == Some(Dialect::Nginx),
+            visitor: None,
+        }
+    }
+
+    fn sharing(&self, is_http2: bool, is_repeatable: bool) -> Sharing<'_> {
+        let usual = if is_repeatable { 2 * IDLE_TIMEOUT } else { FRESH };
+        match (&self.outgoing.visitor, self.upstream.reuse) {
+            (Some(visitor), _) if self.is_login => Sharing::Bound(visitor.pool(), visitor.id),
+            (None, _) if self.is_login => Sharing::None,
+            (_, Reuse::Shared) => Sharing::Shared(usual),
+            (_, Reuse::Within(max_idle)) => Sharing::Shared(usual.min(max_idle)),
+            // HTTP/2 announces the end of a connection, and Traefik keeps sharing it too.
+            (_, Reuse::Never) if is_http2 => Sharing::Shared(usual),
+            (_, Reuse::Never) => Sharing::None,
+        }
+    }
+
+    /// Takes a connection that `sharing` allows, or opens one.
+    async fn lease(
+        &self,
+        mut key: Key,
+        sharing: &Sharing<'_>,
+        now: Instant,
+        deadline: Instant,
+    ) -> Result<Lease, Failure> {
+        let (pool, max_idle) = match *sharing {
+            Sharing::Shared(max_idle) => (Some(self.pool), max_idle),
+            Sharing::Bound(pool, visitor) => {
+                key.visitor = Some(visitor);
+                if let Some(returning) = pool.take_returning() {
+                    let _ = Box::pin(timeout_at(deadline.min(now + self.policy.connect), returning)).await;
+                }
+                (Some(pool), FOREVER)
+            }
+            Sharing::None => (None, Duration::ZERO),
+        };
+        let is_chunked = self.outgoing.payload.upload().is_some_and(|upload| upload.length().is_none());
+        if self.may_reuse
+            && let Some(link) = pool.and_then(|pool| pool.take(key, max_idle, is_chunked, now))
+        {
+            return Ok(Lease::new(pool.cloned(), key, link));
+        }
+        let connecting = self.connect(key, deadline);
+        let link = Box::pin(self.endpoints.unless_unreachable(key.address, connecting)).await.flatten()?;
+        if let Some((pool, shared)) = pool.zip(link.share()) {
+            pool.put(key, shared);
+        }
+        Ok(Lease::new(pool.cloned(), key, link))
+    }
+
+    async fn connect(&self, key: Key, deadline: Instant) -> Result<Link, Failure> {
+        let protocol: &[u8] = if key.is_http2 { b"h2" } else { b"http/1.1" };
+        let control = self.connections.open(key.address.ip(), true);
+        let timeout = self.policy.connect.min(deadline - Instant::now());
+        let io = dial(key.address, self.upstream.tls.as_deref(), Some(protocol), timeout, control.clone()).await?;
+        Ok(Link::new(io, key, control).await?)
+    }
+
+    /// `clients` is the header for an endpoint that can be a proxy of this cluster.
+    async fn run(self, body: RequestBody, clients: Option<HeaderValue>) -> Result<Reply, (Failure, Reach)> {
+        let Self { endpoints, outgoing, policy, endpoint, .. } = self;
+        let (started, key) = (Instant::now(), self.key());
+        let deadline = policy.deadline.min(started + policy.attempt);
         let is_repeatable =
             outgoing.is_idempotent() && outgoing.payload.upload().is_none_or(|upload| upload.is_repeatable());
-        let max_idle = if is_repeatable { 2 * IDLE_TIMEOUT } else { FRESH };
-        let mut lease = match may_reuse.then(|| pool.take(key, max_idle, started)).flatten() {
-            Some(lease) => lease,
-            None => {
-                let connecting = pool.connect(key, tls, policy.connect.min(deadline - started), connections);
-                Box::pin(endpoints.unless_unreachable(endpoint.address, connecting))
-                    .await
-                    .flatten()
-                    .map_err(|failure| (failure, Reach::Unconnected))?
-            }
-        };
-        let is_large = |upload: &Arc<Upload>| upload.length().is_none_or(|length| length > RECEIVE_WINDOW);
-        lease.allow_stall(outgoing.is_upgrade || outgoing.payload.upload().is_some_and(is_large));
+        let sharing = self.sharing(key.is_http2, is_repeatable);
+        let mut lease =
+            self.lease(key, &sharing, started, deadline).await.map_err(|failure| (failure, Reach::Unconnected))?;
+        lease.allow_stall(outgoing.is_upgrade || outgoing.payload.is_large());
         let response = {
-            let Some(request) = outgoing.prepare(body, key, tls.is_some(), clients) else {
+            let Some(mut request) = outgoing.prepare(body, key, clients) else {
                 return Err((Failure::Upload(StatusCode::BAD_REQUEST), Reach::Unsent));
             };
+            if outgoing.is_upgrade {
+                if !key.keeps_case {
+                    *request.extensions_mut() = Box::pin(spelling::of_websocket()).await;
+                }
+            } else if matches!(sharing, Sharing::None) && !key.is_http2 {
+                request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
             let sending = pin!(lease.send(request));
             // Another request is left alone, since the node may return with its response.
             let mut sending = pin!(async {
@@ -396,6 +356,11 @@ impl Attempt<'_> {
                 }
             }
         };
+        if self.is_login || logins::has_challenge(response.headers()) {
+            let visitor = outgoing.visitor.as_ref().inspect(|visitor| visitor.bind(endpoints, endpoint.token));
+            lease.bind(visitor.map(|visitor| (visitor.pool().clone(), visitor.id)));
+        }
+        lease.settle_upload(&outgoing.payload, response.status(), policy.send);
         Ok(Reply { response, endpoint, lease, deadline })
     }
 }

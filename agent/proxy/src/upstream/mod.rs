@@ -5,16 +5,24 @@
 //! | --- | --- |
 //! | `registry` | endpoints and TLS settings, which outlive tables |
 //! | `resolver`, `nodes` | the addresses of external names, and which addresses are permitted |
-//! | `pool`, `watched` | connections |
-//! | `http1` | HTTP/1.1 on one of them |
-//! | `attempts` | one request with its timeouts and retries |
+//! | `watched`, `link` | a socket, and hyper's client on it |
+//! | `pool`, `logins` | connections that wait for any client, or for the one that has logged in on them |
+//! | `lease` | one exchange, and whether another may follow it |
+//! | `outgoing`, `spelling` | the request as a backend gets it |
+//! | `attempts` | one request with its timeouts and retries, and the choice of its connection |
 
 mod attempts;
-mod http1;
+mod lease;
+mod link;
+mod logins;
 mod nodes;
+mod outgoing;
 mod pool;
 mod registry;
 mod resolver;
+mod spelling;
+#[cfg(test)]
+mod tests;
 mod watched;
 
 use std::io;
@@ -22,9 +30,11 @@ use std::net::SocketAddr;
 
 use http::StatusCode;
 
-pub(crate) use self::attempts::{DEFAULT_READ_TIMEOUT, Outgoing, Payload, Policy, connect_stream, forward};
-use self::http1::ExchangeError;
-pub(crate) use self::pool::{Lease, Pool};
+pub(crate) use self::attempts::{DEFAULT_READ_TIMEOUT, Policy, connect_stream, forward};
+pub(crate) use self::lease::Lease;
+pub(crate) use self::logins::{Logins, Visitor, has_challenge};
+pub(crate) use self::outgoing::{Outgoing, Payload};
+pub(crate) use self::pool::Pool;
 pub(crate) use self::registry::{Registry, Upstream};
 pub(crate) use self::resolver::{Resolver, is_permitted};
 pub(crate) use self::watched::Connections;
@@ -51,7 +61,9 @@ pub(crate) enum Failure {
     #[error("the TLS handshake with {0} failed")]
     Tls(SocketAddr, #[source] Box<coracle_http::tls::HandshakeError>),
     #[error("the exchange with the backend failed")]
-    Exchange(#[source] ExchangeError),
+    Exchange(#[from] hyper::Error),
+    #[error("the backend closed the connection before the end of its response")]
+    Truncated,
     #[error("the backend switched protocols unexpectedly")]
     Upgrade,
     #[error("the response is larger than a Middleware allows")]
@@ -62,12 +74,6 @@ pub(crate) enum Failure {
     Timeout,
     #[error("the request cannot be forwarded: {0}")]
     Upload(StatusCode),
-}
-
-impl From<hyper::Error> for Failure {
-    fn from(error: hyper::Error) -> Self {
-        Self::Exchange(error.into())
-    }
 }
 
 impl Failure {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_http::tls::{self, OwnCertificate};
-use coracle_routes::table::{Backend, BackendTls, Protocol, Target, Trust};
+use coracle_routes::table::{Backend, BackendTls, Protocol, Reuse, Target, Trust};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use rustls::ClientConfig;
@@ -39,6 +39,7 @@ pub(crate) struct Upstream {
     /// `None` for an invalid backend.
     pub endpoints: Option<Arc<Endpoints>>,
     pub(super) protocol: Protocol,
+    pub(super) reuse: Reuse,
     pub(super) tls: Option<Arc<TlsClient>>,
 }
 
@@ -104,7 +105,7 @@ impl Registry {
         // With unusable TLS settings, nothing may be sent in plain text instead.
         let target = backend.target.as_ref().filter(|_| !matches!(tls, Some(None)));
         let endpoints = target.map(|target| self.endpoints(target));
-        Upstream { endpoints, protocol: backend.protocol, tls: tls.flatten() }
+        Upstream { endpoints, protocol: backend.protocol, reuse: backend.reuse, tls: tls.flatten() }
     }
 
     /// Forgets what no route uses, except endpoints that a later table may need.

@@ -25,9 +25,16 @@ pub(super) struct Control {
     /// Whether the timeout applies to the next writes. It also counts a closed window, so it is off where a backend may stop reading.
     pub has_timeout: AtomicBool,
     is_severed: AtomicBool,
-    /// An upload that outlasts the head of its response has a task of its own.
     reader: AtomicWaker,
     writer: AtomicWaker,
+}
+
+impl Control {
+    pub(super) fn sever(&self) {
+        self.is_severed.store(true, Ordering::Release);
+        self.reader.wake();
+        self.writer.wake();
+    }
 }
 
 /// Those of all threads.
@@ -53,9 +60,7 @@ impl Connections {
         let all = self.0.lock();
         for control in all.iter().filter(|(address, _)| addresses.contains(address)).filter_map(|(_, it)| it.upgrade())
         {
-            control.is_severed.store(true, Ordering::Release);
-            control.reader.wake();
-            control.writer.wake();
+            control.sever();
         }
     }
 }

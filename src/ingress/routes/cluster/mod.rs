@@ -30,7 +30,7 @@ pub use entry_point::{EntryPoint, PRIVATE_PORTS_START, Redirection};
 pub use values::{InvalidValue, digest, merge};
 
 use crate::objects::{Kind, Objects};
-use crate::table::{Name, Origin};
+use crate::table::{Name, Origin, Reuse};
 use crate::{ALIAS_CLASSES, CLASS, CONTROLLER};
 
 /// The name of the HelmChartConfig, of its release and of its Service.
@@ -59,6 +59,7 @@ pub struct Cluster {
     pub insecure_skip_verify: bool,
     pub dial_timeout: Option<Duration>,
     pub response_header_timeout: Option<Duration>,
+    pub reuse: Reuse,
     /// The names of certificate resolvers, in lower case.
     pub resolvers: Vec<String>,
     /// The `spec` of each TLSStore that the chart would create, by name.
@@ -186,6 +187,10 @@ impl Cluster {
             ["serverstransport", "forwardingtimeouts", "responseheadertimeout"] => {
                 self.response_header_timeout = timeout(value)?;
             }
+            ["serverstransport", option @ "maxidleconnsperhost"]
+            | ["serverstransport", "forwardingtimeouts", option @ "idleconntimeout"] => {
+                return self.reuse.set(option, value).then_some(()).ok_or(Unset::Ignored);
+            }
             ["providers", "file", "watch"] => return Err(Unset::Ignored),
             ["experimental", "plugins" | "localplugins", ..]
             | ["providers", _]
@@ -295,6 +300,10 @@ fn flag(text: &str) -> Result<bool, Unset> {
 }
 
 fn timeout(text: &str) -> Result<Option<Duration>, Unset> {
+    seconds_or_duration(text).map(Some).ok_or(Unset::Invalid("a duration such as 60s"))
+}
+
+pub(crate) fn seconds_or_duration(text: &str) -> Option<Duration> {
     let seconds = text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into()));
-    seconds.or_else(|| duration::parse_unsigned(text)).map(Some).ok_or(Unset::Invalid("a duration such as 60s"))
+    seconds.or_else(|| duration::parse_unsigned(text))
 }

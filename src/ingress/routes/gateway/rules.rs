@@ -21,7 +21,8 @@ use crate::message::Message;
 use crate::objects::Kind;
 use crate::resolve::{self, PortRef, ServicePort};
 use crate::table::{
-    Backend, BackendTls, Certificate, Match, Name, Origin, PathMatch, Protocol, Retry, Route, Rule, Target, Timeouts,
+    Backend, BackendTls, Certificate, Match, Name, Origin, PathMatch, Protocol, Retry, Reuse, Route, Rule, Target,
+    Timeouts,
 };
 
 /// Retries of one request.
@@ -206,8 +207,15 @@ impl Compiler<'_, '_> {
             .weight
             .filter(|weight| *weight >= 0)
             .map_or(1, |weight| u32::try_from(weight).unwrap_or(u32::MAX));
-        let mut backend =
-            Backend { weight, label: None, target: None, protocol: Protocol::Http1, tls: None, filters: Vec::new() };
+        let mut backend = Backend {
+            weight,
+            label: None,
+            target: None,
+            protocol: Protocol::Http1,
+            reuse: Reuse::Shared,
+            tls: None,
+            filters: Vec::new(),
+        };
         if let Err(fault) = self.connect(reference, &mut backend) {
             self.output.unresolved.push(fault);
         }

@@ -57,6 +57,7 @@ pub(super) fn resolve<'a>(
         trust.names = service_names(&name, &builder.options.cluster_domain);
         trust.server_name = trust.names.first().cloned();
     }
+    let mut reuse = settings.reuse;
     if ingress.class != "nginx" {
         let has_own = trust.roots.is_some()
             || trust.server_name.is_some()
@@ -69,15 +70,19 @@ pub(super) fn resolve<'a>(
             timeouts,
             findings,
         ) {
-            Ok(_) if has_own => {}
-            Ok(other) => trust = other,
+            Ok((transport_trust, transport_reuse)) => {
+                reuse = reuse.or(Some(transport_reuse));
+                if !has_own {
+                    trust = transport_trust;
+                }
+            }
             Err(error) if crate::traefik_kinds::are_enabled(builder.objects) => return Err(error),
             Err(error) => findings.unsupported(format!("Service {name}: {}", error.text)),
         }
     }
     let trust = (is_tls && !settings.passthrough).then_some(trust);
     let backend = transport::assemble(builder.objects, &name, port, protocol, trust, requested.pass_host, findings);
-    Ok(Resolved { backend, cookie: requested.cookie.as_ref() })
+    Ok(Resolved { backend: Backend { reuse: reuse.unwrap_or_default(), ..backend }, cookie: requested.cookie.as_ref() })
 }
 
 /// The protocol without an annotation, and whether it uses TLS. Traefik infers TLS from the port, and ingress-nginx does not.

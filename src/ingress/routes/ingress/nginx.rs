@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use coracle_apimachinery::defaults::WiderDefault;
-use coracle_apimachinery::duration;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 
 use super::access::{self, UserFormat};
@@ -19,7 +18,7 @@ use crate::message::Message;
 use crate::objects::Kind;
 use crate::references::{Keys, Named};
 use crate::resolve;
-use crate::table::{Name, Protocol, Retry};
+use crate::table::{Name, Protocol, Retry, Reuse};
 
 /// Splits a URL into the groups that [`URL_VARIABLES`] name.
 const URL_PARTS: &str = r"^([a-z]+)://((\[[^\]]*\]|[^/:]*)[^/]*)(.*)$";
@@ -99,6 +98,7 @@ pub(super) fn read<'a>(
         let has_defaults = super::paths::follows(reader.builder, ingress, "nginx");
         reader.upstream(has_defaults.then_some(DEFAULT_BODY_SIZE));
         reader.buffering_and_retries(has_defaults);
+        reader.reuse();
         reader.affinity();
         reader.hash();
         reader.default_backend();
@@ -281,9 +281,7 @@ impl<'a> Reader<'_, '_, 'a> {
     fn upstream(&mut self, default_limit: Option<u64>) {
         let limit = self.required("proxy-body-size", "a size such as 8m, or 0 for no limit", size).or(default_limit);
         self.settings.filters.extend(limit.filter(|bytes| *bytes > 0).map(Filter::BodyLimit));
-        let seconds = |text: &str| text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into()));
-        let mut timeout =
-            |name| self.optional(name, "seconds", |text| seconds(text).or_else(|| duration::parse_unsigned(text)));
+        let mut timeout = |name| self.optional(name, "seconds", crate::cluster::seconds_or_duration);
         let timeouts = [timeout("proxy-connect-timeout"), timeout("proxy-read-timeout"), timeout("proxy-send-timeout")];
         [self.settings.timeouts.connect, self.settings.timeouts.read, self.settings.timeouts.send] = timeouts;
         self.settings.protocol = self.required("backend-protocol", "HTTP, HTTPS, GRPC or GRPCS", |text| {
@@ -311,6 +309,19 @@ impl<'a> Reader<'_, '_, 'a> {
             .optional("proxy-next-upstream-tries", "a number from 1", |text| text.parse::<u32>().ok()?.checked_sub(1));
         if after_timeout.unwrap_or(by_default || tries.is_some()) {
             self.settings.retry = Some(Retry { attempts: tries.unwrap_or(2), ..Retry::default() });
+        }
+    }
+
+    /// Under nginx, a backend closes its connection after a request that says so, or that is in HTTP/1.0 and does not say otherwise.
+    fn reuse(&mut self) {
+        let is_old = self
+            .optional("proxy-http-version", "1.0 or 1.1", |text| matches!(text, "1.0" | "1.1").then(|| text == "1.0"));
+        let closes = self.optional("connection-proxy-header", "close or keep-alive", |text| {
+            let closes = text.eq_ignore_ascii_case("close");
+            (closes || text.eq_ignore_ascii_case("keep-alive")).then_some(closes)
+        });
+        if closes.or(is_old) == Some(true) {
+            self.settings.reuse = Some(Reuse::Never);
         }
     }
 

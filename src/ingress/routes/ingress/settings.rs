@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::default_backend::DefaultBackend;
 use crate::filter::{Filter, Redirect};
-use crate::table::{Affinity, BackendTls, Certificate, Protocol, Retry, Timeouts, Trust};
+use crate::table::{Affinity, BackendTls, Certificate, Protocol, Retry, Reuse, Timeouts, Trust};
 
 /// The treatment of all paths of an Ingress.
 #[derive(Default)]
@@ -34,6 +34,7 @@ pub(super) struct Settings {
     pub default_backend: Option<DefaultBackend>,
     /// The protocol towards backends, and whether it uses TLS.
     pub protocol: Option<(Protocol, bool)>,
+    pub reuse: Option<Reuse>,
     pub trust: BackendTrust,
     /// Bytes of the annotations, Middlewares and Secrets that these settings were made from.
     pub size: usize,

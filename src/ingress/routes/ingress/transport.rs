@@ -16,7 +16,7 @@ use crate::message::Message;
 use crate::objects::{Kind, Objects, annotation};
 use crate::references::{Keys, Named};
 use crate::resolve::{self, PortRef, ServicePort};
-use crate::table::{Backend, Name, Protocol, Timeouts};
+use crate::table::{Backend, Name, Protocol, Reuse, Timeouts};
 use crate::traefik_kinds;
 
 /// Fields that only tune connections.
@@ -120,19 +120,21 @@ pub(super) fn read(
     reference: &str,
     timeouts: &mut Timeouts,
     findings: &mut Findings,
-) -> Result<BackendTrust, Message> {
+) -> Result<(BackendTrust, Reuse), Message> {
     let (objects, what, mut reader) = (builder.objects, kind.names().1, Reader::default());
     let Some((name, TcpSpec { tls: spec, .. })) = find(objects, kind, namespace, reference, &mut reader)? else {
         let cluster = objects.cluster();
         timeouts.connect = timeouts.connect.or(cluster.dial_timeout);
         timeouts.head = timeouts.head.or(cluster.response_header_timeout);
         let is_unverified = cluster.insecure_skip_verify && kind == Kind::ServersTransport;
-        return Ok(BackendTrust { is_unverified, ..BackendTrust::default() });
+        return Ok((BackendTrust { is_unverified, ..BackendTrust::default() }, cluster.reuse));
     };
     let mut skip = |field: &str| findings.unsupported(format!("{what} {name}: {field} has no effect"));
+    let mut reuse = Reuse::Shared;
     for (field, value) in reader.unknown.iter().filter(|(_, value)| !is_unset(value)) {
         match (*field, value.as_str()) {
             ("minVersion", Some("VersionTLS12")) | ("maxVersion", Some("VersionTLS13")) => {}
+            (_, text) if kind == Kind::ServersTransport && reuse.set(field, text.unwrap_or(&value.to_string())) => {}
             _ if HARMLESS_FIELDS.contains(field) => skip(field),
             _ => return Err(format!("{what} {name}: {field:.100} may restrict access and is not supported").into()),
         }
@@ -163,7 +165,7 @@ pub(super) fn read(
     trust.client_certificate = own.transpose()?;
     timeouts.connect = timeouts.connect.or(spec.timeouts.dial.map(|period| period.0));
     timeouts.head = timeouts.head.or(spec.timeouts.head.map(|period| period.0));
-    Ok(trust)
+    Ok((trust, reuse))
 }
 
 /// Whether the cluster lets `what` go unverified. An existing one reports how to allow it.
@@ -191,9 +193,10 @@ pub(super) fn backend(
         "" => (Protocol::Http1, port.number == 443 || port.name.starts_with("https")),
         other => scheme(other).ok_or_else(|| format!("scheme \"{other:.100}\" must be http, https or h2c"))?,
     };
-    let trust = read(builder, wanted.kind, wanted.namespace, wanted.transport, timeouts, findings)?;
+    let (trust, reuse) = read(builder, wanted.kind, wanted.namespace, wanted.transport, timeouts, findings)?;
     let trust = protocol.1.then_some(trust);
-    Ok(assemble(builder.objects, wanted.service, port, protocol.0, trust, wanted.pass_host, findings))
+    let backend = assemble(builder.objects, wanted.service, port, protocol.0, trust, wanted.pass_host, findings);
+    Ok(Backend { reuse, ..backend })
 }
 
 /// The protocol, and whether it uses TLS.
@@ -244,5 +247,5 @@ pub(super) fn assemble(
         false => host_header(&own_name),
     };
     let filters = host.filter(|_| !pass_host).map(Filter::RewriteHost).into_iter().collect();
-    Backend { weight: 1, label: None, target: Some(port.target), protocol, tls, filters }
+    Backend { weight: 1, label: None, target: Some(port.target), protocol, reuse: Reuse::Shared, tls, filters }
 }

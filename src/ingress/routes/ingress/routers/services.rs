@@ -16,7 +16,7 @@ use crate::message::Message;
 use crate::objects::{Kind, Objects};
 use crate::references::Named;
 use crate::resolve::{self, PortRef};
-use crate::table::{Backend, Name, Protocol, Target};
+use crate::table::{Backend, Name, Protocol, Reuse, Target};
 
 /// References of one route. It also ends a TraefikService that contains itself.
 const SERVICES_MAX: usize = 32;
@@ -106,6 +106,7 @@ impl<'r, 'b> Resolver<'r, 'b> {
             label: None,
             target: None,
             protocol: Protocol::Http1,
+            reuse: Reuse::Shared,
             tls: None,
             filters: vec![own],
         }])
