@@ -18,7 +18,6 @@ use tokio::time::{Instant, timeout_at};
 use super::link::{Link, dial};
 use super::pool::{IDLE_TIMEOUT, Key};
 use super::registry::{Endpoint, Endpoints};
-use super::watched::Connections;
 use super::{Failure, Lease, Outgoing, Pool, Upstream, logins, spelling};
 use crate::clients::Clients;
 use crate::headers;
@@ -145,19 +144,9 @@ pub(crate) async fn forward(
             return Err(Failure::Reentry(endpoint.address));
         }
         let clients = may_return.then(|| outgoing.clients.header(&outgoing.headers, is_proxy)).flatten();
-        let result = Attempt {
-            pool,
-            connections: &shared.connections,
-            upstream,
-            endpoints,
-            outgoing,
-            policy,
-            endpoint,
-            may_reuse,
-            is_login,
-        }
-        .run(body, clients)
-        .await;
+        let result = Attempt { pool, shared, upstream, endpoints, outgoing, policy, endpoint, may_reuse, is_login }
+            .run(body, clients)
+            .await;
         if let Some(status) = outgoing.payload.upload().and_then(|upload| upload.failure()) {
             return Err(Failure::Upload(status));
         }
@@ -224,7 +213,7 @@ fn is_closed_stream(shared: &Shared, upstream: &Upstream, port: u16, is_proxy: b
 
 struct Attempt<'a> {
     pool: &'a Arc<Pool>,
-    connections: &'a Connections,
+    shared: &'a Shared,
     upstream: &'a Upstream,
     endpoints: &'a Arc<Endpoints>,
     outgoing: &'a Outgoing,
@@ -301,9 +290,10 @@ impl Attempt<'_> {
 
     async fn connect(&self, key: Key, deadline: Instant) -> Result<Link, Failure> {
         let protocol: &[u8] = if key.is_http2 { b"h2" } else { b"http/1.1" };
-        let control = self.connections.open(key.address.ip(), true);
+        let control = self.shared.connections.open(key.address.ip(), true);
         let timeout = self.policy.connect.min(deadline - Instant::now());
-        let io = dial(key.address, self.upstream.tls.as_deref(), Some(protocol), timeout, control.clone()).await?;
+        let tls = self.upstream.tls.as_deref();
+        let io = dial(key.address, tls, Some(protocol), timeout, control.clone(), &self.shared.gauge).await?;
         Ok(Link::new(io, key, control).await?)
     }
 
@@ -378,7 +368,8 @@ pub(crate) async fn connect_stream(shared: &Shared, backend: &Backend) -> Result
             return Err(Failure::Reentry(address));
         }
         let control = shared.connections.open(address.ip(), false);
-        let dialing = Box::pin(dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT, control));
+        let tls = backend.upstream.tls.as_deref();
+        let dialing = Box::pin(dial(address, tls, None, DEFAULT_CONNECT_TIMEOUT, control, &shared.gauge));
         match endpoints.unless_unreachable(address, dialing).await.flatten() {
             Ok(io) => return Ok((io, address)),
             Err(error) => failure = error,

@@ -15,7 +15,9 @@ use super::Failure;
 use super::pool::Key;
 use super::registry::TlsClient;
 use super::watched::{Control, Watched};
+use crate::gauge::Gauge;
 use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW};
+use crate::paced::Paced;
 use crate::server::keep_alive;
 
 /// The headers of an HTTP/1.1 response.
@@ -115,18 +117,19 @@ pub(super) async fn dial(
     protocol: Option<&[u8]>,
     timeout: Duration,
     control: Arc<Control>,
+    gauge: &Arc<Gauge>,
 ) -> Result<Io, Failure> {
     let failed = |error| Failure::Connect(address, error);
     let connecting = async {
         let stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).and_then(|()| keep_alive(&stream)).map_err(failed)?;
         let stream = Watched::new(stream, control);
-        let Some(tls) = tls else { return Ok(Box::new(Lenient::new(stream)) as Io) };
+        let Some(tls) = tls else { return Ok(Box::new(Paced::new(Lenient::new(stream), gauge)) as Io) };
         let mut config = rustls::ClientConfig::clone(&tls.config);
         config.alpn_protocols = protocol.into_iter().map(<[u8]>::to_vec).collect();
         let name = tls.name.clone().unwrap_or_else(|| address.ip().into());
         match coracle_http::tls::connect(Arc::new(config), name, Box::new(stream)).await {
-            Ok(stream) => Ok(Box::new(Lenient::new(stream)) as Io),
+            Ok(stream) => Ok(Box::new(Paced::new(Lenient::new(stream), gauge)) as Io),
             Err(error) => Err(Failure::Tls(address, Box::new(error.into()))),
         }
     };
