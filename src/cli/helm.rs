@@ -23,7 +23,7 @@ impl HelmArgs {
         (!self.disable_helm_controller).then(|| coracle_helm::Settings {
             job_image: image.map(str::to_owned),
             static_dir: data_dir.join("server/static"),
-            no_proxy: Vec::new(),
+            ..coracle_helm::Settings::default()
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The Job of an attempt, and the Secret of the same name with its files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -56,6 +56,8 @@ pub struct Template<'a> {
     pub proxy: &'a [(&'static str, String)],
     /// The address and port of an API server, for a Job that cannot rely on Services.
     pub api_server: Option<(String, u64)>,
+    /// See [`crate::placement::on_servers`].
+    pub server_taints: Option<BTreeSet<String>>,
 }
 
 impl Template<'_> {
@@ -89,11 +91,16 @@ impl Template<'_> {
             "initContainers": containers, "containers": [last],
             "volumes": [{ "name": "inputs", "secret": { "secretName": self.name() } }, { "name": "tmp", "emptyDir": {} }],
         });
+        let mut tolerated = Vec::new();
         if self.chart.is_set("bootstrap") {
             pod["hostNetwork"] = true.into();
-            pod["tolerations"] =
-                BOOTSTRAP_TAINTS.iter().map(|key| json!({ "key": key, "operator": "Exists" })).collect();
+            tolerated.extend(BOOTSTRAP_TAINTS);
         }
+        if let Some(taints) = &self.server_taints {
+            pod["affinity"] = crate::placement::affinity();
+            tolerated.extend(taints.iter().map(String::as_str));
+        }
+        pod["tolerations"] = tolerated.iter().map(|key| json!({ "key": key, "operator": "Exists" })).collect();
         json!({
             "apiVersion": "batch/v1", "kind": "Job",
             "metadata": { "name": self.name(), "labels": self.labels(), "annotations": self.purpose.annotations() },
@@ -156,6 +163,7 @@ mod tests {
             files: &BTreeMap::new(),
             proxy,
             api_server: None,
+            server_taints: None,
         };
         (template.job(), template.secret())
     }

@@ -14,6 +14,7 @@
 //! | `interruption` | whether helm failed or was interrupted |
 //! | `plan` | the next step |
 //! | `command`, `job` | helm's arguments; the Job and its Secret |
+//! | `placement` | the nodes that may run a Job |
 //! | `access` | the Jobs' namespace and rights |
 //! | `reconcile` | reads all of the above and takes the step |
 //! | `status` | conditions, and the problems for `coracle status` |
@@ -29,6 +30,7 @@ mod command;
 mod inputs;
 mod interruption;
 mod job;
+mod placement;
 mod plan;
 mod reconcile;
 mod release;
@@ -57,6 +59,8 @@ pub struct Settings {
     pub static_dir: PathBuf,
     /// Ranges and domains of the cluster, which helm reaches without a proxy.
     pub no_proxy: Vec<String>,
+    /// The keys of the taints with which this server registers its node; none if it runs no pods.
+    pub own_taints: Option<Vec<String>>,
 }
 
 impl Settings {

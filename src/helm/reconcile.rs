@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::object::parse;
-use coracle_apimachinery::client::resource::{CONFIG_MAPS, ENDPOINTS, JOBS, SECRETS};
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, ENDPOINTS, JOBS, PODS, SECRETS};
 use coracle_apimachinery::client::{Api, ApiError, ApiResult, JSON, Key, Object, PatchKind, Resource};
 use coracle_apimachinery::helm::{CHARTS, CONFIGS, JOB_NAMESPACE, UNINSTALL_GRACE};
 use coracle_apimachinery::json::text_at;
@@ -25,7 +25,7 @@ use crate::release::Location;
 use crate::source::Source;
 use crate::status::{self, Health, Report};
 use crate::triggers::{Caches, chart_of};
-use crate::{Refusal, Settings, access};
+use crate::{Refusal, Settings, access, placement};
 
 /// How soon a refusal is checked again whose cause sends no event, such as a missing file.
 const RECHECK_DELAY: Duration = Duration::from_secs(15);
@@ -113,6 +113,7 @@ impl Charts {
         let last = self.caches.attempts(Some(key)).pop();
         self.remove_jobs(key, last.as_ref()).await?;
         self.record_failure(last.as_ref()).await?;
+        self.withdraw_from_agents(last.as_ref()).await?;
         self.write_status(&object, &chart, &report, last.as_ref()).await?;
         Ok(report.recheck)
     }
@@ -309,7 +310,10 @@ impl Charts {
             self.settings.no_proxy.iter().chain(api_server.as_ref().map(|(ip, _)| ip)).cloned().collect();
         let proxy = job::proxy_variables(&|name| std::env::var(name).ok(), &direct);
         let (image, files) = (&self.image(chart), &inputs.files);
-        let template = Template { chart, purpose, location, image, commands, files, proxy: &proxy, api_server };
+        let servers: Vec<Value> = self.caches.servers().iter().map(|node| node.decode().unwrap_or_default()).collect();
+        let server_taints = placement::on_servers(&servers, self.settings.own_taints.as_deref());
+        let template =
+            Template { chart, purpose, location, image, commands, files, proxy: &proxy, api_server, server_taints };
         self.create(&template).await.map_err(|error| match error {
             _ if error.is_no_answer() || error.is_already_exists() => Obstacle::Api(error),
             _ => Obstacle::Refused(Refusal { reason: "JobRefused", message: error.to_string() }, Some(RECHECK_DELAY)),
@@ -355,6 +359,15 @@ impl Charts {
         let key = Key::new(JOB_NAMESPACE, &last.name);
         if let Some(patch) = self.get(&JOBS, &key).await?.and_then(|job| last.failure_patch(&job)) {
             optional(self.api.patch(&JOBS, &key, "", PatchKind::Merge, &patch).await)?;
+        }
+        Ok(())
+    }
+
+    /// A finished pod still gets its node a token, which is a cluster administrator's whenever another Job runs.
+    async fn withdraw_from_agents(&self, last: Option<&Attempt>) -> ApiResult<()> {
+        let ended = last.filter(|last| !last.is_active());
+        for pod in ended.map(|job| self.caches.finished_on_agents(job)).unwrap_or_default() {
+            self.api.delete(&PODS, &pod.key, &pod.uid).await?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{
-    CONFIG_MAPS, CUSTOM_RESOURCE_DEFINITIONS, JOBS, NAMESPACES, PODS, SECRETS,
+    CONFIG_MAPS, CUSTOM_RESOURCE_DEFINITIONS, JOBS, NAMESPACES, NODES, PODS, SECRETS,
 };
 use coracle_apimachinery::client::{Informer, Informers, Key, Object, Subscription};
 use coracle_apimachinery::helm::{CHARTS, CONFIGS, JOB_NAMESPACE};
@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use crate::attempt::Attempt;
 use crate::inputs::Reference;
 use crate::job::{CHART_NAME, CHART_NAMESPACE};
+use crate::placement::SERVER_LABEL;
 
 /// Waits until a HelmChart or HelmChartConfig exists.
 pub async fn first_object(informers: &Informers) {
@@ -42,6 +43,7 @@ pub struct Caches {
     config_maps: Arc<Informer>,
     definitions: Arc<Informer>,
     namespaces: Arc<Informer>,
+    nodes: Arc<Informer>,
     jobs: Arc<Informer>,
     pods: Arc<Informer>,
     references: Arc<Mutex<BTreeMap<Key, BTreeSet<Reference>>>>,
@@ -56,6 +58,7 @@ impl Caches {
             config_maps: informers.metadata_of(&CONFIG_MAPS),
             definitions: informers.metadata_of(&CUSTOM_RESOURCE_DEFINITIONS),
             namespaces: informers.metadata_of(&NAMESPACES),
+            nodes: informers.of(&NODES),
             jobs: informers.of(&JOBS),
             pods: informers.of(&PODS),
             references: Arc::default(),
@@ -63,8 +66,9 @@ impl Caches {
     }
 
     pub fn all(&self) -> Vec<Arc<Informer>> {
-        let Caches { charts, configs, secrets, config_maps, definitions, namespaces, jobs, pods, references: _ } = self;
-        [charts, configs, secrets, config_maps, definitions, namespaces, jobs, pods].map(Arc::clone).into()
+        let Caches { charts, configs, secrets, config_maps, definitions, namespaces, nodes, jobs, pods, references: _ } =
+            self;
+        [charts, configs, secrets, config_maps, definitions, namespaces, nodes, jobs, pods].map(Arc::clone).into()
     }
 
     pub fn subscribe(&self, queue: &Arc<Queue>) -> Vec<Subscription> {
@@ -110,6 +114,23 @@ impl Caches {
 
     pub fn is_terminating(&self, namespace: &str) -> bool {
         self.namespaces.get(&Key::new("", namespace)).is_some_and(|namespace| namespace.deleting.is_some())
+    }
+
+    /// The Nodes of servers.
+    pub fn servers(&self) -> Vec<Arc<Object>> {
+        self.nodes.read().iter().filter(|node| node.labels.get(SERVER_LABEL).is_some()).cloned().collect()
+    }
+
+    /// The finished pods of a Job that are bound to an agent, although a server can run pods.
+    pub fn finished_on_agents(&self, job: &Attempt) -> Vec<Arc<Object>> {
+        let servers = self.servers();
+        if servers.is_empty() {
+            return Vec::new();
+        }
+        let is_agent = |name: &str| servers.iter().all(|server| server.key.name() != name);
+        let pods = self.pods.read();
+        let finished = pods.controlled_by(&job.uid).filter(|pod| pod.is_finished() && pod.deleting.is_none());
+        finished.filter(|pod| pod.node.as_deref().is_some_and(is_agent)).cloned().collect()
     }
 
     /// The Jobs of one chart, or of all; the latest of a chart comes last.

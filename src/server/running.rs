@@ -271,7 +271,8 @@ impl Running {
         let disabled_manifests = settings.disabled_manifests.clone();
         let ranges = settings.service_cidr.iter().chain(&settings.cluster_cidr).map(ToString::to_string);
         let no_proxy = ranges.chain([".svc".to_owned(), format!(".{}", settings.cluster_domain)]).collect();
-        let helm = settings.helm.clone().map(|helm| coracle_helm::Settings { no_proxy, ..helm });
+        let own_taints = settings.agent.then(|| settings.node.taints.iter().map(|taint| taint.key.clone()).collect());
+        let helm = settings.helm.clone().map(|helm| coracle_helm::Settings { no_proxy, own_taints, ..helm });
         let volumes = (settings.volumes.clone(), Arc::new(crate::volumes::Volumes::new(&cluster, &settings)));
         let (store, root_ca_pem) = (cluster.node.store().clone(), wanted.root_ca_pem.clone());
         let standby = coracle_controller_runtime::Standby {

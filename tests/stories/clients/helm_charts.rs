@@ -150,6 +150,42 @@ fn a_chart_from_a_repository_is_upgraded_survives_failures_and_is_uninstalled() 
 }
 
 #[test]
+fn helm_runs_only_on_servers_even_if_they_are_reserved() {
+    let server = start();
+    let content = STANDARD.encode(std::fs::read(package(&server, "1.0.0", server.dir.path())).unwrap());
+    let pods = |path: &str| server.kubectl(&["-ncoracle-helm", "get", "pods", &format!("-ojsonpath={path}")]);
+    let role = |node: &str, change: &str| {
+        server.kubectl(&[
+            "label",
+            "--overwrite",
+            "node",
+            node,
+            &format!("node-role.kubernetes.io/control-plane{change}"),
+        ])
+    };
+    server.kubectl(&["wait", "--for=create", "--timeout=60s", "node/n1"]);
+    server.kubectl(&["taint", "node", "n1", "reserved=yes:NoExecute"]);
+    role("n1", "=true");
+    server.apply(&object("HelmChart", "shop", json!({"chartContent": content})));
+    wait_for(&server, "shop", "revision 1 is deployed");
+    let required = pods("{.items[0].spec.affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution}");
+    assert!(required.contains("node-role.kubernetes.io/control-plane"), "{required}");
+
+    // The node of the finished pod now looks like an agent, until its server labels it again.
+    server.apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "s2"}}).to_string());
+    role("s2", "=true");
+    let mut round = 0;
+    assert_eventually!(60, "the finished pod leaves the agent", {
+        round += 1;
+        role("n1", "-");
+        server.kubectl(&["annotate", "--overwrite", "helmchart", "shop", &format!("round={round}")]);
+        let left = pods("{.items[*].metadata.name}");
+        if left.is_empty() { Ok(()) } else { Err(left) }
+    });
+    wait_for(&server, "shop", "revision 1 is deployed");
+}
+
+#[test]
 fn an_upgrade_whose_pod_is_deleted_is_repeated_without_reinstalling() {
     let server = start();
     let content = STANDARD.encode(std::fs::read(package(&server, "1.0.0", server.dir.path())).unwrap());
