@@ -180,12 +180,14 @@ fn run() -> anyhow::Result<ExitCode> {
     if let Some(role) =
         [Role::Server, Role::Agent].into_iter().find(|role| argv.get(1).is_some_and(|name| name == role.name()))
     {
+        let text =
+            |argument: &std::ffi::OsString| argument.to_str().map(str::to_owned).context("an argument is not UTF-8");
+        let arguments = argv[2..].iter().map(text).collect::<Result<Vec<_>, _>>()?;
+        crate::configuration::exposure::hide_arguments(role, &arguments);
         if crate::init::is_needed() {
             return crate::init::run();
         }
-        let text =
-            |argument: &std::ffi::OsString| argument.to_str().map(str::to_owned).context("an argument is not UTF-8");
-        return start::run(role, &argv[2..].iter().map(text).collect::<Result<Vec<_>, _>>()?);
+        return start::run(role, &arguments);
     }
     if argv.get(1).is_some_and(|name| name == machines::worker::COMMAND) {
         return machines::worker::run();

@@ -43,6 +43,7 @@ fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     let mut configuration = Configuration::load(role, arguments, &process_environment)?;
     let node = configuration.node_args()?;
     let log_fault = logging::start(node.verbose, &node.logging);
+    configuration.protect_files(&std::path::Path::new(super::args::CONFIG).with_file_name(""));
     super::reset_identity::check_finished(&node.data_dir)?;
     coracle_node::state_files::repair(&node.data_dir);
     let name = node.node_name.clone().map_or_else(super::node::host_name, Ok)?;

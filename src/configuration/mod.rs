@@ -13,9 +13,11 @@
 //! | `doubts` | settings that probably do not do what their author meant |
 //! | [`of_k3s`] | the settings of a k3s that is migrated |
 //! | `secrecy` | which settings are secret |
+//! | [`exposure`] | keeps secret settings from the machine's other users |
 //! | `listing` | the settings with their sources, without secrets |
 
 pub mod doubts;
+pub mod exposure;
 pub mod file;
 pub mod k3s;
 mod listing;

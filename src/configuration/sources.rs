@@ -6,6 +6,9 @@ use coracle_schema::text::parse_bool;
 use super::value::{Layer, Origin, Value, is_count, is_switch, may_be_empty};
 use crate::configuration::k3s::keys;
 
+/// Lists the flags that [`super::exposure`] has moved into variables. Messages still name them as the user gave them.
+pub const MOVED_FLAGS: &str = "CORACLE_MOVED_FLAGS";
+
 /// Reads an environment variable.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
@@ -123,9 +126,12 @@ pub fn environment(command: &clap::Command, environment: Environment<'_>) -> Lay
         name => Some((name.unwrap_or(key.name), variable_of(key.name))),
     });
     let mut layer = Layer::new();
+    let moved = environment(MOVED_FLAGS).unwrap_or_default();
     for (name, variable) in foreign.chain(ours) {
         if let Some(text) = environment(&variable).filter(|text| !text.trim().is_empty() || may_be_empty(name)) {
-            layer.insert(name.to_owned(), vec![Value::new(name, &text, Origin::Variable(variable))]);
+            let was_flag = moved.split(',').any(|flag| flag == name);
+            let origin = if was_flag { Origin::CommandLine } else { Origin::Variable(variable) };
+            layer.insert(name.to_owned(), vec![Value::new(name, &text, origin)]);
         }
     }
     layer

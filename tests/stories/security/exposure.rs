@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc::{self, Receiver};
@@ -59,6 +60,22 @@ fn a_server_keeps_the_secrets_of_its_pods_off_its_disk() {
         let left = copies(&memory);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
+}
+
+#[test]
+fn other_users_of_the_machine_read_no_secret_setting() {
+    let mut server = Server::start(&["--disable-agent", "--token", "a-planted-secret"]);
+    let command_line = std::fs::read_to_string(format!("/proc/{}/cmdline", server.pid())).unwrap();
+    assert!(command_line.contains("--disable-agent"), "{command_line}");
+    assert!(!command_line.contains("planted"), "{command_line}");
+    let token = std::fs::read_to_string(server.data_dir().join("server/token")).unwrap();
+    assert!(token.ends_with(":a-planted-secret\n"), "the flag has lost its effect");
+
+    let config = server.dir.path().join("config.yaml");
+    std::fs::write(&config, "token: a-planted-secret\n").unwrap();
+    std::fs::set_permissions(&config, PermissionsExt::from_mode(0o644)).unwrap();
+    server.restart_with(&["--disable-agent", &format!("--config={}", config.display())]);
+    assert_eq!(config.metadata().unwrap().permissions().mode() & 0o777, 0o640);
 }
 
 const FORGES_TEXT: &str = r#"
