@@ -40,7 +40,7 @@
 #   HTTP_PROXY, HTTPS_PROXY, NO_PROXY proxy settings, saved for the service, as is ALL_PROXY; also with the prefix CONTAINERD_
 #   AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_PROFILE, AWS_SHARED_CREDENTIALS_FILE and
 #   AWS_EC2_METADATA_SERVICE_ENDPOINT credentials for snapshots in S3, saved for the service of a server
-# Tokens and S3 secret keys, whether given as variables or as arguments, are stored in files that only root can read.
+# Tokens, S3 secret keys and the URLs of alerts and heartbeats, whether given as variables or as arguments, are stored in files that only root can read.
 set -eu
 
 # .ci/release fills in these five. RELEASE_SUMS has a line "SHA-256 NAME" for each program of the release.
@@ -826,6 +826,12 @@ settings() {
 	[ -z "${ADDED_VARIABLES:-}" ] || printf '%s\n' "${ADDED_VARIABLES#?}"
 }
 
+# An agent exchanges the server token for the agent token (src/node/saved_token.rs), which a repeated run must not undo.
+is_token_replaced() {
+	[ "$COMMAND" = agent ] && [ -s "$TOKEN_FILE" ] &&
+		[ "$(cat "$DATA_DIR/agent/replaced-token.sha256" 2>/dev/null)" = "$(printf '%s\n' "$TOKEN" | sha256sum | cut -d' ' -f1)" ]
+}
+
 write_token() { # file token
 	[ -n "$2" ] || return 0
 	(umask 077 && mkdir -p "$DATA_DIR")
@@ -1041,7 +1047,7 @@ start_service() {
 	aws_variables | sort | sed 's/\([^=]*\).*/saving \1 for the service/'
 	# The next run would use the file again.
 	! is_among token "$UNSET" || rm -f "$TOKEN_FILE"
-	write_token "$TOKEN_FILE" "$TOKEN"
+	is_token_replaced || write_token "$TOKEN_FILE" "$TOKEN"
 	write_token "$AGENT_TOKEN_FILE" "$AGENT_TOKEN"
 	if is "${INSTALL_CORACLE_SKIP_ENABLE:-}"; then
 		if on_systemd; then write_unit; elif on_openrc; then write_openrc_service; fi
@@ -1242,11 +1248,11 @@ print_next_steps() {
 }
 
 # Every user can read the arguments of a service, but not its environment.
-keep_s3_secret() { # flag, value
+keep_secret() { # flag, value
 	one_line "the argument $1" "$2"
-	case $1 in *-secret-key) secret=S3_SECRET_KEY ;; *) secret=S3_SESSION_TOKEN ;; esac
-	unset "CORACLE_ETCD_$secret"
-	export "CORACLE_SNAPSHOT_$secret=$2"
+	secret=$(key_of "$1" | tr a-z- A-Z_)
+	case $secret in SNAPSHOT_*) unset "CORACLE_ETCD_${secret#SNAPSHOT_}" ;; esac
+	export "CORACLE_$secret=$2"
 }
 
 # Takes the secrets and this script's own flags out of the environment and the arguments, and sets ARGS to the rest.
@@ -1262,7 +1268,7 @@ read_arguments() {
 			--token) TOKEN=$arg ;;
 			--agent-token) AGENT_TOKEN=$arg ;;
 			--unset) UNSET="$UNSET $(key_of "$arg")" ;;
-			*) keep_s3_secret "$flag" "$arg" ;;
+			*) keep_secret "$flag" "$arg" ;;
 			esac
 			flag=
 			continue
@@ -1273,8 +1279,10 @@ read_arguments() {
 		--agent-token | --unset) flag=$arg ;;
 		--agent-token=*) AGENT_TOKEN=${arg#*=} ;;
 		--etcd-s3-secret-key | --etcd-s3-session-token | --snapshot-s3-secret-key | --snapshot-s3-session-token) flag=$arg ;;
-		--etcd-s3-secret-key=* | --etcd-s3-session-token=* | --snapshot-s3-secret-key=* | --snapshot-s3-session-token=*)
-			keep_s3_secret "${arg%%=*}" "${arg#*=}"
+		--alert-url | --heartbeat-url) flag=$arg ;;
+		--etcd-s3-secret-key=* | --etcd-s3-session-token=* | --snapshot-s3-secret-key=* | --snapshot-s3-session-token=* | \
+			--alert-url=?* | --heartbeat-url=?*)
+			keep_secret "${arg%%=*}" "${arg#*=}"
 			;;
 		-t?*) TOKEN=${arg#-t} TOKEN=${TOKEN#=} ;;
 		--unset=*) UNSET="$UNSET $(key_of "${arg#*=}")" ;;

@@ -73,6 +73,7 @@ pub const ROUTES: &[Route] = &[
     row(Listener, "GET", "/coracle/v1/join/settings", Token),
     row(Listener, "POST", "/coracle/v1/join/agent", Token),
     row(Listener, "POST", "/coracle/v1/join/server", Token),
+    row(Listener, "POST", "/coracle/v1/join/agent-token", Token),
     row(Listener, "POST", "/coracle/v1/join/rejoin-agent", Secret),
     row(Listener, "POST", "/coracle/v1/join/rejoin-server", Secret),
     row(Listener, "POST", "/coracle/v1/join/holder", Nodes),

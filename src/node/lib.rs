@@ -12,6 +12,7 @@
 //! | [`process`] | resource limits and restart of this process |
 //! | [`programs`] | the embedded shim and the program of the built-in image |
 //! | [`restart`] | whether this process could start again with its current settings |
+//! | [`saved_token`] | replaces a server token that the installer has saved for an agent |
 //! | [`service_watchdog`] | feeds systemd's watchdog while this process responds |
 //! | [`shutdown`] | whether a signal ends only this process, or the machine or container with it |
 //! | [`state_files`] | repairs the files that identify a node |
@@ -28,6 +29,7 @@ pub mod process;
 pub mod programs;
 pub mod restart;
 pub mod restart_notice;
+pub mod saved_token;
 pub mod service_watchdog;
 pub mod shutdown;
 pub mod state_files;
@@ -45,6 +47,7 @@ use coracle_agent::join::holder::Holder;
 use coracle_agent::join::{JoinOptions, Membership};
 use coracle_agent::servers::Pool;
 use coracle_apimachinery::kubernetes;
+use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::Findings;
 use coracle_common::join::JoinToken;
 use coracle_images::ImageOptions;
@@ -289,6 +292,9 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     servers.dialer.metering.clone_from(&config.metering);
     // Until a response through the pool reports the version.
     kubernetes::set_served(kubernetes::EMULATED_MINOR);
+    let resolver = Resolver::new(settings.node.resolv_conf.clone());
+    let downgrade = saved_token::downgrade(settings.data_dir.clone(), servers.clone(), resolver);
+    tasks.spawn(coracle_tasks::boxed(shutdown.clone().run_until_cancelled_owned(downgrade)));
     let pool = Pool::new(servers.clone());
     let client = pool.client();
     local_api::start(settings.node.local_api_port, &config, local_api::Upstream::Pool(pool.clone()), &shutdown);

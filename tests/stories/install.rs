@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::assert_eventually;
-use crate::harness::{Host, binary};
+use crate::harness::{Background, Host, binary};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/install.sh");
 const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
@@ -264,6 +264,34 @@ fn a_token_is_in_a_file_of_root_and_nowhere_else() {
         std::fs::remove_file(&file).unwrap();
         check(machine.install(&shell("dash"), &settings(""), args).unwrap(), false);
     }
+}
+
+#[test]
+fn an_agent_that_was_installed_with_the_server_token_does_not_keep_it() {
+    let machine = Machine::new();
+    machine.publish("1");
+    let (data, address) = (machine.path("server"), machine.host.address.trim_end_matches('1').to_owned() + "2");
+    let mut server = machine.host.outside(binary());
+    server.args(["server", "--disable-agent", "--config=/dev/null", "--token=a-planted-secret", "--node-ip", &address]);
+    server.arg("--data-dir").arg(&data).arg("--write-kubeconfig").arg(machine.path("server.yaml"));
+    let server = Background(server.stderr(Stdio::null()).spawn().unwrap());
+    let read = |path: PathBuf| std::fs::read_to_string(path).map_err(|error| error.to_string());
+    let agent_token = assert_eventually!(120, "the server has its tokens", read(data.join("server/agent-token")));
+    let url = format!("https://{address}:6443");
+    for token in [read(data.join("server/node-token")).unwrap().trim(), "a-planted-secret"] {
+        let install = || machine.install(&["dash"], &[("CORACLE_URL", &url), ("CORACLE_TOKEN", token)], &[]).unwrap();
+        install();
+        assert_eventually!(60, "the agent token replaces it", {
+            let saved = read(machine.path("data/join-token"))?;
+            if saved == agent_token { Ok(()) } else { Err(saved) }
+        });
+        let repeated = install();
+        assert!(repeated.contains("nothing has changed"), "{repeated}");
+        let copies = Command::new("grep").args(["-rlsaF", "a-planted-secret"]).arg(machine.path("data")).output();
+        assert_eq!(String::from_utf8_lossy(&copies.unwrap().stdout), "");
+    }
+    drop(server);
+    crate::run_dir::assert_no_leaks(crate::run_dir::uninstall(&data).as_slice());
 }
 
 #[test]

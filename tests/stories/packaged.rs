@@ -135,6 +135,8 @@ fn s3_credentials_reach_the_service_in_a_file_of_root() {
         ("AWS_UNRELATED", "other"),
     ];
     let args = ["--etcd-s3-secret-key", "hidden/key", "--snapshot-s3-session-token=hidden=", "--etcd-s3"];
+    let args =
+        [&args[..], &["--alert-url", "https://ntfy.sh/hidden", "--heartbeat-url=https://hc/hidden?a=b"]].concat();
     let shell = [&SYSTEMD[..], &["dash"]].concat();
     let output = machine.install(&shell, &settings, &args).unwrap();
     assert!(output.contains("saving AWS_ACCESS_KEY_ID") && !output.contains("hidden"), "{output}");
@@ -144,6 +146,8 @@ fn s3_credentials_reach_the_service_in_a_file_of_root() {
     let saved = std::fs::read_to_string(&file).unwrap();
     for line in [
         r#"AWS_ACCESS_KEY_ID="hidden-id""#,
+        r#"CORACLE_ALERT_URL="https://ntfy.sh/hidden""#,
+        r#"CORACLE_HEARTBEAT_URL="https://hc/hidden?a=b""#,
         r#"CORACLE_SNAPSHOT_S3_SECRET_KEY="hidden/key""#,
         r#"CORACLE_SNAPSHOT_S3_SESSION_TOKEN="hidden=""#,
     ] {

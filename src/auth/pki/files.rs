@@ -84,18 +84,23 @@ pub fn write_data_dir(data_dir: &Path, keys: &ClusterKeys) -> Result<(), PkiErro
     ] {
         write_copy(&server.join("tls").join(name), bundle(&roots).as_bytes(), 0o644)?;
     }
-    let ca_hash = CaHash::of_pem(keys.server_ca.certificate_pem());
     for (name, user, secret) in [
         ("token", SERVER_USER, &keys.server_secret),
         // k3s has the server token under this name too, and playbooks read it there.
         ("node-token", SERVER_USER, &keys.server_secret),
         ("agent-token", AGENT_USER, &keys.agent_secret),
     ] {
-        let token = Token { ca_hash, login: Login::User(user.to_owned(), secret.clone()) };
-        let token = format!("{}\n", token.to_text());
+        let token = format!("{}\n", join_token(keys, user, secret));
         write_copy(&server.join(name), token.as_bytes(), 0o600)?;
     }
     Ok(())
+}
+
+/// The full join token for one of the cluster's secrets.
+#[must_use]
+pub fn join_token(keys: &ClusterKeys, user: &str, secret: &str) -> String {
+    let ca_hash = CaHash::of_pem(keys.server_ca.certificate_pem());
+    Token { ca_hash, login: Login::User(user.to_owned(), secret.to_owned()) }.to_text()
 }
 
 /// Whom a kubeconfig logs in.

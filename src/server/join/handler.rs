@@ -17,15 +17,17 @@ use coracle_auth::bootstrap_token::BootstrapTokens;
 use coracle_auth::certificates::{self, CertificateRequest, KUBELET_CLIENT};
 use coracle_auth::jwt;
 use coracle_auth::node_claims::{self, Proof};
-use coracle_auth::pki::{ClusterKeys, sign};
+use coracle_auth::pki::{ClusterKeys, files, sign};
 use coracle_common::join::exchange::SessionBinding;
 use coracle_common::join::holder::HOLDER_PATH;
 use coracle_common::join::protocol::{
     AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, EXCHANGE_PATH, SERVER_PATH, SETTINGS_PATH,
 };
 use coracle_common::join::rejoin;
+use coracle_common::join::token::AGENT_USER;
 use coracle_http::places::network;
 use coracle_http::server::respond;
+use coracle_node::saved_token::AGENT_TOKEN_PATH;
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::server_aliases;
 use coracle_tasks::fair::{Lane, Owner, Turn};
@@ -128,6 +130,11 @@ impl JoinHandler {
             SERVER_PATH => {
                 grade.admits_server()?;
                 serde_json::to_vec(&self.server(parse(&body)?, address).await?)
+            }
+            AGENT_TOKEN_PATH => {
+                grade.admits_server()?;
+                let keys = self.stored_keys()?;
+                serde_json::to_vec(&files::join_token(&keys, AGENT_USER, &keys.agent_secret))
             }
             AGENT_PATH => {
                 let request: AgentRequest = parse(&body)?;
