@@ -112,7 +112,12 @@ impl Traefik {
                     findings.differs("shared-hosts", "Host names", text, remedy);
                 }
             }
-            // Middlewares and other transports follow Traefik's rules without an annotation.
+            "middlewares.traefik.io" | "middlewares.traefik.containo.us"
+                if coracle_routes::holds_credential(&subject.object["spec"]) =>
+            {
+                subject.annotate(coracle_routes::SHARE_ANNOTATION, &self.tenants);
+            }
+            // Other Middlewares and transports follow Traefik's rules without an annotation.
             "serverstransports.traefik.io" | "serverstransports.traefik.containo.us"
                 if subject.object["spec"]["certificatesSecrets"][0].is_string() =>
             {

@@ -21,8 +21,11 @@ const SIZE_MAX: usize = 64 * 1024;
 /// Of two with the same name, the first applies.
 const KINDS: [Kind; 2] = [Kind::Middleware, Kind::LegacyMiddleware];
 const PROVIDER: &str = "@kubernetescrd";
-/// The other namespaces whose routes may use a Middleware. Without it all may, as under Traefik.
+/// The other namespaces whose routes may use a Middleware. Without it all may, as under Traefik, unless it [`holds_credential`].
 pub const SHARE_ANNOTATION: &str = "coracle.io/share-with";
+/// Request headers that describe the connection. The value of any other one may be a credential.
+const PUBLIC_HEADERS: &str = "connection host upgrade x-forwarded-host x-forwarded-port x-forwarded-prefix x-forwarded-proto \
+    x-forwarded-protocol x-forwarded-scheme x-forwarded-ssl x-scheme";
 
 /// One Middleware.
 pub(super) struct Middleware<'a> {
@@ -122,6 +125,13 @@ impl<'a> Middlewares<'a> {
         let options = Options::decode(kind, value, &mut reader).ok_or_else(|| "must be an object".to_owned());
         let options =
             reader.error.map_or(options, Err).map_err(|error| fault(format!("Middleware {name}: {kind}: {error}")))?;
+        let is_private = user != name.namespace && shared_with.is_none() && !self.0.cluster().allow_cross_namespace;
+        if is_private && has_credential(&options) {
+            return Err(fault(format!(
+                "Middleware {name} has request headers or a client certificate, which may be secret; \
+                 to let this namespace use it, annotate it with {SHARE_ANNOTATION}={user}"
+            )));
+        }
         let Options::Chain(chain) = &options else {
             steps.push(Middleware { name, kind, options, unknown: reader.unknown, size, objects: self.0 });
             return Ok(());
@@ -181,6 +191,25 @@ impl<'a> Middlewares<'a> {
             let size = *objects.derived(kind, name, |object| object["spec"].to_string().len())?;
             Some(Stored { name, spec: &object["spec"], size, shared_with: annotation(object, SHARE_ANNOTATION) })
         })
+    }
+}
+
+/// Whether a route could learn or use a credential through the Middleware with this `spec`.
+#[must_use]
+pub fn holds_credential(spec: &Value) -> bool {
+    let types = spec.as_object().into_iter().flatten();
+    types.filter_map(|(kind, value)| Options::decode(kind, value, &mut Reader::default())).any(|it| has_credential(&it))
+}
+
+fn has_credential(options: &Options<'_>) -> bool {
+    let is_public = |name: &str| PUBLIC_HEADERS.split(' ').any(|known| known.eq_ignore_ascii_case(name));
+    match options {
+        // An empty value removes the header.
+        Options::Headers(headers) => {
+            headers.request.into_iter().flatten().any(|(name, value)| value != "" && !is_public(name))
+        }
+        Options::ForwardAuth(auth) => !auth.tls.cert_secret.is_empty(),
+        _ => false,
     }
 }
 

@@ -405,8 +405,10 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         };
         let auth = access::external_auth(self.builder, self.ingress.namespace(), &url, &BackendTrust::default());
         let mut auth = auth.map_err(|error| format!("annotation {NGINX}auth-url {error}"))?;
-        if let Some(tls) = auth.backend.tls.as_mut().filter(|_| self.ingress.class != "traefik") {
-            // A server outside the cluster commonly has a public certificate, and then needs no remedy.
+        // The server gets every visitor's credentials, so it is always verified if the way there crosses the internet.
+        let may_skip = self.ingress.class != "traefik" && !access::is_on_internet(&auth.backend, host);
+        if let Some(tls) = auth.backend.tls.as_mut().filter(|_| may_skip) {
+            // A server outside the cluster may have a certificate that the machine trusts, and then needs no remedy.
             let is_service = matches!(auth.backend.target, Some(crate::table::Target::Service { .. }));
             let findings = if is_service { &mut *self.findings } else { &mut Findings::default() };
             if super::transport::may_skip_verification(self.builder.objects, "the server of auth-url", findings) {

@@ -181,6 +181,32 @@ fn a_middleware_that_is_not_shared_yields_no_secret_even_through_a_chain() {
 }
 
 #[test]
+fn a_middleware_with_a_credential_serves_other_namespaces_only_if_it_is_shared() {
+    let headers = |request: Value| json!({"headers": {"customRequestHeaders": request}});
+    for (spec, is_private) in [
+        (headers(json!({"Authorization": "Bearer secret"})), true),
+        (headers(json!({"X-Forwarded-Proto": "https", "X-Forwarded-Access-Token": "secret"})), true),
+        (json!({"forwardAuth": {"address": "https://sso.test", "tls": {"certSecret": "client"}}}), true),
+        (headers(json!({"X-Forwarded-Proto": "https", "Cookie": ""})), false),
+        (json!({"forwardAuth": {"address": "https://sso.test"}}), false),
+    ] {
+        assert_eq!(crate::holds_credential(&spec), is_private, "{spec}");
+        let mut cluster = Cluster::default();
+        cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&json!({}))));
+        cluster.certificate("b/client", "client").put(Kind::Middleware, "b/m", json!({"spec": spec}));
+        cluster.put(Kind::Middleware, "b/chain", json!({"spec": {"chain": {"middlewares": [{"name": "m"}]}}}));
+        for reference in ["b-m@kubernetescrd", "b-chain@kubernetescrd"] {
+            let served = apply(&mut cluster, reference);
+            served.expect(&[("h.test/admin", if is_private { "503" } else { "web" })]);
+            assert_eq!(served.problems("a/admin").contains("coracle.io/share-with=a"), is_private, "{spec}");
+        }
+        let metadata = json!({"annotations": {"coracle.io/share-with": "a"}});
+        cluster.put(Kind::Middleware, "b/m", json!({"metadata": metadata, "spec": spec}));
+        apply(&mut cluster, "b-m@kubernetescrd").expect(&[("h.test/admin", "web")]);
+    }
+}
+
+#[test]
 fn an_ingress_that_gets_no_requests_sends_no_secret_of_a_middleware() {
     let served = rule("h.test/=web");
     for (ingress, is_sent) in [(served.clone(), true), (served.nginx("canary", "true"), false), (empty(), false)] {

@@ -14,6 +14,29 @@ fn new_cluster(transport: &str) -> Cluster {
 }
 
 #[test]
+fn an_authentication_server_on_the_internet_is_verified() {
+    for class in ["nginx", "coracle"] {
+        for (server, expected) in [
+            ("sso.provider.net", Trust::System),
+            ("198.51.100.7", Trust::System),
+            ("[2001:db8::7]", Trust::System),
+            ("192.168.1.7", Trust::Unverified),
+            ("sso.lan", Trust::Unverified),
+            ("web.a.svc:80", Trust::Unverified),
+            ("$host", Trust::Unverified),
+        ] {
+            let ingress = rule("shop.firm.net/=web").class(class).nginx("auth-url", &format!("https://{server}/auth"));
+            let served = new_cluster("").ingress("a/web", ingress).compile();
+            let trust = served.route("shop.firm.net/").filters.iter().find_map(|filter| match filter {
+                Filter::ExternalAuth(auth) => auth.backend.tls.as_ref().map(|tls| tls.trust.clone()),
+                _ => None,
+            });
+            assert_eq!(trust, Some(expected), "{class} {server}");
+        }
+    }
+}
+
+#[test]
 fn a_backend_is_verified_where_its_controller_verifies_it() {
     let web = |class| rule("h.test/=web").class(class).nginx("backend-protocol", "HTTPS");
     let with_ca = |class| web(class).nginx("proxy-ssl-secret", "ca");
