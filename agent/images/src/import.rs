@@ -10,6 +10,7 @@ use super::archive::{Archive, ArchivedImage, digest_of};
 use super::catalog::Catalog;
 use super::config::{ParsedConfig, parse_config};
 use super::overlay::MAX_LAYERS;
+use super::proof::Reuse;
 use super::reference::is_digest;
 use super::share::Meter;
 use super::store::NewImage;
@@ -90,9 +91,10 @@ impl ImageStore {
         for _ in 0..ATTEMPTS {
             let parsed = checked_config(&image.config, image.layers.len(), shown, &from)?;
             for (diff_id, layer) in parsed.diff_ids.iter().zip(&image.layers) {
-                if self.claim_layer(diff_id)?.is_none() {
+                if self.reuse(diff_id, None)? != Reuse::Always || self.claim_layer(diff_id)?.is_none() {
                     self.unpack_layer(diff_id, open(layer)?, &from, Meter::default())?;
                 }
+                self.note_proof(diff_id, None, true)?;
             }
             let inserted = self.insert(NewImage {
                 id: id.clone(),

@@ -26,8 +26,10 @@
 //! | [`pull`] | images from registries |
 //! | `pull_queue` | one pull at a time for a name and its credentials |
 //! | `pull_stored` | pulls that the store can satisfy once the digest is known |
+//! | `proof` | which pulls may use a layer that the node already has |
 //! | [`extract`] | one file out of an image |
 //! | [`collect`] | removes unused images when the disk fills |
+//! | `discard` | deletes the copies of pushed images that the cluster has removed |
 //! | [`access`] | which pods may use an image that was pulled with credentials |
 //! | [`overlay`] | mounts layers with overlayfs |
 //! | [`rootfs`] | root filesystems of containers |
@@ -43,6 +45,7 @@ pub mod catalog;
 pub mod collect;
 pub mod compression;
 pub mod config;
+mod discard;
 pub mod extract;
 pub mod folder;
 mod folder_layer;
@@ -55,6 +58,7 @@ mod lend;
 mod marks;
 pub mod overlay;
 pub mod platform;
+mod proof;
 pub mod pull;
 mod pull_queue;
 mod pull_stored;
@@ -240,6 +244,16 @@ pub trait Images: Send + Sync + 'static {
     /// An image used by a container stays on disk until the container is removed.
     fn remove<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<()>>;
 
+    /// Deletes the copy of a pushed image that the cluster has removed. Returns false if the administrator has put it on the node.
+    fn discard<'a>(&'a self, id: &'a str) -> BoxFuture<'a, ImageResult<bool>> {
+        Box::pin(async move { self.remove(id).await.map(|()| true) })
+    }
+
+    /// Deletes what interrupted pulls of a namespace's pushed images have left. An external runtime collects that itself.
+    fn discard_unfinished<'a>(&'a self, _namespace: &'a str) -> BoxFuture<'a, ImageResult<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Removes every image that no container uses, but for pinned ones and those of the images folder: for eviction, when
     /// the disk is short. Answers the bytes that became free.
     fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>>;
@@ -354,6 +368,16 @@ impl Images for LocalImages {
     fn remove<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<()>> {
         let reference = reference.to_owned();
         Box::pin(blocking(&self.store, move |store| store.remove(&reference).map(drop)))
+    }
+
+    fn discard<'a>(&'a self, id: &'a str) -> BoxFuture<'a, ImageResult<bool>> {
+        let id = id.to_owned();
+        Box::pin(blocking(&self.store, move |store| store.discard_pulled(&id)))
+    }
+
+    fn discard_unfinished<'a>(&'a self, namespace: &'a str) -> BoxFuture<'a, ImageResult<()>> {
+        let namespace = namespace.to_owned();
+        Box::pin(blocking(&self.store, move |store| store.discard_unfinished(&namespace)))
     }
 
     fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>> {

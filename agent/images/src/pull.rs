@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use coracle_common::cluster_images::is_in_domain;
 use coracle_tasks::fair::{Lane, Owner, Turn};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -15,6 +16,7 @@ use super::archive::{MAX_JSON, architecture, decompressed, digest_of};
 use super::bounds::check_room;
 use super::import::{ATTEMPTS, checked_config};
 use super::platform::Fit;
+use super::proof::{self, Reuse};
 use super::pull_queue::PullQueue;
 use super::share::Meter;
 use super::store::NewImage;
@@ -80,10 +82,37 @@ impl Requester<'_> {
     }
 
     /// The repository and those of the pod's credentials that got the image. `None`: it is for all.
-    fn pulled(self, name: &Reference, attempt: &Attempt) -> Option<(String, Option<PullCredentials>)> {
+    fn pulled(self, name: &Reference, attempts: &[Attempt]) -> Option<(String, Option<PullCredentials>)> {
         let Self::Pod(_, pod) = self else { return None };
-        let index = attempt.pod_credentials.filter(|_| attempt.session.credentials_shown());
+        // A layer may have needed credentials although the manifest did not.
+        let mut shown = attempts.iter().filter(|attempt| attempt.session.credentials_shown());
+        let index = shown.find_map(|attempt| attempt.pod_credentials);
         Some((name.name.clone(), index.and_then(|index| pod.get(index)).cloned()))
+    }
+
+    /// Whether every pod may use what these attempts have received so far.
+    fn is_public(self, name: &Reference, attempts: &[Attempt]) -> bool {
+        !is_in_domain(&name.name) && self.pulled(name, attempts).is_none_or(|(_, credentials)| credentials.is_none())
+    }
+}
+
+/// The pull of one image whose manifest is known.
+#[derive(Clone, Copy)]
+struct Pull<'a> {
+    name: &'a Reference,
+    /// The full name, for errors.
+    from: &'a str,
+    requester: Requester<'a>,
+    /// The first one has provided the manifest.
+    attempts: &'a [Attempt],
+    progress: &'a Progress,
+}
+
+impl Pull<'_> {
+    /// Whether the registry would send the blob to this pull.
+    async fn is_offered(self, blob: &Blob) -> bool {
+        let response = self.attempts[0].session.request(Method::HEAD, "blobs", &blob.digest, &HeaderMap::new()).await;
+        response.is_ok_and(|response| response.status().is_success())
     }
 }
 
@@ -171,7 +200,7 @@ impl Puller {
         let requester = Requester::Pod(&grant.namespace, &[]);
         let attempt = Attempt { session: grant.session(), pod_credentials: None };
         let (name, digest) = (grant.name.clone(), grant.digest.clone());
-        let pulled = requester.pulled(&name, &attempt);
+        let pulled = requester.pulled(&name, std::slice::from_ref(&attempt));
         let stored = self.blocking(move |store| store.adopt(&name, &digest, pulled, None)).await;
         if let Some(image) = stored.map_err(|error| error.to_string())? {
             return Ok(image);
@@ -202,7 +231,8 @@ impl Puller {
             let found = match find_digest(name, attempt).await {
                 Ok(None) => find_manifest(name, attempt).await,
                 Ok(Some(digest)) => {
-                    let (own, pulled, keeper) = (name.clone(), requester.pulled(name, attempt), requester.keeper());
+                    let pulled = requester.pulled(name, std::slice::from_ref(attempt));
+                    let (own, keeper) = (name.clone(), requester.keeper());
                     let stored = self.blocking(move |store| store.adopt(&own, &digest, pulled, keeper)).await;
                     match stored.map_err(|error| error.to_string())? {
                         Some(image) => return Ok(image),
@@ -249,7 +279,7 @@ impl Puller {
             progress.complete.store(0, Ordering::Relaxed);
             let mut layers = Vec::new();
             for (diff_id, blob) in parsed.diff_ids.iter().zip(&blobs) {
-                layers.push(self.layer(diff_id, blob, attempts, progress, &from, requester.namespace()));
+                layers.push(self.layer(diff_id, blob, Pull { name, from: &from, requester, attempts, progress }));
             }
             stream::iter(layers).buffer_unordered(LAYERS).try_collect::<Vec<()>>().await?;
             let new = NewImage {
@@ -259,7 +289,7 @@ impl Puller {
                 parsed,
                 pinned: false,
                 keeper: requester.keeper(),
-                pulled: requester.pulled(name, &attempts[0]),
+                pulled: requester.pulled(name, attempts),
                 namespace: requester.namespace(),
             };
             if let Some(image) = self.blocking(move |store| store.insert(new)).await? {
@@ -273,16 +303,10 @@ impl Puller {
     }
 
     /// Makes sure that a layer is unpacked.
-    async fn layer(
-        &self,
-        diff_id: &str,
-        blob: &Blob,
-        attempts: &[Attempt],
-        progress: &Progress,
-        from: &str,
-        namespace: Option<String>,
-    ) -> ImageResult<()> {
-        if self.claim(diff_id, from).await? {
+    async fn layer(&self, diff_id: &str, blob: &Blob, pull: Pull<'_>) -> ImageResult<()> {
+        let Pull { name, from, requester, attempts, progress } = pull;
+        let namespace = requester.namespace();
+        if self.claim(diff_id, blob, pull).await? {
             progress.received.fetch_add(blob.size, Ordering::Relaxed);
             progress.complete.fetch_add(1, Ordering::Relaxed);
             return Ok(());
@@ -292,14 +316,14 @@ impl Puller {
         let owner = Owner::new(namespace.as_deref().unwrap_or_default(), "");
         // Before the file is claimed, so that others who need it do not wait for this namespace's queue.
         let transfer_turn = self.transfer_turn(namespace.as_deref().unwrap_or_default()).await;
-        let path = folder.join(download_name(from, blob));
+        let path = folder.join(download_name(&name.name, blob));
         let partial = Partial::claim_file(path, &self.locks, blob, progress).await.map_err(io_error)?;
         // Whoever had it before us may have finished.
-        if self.claim(diff_id, from).await? {
+        if self.claim(diff_id, blob, pull).await? {
             progress.received.fetch_add(blob.size.saturating_sub(partial.length()), Ordering::Relaxed);
             partial.remove();
         } else {
-            if let Err(error) = self.transfer(blob, &partial, attempts, progress, from).await {
+            if let Err(error) = transfer(blob, &partial, pull).await {
                 if partial.length() == 0 {
                     partial.remove();
                 }
@@ -308,6 +332,7 @@ impl Puller {
             let permit = self.unpacks.enter(owner).await;
             drop(transfer_turn);
             let (diff_id, from, compressed) = (diff_id.to_owned(), from.to_owned(), blob.size);
+            let (source, is_public) = (proof::source(&name.name, &blob.digest), requester.is_public(name, attempts));
             self.blocking(move |store| {
                 // Unpacking continues when the pull is dropped.
                 let _permit = permit;
@@ -316,8 +341,10 @@ impl Puller {
                     Ok(stream) => store.unpack_layer(&diff_id, stream, &from, meter),
                     Err(source) => Err(ImageError::Io { what: format!("read layer {diff_id}"), source }),
                 };
+                // The proof comes first, since another pull may be waiting for the file.
+                let proven = unpacked.and_then(|_| store.note_proof(&diff_id, Some(&source), is_public));
                 partial.remove();
-                unpacked.inspect(|_| store.note_proof(&diff_id, &from))
+                proven
             })
             .await?;
         }
@@ -337,32 +364,23 @@ impl Puller {
         }
     }
 
-    /// Transfers a blob from the first endpoint that has it.
-    async fn transfer(
-        &self,
-        blob: &Blob,
-        partial: &Partial,
-        attempts: &[Attempt],
-        progress: &Progress,
-        from: &str,
-    ) -> ImageResult<()> {
-        let file = partial.open().and_then(|file| check_room(file, blob.size.saturating_sub(partial.length())));
-        file.map_err(|source| ImageError::Io { what: format!("transfer a layer of {} bytes", blob.size), source })?;
-        let mut failures = Failures::default();
-        for attempt in attempts {
-            match download(&attempt.session, blob, partial, progress).await {
-                Ok(()) => return Ok(()),
-                Err(error) => failures.push(error),
+    /// Whether the layer is unpacked, and this pull may use it without a transfer.
+    async fn claim(&self, diff_id: &str, blob: &Blob, pull: Pull<'_>) -> ImageResult<bool> {
+        let (layer, source) = (diff_id.to_owned(), proof::source(&pull.name.name, &blob.digest));
+        let is_public = match self.blocking(move |store| store.reuse(&layer, Some(&source))).await? {
+            Reuse::Always => true,
+            Reuse::IfOffered if pull.is_offered(blob).await => pull.requester.is_public(pull.name, pull.attempts),
+            Reuse::IfOffered | Reuse::Never => return Ok(false),
+        };
+        let layer = diff_id.to_owned();
+        self.blocking(move |store| {
+            let is_unpacked = store.claim_layer(&layer)?.is_some();
+            if is_unpacked && is_public {
+                store.note_proof(&layer, None, true)?;
             }
-        }
-        Err(damaged(from, &failures))
-    }
-
-    /// Whether the layer is unpacked, and the image `from` may use it without a transfer.
-    async fn claim(&self, diff_id: &str, from: &str) -> ImageResult<bool> {
-        let (diff_id, from) = (diff_id.to_owned(), from.to_owned());
-        self.blocking(move |store| Ok(!store.needs_proof(&diff_id, &from)? && store.claim_layer(&diff_id)?.is_some()))
-            .await
+            Ok(is_unpacked)
+        })
+        .await
     }
 
     async fn blocking<T: Send + 'static>(
@@ -373,10 +391,37 @@ impl Puller {
     }
 }
 
-/// Any registry can name the digest of a popular layer and then stall, so only pulls from the same one share a file.
-fn download_name(image: &str, blob: &Blob) -> String {
-    let registry = image.split('/').next().unwrap_or_default();
-    digest_of(format!("{registry}@{}", blob.digest).as_bytes()).trim_start_matches("sha256:").to_owned()
+/// Transfers a blob from the first endpoint that has it.
+async fn transfer(blob: &Blob, partial: &Partial, pull: Pull<'_>) -> ImageResult<()> {
+    let mut failures = Failures::default();
+    // Another pull may have left the whole file, for which this one would never have to send a request.
+    if partial.length() == blob.size
+        && !pull.is_offered(blob).await
+        && let Err(error) = partial.restart(pull.progress)
+    {
+        failures.push(error);
+        return Err(damaged(pull.from, &failures));
+    }
+    let file = partial.open().and_then(|file| check_room(file, blob.size.saturating_sub(partial.length())));
+    file.map_err(|source| ImageError::Io { what: format!("transfer a layer of {} bytes", blob.size), source })?;
+    for attempt in pull.attempts {
+        match download(&attempt.session, blob, partial, pull.progress).await {
+            Ok(()) => return Ok(()),
+            Err(error) => failures.push(error),
+        }
+    }
+    Err(damaged(pull.from, &failures))
+}
+
+/// Any registry can name the digest of a layer, and then stall or send only its last bytes. So only the pulls from one
+/// [`proof::owner`] share a file.
+fn download_name(repository: &str, blob: &Blob) -> String {
+    download_prefix(proof::owner(repository)) + digest_of(blob.digest.as_bytes()).trim_start_matches("sha256:")
+}
+
+/// What the names of an owner's downloads begin with.
+pub(crate) fn download_prefix(owner: &str) -> String {
+    format!("{}-", digest_of(owner.as_bytes()).trim_start_matches("sha256:"))
 }
 
 fn damaged(from: &str, error: &Failures) -> ImageError {

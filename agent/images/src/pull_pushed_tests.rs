@@ -92,7 +92,36 @@ async fn naming_the_layer_of_another_namespace_does_not_grant_it() {
     pull("other/app:forged").await.unwrap_err();
     pull("shop/app:1").await.unwrap();
     pull("other/app:forged").await.unwrap_err();
+    let tenants = registry(&content, false).await;
+    node.pull(&format!("{}/app:forged", tenants.host), &[]).await.unwrap_err();
     pull("other/app:1").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_discarded_image_leaves_only_the_layers_that_others_use() {
+    let (content, node) = (Content::default(), Node::new());
+    let cluster = ClusterRegistry::in_process(serving(&content, &Log::default()), Contact::default());
+    let pull = async |layers: &[&str]| {
+        push(&content, "1", layers);
+        let grant = cluster.look_up(&Reference::parse(NAME).unwrap(), POD).await.unwrap();
+        node.puller.pull_pushed(&grant, &Progress::default()).await.unwrap()
+    };
+    let (removed, kept) = (pull(&["base", "secret"]).await, pull(&["base"]).await);
+    assert!(node.store.discard_pulled(&removed.id).unwrap());
+    assert_eq!(node.count("layers"), 1);
+
+    // An interrupted pull has left a layer and a download.
+    node.store.claim_layer(&digest_of(&layer("base"))).unwrap();
+    assert!(node.store.discard_pulled(&kept.id).unwrap());
+    let download = download_prefix("cluster.coracle.local/shop");
+    fs::write(node.store.folder.join("downloads").join(download), "part").unwrap();
+    for (namespace, left) in [("other", 1), ("shop", 0)] {
+        node.store.discard_unfinished(namespace).unwrap();
+        assert_eq!([node.count("layers"), node.count("downloads")], [left; 2]);
+    }
+
+    node.store.add_builtin(b"program").unwrap();
+    assert!(!node.store.discard_pulled(&node.store.list().unwrap()[0].id).unwrap());
 }
 
 #[tokio::test]

@@ -15,6 +15,8 @@ use crate::{PullPolicy, SecretRef};
 
 #[path = "pull_pushed_tests.rs"]
 mod pushed;
+#[path = "pull_proof_tests.rs"]
+mod reuse;
 
 /// What a registry holds: by the last part of the path.
 type Content = Arc<Mutex<OrdMap<String, Vec<u8>>>>;
@@ -361,7 +363,7 @@ async fn a_namespace_with_a_stalled_registry_delays_no_other_pull_of_the_same_la
     let node = Node::new();
     let bytes = zstd::encode_all(&layer("a")[..], 1).unwrap();
     let blob = Blob { digest: digest_of(&bytes), size: bytes.len() as u64 };
-    let path = node.store.folder.join("downloads").join(download_name("stalled.invalid/app:1", &blob));
+    let path = node.store.folder.join("downloads").join(download_name("stalled.invalid/app", &blob));
     let _file = Partial::claim_file(path, &node.puller.locks, &blob, &Progress::default()).await.unwrap();
     let take_all = |lane: &Lane| Vec::from_iter(std::iter::from_fn(|| lane.try_enter(Owner::new("stalled", ""))));
     let held = [&node.puller.transfers, &node.puller.unpacks].map(take_all);

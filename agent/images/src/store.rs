@@ -12,7 +12,7 @@
 //! ```
 //! A layer is complete when its folder has its final name; an image is in the index only after its layers are on disk.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access::{Access, PullCredentials};
 use super::config::ParsedConfig;
+use super::proof::Proofs;
 use super::reference::{is_digest, is_identifier};
 use super::share::{Charge, Meter, Shortage};
 use super::{Image, ImageError, ImageResult, PullPolicy, Reference};
@@ -70,6 +71,9 @@ pub(crate) struct Index {
     /// Of the layers and images that pods have pulled, by id.
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
     pub(crate) charges: OrdMap<String, Charge>,
+    /// By diff id. A release that does not check proofs drops them when it changes the index.
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) proofs: OrdMap<String, Proofs>,
 }
 
 /// An image whose layers are in the store.
@@ -97,8 +101,6 @@ pub struct ImageStore {
     pub(crate) held: Mutex<HashMap<String, String>>,
     /// Namespaces that have exceeded their share since their unused images were last removed.
     pub(crate) over_share: Mutex<HashMap<String, Shortage>>,
-    /// The namespaces and layers of the latest proofs, which no image in the index may show yet.
-    pub(crate) proven: Mutex<VecDeque<(String, String)>>,
     /// Only one import unpacks at a time.
     pub(crate) importing: Mutex<()>,
     /// Whether this process runs the containers and may delete layers.
@@ -144,7 +146,6 @@ impl ImageStore {
             index: Mutex::default(),
             held: Mutex::default(),
             over_share: Mutex::default(),
-            proven: Mutex::default(),
             importing: Mutex::default(),
             agent,
             extra_registries: Vec::new(),
@@ -316,6 +317,7 @@ impl ImageStore {
         let mut next = index.0.clone();
         let result = work(&mut next)?;
         next.drop_stale_charges();
+        next.proofs.retain(|layer, _| next.layers.contains_key(layer));
         let after = serde_json::to_vec(&next).map_err(|error| failed("write the index".to_owned(), error.into()))?;
         if before != after {
             let path = self.folder.join("index.json");

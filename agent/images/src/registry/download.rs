@@ -144,7 +144,8 @@ impl Partial {
         written.await.map_err(io_error)
     }
 
-    fn restart(&self, progress: &Progress) -> Result<(), RegistryError> {
+    /// Drops what is there.
+    pub(crate) fn restart(&self, progress: &Progress) -> Result<(), RegistryError> {
         let mut content = self.content.lock();
         progress.received.fetch_sub(content.length, Ordering::Relaxed);
         content.restart().map_err(io_error)
