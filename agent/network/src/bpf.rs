@@ -11,9 +11,13 @@ const MAP_UPDATE_ELEM: i32 = 2;
 const MAP_DELETE_ELEM: i32 = 3;
 const PROG_LOAD: i32 = 5;
 const PROG_ATTACH: i32 = 8;
+const OBJ_GET_INFO_BY_FD: i32 = 15;
 const PROG_QUERY: i32 = 16;
 const MAP_LOOKUP_AND_DELETE_ELEM: i32 = 21;
 const LINK_CREATE: i32 = 28;
+const LINK_GET_FD_BY_ID: i32 = 30;
+const LINK_GET_NEXT_ID: i32 = 31;
+const LINK_TYPE_NETFILTER: u32 = 10;
 const CGROUP_DEVICE: u32 = 6;
 /// Linux 6.6 has added this place for programs, which run before the filters of tc.
 const TCX_INGRESS: u32 = 46;
@@ -237,6 +241,48 @@ pub fn attached_programs(link: u32) -> io::Result<usize> {
     // SAFETY: the request has no pointer.
     let (_, result) = unsafe { call(PROG_QUERY, &[pair(link, TCX_INGRESS)])? };
     Ok(result[3] as u32 as usize)
+}
+
+/// The family and the hook of each netfilter program on the machine. The kernel does not report their network namespaces.
+pub fn netfilter_hooks() -> io::Result<Vec<(u32, u32)>> {
+    let (mut hooks, mut id) = (Vec::new(), 0);
+    loop {
+        // SAFETY: the request has no pointer.
+        id = match unsafe { call(LINK_GET_NEXT_ID, &[id]) } {
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => return Ok(hooks),
+            result => result?.1[0] >> 32,
+        };
+        // SAFETY: the request has no pointer, and the command returns a descriptor.
+        let link = match unsafe { create(LINK_GET_FD_BY_ID, &[id]) } {
+            // The attachment has ended, or has not begun yet.
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EAGAIN)) => continue,
+            result => result?,
+        };
+        // This is the start of `struct bpf_link_info`.
+        let mut info = [0_u32; 8];
+        let head = pair(link.as_raw_fd().cast_unsigned(), size_of_val(&info) as u32);
+        // SAFETY: the pointer leads to as many bytes as stated. They are zero, so they name no further buffer.
+        unsafe { call(OBJ_GET_INFO_BY_FD, &[head, info.as_mut_ptr().expose_provenance() as u64])? };
+        hooks.extend((info[0] == LINK_TYPE_NETFILTER).then_some((info[4], info[5])));
+    }
+}
+
+/// Attaches a program that accepts everything to a hook of IPv4, until the result is closed.
+#[cfg(test)]
+pub fn attach_to_netfilter(hook: u32) -> io::Result<OwnedFd> {
+    const PROG_TYPE_NETFILTER: u32 = 32;
+    const NETFILTER: u32 = 45;
+    let mut code = Assembler::default();
+    code.set_word(0, libc::NF_ACCEPT as u32);
+    code.exit();
+    let (head, license) = (pair(PROG_TYPE_NETFILTER, code.0.len() as u32), address(c"Apache-2.0".as_ptr()));
+    let request = [head, address(code.0.as_ptr()), license, 0, 0, 0, 0, 0, pair(0, NETFILTER)];
+    // SAFETY: the pointers lead to as many instructions as stated and to a C string. The command returns a descriptor.
+    let program = unsafe { create(PROG_LOAD, &request)? };
+    // No other function may have the same priority, which is the last field.
+    let request = [program.as_raw_fd() as u64, NETFILTER.into(), pair(libc::NFPROTO_IPV4 as u32, hook), 77];
+    // SAFETY: the request has no pointer, and the command returns a descriptor.
+    unsafe { create(LINK_CREATE, &request) }
 }
 
 /// The result of a program for a frame that the loopback link receives. The frame goes nowhere.

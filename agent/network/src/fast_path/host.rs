@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
-use super::Settings;
 use super::program::{Action, Key};
+use super::{Filter, Settings};
+use crate::bpf;
 use crate::firewall::legacy;
 use crate::names::LINK_PREFIX;
 use crate::netlink::conntrack::{Connection, Tuple};
@@ -27,8 +28,8 @@ pub struct Host {
     netfilter: Socket,
     /// The links that the fast path may use.
     pub ports: Vec<Port>,
-    /// Another program wants to see forwarded packets, so there are no such links.
-    pub is_filtered: bool,
+    /// What may want to see forwarded packets, so that there are no such links.
+    pub filter: Option<Filter>,
     neighbours: Vec<(u32, IpAddr, Mac)>,
     /// The seconds for which conntrack keeps an idle established connection.
     timeout: u32,
@@ -37,22 +38,14 @@ pub struct Host {
 impl Host {
     pub fn open(settings: Settings) -> Result<Self, NetlinkError> {
         let (route, netfilter) = (Socket::route()?, Socket::netfilter()?);
-        Ok(Self {
-            settings,
-            route,
-            netfilter,
-            ports: Vec::new(),
-            is_filtered: false,
-            neighbours: Vec::new(),
-            timeout: 0,
-        })
+        Ok(Self { settings, route, netfilter, ports: Vec::new(), filter: None, neighbours: Vec::new(), timeout: 0 })
     }
 
     /// Reads the kernel again. A link with an ingress qdisc, as for a pod's bandwidth limit, has filters that the program would skip.
     pub fn refresh(&mut self) -> Result<(), NetlinkError> {
         self.ports.clear();
-        self.is_filtered = self.has_foreign_rules()?;
-        if self.is_filtered {
+        self.filter = self.find_filter()?;
+        if self.filter.is_some() {
             return Ok(());
         }
         let filtered = self.route.links_with_ingress_qdisc()?;
@@ -64,11 +57,25 @@ impl Host {
         Ok(())
     }
 
+    fn find_filter(&mut self) -> Result<Option<Filter>, NetlinkError> {
+        if self.has_foreign_rules()? {
+            return Ok(Some(Filter::Rules));
+        }
+        let is_on_path = |(family, hook): &(u32, u32)| *family == libc::NFPROTO_IPV4 as u32 && is_forwarding(*hook);
+        Ok(match (forwarding::has_ipsec_policies(), bpf::netfilter_hooks()) {
+            (Ok(true), _) => Some(Filter::Ipsec),
+            (_, Ok(hooks)) if hooks.iter().any(is_on_path) => Some(Filter::Program),
+            (Err(error), _) => Some(Filter::UnknownIpsec(error)),
+            (_, Err(error)) => Some(Filter::UnknownPrograms(error)),
+            (Ok(false), Ok(_)) => None,
+        })
+    }
+
     /// NAT chains do not count, because they see only the first packet of a connection.
     fn has_foreign_rules(&mut self) -> Result<bool, NetlinkError> {
         for chain in self.netfilter.chains()? {
             let is_on_path = chain.hook.is_some_and(|hook| match i32::from(chain.family) {
-                libc::NFPROTO_INET | libc::NFPROTO_IPV4 => ![NF_INPUT, NF_OUTPUT].contains(&hook),
+                libc::NFPROTO_INET | libc::NFPROTO_IPV4 => is_forwarding(hook),
                 // A redirected packet also skips the hook `egress`.
                 family => family == libc::NFPROTO_NETDEV,
             });
@@ -79,9 +86,7 @@ impl Host {
                 return Ok(true);
             }
         }
-        let is_legacy_in_use =
-            ["raw", "mangle", "filter", "security"].iter().any(|table| legacy::is_in_use(Family::Ip, table));
-        Ok(is_legacy_in_use || forwarding::has_ipsec_policies()?)
+        Ok(["raw", "mangle", "filter", "security"].iter().any(|table| legacy::is_in_use(Family::Ip, table)))
     }
 
     /// The established connection that these packets belong to.
@@ -140,6 +145,11 @@ impl Host {
         }
         Ok(Some(action))
     }
+}
+
+/// Whether forwarded packets pass a hook.
+fn is_forwarding(hook: u32) -> bool {
+    ![NF_INPUT, NF_OUTPUT].contains(&hook)
 }
 
 fn tuple(key: &Key) -> Tuple {

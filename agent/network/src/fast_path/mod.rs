@@ -10,7 +10,7 @@
 //!
 //! # Why it is safe
 //! - The ordinary path sets up every connection, so Services and policies decide as always. Our own rules accept every later packet
-//!   between pods. While another program has rules that those packets would pass, no connection is admitted.
+//!   between pods. While those packets would pass a [`Filter`] of another program, no connection is admitted.
 //! - An entry of the program is a copy of what conntrack and the routes would do. The worker derives it again every second, and
 //!   removes it if it differs. A lease stops the program when the worker stalls.
 //! - Any packet can take the ordinary path at any time, so it needs no step to leave the fast one. The end of the process detaches
@@ -54,11 +54,26 @@ struct Settings {
     table: String,
 }
 
+/// What the packets of the fast path would skip. What cannot be read counts as present.
+#[derive(Debug, thiserror::Error)]
+enum Filter {
+    #[error("another program has firewall rules for forwarded packets")]
+    Rules,
+    #[error("the node has an IPsec policy, or a default IPsec policy that blocks")]
+    Ipsec,
+    #[error("the machine has a netfilter program in eBPF for forwarded packets")]
+    Program,
+    #[error("the node cannot tell whether it has IPsec policies")]
+    UnknownIpsec(#[source] NetlinkError),
+    #[error("the node cannot tell whether it has netfilter programs in eBPF")]
+    UnknownPrograms(#[source] std::io::Error),
+}
+
 /// Why all traffic takes the ordinary path.
 #[derive(Debug, thiserror::Error)]
 enum Unavailable {
-    #[error("another program has firewall rules or IPsec policies for forwarded packets")]
-    Filtered,
+    #[error(transparent)]
+    Filtered(#[from] Filter),
     #[error("the kernel refuses the eBPF program")]
     Kernel(#[source] std::io::Error),
     #[error("a request to the kernel failed")]
@@ -68,7 +83,9 @@ enum Unavailable {
 impl Unavailable {
     fn finding(&self) -> Finding {
         let remedy = match self {
-            Self::Filtered => "none is needed, because the traffic must pass those rules",
+            Self::Filtered(Filter::UnknownIpsec(_)) => "run `modprobe xfrm_user`, and allow Coracle netlink sockets",
+            Self::Filtered(Filter::UnknownPrograms(_)) => "allow Coracle the system call bpf with CAP_SYS_ADMIN",
+            Self::Filtered(_) => "none is needed, because the traffic must pass that filter",
             Self::Kernel(_) => "use Linux 6.6 or later, and allow Coracle the system call bpf",
             Self::Request(_) => "wait, because the node tries again every 10 minutes",
         };
@@ -161,7 +178,7 @@ impl Trigger {
     }
 
     fn note_end(&mut self, outcome: Option<Result<(), Unavailable>>) {
-        if !matches!(outcome, Some(Ok(()) | Err(Unavailable::Filtered))) {
+        if !matches!(outcome, Some(Ok(()) | Err(Unavailable::Filtered(_)))) {
             self.paused_until = Instant::now() + RETRY_DELAY;
         }
         self.report(outcome.and_then(Result::err));

@@ -72,7 +72,7 @@ pub fn run(settings: Settings, is_wanted: &dyn Fn() -> bool) -> Result<(), Unava
         outcome.and(worker.check_connections(Admitted::has_just_begun))?;
         host = worker.host;
     }
-    if host.is_filtered { Err(Unavailable::Filtered) } else { Ok(()) }
+    host.filter.map_or(Ok(()), |filter| Err(filter.into()))
 }
 
 impl Worker {

@@ -1,5 +1,7 @@
 //! What the kernel does with a packet that it forwards: the links, their ingress qdiscs, the route, and IPsec.
 
+use std::path::Path;
+
 use nix::sys::socket::SockProtocol;
 
 use super::conntrack::Tuple;
@@ -19,6 +21,10 @@ const RTA_DPORT: u16 = 29;
 /// nix has no name for this protocol, whose number is that of TCP.
 const NETLINK_XFRM: SockProtocol = SockProtocol::Tcp;
 const XFRM_MSG_GETPOLICY: u16 = 0x15;
+const XFRM_MSG_GETDEFAULT: u16 = 0x28;
+const XFRM_USERPOLICY_ACCEPT: u8 = 2;
+/// This exists while programs can add IPsec policies without netlink.
+const PF_KEY: &str = "/proc/thread-self/net/pfkey";
 
 /// An Ethernet link that resolves neighbours, and is no part of another link.
 #[derive(Debug)]
@@ -67,13 +73,19 @@ impl Socket {
     }
 }
 
-/// Whether the namespace of the calling thread has any IPsec policy.
+/// Whether the namespace of the calling thread has any IPsec policy, or a default one that blocks. Needs Linux 5.15.
 pub fn has_ipsec_policies() -> Result<bool, NetlinkError> {
     let mut socket = match Socket::open(NETLINK_XFRM) {
-        Err(error) if error.raw_os_error() == Some(libc::EPROTONOSUPPORT) => return Ok(false),
+        Err(error) if error.raw_os_error() == Some(libc::EPROTONOSUPPORT) && !Path::new(PF_KEY).exists() => {
+            return Ok(false);
+        }
         opened => opened?,
     };
-    let (mut batch, mut found) = (Batch::new(), false);
+    // `struct xfrm_userpolicy_default` has a byte for each of the directions in, forward and out.
+    let (step, mut batch, mut found) = ("read the default IPsec policy", Batch::new(), None);
+    batch.push(step, &[], XFRM_MSG_GETDEFAULT, ACK, |message| message.raw(&[0; 4]));
+    socket.dump(&mut batch, |_, payload| found = payload.first_chunk().map(|it| *it != [XFRM_USERPOLICY_ACCEPT; 3]))?;
+    let (mut batch, mut found) = (Batch::new(), found.ok_or(NetlinkError::Answer(step))?);
     batch.push("list the IPsec policies", &[], XFRM_MSG_GETPOLICY, DUMP, |_| ());
     socket.dump_at_most(1, &mut batch, |_, _| found = true)?;
     Ok(found)

@@ -258,6 +258,35 @@ fn a_foreign_firewall_is_a_finding_until_it_is_gone_or_the_switch_is_off() {
 }
 
 #[test]
+fn a_default_ipsec_policy_and_a_netfilter_program_end_the_fast_path_and_are_named() {
+    let Some(pair) = Pair::new("0000f1i", &[]) else { return };
+    let ends = pair.fast_connection(SERVICE);
+    let await_reason = |reason: &str| {
+        until(reason, || {
+            pair.node(0).run(wake_trigger);
+            pair.cluster.hosts[0].config.findings.list().iter().any(|finding| finding.what.contains(reason))
+        });
+    };
+    // The kernel reports no namespace of a program, so this one also ends the fast path of other tests for a moment.
+    match pair.node(0).run(|| crate::bpf::attach_to_netfilter(proxy::tables::NF_FORWARD)) {
+        Ok(_program) => {
+            await_reason("netfilter program in eBPF");
+            assert!(pair.forwarded(|| (0..ROUND_TRIPS).for_each(|_| ends.exchange(100)))[0] >= 2 * ROUND_TRIPS);
+        }
+        Err(error) => coracle_golden::skip(&format!("needs a kernel with netfilter programs: {error}")),
+    }
+    pair.await_paths(&ends, [true; 2]);
+
+    pair.node(0).command("ip xfrm policy setdefault fwd block");
+    await_reason("default IPsec policy");
+    (&ends.0[0]).write_all(b"x").unwrap();
+    ends.0[1].set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    assert_eq!((&ends.0[1]).read(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+    pair.node(0).command("ip xfrm policy setdefault fwd accept");
+    pair.fast_connection(SERVICE);
+}
+
+#[test]
 fn the_switch_takes_effect_on_a_running_connection() {
     let Some(pair) = Pair::new("0000f1h", &[]) else { return };
     let ends = pair.fast_connection(SERVICE);
