@@ -25,6 +25,7 @@
 //! | [`announce`] | ARP and NDP for addresses of load balancers and for the API address |
 //! | [`nodes`] | what is kept of Node objects |
 //! | [`overlay`] | routes to the pods of other nodes |
+//! | `perimeter` | who may send into the pod network |
 //! | [`relay`] | datagrams to other nodes through a server |
 //! | [`detours`] | which nodes are reached at their overlay addresses instead of their own |
 //! | `reachability` | which of those nodes respond |
@@ -77,6 +78,7 @@ pub mod network;
 pub mod nft;
 pub mod nodes;
 pub mod overlay;
+mod perimeter;
 pub mod policy;
 pub mod proxy;
 mod reachability;

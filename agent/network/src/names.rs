@@ -38,6 +38,12 @@ pub fn relay_links(instance_id: &str) -> [String; 2] {
     ["r", "q"].map(|end| format!("{OVERLAY_PREFIX}{end}-{instance_id}"))
 }
 
+/// The links, besides those of pods, on which only the node itself and admitted members send.
+pub fn inside_links(instance_id: &str) -> Vec<String> {
+    let tunnels = [overlay_link(instance_id, false), overlay_link(instance_id, true), wireguard_link(instance_id)];
+    [&["lo".to_owned()][..], &tunnels, &relay_links(instance_id), &services_links(instance_id)].concat()
+}
+
 /// The hardware addresses of [`relay_links`]. They never leave the machine.
 pub const RELAY_MACS: [Mac; 2] = [*b"\x02corar", *b"\x02coraq"];
 
@@ -60,16 +66,14 @@ pub fn table(instance_id: &str) -> String {
     format!("coracle-{instance_id}")
 }
 
-/// The table of network policies: `coracle-<id>-policy-copy`.
-///
-/// Releases of cluster version 3 use this name and [`interim_policy_table`] the other way round. After a rollback they delete this
-/// table, whereas they could not replace one without an owner under the other name.
+/// The table of network policies: `coracle-<id>-policy-copy`. The previous release replaces a table of this name after a rollback.
 pub fn policy_table(instance_id: &str) -> String {
-    format!("{}-copy", interim_policy_table(instance_id))
+    format!("{}-policy-copy", table(instance_id))
 }
 
-/// The table that filters while [`policy_table`] is replaced.
-pub fn interim_policy_table(instance_id: &str) -> String {
+/// The table of the perimeter: `coracle-<id>-policy`. The previous release deletes a table of this name at every start and at an
+/// uninstall, so a rollback leaves no list of peers that nobody updates.
+pub fn perimeter_table(instance_id: &str) -> String {
     format!("{}-policy", table(instance_id))
 }
 

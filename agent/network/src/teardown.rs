@@ -125,6 +125,7 @@ fn remove_all(instance_id: &str, agent_dir: &Path, record: Option<&Record>) -> V
         .and_then(|mut kernel| kernel.delete());
     errors.extend(tables.err().map(NetworkError::from));
     errors.extend(super::policy::delete_table(instance_id).err());
+    errors.extend(super::perimeter::delete_table(instance_id).err());
     for family in [Family::Ip, Family::Ip6] {
         errors.extend(super::announce::redirect::remove_stale(instance_id, family).err());
     }

@@ -148,10 +148,10 @@ fn policies_hold_across_nodes_from_the_first_packet_and_over_restarts() {
     other.reaches(&db.url);
     assert_eventually!(60, "the node without enforcement has no table", {
         let tables = tables(&cluster.hosts[0]);
-        if tables.contains("-policy") { Err(tables) } else { Ok(()) }
+        if tables.contains("-policy-copy") { Err(tables) } else { Ok(()) }
     });
 
-    assert!(tables(&cluster.hosts[agent]).contains("-policy"));
+    assert!(tables(&cluster.hosts[agent]).contains("-policy-copy"));
     cluster.hosts[agent].stop();
     cluster.hosts[agent].coracle(&["uninstall"]).unwrap();
     assert_eq!(tables(&cluster.hosts[agent]), "");

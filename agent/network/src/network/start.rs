@@ -71,7 +71,8 @@ impl Network {
         } else {
             None
         };
-        let overlay = overlay::launch(&config, parts.firewall_rules, &client, relist.clone(), shutdown).await?;
+        let overlay = overlay::launch(&config, parts, &client, relist.clone(), shutdown).await?;
+        proxy.iter().for_each(|proxy| proxy.send(proxy::Input::Overlay(overlay.informer())));
         let attached = attached(&config, facts, &ipam);
         let (ours, pods) = (config.clone(), attached.clone());
         let informer = proxy.as_ref().map(crate::mailbox::Mailbox::informer);

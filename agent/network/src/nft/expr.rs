@@ -14,6 +14,7 @@ const META_OIFNAME: u32 = 7;
 const META_SKUID: u32 = 10;
 const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
+const META_SECPATH: u32 = 25;
 const CT_STATE: u32 = 0;
 const CT_STATUS: u32 = 2;
 const CT_DST_IP: u32 = 20;
@@ -99,6 +100,8 @@ pub enum Expr {
     NoReversePath,
     /// Go on if the destination of the connection was rewritten.
     WasDnat,
+    /// Go on if IPsec has decrypted the packet.
+    WasDecrypted,
     /// Load the destination address that the connection had before it was rewritten.
     OriginalDestination(Register),
     /// Load the packet's family, as [`Family::number`].
@@ -250,6 +253,10 @@ impl Expr {
                 conntrack(list, 0, CT_STATUS);
                 Self::Bitwise(0, STATUS_DNAT.to_ne_bytes().to_vec(), vec![0; 4]).write(list, family);
                 compare(list, 0, 1, &[0; 4]);
+            }
+            Self::WasDecrypted => {
+                meta(list, 1, 0, META_SECPATH);
+                compare(list, 0, 0, &[1]);
             }
             Self::OriginalDestination(register) => expression(list, "ct", |data| {
                 data.attr_be32(1, number(*register));

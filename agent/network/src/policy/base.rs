@@ -7,15 +7,13 @@
 
 use super::drops;
 use super::model::Direction;
-use super::ruleset::{ANY, Chain, Ruleset, Set, Statement};
+use super::ruleset::{ANY, Chain, Ruleset, Set, Statement, link_key, of_family};
 use crate::NetworkConfig;
 use crate::dns::PORT as DNS_PORT;
 use crate::netlink::route::octets;
 use crate::nft::expr::{Address, Expr, STATE_ESTABLISHED, STATE_RELATED};
 use crate::nft::{ElementData, Family, Hook, KeyType, SetData, SetSpec};
-use crate::overlay::plan::{PORT, VNI};
 use crate::proxy::tables::{NF_FORWARD, NF_INPUT, NF_PREROUTING, from_pod, state, within};
-use coracle_common::overlay::OverlayBackend;
 
 /// Links of isolated pods, each paired with itself: a pod that reaches itself through a Service.
 const HAIRPIN: &str = "hairpin";
@@ -29,7 +27,7 @@ const DNS_EGRESS: &str = "dns-egress";
 const FILTER_PRIORITY: i32 = 10;
 
 /// A table in which no pod is isolated.
-pub fn ruleset(config: &NetworkConfig, is_migrating: bool) -> Ruleset {
+pub fn ruleset(config: &NetworkConfig) -> Ruleset {
     let families = config.cluster_cidrs.iter().map(|cidr| Family::of(cidr.addr())).collect();
     let mut ruleset = Ruleset { families, ..Ruleset::default() };
     let mut add_set = |name, key, data| {
@@ -41,9 +39,8 @@ pub fn ruleset(config: &NetworkConfig, is_migrating: bool) -> Ruleset {
         add_set(isolated_set(direction), &[KeyType::Link], SetData::None);
     }
     let hairpin = vec![(ANY, vec![Expr::InName(0), Expr::OutName(4), Expr::InSet(0, HAIRPIN.into()), Expr::Accept])];
-    let overlay = protect_overlay(config, is_migrating);
-    let to_node = filter(Direction::Egress, [overlay.clone(), rewritten_dns(config), only_dns(config)].concat());
-    let egress = filter(Direction::Egress, [overlay, hairpin.clone()].concat());
+    let to_node = filter(Direction::Egress, [rewritten_dns(config), only_dns(config)].concat());
+    let egress = filter(Direction::Egress, hairpin.clone());
     ruleset.chains.extend([source_check()]);
     ruleset.chains.extend(drops::empty_chains());
     ruleset.chains.insert(DNS_EGRESS.into(), Chain { hook: None, rules: filter(Direction::Egress, Vec::new()) });
@@ -67,8 +64,7 @@ pub fn source_check() -> (String, Chain) {
 
 /// Drops the new connections of the pod behind `link` that `chain` does not accept.
 pub fn isolate(ruleset: &mut Ruleset, direction: Direction, link: &str, chain: String) {
-    let mut key = link.as_bytes().to_vec();
-    key.resize(libc::IFNAMSIZ, 0);
+    let key = link_key(link);
     for (set, key, data) in [
         (HAIRPIN.to_owned(), key.repeat(2), ElementData::None),
         (dispatch_map(direction), key.clone(), ElementData::Jump(chain)),
@@ -76,11 +72,6 @@ pub fn isolate(ruleset: &mut Ruleset, direction: Direction, link: &str, chain: S
     ] {
         ruleset.sets.entry(set).and_modify(|set| drop(set.elements.insert(key, data)));
     }
-}
-
-/// A rule for the packets of one family.
-pub fn of_family(family: Family, rule: Vec<Expr>) -> Statement {
-    (family, [vec![Expr::Family(0), Expr::Equal(0, vec![family.number()])], rule].concat())
 }
 
 /// The map from the links of isolated pods to their chains.
@@ -102,24 +93,6 @@ pub fn filter(direction: Direction, exceptions: Vec<Statement>) -> Vec<Statement
         rules.push((ANY, vec![link.clone(), Expr::InSet(0, isolated_set(direction)), verdict]));
     }
     rules
-}
-
-/// A VXLAN packet that a pod sends to a node, directly or through a Service, could carry any source address inside.
-/// During a migration the links have flannel's identifier, which is configurable, so the port alone decides.
-fn protect_overlay(config: &NetworkConfig, is_migrating: bool) -> Vec<Statement> {
-    if config.backend != OverlayBackend::Vxlan {
-        return Vec::new();
-    }
-    let mut is_overlay = vec![
-        Expr::L4Proto(0),
-        Expr::Equal(0, vec![libc::IPPROTO_UDP as u8]),
-        Expr::DestinationPort(0),
-        Expr::Equal(0, PORT.to_be_bytes().to_vec()),
-    ];
-    if !is_migrating {
-        is_overlay.extend([Expr::VxlanId(0), Expr::Equal(0, VNI.to_be_bytes()[1..].to_vec())]);
-    }
-    [from_pod(true), vec![Expr::WasDnat]].map(|origin| (ANY, [&is_overlay[..], &origin, &[Expr::Drop]].concat())).into()
 }
 
 /// Policies name port 53, which a query no longer has when it reaches the node's sockets.

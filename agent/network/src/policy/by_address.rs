@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use super::base::{self, of_family};
+use super::base;
 use super::drops;
 use super::model::Direction;
-use super::ruleset::{Ruleset, Set, Statement, set_name};
+use super::ruleset::{Ruleset, Set, Statement, of_family, set_name};
 use crate::NetworkConfig;
 use crate::dns::PORT as DNS_PORT;
 use crate::netlink::route::octets;

@@ -183,7 +183,6 @@ impl Owner<'_> {
 /// Pods, namespaces, and the groups that follow them.
 #[derive(Debug, Default)]
 pub struct Directory {
-    is_migrating: bool,
     pods: Pods,
     groups: OrdMap<String, Membership>,
     /// Addresses whose memberships have to be evaluated again.
@@ -223,16 +222,6 @@ impl Directory {
     /// Notes that CNI plug-ins have taken over the pods.
     pub fn set_cni(&mut self) {
         self.changed |= !std::mem::replace(&mut self.pods.has_cni, true);
-    }
-
-    /// Notes whether a node still runs k3s.
-    pub fn set_migrating(&mut self, is_migrating: bool) {
-        self.changed |= std::mem::replace(&mut self.is_migrating, is_migrating) != is_migrating;
-    }
-
-    /// Whether a node still runs k3s.
-    pub fn is_migrating(&self) -> bool {
-        self.is_migrating
     }
 
     /// Whether CNI plug-ins attach the pods.

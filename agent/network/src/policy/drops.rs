@@ -5,11 +5,10 @@ use std::time::Instant;
 
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 
-use super::base::of_family;
 use super::kernel::Kernel;
 use super::model::Direction;
 use super::objects::Objects;
-use super::ruleset::{Chain, Ruleset, Set};
+use super::ruleset::{Chain, Ruleset, Set, of_family};
 use crate::NetworkConfig;
 use crate::attempts::{Attempt, Log, Subject};
 use crate::netlink::NetlinkError;

@@ -1,4 +1,4 @@
-//! The policy table in the kernel. It outlives this process; a guard table with the same content outlives a flush of the ruleset.
+//! The table of policies or of the perimeter in the kernel. It outlives this process; a guard table with the same content outlives a flush of the ruleset.
 
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
@@ -9,12 +9,12 @@ use super::directory::{Member, Membership};
 use super::drops;
 use super::model::Group;
 use super::ruleset::{ANY, Ruleset, decode, set_name};
+use crate::Protocol;
 use crate::attempts::{self, Attempt, Log};
 use crate::netlink::conntrack::Flow;
 use crate::netlink::{NetlinkError, Socket};
 use crate::nft::{self, Family, TABLE_OWNER, Transaction};
 use crate::proxy::desired::protocol_number;
-use crate::{Protocol, names};
 
 /// The table of one instance, and the socket that writes it.
 #[derive(Debug)]
@@ -36,13 +36,24 @@ pub struct Kernel {
 
 impl Kernel {
     /// Opens the socket; changes nothing.
-    pub fn open(instance_id: &str) -> io::Result<Self> {
-        Self::of_table(names::policy_table(instance_id), names::interim_policy_table(instance_id), 0)
+    pub fn open(table: String) -> io::Result<Self> {
+        let interim = format!("{table}-interim");
+        Self::of_table(table, interim, 0)
     }
 
     fn of_table(table: String, interim: String, flags: u32) -> io::Result<Self> {
         let socket = nft::writer()?;
         Ok(Self { socket, table, interim, flags, guard: None, wants_guard: flags == 0, applied: None, logs: None })
+    }
+
+    /// Whether the kernel has the table, with whatever content.
+    pub fn exists(&mut self) -> Result<bool, NetlinkError> {
+        Ok(self.socket.inet_table(&self.table)?.is_some())
+    }
+
+    /// Has the next [`Self::apply`] rebuild the table.
+    pub fn forget(&mut self) {
+        self.applied = None;
     }
 
     /// Makes the table hold `ruleset`. After an error it holds what it held before.
@@ -52,7 +63,7 @@ impl Kernel {
         let mut guard = match self.guard.take() {
             Some(guard) => guard,
             None => {
-                let guard = Self::of_table(nft::guard_name(&self.interim), nft::guard_name(&self.table), TABLE_OWNER)?;
+                let guard = Self::of_table(nft::guard_name(&self.table), nft::guard_name(&self.interim), TABLE_OWNER)?;
                 Box::new(Self { logs: self.logs.clone(), ..guard })
             }
         };
@@ -97,19 +108,26 @@ impl Kernel {
     /// after it, and find both empty. A copy of the table filters meanwhile.
     fn rebuild(&mut self, ruleset: &Ruleset) -> Result<(), NetlinkError> {
         let copy = self.interim.clone();
-        let exists = self.socket.inet_table(&self.table)?.is_some();
-        for table in exists.then_some(&copy).into_iter().chain([&self.table]) {
-            let mut transaction = Transaction::inet(table);
-            transaction.replace_table(ANY, self.flags);
-            ruleset.write(&Ruleset::default(), &mut transaction);
-            transaction.commit(&mut self.socket)?;
+        if self.exists()? {
+            // An owned copy ends with the process, so that a release which does not know its name never meets it.
+            match self.replace(Transaction::inet(&copy), TABLE_OWNER, ruleset) {
+                Err(error) if nft::is_unknown_flag(&error) => self.replace(Transaction::inet(&copy), 0, ruleset)?,
+                result => result?,
+            }
         }
+        self.replace(Transaction::inet(&self.table), self.flags, ruleset)?;
         if let Some(logs) = &self.logs {
             let mut transaction = Transaction::inet(&self.table);
             logs.write(&Ruleset { chains: drops::empty_chains(), ..Ruleset::default() }, &mut transaction);
             attempts::commit(transaction, &mut self.socket);
         }
         self.delete_table(&copy)
+    }
+
+    fn replace(&mut self, mut transaction: Transaction, flags: u32, ruleset: &Ruleset) -> Result<(), NetlinkError> {
+        transaction.replace_table(ANY, flags);
+        ruleset.write(&Ruleset::default(), &mut transaction);
+        transaction.commit(&mut self.socket)
     }
 
     /// Deletes the table if it exists.
@@ -129,9 +147,8 @@ impl Kernel {
 
     /// The members that the table has for a group; none when they cannot be read.
     pub fn members(&mut self, group: &Group) -> Vec<Member> {
-        let table = if matches!(self.socket.inet_table(&self.table), Ok(None)) { &self.interim } else { &self.table };
         let of_family = |family| {
-            let elements = self.socket.inet_elements(table, &set_name(&group.name, family));
+            let elements = self.socket.inet_elements(&self.table, &set_name(&group.name, family));
             elements.unwrap_or_default().into_iter().filter_map(move |(key, _)| decode(family, &key))
         };
         [Family::Ip, Family::Ip6].into_iter().flat_map(of_family).collect()

@@ -26,14 +26,14 @@ mod by_address;
 mod directory;
 mod drops;
 mod follow;
-mod kernel;
+pub(crate) mod kernel;
 pub mod model;
 mod objects;
 mod overruns;
 mod plan;
 mod proxies;
 pub mod ranges;
-mod ruleset;
+pub(crate) mod ruleset;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -53,7 +53,7 @@ use super::feed::Relist;
 use super::ipam::Attachment;
 use super::mailbox::Mailbox;
 use super::netlink::NetlinkError;
-use super::{NetworkConfig, NetworkError};
+use super::{NetworkConfig, NetworkError, names};
 pub(super) use drops::Drops;
 #[cfg(test)]
 pub(super) use objects::Source;
@@ -141,13 +141,13 @@ impl Enforcer {
 
 /// Tries what policies need of the kernel beyond what Services need. Leaves a table in the calling thread's network namespace.
 pub(crate) fn probe() -> Result<(), NetlinkError> {
-    kernel::Kernel::open("probe")?
+    kernel::Kernel::open(names::policy_table("probe"))?
         .apply(ruleset::Ruleset { chains: [base::source_check()].into(), ..Default::default() })
 }
 
 /// Deletes the table of an instance in the network namespace of the calling thread.
 pub(crate) fn delete_table(instance_id: &str) -> Result<(), NetworkError> {
-    Ok(kernel::Kernel::open(instance_id).map_err(NetlinkError::from)?.delete()?)
+    Ok(kernel::Kernel::open(names::policy_table(instance_id)).map_err(NetlinkError::from)?.delete()?)
 }
 
 /// Removes what an earlier start with enforcement has left. Blocking.

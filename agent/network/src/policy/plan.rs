@@ -9,12 +9,12 @@ use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::quarantine::{self, Verdict, Work};
 use coracle_tasks::budget::{self, Budget};
 
-use super::base::{self, of_family};
+use super::base;
 use super::by_address;
 use super::directory::{Directory, Inherited, LocalPod};
 use super::model::{Direction, Group, Peers, Policy, Ports, Rule};
 use super::ranges::Ranges;
-use super::ruleset::{ANY, Chain, Ruleset, Set, Statement, set_name};
+use super::ruleset::{ANY, Chain, Ruleset, Set, Statement, of_family, set_name};
 use crate::NetworkConfig;
 use crate::names::content_hash;
 use crate::nft::expr::{Address, Expr};
@@ -70,7 +70,7 @@ fn plan_without(
     directory: &Directory,
     inherited: Inherited<'_>,
 ) -> Result<(Ruleset, OrdSet<String>), Abandoned> {
-    let ruleset = base::ruleset(config, directory.is_migrating());
+    let ruleset = base::ruleset(config);
     let mut planner = Planner { config, directory, inherited, ruleset, cost: 0 };
     // The proxy's source address is not ours to choose on another network.
     if !directory.has_cni() {

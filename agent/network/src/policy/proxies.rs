@@ -6,9 +6,9 @@
 use coracle_apimachinery::selector::Labels;
 use coracle_common::ingress::{NAMESPACE, SERVICE};
 
-use super::base::{self, of_family};
+use super::base;
 use super::model::{Direction, Pod};
-use super::ruleset::{ANY, Chain, Ruleset};
+use super::ruleset::{ANY, Chain, Ruleset, of_family};
 use crate::NetworkConfig;
 use crate::nft::expr::Expr;
 use crate::nft::{Family, Hook};

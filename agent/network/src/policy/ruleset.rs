@@ -112,6 +112,18 @@ fn write_group(new: &Membership, old: Option<&Membership>, family: Family, out: 
     out.add_elements(family, &name, keys(&new.members, &before).iter().map(|key| (key.as_slice(), &ElementData::None)));
 }
 
+/// A rule for the packets of one family.
+pub fn of_family(family: Family, rule: Vec<Expr>) -> Statement {
+    (family, [vec![Expr::Family(0), Expr::Equal(0, vec![family.number()])], rule].concat())
+}
+
+/// The name of a link as a key.
+pub fn link_key(link: &str) -> Vec<u8> {
+    let mut key = link.as_bytes().to_vec();
+    key.resize(libc::IFNAMSIZ, 0);
+    key
+}
+
 /// The name of a set that exists once for each family.
 pub fn set_name(stem: &str, family: Family) -> String {
     format!("{stem}-{}", if family == Family::Ip { "v4" } else { "v6" })

@@ -48,8 +48,6 @@ pub enum Input {
     Proxies(Sources),
     /// CNI plug-ins have taken over the pods.
     Cni,
-    /// Whether a node still runs k3s.
-    Migrating(bool),
     /// Takes the events about policies.
     Recorder(Recorder),
     /// Replies when all earlier inputs are in the kernel, or with the reason why they are not.
@@ -72,7 +70,7 @@ pub fn start(config: &NetworkConfig, attached: &[Attachment], relist: Relist) ->
     let mut worker = Worker {
         config: config.clone(),
         objects: Objects::load(config, attached),
-        kernel: Kernel::open(&config.instance_id)?,
+        kernel: Kernel::open(crate::names::policy_table(&config.instance_id))?,
         is_current: false,
         assigned: OrdSet::new(),
         swept: Instant::now(),
@@ -194,7 +192,6 @@ impl Worker {
             Input::Detach(uid) => self.objects.directory.detach(&uid),
             Input::Proxies(sources) => self.objects.directory.set_proxies(sources),
             Input::Cni => self.objects.directory.set_cni(),
-            Input::Migrating(is_migrating) => self.objects.directory.set_migrating(is_migrating),
             Input::Recorder(recorder) => self.overruns.recorder = Some(recorder),
             Input::Barrier(reply) => {
                 self.barriers.retain(|waiting| !waiting.is_closed());

@@ -14,6 +14,7 @@ use super::desired::{Frontend, FrontendAddress, protocol_number};
 use super::plan::Diff;
 use super::stranded::{Fate, Fates};
 use super::tables::Settings;
+use crate::nodes::Addresses;
 
 /// Largest transaction that is sent as one; the kernel copies it whole.
 const LARGE: usize = 32 << 20;
@@ -143,7 +144,7 @@ impl Kernel {
 
     /// Forgets flows for UDP whose endpoint is gone, and those that began before there was one: nothing ends them
     /// otherwise as long as the client keeps sending.
-    pub fn forget_datagrams(&mut self, diff: &Diff) -> Result<usize, NetlinkError> {
+    pub fn forget_datagrams(&mut self, diff: &Diff, nodes: &Addresses) -> Result<usize, NetlinkError> {
         if diff.datagrams.is_empty() {
             return Ok(0);
         }
@@ -157,7 +158,8 @@ impl Kernel {
             };
             let flows = self.socket.flows(any, udp)?;
             let is_node = |ip: IpAddr| {
-                Some(ip) != settings.cluster_dns && (ip.is_loopback() || addresses.iter().any(|(_, own)| *own == ip))
+                let is_own = ip.is_loopback() || addresses.iter().any(|(_, own)| *own == ip);
+                Some(ip) != settings.cluster_dns && (is_own || nodes.all.contains(&ip) && !nodes.internal.contains(&ip))
             };
             let stale: Vec<_> = flows.iter().filter(|flow| is_stale(flow, is_node, diff)).collect();
             count += stale.len();

@@ -9,6 +9,7 @@
 //! | [`plan`] | the state of all, and the difference to the kernel's (pure) |
 //! | [`stranded`] | the endpoints on nodes that this one cannot reach (pure) |
 //! | [`detoured`] | the ports of nodes that pods reach through the overlay (pure) |
+//! | `external` | routes and node ports at the external addresses of nodes (pure) |
 //! | [`tables`] | the fixed maps, chains and rules |
 //! | [`health`] | `healthCheckNodePort` |
 //! | [`kernel`] | transactions on the tables of this instance |
@@ -22,6 +23,7 @@
 
 pub mod desired;
 pub mod detoured;
+mod external;
 #[cfg(test)]
 mod golden;
 pub mod grants;
@@ -51,10 +53,11 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use super::config::NetworkConfig;
 use super::detours::Detours;
 use super::host;
-use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
+use super::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use super::netlink::Socket;
 use super::nft::{self, Family};
 use super::nodes::Addresses;
+use super::overlay;
 use super::reachability::Losses;
 use super::sysctl::Sysctls;
 use desired::NodeFacts;
@@ -126,6 +129,8 @@ pub(crate) enum Input {
     Listeners,
     /// Whether this node leaves the ports of routes to Services.
     IngressDisabled(bool),
+    /// Where the cluster IPs outside the configured ranges go.
+    Overlay(Informer<overlay::Input>),
     /// Where events about Services go.
     Recorder(Recorder),
     /// Another program changed our tables.
@@ -175,6 +180,8 @@ pub(crate) fn start(
         refused: None,
         findings: config.findings.clone(),
         recorder: None,
+        overlay: None,
+        added_ips: OrdSet::new(),
         machine: Machine { ranges: [&config.cluster_cidrs[..], &config.service_cidrs].concat(), ..Machine::default() },
         node_ips: config.node_ips.clone(),
         exposed: OrdSet::new(),
@@ -256,6 +263,9 @@ struct Worker {
     refused: Option<String>,
     findings: Findings,
     recorder: Option<Recorder>,
+    overlay: Option<Informer<overlay::Input>>,
+    /// What the overlay was last sent.
+    added_ips: OrdSet<IpAddr>,
     /// Without what is known of servers and of this node's configuration.
     machine: Machine,
     node_ips: Vec<IpAddr>,
@@ -371,6 +381,16 @@ impl Worker {
         self.findings.set(Code::HostPortsWithheld, host_ports);
     }
 
+    /// The perimeter protects the addresses of added ServiceCIDRs too, although nodes do not watch those objects.
+    fn report_added_ips(&mut self) {
+        let is_added = |ip: &IpAddr| !self.machine.ranges.iter().any(|range| range.contains(ip));
+        let ips: OrdSet<IpAddr> = self.plan.cluster_ips().filter(is_added).gather();
+        if let Some(overlay) = self.overlay.as_ref().filter(|_| ips != self.added_ips) {
+            self.added_ips.clone_from(&ips);
+            overlay.send(overlay::Input::AddedServiceIps(ips));
+        }
+    }
+
     fn is_ready(&self) -> bool {
         self.listed.services_once && self.listed.slices_once
     }
@@ -406,6 +426,7 @@ impl Worker {
             Input::Nodes(addresses) => self.machine.nodes = addresses,
             Input::IngressDisabled(is_disabled) => self.machine.is_ingress_disabled = is_disabled,
             Input::Listeners => self.exposed.clear(),
+            Input::Overlay(overlay) => self.overlay = Some(overlay),
             Input::Recorder(recorder) => self.recorder = Some(recorder),
             Input::Disturbed => self.built = false,
             #[cfg(test)]
@@ -578,6 +599,7 @@ impl Worker {
         self.observe_machine();
         let mut diff = self.plan.take();
         self.report_withheld();
+        self.report_added_ips();
         let detoured = self.plan.detoured_services();
         if detoured != *self.detoured.borrow() {
             self.detoured.send_replace(detoured);
@@ -611,7 +633,7 @@ impl Worker {
         let health = self.plan.health();
         self.health.send_if_modified(|known| (*known != health).then(|| *known = health).is_some());
         self.end_stale_connections();
-        match self.kernel.forget_datagrams(&diff) {
+        match self.kernel.forget_datagrams(&diff, &self.machine.nodes) {
             Ok(flows) => {
                 let (added, removed) = diff.counts();
                 tracing::debug!(added, removed, flows, elapsed = ?started.elapsed(), "services synced");

@@ -16,6 +16,7 @@ use super::desired::{
     port_key, target,
 };
 use super::detoured::{DetouredServices, HostEndpoints, is_on_host};
+use super::external;
 use super::grants::{Grant, Grants};
 use super::health::Health;
 use super::machine::{Machine, Port};
@@ -231,6 +232,11 @@ impl Plan {
         self.services.keys().cloned().collect()
     }
 
+    /// Those of all Services.
+    pub fn cluster_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.services.values().flat_map(|service| &service.cluster_ips).copied()
+    }
+
     /// The ports on which external addresses and host ports can collide with something else, and those whose listeners decide
     /// where a detour ends.
     pub fn exposed_ports(&self) -> OrdSet<Port> {
@@ -262,6 +268,9 @@ impl Plan {
         let external = self.services.iter().filter(|(_, service)| !service.external_ips.is_empty());
         for key in external.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.touch(&key);
+        }
+        if machine.nodes != self.machine.nodes {
+            self.touch(&crate::ingress::own_service());
         }
         self.touch_pods();
         self.machine = machine;
@@ -326,7 +335,11 @@ impl Plan {
     fn contribution(&self, key: &Key) -> Contribution {
         let Some((service, grant)) = self.served(key) else { return Contribution::default() };
         let endpoints = Endpoints::new(service, self.slices_of(key));
-        contribution(key, service, &endpoints, &self.node, grant.endpoints, |frontend| grant.has(frontend))
+        let mut wanted = contribution(key, service, &endpoints, &self.node, grant.endpoints, |it| grant.has(it));
+        if *key == crate::ingress::own_service() {
+            wanted.elements.extend(external::routes(self.slices_of(key), &self.machine.nodes, &self.node));
+        }
+        wanted
     }
 
     /// The contribution of a changed Service, as a unit of work.
@@ -504,6 +517,7 @@ impl Plan {
                 }
             }
         }
+        elements.extend(external::addresses(&self.machine.nodes, &self.node));
         let ips = self.pods.values().flat_map(|pod| &pod.ips);
         for ip in ips.filter(|ip| self.node.families.contains(&Family::of(**ip))) {
             elements.insert((Family::of(*ip), Map::Hairpin, octets(*ip).repeat(2)), ElementData::None);

@@ -78,13 +78,19 @@ pub enum Map {
     Detours,
     /// The addresses of nodes whose node ports this one serves to its pods instead, and its own end of the detours.
     DetouredNodes,
+    /// The external addresses of nodes, at which this one serves node ports to its pods and programs.
+    ExternalAddresses,
+    /// The ports of routes at those addresses, which lead to this node's ingress proxy.
+    OwnProxy,
+    /// As `OwnProxy`, on a node that must use the proxies of others.
+    OtherProxies,
 }
 
 use KeyType::{Address as Addr, Index, Port, Protocol as Proto};
 
 impl Map {
     /// All of them.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 21] = [
         Self::Services,
         Self::Endpoints,
         Self::NodePorts,
@@ -103,6 +109,9 @@ impl Map {
         Self::Firewall,
         Self::Detours,
         Self::DetouredNodes,
+        Self::ExternalAddresses,
+        Self::OwnProxy,
+        Self::OtherProxies,
     ];
 
     /// Its name in the kernel.
@@ -126,6 +135,9 @@ impl Map {
             Self::Firewall => "firewall",
             Self::Detours => "detours",
             Self::DetouredNodes => "detoured-nodes",
+            Self::ExternalAddresses => "external-addresses",
+            Self::OwnProxy => "own-proxy",
+            Self::OtherProxies => "other-proxies",
         }
     }
 
@@ -137,12 +149,14 @@ impl Map {
             | Self::NoEndpoints
             | Self::HostPortsByAddress
             | Self::Firewall
-            | Self::Detours => &[Addr, Proto, Port],
+            | Self::Detours
+            | Self::OwnProxy
+            | Self::OtherProxies => &[Addr, Proto, Port],
             Self::Endpoints | Self::LocalEndpoints => &[Addr, Proto, Port, Index],
             Self::NodePorts | Self::LocalNodePorts | Self::NoEndpointNodePorts | Self::HostPorts => &[Proto, Port],
             Self::NodePortEndpoints | Self::LocalNodePortEndpoints => &[Proto, Port, Index],
             Self::Hairpin => &[Addr, Addr],
-            Self::Tunnelled | Self::Confined | Self::DetouredNodes => &[Addr],
+            Self::Tunnelled | Self::Confined | Self::DetouredNodes | Self::ExternalAddresses => &[Addr],
         };
         let data = match self {
             Self::Services | Self::LocalServices | Self::NodePorts | Self::LocalNodePorts | Self::Firewall => {
@@ -153,7 +167,8 @@ impl Map {
             | Self::Hairpin
             | Self::Tunnelled
             | Self::Confined
-            | Self::DetouredNodes => SetData::None,
+            | Self::DetouredNodes
+            | Self::ExternalAddresses => SetData::None,
             _ => SetData::Value(&[Addr, Port]),
         };
         SetSpec { key, data }
@@ -284,6 +299,15 @@ fn port_key() -> (Vec<Expr>, Register) {
     (vec![Expr::L4Proto(0), Expr::DestinationPort(1)], 2)
 }
 
+/// Leads a node port to its Service.
+fn node_ports() -> Vec<Expr> {
+    [port_key().0, vec![Expr::VerdictMap(0, Map::NodePorts.name().into())]].concat()
+}
+
+fn destination_in(set: Map) -> Vec<Expr> {
+    vec![Expr::Address(Address::Destination, 0), Expr::InSet(0, set.name().into())]
+}
+
 /// What the fixed rules depend on, for one family.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -340,7 +364,7 @@ impl Settings {
         ] {
             transaction.add_chain(family, name, Some(Hook { kind, number, priority }));
         }
-        for name in ["services", "local-policy", TO_TUNNELLED, CLAMP, REFUSE] {
+        for name in ["services", "local-policy", TO_EXTERNAL, TO_TUNNELLED, CLAMP, REFUSE] {
             transaction.add_chain(family, name, None);
         }
         for log in [NO_SERVICE, NO_POD] {
@@ -383,7 +407,8 @@ impl Settings {
             ("firewall-check-output", self.firewall()),
             ("prerouting", self.prerouting()),
             ("local-policy", self.local_policy()),
-            ("output", vec![vec![Expr::Jump("services".into())]]),
+            ("output", self.output()),
+            (TO_EXTERNAL, self.external()),
             ("services", self.services()),
             ("postrouting", self.postrouting()),
             (TO_TUNNELLED, self.hide_clients()),
@@ -427,6 +452,10 @@ impl Settings {
         }
         outside.push(Expr::Jump("local-policy".into()));
         let mut rules = vec![outside, vec![Expr::Jump("services".into())]];
+        if let Some(pods) = self.cluster_cidr {
+            let rule = |action| [within(Address::Source, pods, true), action].concat();
+            rules.extend([self.to_external(), self.translate(Map::OtherProxies)].map(rule));
+        }
         rules.extend(self.redirects.iter().flat_map(|redirects| redirects.rules(self)));
         if let Some(pods) = self.cluster_cidr
             && !self.has_cni
@@ -436,18 +465,34 @@ impl Settings {
         rules
     }
 
+    /// Another node's proxy would take a connection of this node's proxy for one of the node, and admit it past allowlists.
+    fn output(&self) -> Vec<Vec<Expr>> {
+        let not_ingress =
+            vec![Expr::SocketUser(0), Expr::NotEqual(0, coracle_common::ingress::USER_ID.to_ne_bytes().to_vec())];
+        let other_proxies = [not_ingress, self.translate(Map::OtherProxies)].concat();
+        vec![vec![Expr::Jump("services".into())], self.to_external(), other_proxies]
+    }
+
+    fn to_external(&self) -> Vec<Expr> {
+        [destination_in(Map::ExternalAddresses), vec![Expr::Jump(TO_EXTERNAL.into())]].concat()
+    }
+
+    fn external(&self) -> Vec<Vec<Expr>> {
+        vec![self.translate(Map::OwnProxy), node_ports()]
+    }
+
+    /// Rewrites the destination by a map of address, protocol and port.
+    fn translate(&self, map: Map) -> Vec<Expr> {
+        let rewrite = vec![Expr::Map(0, map.name().into(), 0), Expr::Dnat(0, address_registers(self.family))];
+        [address_key(self.family).0, rewrite].concat()
+    }
+
     /// Both ends of a detour. At the far end, a process may listen on the node's own address only.
     fn detours(&self) -> Vec<Vec<Expr>> {
-        let (mut known_port, _) = address_key(self.family);
-        known_port.extend([Expr::Map(0, Map::Detours.name().into(), 0), Expr::Dnat(0, address_registers(self.family))]);
-        let mut node_port =
-            vec![Expr::Address(Address::Destination, 0), Expr::InSet(0, Map::DetouredNodes.name().into())];
-        node_port.extend(port_key().0);
-        node_port.push(Expr::VerdictMap(0, Map::NodePorts.name().into()));
-        let mut rules = vec![known_port, node_port];
+        let mut rules = vec![self.translate(Map::Detours), [destination_in(Map::DetouredNodes), node_ports()].concat()];
         if let Some((gateway, node)) = self.gateway.zip(self.node_ip.filter(|ip| !ip.is_loopback())) {
             let mut arriving = [from_pod(false), within(Address::Destination, gateway.into(), true)].concat();
-            arriving.extend([Expr::Address(Address::Destination, 0), Expr::InSet(0, Map::DetouredNodes.name().into())]);
+            arriving.extend(destination_in(Map::DetouredNodes));
             arriving.extend([Expr::L4Proto(0), Expr::Equal(0, vec![libc::IPPROTO_TCP as u8])]);
             arriving.extend([Expr::Immediate(0, crate::netlink::route::octets(node)), Expr::DnatAddress(0)]);
             rules.push(arriving);
@@ -467,9 +512,7 @@ impl Settings {
     fn services(&self) -> Vec<Vec<Expr>> {
         let (mut frontends, _) = address_key(self.family);
         frontends.push(Expr::VerdictMap(0, Map::Services.name().into()));
-        let mut node_ports = self.to_node();
-        node_ports.extend(port_key().0);
-        node_ports.push(Expr::VerdictMap(0, Map::NodePorts.name().into()));
+        let node_ports = [self.to_node(), node_ports()].concat();
         let rewrite = |map: Map| [Expr::Map(0, map.name().into(), 0), Expr::Dnat(0, address_registers(self.family))];
         // A pod chooses its `hostIP` freely: it must not take an address that is not the node's.
         let mut host_address = self.to_node();
@@ -531,6 +574,9 @@ impl Settings {
             Expr::Jump(TO_TUNNELLED.into()),
         ]];
         rules.extend(self.useless_sources().into_iter().map(|rule| [rule, stand_in()].concat()));
+        // A route that leads back to the proxy comes from the external address, as through a router, and passes no allowlist as the node.
+        let external = vec![Expr::OriginalDestination(0), Expr::InSet(0, Map::ExternalAddresses.name().into())];
+        rules.push([to_self(), from_ingress(), external, vec![Expr::OriginalDestination(0), Expr::Snat(0)]].concat());
         // The route to a pod would give the ingress proxy the gateway's address.
         if !self.translates_ingress && self.node_ip.is_some_and(|ip| !ip.is_loopback()) {
             rules.push([to_pod(true), from_ingress(), stand_in()].concat());
@@ -549,7 +595,7 @@ impl Settings {
             }
         }
         rules.push([to_pod(true), vec![Expr::Return]].concat());
-        rules.push(vec![Expr::OutName(0), Expr::Equal(0, b"lo\0".to_vec()), Expr::Return]);
+        rules.push([to_self(), vec![Expr::Return]].concat());
         if self.has_cni {
             // The plug-in masquerades what leaves the cluster. As with kube-proxy, only clients of Services that are no pods remain.
             if let Some((pods, services)) = self.cluster_cidr.zip(self.service_cidr) {
@@ -674,6 +720,7 @@ pub fn within(which: Address, range: IpNet, inside: bool) -> Vec<Expr> {
 }
 
 const TO_TUNNELLED: &str = "to-tunnelled";
+const TO_EXTERNAL: &str = "to-external";
 const CLAMP: &str = "clamp";
 const REFUSE: &str = "refuse";
 
@@ -701,6 +748,11 @@ pub(crate) fn from_pod(yes: bool) -> Vec<Expr> {
 /// `oifname "cv*"`.
 fn to_pod(yes: bool) -> Vec<Expr> {
     vec![Expr::OutName(0), name_test(yes)]
+}
+
+/// `oifname "lo"`.
+fn to_self() -> Vec<Expr> {
+    vec![Expr::OutName(0), Expr::Equal(0, b"lo\0".to_vec())]
 }
 
 fn name_test(yes: bool) -> Expr {

@@ -9,6 +9,8 @@
 //! | `changing_rules` | packets that meet a transaction on the Service tables |
 //! | `cluster` | stories of several nodes |
 //! | `pod_routes` | pods that read and change their routes |
+//! | `perimeter` | machines that are no members |
+//! | `external` | routes and node ports at the external addresses of nodes |
 //! | `direct` | direct routes beside VXLAN |
 //! | `fast_path` | busy connections that skip netfilter |
 //! | `relayed` | pairs without a direct path |
@@ -29,6 +31,7 @@ mod cyclonus;
 mod direct;
 mod dns;
 mod evidence;
+mod external;
 mod fast_path;
 mod figures;
 mod firewall;
@@ -36,6 +39,7 @@ mod floating;
 mod hosts;
 mod lifecycle;
 mod node;
+mod perimeter;
 mod pod_routes;
 mod policy;
 mod policy_cluster;

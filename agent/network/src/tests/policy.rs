@@ -13,14 +13,14 @@ fn ips(texts: &[&str]) -> Vec<IpAddr> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
-fn bind(space: &Space, address: &str) -> UdpSocket {
+pub fn bind(space: &Space, address: &str) -> UdpSocket {
     let address: SocketAddr = address.parse().unwrap();
     space.run(move || UdpSocket::bind(address).unwrap())
 }
 
 /// Asserts whether `receiver` gets a datagram. Only one that is expected is waited for long.
 #[track_caller]
-fn assert_arrives(receiver: &UdpSocket, expected: bool) {
+pub fn assert_arrives(receiver: &UdpSocket, expected: bool) {
     receiver.set_read_timeout(Some(Duration::from_millis(if expected { 20_000 } else { 200 }))).unwrap();
     assert_eq!(receiver.recv(&mut [0; 64]).is_ok(), expected);
 }
@@ -29,7 +29,7 @@ fn assert_arrives(receiver: &UdpSocket, expected: bool) {
 fn golden_table_of_every_kind_of_rule() {
     let Some(cluster) = Cluster::for_policies("0000a00", 1) else { return };
     let (host, _db) = (&cluster.hosts[0], cluster.pod(0, "db"));
-    assert!(!host.nft().contains("table inet"), "no table without a policy");
+    assert!(!host.nft().contains("-policy-copy"), "no table without a policy");
     cluster.report(0, "web", "web", &ips(&["10.42.2.2", "fd42:0:0:2::2"]));
     cluster.policy("elsewhere", FROM_WEB);
     let handle = host.table_handle();
@@ -48,7 +48,7 @@ fn golden_table_of_every_kind_of_rule() {
     coracle_golden::check("src/policy/golden/table.txt", &table[table.find("\tset ").unwrap()..]);
     cluster.list(Source::Policies, Vec::new());
     // The guard table ends with its socket, of which a child of another test may hold a copy until it executes.
-    until("the tables are deleted", || !host.nft().contains("table inet"));
+    until("the tables are deleted", || !host.nft().contains("-policy-copy"));
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn the_usual_rules_for_kube_dns_open_the_responder_and_nothing_else_of_the_node(
 }
 
 /// A UDP datagram to port 9000, as the overlay would carry it to node `n1`.
-fn vxlan_packet(from: IpAddr, to: IpAddr) -> Vec<u8> {
+pub fn vxlan_packet(from: IpAddr, to: IpAddr) -> Vec<u8> {
     let octets = netlink::route::octets;
     let mut ip = [vec![0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0, 0], octets(from), octets(to)].concat();
     let checksum = overlay::probe::checksum(&ip);
@@ -134,28 +134,12 @@ fn forged_sources_forged_overlay_packets_and_link_local_addresses_get_around_not
             assert_arrives(&victim, is_open && to.is_ipv6());
         }
         send(&at(evil.ips[0], 0), "192.0.2.1:8472", &vxlan_packet(web.ips[0], db.ips[0]));
-        assert_arrives(&victim, is_open);
+        assert_arrives(&victim, false);
         if !is_open {
             cluster.policy("evil", "egress: []");
         }
         send(&format!("[fe80::bad%{link}]:0"), &format!("[ff02::1%{link}]:9000"), b"link-local");
         assert_arrives(&node, is_open);
-    }
-}
-
-#[test]
-fn flannels_identifier_is_closed_to_pods_only_during_a_migration() {
-    let Some(cluster) = Cluster::for_policies("0000a0f", 1) else { return };
-    let (host, from, to) = (&cluster.hosts[0], cluster.pod(0, "from"), cluster.pod(0, "to"));
-    cluster.policy("db", FROM_WEB);
-    let receiver = bind(&to.space, "[::]:8472");
-    for is_migrating in [false, true, false] {
-        host.network.enforcer().worker.send(Input::Migrating(is_migrating));
-        host.await_policies();
-        for (source, destination) in from.ips.iter().zip(&to.ips) {
-            bind(&from.space, &at(source, 0)).send_to(&[8, 0, 0, 0, 0, 0, 1, 0], at(destination, 8472)).unwrap();
-            assert_arrives(&receiver, !is_migrating);
-        }
     }
 }
 
@@ -211,7 +195,7 @@ fn a_foreign_flush_has_no_lasting_effect_also_on_kernels_without_owned_tables() 
     for host in &cluster.hosts {
         let db = host.unreported_pod("n/db");
         host.node.command("nft flush ruleset");
-        until("the table is there", || host.node.command("nft list tables").contains("-policy"));
+        until("the table is there", || host.node.command("nft list tables").contains("-policy-copy"));
         db.is_denied(&host.config.node_ips[..1], 22);
     }
 }

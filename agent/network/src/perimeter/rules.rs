@@ -1,0 +1,180 @@
+//! The content of the perimeter's table. Pure.
+//!
+//! The packets of pods and tunnels leave `prerouting` within its first two rules, and only the first packet of a connection is
+//! looked up by its destination. The other two base chains test for the tunnel's port first.
+
+use coracle_apimachinery::address::PRIVATE_RANGES;
+use ipnet::IpNet;
+
+use super::admission::{Admission, Machine, Uplink};
+use crate::netlink::route::octets;
+use crate::nft::expr::{Address, Expr, STATE_ESTABLISHED, STATE_RELATED};
+use crate::nft::{ElementData, Family, Hook, KeyType, SetData, SetSpec};
+use crate::overlay::plan::PORT;
+use crate::policy::ranges::Ranges;
+use crate::policy::ruleset::{ANY, Chain, Ruleset, Set, Statement, link_key, of_family, set_name};
+use crate::proxy::tables::{NF_FORWARD, NF_INPUT, NF_PREROUTING, from_pod, state, within};
+use crate::{NetworkConfig, names};
+
+/// After connection tracking, and before destination NAT, so that node ports and external addresses are not taken for pods.
+const PRIORITY: i32 = -140;
+const FAMILIES: [Family; 2] = [Family::Ip, Family::Ip6];
+/// The chain for packets that claim a pod's address on an uplink.
+const POD_SOURCE: &str = "pod-source";
+/// The chain for new connections from an uplink to protected addresses.
+const ENTERING: &str = "entering";
+/// The chain for the tunnel packets that this machine receives.
+const TUNNEL: &str = "tunnel";
+/// The chain that drops what a public link has delivered, unless IPsec has carried it.
+const PUBLIC_LINK: &str = "public-link";
+
+/// The whole table.
+pub fn ruleset(config: &NetworkConfig, machine: &Machine, admission: &Admission, has_cni: bool) -> Ruleset {
+    let mut table = Table { ruleset: Ruleset::default(), machine, admission };
+    table.connections(config, has_cni);
+    if !admission.vnis.is_empty() {
+        table.tunnels(config);
+    }
+    let decrypted = machine.has_ipsec.then(|| (ANY, vec![Expr::WasDecrypted, Expr::Return]));
+    table.chain(PUBLIC_LINK, None, decrypted.into_iter().chain([(ANY, vec![Expr::Drop])]).collect());
+    table.ruleset
+}
+
+struct Table<'a> {
+    ruleset: Ruleset,
+    machine: &'a Machine,
+    admission: &'a Admission,
+}
+
+impl Table<'_> {
+    fn connections(&mut self, config: &NetworkConfig, has_cni: bool) {
+        let (machine, admission) = (self.machine, self.admission);
+        let lans: Vec<IpNet> = machine.uplinks.iter().flat_map(Uplink::private_ipv6_subnets).collect();
+        let lans = self.ranges("lans", Address::Source, &lans, &[], &Expr::Accept);
+        let mut members = vec![self.close_unused_links()];
+        members.extend(self.ranges("routed", Address::Source, &admission.routed, &[], &Expr::Accept));
+        let public = self.uplinks("public-links", Uplink::is_public);
+        let public = vec![(ANY, [public, vec![Expr::Jump(PUBLIC_LINK.into())]].concat())];
+        let private = self.ranges("private", Address::Source, &PRIVATE_RANGES, &[], &Expr::Accept);
+        let rest = vec![(ANY, vec![Expr::Drop])];
+        self.chain(ENTERING, None, [lans, members.clone(), public.clone(), private, rest].concat());
+
+        let own: Vec<IpNet> = machine.node_ips.iter().map(|ip| IpNet::from(*ip)).collect();
+        let enter = Expr::Goto(ENTERING.into());
+        let mut entering = self.ranges("protected", Address::Destination, &admission.protected, &own, &enter);
+        let mut rules = Vec::new();
+        if has_cni {
+            // The links of a plug-in have no known names, and its pods may have addresses outside the cluster's range.
+            let outer = self.uplinks("outer-links", |link| link.has_any(&machine.node_ips) || link.has_public_ipv4());
+            entering.iter_mut().for_each(|(_, rule)| drop(rule.splice(..0, outer.clone())));
+        } else {
+            let inside = self.links("inside-links", names::inside_links(&config.instance_id).iter());
+            rules.extend([from_pod(true), inside].map(|link| (ANY, [link, vec![Expr::Accept]].concat())));
+            let forged = self.ranges("tunnelled", Address::Source, &admission.tunnelled, &[], &Expr::Drop);
+            self.chain(POD_SOURCE, None, [members, forged, public].concat());
+            rules.extend(config.cluster_cidrs.iter().map(|pods| {
+                let rule = [within(Address::Source, *pods, true), vec![Expr::Jump(POD_SOURCE.into())]].concat();
+                of_family(Family::of(pods.addr()), rule)
+            }));
+        }
+        rules.push((ANY, [state(STATE_ESTABLISHED | STATE_RELATED), vec![Expr::Accept]].concat()));
+        self.chain("prerouting", Some(NF_PREROUTING), [rules, entering].concat());
+    }
+
+    fn tunnels(&mut self, config: &NetworkConfig) {
+        let admission = self.admission;
+        let is_tunnel = |vni: &u32| {
+            vec![
+                Expr::L4Proto(0),
+                Expr::Equal(0, vec![libc::IPPROTO_UDP as u8]),
+                Expr::DestinationPort(0),
+                Expr::Equal(0, PORT.to_be_bytes().to_vec()),
+                Expr::VxlanId(0),
+                Expr::Equal(0, vni.to_be_bytes()[1..].to_vec()),
+            ]
+        };
+        let to = |chain: &str| -> Vec<Statement> {
+            admission.vnis.iter().map(|vni| (ANY, [is_tunnel(vni), vec![Expr::Goto(chain.into())]].concat())).collect()
+        };
+        self.chain("input", Some(NF_INPUT), to(TUNNEL));
+        self.chain("forward", Some(NF_FORWARD), to("forwarded-tunnel"));
+
+        let mut rules = vec![(ANY, [from_pod(true), vec![Expr::Drop]].concat()), self.close_unused_links()];
+        for family in FAMILIES {
+            let peers = admission.peers.iter().filter(|ip| Family::of(**ip) == family);
+            let elements = peers.map(|ip| (octets(*ip), ElementData::None));
+            let test = self.set(set_name("peers", family), family, &[KeyType::Address], SetData::None, elements);
+            rules.push(of_family(family, vec![Expr::Address(Address::Source, 0), test, Expr::Accept]));
+        }
+        rules.push((ANY, vec![Expr::Drop]));
+        self.chain(TUNNEL, None, rules);
+
+        // What a pod or a Service's client sends to another machine gets this node's address, which that machine would trust.
+        let to_pods = config.cluster_cidrs.iter().map(|pods| {
+            of_family(Family::of(pods.addr()), [within(Address::Destination, *pods, true), vec![Expr::Accept]].concat())
+        });
+        let disguised = [from_pod(true), vec![Expr::WasDnat]].map(|origin| (ANY, [origin, vec![Expr::Drop]].concat()));
+        self.chain("forwarded-tunnel", None, to_pods.chain(disguised).collect());
+    }
+
+    /// No member sends on a public link that lacks the node's address, so the address of one is forged there.
+    fn close_unused_links(&mut self) -> Statement {
+        let own_ends = &self.admission.own_ends;
+        let unused = self.uplinks("unused-links", |link| link.is_public() && !link.has_any(own_ends));
+        (ANY, [unused, vec![Expr::Jump(PUBLIC_LINK.into())]].concat())
+    }
+
+    fn chain(&mut self, name: &str, hook: Option<u32>, rules: Vec<Statement>) {
+        let hook = hook.map(|number| Hook { kind: "filter", number, priority: PRIORITY });
+        self.ruleset.chains.insert(name.into(), Chain { hook, rules });
+    }
+
+    /// Adds a set, and returns the test for it.
+    fn set(
+        &mut self,
+        name: String,
+        family: Family,
+        key: &'static [KeyType],
+        data: SetData,
+        elements: impl Iterator<Item = (Vec<u8>, ElementData)>,
+    ) -> Expr {
+        let set = Set { family, spec: SetSpec { key, data }, elements: elements.collect() };
+        self.ruleset.sets.insert(name.clone(), set);
+        Expr::InSet(0, name)
+    }
+
+    /// Matches what arrives on one of these links.
+    fn links<'n>(&mut self, name: &str, links: impl Iterator<Item = &'n String>) -> Vec<Expr> {
+        let elements = links.map(|link| (link_key(link), ElementData::None));
+        vec![Expr::InName(0), self.set(name.into(), ANY, &[KeyType::Link], SetData::None, elements)]
+    }
+
+    fn uplinks(&mut self, name: &str, is_wanted: impl Fn(&Uplink) -> bool) -> Vec<Expr> {
+        let machine = self.machine;
+        self.links(name, machine.uplinks.iter().filter(|link| is_wanted(link)).map(|link| &link.name))
+    }
+
+    /// The rules that give a verdict to an address in `ranges` but not in `except`.
+    fn ranges(
+        &mut self,
+        stem: &str,
+        which: Address,
+        ranges: &[IpNet],
+        except: &[IpNet],
+        verdict: &Expr,
+    ) -> Vec<Statement> {
+        let rule = |family: Family| {
+            let bounds = |all: &[IpNet]| -> Vec<_> {
+                all.iter().filter(|range| Family::of(range.addr()) == family).copied().map(Ranges::bounds).collect()
+            };
+            let except = Ranges::new(bounds(except));
+            let ranges = Ranges::new(bounds(ranges).into_iter().flat_map(|range| except.gaps(range)).collect());
+            ranges.as_slice().first()?;
+            let name = set_name(&format!("{stem}-{}", names::content_hash(&format!("{ranges:?}"))), family);
+            let elements = ranges.elements(family.address_len());
+            let test = self.set(name, family, &[KeyType::Address], SetData::Intervals, elements);
+            Some(of_family(family, vec![Expr::Address(which, 0), test, verdict.clone()]))
+        };
+        FAMILIES.into_iter().filter_map(rule).collect()
+    }
+}
