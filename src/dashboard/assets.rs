@@ -12,8 +12,9 @@ macro_rules! files {
 
 const PAGE: &str = include_str!("web/index.html");
 const FILES: &[(&str, &str)] = files! {
-    "base.css" "icon.svg" "lib/access.js" "lib/api.js" "lib/calls.js" "lib/diagnosis.js" "lib/dom.js" "lib/format.js" "lib/graph.js"
-    "lib/health.js" "lib/history.js" "lib/kinds.js" "lib/live.js" "lib/log.js" "lib/metrics.js" "lib/placement.js" "lib/router.js"
+    "base.css" "icon.svg" "lib/access.js" "lib/api.js" "lib/calls.js" "lib/changes.js" "lib/diagnosis.js" "lib/dom.js"
+    "lib/format.js" "lib/graph.js" "lib/health.js" "lib/history.js" "lib/kinds.js" "lib/labels.js" "lib/live.js"
+    "lib/log.js" "lib/metrics.js" "lib/patches.js" "lib/placement.js" "lib/router.js"
     "lib/search.js" "lib/secrets.js" "lib/selection.js" "lib/streams.js" "main.js" "parts/actions.js" "parts/bulk.js" "parts/chart.js"
     "parts/containers.js" "parts/dialog.js" "parts/drain.js" "parts/events.js" "parts/excerpts.js" "parts/findings.js"
     "parts/grid.js" "parts/nodes.js" "parts/picture.js" "parts/related.js" "parts/review.js" "parts/rollback.js"

@@ -12,6 +12,8 @@ const SHELL_IMAGE = "example.test/shell:1";
 
 const run = (program, args, options) => execFileSync(program, args, { encoding: "utf8", stdio: "pipe", maxBuffer: 1 << 28, ...options }).trim();
 const kubectl = (...args) => run("kubectl", ["--kubeconfig", KUBECONFIG, "--cache-dir", path.join(HOSTS, "cache"), ...args]);
+const read = (namespace, name) => JSON.parse(kubectl("-n", namespace, "get", name, "-o", "json"));
+const discard = (namespace) => kubectl("delete", "namespace", namespace, "--wait=false");
 const coracle = (host, ...args) => run(CORACLE_BIN, [...args, "--data-dir", path.join(HOSTS, host, "data")]);
 // Not through a pipe, which a started server would keep open.
 const hosts = (verb, host) => execFileSync(path.join(__dirname, "../hosts"), [verb, HOSTS, host], { stdio: "ignore" });
@@ -85,4 +87,4 @@ async function startDashboard(...args) {
   return { output, link, origin: new URL(link).origin, nextLink, pid: child.pid, stop: () => child.kill() };
 }
 
-module.exports = { HOSTS, KUBECONFIG, apply, coracle, deployment, hello, hosts, importShell, ingress, kubectl, object, pod, service, shell, shellArchive, startDashboard };
+module.exports = { HOSTS, KUBECONFIG, apply, coracle, deployment, discard, hello, hosts, importShell, ingress, kubectl, object, pod, read, service, shell, shellArchive, startDashboard };

@@ -4,13 +4,11 @@ const assert = require("node:assert/strict");
 const fs = require("node:fs");
 const path = require("node:path");
 const { SIZES, assertAccessible, eventually, open } = require("./browser.cjs");
-const { HOSTS, apply, coracle, deployment, hello, ingress, kubectl, object, pod, startDashboard } = require("./cluster.cjs");
+const { HOSTS, apply, coracle, deployment, discard, hello, ingress, kubectl, object, pod, read, startDashboard } = require("./cluster.cjs");
 
 const MARKUP = "<img class=injected src=x>";
 const RBAC = "rbac.authorization.k8s.io/v1";
 const base64 = (text) => Buffer.from(text).toString("base64");
-const read = (namespace, name) => JSON.parse(kubectl("-n", namespace, "get", name, "-o", "json"));
-const discard = (namespace) => kubectl("delete", "namespace", namespace, "--wait=false");
 const texts = (page, selector, expected) => eventually(async () => assert.deepEqual(await page.locator(selector).allInnerTexts(), expected));
 /** Waits for a row of a table with these cells. */
 const hasRow = (page, ...cells) => eventually(async () => {

@@ -396,6 +396,8 @@ story("a workload is scaled, restarted, rolled back and deleted", async (page) =
   await page.locator("dialog del").getByText("restartedAt").waitFor();
   await page.push("Roll back");
   await eventually(() => assert.equal(restarted(), ""));
+  // A deletion is refused if the page has not received the rollback yet.
+  await page.reload();
   await page.push("Delete");
   await page.push("Delete");
   await page.sees("There are no Deployments in act.");
@@ -628,6 +630,7 @@ story("on the network it has no rights but those of a token", async (_, own) => 
 });
 
 require("./features.cjs")(story);
+require("./changes.cjs")(story);
 
 story("every view is accessible at both widths and in both themes", async (page) => {
   await tour(page, async (name) => {

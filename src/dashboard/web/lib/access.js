@@ -28,6 +28,7 @@ function review(kind, spec) {
 }
 
 export async function loadUser() {
+  reviews.clear();
   const body = { apiVersion: "authentication.k8s.io/v1", kind: "SelfSubjectReview" };
   const [session, identity, seesAll] = await Promise.all([
     own("session"),

@@ -64,7 +64,8 @@ export function parse(text) {
 
 /** A request to the dashboard's server. The response's warnings are appended to `warnings`. @param {string} path @param {Options} options @returns {Promise<Json>} */
 export async function own(path, { method, body, type = "application/json", accept = "application/json", signal, warnings } = {}) {
-  const headers = { accept, "content-type": type, authorization: `Bearer ${localStorage.getItem(SESSION_KEY)}` };
+  const session = localStorage.getItem(SESSION_KEY);
+  const headers = { accept, "content-type": type, authorization: `Bearer ${session}` };
   let response, text;
   try {
     response = await fetch(`/-/${path}`, { method: method ?? (body === undefined ? "GET" : "POST"), headers, body: JSON.stringify(body), signal });
@@ -80,7 +81,9 @@ export async function own(path, { method, body, type = "application/json", accep
   } catch {
     // A proxy on the way may respond with plain text.
   }
-  throw report(fromStatus({ message: text.slice(0, 500) || response.statusText, ...status, code: response.status }));
+  const error = fromStatus({ message: text.slice(0, 500) || response.statusText, ...status, code: response.status });
+  // The late refusal of an earlier session does not end the present one.
+  throw session === localStorage.getItem(SESSION_KEY) ? report(error) : error;
 }
 
 /** A request to the cluster. @param {string} path @param {Options} [options] @returns {Promise<Json>} */
@@ -89,9 +92,6 @@ export async function request(path, options) {
   reportOnline();
   return response;
 }
-
-/** @param {string} path @param {Json} body @param {Options} [options] */
-export const mergePatch = (path, body, options) => request(path, { method: "PATCH", type: "application/merge-patch+json", body, ...options });
 
 /** A query string of the parameters that have a value. @param {Record<string, string | number | boolean | null | undefined>} parameters */
 export function query(parameters) {

@@ -99,6 +99,18 @@ function adopt(current, next) {
   return true;
 }
 
+/** The second half of a double click, or a held Enter key, must not press the button that the first has brought up. */
+export function ignoreRepeatedPresses() {
+  /** @param {Event} event @param {string} selector */
+  const ignore = (event, selector) => {
+    if (!(event.target instanceof Element && event.target.closest(selector))) return;
+    event.preventDefault();
+    event.stopPropagation();
+  };
+  addEventListener("click", (event) => event.detail > 1 && ignore(event, "button:not(.grid *, .touch *)"), true);
+  addEventListener("keydown", (event) => event.repeat && event.key === "Enter" && ignore(event, "button, dialog"), true);
+}
+
 /** Resolves after the time, or earlier when the signal aborts. @param {number} milliseconds @param {AbortSignal} [signal] @returns {Promise<void>} */
 export function sleep(milliseconds, signal) {
   return new Promise((resolve) => {

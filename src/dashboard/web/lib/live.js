@@ -6,7 +6,7 @@ import { BACKUP_ANNOTATIONS } from "./health.js";
 import { apiPath } from "./kinds.js";
 import { stream } from "./streams.js";
 
-const TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+export const TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 /** The first page is small, so that rows appear at once. */
 const PAGES = [200, 2000];
 const POLL_INTERVAL = 15_000;
@@ -84,7 +84,7 @@ export class Live {
   /** @param {Record<string, string | number | boolean | undefined>} parameters */
   #path(parameters) {
     const { namespace, name, labels, fields } = this.#selection;
-    const fieldSelector = name ? `metadata.name=${name.replace(/[\\,=]/g, "\\$&")}` : fields;
+    const fieldSelector = name ? nameSelector(name) : fields;
     return apiPath(this.#kind, namespace) + query({ labelSelector: labels, fieldSelector, ...parameters });
   }
 
@@ -162,12 +162,15 @@ export class Live {
 }
 
 /** Annotations are large, and those of a Secret may hold its data, so a row keeps only those of its columns. @param {Json} row @returns {Item} */
-function toRow({ cells, object }) {
+export function toRow({ cells, object }) {
   const all = object?.metadata?.annotations ?? {};
   const kept = BACKUP_ANNOTATIONS.filter((key) => key in all).map((key) => [key, all[key]]);
   const annotations = kept.length ? Object.fromEntries(kept) : undefined;
   return { cells, received: Date.now(), metadata: { name: String(cells[0]), ...object?.metadata, annotations } };
 }
+
+/** @param {string} name */
+export const nameSelector = (name) => `metadata.name=${name.replace(/[\\,=]/g, "\\$&")}`;
 
 /** Kinds that are not stored have no UID. @param {Item} item */
 export function keyOf({ metadata }) {

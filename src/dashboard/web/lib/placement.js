@@ -3,23 +3,12 @@
 import { query, request } from "./api.js";
 import { entries } from "./format.js";
 import { apiPath, builtIn } from "./kinds.js";
+import { holds } from "./labels.js";
 
 /** The most that Kubernetes supports. */
 const NODES_MAX = 5000;
 
 /** `claim` is missing where the cause is not a volume. @typedef {{cause: "volume" | "unreadable" | "selector" | "alone" | "unavailable" | "taint" | "combination", claim?: string}} Obstacle */
-
-/** @param {Json} requirement @param {string | undefined} value */
-function holds({ operator, values = [] }, value) {
-  switch (operator) {
-    case "In": return values.includes(value);
-    case "NotIn": return !values.includes(value);
-    case "Exists": return value !== undefined;
-    case "DoesNotExist": return value === undefined;
-    case "Gt": return Number(value) > Number(values[0]);
-    default: return Number(value) < Number(values[0]);
-  }
-}
 
 /** One term must match, with all its requirements; an empty term matches nothing. @param {Json} selector a NodeSelector, if any @param {Item} node */
 function admits(selector, { metadata }) {

@@ -6,7 +6,9 @@ export const ALL = "*";
 /** @type {(url: URL) => void} */
 let route = () => {};
 /** Whether leaving would lose input. */
-let hasInput = () => false;
+export let hasInput = () => false;
+/** The path whose views take over the input. */
+let inputPath = "";
 let shown = "";
 
 /** @param {(url: URL) => void} listener */
@@ -18,7 +20,7 @@ export function startRouter(listener) {
   };
   addEventListener("popstate", () => {
     if (location.href.split("#")[0] === shown.split("#")[0]) return;
-    if (mayLeave()) route(new URL(location.href));
+    if (mayLeaveFor(location.pathname)) route(new URL(location.href));
     else history.pushState(null, "", shown);
   });
   addEventListener("beforeunload", (event) => hasInput() && event.preventDefault());
@@ -32,19 +34,29 @@ export function startRouter(listener) {
   route(new URL(location.href));
 }
 
-const mayLeave = () => !hasInput() || confirm("Discard the text that was not applied?");
+/** @param {string} path */
+const mayLeaveFor = (path) => !hasInput() || path === inputPath || confirm("Discard the text that was not applied?");
 
-/** Asks before the current view is left while `test` holds. @param {() => boolean} test */
-export function guardInput(test) {
+/** Asks before the current view is left while `test` holds. @param {() => boolean} test @param {string} [path] whose views take over the input */
+export function guardInput(test, path = "") {
   hasInput = test;
+  inputPath = path;
 }
 
-/** @param {string} target */
+/** Leaves a view whose input was applied, unless the user has left it already. @param {AbortSignal} signal of the view @param {string} target */
+export function finishInput(signal, target) {
+  if (signal.aborted) return;
+  guardInput(() => false);
+  navigate(target);
+}
+
+/** Returns false if the user chose to stay. @param {string} target */
 export function navigate(target) {
-  if (!mayLeave()) return;
   const url = new URL(target, location.href);
+  if (!mayLeaveFor(url.pathname)) return false;
   if (url.href !== location.href) history.pushState(null, "", url);
   route(url);
+  return true;
 }
 
 /** The current URL with other parameters; an empty value removes one. @param {Labels} parameters */

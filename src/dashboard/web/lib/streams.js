@@ -1,6 +1,6 @@
 // Watches and logs on one WebSocket, which reconnects by itself. `streams.rs` describes the protocol.
 
-import { codeOf, dashboardDown, fromStatus, openSocket, own, report, reportOnline } from "./api.js";
+import { codeOf, dashboardDown, fromStatus, openSocket, own, report, reportOnline, SESSION_KEY } from "./api.js";
 import { sleep } from "./dom.js";
 
 const RETRY_DELAY = 1000;
@@ -20,8 +20,10 @@ export async function connect() {
     await run(openSocket("streams"));
     for (const { end } of streams.values()) end(dashboardDown());
     // A WebSocket reveals no status code, so a request finds out whether the session has ended.
-    if ((await own("session").then(() => 200, codeOf)) === 401) return;
-    await sleep(RETRY_DELAY);
+    const session = localStorage.getItem(SESSION_KEY);
+    const hasEnded = (await own("session").then(() => 200, codeOf)) === 401;
+    do await sleep(RETRY_DELAY);
+    while (hasEnded && session === localStorage.getItem(SESSION_KEY));
   }
 }
 

@@ -1,13 +1,14 @@
 // What can be done to an object, and which of it this user may do.
 
 import { can } from "../lib/access.js";
-import { mergePatch, request } from "../lib/api.js";
+import { request } from "../lib/api.js";
+import { createObject, deleteObject, patchObject, randomSuffix, verify } from "../lib/changes.js";
 import { h } from "../lib/dom.js";
 import { entries, plural } from "../lib/format.js";
-import { apiPath, builtIn, pageOf, pathOf } from "../lib/kinds.js";
+import { builtIn, pageOf, pathOf } from "../lib/kinds.js";
 import { inNamespace, navigate } from "../lib/router.js";
 import { confirmAction } from "./dialog.js";
-import { drain, setUnschedulable } from "./drain.js";
+import { controllerOf, drain, setUnschedulable } from "./drain.js";
 import { historyKind, rollBack } from "./rollback.js";
 import { notice } from "./states.js";
 
@@ -25,43 +26,42 @@ export const CONSEQUENCES = {
 
 /** @param {Kind} kind @param {Item} object */
 async function scale(kind, object) {
-  const path = pathOf(kind, object, "scale");
-  const current = (await request(path).catch(() => object)).spec?.replicas ?? 0;
-  const input = h("input", { type: "number", min: 0, max: 100_000, required: true, autofocus: true, value: current });
+  const shown = await request(pathOf(kind, object, "scale")).then((scale) => (scale.metadata.uid === object.metadata.uid ? scale : object), () => object);
+  const premise = (/** @type {Item} */ { spec }) => ({ replicas: spec?.replicas ?? 0 });
+  const input = h("input", { type: "number", min: 0, max: 100_000, required: true, autofocus: true, value: premise(shown).replicas });
   const act = async () => {
-    await mergePatch(path, { spec: { replicas: input.valueAsNumber } });
-    return `Scaled ${object.metadata.name} to ${plural(input.valueAsNumber, "replica")}.`;
+    const replicas = input.valueAsNumber;
+    await patchObject({ kind, shown, premise, subresource: "scale" }, { spec: { replicas } });
+    return `Scaled ${object.metadata.name} to ${plural(replicas, "replica")}.`;
   };
-  const owner = object.metadata.ownerReferences?.find(({ controller }) => controller);
+  const owner = controllerOf(object);
   const warning = owner && notice("warn", `${owner.kind} ${owner.name} manages it and may change the number back.`);
   confirmAction({ title: `Scale ${object.metadata.name}`, verb: "Scale", act }, h("label", { class: "stacked" }, "Replicas", input), h("p", { class: "muted" }, "0 stops all pods."), warning);
 }
 
-/** The UID protects another object that has taken the name meanwhile. @param {Kind} kind @param {Item} object */
-export function restartPods(kind, object) {
+/** @param {import("../lib/changes.js").Target} target */
+export function restartPods(target) {
   const annotations = { "kubectl.kubernetes.io/restartedAt": new Date().toISOString() };
-  return mergePatch(pathOf(kind, object), { metadata: { uid: object.metadata.uid }, spec: { template: { metadata: { annotations } } } });
-}
-
-/** The precondition protects another object that has taken the name meanwhile. @param {Kind} kind @param {Item} object */
-export function deleteObject(kind, object) {
-  return request(pathOf(kind, object), { method: "DELETE", body: { propagationPolicy: "Background", preconditions: { uid: object.metadata.uid } } });
+  return patchObject(target, { spec: { template: { metadata: { annotations } } } });
 }
 
 /** Creates the Job that `kubectl create job --from` would. @param {Kind} kind @param {Item} cronJob */
-function runNow(kind, { metadata: { name, namespace, uid }, spec, status }) {
+function runNow(kind, cronJob) {
+  const { metadata: { name, namespace, uid }, spec, status } = cronJob;
   const jobs = builtIn("jobs.batch");
   // A Job's name becomes a label value, which has at most 63 characters.
-  const value = `${name.slice(0, 50).replace(/[.-]+$/, "")}-manual-${Math.random().toString(36).slice(2, 7)}`;
+  const value = `${name.slice(0, 50).replace(/[.-]+$/, "")}-manual-${randomSuffix()}`;
   const input = h("input", { value, required: true, maxlength: 63, autofocus: true, autocomplete: "off", autocapitalize: "off", spellcheck: "false" });
-  const act = async () => {
+  /** @param {AbortSignal} signal */
+  const act = async (signal) => {
     const { labels, annotations } = spec.jobTemplate.metadata ?? {};
     // blockOwnerDeletion would need the right to update the CronJob's finalizers.
     const ownerReferences = [{ apiVersion: kind.apiVersion, kind: kind.kind, name, uid, controller: true }];
+    /** @type {Json} */
     const metadata = { name: input.value.trim(), namespace, labels, annotations: { "cronjob.kubernetes.io/instantiate": "manual", ...annotations }, ownerReferences };
-    const body = { apiVersion: jobs.apiVersion, kind: jobs.kind, metadata, spec: spec.jobTemplate.spec };
-    await request(`${apiPath(jobs, namespace)}?fieldManager=coracle-dashboard`, { body });
-    if (await can("get", jobs, namespace, metadata.name)) navigate(pageOf(jobs, metadata));
+    await verify({ kind, shown: cronJob, premise: ({ spec: { jobTemplate, concurrencyPolicy, suspend } }) => ({ jobTemplate, concurrencyPolicy, suspend }) });
+    await createObject(jobs, { apiVersion: jobs.apiVersion, kind: jobs.kind, metadata, spec: spec.jobTemplate.spec });
+    if ((await can("get", jobs, namespace, metadata.name)) && !signal.aborted) navigate(pageOf(jobs, metadata));
     return `Created Job ${metadata.name}.`;
   };
   const isExclusive = spec.concurrencyPolicy !== "Allow";
@@ -77,7 +77,7 @@ function runNow(kind, { metadata: { name, namespace, uid }, spec, status }) {
 /** @param {Kind} kind @param {Item} object */
 function restart(kind, object) {
   const act = async () => {
-    await restartPods(kind, object);
+    await restartPods({ kind, shown: object, premise: ({ spec: { template, paused, strategy, updateStrategy } }) => ({ template, paused, strategy, updateStrategy }) });
     return `Restarting ${object.metadata.name}.`;
   };
   const strategy = (object.spec.strategy ?? object.spec.updateStrategy)?.type;
@@ -90,13 +90,15 @@ function restart(kind, object) {
 
 /** @param {Kind} kind @param {Item} object */
 function remove(kind, object) {
-  const { name, namespace = "", ownerReferences } = object.metadata;
-  const act = async () => {
-    await deleteObject(kind, object);
-    navigate(kind.namespaced ? inNamespace(`/r/${kind.id}`, namespace) : `/r/${kind.id}`);
+  const { name, namespace = "" } = object.metadata;
+  const premise = (/** @type {Item} */ one) => ({ ...one, apiVersion: null, kind: null, metadata: null, status: null, labels: one.metadata.labels, owner: controllerOf(one) });
+  /** @param {AbortSignal} signal */
+  const act = async (signal) => {
+    await deleteObject({ kind, shown: object, premise });
+    if (!signal.aborted) navigate(kind.namespaced ? inNamespace(`/r/${kind.id}`, namespace) : `/r/${kind.id}`);
     return `Deleted ${kind.kind} ${name}.`;
   };
-  const owner = ownerReferences?.find(({ controller }) => controller);
+  const owner = controllerOf(object);
   const consequence = CONSEQUENCES[kind.id];
   const effect = consequence ?? (owner ? `${owner.kind} ${owner.name} manages it and may create a replacement.` : "The objects that it owns are deleted too.");
   const action = { title: `Delete ${kind.kind} ${name}?`, verb: "Delete", isDestructive: true, phrase: consequence && name, act };
@@ -116,7 +118,8 @@ export async function actionsOf(kind, object) {
     [kind.id === "cronjobs.batch" && can("create", builtIn("jobs.batch"), namespace), { label: "Run now", run: runNow }],
     [rolls, { label: "Restart", run: restart }],
     [rolls && can("list", historyKind(kind), namespace), { label: "Roll back", run: rollBack }],
-    [isNode, { label: object.spec?.unschedulable ? "Uncordon" : "Cordon", run: setUnschedulable }],
+    [isNode && !object.spec?.unschedulable, { label: "Cordon", run: (kind, node) => setUnschedulable(kind, node, true) }],
+    [isNode && Boolean(object.spec?.unschedulable), { label: "Uncordon", run: (kind, node) => setUnschedulable(kind, node, false) }],
     [isNode && (await can("list", builtIn("pods"), "")) && can("create", builtIn("pods"), "", "", "eviction"), { label: "Drain", run: drain }],
     [mayPatch, { label: "Edit", run: () => navigate("?tab=edit") }],
     [!object.metadata.deletionTimestamp && may("delete"), { label: "Delete", isDestructive: true, run: remove }],

@@ -2,10 +2,12 @@
 
 import { can } from "../lib/access.js";
 import { codeOf, messageOf, request } from "../lib/api.js";
+import { Deleted, deleteObject, Stale, Unknown } from "../lib/changes.js";
 import { h, patch, throttle } from "../lib/dom.js";
 import { pathOf } from "../lib/kinds.js";
-import { CONSEQUENCES, deleteObject, restartPods, ROLLING } from "./actions.js";
+import { CONSEQUENCES, restartPods, ROLLING } from "./actions.js";
 import { confirmAction } from "./dialog.js";
+import { controllerOf } from "./drain.js";
 import { state, table } from "./states.js";
 
 /** More could not be checked in a confirmation. */
@@ -14,14 +16,10 @@ const SELECTED_MAX = 500;
 const CONCURRENCY = 3;
 /** More rows need a typed phrase. */
 const UNTYPED_MAX = 10;
-const REPLACED = "Another object has taken its name, and was left as it is.";
-
-/** The selected object no longer exists, so no retry can succeed. */
-class Gone extends Error {}
 
 /**
  * `run` returns the result for one object, and `key` is the shortcut in the list.
- * @typedef {{verb: string, done: string, key: string, effect: (kind: Kind, rows: Item[]) => string, run: (kind: Kind, row: Item) => Promise<string>}} Operation
+ * @typedef {{verb: string, done: string, key: string, effect: (kind: Kind, rows: Item[]) => string, run: (target: import("../lib/changes.js").Target) => Promise<string>}} Operation
  */
 
 /** @type {Operation} */
@@ -30,19 +28,18 @@ const DELETE = {
   done: "Deleted",
   key: "Delete",
   effect(kind, rows) {
-    const isManaged = rows.some(({ metadata }) => metadata.ownerReferences?.some(({ controller }) => controller));
+    const isManaged = rows.some(controllerOf);
     const consequence = CONSEQUENCES[kind.id] && `For each of them: ${CONSEQUENCES[kind.id]}`;
     return `${consequence ?? (isManaged ? "Their controllers may create replacements." : "The objects that they own are deleted too.")} This cannot be undone.`;
   },
-  async run(kind, row) {
+  async run(target) {
     try {
-      const { metadata } = await deleteObject(kind, row);
-      const lingers = metadata?.deletionTimestamp && (metadata.deletionGracePeriodSeconds || metadata.finalizers?.length || kind.id === "namespaces");
+      const { metadata } = await deleteObject(target);
+      const lingers = metadata?.deletionTimestamp && (metadata.deletionGracePeriodSeconds || metadata.finalizers?.length || target.kind.id === "namespaces");
       return lingers ? "Terminating" : "Deleted";
     } catch (error) {
-      if (codeOf(error) === 404) return "Already deleted";
-      // The UID is the only precondition.
-      throw codeOf(error) === 409 ? new Gone(REPLACED) : error;
+      if (error instanceof Deleted) return "Already deleted";
+      throw error;
     }
   },
 };
@@ -53,12 +50,11 @@ const RESTART = {
   done: "Restarted",
   key: "r",
   effect: () => "The pods of each are replaced as in a rollout. With the strategy Recreate, all of them stop first.",
-  async run(kind, row) {
+  async run(target) {
     // A row has no spec.
-    const object = await request(pathOf(kind, row)).catch((error) => Promise.reject(codeOf(error) === 404 ? new Gone("It was deleted.") : error));
-    if (object.metadata.uid !== row.metadata.uid) throw new Gone(REPLACED);
+    const object = await request(pathOf(target.kind, target.shown)).catch((error) => Promise.reject(codeOf(error) === 404 ? new Deleted("It was deleted.") : error));
     if (object.spec.paused) throw new Error("Its rollout is paused; resume it first.");
-    await restartPods(kind, object);
+    await restartPods(target);
     return object.spec.updateStrategy?.type === "OnDelete" ? "Each pod is replaced when it is deleted (OnDelete)" : "Restarting";
   },
 };
@@ -70,13 +66,16 @@ export async function operationsOf(kind, namespace) {
   return [...(mayRestart ? [RESTART] : []), ...(mayDelete ? [DELETE] : [])];
 }
 
-/** @param {Operation} operation @param {Kind} kind @param {Item[]} selected @param {import("../lib/selection.js").Selection} selection */
-export function confirmOperation({ verb, done, effect, run }, kind, selected, selection) {
+/**
+ * @param {Operation} operation @param {Kind} kind @param {Item[]} selected @param {import("../lib/selection.js").Selection} selection
+ * @param {(row: Item) => boolean} matches whether the list's search finds a row
+ */
+export function confirmOperation({ verb, done, effect, run }, kind, selected, selection, matches) {
   if (!selected.length || selected.length > SELECTED_MAX) return;
   const nameOf = (/** @type {Item} */ { metadata }) => (metadata.namespace ? `${metadata.namespace}/${metadata.name}` : metadata.name);
   const rows = selected.toSorted((a, b) => nameOf(a).localeCompare(nameOf(b), "en", { numeric: true }));
   const counted = (/** @type {number} */ count) => `${count} ${count === 1 ? kind.kind : kind.title}`;
-  /** @type {Map<Item, {tone: Tone, text: string}>} */
+  /** @type {Map<Item, {tone: Tone, text: string, isUnknown?: boolean}>} */
   const results = new Map();
   const ended = (/** @type {Tone} */ tone) => rows.filter((row) => results.get(row)?.tone === tone);
   const open = () => rows.filter((row) => (results.get(row)?.tone ?? "bad") === "bad");
@@ -89,13 +88,17 @@ export function confirmOperation({ verb, done, effect, run }, kind, selected, se
   /** @type {Item[] | undefined} */
   let order;
   const redraw = throttle(200, () => draw(order));
+  // The generation counts the changes of a spec, so a restart whose response was lost is not made twice.
+  const premise = (/** @type {Item} */ row) => ({ spec: row.metadata.generation, owner: controllerOf(row), "match with the search": matches(row) });
+  /** @param {unknown} error @returns {{tone: Tone, text: string, isUnknown: boolean}} */
+  const failed = (error) => ({ tone: error instanceof Stale ? "warn" : "bad", text: messageOf(error), isUnknown: error instanceof Unknown });
   /** A second confirmation repeats only what has failed. @param {AbortSignal} signal */
   const act = async (signal) => {
     const queue = open().values();
     await Promise.all(Array.from({ length: CONCURRENCY }, async () => {
       for (const row of queue) {
         if (signal.aborted) return;
-        results.set(row, await run(kind, row).then((text) => ({ tone: "good", text }), (error) => ({ tone: error instanceof Gone ? "warn" : "bad", text: messageOf(error) })));
+        results.set(row, await run({ kind, shown: row, premise, isRow: true }).then((text) => ({ tone: "good", text }), failed));
         redraw();
       }
     }));
@@ -103,10 +106,11 @@ export function confirmOperation({ verb, done, effect, run }, kind, selected, se
     selection.set([...gone, ...finished], false);
     draw((order = [...left, ...gone, ...finished]));
     if (finished.length === rows.length) return `${done} ${counted(rows.length)}.`;
-    const partial = `${done} ${finished.length} of ${counted(rows.length)}.`;
-    if (!left.length) return `${partial} The ${gone.length === 1 ? "other no longer exists" : "others no longer exist"}.`;
+    const unknown = left.filter((row) => results.get(row)?.isUnknown).length;
+    const partial = `${done} ${finished.length} of ${counted(rows.length)}.${unknown ? ` The outcome for ${unknown} is unknown.` : ""}`;
+    if (!left.length) return `${partial} The ${gone.length === 1 ? "other has changed or no longer exists" : "others have changed or no longer exist"}.`;
     if (signal.aborted) return `${partial} The others are still selected.`;
-    throw new Error(`${partial} ${verb} retries the ${left.length === 1 ? "one that" : `${left.length} that`} failed.`);
+    throw new Error(`${partial} ${verb} retries the ${left.length === 1 ? "other" : `other ${left.length}`}.`);
   };
   draw();
   const isWide = rows.length > UNTYPED_MAX || rows.some(({ metadata }) => metadata.namespace !== rows[0].metadata.namespace);

@@ -1,5 +1,7 @@
 // Dialogs that confirm an action, and the message that reports its success.
 
+import { messageOf } from "../lib/api.js";
+import { Stale } from "../lib/changes.js";
 import { h, patch } from "../lib/dom.js";
 import { refusal } from "./states.js";
 
@@ -18,6 +20,7 @@ export function toast(text) {
  * Opens a dialog. `act` runs on confirmation and returns the message of its success; if it throws, the dialog stays open with the error.
  * Its signal aborts when the dialog is closed. `phrase` must be typed before an action that destroys much.
  * With `staysOpen` the message of success is shown in the dialog, below the results that the content holds.
+ * The returned function withholds the confirmation while the content does not show what it would do.
  * @param {{title: string, verb: string, isDestructive?: boolean, phrase?: string, staysOpen?: boolean, act: (signal: AbortSignal) => Promise<string>}} action
  * @param {Child[]} content
  */
@@ -26,7 +29,8 @@ export function confirmAction({ title, verb, isDestructive, phrase, staysOpen, a
   const error = h("div");
   const submit = h("button", { class: isDestructive ? "danger" : "primary", disabled: Boolean(phrase) }, verb);
   let [isRunning, isConfirmed] = [false, !phrase];
-  const updateSubmit = () => (submit.disabled = isRunning || !isConfirmed);
+  let isShown = true;
+  const updateSubmit = () => (submit.disabled = isRunning || !isConfirmed || !isShown);
   const oninput = (/** @type {Json} */ event) => {
     isConfirmed = event.target.value === phrase;
     updateSubmit();
@@ -41,19 +45,21 @@ export function confirmAction({ title, verb, isDestructive, phrase, staysOpen, a
     patch(error);
     try {
       const message = await act(closed.signal);
-      if (staysOpen && dialog.open) return conclude(message);
+      if (staysOpen && dialog.open) return conclude(h("div", { class: "notice good", role: "alert" }, message));
       toast(message);
       dialog.close();
     } catch (failure) {
+      if (!dialog.open) return toast(messageOf(failure));
+      if (failure instanceof Stale) return conclude(refusal(failure));
       patch(error, refusal(failure));
       isRunning = false;
       updateSubmit();
       if (staysOpen) cancel.textContent = "Close";
     }
   };
-  /** @param {string} message */
-  const conclude = (message) => {
-    patch(error, h("div", { class: "notice good", role: "alert" }, message));
+  /** @param {Child} outcome */
+  const conclude = (outcome) => {
+    patch(error, outcome);
     for (const element of [submit, confirmation]) if (element) element.remove();
     cancel.textContent = "Close";
     cancel.focus();
@@ -70,4 +76,8 @@ export function confirmAction({ title, verb, isDestructive, phrase, staysOpen, a
   const dialog = h("dialog", { "aria-labelledby": "dialog-title", onclose }, form);
   document.body.append(dialog);
   dialog.showModal();
+  return (/** @type {boolean} */ isWithheld) => {
+    isShown = !isWithheld;
+    updateSubmit();
+  };
 }

@@ -1,9 +1,10 @@
 // Cordoning and draining a node. Pods are evicted, not deleted, so disruption budgets hold.
 
-import { codeOf, mergePatch, messageOf, query, request } from "../lib/api.js";
+import { codeOf, messageOf, query, request } from "../lib/api.js";
+import { evictPod, patchObject, Stale, verify } from "../lib/changes.js";
 import { h, patch, sleep } from "../lib/dom.js";
 import { entries, plural } from "../lib/format.js";
-import { apiPath, builtIn, pathOf } from "../lib/kinds.js";
+import { apiPath, builtIn } from "../lib/kinds.js";
 import { obstacleOf, otherNodes } from "../lib/placement.js";
 import { confirmAction, toast } from "./dialog.js";
 import { notice, state, table } from "./states.js";
@@ -12,15 +13,16 @@ const RETRY_DELAY = 2000;
 
 /** @typedef {import("../lib/placement.js").Obstacle} Obstacle */
 
-/** @param {Kind} kind @param {Item} node */
-export async function setUnschedulable(kind, node) {
-  const unschedulable = !node.spec.unschedulable;
-  await mergePatch(pathOf(kind, node), { spec: { unschedulable } });
+/** @param {Kind} kind @param {Item} node @param {boolean} unschedulable */
+export async function setUnschedulable(kind, node, unschedulable) {
+  await patchObject({ kind, shown: node }, { spec: { unschedulable } });
   toast(`${node.metadata.name} ${unschedulable ? "accepts no new pods" : "accepts pods again"}.`);
 }
 
+/** @param {Item} object */
+export const controllerOf = ({ metadata }) => metadata.ownerReferences?.find(({ controller }) => controller);
 /** @param {Item} pod */
-const controllerOf = (pod) => pod.metadata.ownerReferences?.find(({ controller }) => controller);
+const nameOf = ({ metadata }) => `${metadata.namespace}/${metadata.name}`;
 
 /** Pods of DaemonSets and static pods would come back at once. @param {Item} node @returns {Promise<Item[]>} */
 async function evictable(node) {
@@ -60,12 +62,10 @@ function effectOn(pod, obstacle) {
   return effects.length ? effects : "Its controller replaces it.";
 }
 
-/** The state of the eviction. @param {Item} pod @param {AbortSignal} signal */
-async function evict(pod, signal) {
-  const { name, namespace, uid, deletionTimestamp } = pod.metadata;
-  const body = { apiVersion: "policy/v1", kind: "Eviction", metadata: { name, namespace }, deleteOptions: { preconditions: { uid } } };
+/** The state of the eviction. @param {Item} pod */
+async function evict(pod) {
   try {
-    if (!deletionTimestamp) await request(pathOf(builtIn("pods"), pod, "eviction"), { body, signal });
+    if (!pod.metadata.deletionTimestamp) await evictPod(pod);
   } catch (error) {
     // 429 is a disruption budget, which may allow the eviction later.
     if (![404, 409].includes(codeOf(error))) return state(codeOf(error) === 429 ? "warn" : "bad", messageOf(error));
@@ -78,22 +78,38 @@ export async function drain(kind, node) {
   const progress = h("div", { "aria-live": "polite" });
   /** @param {Item[]} pods @param {Child[]} notes */
   const show = (pods, notes) => {
-    const rows = pods.map(({ metadata }, index) => [`${metadata.namespace}/${metadata.name}`, notes[index]]);
+    const rows = pods.map((pod, index) => [nameOf(pod), notes[index]]);
     patch(progress, rows.length > 0 && table(["Pod", "Effect"], rows));
   };
   const [pods, others] = await Promise.all([evictable(node), otherNodes(node)]);
   const obstacles = await Promise.all(pods.map((pod) => (controllerOf(pod) && !hasFinished(pod) ? obstacleOf(pod, others) : undefined)));
   const stranded = obstacles.filter((obstacle) => obstacle && obstacle.cause !== "unreadable").length;
   show(pods, pods.map((pod, index) => effectOn(pod, obstacles[index])));
+  const losses = new Map(pods.map((pod) => [pod.metadata.uid, lossOf(pod)]));
+  /** The confirmation covers the pods that it listed, with no other loss than it named. @param {Item} pod */
+  const isReviewed = (pod) => losses.has(pod.metadata.uid) && ["", losses.get(pod.metadata.uid)].includes(lossOf(pod));
+  let shown = node;
+  /** Whoever lifts a cordon ends the drain. @param {Item} current */
+  const premise = (current) => (shown.spec.unschedulable ? { unschedulable: current.spec.unschedulable } : {});
+  const { name } = node.metadata;
   /** @param {AbortSignal} signal */
   const act = async (signal) => {
-    await mergePatch(pathOf(kind, node), { spec: { unschedulable: true } });
-    for (let left = await evictable(node); left.length; left = await evictable(node)) {
-      show(left, await Promise.all(left.map((pod) => evict(pod, signal))));
+    shown = await patchObject({ kind, shown, premise }, { spec: { unschedulable: true } });
+    for (;;) {
+      const present = await evictable(node);
+      await verify({ kind, shown, premise }).catch((error) => {
+        throw error instanceof Stale ? new Stale(`The drain has stopped, because ${name} was uncordoned or deleted.`) : error;
+      });
+      if (signal.aborted) return `The drain was stopped; ${name} stays cordoned.`;
+      if (!present.length) return `${name} is drained.`;
+      const left = present.filter(isReviewed);
+      if (!left.length) {
+        show(present, present.map(() => state("warn", "It arrived or changed after the review, and was not evicted.")));
+        throw new Stale(`${name} is cordoned, but still has ${plural(present.length, "pod")}. Start another drain to review what is left.`);
+      }
+      show(left, await Promise.all(left.map(evict)));
       await sleep(RETRY_DELAY, signal);
-      if (signal.aborted) return `The drain was stopped; ${node.metadata.name} stays cordoned.`;
     }
-    return `${node.metadata.name} is drained.`;
   };
   confirmAction(
     { title: `Drain ${node.metadata.name}?`, verb: "Drain", isDestructive: true, act },

@@ -4,8 +4,9 @@ import { h, patch } from "../lib/dom.js";
 import { age, parseDuration, quantity, toText } from "../lib/format.js";
 import { backupOf, toneOf } from "../lib/health.js";
 import { pageOf } from "../lib/kinds.js";
+import { rowMatcher } from "../lib/labels.js";
 import { keyOf } from "../lib/live.js";
-import { matcher, state } from "./states.js";
+import { state } from "./states.js";
 
 /** In pixels, as in the style sheet. */
 const ROW_HEIGHT = 38;
@@ -114,9 +115,9 @@ export class Grid {
     this.#measured = gauges.map(({ measured }) => measured);
     const compare = (/** @type {Json} */ a, /** @type {Json} */ b) => (typeof a !== typeof b ? (typeof a < typeof b ? -1 : 1) : a < b ? -1 : Number(a > b));
     keyed.sort((a, b) => direction * compare(a.key.value, b.key.value) || compare(a.key.tie, b.key.tie));
-    const matches = matcher(search);
+    const matches = rowMatcher(search);
     this.#all = keyed.map(({ row }) => row);
-    this.rows = keyed.filter(({ key }) => matches(key.text)).map(({ row }) => row);
+    this.rows = keyed.filter(({ row, key }) => matches(key.text, row.metadata.labels)).map(({ row }) => row);
     this.#drawHead();
     this.draw();
   }
@@ -145,14 +146,23 @@ export class Grid {
     for (const cached of this.#elements.values()) cached.row = undefined;
   }
 
+  /** @param {Item} row */
+  #textsOf(row) {
+    return this.#fields.map((field) => (field.isMeasured ? "" : field.text(row)));
+  }
+
+  /** What a search reads of a row. @param {Item} row */
+  searchText(row, texts = this.#textsOf(row)) {
+    return [row.metadata.name, ...texts, ...(row.cells ?? [])].join("\n").toLowerCase();
+  }
+
   /** @param {Item} row @param {Field} sortedBy */
   #index(row, sortedBy) {
-    const { name, namespace, labels = {} } = row.metadata;
-    const texts = this.#fields.map((field) => (field.isMeasured ? "" : field.text(row)));
+    const { name, namespace } = row.metadata;
+    const texts = this.#textsOf(row);
     // Widths only grow, so that columns stand still while the list scrolls.
     this.#fields.forEach((field, index) => (field.width = Math.max(field.width, field.name.length + 2, Math.min(texts[index].length + 1, 60))));
-    const text = [name, ...texts, ...(row.cells ?? []), ...Object.entries(labels).map(([key, value]) => `${key}=${value}`)].join("\n").toLowerCase();
-    this.#keys.set(row, { text, value: sortedBy.value(row), tie: `${namespace}/${name}` });
+    this.#keys.set(row, { text: this.searchText(row, texts), value: sortedBy.value(row), tie: `${namespace}/${name}` });
     return row;
   }
 

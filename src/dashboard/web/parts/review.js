@@ -1,25 +1,15 @@
 // A change is shown before it is made: the server's dry run, and its difference to what exists.
 
-import { own } from "../lib/api.js";
+import { messageOf, own } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { conceal, LAST_APPLIED } from "../lib/secrets.js";
+import { editable } from "../lib/patches.js";
+import { conceal } from "../lib/secrets.js";
+import { toast } from "./dialog.js";
 import { notice, refusal } from "./states.js";
 
 /** @typedef {[sign: string, text: string][][]} Hunks */
 
 const LINES_MAX = 3000;
-
-/** An object without what the server maintains, which people neither edit nor compare. @param {Item} object @returns {Json} */
-export function editable(object) {
-  /** @type {Item} */
-  const copy = { ...object, metadata: { ...object.metadata } };
-  for (const key of ["managedFields", "resourceVersion", "generation", "uid", "creationTimestamp"]) delete copy.metadata[key];
-  delete copy.status;
-  // It would repeat the whole object in one line. A patch leaves it as it is.
-  const annotations = Object.entries(object.metadata.annotations ?? {}).filter(([key]) => key !== LAST_APPLIED);
-  copy.metadata.annotations = annotations.length ? Object.fromEntries(annotations) : undefined;
-  return copy;
-}
 
 /** @param {Item | null} before @param {Item} after @param {boolean} [isRevealed] whether a Secret's values may be shown @returns {Promise<Hunks>} */
 export function difference(before, after, isRevealed = false) {
@@ -66,25 +56,8 @@ export function editor(text, placeholder) {
   return area;
 }
 
-/** @param {Json} value */
-const isMap = (value) => Boolean(value) && Object.getPrototypeOf(value) === Object.prototype;
-/** @param {Json} map @param {string} key */
-const member = (map, key) => (Object.hasOwn(map, key) ? map[key] : undefined);
-
-/** The fields that two merge patches set to different values. @param {Json} one @param {Json} other @param {string[]} path @returns {string[]} */
-export function collisions(one, other, path = []) {
-  if (one === undefined || other === undefined) return [];
-  if (!isMap(one) || !isMap(other)) return JSON.stringify(one) === JSON.stringify(other) ? [] : [path.join(".")];
-  return Object.keys(one).flatMap((key) => collisions(one[key], member(other, key), [...path, key]));
-}
-
-/** The JSON merge patch (RFC 7386) from one value to another; undefined if they are equal. @param {Json} before @param {Json} after @returns {Json} */
-export function mergePatchOf(before, after) {
-  if (!isMap(before) || !isMap(after)) return JSON.stringify(before) === JSON.stringify(after) ? undefined : (after ?? null);
-  const changes = Object.keys({ ...before, ...after }).map((key) => [key, mergePatchOf(member(before, key), member(after, key))]);
-  const changed = changes.filter(([, change]) => change !== undefined);
-  return changed.length ? Object.fromEntries(changed) : undefined;
-}
+/** Takes the form in view back to its text, because its review no longer holds. */
+export let discardReview = () => {};
 
 /**
  * The two steps of a change. `review` runs the dry run; without `apply` in its result there is nothing to apply.
@@ -92,24 +65,31 @@ export function mergePatchOf(before, after) {
  */
 export function reviewForm(area, review, controls) {
   const [error, result] = [h("div", { class: "slot" }), h("div", { class: "fill" })];
-  /** Shows a failure, and allows no second request while one runs. @param {HTMLButtonElement} button @param {() => Promise<unknown>} work */
-  const attempt = async (button, work) => {
-    if (button.disabled) return;
-    button.disabled = true;
+  /** Shows a failure. While a request runs, the form takes no input, which the request would not include. @param {() => Promise<unknown>} work */
+  const attempt = async (work) => {
+    if (controlled.disabled) return;
+    const focused = document.activeElement;
+    controlled.disabled = true;
     error.replaceChildren();
-    await work().catch((failure) => error.append(refusal(failure)));
-    button.disabled = false;
+    await work().catch((failure) => (error.isConnected ? error.append(refusal(failure)) : toast(messageOf(failure))));
+    controlled.disabled = false;
+    if (error.firstChild && focused instanceof HTMLElement) focused.focus();
   };
+  let discards = 0;
   const edit = () => {
+    discards++;
     editing.hidden = false;
     result.hidden = true;
     error.replaceChildren();
     area.focus();
   };
+  discardReview = edit;
   const showReview = async () => {
+    const began = discards;
     const { view, apply } = await review();
+    if (discards !== began) return;
     const heading = h("h2", { tabindex: -1 }, "Result of the dry run");
-    const confirm = apply && h("button", { type: "button", class: "primary", onclick: (event) => attempt(event.currentTarget, apply) }, "Apply");
+    const confirm = apply && h("button", { type: "button", class: "primary", onclick: () => attempt(apply) }, "Apply");
     result.replaceChildren(h("div", { class: "card scrolls" }, heading, view), h("div", { class: "toolbar" }, confirm, h("button", { type: "button", onclick: edit }, "Back to the text")));
     editing.hidden = true;
     result.hidden = false;
@@ -117,11 +97,12 @@ export function reviewForm(area, review, controls) {
   };
   const submit = h("button", { class: "primary" }, "Review changes");
   const editing = h("div", { class: "fill" }, area, h("div", { class: "toolbar" }, submit, controls));
+  const controlled = h("fieldset", { class: "fill" }, editing, result);
   result.hidden = true;
   /** @param {SubmitEvent} event */
   const onsubmit = (event) => {
     event.preventDefault();
-    attempt(submit, showReview);
+    attempt(showReview);
   };
-  return h("form", { class: "fill", onsubmit }, error, editing, result);
+  return h("form", { class: "fill", onsubmit }, error, controlled);
 }

@@ -2,6 +2,7 @@
 
 import { can } from "../lib/access.js";
 import { query, request } from "../lib/api.js";
+import { preview, replacing, Stale } from "../lib/changes.js";
 import { h, patch } from "../lib/dom.js";
 import { age, entries, selectorText } from "../lib/format.js";
 import { apiPath, builtIn, kindOf, pathOf } from "../lib/kinds.js";
@@ -53,21 +54,39 @@ export async function rollBack(kind, object) {
   const [, ...earlier] = owned.map(revisionOf).sort((a, b) => b.number - a.number);
   if (!earlier.length) return toast(`${name} has no earlier revision.`);
   let [chosen] = earlier;
-  /** @param {Labels} parameters */
-  const send = (parameters) => {
-    const body = [{ op: "test", path: "/metadata/uid", value: uid }, { op: "replace", path: "/spec/template", value: chosen.template }];
-    return request(pathOf(kind, object) + query(parameters), { method: "PATCH", type: "application/json-patch+json", body });
-  };
-  const preview = h("div");
+  /** Makes the change whose diff is in view. @type {(() => Promise<unknown>) | undefined} */
+  let commit;
+  let previews = 0;
+  const shown = h("div");
   /** @param {string} number */
   const choose = async (number) => {
-    const wanted = (chosen = earlier.find((revision) => String(revision.number) === number) ?? chosen);
-    patch(preview, loading("the dry run"));
-    const view = await send({ dryRun: "All" }).then((result) => difference(object, result)).then(diffView, refusal);
-    if (wanted === chosen) patch(preview, view);
+    chosen = earlier.find((revision) => String(revision.number) === number) ?? chosen;
+    const turn = ++previews;
+    withhold(true);
+    patch(shown, loading("the dry run"));
+    try {
+      const change = await preview(kind, object, replacing(pathOf(kind, object), "/spec/template", chosen.template));
+      if (change.after.metadata.uid !== uid) throw new Error(`Another object has taken the name ${name}. These revisions are not its own.`);
+      const hunks = await difference(change.before, change.after);
+      if (turn !== previews) return;
+      commit = change.commit;
+      patch(shown, diffView(hunks, change.warnings));
+      withhold(false);
+    } catch (error) {
+      if (turn === previews) patch(shown, refusal(error));
+    }
   };
-  const act = () => send({}).then(() => `Rolling ${name} back to revision ${chosen.number}.`);
+  const act = async () => {
+    const { number } = chosen;
+    await commit?.().catch((error) => {
+      if (!(error instanceof Stale)) throw error;
+      choose(String(chosen.number));
+      // The new diff is another review, so the dialog stays usable.
+      throw new Error(error.message, { cause: error });
+    });
+    return `Rolling ${name} back to revision ${number}.`;
+  };
   const revisions = select("Revision", earlier.map(({ number, text }) => [String(number), text]), "", choose);
-  confirmAction({ title: `Roll ${name} back?`, verb: "Roll back", isDestructive: true, act }, revisions, preview);
+  const withhold = confirmAction({ title: `Roll ${name} back?`, verb: "Roll back", isDestructive: true, act }, revisions, shown);
   choose(String(chosen.number));
 }

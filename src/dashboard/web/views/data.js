@@ -4,7 +4,7 @@ import { h, own, patch } from "../lib/dom.js";
 import { bytes } from "../lib/format.js";
 import { guardInput } from "../lib/router.js";
 import { decode, encode, isSecret } from "../lib/secrets.js";
-import { difference, editable, lineDifference, reviewForm } from "../parts/review.js";
+import { difference, lineDifference, reviewForm } from "../parts/review.js";
 import { empty } from "../parts/states.js";
 import { cancelLink, managedNotice, reviewPatch } from "./edit.js";
 
@@ -191,7 +191,7 @@ export function dataTab(subject) {
     entry.focus();
   };
   const review = async () => {
-    const { view, apply } = await reviewPatch(subject, editable(object), changesOf(all), (before, after) => compare(all, before, after));
+    const { view, apply } = await reviewPatch(subject, object, changesOf(all), (before, after) => compare(all, before, after));
     return { view: [view, apply && h("p", { class: "muted" }, "Running pods receive changes to mounted files. Environment variables and subPath mounts need a restart.")], apply };
   };
   const form = reviewForm(list, review, [h("button", { type: "button", onclick: add }, "Add a key"), cancelLink(subject)]);

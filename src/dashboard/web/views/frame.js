@@ -29,11 +29,11 @@ function setTheme(theme) {
   document.documentElement.style.colorScheme = theme;
 }
 
-/** An object's page belongs to one namespace, so another namespace leads to the list. @param {string} namespace */
+/** An object's page belongs to one namespace, so another namespace leads to the list. Returns false if the user chose to stay. @param {string} namespace */
 function chooseNamespace(namespace) {
   if (namespace) localStorage.setItem("namespace", namespace);
   const [, prefix, id, rest] = location.pathname.split("/");
-  navigate(prefix === "r" && rest ? inNamespace(`/r/${id}`, namespace) : withParameters({ ns: namespace || ALL }));
+  return navigate(prefix === "r" && rest ? inNamespace(`/r/${id}`, namespace) : withParameters({ ns: namespace || ALL }));
 }
 
 /** @param {string} namespace @param {string} path @param {string} text */
@@ -53,27 +53,29 @@ async function menuOf(namespace) {
   return [h("ul", {}, first), await Promise.all(sections)];
 }
 
-/** A list for those who may read the namespaces, else a text field. @param {Live | undefined} namespaces @param {string} current */
-function namespacePicker(namespaces, current) {
+/** A list for those who may read the namespaces, else a text field. @param {Live | undefined} namespaces @param {string} current @param {(namespace: string) => void} choose */
+function namespacePicker(namespaces, current, choose) {
   if (namespaces && !namespaces.error) {
     const names = [...new Set([current, ...namespaces.list.map(({ metadata }) => metadata.name)])].filter(Boolean).sort();
-    return select("Namespace", [["", "All namespaces"], ...names.map((name) => /** @type {[string, string]} */ ([name, name]))], current, chooseNamespace);
+    return select("Namespace", [["", "All namespaces"], ...names.map((name) => /** @type {[string, string]} */ ([name, name]))], current, choose);
   }
-  const input = h("input", { value: current, placeholder: "All namespaces", autocapitalize: "off", spellcheck: "false", onchange: (event) => chooseNamespace(event.target.value.trim()) });
+  const input = h("input", { value: current, placeholder: "All namespaces", autocapitalize: "off", spellcheck: "false", onchange: (event) => choose(event.target.value.trim()) });
   return h("label", { class: "field" }, h("span", {}, "Namespace"), input);
 }
 
 export function frame() {
   let namespace = "";
+  /** What the picker shows. A view that needs one namespace names it, also if all were chosen. */
+  let picked = "";
   /** @type {Live | undefined} */
   let namespaces;
   const [menu, picker, tools, connection] = [h("div", { class: "menu" }), h("div"), h("div", { class: "tools" }), h("div", { class: "connection", role: "alert" })];
   const main = h("main", { id: "content", tabindex: -1 });
   const drawPicker = () => {
-    patch(picker, namespacePicker(namespaces, namespace));
+    patch(picker, namespacePicker(namespaces, picked, (chosen) => chooseNamespace(chosen) || drawPicker()));
     // Attributes no longer set the value of a control that the user has changed.
     const control = picker.querySelector("select") ?? picker.querySelector("input");
-    if (control) control.value = namespace;
+    if (control) control.value = picked;
   };
   can("list", builtIn("namespaces"), "").then((isAllowed) => {
     if (isAllowed) namespaces = new Live(builtIn("namespaces"), { table: true }, new AbortController().signal, throttle(500, drawPicker));
@@ -83,14 +85,21 @@ export function frame() {
   const theme = localStorage.getItem("theme") ?? "";
   setTheme(theme);
   const signOut = () => own("session", { method: "DELETE" }).then(() => location.assign("/"));
+  const [user, cluster, signIn] = [h("span", { class: "user" }), h("div"), h("div", { class: "connection" })];
+  const drawIdentity = () => {
+    user.title = home.user;
+    patch(user, home.user);
+    patch(cluster, h("strong", {}, "Coracle"), h("span", { title: home.server }, clusterName()));
+  };
+  drawIdentity();
   const account = h(
     "div",
     { class: "account" },
-    h("span", { class: "user", title: home.user }, home.user),
+    user,
     select("Theme", [["", "System"], ["light", "Light"], ["dark", "Dark"]], theme, setTheme),
     h("button", { onclick: signOut }, "Sign out"),
   );
-  const brand = h("div", { class: "brand" }, h("img", { src: "/assets/icon.svg", alt: "", width: 30, height: 30 }), h("div", {}, h("strong", {}, "Coracle"), h("span", { title: home.server }, clusterName())));
+  const brand = h("div", { class: "brand" }, h("img", { src: "/assets/icon.svg", alt: "", width: 30, height: 30 }), cluster);
   const navigation = h("nav", { id: "navigation", "aria-label": "Main" }, brand, menu, account);
   /** @param {boolean} isOpen */
   const openMenu = (isOpen) => {
@@ -109,12 +118,18 @@ export function frame() {
   });
 
   return {
-    element: h("div", { class: "frame" }, h("header", { class: "top" }, skip, toggle, picker, tools), navigation, h("div", { class: "content" }, connection, main), toasts),
+    element: h("div", { class: "frame" }, h("header", { class: "top" }, skip, toggle, picker, tools), navigation, h("div", { class: "content" }, connection, signIn, main), toasts),
+    /** Shows who is signed in, or the form of an ended session. @param {HTMLElement[]} form */
+    showSession(...form) {
+      signIn.replaceChildren(...form);
+      drawIdentity();
+    },
     /** @param {HTMLElement} view @param {string} chosen */
     async show(view, chosen) {
       const isFirst = !main.firstChild;
       const keepsFocus = picker.contains(document.activeElement);
       namespace = chosen;
+      picked = view.dataset.namespace ?? chosen;
       document.querySelector("dialog")?.close();
       main.replaceChildren(view);
       main.scrollTop = 0;

@@ -2,6 +2,7 @@
 
 import { h, patch, repeat, throttle } from "../lib/dom.js";
 import { recentGauges } from "../lib/history.js";
+import { rowMatcher } from "../lib/labels.js";
 import { Live } from "../lib/live.js";
 import { Usage } from "../lib/metrics.js";
 import { inNamespace, remember } from "../lib/router.js";
@@ -17,7 +18,8 @@ export function listView(kind, { parameters, namespace, signal }) {
   const scope = kind.namespaced && namespace;
   /** @type {import("../parts/bulk.js").Operation[]} */
   let operations = [];
-  const start = (/** @type {typeof operations[0]} */ operation) => confirmOperation(operation, kind, selection.within(live.items), selection);
+  const matches = (/** @type {Item} */ row) => rowMatcher(settings.q)(grid.searchText(row), row.metadata.labels);
+  const start = (/** @type {typeof operations[0]} */ operation) => confirmOperation(operation, kind, selection.within(live.items), selection, matches);
   const drawBar = () => {
     const { length } = selection.within(live.items);
     const clear = () => {
@@ -39,7 +41,7 @@ export function listView(kind, { parameters, namespace, signal }) {
     const none = empty(`There are no ${kind.title}${scope ? ` in ${scope}` : ""}.`, scope && h("a", { href: inNamespace(location.pathname, "") }, "Show all namespaces"));
     patch(
       message,
-      substitute(live, kind.title, none) ?? (shown === 0 && empty(`No ${kind.kind} matches “${settings.q}”.`, "The search covers all columns, and labels as key=value.")),
+      substitute(live, kind.title, none) ?? (shown === 0 && empty(`No ${kind.kind} matches “${settings.q}”.`, "The search covers all columns, and takes label selectors such as app=web.")),
       live.isTruncated && notice("warn", `Only the first ${total.toLocaleString("en")} are loaded. A single namespace may have fewer.`),
     );
   };

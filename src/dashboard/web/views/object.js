@@ -8,8 +8,8 @@ import { SOURCES } from "../lib/graph.js";
 import { podSelector, stateOf } from "../lib/health.js";
 import { mayReadHistory } from "../lib/history.js";
 import { builtIn, pageOf } from "../lib/kinds.js";
-import { Live } from "../lib/live.js";
-import { inNamespace } from "../lib/router.js";
+import { keyOf, Live } from "../lib/live.js";
+import { hasInput, inNamespace } from "../lib/router.js";
 import { actionsOf } from "../parts/actions.js";
 import { toast } from "../parts/dialog.js";
 import { buttonsOf, failedNotice, findingList, uncheckedNotice } from "../parts/findings.js";
@@ -72,12 +72,17 @@ export function objectView(kind, namespace, name, visit) {
   let findings = [];
   /** What is shown while the object does not exist. @type {HTMLElement | undefined} */
   let remains;
+  /** Whether the tab was opened for an earlier object of this name. */
+  let isRecreated = false;
+  /** The labels of the actions that wait for a response. @type {Set<string>} */
+  const running = new Set();
 
   /** Also when another object has taken the name, as the pods of a StatefulSet do. @param {Item} object */
   const open = async (object) => {
     replaced.abort();
     replaced = new AbortController();
     listeners = [];
+    isRecreated = false;
     const observe = (/** @type {() => void} */ listener) => {
       listeners.push(listener);
       listener();
@@ -95,7 +100,17 @@ export function objectView(kind, namespace, name, visit) {
 
   /** @param {Item} object */
   const drawActions = async (object) => {
-    const run = (/** @type {import("../parts/actions.js").Action} */ action) => Promise.resolve(action.run(kind, subject?.object ?? object)).catch((error) => toast(messageOf(error)));
+    /** @param {import("../parts/actions.js").Action} action */
+    const run = async (action) => {
+      if (running.has(action.label)) return;
+      running.add(action.label);
+      try {
+        await action.run(kind, live.items.get(keyOf(object)) ?? object);
+      } catch (error) {
+        toast(messageOf(error));
+      }
+      running.delete(action.label);
+    };
     const actions = (await actionsOf(kind, object)).filter(({ label }) => label !== "Edit" || wanted !== "edit");
     if (live.list[0] === object) patch(buttons, actions.map((action) => h("button", { class: action.isDestructive && "destructive", "data-key": action.label, onclick: () => run(action) }, action.label)));
   };
@@ -117,7 +132,13 @@ export function objectView(kind, namespace, name, visit) {
 
   const draw = () => {
     const [object] = live.list;
-    patch(gone, subject && !object && notice("warn", live.error ? messageOf(live.error) : `This ${kind.kind} was deleted. The page shows its last state.`));
+    const isOther = Boolean(subject && object && subject.object.metadata.uid !== object.metadata.uid);
+    // Typed text must not be lost, and what is typed into a shell must not go to another pod.
+    const keepsTab = hasInput() || wanted === "shell";
+    isRecreated ||= isOther && keepsTab;
+    const absence = subject && !object && (live.error ? messageOf(live.error) : `This ${kind.kind} was deleted. The page shows its last state.`);
+    const warning = absence || (isRecreated && `This ${kind.kind} was deleted and created again after you opened this tab.`);
+    patch(gone, warning && notice("warn", warning));
     drawState();
     diagnosis?.refresh();
     if (!object) {
@@ -133,7 +154,7 @@ export function objectView(kind, namespace, name, visit) {
     const isJudged = kind.namespaced ? object.spec || object.status : JUDGED_CLUSTER_KINDS.includes(kind.id);
     if (!wanted && isJudged) diagnosis ??= new Diagnosis(kind.id === "namespaces" ? name : namespace, visit.signal, drawFindings);
     drawActions(object);
-    if (!subject || subject.object.metadata.uid !== object.metadata.uid) return void open(object);
+    if (!subject || (isOther && !keepsTab)) return void open(object);
     subject.object = object;
     for (const listener of listeners) listener();
   };
