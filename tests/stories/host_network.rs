@@ -19,6 +19,29 @@ fn a_lan_in_the_pod_range_is_refused_before_anything_is_stored() {
 }
 
 #[test]
+fn a_router_passes_only_private_clients_to_a_cluster_ip_even_while_the_server_is_down() {
+    let mut server = Server::start(&[]);
+    server.apply(crate::ingress::SHOP);
+    let ip = server.kubectl(&["get", "service/shop", "-o=jsonpath={.spec.clusterIP}"]);
+    run(server.host.outside("ip").args(["route", "add", &ip, "via", &server.host.address]));
+    let (private, public) = ("192.168.7.7", "203.0.113.7");
+    for source in [private, public] {
+        run(server.host.outside("ip").args(["address", "add", source, "dev", "lo"]));
+    }
+    for is_down in [false, true] {
+        if is_down {
+            server.kill9();
+        }
+        let fetch = |source: &str| {
+            let mut curl = server.host.outside("curl");
+            crate::ingress::output(curl.args(["-sS", "--noproxy", "*", "-m", "3", "--interface", source, &ip]))
+        };
+        crate::ingress::wait_for("Hello from", || fetch(private));
+        assert!(fetch(public).is_err_and(|error| error.contains("(28)")), "curl does not time out");
+    }
+}
+
+#[test]
 fn status_sends_probes_and_prints_the_rules_that_a_firewall_needs() {
     let server = Server::start(&[]);
     let nft = |script: &str| run(server.host.command("nft").arg(script));

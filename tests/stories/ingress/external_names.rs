@@ -51,3 +51,22 @@ fn an_external_name_reaches_no_port_of_the_node_and_passes_no_allowlist_as_the_n
         Ok(std::fs::read_to_string(&log).unwrap())
     });
 }
+
+#[test]
+fn the_node_and_its_routes_reach_an_ingress_at_an_external_address_that_no_router_returns() {
+    const PUBLIC: &str = "203.0.113.9";
+    let server = Server::start(&[&format!("--node-external-ip={PUBLIC}")]);
+    let node = &server.host.address;
+    server.apply(SHOP);
+    server.kubectl(&["create", "service", "externalname", "public", "--external-name", PUBLIC]);
+    let vhost = format!("--annotation={NGINX}/upstream-vhost={HOST}");
+    server.kubectl(&["create", "ingress", "public", "--rule=public.test/*=public:80", &vhost]);
+    let direct = || output(via(server.host.command("curl"), PUBLIC).arg(format!("http://{HOST}/")));
+    let routed = || output(via(server.host.command("curl"), node).arg("http://public.test/"));
+    wait_for("Hello from", direct);
+    wait_for("Hello from", routed);
+
+    server.kubectl(&["annotate", "ingress", "shop", &format!("{NGINX}/whitelist-source-range={node}/32")]);
+    wait_for("403", routed);
+    wait_for("Hello from", direct);
+}

@@ -65,6 +65,12 @@ fn provoke_repair(cluster: &Cluster, sandbox: &Sandbox) {
     machine_reaches(cluster, sandbox.host, &sandbox.pod.url());
 }
 
+/// Whether a machine has the rules that admit tunnel packets only from its peers.
+fn lists_peers(cluster: &Cluster, host: usize) -> bool {
+    let rules = run(cluster.hosts[host].command("nft").args(["list", "ruleset"])).stdout;
+    String::from_utf8_lossy(&rules).contains("@peers-v4")
+}
+
 #[test]
 #[ignore = "needs the binary of the last release in PREVIOUS_BIN: tests/run previous-release"]
 fn sandboxes_of_both_releases_work_together_after_an_upgrade_and_a_rollback() {
@@ -87,9 +93,11 @@ fn sandboxes_of_both_releases_work_together_after_an_upgrade_and_a_rollback() {
     all_reach_all(&cluster, &sandboxes);
     reach_the_tunnelled(&cluster, &sandboxes);
     assert_unchanged(&sandboxes);
+    assert!(lists_peers(&cluster, server));
 
     switch_to(&mut cluster, Some(&previous));
     sandboxes.push(create(&cluster, server, "rolled-back"));
+    assert!(!lists_peers(&cluster, server), "the previous release would not admit a node that joins");
     assert_eq!(sandboxes[4].gateway(), sandboxes[0].gateway());
     all_reach_all(&cluster, &sandboxes);
     reach_the_tunnelled(&cluster, &sandboxes);
@@ -115,4 +123,5 @@ fn sandboxes_of_both_releases_work_together_after_an_upgrade_and_a_rollback() {
         .arg(cluster.hosts[agent].data_dir()));
     let addresses = String::from_utf8(run(cluster.hosts[agent].command("ip").arg("address")).stdout).unwrap();
     assert!(!addresses.contains("10.42."), "the previous release uninstalls the gateway: {addresses}");
+    assert!(!lists_peers(&cluster, agent));
 }
