@@ -15,6 +15,8 @@ pub const FRONTS_ANNOTATION: &str = "coracle.io/fronts";
 pub const ACCESS_LOG_ANNOTATION: &str = "coracle.io/access-log";
 /// Where a server streams routes, endpoints and the Secrets that routes name to a node.
 pub const FEED_PATH: &str = "/coracle/ingress/feed";
+/// The query of [`FEED_PATH`] by which a node declares that its proxy passes on the clients whose Secrets it lacks.
+pub const PASSES_ON_QUERY: &str = "passesOn=true";
 /// The user and group of the proxy: outside the ranges of Debian and systemd, and inside that of a container with 65,536 ids.
 pub const USER_ID: u32 = 65527;
 
@@ -32,4 +34,9 @@ pub struct Settings {
 /// Whether a node may run a proxy, given its [`NODE_LABEL`] and whether that of any node is `true`.
 pub fn is_selected(label: Option<&str>, is_any_true: bool) -> bool {
     label.map_or(!is_any_true, |value| value == "true")
+}
+
+/// Whether a node with a proxy gets the Secrets of all routes, and not only of those whose backends it runs.
+pub fn holds_all_secrets(label: Option<&str>, is_server: bool) -> bool {
+    is_server || label == Some("true")
 }

@@ -1,4 +1,4 @@
-//! The path from which nodes read what their ingress proxies need, and which nodes may.
+//! The path from which nodes read what their ingress proxies need, which nodes may, and which of them get all Secrets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,20 +9,30 @@ use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
 use coracle_common::findings::Findings;
-use coracle_common::ingress::{FEED_PATH, NODE_LABEL, REPORT_ANNOTATION, is_selected};
-use coracle_ingress::feed::Hub;
+use coracle_common::ingress::{
+    FEED_PATH, NODE_LABEL, PASSES_ON_QUERY, REPORT_ANNOTATION, holds_all_secrets, is_selected,
+};
+use coracle_ingress::feed::{Audience, Authority, Hub, Options};
 use coracle_storage::objects::{ObjectError, Objects};
+use coracle_storage::scan;
+use coracle_upgrade::cluster_version;
 use futures::{FutureExt, StreamExt};
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
+use crate::Settings;
+use crate::own_node::ROLE;
+
 /// A node requests the feed while it writes its first report, so a refusal waits this long.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// How long a scan of all Nodes stays valid, for each Node. Scans thus take the same share of the time in any cluster.
 const SCAN_VALIDITY: Duration = Duration::from_millis(10);
+/// Before this cluster version, an agent of the previous release gets all Secrets, because it passes no client on.
+const CLUSTER_VERSION: u32 = 6;
+const MIRROR: &str = "kubernetes.io/config.mirror";
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
@@ -56,36 +66,90 @@ impl Node {
     }
 }
 
+/// What this server knows about nodes and pods.
+struct Facts {
+    objects: Objects,
+    raft: coracle_raft::Node,
+    own_node: Option<String>,
+    cluster_domain: String,
+}
+
+impl Facts {
+    fn new(raft: &coracle_raft::Node, settings: &Settings) -> Arc<Self> {
+        Arc::new(Self {
+            objects: Objects::new(raft.store().clone()),
+            raft: raft.clone(),
+            own_node: settings.agent.then(|| settings.node.name.clone()),
+            cluster_domain: settings.cluster_domain.clone(),
+        })
+    }
+
+    /// Whether the metadata of an object has a key in this map. `None` if the object cannot be read.
+    fn has_key(&self, plural: &str, namespace: &str, name: &str, [map, key]: [&str; 2]) -> Option<bool> {
+        let row = self.objects.row("", plural, namespace, name).ok()??;
+        Some(scan::find(&row.value, &["metadata", map, key]).is_some())
+    }
+}
+
+impl Authority for Facts {
+    fn own_node(&self) -> Option<&str> {
+        self.own_node.as_deref()
+    }
+
+    /// The label outlasts the membership, and an agent can take the name of a server without a node.
+    fn is_server(&self, node: &str) -> bool {
+        self.own_node() == Some(node)
+            || self.has_key("nodes", "", node, ["labels", ROLE]) == Some(true)
+                && self.raft.members().iter().any(|member| member.name == node)
+    }
+
+    fn is_ordinary_pod(&self, namespace: &str, name: &str) -> bool {
+        self.has_key("pods", namespace, name, ["annotations", MIRROR]) == Some(false)
+    }
+
+    fn options(&self) -> Options {
+        Options { cluster_domain: self.cluster_domain.clone() }
+    }
+}
+
 struct Feed {
     hub: Hub,
-    objects: Objects,
+    facts: Arc<Facts>,
     /// Whether the label of any Node is `true`, and when to scan again.
     scan: Mutex<Option<(bool, Instant)>>,
 }
 
 impl Feed {
-    async fn open(self: Arc<Self>, node: Option<String>) -> Result<Body, Refusal> {
+    async fn open(self: Arc<Self>, node: Option<String>, passes_on: bool) -> Result<Body, Refusal> {
         let (node, begin) = (node.ok_or(Refusal::NoNode)?, Instant::now());
-        while let Err(refusal) = self.check(&node) {
-            if begin.elapsed() > REPORT_TIMEOUT {
-                return Err(refusal);
+        let audience = loop {
+            match self.check(&node, passes_on) {
+                Ok(audience) => break audience,
+                Err(refusal) if begin.elapsed() > REPORT_TIMEOUT => return Err(refusal),
+                Err(_) => tokio::time::sleep(REPORT_POLL_INTERVAL).await,
             }
-            tokio::time::sleep(REPORT_POLL_INTERVAL).await;
-        }
-        let chunks = self.hub.subscribe().into_data_stream();
+        };
+        let chunks = self.hub.subscribe(audience.clone()).into_data_stream();
         // An open stream must not outlast the right to open it.
-        Ok(Body::stream(chunks.take_while(move |_| std::future::ready(self.check(&node).is_ok()))))
+        let is_unchanged = move || self.check(&node, passes_on).is_ok_and(|present| present == audience);
+        Ok(Body::stream(chunks.take_while(move |_| std::future::ready(is_unchanged()))))
     }
 
     /// The label is the administrator's decision. The report is the node's, and only keeps a reader from hiding.
-    fn check(&self, name: &str) -> Result<(), Refusal> {
-        let node: Option<Node> = self.objects.get("", "nodes", "", name)?;
+    fn check(&self, name: &str, passes_on: bool) -> Result<Audience, Refusal> {
+        let node: Option<Node> = self.facts.objects.get("", "nodes", "", name)?;
         let node = node.ok_or(Refusal::NotRegistered)?;
         if !is_selected(node.label(), self.is_any_label_true()?) {
             return Err(Refusal::NotSelected);
         }
-        let has_report = node.metadata.annotations.is_some_and(|all| all.contains_key(REPORT_ANNOTATION));
-        if has_report { Ok(()) } else { Err(Refusal::NoProxy) }
+        if !node.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(REPORT_ANNOTATION)) {
+            return Err(Refusal::NoProxy);
+        }
+        let is_upgrading = || cluster_version::current(&self.facts.raft).is_ok_and(|version| version < CLUSTER_VERSION);
+        if holds_all_secrets(node.label(), self.facts.is_server(name)) || !passes_on && is_upgrading() {
+            return Ok(Audience::Unrestricted);
+        }
+        Ok(Audience::Node(name.to_owned()))
     }
 
     fn is_any_label_true(&self) -> Result<bool, ObjectError> {
@@ -95,7 +159,7 @@ impl Feed {
         }
         let mut count = 0_u32;
         let mut found = false;
-        let read = self.objects.scan("", "nodes", "").raw(|node| {
+        let read = self.facts.objects.scan("", "nodes", "").raw(|node| {
             count += 1;
             if !found && std::str::from_utf8(node.json).is_ok_and(|json| json.contains(NODE_LABEL)) {
                 found = node.decode::<Node>()?.label() == Some("true");
@@ -108,14 +172,15 @@ impl Feed {
     }
 }
 
-fn hub(api: &ApiServer, findings: Findings) -> Hub {
-    Hub::new(coracle_apiserver::client(api, Identity::apiserver()), findings, api.shutdown())
+fn hub(api: &ApiServer, facts: Arc<Facts>, findings: Findings) -> Hub {
+    Hub::new(coracle_apiserver::client(api, Identity::apiserver()), facts, findings, api.shutdown())
 }
 
 /// Serves the feed, which holds private keys, to the nodes that run a proxy.
-pub fn attach(api: &ApiServer, findings: &Findings) {
-    let objects = api.authorizer().objects().clone();
-    let feed = Arc::new(Feed { hub: hub(api, findings.clone()), objects, scan: Mutex::default() });
+pub fn attach(api: &ApiServer, raft: &coracle_raft::Node, settings: &Settings) {
+    let facts = Facts::new(raft, settings);
+    let hub = hub(api, facts.clone(), settings.node.findings.clone());
+    let feed = Arc::new(Feed { hub, facts, scan: Mutex::default() });
     let server = api.clone();
     let handler = move |request: Request<Body>| {
         // A store that has not caught up would report the node as unregistered.
@@ -128,14 +193,20 @@ pub fn attach(api: &ApiServer, findings: &Findings) {
             Err(Refusal::Store(error)) => Status::internal(error).into_response(),
             Err(refusal) => Status::forbidden_message("", "", "", refusal.to_string()).into_response(),
         };
-        feed.clone().open(node.map(str::to_owned)).map(respond).boxed()
+        let passes_on = request.uri().query().is_some_and(|query| query.split('&').any(|it| it == PASSES_ON_QUERY));
+        feed.clone().open(node.map(str::to_owned), passes_on).map(respond).boxed()
     };
     api.add_path(FEED_PATH, Arc::new(handler));
 }
 
-/// The Secrets in the feed, as sorted `namespace/name`. Any node may have them: it can withdraw its report, and labels change.
-pub(crate) async fn secrets(api: &ApiServer) -> Result<Vec<String>, Status> {
-    let names = coracle_ingress::feed::secret_names(hub(api, Findings::default()).subscribe());
+/// The Secrets in the feed, as sorted `namespace/name`. Any node may have had them, because pods move and labels change.
+pub(crate) async fn secrets(
+    api: &ApiServer,
+    raft: &coracle_raft::Node,
+    settings: &Settings,
+) -> Result<Vec<String>, Status> {
+    let feed = hub(api, Facts::new(raft, settings), Findings::default()).subscribe(Audience::Unrestricted);
+    let names = coracle_ingress::feed::secret_names(feed);
     let names = tokio::time::timeout(LIST_TIMEOUT, names).await.ok().flatten();
     names.ok_or_else(|| Status::unavailable("failed to list the Secrets of routes"))
 }

@@ -170,7 +170,7 @@ impl Server {
         api.pages().set_flags(settings.shown_flags.clone());
         flow_objects::attach(&api);
         metrics::attach(&admin);
-        crate::ingress_feed::attach(&api, &settings.node.findings);
+        crate::ingress_feed::attach(&api, &cluster.node, &settings);
         coracle_apiserver::nodes::deleted_pods::attach(&api);
         crate::kubelet_certificates::attach(&admin, &security.keys);
         metrics::start_ports(&api, &cluster.node, &settings.node);

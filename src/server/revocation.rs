@@ -83,7 +83,7 @@ pub async fn revoke(Admin { api, cluster, settings, .. }: &Admin, name: &str) ->
     // The response may never arrive, and a repeated request finds no pods.
     tracing::warn!(node = name, secrets = ?pod_secrets, "deleting the pods of a revoked node; change their Secrets");
     let mut incomplete = crate::withdrawal::withdraw(api, name).await?;
-    let route_secrets = crate::ingress_feed::secrets(api).await.unwrap_or_else(|status| {
+    let route_secrets = crate::ingress_feed::secrets(api, node, settings).await.unwrap_or_else(|status| {
         incomplete.push(status.message().to_owned());
         Vec::new()
     });

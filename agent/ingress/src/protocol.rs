@@ -49,11 +49,17 @@ pub(crate) enum Message {
     /// With the listening sockets of a port. From the agent it adds a port, and from the process it reports one to a new agent.
     Listen { port: u16 },
     /// From the process: all ports have been reported.
-    Greeted,
+    Greeted {
+        /// Whether it passes on the clients whose Secrets it lacks.
+        #[serde(default)]
+        passes_on: bool,
+    },
     /// From the process: it has a routing table.
     Ready,
     /// From the process: an entry for the agent's log.
     Log { is_warning: bool, text: String },
+    /// From the agent: the certificate and key by which other proxies know this one.
+    Credential { pem: String },
     /// From the agent: stop serving a port.
     Close { port: u16 },
     /// From the agent, with a socket from which to read the feed instead of the previous one.

@@ -4,7 +4,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `options`, `proxy` | the interface: table, endpoints, listeners, metrics |
-//! | `server` | threads, accepting, PROXY protocol, TLS, and the life of a client's connection |
+//! | `server` | threads, accepting, PROXY protocol, TLS, the life of a client's connection, and passing it on to another node |
 //! | `entrance` | the peers and the redirection of an entry point |
 //! | `request` | the tower service: checks a request, routes it and forwards it |
 //! | `path`, `headers` | the normalized path; hop-by-hop and forwarding headers |
@@ -68,4 +68,4 @@ mod work;
 pub use gauge::ProcessMemory;
 pub use options::{AccessLog, Limits, Options};
 pub use proxy::Proxy;
-pub use server::Serving;
+pub use server::{PEER_NAME, Peer, Serving};

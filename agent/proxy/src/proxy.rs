@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_apimachinery::collections::OrdSet;
 use coracle_common::evidence::responses::Responses;
-use coracle_routes::table::{Change, Target};
+use coracle_routes::table::{Change, Name, Target};
 use coracle_tasks::fair::Lane;
 use parking_lot::{Mutex, RwLock};
 
@@ -18,6 +18,7 @@ use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::queue::Queue;
 use crate::router::{Linked, Linker, Router};
+use crate::server::passing::Peers;
 use crate::server::{Admission, Passthroughs, Serving, TlsServer, Workers};
 use crate::traefik::Telemetry;
 use crate::upstream::{Connections, Registry, Resolver, is_permitted};
@@ -40,6 +41,9 @@ pub(crate) struct Shared {
     pub admission: Admission,
     pub tls: TlsServer,
     pub passthroughs: Passthroughs,
+    pub peers: Peers,
+    /// Whether a route has needed a Secret that this node lacks, so that requests must be routed once more.
+    pub has_withheld_routes: AtomicBool,
     pub passwords: Passwords,
     /// For requests that take long to match or rewrite.
     pub matching: Queue,
@@ -74,6 +78,8 @@ impl Proxy {
             admission: Admission::default(),
             tls: TlsServer::default(),
             passthroughs: Passthroughs::default(),
+            peers: Peers::default(),
+            has_withheld_routes: AtomicBool::new(false),
             matching: Queue::default(),
             limiter: Limiter::default(),
             gauge: Arc::new(Gauge::new(options.memory.clone())),
@@ -95,6 +101,7 @@ impl Proxy {
         let mut router = Router::clone(&self.0.router());
         produce(&mut |change| linker.apply(&mut router, change));
         self.0.keeps_case.store(linker.registry.keeps_case, Ordering::Relaxed);
+        self.0.has_withheld_routes.store(linker.linked.has_withheld_routes, Ordering::Relaxed);
         let previous = std::mem::replace(&mut *self.0.router.write(), Arc::new(router));
         drop(previous);
         linker.prune();
@@ -129,6 +136,13 @@ impl Proxy {
     /// When the socket is unusable or no thread can be started.
     pub fn serve(&self, port: u16, listener: std::net::TcpListener) -> io::Result<Serving> {
         Serving::start(self.0.clone(), port, listener)
+    }
+
+    /// The Secrets of the certificates that clients get for a server name. For an empty one, they are those of any name without a
+    /// site of its own.
+    pub fn certificates(&self, port: u16, name: &str) -> Vec<Name> {
+        let router = self.0.router();
+        router.terms(port, name, router.handshake(port, name).1, None).secrets(name)
     }
 
     /// What the backends of the table have responded.

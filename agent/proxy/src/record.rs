@@ -3,11 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::printable;
 use http::StatusCode;
 use http::header::{HOST, REFERER, USER_AGENT};
 use http::request::Parts;
+use http_body::Frame;
 use serde_json::{Map, Value};
 use tokio::time::Instant;
 
@@ -23,6 +25,8 @@ use crate::work::Overload;
 const CLIENT_CLOSED: u16 = 499;
 /// Characters of one field of the access log.
 const MAX_FIELD: usize = 1024;
+/// Bytes of a response that fit into the buffers of any client.
+const SMALL: u64 = 32 << 10;
 
 pub(crate) struct Record {
     pub connection: Arc<Connection>,
@@ -39,6 +43,7 @@ pub(crate) struct Record {
     pub permits: Vec<Permit>,
     pub trace: Option<Box<Trace>>,
     is_busy: bool,
+    is_counted: bool,
     /// Only with an access log.
     fields: Option<Map<String, Value>>,
 }
@@ -62,6 +67,7 @@ impl Record {
             permits: Vec::new(),
             trace: None,
             is_busy: true,
+            is_counted: true,
             fields,
         }
     }
@@ -88,6 +94,33 @@ impl Record {
         record.set("host", connection.server_name.as_deref());
         record.set("protocol", Some("TLS"));
         record
+    }
+
+    /// For what another node serves. Only that node counts it for its route.
+    pub(crate) fn of_passing(connection: Arc<Connection>) -> Self {
+        let mut record = Self::new(connection.clone(), 0);
+        record.set("host", connection.server_name.as_deref());
+        record.set("protocol", Some("passed-on"));
+        record
+    }
+
+    /// For routing a request ahead of its real record.
+    pub(crate) fn uncounted(connection: Arc<Connection>) -> Self {
+        let mut record = Self::new(connection, 0);
+        record.is_counted = false;
+        record
+    }
+
+    pub(crate) fn count_sent(&mut self, frame: &Frame<Bytes>) {
+        self.sent += frame.data_ref().map_or(0, Bytes::len) as u64;
+        if self.sent > SMALL {
+            self.connection.has_download.store(true, std::sync::atomic::Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn fail_to_pass(&mut self, error: &dyn std::error::Error) {
+        self.set("error", Some(&explain(error)));
+        self.connection.shared().metrics.warn("failed to pass a client on to another node", None, error);
     }
 
     fn set(&mut self, name: &str, value: Option<&str>) {
@@ -146,6 +179,9 @@ impl Drop for Record {
     fn drop(&mut self) {
         let now = Instant::now();
         self.connection.progress(self.is_busy, false, now);
+        if !self.is_counted {
+            return;
+        }
         let trace = self.trace.take();
         let (shared, duration) = (self.connection.shared(), now - self.started);
         let received = self.received + self.upload.as_ref().map_or(0, |upload| upload.received());

@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
+use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::regexp::{Exhausted, Steps};
@@ -27,7 +29,7 @@ use crate::oddities::Oddities;
 use crate::record::Record;
 use crate::response::{self, Response};
 use crate::router::{Backend, NoRoute, Route};
-use crate::server::Connection;
+use crate::server::{Connection, passing};
 use crate::timer::FOREVER;
 use crate::tunnel::Upgraded;
 use crate::upload::Upload;
@@ -66,8 +68,14 @@ pub(crate) struct Exchange {
 async fn handle(
     connection: Arc<Connection>,
     logins: Arc<Logins>,
-    request: http::Request<Incoming>,
+    mut request: http::Request<Incoming>,
 ) -> http::Response<Body> {
+    if connection.shared().has_withheld_routes.load(Relaxed) {
+        request = match Box::pin(passing::divert(&connection, request)).await {
+            ControlFlow::Continue(request) => request,
+            ControlFlow::Break(response) => return response,
+        };
+    }
     let (parts, body) = request.into_parts();
     if connection.entrance().entry.is_for_metrics() {
         connection.progress(false, false, tokio::time::Instant::now());
@@ -182,7 +190,7 @@ fn normalized_target(uri: &Uri) -> Option<PathAndQuery> {
 }
 
 impl Exchange {
-    async fn new(
+    pub(crate) async fn new(
         connection: &Connection,
         logins: Arc<Logins>,
         mut request: Parts,
@@ -439,7 +447,7 @@ fn describe_client(
     let (mut chain, mut real_ip) = (None, None);
     if connection.is_trusted {
         // As in Traefik, the trust of an entry point keeps the headers, but source ranges still judge the peer.
-        let trusted = &connection.shared().options.forwarded_headers_from;
+        let trusted = connection.trusted_proxies();
         real_ip = headers.get(X_REAL_IP).cloned();
         if crate::options::contains(trusted, client) {
             client = headers::forwarded_client(headers, client, trusted);

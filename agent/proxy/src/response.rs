@@ -15,9 +15,6 @@ use crate::record::Record;
 use crate::timer::Stall;
 use crate::upstream::{Failure, Lease};
 
-/// Bytes of a response that fit into the buffers of any client.
-const SMALL: u64 = 32 << 10;
-
 pub(crate) type Response = http::Response<ResponseBody>;
 
 #[derive(Default)]
@@ -189,12 +186,9 @@ impl Body for ResponseBody {
         if let Some(record) = &mut self.record {
             record.progress(polled.is_pending());
             match &polled {
-                Poll::Ready(Some(Ok(frame))) => record.sent += frame.data_ref().map_or(0, Bytes::len) as u64,
+                Poll::Ready(Some(Ok(frame))) => record.count_sent(frame),
                 Poll::Ready(Some(Err(failure))) => record.fail(failure),
                 _ => {}
-            }
-            if record.sent > SMALL {
-                record.connection.has_download.store(true, std::sync::atomic::Ordering::Relaxed);
             }
         }
         polled

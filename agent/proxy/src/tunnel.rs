@@ -84,7 +84,7 @@ pub(crate) async fn forward_upgraded(upgraded: Upgraded, mut record: Record) {
 }
 
 /// Copies until both directions have ended, one has failed, or neither has moved for `idle`.
-async fn copy(mut client: Io, mut backend: Io, idle: Duration, record: &mut Record) {
+pub(crate) async fn copy(mut client: Io, mut backend: Io, idle: Duration, record: &mut Record) {
     let mut upward = Flow::default();
     let mut downward = Flow::default();
     let mut is_upward_first = false;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, StatusCode};
 use ipnet::IpNet;
 
-use crate::table::{Backend, Pattern, Timeouts};
+use crate::table::{Backend, Name, Pattern, Timeouts};
 
 /// One step. It changes the request, responds itself, or changes the response on its way back.
 #[derive(Clone, Debug, PartialEq)]
@@ -224,6 +224,8 @@ pub struct Redirect {
 #[derive(Clone, PartialEq)]
 pub struct BasicAuth {
     pub realm: String,
+    pub secret: Box<Name>,
+    /// Empty if the Secret is [withheld](crate::withheld).
     pub users: Vec<(String, String)>,
     pub remove_header: bool,
     /// Receives the user's name.

@@ -11,6 +11,7 @@
 //! | `translations` | the table of the kinds that are compiled |
 //! | `outlines`, `references` | the first step: what each object claims and names |
 //! | `excerpts` | what stays in memory of the Secrets and ConfigMaps that are named |
+//! | [`withheld`] | what a node gets of the Secrets that it may not hold |
 //! | [`owners`] | which namespace may use which host name |
 //! | `compiler` | the second step: [`Compiler`] keeps the result for each object |
 //! | `ingress` | Ingresses, their annotations and Traefik's Middleware |
@@ -53,6 +54,7 @@ pub mod table;
 pub mod tls;
 mod traefik_kinds;
 mod translations;
+pub mod withheld;
 
 pub use compiler::{Changes, Compiler};
 pub use excerpts::{Excerpts, Omission, Outcome};

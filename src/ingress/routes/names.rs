@@ -128,7 +128,7 @@ impl Host {
     }
 
     /// This host and all that match every name that it matches, the most specific first.
-    pub(crate) fn covering(&self) -> Vec<Self> {
+    pub fn covering(&self) -> Vec<Self> {
         let mut hosts = vec![self.clone()];
         let suffixes = match self {
             Self::Any => return hosts,

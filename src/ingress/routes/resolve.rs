@@ -207,6 +207,9 @@ pub(crate) fn certificate(name: &Name, secret: &Value, members: [&str; 2]) -> Re
     let invalid = |reason| CertificateError::Invalid(name.clone(), reason);
     let [chain, key] = members.map(|member| secret_data(secret, member).unwrap_or_default());
     let certificates = parse_certificates(&chain).ok_or_else(|| invalid("tls.crt has no certificates in PEM"))?;
+    if crate::withheld::is_public_part(secret) && !key.is_empty() {
+        return Ok(Certificate { secret: name.clone(), chain, key: Vec::new() });
+    }
     let private_key = PrivateKeyDer::from_pem_slice(&key).ok().filter(|_| key.len() <= PEM_MAX);
     let private_key = private_key.ok_or_else(|| invalid("tls.key has no unencrypted private key in PEM"))?;
     let signer = rustls::crypto::ring::sign::any_supported_type(&private_key)

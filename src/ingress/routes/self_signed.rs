@@ -69,6 +69,7 @@ impl SelfSigned {
         if let Some(object) = objects.get(Kind::Secret, &secret())
             && let Some(key) = secret_data(object, KEY)
         {
+            let key = if crate::withheld::is_public_part(object) { Vec::new() } else { key };
             let read = |name: &String| {
                 let new =
                     Arc::new(Certificate { secret: secret(), chain: secret_data(object, name)?, key: key.clone() });

@@ -176,6 +176,7 @@ impl Stream {
 pub struct Certificate {
     pub secret: Name,
     pub chain: Vec<u8>,
+    /// Empty if the Secret is [withheld](crate::withheld).
     pub key: Vec<u8>,
 }
 

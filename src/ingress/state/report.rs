@@ -14,12 +14,16 @@ use crate::service::PORTS_MAX;
 
 /// Bytes of a reason that are read: its author may be a compromised node.
 const REASON_MAX: usize = 300;
+/// Bytes of a certificate, which all nodes receive.
+const CERTIFICATE_MAX: usize = 1024;
 
 /// The content of [`ANNOTATION`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeReport {
     /// `None` for a port that is served, otherwise why it is not.
     pub ports: OrdMap<u16, Option<String>>,
+    /// By which other proxies know this one, as DER in base64. A proxy without one neither passes on nor takes over clients.
+    pub certificate: Option<String>,
 }
 
 impl NodeReport {
@@ -32,13 +36,14 @@ impl NodeReport {
                 reason.as_str().map(|text| text[..text.floor_char_boundary(REASON_MAX)].to_owned()),
             ))
         });
-        Self { ports: ports.take(PORTS_MAX).collect() }
+        let certificate = report["certificate"].as_str().filter(|text| text.len() <= CERTIFICATE_MAX);
+        Self { ports: ports.take(PORTS_MAX).collect(), certificate: certificate.map(str::to_owned) }
     }
 
     /// The text of the annotation.
     pub fn to_json(&self) -> String {
         let ports = self.ports.iter().map(|(port, reason)| (port.to_string(), json!(reason)));
-        json!({"ports": Value::Object(ports.collect())}).to_string()
+        json!({"ports": Value::Object(ports.collect()), "certificate": self.certificate}).to_string()
     }
 
     /// Whether the node accepts connections on a port.
@@ -107,7 +112,8 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn node(number: u8, ports: &[(u16, Option<&str>)]) -> Node {
-        let report = NodeReport { ports: ports.iter().map(|(port, why)| (*port, why.map(str::to_owned))).collect() };
+        let ports = ports.iter().map(|(port, why)| (*port, why.map(str::to_owned))).collect();
+        let report = NodeReport { ports, certificate: None };
         let status = json!({
             "conditions": [{"type": "Ready", "status": "True"}],
             "addresses": [

@@ -1,4 +1,4 @@
-//! Which objects and fields a proxy gets. This is all that a node can read through the feed.
+//! Which objects and fields a proxy gets. Of the Secrets, `grants` withholds more from most nodes.
 
 use bytes::Bytes;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};

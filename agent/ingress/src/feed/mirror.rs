@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use coracle_proxy::Peer;
 use coracle_routes::table::{Name, Origin, Target};
 use coracle_routes::{Difference, Objects};
 use serde_json::Value;
 
-use super::{COMMIT, ENDPOINTS, RESET, key, kinds, resource, split_key};
+use super::{COMMIT, ENDPOINTS, HOLDERS, PEERS, RESET, key, kinds, resource, split_key, split_line};
 
 /// What differs from the previous commit.
 #[derive(Debug, Default, PartialEq)]
@@ -15,6 +16,10 @@ pub(crate) struct Changes {
     pub objects: OrdSet<Origin>,
     /// An empty list is a port that has lost its endpoints.
     pub endpoints: OrdMap<Target, Vec<SocketAddr>>,
+    /// By node.
+    pub peers: OrdMap<String, Option<Peer>>,
+    /// By Secret. `None` is one that this node no longer lacks.
+    pub holders: OrdMap<Name, Option<Vec<String>>>,
 }
 
 /// The map. It is consistent only right after a commit.
@@ -23,6 +28,8 @@ pub(crate) struct Mirror {
     pub objects: Objects,
     /// As JSON.
     endpoints: OrdMap<Name, Box<str>>,
+    /// The keys of peers and holders.
+    directions: OrdSet<String>,
     pub is_consistent: bool,
     /// What has not been sent since the last `reset`.
     unseen: OrdSet<String>,
@@ -39,13 +46,12 @@ impl Mirror {
         }
         if line == RESET.trim_end() {
             let objects = self.objects.origins().into_iter().map(|it| key(&resource(it.kind), &it.name));
-            self.unseen = objects.chain(self.endpoints.keys().map(|service| key(ENDPOINTS, service))).collect();
+            let endpoints = self.endpoints.keys().map(|service| key(ENDPOINTS, service));
+            self.unseen = objects.chain(endpoints).chain(self.directions.iter().cloned()).collect();
         } else if let Some(key) = line.strip_prefix("- ") {
             self.set(key, None);
-        } else if let Some(entry) = line.strip_prefix("+ ")
-            && let Some((end, _)) = entry.match_indices(' ').nth(1)
-        {
-            self.set(&entry[..end], Some(&entry[end + 1..]));
+        } else if let Some((key, json)) = split_line(line) {
+            self.set(key, Some(json));
         }
         None
     }
@@ -56,6 +62,12 @@ impl Mirror {
         for (target, addresses) in earlier.endpoints {
             self.changes.endpoints.entry(target).or_insert(addresses);
         }
+        for (node, peer) in earlier.peers {
+            self.changes.peers.entry(node).or_insert(peer);
+        }
+        for (secret, nodes) in earlier.holders {
+            self.changes.holders.entry(secret).or_insert(nodes);
+        }
     }
 
     fn set(&mut self, key: &str, json: Option<&str>) {
@@ -63,6 +75,14 @@ impl Mirror {
         let Some((named, name)) = split_key(key) else { return };
         if named == ENDPOINTS {
             self.set_endpoints(&name, json);
+        } else if named == PEERS || named == HOLDERS {
+            self.directions.remove(key);
+            self.directions.extend(json.map(|_| key.to_owned()));
+            if named == PEERS {
+                self.changes.peers.insert(name.name, json.and_then(|json| serde_json::from_str(json).ok()));
+            } else {
+                self.changes.holders.insert(name, json.map(|json| serde_json::from_str(json).unwrap_or_default()));
+            }
         } else if let Some(kind) = kinds().find(|kind| resource(*kind) == named) {
             let object: Option<Value> =
                 json.and_then(|json| coracle_apimachinery::json::from_slice(json.as_bytes()).ok());

@@ -13,8 +13,8 @@ use coracle_routes::table::Name;
 use http_body_util::BodyExt;
 
 use super::endpoints::{self, Endpoints};
-use super::hub::{Reader, Shared};
-use super::{COMMIT, ENDPOINTS, RESET, key, resource, split_key};
+use super::lines::{Audience, Reader, Shared};
+use super::{COMMIT, ENDPOINTS, RESET, key, resource, split_key, split_line};
 
 /// The part of one stream that is not committed yet.
 #[derive(Default)]
@@ -59,7 +59,7 @@ impl Replica {
 
     /// The feed for a proxy.
     pub(crate) fn reader(&self) -> Reader {
-        Reader::new(self.output.clone())
+        Reader::new(self.output.clone(), Audience::Unrestricted)
     }
 
     /// Takes the next bytes of a stream. Returns whether they have committed anything but endpoints.
@@ -81,10 +81,8 @@ impl Replica {
                 (stream.changes, stream.is_reset) = (OrdMap::new(), true);
             } else if let Some(key) = line.strip_prefix("- ") {
                 stream.changes.insert(key.trim_end().to_owned(), None);
-            } else if let Some(entry) = line.strip_prefix("+ ")
-                && let Some((end, _)) = entry.match_indices(' ').nth(1)
-            {
-                stream.changes.insert(entry[..end].to_owned(), Some(line.into()));
+            } else if let Some((key, _)) = split_line(&line) {
+                stream.changes.insert(key.to_owned(), Some(line.into()));
             }
         }
         has_objects
@@ -104,7 +102,7 @@ impl Replica {
         if self.local.is_some() || changes.keys().any(is_detoured) {
             changes.extend(self.endpoints());
         }
-        self.output.commit(changes.into_iter().collect());
+        self.output.commit(Vec::from_iter(changes));
     }
 
     /// Takes endpoints from these slices, or with `None` from the feed again.

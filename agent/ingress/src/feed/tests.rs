@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::content::Content;
 use super::endpoints::Endpoints;
-use super::hub::{Reader, Shared};
+use super::lines::{Audience, Reader, Shared};
 use super::{Changes, Mirror};
 
 fn object(namespace: &str, name: &str, mut object: Value) -> Arc<Value> {
@@ -148,7 +148,7 @@ fn terminating_endpoints_serve_only_while_none_is_ready() {
 async fn a_node_that_falls_behind_gets_the_whole_map_again() {
     let shared = Arc::new(Shared::new());
     let set = |value: usize| shared.commit(vec![("k n/a".into(), Some(Bytes::from(format!("+ k n/a {value}\n"))))]);
-    let mut reader = Reader::new(shared.clone());
+    let mut reader = Reader::new(shared.clone(), Audience::Unrestricted);
     set(0);
     assert_eq!(reader.next().await, "reset\n+ k n/a 0\ncommit\n");
     [0, 1].into_iter().for_each(set);

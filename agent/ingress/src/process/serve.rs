@@ -135,7 +135,7 @@ impl Process {
         for (port, Port { sockets, .. }) in &self.ports {
             self.send(&Message::Listen { port: *port }, sockets).await;
         }
-        self.send(&Message::Greeted, &[]).await;
+        self.send(&Message::Greeted { passes_on: true }, &[]).await;
     }
 
     fn obey(&mut self, message: Message, mut sockets: Vec<OwnedFd>) {
@@ -150,6 +150,11 @@ impl Process {
                         tracing::error!(port, %error, "failed to serve a port");
                         self.drain();
                     }
+                }
+            }
+            Message::Credential { pem } => {
+                if let Err(error) = self.proxy.set_credential(&pem) {
+                    tracing::warn!(%error, "failed to load the key for the proxies of other nodes");
                 }
             }
             Message::Close { port } => self.close(port),
@@ -173,7 +178,7 @@ impl Process {
                 self.proxy.disconnect(&withdrawn.map(|(ip, _)| *ip).collect());
             }
             Message::Drain => self.drain(),
-            Message::Greeted | Message::Ready | Message::Log { .. } => {}
+            Message::Greeted { .. } | Message::Ready | Message::Log { .. } => {}
         }
     }
 
@@ -201,6 +206,8 @@ impl Process {
             if let Some(committed) = committed {
                 changes.objects.extend(committed.objects);
                 changes.endpoints.extend(committed.endpoints);
+                changes.peers.extend(committed.peers);
+                changes.holders.extend(committed.holders);
             }
             match tokio::task::unconstrained(feed.next_line()).now_or_never() {
                 Some(next) => line = next,
@@ -216,7 +223,7 @@ impl Process {
         }
     }
 
-    /// Endpoints exist before the table that names them, and go after it.
+    /// Endpoints and holders exist before the table that names them, and go after it.
     fn apply(&mut self, changes: Changes) {
         if let Some(addresses) = frontends::after(&self.mirror.objects, &changes.objects) {
             self.proxy.set_frontends(addresses);
@@ -228,11 +235,15 @@ impl Process {
         }
         let (lost, others): (Vec<_>, Vec<_>) = changes.endpoints.into_iter().partition(|(_, list)| list.is_empty());
         others.into_iter().for_each(|(target, addresses)| self.proxy.set_endpoints(&target, addresses));
+        changes.peers.into_iter().for_each(|(node, peer)| self.proxy.set_peer(&node, peer));
+        let (gained, withheld): (Vec<_>, Vec<_>) = changes.holders.into_iter().partition(|(_, nodes)| nodes.is_none());
+        withheld.into_iter().for_each(|(secret, nodes)| self.proxy.set_holders(&secret, nodes));
         if !changes.objects.is_empty() || self.compiler.is_behind() {
             self.proxy
                 .change_table(|apply| drop(self.compiler.update(&mut self.mirror.objects, &changes.objects, apply)));
             (self.release_memory)();
         }
+        gained.into_iter().for_each(|(secret, _)| self.proxy.set_holders(&secret, None));
         lost.into_iter().for_each(|(target, addresses)| self.proxy.set_endpoints(&target, addresses));
     }
 }

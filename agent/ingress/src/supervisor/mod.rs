@@ -8,11 +8,13 @@
 //! | `directory` | the files and cgroups of the processes; starting one |
 //! | `worker` | the connection to one process |
 //! | `relay` | its feed, and the routes on disk |
+//! | `credential` | its key towards the proxies of other nodes |
 //! | `ports` | which ports may be taken, and their sockets |
 //! | `pods` | the ports of this node's pods |
 //! | `report` | the Node's annotation, and the finding about ports |
 //! | `metrics` | the metrics of the current process |
 
+mod credential;
 mod directory;
 mod metrics;
 mod pods;
@@ -43,6 +45,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::credential::Credential;
 use self::directory::Directory;
 pub use self::metrics::Metrics;
 use self::pods::PodPorts;
@@ -94,6 +97,7 @@ pub struct Config {
 struct Supervisor {
     config: Config,
     directory: Directory,
+    credential: Credential,
     view: watch::Receiver<View>,
     /// By the settings or by labels.
     is_disabled: bool,
@@ -122,6 +126,7 @@ pub async fn run(config: Config) {
     let publish = report::publish(config.client.clone(), config.node_name.clone(), wanted, config.network.ingress());
     let mut supervisor = Supervisor {
         directory: Directory::of(&config.instance),
+        credential: Credential::of(&config),
         view: config.network.ingress(),
         is_disabled: false,
         current: None,
@@ -178,9 +183,8 @@ impl Supervisor {
         let (generations, recorded) = self.directory.existing();
         let mut served = OrdSet::new();
         for generation in generations {
-            let Ok((worker, sockets)) = Worker::connect(&self.config, &self.directory, generation).await else {
-                continue;
-            };
+            let connected = Worker::connect(&self.config, &self.directory, &self.credential, generation).await;
+            let Ok((worker, sockets)) = connected else { continue };
             let adopted =
                 sockets.into_iter().filter_map(|(port, sockets)| self.ports.adopt(port, sockets).then_some(port));
             let adopted: OrdSet<u16> = adopted.gather();
@@ -269,10 +273,11 @@ impl Supervisor {
             service().or_else(pod).or_else(|| is_down.then(|| "the proxy is not running".to_owned()))
         };
         self.ports.declared.clone_from(&view.entry_ports);
-        let outcome = self.ports.reconcile(wanted, &obstacle, self.current.is_some() && pods.is_listed(), now);
+        let mut outcome = self.ports.reconcile(wanted, &obstacle, self.current.is_some() && pods.is_listed(), now);
         drop(view);
         self.apply(outcome.changes);
         self.config.findings.set(report::FINDING, report::finding(&outcome.report).filter(|_| !is_down));
+        outcome.report.certificate = self.credential.certificate();
         self.set_report(Some(&outcome.report));
         outcome.poll_at
     }
@@ -336,7 +341,7 @@ impl Supervisor {
         let settings = self.settings();
         let started = async {
             let generation = self.directory.launch(settings, self.config.memory).await?;
-            Worker::connect(&self.config, &self.directory, generation).await
+            Worker::connect(&self.config, &self.directory, &self.credential, generation).await
         };
         match started.await {
             Ok((worker, _)) => self.next = Some(worker),

@@ -5,9 +5,10 @@ use std::time::Duration;
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::{ApiError, Backoff, WaitForServer};
 use coracle_common::findings::{Code, Finding};
-use coracle_common::ingress::FEED_PATH;
+use coracle_common::ingress::{FEED_PATH, PASSES_ON_QUERY};
 use coracle_host::secret_file::SecretFile;
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
@@ -31,7 +32,7 @@ pub(super) const FEED_FINDING: Code = Code::IngressFeedFailed;
 /// Held while the file is written: a process and its successor each have a relay.
 static WRITING: Mutex<()> = Mutex::new(());
 
-/// The last routes, with the Secrets that they name.
+/// The last routes, with the Secrets that this node may hold.
 fn file(config: &Config) -> SecretFile {
     SecretFile { path: config.agent_dir.join("ingress-routes"), seal: config.seal.clone() }
 }
@@ -45,11 +46,14 @@ pub(super) fn forget(config: &Config) {
     }
 }
 
-pub(super) async fn run(config: Config, commands: Commands) {
+/// A process of the previous release, which does not pass clients on, keeps its whole feed until its successor takes over. That
+/// feed stays off the disk.
+pub(super) async fn run(config: Config, commands: Commands, passes_on: bool) {
+    let path = if passes_on { format!("{FEED_PATH}?{PASSES_ON_QUERY}") } else { FEED_PATH.to_owned() };
     let (replica, changed) = (Mutex::new(Replica::new()), Notify::new());
     tokio::join!(
-        fetch(&config, &replica, &changed),
-        save(&config, &replica, &changed),
+        fetch(&config, &path, &replica, &changed),
+        OptionFuture::from(passes_on.then(|| save(&config, &replica, &changed))),
         follow_node(&config, &replica),
         follow_detours(&config, &replica),
         deliver(&replica, &commands),
@@ -57,13 +61,13 @@ pub(super) async fn run(config: Config, commands: Commands) {
     );
 }
 
-async fn fetch(Config { client, findings, .. }: &Config, replica: &Mutex<Replica>, changed: &Notify) {
+async fn fetch(Config { client, findings, .. }: &Config, path: &str, replica: &Mutex<Replica>, changed: &Notify) {
     let mut backoff = Backoff::new(FEED_RETRY_DELAY.0, FEED_RETRY_DELAY.1);
     // Held until the next response, so that the server keeps its watches.
     let mut held = None;
     loop {
         let copy = async {
-            let request = http::Request::get(FEED_PATH).extension(WaitForServer).body(Body::empty())?;
+            let request = http::Request::get(path).extension(WaitForServer).body(Body::empty())?;
             let body = held.insert(client.open(request).await?.into_body());
             findings.set(FEED_FINDING, None);
             let mut stream = Uncommitted::default();

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Config;
+use super::credential::Credential;
 use super::directory::Directory;
 use crate::protocol::{DRAIN_TIMEOUT, Link, Message};
 
@@ -51,6 +52,7 @@ impl Worker {
     pub(super) async fn connect(
         config: &Config,
         directory: &Directory,
+        credential: &Credential,
         generation: u64,
     ) -> io::Result<(Self, OrdMap<u16, Vec<OwnedFd>>)> {
         let greeting = async {
@@ -58,7 +60,7 @@ impl Worker {
             let mut ports = OrdMap::new();
             loop {
                 match link.receive().await {
-                    Some((Message::Greeted, _)) => return Ok((link, ports)),
+                    Some((Message::Greeted { passes_on }, _)) => return Ok((link, ports, passes_on)),
                     Some((Message::Listen { port }, sockets)) if ports.len() < PORTS_MAX && sockets.len() <= 2 => {
                         ports.insert(port, sockets);
                     }
@@ -67,7 +69,8 @@ impl Worker {
                 }
             }
         };
-        let (link, ports) = match timeout(RESPONSE_TIMEOUT, greeting).await.unwrap_or_else(|late| Err(late.into())) {
+        let greeted = timeout(RESPONSE_TIMEOUT, greeting).await.unwrap_or_else(|late| Err(late.into()));
+        let (link, ports, passes_on) = match greeted {
             Ok(greeted) => greeted,
             Err(error) => {
                 directory.remove(generation).await;
@@ -75,6 +78,9 @@ impl Worker {
             }
         };
         let ((commands, queue), (sender, events)) = (mpsc::unbounded_channel(), mpsc::channel(2));
+        if let Some(pem) = credential.pem().filter(|_| passes_on) {
+            let _ = commands.send((Message::Credential { pem }, Vec::new()));
+        }
         let directory = directory.clone();
         let task = coracle_tasks::spawn(async move {
             let attended = Task::IngressProxy.contain_future(&"link", Box::pin(attend(link, queue, &sender)));
@@ -86,7 +92,9 @@ impl Worker {
         });
         let relay = Task::IngressRelay
             .owned()
-            .run((config.clone(), commands.clone()), |(config, commands)| super::relay::run(config, commands));
+            .run((config.clone(), commands.clone(), passes_on), |(config, commands, passes_on)| {
+                super::relay::run(config, commands, passes_on)
+            });
         let relay = coracle_tasks::spawn(relay);
         let (task, _relay) = (AbortOnDropHandle::new(task), AbortOnDropHandle::new(relay));
         Ok((Self { generation, commands, events, task, _relay }, ports))

@@ -19,8 +19,7 @@ pub(super) fn is_allowed(ranges: &[IpNet], source: &Source, request: &Outgoing, 
     let address = match source {
         // The proxies that only Traefik's settings trust are clients here, as they are there.
         Source::Client
-            if request.dialect != Some(Dialect::Nginx)
-                && !contains(&connection.shared().options.forwarded_headers_from, connection.peer) =>
+            if request.dialect != Some(Dialect::Nginx) && !contains(connection.trusted_proxies(), connection.peer) =>
         {
             connection.peer
         }

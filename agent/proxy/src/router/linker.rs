@@ -4,8 +4,11 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Weak};
 
 use coracle_apimachinery::collections::OrdMap;
+use coracle_routes::filter::Filter;
 use coracle_routes::table::{self, Change};
 use coracle_routes::tls::Setting;
+use coracle_routes::withheld::Credentials;
+use http::StatusCode;
 
 use super::rules::Rules;
 use super::{Backend, Backends, Route, Router, Rule, Site, Stream, Tenant};
@@ -26,6 +29,8 @@ pub(crate) struct Linked {
     /// An identity holds its certificate.
     identities: OrdMap<usize, Weak<Identity>>,
     changes: usize,
+    /// See [`crate::proxy::Shared::has_withheld_routes`].
+    pub has_withheld_routes: bool,
 }
 
 pub(crate) struct Linker<'a> {
@@ -67,7 +72,7 @@ impl Linker<'_> {
 
     /// Forgets what no router uses, when that is due.
     pub(crate) fn prune(self) {
-        let Linked { routes, identities, changes } = self.linked;
+        let Linked { routes, identities, changes, .. } = self.linked;
         if changes.saturating_mul(ENTRIES_PER_CHANGE) >= routes.len() {
             *changes = 0;
             routes.retain(|_, (_, route)| route.strong_count() > 0);
@@ -109,16 +114,21 @@ impl Linker<'_> {
     }
 
     fn streams(&mut self, streams: &[table::Stream]) -> Vec<Arc<Stream>> {
-        let link = |stream: &table::Stream| Stream {
+        streams.iter().map(|stream| Arc::new(self.stream(stream))).collect()
+    }
+
+    fn stream(&mut self, stream: &table::Stream) -> Stream {
+        let withheld: Box<[_]> = Credentials::of(&[], &stream.backends).withheld.into_iter().collect();
+        Stream {
             terminate: stream.terminate,
             has_host: stream.host != table::Host::Any,
             tcp: stream.tcp.clone(),
             through: stream.through.clone(),
             source_ranges: stream.source_ranges.clone(),
-            backends: self.backends(&stream.origin, &stream.backends),
+            backends: self.backends(&stream.origin, if withheld.is_empty() { &stream.backends } else { &[] }),
             stats: self.metrics.of(&stream.origin),
-        };
-        streams.iter().map(link).map(Arc::new).collect()
+            withheld,
+        }
     }
 
     fn route(&mut self, host: &table::Host, rule: &table::Rule) -> Arc<Route> {
@@ -127,10 +137,16 @@ impl Linker<'_> {
         if let Some(linked) = self.linked.routes.get(&address).and_then(|(_, linked)| linked.upgrade()) {
             return linked;
         }
+        let withheld: Box<[_]> = Credentials::of(&route.filters, &route.backends).withheld.into_iter().collect();
+        let closed = [Filter::Respond(StatusCode::SERVICE_UNAVAILABLE)];
+        let (filters, backends) =
+            if withheld.is_empty() { (&route.filters[..], &route.backends[..]) } else { (&closed[..], &[][..]) };
+        self.linked.has_withheld_routes |= !withheld.is_empty();
         let linked = Arc::new(Route {
+            withheld,
             label: route.label.clone(),
-            filters: Chain::new(&route.filters, self.registry),
-            backends: self.backends(&route.origin, &route.backends),
+            filters: Chain::new(filters, self.registry),
+            backends: self.backends(&route.origin, backends),
             timeouts: route.timeouts,
             retry: route.retry.clone().map(Box::new),
             affinity: route.affinity.clone().map(Box::new),

@@ -90,6 +90,8 @@ pub(crate) struct Route {
     pub affinity: Option<Box<table::Affinity>>,
     /// That of the first rule that leads here.
     pub front: FrontPage,
+    /// The Secrets that it needs and this node lacks. With any, it only responds with 503.
+    pub withheld: Box<[table::Name]>,
     pub stats: Arc<Stats>,
 }
 
@@ -99,6 +101,8 @@ pub(crate) struct Stream {
     pub tcp: table::Tcp,
     through: Option<Arc<str>>,
     source_ranges: Vec<IpNet>,
+    /// As [`Route::withheld`]. With any, it has no backends.
+    pub withheld: Box<[table::Name]>,
     pub backends: Backends,
     pub stats: Arc<Stats>,
 }
@@ -258,8 +262,9 @@ impl Stream {
     }
 
     pub(crate) fn admits(&self, client: IpAddr) -> bool {
+        let has_backend = self.backends.all.iter().any(|backend| backend.upstream.endpoints.is_some());
         (self.source_ranges.is_empty() || contains(&self.source_ranges, client))
-            && self.backends.all.iter().any(|backend| backend.upstream.endpoints.is_some())
+            && (has_backend || !self.withheld.is_empty())
     }
 }
 

@@ -9,36 +9,28 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use coracle_http::server::{self, Serving};
-use coracle_routes::condition::Subject;
 use http::HeaderValue;
+use ipnet::IpNet;
 use parking_lot::Mutex;
-use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::framing::{Framing, Signals};
 use super::listener::Slot;
-use super::preamble::{self, Preamble};
-use super::proxy_protocol;
+use super::opening::{self, Content, Opened};
+use super::passing::{self, Links};
 use super::socket::Socket;
-use super::tls::{ACME_PROTOCOL, HTTP_PROTOCOLS, Hello, Session, Terms};
-use crate::batch::Batched;
+use super::tls::Session;
 use crate::gauge::Level;
 use crate::memory::Share;
 use crate::metrics::Event;
-use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW, contains};
-use crate::paced::Paced;
+use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW};
 use crate::proxy::Shared;
 use crate::record::Record;
-use crate::router::Stream;
 use crate::upstream::{Failure, Pool};
 use crate::{request, tunnel};
 
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
-const TLS_HANDSHAKE: &[u8] = &[0x16];
-const NOT_TLS: &[u8] =
-    b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 25\r\n\r\nThis port requires HTTPS\n";
 /// Closing an HTTP/1 connection fails the request that is on its way. During a drain, a client that is active gets this long to send
 /// one more, whose response announces the end. It is also the time for a GOAWAY to be acknowledged.
 const GRACE: Duration = Duration::from_secs(1);
@@ -54,6 +46,11 @@ pub(crate) struct Connection {
     pub local: SocketAddr,
     /// Whether the peer's forwarding headers count.
     pub is_trusted: bool,
+    /// Those of the node that has passed it on.
+    trusted_proxies: Option<Box<[IpNet]>>,
+    /// How often it has been passed on.
+    pub(super) passes: u8,
+    pub(super) links: Links,
     pub is_tls: bool,
     pub server_name: Option<String>,
     pub session: Option<Session>,
@@ -71,12 +68,6 @@ struct Activity {
     has_served: bool,
 }
 
-enum Content {
-    Http1,
-    Http2,
-    Stream(Arc<Stream>, Preamble),
-}
-
 impl Connection {
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.slot.listener.shared
@@ -88,7 +79,12 @@ impl Connection {
 
     /// The key in the table.
     pub(crate) fn port(&self) -> u16 {
-        self.slot.listener.port
+        self.slot.port
+    }
+
+    /// The proxies in front of the node that the client has connected to.
+    pub(crate) fn trusted_proxies(&self) -> &[IpNet] {
+        self.trusted_proxies.as_deref().unwrap_or(&self.shared().options.forwarded_headers_from)
     }
 
     /// As it was when the connection began.
@@ -163,13 +159,16 @@ pub(super) async fn serve(slot: Slot, stream: TcpStream, peer: IpAddr) {
     match content {
         Content::Stream(stream, preamble) if !stream.terminate && !stream.tcp.is_plain => {
             let name = connection.server_name.as_deref();
-            let Some(_open) = shared.passthroughs.enter(listener.port, name, &socket.pending) else {
+            let Some(_open) = shared.passthroughs.enter(connection.port(), name, &socket.pending) else {
                 return Record::of_stream(connection.clone(), stream.stats.clone()).fail(&Failure::Loop);
             };
             Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream, preamble)).await;
         }
         Content::Stream(stream, preamble) => {
             Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream, preamble)).await
+        }
+        Content::Withheld { secrets, starttls } => {
+            Box::pin(passing::forward(connection, socket, secrets, starttls)).await;
         }
         Content::Http1 => {
             socket.framing = Some(Framing::new(connection.signals.clone()));
@@ -191,76 +190,21 @@ pub(super) async fn serve(slot: Slot, stream: TcpStream, peer: IpAddr) {
     }
 }
 
-/// Reads what precedes the first request.
-async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Arc<Connection>, Socket, Content)> {
-    let (shared, since) = (slot.listener.shared.clone(), Instant::now());
-    stream.set_nodelay(true)?;
-    let local = stream.local_addr()?;
-    let local = SocketAddr::new(local.ip().to_canonical(), local.port());
-    let peer_port = stream.peer_addr().map_or(0, |address| address.port());
-    let mut socket = Socket::new(Box::new(Paced::new(Batched::new(stream), &shared.gauge)));
-    if contains(&shared.options.proxy_protocol_from, peer) || contains(&slot.entrance.entry.proxy_protocol_from, peer) {
-        peer = proxy_protocol::read(&mut socket).await?.unwrap_or(peer);
-    }
-    let (port, client) = (slot.listener.port, Subject { peer: Some(peer), ..Subject::default() });
-    let is_tls = shared.router().port(port).is_some_and(|port| port.is_tls);
-    // In protocols such as SMTP the server speaks first.
-    let mut forwarded = if is_tls { None } else { shared.router().stream(port, true, &client)? };
-    let starttls = forwarded.is_none() && preamble::accept_starttls(&mut socket).await?;
-    let (mut server_name, mut session) = (None, None);
-    if forwarded.is_none() && socket.starts_with(TLS_HANDSHAKE).await? {
-        let hello = Hello::read(&mut socket).await?;
-        server_name = hello.server_name();
-        let (host, alpn) = (server_name.as_deref().unwrap_or(""), hello.protocols());
-        let challenge = (alpn == [ACME_PROTOCOL]).then(|| shared.router().challenge(host)).flatten();
-        if let Some(identity) = challenge {
-            shared
-                .tls
-                .accept(socket, hello, Terms { identities: vec![identity], policy: None }, &[ACME_PROTOCOL])
-                .await?;
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        let stream = shared.router().stream(port, false, &Subject { host, alpn: &alpn, ..client })?;
-        if stream.as_ref().map_or(is_tls, |stream| stream.terminate) {
-            let (_, identities) = shared.router().handshake(port, host);
-            let terms = shared.router().terms(port, host, identities, stream.as_ref().map(|it| &*it.stats));
-            // Traefik negotiates HTTP for streams too, which gRPC requires.
-            let offers_http = alpn.iter().any(|protocol| HTTP_PROTOCOLS.contains(&&protocol[..]));
-            let is_http = stream.as_ref().is_none_or(|stream| offers_http && stream.tcp.condition.is_some());
-            let accepted = shared.tls.accept(socket, hello, terms, if is_http { HTTP_PROTOCOLS } else { &[] }).await?;
-            // The buffer of hyper is above TLS.
-            socket = Socket::new(Box::new(Paced::new(accepted.0, &shared.gauge)));
-            session = Some(accepted.1);
-        }
-        forwarded = stream;
-    } else if is_tls {
-        forwarded = shared.router().stream(port, true, &client)?;
-        if forwarded.is_none() {
-            socket.write_all(NOT_TLS).await?;
-            return Err(io::Error::other("the client did not begin a TLS handshake"));
-        }
-    }
-    let content = match forwarded {
-        Some(stream) => {
-            let from = SocketAddr::new(peer, peer_port);
-            let preamble = Preamble::new(stream.tcp.proxy_protocol, from, local, starttls && !stream.terminate);
-            Content::Stream(stream, preamble)
-        }
-        None => match socket.starts_with(HTTP2_PREFACE).await? {
-            true => Content::Http2,
-            false => Content::Http1,
-        },
-    };
+async fn open(mut slot: Slot, stream: TcpStream, peer: IpAddr) -> io::Result<(Arc<Connection>, Socket, Content)> {
+    let since = Instant::now();
+    let Opened { arrival, socket, content } = opening::read(&mut slot, stream, peer).await?;
     let connection = Connection {
-        peer,
-        peer_port,
-        peer_header: HeaderValue::try_from(peer.to_string()).map_err(io::Error::other)?,
-        local,
-        is_trusted: contains(&shared.options.forwarded_headers_from, peer)
-            || contains(&slot.entrance.entry.forwarded_headers_from, peer),
-        is_tls,
-        server_name,
-        session,
+        peer: arrival.client.ip(),
+        peer_port: arrival.client.port(),
+        peer_header: HeaderValue::try_from(arrival.client.ip().to_string()).map_err(io::Error::other)?,
+        local: arrival.local,
+        is_trusted: arrival.is_trusted,
+        trusted_proxies: arrival.trusted_proxies,
+        passes: arrival.passes,
+        links: Links::default(),
+        is_tls: arrival.is_tls,
+        server_name: arrival.server_name,
+        session: arrival.session,
         // A token of its own, because each poll locks it.
         draining: slot.listener.draining.child_token(),
         has_download: AtomicBool::new(false),

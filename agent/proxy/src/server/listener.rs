@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use super::opening::Arrival;
 use super::workers::Worker;
 use super::{connection, keep_alive};
 use crate::gauge::Level;
@@ -124,7 +125,8 @@ fn dispatch(listener: &Arc<Listener>, own: &Arc<Worker>, stream: TcpStream, peer
     worker.connections.fetch_add(1, Relaxed);
     entrance.connections.fetch_add(1, Relaxed);
     let tracked = listener.connections.token();
-    let slot = Slot { listener: listener.clone(), worker: worker.clone(), entrance, client, _tracked: tracked };
+    let (port, listener) = (listener.port, listener.clone());
+    let slot = Slot { port, listener, worker: worker.clone(), entrance, client, _tracked: tracked };
     let _runtime = worker.runtime.enter();
     // A socket reports readiness to the runtime that registered it.
     let stream = if Arc::ptr_eq(&worker, own) { Ok(stream) } else { stream.into_std().and_then(TcpStream::from_std) };
@@ -186,11 +188,30 @@ impl Admission {
 
 /// The place of one connection in the limits and in a drain.
 pub(crate) struct Slot {
+    /// The key in the table.
+    pub port: u16,
     pub entrance: Arc<crate::entrance::Entrance>,
     pub listener: Arc<Listener>,
     pub worker: Arc<Worker>,
     client: Option<IpAddr>,
     _tracked: TaskTrackerToken,
+}
+
+impl Slot {
+    /// Moves the connection of another proxy to the port and the limit of its client. Returns whether that limit admits it.
+    pub(super) fn reassign(&mut self, arrival: &Arrival) -> bool {
+        let shared = &self.listener.shared;
+        let client = (!arrival.is_trusted).then(|| coracle_http::places::network(arrival.client.ip()));
+        if !shared.admission.enter(&shared.options, client) {
+            return false;
+        }
+        shared.admission.leave(std::mem::replace(&mut self.client, client));
+        self.entrance.connections.fetch_sub(1, Relaxed);
+        self.port = arrival.port;
+        self.entrance = shared.entrance(arrival.port).unwrap_or_default();
+        self.entrance.connections.fetch_add(1, Relaxed);
+        true
+    }
 }
 
 impl Drop for Slot {

@@ -4,11 +4,11 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use coracle_http::tls::{OwnCertificate, ServerStream, accept_after, client_verifier};
-use coracle_routes::table::Certificate;
+use coracle_http::tls::{OwnCertificate, ServerStream, accept_after, certificates, client_verifier};
+use coracle_routes::table::{Certificate, Name};
 use coracle_routes::tls::Policy;
 use rustls::crypto::ring;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{
     Accepted, Acceptor, ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCertUsingSni,
 };
@@ -43,15 +43,23 @@ pub(crate) struct Session {
 pub(crate) struct Identity {
     pem: Arc<Certificate>,
     key: OnceLock<Option<Arc<CertifiedKey>>>,
+    /// Read when a site has several certificates to choose from.
+    leaf: OnceLock<Option<CertificateDer<'static>>>,
 }
 
 impl Identity {
     pub(crate) fn new(pem: Arc<Certificate>) -> Self {
-        Self { pem, key: OnceLock::new() }
+        Self { pem, key: OnceLock::new(), leaf: OnceLock::new() }
     }
 
     pub(crate) fn is_self_signed(&self) -> bool {
         self.pem.secret == coracle_routes::self_signed::secret()
+    }
+
+    fn has_name(&self, name: &ServerName<'_>) -> bool {
+        let leaf = self.leaf.get_or_init(|| certificates(&self.pem.chain).into_iter().next());
+        let parsed = leaf.as_ref().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
+        parsed.is_some_and(|parsed| rustls::client::verify_server_name(&parsed, name).is_ok())
     }
 
     fn key(&self) -> Option<&Arc<CertifiedKey>> {
@@ -65,21 +73,61 @@ impl Identity {
     }
 }
 
-/// The first certificate that the client supports, preferring one that has the requested name.
-fn choose<'a>(terms: &'a Terms, hello: &ClientHello<'_>) -> Option<&'a Arc<CertifiedKey>> {
-    let (identities, is_strict) = (&terms.identities, terms.policy.as_ref().is_some_and(|policy| policy.is_strict));
-    let keys = identities.iter().filter_map(|identity| identity.key());
-    let mut supported = keys.filter(|key| key.key.choose_scheme(hello.signature_schemes()).is_some());
-    let name = hello
-        .server_name()
-        .filter(|_| is_strict || identities.len() > 1)
-        .and_then(|name| ServerName::try_from(name).ok());
-    let has_name = |key: &CertifiedKey, name: &ServerName<'_>| {
-        let parsed = key.end_entity_cert().and_then(ParsedCertificate::try_from);
-        parsed.is_ok_and(|parsed| rustls::client::verify_server_name(&parsed, name).is_ok())
-    };
-    name.and_then(|name| supported.clone().find(|key| has_name(key, &name)))
-        .or_else(|| supported.next().filter(|_| !is_strict))
+impl Terms {
+    /// The first certificate that the client supports, preferring one that has the requested name. The node that holds a withheld
+    /// key decides whether the client supports it.
+    fn choose(&self, hello: &ClientHello<'_>) -> Option<&Identity> {
+        let (identities, is_strict) = (&self.identities, self.policy.as_ref().is_some_and(|policy| policy.is_strict));
+        let can_sign = |key: &Arc<CertifiedKey>| key.key.choose_scheme(hello.signature_schemes()).is_some();
+        let all = identities.iter().map(Arc::as_ref);
+        let mut supported = all.filter(|it| it.pem.is_withheld() || it.key().is_some_and(can_sign));
+        let name = hello
+            .server_name()
+            .filter(|_| is_strict || identities.len() > 1)
+            .and_then(|name| ServerName::try_from(name).ok());
+        name.and_then(|name| supported.clone().find(|identity| identity.has_name(&name)))
+            .or_else(|| supported.next().filter(|_| !is_strict))
+    }
+
+    /// The Secrets among which [`Self::choose`] chooses for a name, or with an empty one for all names.
+    pub(crate) fn secrets(&self, name: &str) -> Vec<Name> {
+        let mut chosen: Vec<&Arc<Identity>> = self.identities.iter().collect();
+        if !name.is_empty() && chosen.len() > 1 {
+            let name = ServerName::try_from(name);
+            chosen.retain(|identity| name.as_ref().is_ok_and(|name| identity.has_name(name)));
+            if chosen.is_empty() {
+                chosen.extend(self.identities.first());
+            }
+        }
+        chosen.into_iter().map(|identity| identity.pem.secret.clone()).collect()
+    }
+}
+
+impl Session {
+    /// `None` if the client's verified `chain` is longer than the policy allows.
+    fn new(policy: Option<Arc<Policy>>, suite: Option<CipherSuite>, chain: &[CertificateDer<'static>]) -> Option<Self> {
+        let encoded: Vec<String> = chain.iter().map(|der| BASE64_STANDARD.encode(der)).collect();
+        let certificates = if encoded.is_empty() { None } else { encoded.join(",").try_into().ok() };
+        let client = ClientIdentity::new(policy.as_deref(), chain)?;
+        Some(Self { policy, suite, certificates, client })
+    }
+
+    /// The result of a handshake with another proxy, if the client's chain satisfies the policy that this one has.
+    pub(super) fn of_peer(
+        policy: Option<Arc<Policy>>,
+        suite: Option<CipherSuite>,
+        chain: &[CertificateDer<'static>],
+    ) -> Option<Self> {
+        let is_valid = match (policy.as_ref().and_then(|policy| policy.clients.as_ref()), chain) {
+            (clients, []) => clients.is_none_or(|clients| !clients.is_required),
+            (Some(clients), [leaf, issuers @ ..]) => {
+                let verifier = client_verifier(clients.roots.clone(), true);
+                verifier.verify_client_cert(leaf, issuers, UnixTime::now()).is_ok()
+            }
+            (None, _) => false,
+        };
+        if is_valid { Self::new(policy, suite, chain) } else { None }
+    }
 }
 
 /// A ClientHello whose bytes are still in the socket, for passthrough.
@@ -101,6 +149,21 @@ impl Hello {
             }
         }
         Err(io::Error::other("the ClientHello is too large"))
+    }
+
+    /// Completes the handshake.
+    pub(super) async fn accept(self, mut socket: Socket, config: Arc<ServerConfig>) -> io::Result<ServerStream> {
+        socket.consume(self.length);
+        accept_after(self.accepted, config, Box::new(socket)).await
+    }
+
+    /// The Secret of the certificate that the client would get, if this node lacks its key.
+    pub(super) fn withheld(&self, terms: &Terms) -> Option<Name> {
+        if !terms.identities.iter().any(|identity| identity.pem.is_withheld()) {
+            return None;
+        }
+        let chosen = &terms.choose(&self.accepted.client_hello())?.pem;
+        chosen.is_withheld().then(|| chosen.secret.clone())
     }
 
     pub(super) fn protocols(&self) -> Vec<Vec<u8>> {
@@ -131,12 +194,12 @@ impl TlsServer {
     /// Completes the handshake. A policy can replace `protocols`.
     pub(super) async fn accept(
         &self,
-        mut socket: Socket,
+        socket: Socket,
         hello: Hello,
         terms: Terms,
         protocols: &[&[u8]],
     ) -> io::Result<(ServerStream, Session)> {
-        let key = choose(&terms, &hello.accepted.client_hello()).cloned();
+        let key = terms.choose(&hello.accepted.client_hello()).and_then(Identity::key).cloned();
         let key = key.ok_or_else(|| io::Error::other("no certificate for the server name"))?;
         let mut config = self.config()?;
         config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
@@ -144,16 +207,11 @@ impl TlsServer {
         if let Some(policy) = &terms.policy {
             config = restrict(config, policy).map_err(io::Error::other)?;
         }
-        socket.consume(hello.length);
-        let stream = accept_after(hello.accepted, Arc::new(config), Box::new(socket)).await?;
+        let stream = hello.accept(socket, Arc::new(config)).await?;
         let suite = stream.session().negotiated_cipher_suite().map(|suite| suite.suite());
-        let certificates = stream.session().peer_certificates().and_then(|chain| {
-            chain.iter().map(|der| BASE64_STANDARD.encode(der)).collect::<Vec<_>>().join(",").try_into().ok()
-        });
-        let client =
-            ClientIdentity::new(terms.policy.as_deref(), stream.session().peer_certificates().unwrap_or_default());
-        let client = client.ok_or_else(|| io::Error::other("the client's chain exceeds auth-tls-verify-depth"))?;
-        Ok((stream, Session { policy: terms.policy, suite, certificates, client }))
+        let session = Session::new(terms.policy, suite, stream.session().peer_certificates().unwrap_or_default());
+        let session = session.ok_or_else(|| io::Error::other("the client's chain exceeds auth-tls-verify-depth"))?;
+        Ok((stream, session))
     }
 }
 

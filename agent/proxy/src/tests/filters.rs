@@ -106,6 +106,7 @@ async fn basic_authentication_admits_listed_users() {
     let users = vec![("ann".to_owned(), bcrypt::hash("se:cret", 4).unwrap())];
     let auth = BasicAuth {
         realm: "a \"shop\"".into(),
+        secret: Box::default(),
         users,
         remove_header: true,
         user_header: "x-user".parse().ok(),

@@ -9,6 +9,7 @@ mod middlewares;
 pub(crate) mod mutation;
 mod oddities;
 mod owners;
+mod passing;
 mod protocols;
 mod reuse;
 mod support;

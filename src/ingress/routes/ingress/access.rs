@@ -17,7 +17,7 @@ use crate::filter::{AuthOptions, ExternalAuth, Refusal};
 use crate::message::Message;
 use crate::objects::{Kind, Objects};
 use crate::resolve;
-use crate::table::{Backend, Host, Name, Protocol, Target};
+use crate::table::{Backend, Host, Name, Protocol, Reuse, Target};
 
 /// Bytes of a Secret with users, in base64.
 const USERS_SIZE_MAX: usize = 128 * 1024;
@@ -53,6 +53,9 @@ pub(super) fn users(objects: &Objects, name: &Name, format: UserFormat) -> Resul
 
 fn read_users(objects: &Objects, name: &Name, format: UserFormat) -> Result<Vec<(String, String)>, String> {
     let secret = objects.get(Kind::Secret, name).ok_or_else(|| format!("Secret {name} does not exist"))?;
+    if crate::withheld::is_public_part(secret) {
+        return Ok(Vec::new());
+    }
     if let Some(omission) = Omission::of(secret, &|key| key == "auth" || !matches!(format, UserFormat::AuthFile)) {
         return Err(format!("Secret {name} {omission}"));
     }
@@ -197,6 +200,7 @@ pub(super) fn external_auth(
             label: None,
             target: Some(target),
             protocol: Protocol::Http1,
+            reuse: Reuse::Shared,
             tls,
             filters: Vec::new(),
         },

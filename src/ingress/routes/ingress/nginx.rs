@@ -400,12 +400,13 @@ impl<'a> Reader<'_, '_, 'a> {
         let secret = self
             .secret("auth-secret")
             .ok_or_else(|| Message::from(format!("basic authentication needs {NGINX}auth-secret")));
-        let users =
-            secret.and_then(|name| access::users(self.builder.objects, &name, format.unwrap_or(UserFormat::AuthFile)));
-        if let Some(users) = self.findings.required(users) {
+        let format = format.unwrap_or(UserFormat::AuthFile);
+        let users = secret.and_then(|name| Ok((access::users(self.builder.objects, &name, format)?, name)));
+        if let Some((users, secret)) = self.findings.required(users) {
             self.settings.size += users.iter().map(|(user, hash)| user.len() + hash.len()).sum::<usize>();
             self.settings.filters.push(Filter::BasicAuth(BasicAuth {
                 realm,
+                secret: Box::new(secret),
                 users,
                 remove_header: true,
                 user_header: None,

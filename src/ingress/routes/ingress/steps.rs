@@ -224,6 +224,7 @@ impl Step<'_, '_> {
         };
         Ok(vec![Filter::BasicAuth(BasicAuth {
             realm,
+            secret: Box::new(secret),
             users,
             remove_header: spec.remove_header,
             user_header,

@@ -1,0 +1,145 @@
+//! Keeps the lines of Secrets restricted to their present holders. It exists only once a node reads the feed that does not hold all.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
+use coracle_apimachinery::client::watch::Target;
+use coracle_apimachinery::clock;
+use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use coracle_ingress_state::service;
+use coracle_routes::table::{Name, Origin};
+use coracle_routes::{Kind, Objects, withheld};
+use futures::FutureExt;
+use futures::future::OptionFuture;
+use jiff::Timestamp;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::holders::{self, Holders, Placement};
+use super::lines::Line;
+use super::listed::Listed;
+use super::nodes::Selection;
+use super::uses::{Needs, Uses};
+use super::{Authority, HOLDERS, key, resource, split_line};
+
+/// How long after the first route the nodes may take to report their proxies.
+const START_PERIOD: Duration = Duration::from_secs(15);
+const START_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A decision covers all Secrets, so the next waits this many times as long as it has taken.
+const PAUSE_FACTOR: u32 = 4;
+
+pub(super) struct Grants {
+    uses: Uses,
+    /// `None` after a change of the table.
+    needs: Option<Needs>,
+    placements: Listed<Placement>,
+    /// The whole line of each Secret, and that of its public part.
+    secrets: OrdMap<Name, (Bytes, Bytes)>,
+    holders: OrdMap<Name, Holders>,
+    /// When the Service of the proxies was created.
+    started: Option<Timestamp>,
+    /// Whether the holders must be decided again.
+    pub is_stale: bool,
+    next_decision: Instant,
+}
+
+impl Grants {
+    pub(super) async fn new(client: Client, authority: Arc<dyn Authority>) -> Self {
+        let uses = Uses::new(authority.options());
+        let read = Box::new(move |object: &_| Placement::read(object, &*authority));
+        Self {
+            uses,
+            needs: None,
+            placements: Listed::new(client, Target::all(ENDPOINT_SLICES.collection("")), read).await,
+            secrets: OrdMap::new(),
+            holders: OrdMap::new(),
+            started: None,
+            is_stale: true,
+            next_decision: Instant::now(),
+        }
+    }
+
+    /// Returns when there is work without a change of objects. Compiling needs them settled. Cancel safe.
+    pub(super) async fn due(&mut self, is_settled: bool) {
+        let compiler = &self.uses.compiler;
+        let compile_at = if compiler.is_behind() { Some(Instant::now()) } else { compiler.retry_at().map(Into::into) };
+        let times = [compile_at.filter(|_| is_settled), self.is_stale.then_some(self.next_decision)];
+        let timer = OptionFuture::from(times.into_iter().flatten().min().map(tokio::time::sleep_until));
+        tokio::select! {
+            Some(()) = timer => {}
+            () = self.placements.changed() => self.is_stale = true,
+        }
+        while tokio::task::unconstrained(self.placements.changed()).now_or_never().is_some() {
+            self.is_stale = true;
+        }
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        self.uses.compiler.is_behind()
+    }
+
+    pub(super) fn compile(&mut self, objects: &mut Objects, changed: &OrdSet<Origin>) {
+        if changed.is_empty() && !self.is_behind() {
+            return;
+        }
+        let own = objects.get(Kind::Service, &service::name());
+        self.started = own.and_then(|service| service["metadata"]["creationTimestamp"].as_str()?.parse().ok());
+        if self.uses.update(objects, changed) {
+            (self.needs, self.is_stale) = (None, true);
+        }
+    }
+
+    /// Takes the whole lines of the Secrets that have changed, and returns the lines that differ for any node.
+    pub(super) fn restrict(
+        &mut self,
+        secrets: Vec<(Name, Option<Bytes>)>,
+        selection: &Selection<'_>,
+    ) -> Vec<(String, Option<Line>)> {
+        let mut changed =
+            if self.is_stale && Instant::now() >= self.next_decision { self.decide(selection) } else { OrdSet::new() };
+        for (name, line) in secrets {
+            self.secrets.remove(&name);
+            self.secrets.extend(line.map(|line| (name.clone(), (line.clone(), public_line(&line)))));
+            changed.insert(name);
+        }
+        changed.iter().flat_map(|name| self.lines(name)).collect()
+    }
+
+    /// Returns the Secrets whose holders have changed.
+    fn decide(&mut self, selection: &Selection<'_>) -> OrdSet<Name> {
+        let begin = Instant::now();
+        let age = self.started.map(|started| clock::timestamp().duration_since(started).unsigned_abs());
+        let is_starting = age.is_some_and(|age| age < START_PERIOD) && selection.substitute().is_some();
+        let needs = self.needs.get_or_insert_with(|| self.uses.needs());
+        let decided = holders::decide(needs, self.placements.all.values(), selection, is_starting);
+        let earlier = std::mem::replace(&mut self.holders, decided);
+        let names = earlier.keys().chain(self.holders.keys());
+        let changed = names.filter(|name| earlier.get(*name) != self.holders.get(*name)).cloned().collect();
+        self.is_stale = is_starting;
+        let pause = begin.elapsed() * PAUSE_FACTOR;
+        self.next_decision = Instant::now() + if is_starting { pause.max(START_POLL_INTERVAL) } else { pause };
+        changed
+    }
+
+    fn lines(&self, name: &Name) -> [(String, Option<Line>); 2] {
+        let (secret_key, holders_key) = (key(&resource(Kind::Secret), name), key(HOLDERS, name));
+        let Some((whole, public)) = self.secrets.get(name) else { return [(secret_key, None), (holders_key, None)] };
+        let Holders { all, named } = self.holders.get(name).cloned().unwrap_or_default();
+        let directions = format!("+ {holders_key} {}\n", Value::from(named));
+        [
+            (secret_key, Some(Line::restricted(whole.clone(), all.clone(), public.clone()))),
+            (holders_key, Some(Line::restricted(Bytes::new(), all, directions.into()))),
+        ]
+    }
+}
+
+fn public_line(whole: &[u8]) -> Bytes {
+    let public = std::str::from_utf8(whole).ok().and_then(split_line).and_then(|(key, json)| {
+        let secret: Value = coracle_apimachinery::json::from_slice(json.as_bytes()).ok()?;
+        Some(format!("+ {key} {}\n", withheld::public_part(&secret)))
+    });
+    public.unwrap_or_default().into()
+}
