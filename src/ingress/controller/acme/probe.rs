@@ -3,9 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use coracle_apimachinery::body::Body;
 use coracle_common::dns::resolve::{ResolveError, Resolver};
+use coracle_http::Io;
+use coracle_http::client::{Http1Options, http1_once};
 use coracle_routes::challenges::{CHECK_HEADER, PATH, PORT};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use http::Request;
+use http::header::HOST;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
@@ -13,7 +17,7 @@ use super::order::Failure;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// In bytes.
-const MAX_RESPONSE: u64 = 4096;
+const MAX_RESPONSE: usize = 4096;
 /// Probes in progress. Each holds a socket, and takes all of [`TIMEOUT`] if a firewall drops its packets.
 const MAX_PROBES: usize = 64;
 
@@ -81,7 +85,6 @@ async fn run_bounded<T: Send + 'static>(probes: Vec<impl Future<Output = T> + Se
 
 /// Requests a token as the CA will.
 async fn request(proxy: &Proxy, token: &str, entry: &str) -> Token {
-    let (host, body) = entry.split_once(' ').unwrap_or_default();
     if proxy.is_behind_front {
         return Token::Unreachable;
     }
@@ -92,20 +95,22 @@ async fn request(proxy: &Proxy, token: &str, entry: &str) -> Token {
         return Token::Unreachable;
     }
     let connect = tokio::time::timeout(TIMEOUT, TcpStream::connect(SocketAddr::new(proxy.address, PORT)));
-    let Ok(Ok(mut stream)) = connect.await else { return Token::Unreachable };
-    let mut response = Vec::new();
-    let exchange = async {
-        let request =
-            format!("GET {PATH}{token} HTTP/1.1\r\nHost: {host}\r\n{CHECK_HEADER}: 1\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        stream.take(MAX_RESPONSE).read_to_end(&mut response).await
-    };
-    let is_closed = tokio::time::timeout(TIMEOUT, exchange).await.is_ok();
-    match response.ends_with(body.as_bytes()) {
-        true => Token::Served,
+    let Ok(Ok(stream)) = connect.await else { return Token::Unreachable };
+    tokio::time::timeout(TIMEOUT, exchange(Box::new(stream), token, entry)).await.unwrap_or(Token::Missing)
+}
+
+async fn exchange(io: Io, token: &str, entry: &str) -> Token {
+    let (host, expected) = entry.split_once(' ').unwrap_or_default();
+    let request = Request::get(format!("{PATH}{token}")).header(HOST, host).header(CHECK_HEADER, "1");
+    let Ok(request) = request.body(Body::empty()) else { return Token::Missing };
+    match http1_once(Http1Options::new(), io, request).await {
+        Ok((response, _connection)) => match Body::new(response.into_body()).collect(MAX_RESPONSE).await {
+            Ok(body) if body == expected => Token::Served,
+            _ => Token::Missing,
+        },
+        Err(error) if error.is_parse() => Token::Missing,
         // A node that expects the PROXY protocol from this address closes without a response.
-        false if is_closed && response.is_empty() => Token::Unreachable,
-        false => Token::Missing,
+        Err(_) => Token::Unreachable,
     }
 }
 
@@ -114,7 +119,32 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::*;
+
+    #[tokio::test]
+    async fn only_the_expected_body_counts_as_served() {
+        for (response, expected) in [
+            ("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nkey", Token::Served),
+            ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nkey\r\n0\r\n\r\n", Token::Served),
+            ("HTTP/1.1 404 Not Found\r\n\r\nno such key", Token::Missing),
+            ("", Token::Unreachable),
+        ] {
+            let (near, mut far) = tokio::io::duplex(MAX_RESPONSE);
+            let responding = async move {
+                let mut request = String::new();
+                while !request.ends_with("\r\n\r\n") {
+                    request.push(far.read_u8().await.unwrap().into());
+                }
+                far.write_all(response.as_bytes()).await.unwrap();
+                request
+            };
+            let (state, request) = tokio::join!(exchange(Box::new(near), "token", "shop.test key"), responding);
+            assert_eq!(state, expected, "{response}");
+            assert!(request.contains(CHECK_HEADER.as_str()), "{request}");
+        }
+    }
 
     #[tokio::test]
     async fn probes_overlap_up_to_the_bound() {
