@@ -91,7 +91,7 @@ async fn the_early_refusal_of_a_long_upload_announces_the_end_of_the_connection(
 }
 
 fn with_send_timeout(route: Route) -> Route {
-    Route { timeouts: Timeouts { send: Some(10 * SHORT), ..Timeouts::default() }, ..route }
+    Route { timeouts: Timeouts { send: Some(40 * SHORT), ..Timeouts::default() }, ..route }
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
-//! TLS towards backends in a new cluster.
+//! Connections to backends in a new cluster.
 
 use super::*;
-use crate::table::{Origin, Trust};
+use crate::table::{Origin, Reuse, Trust};
 
 /// The Service `a/web` has TLS and names `transport`.
 fn new_cluster(transport: &str) -> Cluster {
@@ -67,5 +67,38 @@ fn a_client_certificate_of_another_namespace_needs_consent() {
         cluster.ingress("a/web", rule("h.test/=web")).compile().expect(&[("h.test/", outcome)]);
         let secret = Origin { kind: Kind::Secret, name: Name::new("b", "own") };
         assert_eq!(crate::References::of(&cluster.objects).contains(&secret), outcome == "web");
+    }
+}
+
+#[test]
+fn the_settings_of_both_controllers_select_the_reuse_of_connections() {
+    let within = Reuse::Within(std::time::Duration::from_secs(2));
+    for (spec, reuse, is_reported) in [
+        (json!({"maxIdleConnsPerHost": -1}), Reuse::Never, false),
+        (json!({"maxIdleConnsPerHost": -1, "forwardingTimeouts": {"idleConnTimeout": 2}}), Reuse::Never, false),
+        (json!({"forwardingTimeouts": {"idleConnTimeout": "2s"}}), within, false),
+        (json!({"maxIdleConnsPerHost": 7}), Reuse::Shared, true),
+    ] {
+        let mut cluster = new_cluster("a-own@kubernetescrd");
+        cluster.put(Kind::ServersTransport, "a/own", json!({"spec": spec}));
+        let served = cluster.ingress("a/web", rule("h.test/=web").class("traefik")).compile();
+        assert_eq!(served.route("h.test/").backends[0].reuse, reuse, "{spec}");
+        assert_eq!(served.problems("a/web").contains("has no effect"), is_reported, "{spec}");
+    }
+    let of_class = |class| rule("h.test/=web").class(class);
+    let old = || of_class("nginx").nginx("proxy-http-version", "1.0");
+    for (ingress, argument, reuse) in [
+        (of_class("traefik"), "maxIdleConnsPerHost=-1", Reuse::Never),
+        (of_class("traefik"), "forwardingTimeouts.idleConnTimeout=2s", within),
+        (of_class("nginx"), "maxIdleConnsPerHost=-1", Reuse::Shared),
+        (of_class("coracle").nginx("connection-proxy-header", "Close"), "maxIdleConnsPerHost=7", Reuse::Never),
+        (old(), "maxIdleConnsPerHost=7", Reuse::Never),
+        (old().nginx("connection-proxy-header", "keep-alive"), "maxIdleConnsPerHost=7", Reuse::Shared),
+    ] {
+        let values = json!({"additionalArguments": [format!("--serversTransport.{argument}")]});
+        let mut cluster = Cluster::default();
+        cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&values)));
+        let served = cluster.ingress("a/web", ingress.clone()).compile();
+        assert_eq!(served.route("h.test/").backends[0].reuse, reuse, "{argument} {}", ingress.object);
     }
 }
