@@ -332,14 +332,17 @@ module.exports = (story) => {
     await page.sees("watched=again");
 
     const shared = own(await startDashboard("--bind-address", "10.81.0.1", "--port", "8645"));
-    const remote = own(await open(admin.context().browser(), `${shared.link}apply?ns=ended`, { ignoreHTTPSErrors: true }));
+    const remote = own(await open(admin.context().browser(), `${shared.link}apply?ns=other`, { ignoreHTTPSErrors: true }));
     kubectl("-n", "ended", "create", "rolebinding", "editors", "--clusterrole=edit", "--user=eve", "--user=eli");
     const signIn = (user) => remote.getByLabel("Token").fill(coracle("s1", "kubeconfig", "--user", user)).then(() => remote.push("Sign in"));
     await signIn("eve");
-    await paste(remote, map("pasted"));
+    await paste(remote, map("pasted", {}, { namespace: "ended" }));
     coracle("s1", "kubeconfig", "revoke", "--user", "eve");
     await remote.push("Apply");
     await remote.sees("Your text is kept here");
+    await remote.getByLabel("Namespace").fill("ended");
+    await remote.keyboard.press("Enter");
+    await remote.sees("Objects without a namespace go to ended.");
     await signIn("eli");
     await remote.sees(/^eli$/);
     await remote.push("Review changes");
@@ -371,9 +374,13 @@ module.exports = (story) => {
 
   story("a paste that creates its namespace is checked before anything is applied", async (page) => {
     const namespace = object("v1", "Namespace", "fresh");
+    const versions = [{ name: "v1", served: true, storage: true, schema: { openAPIV3Schema: { type: "object" } } }];
+    const spec = { group: "example.test", scope: "Namespaced", names: { kind: "Raft", plural: "rafts" }, versions };
+    const definition = object("apiextensions.k8s.io/v1", "CustomResourceDefinition", "rafts.example.test", { spec });
     await page.visit("/apply?ns=fresh");
     for (const [objects, refusal] of [
       [[{ ...idle("web"), spec: { ...idle("web").spec, replica: 1 } }], 'unknown field "spec.replica"'],
+      [[definition, object("example.test/v2", "Raft", "one")], "does not serve example.test/v2"],
       [[map("Upper")], "RFC 1123"],
       [[map("app"), map("app")], "The text has this object twice."],
     ]) {
@@ -383,7 +390,7 @@ module.exports = (story) => {
       await page.push("Back to the text");
     }
     await paste(page, namespace, idle("web"), object("v1", "ServiceAccount", "default", { imagePullSecrets: [{ name: "registry" }] }));
-    await page.sees("new, partly checked in fresh");
+    await page.sees("new, partly checked; goes to fresh");
     assert.equal(kubectl("get", "namespace/fresh", "deployment/web", "--ignore-not-found"), "");
     await page.push("Apply");
     await page.sees("Applied 3 objects.");

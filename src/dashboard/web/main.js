@@ -97,13 +97,14 @@ async function start() {
   document.body.replaceChildren(shell.element);
   let namespace = home.namespace;
   startRouter(async (url) => {
-    if (isSignedOut) return location.reload();
+    // The page for signing in has replaced the frame.
+    if (!shell?.element.isConnected) return;
     leave.abort();
     const { signal } = (leave = new AbortController());
     const named = url.searchParams.get("ns");
     if (named) namespace = named === ALL ? "" : named;
     const view = await viewOf(url.pathname, { parameters: url.searchParams, namespace, signal }).catch((error) => page("Error", [], failure(error)));
-    if (!signal.aborted) shell?.show(view, namespace);
+    if (!signal.aborted) shell.show(view, namespace);
   });
 }
 

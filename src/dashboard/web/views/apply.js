@@ -25,8 +25,6 @@ const IN_EVERY_NAMESPACE = ["ServiceAccount default", "ConfigMap kube-root-ca.cr
 
 /** @param {Item} object */
 const titleOf = ({ kind, metadata }) => `${kind} ${metadata?.name ?? metadata?.generateName ?? ""}`;
-/** @param {Item} object */
-const placeOf = ({ metadata }) => (metadata.namespace ? ` in ${metadata.namespace}` : "");
 
 /** The object's kind in the version that the text uses. @param {Item} object */
 function servedKind(object) {
@@ -80,11 +78,12 @@ async function dryRun(pasted, earlier, options) {
   if (earlier.some((step) => identity(step.object) === identity(object))) throw new Error("The text has this object twice. Remove one of them.");
   /** @param {Kind} kind @returns {import("../lib/changes.js").Sender} */
   const sender = (kind) => (pasted.metadata.name ? applying(pathOf(kind, object), object, options.force) : (_, mode) => createObject(kind, object, mode));
-  const isNamespaceNew = created.some(({ kind, metadata }) => kind === "Namespace" && metadata.name === object.metadata.namespace);
+  const { namespace } = object.metadata;
+  const isNamespaceNew = created.some(({ kind, metadata }) => kind === "Namespace" && metadata.name === namespace);
   if (!definition && !isNamespaceNew) {
     const { before, after, warnings, check, commit } = await preview(servedKind(object), object, sender(servedKind(object)));
     const hunks = await difference(before, after);
-    const verdict = `${!before ? "new" : hunks.length ? "changed" : "unchanged"}${placeOf(object)}`;
+    const verdict = `${!before ? "new" : hunks.length ? "changed" : "unchanged"}${namespace ? ` in ${namespace}` : ""}`;
     return { object, tone: hunks.length ? "good" : "idle", verdict, view: diffView(hunks, warnings), isNew: !before, check, commit };
   }
   const { verdict, note } = await (definition ? checkAgainst(object, definition, isNamespaceNew) : checkElsewhere(object));
@@ -94,7 +93,7 @@ async function dryRun(pasted, earlier, options) {
     return IN_EVERY_NAMESPACE.includes(titleOf(object)) ? sender(kind)({}) : applyNew(kind, object, sender(kind));
   };
   const view = [h("p", { class: "muted" }, note), diffView(await difference(null, object))];
-  return { object, tone: "warn", verdict: `new, ${verdict}${placeOf(object)}`, view, isNew: true, commit };
+  return { object, tone: "warn", verdict: `new, ${verdict}${namespace ? `; goes to ${namespace}` : ""}`, view, isNew: true, commit };
 }
 
 /** @param {Item} object @param {unknown} error @returns {Step} */
