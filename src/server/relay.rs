@@ -9,6 +9,7 @@ use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_apiserver::transport::protocols::Handler;
+use coracle_network::scrapers::Consent;
 use coracle_relay::{Admission, Hub, INVITATION_PATH, Nodes};
 use coracle_storage::objects::{ObjectError, Objects};
 use futures::FutureExt;
@@ -65,7 +66,8 @@ pub(crate) fn handler(hub: Hub) -> Handler {
 /// Reads this server's copy of the store, so the relay needs no leader.
 fn admission(objects: &Objects, node: &str) -> Result<Admission, ObjectError> {
     let Some(namespace) = objects.get::<Value>("", "namespaces", "", NAMESPACE)? else { return Ok(Admission::Unknown) };
-    if !WiderDefault::Relay.is_on_in(&namespace) {
+    // While the switch is missing, nodes relay only for the pairs that need encryption.
+    if Consent::of(WiderDefault::Relay, &namespace) == Consent::Refused {
         return Ok(Admission::Disabled);
     }
     Ok(if objects.row("", "nodes", "", node)?.is_some() { Admission::Granted } else { Admission::NoNode })

@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
-use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::findings::{Code, Finding, Severity};
-use coracle_common::overlay::OverlayBackend;
+use coracle_common::overlay::{OverlayBackend, VXLAN_PORT, WIREGUARD_PORT};
 use coracle_network::diagnosis::PEER_PATHS;
-use coracle_network::overlay::paths::{Obstacle, Path, PeerPath};
+use coracle_network::overlay::encryption::{SETTING, Scope, UnknownScope, is_local};
+use coracle_network::overlay::paths::{Encryption, Obstacle, Path, PeerPath};
 use rand::seq::SliceRandom;
+use serde_json::Value;
 
 use crate::Server;
 use crate::network::{self, NODES_MAX, Node};
@@ -24,6 +26,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_MAX: usize = 2 << 20;
 const SERVER_LENGTH_MAX: usize = 260;
 const ROWS_MAX: usize = 1000;
+const WITHOUT_WIREGUARD: &str = "the pair needs encryption, and a node lacks WireGuard";
 
 /// The paths of one node, by the name of the peer.
 type Report = OrdMap<String, PeerPath>;
@@ -42,8 +45,17 @@ struct Pair<'a> {
     state: &'a PeerPath,
 }
 
-/// Requests the reports. A node that is not Ready is a problem of its own, and is left out.
+/// Checks the setting of encryption, and the paths.
 pub async fn check(server: &Server, backend: OverlayBackend) -> Paths {
+    let namespace = server.objects().get::<Value>("", "namespaces", "", NAMESPACE).ok().flatten();
+    let scope = Scope::of(&namespace.unwrap_or_default());
+    let mut paths = measure(server, backend, scope.clone().unwrap_or_default()).await;
+    paths.findings.extend(unusable_setting(scope, backend));
+    paths
+}
+
+/// Requests the reports. A node that is not Ready is a problem of its own, and is left out.
+async fn measure(server: &Server, backend: OverlayBackend, scope: Scope) -> Paths {
     let objects = server.objects();
     let mut nodes = coracle_tasks::spawn_blocking(move || network::read_nodes(&objects)).await.unwrap_or_default();
     nodes.retain(|node| node.is_ready);
@@ -70,7 +82,37 @@ pub async fn check(server: &Server, backend: OverlayBackend) -> Paths {
         }
     }
     reports.order_by(|(a, _), (b, _)| a.name.cmp(&b.name));
-    evaluate(&reports, &ready, &live, backend)
+    for (from, report) in &mut reports {
+        report.values_mut().for_each(|state| complete(state, from.address, backend, scope));
+    }
+    evaluate(&reports, &ready, &live)
+}
+
+/// Adds what a node of an earlier release does not report.
+fn complete(state: &mut PeerPath, source: Option<IpAddr>, backend: OverlayBackend, scope: Scope) {
+    if state.encryption.is_some() {
+        return;
+    }
+    state.needs_encryption = source.zip(state.address).is_some_and(|(source, address)| scope.covers(source, address));
+    state.encryption = Some(match backend {
+        OverlayBackend::WireguardNative => Encryption::Wireguard,
+        _ if state.path.uses_relay() => Encryption::Tls,
+        _ => Encryption::None,
+    });
+}
+
+fn unusable_setting(scope: Result<Scope, UnknownScope>, backend: OverlayBackend) -> Option<Finding> {
+    let why = match (scope, backend) {
+        (Err(error), _) => error.to_string(),
+        (Ok(Scope::All), OverlayBackend::HostGw | OverlayBackend::None) => {
+            format!("--flannel-backend {backend} cannot encrypt")
+        }
+        (Ok(Scope::None), OverlayBackend::WireguardNative) => format!("--flannel-backend {backend} always encrypts"),
+        _ => return None,
+    };
+    let what = format!("the annotation {SETTING} of the Namespace {NAMESPACE} has no effect: {why}");
+    let finding = Finding::coded(Code::OverlayUnencrypted, what, "correct the annotation, or remove it");
+    Some(finding.with_command(format!("kubectl annotate namespace {NAMESPACE} {SETTING}-")))
 }
 
 /// Adds the findings of the probes. `relay-off` stands for all pairs without a path, which the probes report in each direction.
@@ -83,7 +125,7 @@ pub fn merge(mut findings: Vec<Finding>, mut probed: Vec<Finding>) -> Vec<Findin
 }
 
 /// A dead node stays `ready` for a while, so only those that are known to be `live` cause findings.
-fn evaluate(reports: &[(&Node, Report)], ready: &OrdSet<&str>, live: &OrdSet<&str>, backend: OverlayBackend) -> Paths {
+fn evaluate(reports: &[(&Node, Report)], ready: &OrdSet<&str>, live: &OrdSet<&str>) -> Paths {
     let mut pairs = Vec::new();
     for (from, report) in reports {
         let peers = report.iter().filter(|(to, _)| ready.contains(to.as_str()));
@@ -93,10 +135,7 @@ fn evaluate(reports: &[(&Node, Report)], ready: &OrdSet<&str>, live: &OrdSet<&st
     let omitted = rows.len().saturating_sub(ROWS_MAX);
     rows.truncate(ROWS_MAX);
     pairs.retain(|pair| live.contains(pair.to));
-    let mut findings = Vec::from_iter(backend.port().and_then(|port| relay_off(&pairs, port)));
-    if backend == OverlayBackend::Vxlan {
-        findings.extend(unencrypted(&pairs));
-    }
+    let findings = relay_off(&pairs).into_iter().chain(unencrypted(&pairs)).collect();
     Paths { view: PathsView { rows, omitted }, findings }
 }
 
@@ -106,14 +145,16 @@ fn rows(pairs: &[Pair]) -> Vec<PathView> {
     for Pair { from, to, state } in pairs {
         let (path, reason) = describe(state, from.address);
         let server = state.server.clone().filter(|server| server.len() <= SERVER_LENGTH_MAX);
-        let row = rows.entry((path, *to, reason.clone(), server.clone())).or_insert_with(|| PathView {
-            node: (*to).to_owned(),
-            from: Vec::new(),
-            path,
-            server,
-            round_trip_microseconds: None,
-            reason,
-        });
+        let row =
+            rows.entry((path, *to, state.encryption, reason.clone(), server.clone())).or_insert_with(|| PathView {
+                node: (*to).to_owned(),
+                from: Vec::new(),
+                path,
+                encryption: state.encryption,
+                server,
+                round_trip_microseconds: None,
+                reason,
+            });
         row.from.push(from.name.clone());
         row.round_trip_microseconds = row.round_trip_microseconds.max(state.round_trip_micros);
     }
@@ -127,6 +168,7 @@ fn describe(state: &PeerPath, source: Option<IpAddr>) -> (PathKind, Option<Strin
     let (kind, of_relay) = match state.path {
         Path::Direct => return (PathKind::Direct, None),
         Path::Checking => (PathKind::Unknown, None),
+        Path::Relayed if state.obstacle.is_none() => (PathKind::Relayed, Some(WITHOUT_WIREGUARD)),
         Path::Relayed => (PathKind::Relayed, None),
         Path::RelayOff => (PathKind::None, Some("the relay is off")),
         Path::RelayLost | Path::Unreachable => (PathKind::None, Some("it does not respond through the relay")),
@@ -142,12 +184,13 @@ fn describe(state: &PeerPath, source: Option<IpAddr>) -> (PathKind, Option<Strin
 
 /// A private and a public IPv4 address usually have NAT between them. Two private ones may share a network.
 fn crosses_nat(a: IpAddr, b: IpAddr) -> bool {
-    let leaves = |inner: IpAddr, outer: IpAddr| is_private(inner) && is_public(outer, None);
+    let leaves = |inner: IpAddr, outer: IpAddr| is_private(inner) && !is_local(outer);
     a.is_ipv4() && b.is_ipv4() && (leaves(a, b) || leaves(b, a))
 }
 
-fn relay_off(pairs: &[Pair], port: u16) -> Option<Finding> {
-    let nodes = name_pairs(pairs, |pair| pair.state.path == Path::RelayOff)?;
+fn relay_off(pairs: &[Pair]) -> Option<Finding> {
+    let (nodes, state) = name_pairs(pairs, |pair| pair.state.path == Path::RelayOff)?;
+    let port = if state.encryption == Some(Encryption::Wireguard) { WIREGUARD_PORT } else { VXLAN_PORT };
     let what = format!("pods have no path between {nodes}, and the relay is off");
     let remedy = format!(
         "check that UDP port {port} passes between the nodes, or let the servers relay their traffic, which then passes \
@@ -157,36 +200,25 @@ fn relay_off(pairs: &[Pair], port: u16) -> Option<Finding> {
     Some(finding.with_command(WiderDefault::Relay.remedy()))
 }
 
-/// This is advice, because an address does not show whether the network is trusted.
 fn unencrypted(pairs: &[Pair]) -> Option<Finding> {
-    let nodes = name_pairs(pairs, |pair| {
-        let is_exposed = pair.state.address.is_some_and(|address| is_public(address, pair.from.address));
-        pair.state.path == Path::Direct && is_exposed
+    let (nodes, _) = name_pairs(pairs, |Pair { state, .. }| {
+        state.path == Path::Direct && state.needs_encryption && state.encryption == Some(Encryption::None)
     })?;
-    let what = format!("pod traffic between {nodes} crosses public addresses without encryption");
-    let remedy = "unless you trust that network, set --node-ip to addresses of a private one, or move the traffic to the \
-                  relay (docs/findings.md); a new cluster can use --flannel-backend=wireguard-native";
-    Some(Finding::coded(Code::OverlayUnencrypted, what, remedy).with_severity(Severity::Advice))
+    let what = format!("pod traffic between {nodes} needs encryption, but uses neither WireGuard nor the relay");
+    let remedy = format!(
+        "upgrade both nodes, give them WireGuard and let UDP port {WIREGUARD_PORT} pass between them, or turn the relay on"
+    );
+    let finding = Finding::coded(Code::OverlayUnencrypted, what, remedy).with_severity(Severity::Warning);
+    Some(finding.with_command(WiderDefault::Relay.remedy()))
 }
 
 /// Names the first pair that matches. The reports are a sample, so the number of the others is unknown.
-fn name_pairs(pairs: &[Pair], matches: fn(&Pair) -> bool) -> Option<String> {
+fn name_pairs<'a>(pairs: &[Pair<'a>], matches: fn(&Pair) -> bool) -> Option<(String, &'a PeerPath)> {
     let mut matching = pairs.iter().filter(|pair| matches(pair));
     let first = matching.next()?;
     let has_others = matching.any(|pair| pair.from.name != first.to || pair.to != first.from.name);
     let others = if has_others { " (among others)" } else { "" };
-    Some(format!("the nodes {} and {}{others}", first.from.name, first.to))
-}
-
-/// Whether packets from `source` to `address` may cross the Internet. With IPv6, a home network has global addresses too.
-fn is_public(address: IpAddr, source: Option<IpAddr>) -> bool {
-    match address {
-        IpAddr::V4(ip) => !(is_private(address) || ip.is_loopback() || ip.is_link_local()),
-        IpAddr::V6(ip) => {
-            let is_neighbour = matches!(source, Some(IpAddr::V6(own)) if own.segments()[..4] == ip.segments()[..4]);
-            matches!(ip.segments()[0], 0x2000..=0x3fff) && !is_neighbour
-        }
-    }
+    Some((format!("the nodes {} and {}{others}", first.from.name, first.to), first.state))
 }
 
 #[cfg(test)]
@@ -202,17 +234,24 @@ mod tests {
             round_trip_micros,
             obstacle: (path != Path::Direct).then_some(Obstacle::NoResponse),
             server: (path == Path::Relayed).then(|| "192.0.2.1:6443".to_owned()),
+            encryption: None,
+            needs_encryption: false,
         }
     }
 
     /// All nodes are live, except `dead`.
     fn evaluated(pairs: &[(&str, &str, PeerPath)], backend: OverlayBackend) -> Paths {
-        let node = |name: &str| Node { name: name.to_owned(), is_ready: true, is_silent: false, address: None };
+        let address = Some([203, 0, 113, 1].into());
+        let node = |name: &str| Node { name: name.to_owned(), is_ready: true, is_silent: false, address };
         let nodes: Vec<Node> = pairs.iter().map(|(from, ..)| node(from)).collect();
-        let reports = pairs.iter().map(|(_, to, state)| Report::from([((*to).to_owned(), state.clone())]));
+        let reports = pairs.iter().map(|(_, to, state)| {
+            let mut state = state.clone();
+            complete(&mut state, address, backend, Scope::Public);
+            Report::from([((*to).to_owned(), state)])
+        });
         let ready = pairs.iter().map(|(_, to, _)| *to).collect();
         let live = pairs.iter().map(|(_, to, _)| *to).filter(|to| *to != "dead").collect();
-        evaluate(&nodes.iter().zip(reports).collect::<Vec<_>>(), &ready, &live, backend)
+        evaluate(&nodes.iter().zip(reports).collect::<Vec<_>>(), &ready, &live)
     }
 
     #[test]
@@ -222,9 +261,9 @@ mod tests {
             ("a", "c", state(Path::Relayed, Some(900))),
             ("b", "c", state(Path::Relayed, Some(700))),
         ];
-        let relayed = json!({"node": "c", "from": ["a", "b"], "path": "relayed", "server": "192.0.2.1:6443",
+        let relayed = json!({"node": "c", "from": ["a", "b"], "path": "relayed", "encryption": "tls", "server": "192.0.2.1:6443",
             "roundTripMicroseconds": 900, "reason": Obstacle::NoResponse.to_string()});
-        let direct = json!({"node": "b", "from": ["a"], "path": "direct", "server": null,
+        let direct = json!({"node": "b", "from": ["a"], "path": "direct", "encryption": "none", "server": null,
             "roundTripMicroseconds": 100, "reason": null});
         let view = evaluated(&pairs, OverlayBackend::Vxlan).view;
         assert_eq!(json!(view), json!({"rows": [relayed, direct], "omitted": 0}));
@@ -281,19 +320,19 @@ mod tests {
     fn only_direct_vxlan_is_unencrypted() {
         let findings = |path, backend| evaluated(&[("a", "b", state(path, None))], backend).findings;
         assert_eq!(&*findings(Path::Direct, OverlayBackend::Vxlan)[0].code, "overlay-unencrypted");
+        assert_eq!(findings(Path::Direct, OverlayBackend::Vxlan)[0].severity, Severity::Warning);
         assert_eq!(findings(Path::Relayed, OverlayBackend::Vxlan), []);
         assert_eq!(findings(Path::Direct, OverlayBackend::WireguardNative), []);
     }
 
     #[test]
-    fn private_ranges_and_the_own_ipv6_subnet_are_not_public() {
-        let source = "2001:db8:0:1::1".parse().ok();
-        for address in ["10.0.0.1", "172.31.0.1", "192.168.1.1", "100.127.0.1", "fd00::1", "2001:db8:0:1::2"] {
-            assert!(!is_public(address.parse().unwrap(), source), "{address}");
-        }
-        for address in ["172.32.0.1", "100.128.0.1", "2001:db8:0:2::2"] {
-            assert!(is_public(address.parse().unwrap(), source), "{address}");
-        }
+    fn a_setting_without_effect_is_a_problem() {
+        let unknown = Scope::of(&json!({"metadata": {"annotations": {SETTING: "yes"}}}));
+        let finding = unusable_setting(unknown, OverlayBackend::Vxlan).unwrap();
+        assert!(finding.what.ends_with(r#"expected public, all or none, but found "yes""#), "{}", finding.what);
+        assert!(unusable_setting(Ok(Scope::All), OverlayBackend::HostGw).is_some());
+        assert!(unusable_setting(Ok(Scope::None), OverlayBackend::WireguardNative).is_some());
+        assert_eq!(unusable_setting(Ok(Scope::All), OverlayBackend::Vxlan), None);
     }
 
     #[test]

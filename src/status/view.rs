@@ -105,6 +105,9 @@ pub struct PathView {
     pub from: Vec<String>,
     /// What carries the traffic.
     pub path: PathKind,
+    /// What encrypts it. A server of an earlier release does not report that.
+    #[serde(default)]
+    pub encryption: Option<coracle_network::overlay::paths::Encryption>,
     /// The address of the relaying server.
     pub server: Option<String>,
     /// The longest round trip from one of these nodes.

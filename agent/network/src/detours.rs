@@ -1,4 +1,4 @@
-//! The nodes that this one cannot reach at their own addresses, which are behind NAT or a firewall. Pure.
+//! The nodes that this one cannot reach at their own addresses, which are behind NAT or a firewall, or only in clear. Pure.
 //!
 //! Such an address may lead to another machine from here, or even to this one. The node's address on the overlay is unique and
 //! takes the path of its pods, so it replaces the other wherever the name of the node is known. The connections of the machine
@@ -12,7 +12,7 @@ use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::overlay::OverlayBackend;
 
 use crate::nodes::Node;
-use crate::overlay::paths::{Path, PeerPath};
+use crate::overlay::paths::{Encryption, Path, PeerPath};
 use crate::overlay::plan::overlay_address;
 
 /// An internal address of a node, and its address of the same family on the overlay.
@@ -97,8 +97,7 @@ impl Tracker {
         let mut next = Detours::default();
         for (name, path) in paths {
             if let Some(peer) = self.nodes.get(name)
-                && self.is_enabled
-                && self.needs_detour(name, peer, path, &own)
+                && (self.is_encrypted(path) || (self.is_enabled && self.needs_detour(name, peer, path, &own)))
             {
                 next.by_node.insert(name.clone(), peer.clone());
             }
@@ -118,6 +117,13 @@ impl Tracker {
         }
         self.current.clone_from(&next);
         Some(next)
+    }
+
+    /// Traffic to the pods of a node's own network then shares the encryption. With the backend `wireguard-native`, a peer of an
+    /// earlier release accepts a detour only while the switch is on.
+    fn is_encrypted(&self, path: &PeerPath) -> bool {
+        let is_accepted = self.is_enabled || self.backend == OverlayBackend::Vxlan;
+        is_accepted && path.needs_encryption && path.encryption > Some(Encryption::None)
     }
 
     fn needs_detour(&self, name: &str, peer: &[Detour], path: &PeerPath, own: &[Detour]) -> bool {
@@ -188,7 +194,18 @@ pub(crate) mod tests {
 
     fn entry(node: &str, path: Path, address: &str) -> (String, PeerPath) {
         let address = Some(ip(address));
-        (node.into(), PeerPath { path, address, round_trip_micros: None, obstacle: None, server: None })
+        (
+            node.into(),
+            PeerPath {
+                path,
+                address,
+                round_trip_micros: None,
+                obstacle: None,
+                server: None,
+                encryption: None,
+                needs_encryption: false,
+            },
+        )
     }
 
     /// The detours of the node `here` while all others are relayed.
@@ -244,6 +261,17 @@ pub(crate) mod tests {
         }
         tracker.is_enabled = false;
         assert_eq!(tracker.update(&paths), Some(Detours::default()));
+    }
+
+    #[test]
+    fn an_encrypted_pair_has_a_detour_also_without_the_switch() {
+        for (encryption, has_detour) in [(Encryption::Wireguard, true), (Encryption::None, false)] {
+            let mut tracker = tracker(OverlayBackend::Vxlan);
+            tracker.is_enabled = false;
+            let (name, path) = entry("vps", Path::Direct, "198.51.100.1");
+            let path = PeerPath { encryption: Some(encryption), needs_encryption: true, ..path };
+            assert_eq!(tracker.update(&[(name, path)].into()).is_some(), has_detour, "{encryption:?}");
+        }
     }
 
     #[test]

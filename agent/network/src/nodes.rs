@@ -25,6 +25,10 @@ pub struct Node {
     pub external_ips: Vec<IpAddr>,
     /// Its WireGuard key.
     pub public_key: Option<PublicKey>,
+    /// It has reported that it cannot use WireGuard.
+    pub lacks_wireguard: bool,
+    /// Its release encrypts the pairs that need it.
+    pub encrypts: bool,
     /// `spec.podCIDRs`, or `spec.podCIDR` when that is all there is.
     pub pod_cidrs: Vec<IpNet>,
     /// The zone that the node is in, by its label.
@@ -91,6 +95,8 @@ struct RawSpec {
 struct RawStatus {
     addresses: Option<Vec<RawAddress>>,
     conditions: Option<Vec<RawCondition>>,
+    #[serde(rename = "declaredFeatures")]
+    features: Option<Vec<String>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -129,6 +135,8 @@ impl Node {
         Ok(Self {
             internal_ips: of_kind("InternalIP"),
             external_ips: of_kind("ExternalIP"),
+            lacks_wireguard: annotations.public_key.as_deref() == Some(""),
+            encrypts: raw.status.features.iter().flatten().any(|name| name == crate::overlay::encryption::FEATURE),
             public_key: annotations.public_key.and_then(|key| PublicKey::parse(&key)),
             is_pending: annotations.pending.is_some(),
             is_metered: annotations.metered.is_some(),
@@ -165,6 +173,8 @@ impl Node {
 pub struct Addresses {
     /// Of type `InternalIP`.
     pub internal: OrdSet<IpAddr>,
+    /// Of type `ExternalIP`, by the name of each node that has any.
+    pub external: OrdMap<String, Vec<IpAddr>>,
     /// Of any type.
     pub all: OrdSet<IpAddr>,
     /// A node serves the metrics port of the DNS.
@@ -178,6 +188,7 @@ pub struct Addresses {
 struct Tracked {
     ip: IpAddr,
     is_internal: bool,
+    is_external: bool,
     has_dns_metrics: bool,
     is_pending: bool,
 }
@@ -207,7 +218,13 @@ impl AddressTracker {
                 let (has_dns_metrics, is_pending) = (annotations.dns_metrics.is_some(), annotations.pending.is_some());
                 let parse = |one: RawAddress| {
                     let (ip, is_internal) = (one.address.parse().ok()?, one.kind == "InternalIP");
-                    Some(Tracked { ip, is_internal, has_dns_metrics, is_pending })
+                    Some(Tracked {
+                        ip,
+                        is_internal,
+                        is_external: one.kind == "ExternalIP",
+                        has_dns_metrics,
+                        is_pending,
+                    })
                 };
                 let own: Vec<_> = raw.status.addresses.into_iter().flatten().filter_map(parse).collect();
                 self.by_node.insert(object.name.clone(), own.clone()) != Some(own)
@@ -215,8 +232,13 @@ impl AddressTracker {
             Event::Deleted(object) => self.by_node.remove(&object.name).is_some(),
         };
         let all = self.by_node.values().flatten();
+        let external = self.by_node.iter().filter_map(|(name, own)| {
+            let ips: Vec<IpAddr> = own.iter().filter(|one| one.is_external).map(|one| one.ip).collect();
+            (!ips.is_empty()).then(|| (name.clone(), ips))
+        });
         (changed && !self.is_listing).then(|| Addresses {
             internal: all.clone().filter(|one| one.is_internal).map(|one| one.ip).collect(),
+            external: external.collect(),
             pending: all.clone().filter(|one| one.is_pending).map(|one| one.ip).collect(),
             has_dns_metrics: all.clone().any(|one| one.has_dns_metrics),
             all: all.map(|one| one.ip).collect(),

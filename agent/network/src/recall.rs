@@ -82,9 +82,10 @@ pub const NAMESPACES: Collection = Collection {
         &["metadata", "annotations", WiderDefault::SoftEviction.annotation()],
         &["metadata", "annotations", WiderDefault::Relay.annotation()],
         &["metadata", "annotations", WiderDefault::FastPath.annotation()],
+        &["metadata", "annotations", crate::overlay::encryption::SETTING],
     ],
 };
-/// Nodes. Of the status, a change shows only the addresses and the condition `Ready`.
+/// Nodes. Of the status, a change shows only the addresses, the condition `Ready` and Coracle's own features.
 pub const NODES: Collection = Collection {
     path: "/api/v1/nodes?coracle-summary=true",
     is_strict: false,
@@ -93,6 +94,7 @@ pub const NODES: Collection = Collection {
         &["spec", "podCIDR"],
         &["spec", "podCIDRs"],
         &["status", "addresses"],
+        &["status", "declaredFeatures"],
         &["metadata", "annotations", crate::overlay::wireguard::keys::ANNOTATION],
         &["metadata", "annotations", coracle_apimachinery::metrics::DNS_METRICS_ANNOTATION],
         &["metadata", "annotations", coracle_apimachinery::metered::ANNOTATION],

@@ -21,7 +21,12 @@ pub(super) fn summarize(node: Value, before: Option<Value>) -> Option<Value> {
         return None;
     }
     let ready: Value = items(&node["status"]["conditions"]).filter(|it| it["type"] == "Ready").cloned().collect();
+    let is_own = |name: &&Value| name.as_str().is_some_and(|name| name.starts_with("Coracle"));
+    let features: Vec<Value> = items(&node["status"]["declaredFeatures"]).filter(is_own).cloned().collect();
     node["status"] = json!({ "addresses": node["status"]["addresses"], "conditions": ready });
+    if !features.is_empty() {
+        node["status"]["declaredFeatures"] = features.into();
+    }
     Some(node)
 }
 
@@ -52,5 +57,11 @@ mod tests {
         let summary =
             json!({"metadata": {"name": "a"}, "status": {"addresses": [], "conditions": [{"type": "Ready"}]}});
         assert_eq!(summarize(node("later", "2"), Some(node("later", "1"))), Some(summary));
+    }
+
+    #[test]
+    fn of_the_declared_features_only_coracles_own_are_kept() {
+        let node = json!({"status": {"declaredFeatures": ["CoraclePodEncryption", "Upstream"]}});
+        assert_eq!(summarize(node, None).unwrap()["status"]["declaredFeatures"], json!(["CoraclePodEncryption"]));
     }
 }

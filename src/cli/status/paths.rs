@@ -1,5 +1,6 @@
 //! The table of the paths between nodes.
 
+use coracle_network::overlay::paths::Encryption;
 use coracle_status::member_health::MemberHealth;
 use coracle_status::view::{PathKind, PathView, PathsView};
 
@@ -18,7 +19,7 @@ pub fn print(PathsView { rows, omitted }: &PathsView, members: &[MemberHealth], 
     let servers: Vec<_> = members.iter().map(|one| (one.member.name.as_str(), one.member.address.as_str())).collect();
     let shown = select(rows, |view| view.path == PathKind::Direct, detail);
     let cells: Vec<_> = shown.into_iter().map(|view| row(view, &servers, detail)).collect();
-    print_table(["TO NODE", "FROM", "PATH", "ROUND TRIP", "WHY NOT DIRECT"], &cells);
+    print_table(["TO NODE", "FROM", "PATH", "ENCRYPTION", "ROUND TRIP", "WHY NOT DIRECT"], &cells);
     if *omitted > 0 {
         print_line(format_args!("the server has left out {omitted} rows"));
     }
@@ -31,7 +32,7 @@ fn server_name<'a>(address: &'a str, servers: &[(&'a str, &str)]) -> &'a str {
     found.map_or(address, |(name, _)| *name)
 }
 
-fn row(view: &PathView, servers: &[(&str, &str)], detail: Detail) -> [String; 5] {
+fn row(view: &PathView, servers: &[(&str, &str)], detail: Detail) -> [String; 6] {
     let from = if detail == Detail::Summary && view.from.len() > NAMES_MAX {
         format!("{} and {} more", view.from[..NAMES_MAX].join(","), view.from.len() - NAMES_MAX)
     } else {
@@ -44,9 +45,15 @@ fn row(view: &PathView, servers: &[(&str, &str)], detail: Detail) -> [String; 5]
         (PathKind::Direct, _) => "direct".to_owned(),
         (PathKind::Unknown, _) => "unknown".to_owned(),
     };
+    let encryption = match view.encryption {
+        Some(Encryption::None) => "none",
+        Some(Encryption::Tls) => "TLS",
+        Some(Encryption::Wireguard) => "WireGuard",
+        None => "unknown",
+    };
     let tenths = view.round_trip_microseconds.map(|microseconds| microseconds.div_ceil(100));
     let round_trip = tenths.map_or_else(|| "-".to_owned(), |tenths| format!("{}.{} ms", tenths / 10, tenths % 10));
-    [view.node.clone(), from, path, round_trip, view.reason.as_deref().unwrap_or("-").to_owned()]
+    [view.node.clone(), from, path, encryption.to_owned(), round_trip, view.reason.as_deref().unwrap_or("-").to_owned()]
 }
 
 #[cfg(test)]
@@ -59,13 +66,14 @@ mod tests {
             node: "home".to_owned(),
             from: ["a", "b", "c", "d", "e"].map(str::to_owned).into(),
             path: PathKind::Relayed,
+            encryption: Some(Encryption::Tls),
             server: Some("192.0.2.1:6443".to_owned()),
             round_trip_microseconds: Some(23_410),
             reason: Some("why".to_owned()),
         };
         assert_eq!(
             row(&view, &[], Detail::Summary),
-            ["home", "a,b,c and 2 more", "relayed by 192.0.2.1:6443", "23.5 ms", "why"]
+            ["home", "a,b,c and 2 more", "relayed by 192.0.2.1:6443", "TLS", "23.5 ms", "why"]
         );
         assert_eq!(row(&view, &[], Detail::Verbose)[1], "a,b,c,d,e");
         let servers = [("s2", "https://192.0.2.2:6443"), ("s1", "https://192.0.2.1:6443")];

@@ -1,6 +1,7 @@
 //! Pod traffic between nodes that have no direct path. `tests/run relay` runs the stories that are marked `ignore`.
 
 pub(super) mod addresses;
+pub(super) mod encryption;
 mod transport;
 
 use std::io::{ErrorKind, Read, Write};
@@ -24,10 +25,17 @@ const HEADERS: usize = 28;
 const FIREWALL: &str = "table ip outside { chain prerouting { type filter hook prerouting priority -400; \
     iifname eth0 udp dport 8472 drop; iifname eth0 ip daddr 10.42.0.0/16 drop; }; }";
 
+/// A pair with a public node then takes the relay on any kernel.
+pub(super) const NO_WIREGUARD: &str = "table ip closed { chain prerouting { type filter hook prerouting priority -400; \
+    udp dport 51820 drop; }; }";
+
 pub(super) fn public_servers(count: usize, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::internet();
     for _ in 0..count {
         let server = cluster.add(Role::Server, flags);
+        if !flags.contains(&super::wireguard::BACKEND) {
+            cluster.hosts[server].nft(NO_WIREGUARD);
+        }
         cluster.start(server);
         cluster.wait_ready(server);
     }
@@ -265,17 +273,15 @@ fn a_connection_outlasts_the_silence_and_the_death_of_the_relaying_server() {
 #[test]
 #[ignore = "waits for probes of the direct path"]
 fn a_connection_moves_to_the_relay_and_returns_to_the_direct_path() {
-    let mut cluster = public_servers(1, &[]);
+    let mut cluster = Cluster::of(1, 0, &[]);
     let agent = cluster.add(Role::Agent, &[]);
     let [first, second] = pods_on(&mut cluster, [0, agent]);
     let connection = Connection::open(&first, &second);
     path_is(&cluster, "s1", "a1", "direct");
-    finding(&cluster, "advice", "overlay-unencrypted").unwrap();
 
     cluster.hosts[agent].nft(FIREWALL);
     connection.echoes();
     path_is(&cluster, "s1", "a1", "relayed");
-    finding(&cluster, "advice", "overlay-unencrypted").unwrap_err();
 
     cluster.hosts[agent].nft("delete table ip outside");
     path_is(&cluster, "s1", "a1", "direct");
@@ -285,23 +291,24 @@ fn a_connection_moves_to_the_relay_and_returns_to_the_direct_path() {
 
 #[test]
 #[ignore = "waits for failed probes"]
-fn an_upgraded_cluster_relays_only_while_the_switch_of_its_finding_is_on() {
-    let mut cluster = public_servers(1, &[]);
+fn an_upgraded_cluster_relays_a_private_pair_only_while_the_switch_of_its_finding_is_on() {
+    let mut cluster = Cluster::of(1, 0, &[]);
     cluster.kubectl(0, &["annotate", "namespace/kube-system", "defaults.coracle.io/relay-"]).unwrap();
-    let agent = agent_behind(&mut cluster, Nat::PortPreserving);
-    let [public, private] = pods_on(&mut cluster, [0, agent]);
+    let agent = cluster.add(Role::Agent, &[]);
+    cluster.hosts[agent].nft(FIREWALL);
+    let [first, second] = pods_on(&mut cluster, [0, agent]);
     let found = assert_eventually!(120, "the switch is named", finding(&cluster, "problems", "relay-off"));
-    public.fetch(&private.url()).unwrap_err();
+    first.fetch(&second.url()).unwrap_err();
 
     let command = found["command"].as_str().unwrap().strip_prefix("kubectl ").unwrap();
     cluster.kubectl(0, &Vec::from_iter(command.split(' '))).unwrap();
-    public.reaches(&private.url());
+    first.reaches(&second.url());
     nothing_is_wrong(&cluster);
 
     cluster.kubectl(0, &Vec::from_iter(command.replace("=true", "=false").split(' '))).unwrap();
     path_is(&cluster, "s1", "a1", "none");
-    public.fetch(&private.url()).unwrap_err();
-    private.fetch(&public.url()).unwrap_err();
+    first.fetch(&second.url()).unwrap_err();
+    second.fetch(&first.url()).unwrap_err();
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Private networks behind routers with NAT, around the switch of [`Cluster::internet`].
+//! Networks behind routers, usually private ones with NAT, around the switch of [`Cluster::internet`].
 //!
 //! A router is a host with the role [`Role::Client`]. Its `eth0` leads outside, and its machines are on the bridge `lan`.
 //! Every site on the switch uses 192.168.1.0/24 and numbers its machines from 10, so that sites have equal addresses.
@@ -28,25 +28,35 @@ pub struct Site {
     pub router: usize,
     /// How many routers lie between its machines and the switch.
     depth: u8,
+    /// It has the addresses 203.0.113.0/24, and no NAT.
+    is_public: bool,
 }
 
 impl Site {
     fn address(self, number: u8) -> Ipv4Addr {
-        Ipv4Addr::new(192, 168, self.depth, number)
+        if self.is_public { Ipv4Addr::new(203, 0, 113, number) } else { Ipv4Addr::new(192, 168, self.depth, number) }
     }
 }
 
 impl Cluster {
     /// A site whose router is on the switch.
     pub fn site(&mut self, nat: Nat) -> Site {
-        let site = Site { router: self.add(Role::Client, &[]), depth: 1 };
+        let site = Site { router: self.add(Role::Client, &[]), depth: 1, is_public: false };
         set_up_router(&self.hosts[site.router], site, nat);
+        site
+    }
+
+    /// A site with public addresses, whose router becomes the default gateway of a host on the switch.
+    pub fn routed_site(&mut self, neighbour: usize) -> Site {
+        let site = Site { router: self.add(Role::Client, &[]), depth: 1, is_public: true };
+        set_up_lan(&self.hosts[site.router], site);
+        ip(&format!("-n {} route replace default via {}", self.hosts[neighbour].namespace, self.public_address(site)));
         site
     }
 
     /// A site whose router is a machine of another site, which makes a double NAT.
     pub fn site_behind(&mut self, outer: Site, nat: Nat) -> Site {
-        let site = Site { router: self.add_at(outer, Role::Client, &[]), depth: outer.depth + 1 };
+        let site = Site { router: self.add_at(outer, Role::Client, &[]), depth: outer.depth + 1, is_public: false };
         set_up_router(&self.hosts[site.router], site, nat);
         site
     }
@@ -100,13 +110,17 @@ pub(super) fn add_default_route(host: &Host) {
     ip(&format!("-n {} route replace default via {gateway}", host.namespace));
 }
 
-fn set_up_router(router: &Host, site: Site, nat: Nat) {
+fn set_up_lan(router: &Host, site: Site) {
     let namespace = &router.namespace;
     // Without an address of its own, a bridge changes it when it gets a port.
     ip(&format!("-n {namespace} link add lan address 02:00:00:00:01:{:02x} type bridge", site.router));
     ip(&format!("-n {namespace} addr add {}/24 dev lan", site.address(1)));
     ip(&format!("-n {namespace} link set lan up"));
     run(router.command("sh").args(["-c", "echo 1 >/proc/sys/net/ipv4/ip_forward"]));
+}
+
+fn set_up_router(router: &Host, site: Site, nat: Nat) {
+    set_up_lan(router, site);
     let ports = if nat == Nat::Random { "fully-random" } else { "" };
     let filter = if nat == Nat::TcpOnly { "oifname eth0 meta l4proto != tcp drop" } else { "" };
     // The input chain keeps an unsolicited packet from leaving a conntrack entry, which would occupy the port.

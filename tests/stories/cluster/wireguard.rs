@@ -9,14 +9,21 @@ use std::time::Duration;
 use super::hosts::{Cluster, Role};
 use super::pod_routes::WebPod;
 use super::relay::addresses::reaches_host_listener;
-use super::relay::{Connection, agent_behind, any_port, datagrams_pass, path_is, pods_on, public_servers};
+use super::relay::encryption::{SWITCH_OFF, Sites, previous};
+use super::relay::{
+    Connection, NO_WIREGUARD, agent_behind, any_port, datagrams_pass, path_is, pods_on, public_servers,
+};
 use super::sites::Nat;
 use super::switch::Weather;
 use crate::assert_eventually;
 
-const BACKEND: &str = "--flannel-backend=wireguard-native";
+pub(super) const BACKEND: &str = "--flannel-backend=wireguard-native";
 const BLOCK_UDP: &str =
     "table ip blocked { chain forward { type filter hook forward priority 0; meta l4proto udp drop; }; }";
+/// WireGuard then carries small packets, but not the largest ones of pods.
+const DROP_FRAGMENTS: &str = "table ip closed { chain prerouting { type filter hook prerouting priority -450; \
+    ip frag-off & 0x3fff != 0 drop; }; }";
+const OPEN: &str = "delete table ip closed";
 const UNBLOCK_UDP: &str = "delete table ip blocked";
 /// Without an input filter, an early probe leaves a conntrack entry. The rule for the TTL stands for two routers of a provider.
 const CLASHING_ROUTER: &str = "flush chain ip router input; table ip provider { chain prerouting { \
@@ -172,6 +179,68 @@ fn a_node_behind_a_random_nat_returns_to_the_direct_path_without_loss() {
     cluster.hosts[0].kill9();
     connection.echoes();
     traffic.assert_no_loss();
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard"]
+fn a_public_pair_of_a_default_cluster_uses_wireguard_while_that_carries_its_largest_packets() {
+    Sites::new(true, None).stay_unreadable(|sites, pods| {
+        let router = &sites.cluster.hosts[sites.router];
+        for obstacle in [NO_WIREGUARD, DROP_FRAGMENTS] {
+            router.nft(obstacle);
+            sites.path_is("relayed", "tls");
+            pods.assert_connected();
+            router.nft(OPEN);
+            sites.path_is("direct", "wireguard");
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard"]
+fn a_default_cluster_mixes_wireguard_through_nat_with_a_clear_private_pair() {
+    let mut cluster = public_servers(1, &[]);
+    cluster.hosts[0].nft(OPEN);
+    let home = cluster.site(Nat::Random);
+    let [a1, a2] = [home; 2].map(|site| cluster.add_at(site, Role::Agent, &[]));
+    let [public, first, second] = pods_on(&mut cluster, [0, a1, a2]);
+    assert_eq!(path_is(&cluster, "s1", "a1", "direct")["encryption"], "wireguard");
+    assert_eq!(path_is(&cluster, "a1", "a2", "direct")["encryption"], "none");
+    reaches_host_listener(&cluster, &public, a1);
+    rotate_key(&cluster, a1);
+    let connections = [&public, &second].map(|pod| Connection::open(pod, &first));
+    path_is(&cluster, "s1", "a1", "direct");
+    cluster.hosts[0].kill9();
+    connections.iter().for_each(Connection::echoes);
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard, and PREVIOUS_BIN"]
+fn an_upgrade_moves_a_running_pair_to_wireguard_and_a_rollback_to_the_relay() {
+    let mut sites = Sites::new(true, previous());
+    let pods = sites.join();
+    sites.upgrade(&pods);
+    pods.assert_connected();
+    sites.path_is("relayed", "tls");
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard"]
+fn without_the_relay_a_running_pair_keeps_its_path_until_wireguard_passes_and_never_returns() {
+    let mut sites = Sites::new(true, None);
+    sites.annotate(SWITCH_OFF);
+    sites.annotate("coracle.io/pod-encryption=none");
+    let pods = sites.join();
+    let router = &sites.cluster.hosts[sites.router];
+    router.nft(NO_WIREGUARD);
+    sites.annotate("coracle.io/pod-encryption-");
+    sites.is_exposed();
+    pods.assert_connected();
+    router.nft(OPEN);
+    sites.path_is("direct", "wireguard");
+    pods.assert_connected();
+    router.nft(NO_WIREGUARD);
+    sites.path_is("none", "wireguard");
 }
 
 #[test]

@@ -298,7 +298,7 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
                 port: if *input.config.metrics_ports.kubelet.borrow() { KUBELET_PORT.into() } else { 0 },
             }),
         }),
-        declared_features: Some(node_features::declared()).filter(|names| !names.is_empty()),
+        declared_features: declared_features(),
         features: Some(NodeFeatures { supplemental_groups_policy: Some(true) }),
         images: Some(images.collect()),
         node_info: Some(info),
@@ -392,6 +392,14 @@ fn condition(input: &Input<'_>, kind: &str, status: &str, reason: &str, message:
         last_heartbeat_time: Some(input.now.clone()),
         last_transition_time: Some(since),
     }
+}
+
+/// Upstream's names and the network's, sorted. There are none while the API would drop the field.
+fn declared_features() -> Option<Vec<String>> {
+    let mut names = Some(node_features::declared()).filter(|names| !names.is_empty())?;
+    let own = coracle_network::overlay::encryption::FEATURE;
+    names.insert(names.partition_point(|name| name.as_str() < own), own.to_owned());
+    Some(names)
 }
 
 /// Whether what the API holds already says everything that is wanted, apart from when it was said. Others may have
@@ -518,7 +526,9 @@ mod tests {
             now: api_time(SystemTime::UNIX_EPOCH),
         };
         let new = status(&input);
-        assert_eq!(new.declared_features, Some(node_features::declared()));
+        let declared = new.declared_features.clone().unwrap();
+        assert_eq!(declared[0], "CoraclePodEncryption");
+        assert_eq!(declared[1..], node_features::declared());
         assert!(!says(&NodeStatus { declared_features: None, ..new.clone() }, &new));
         assert_eq!(new.node_info.unwrap().running_in_user_namespace, Some(true));
         assert!(!is_user_namespace("0          0 4294967295") && !is_user_namespace(""));

@@ -54,7 +54,7 @@ impl Bindings {
             OverlayBackend::Vxlan => {
                 let [four, six] = [false, true].map(|ipv6| names::overlay_link(&config.instance_id, ipv6));
                 let [relay, _] = names::relay_links(&config.instance_id);
-                vec![four, six, relay]
+                vec![four, six, relay, names::wireguard_link(&config.instance_id)]
             }
             OverlayBackend::WireguardNative => vec![names::wireguard_link(&config.instance_id)],
             OverlayBackend::HostGw | OverlayBackend::None => Vec::new(),
@@ -193,14 +193,17 @@ mod tests {
         );
         assert_eq!(
             missing(OverlayBackend::Vxlan),
-            "interface=co4-0000f003 interface=co6-0000f003 interface=cor-0000f003 interface=cv+"
+            "interface=co4-0000f003 interface=co6-0000f003 interface=cor-0000f003 interface=cow-0000f003 interface=cv+"
         );
         assert_eq!(missing(OverlayBackend::WireguardNative), "interface=cow-0000f003 interface=cv+");
         assert_eq!(missing(OverlayBackend::HostGw), "interface=cv+ source=10.42.0.0/16");
         for test in ["iifname \"cv*\"", "iifname \"co4-0000f003\"", "ip saddr 10.42.0.0/16"] {
             space.command(&format!("nft add rule inet firewalld zones {test} accept"));
         }
-        assert_eq!(missing(OverlayBackend::Vxlan), "interface=co6-0000f003 interface=cor-0000f003");
+        assert_eq!(
+            missing(OverlayBackend::Vxlan),
+            "interface=co6-0000f003 interface=cor-0000f003 interface=cow-0000f003"
+        );
         assert_eq!(missing(OverlayBackend::HostGw), "");
     }
 }

@@ -51,9 +51,6 @@ impl Network {
         let addresses: Option<Follower> = Some(Box::new(move |event: Event| {
             let Some(addresses) = tracker.lock().take(&event) else { return };
             inner.scrapers.send_modify(|scrapers| scrapers.nodes.clone_from(&addresses.all));
-            if let Some(policy) = &inner.threads.policy {
-                policy.worker.send(policy::Input::Migrating(!addresses.pending.is_empty()));
-            }
             if let Some(proxy) = &inner.threads.proxy {
                 proxy.send(proxy::Input::Redirects(Redirects::load(&inner.config.agent_dir, &addresses.pending)));
                 proxy.send(proxy::Input::Nodes(addresses));
@@ -177,6 +174,9 @@ impl Network {
     }
 
     fn take_defaults(&self, event: &Event) {
+        if let (Event::Synced, Some(overlay)) = (event, &self.inner.threads.overlay) {
+            overlay.send(overlay::Input::NamespacesListed);
+        }
         let Event::Applied(object) = event else { return };
         if object.name != defaults::NAMESPACE {
             return;
@@ -192,7 +192,7 @@ impl Network {
             proxy.send(proxy::Input::IngressTranslation(is_on));
         }
         if let Some(overlay) = &self.inner.threads.overlay {
-            overlay.send(overlay::Input::MayRelay(Consent::of(WiderDefault::Relay, &namespace) == Consent::Given));
+            overlay.send(overlay::Input::Policy(overlay::encryption::Policy::of(&namespace)));
         }
         self.allow_fast_path(Consent::of(WiderDefault::FastPath, &namespace) == Consent::Given);
         let consent = Consent::of(WiderDefault::PodNetwork, &namespace);

@@ -15,7 +15,8 @@ use super::super::netlink::route::{Route, SCOPE_UNIVERSE, Veth};
 use super::super::netlink::vxlan::Vxlan;
 use super::super::netlink::{NetlinkError, Socket, wireguard};
 use super::super::sysctl;
-use super::plan::{Desired, Link, Own, PeerRoute, Underlay, WireguardLink, is_overlay_route, is_same};
+use super::plan::{Desired, Link, Own, PeerRoute, Underlay, WireguardLink, is_overlay_route, is_same, machines};
+use crate::scrapers::Consent;
 
 /// A packet that came through the overlay has a source that would be answered through it.
 const LINK_SETTINGS: [(u16, u32); 1] = [(RP_FILTER, 1)];
@@ -103,6 +104,18 @@ impl Kernel {
         Ok(self.socket.own_routes()?.iter().filter(|route| route.device == link.index).map(|route| route.to).gather())
     }
 
+    /// The overlay addresses that VXLAN carries pod traffic to now, each with the address of its machine.
+    pub fn in_clear(&mut self, instance_id: &str) -> Result<OrdSet<(IpAddr, IpAddr)>, NetlinkError> {
+        let mut found = OrdSet::new();
+        for underlay in Underlay::ALL {
+            let Some(link) = self.socket.link(&names::overlay_link(instance_id, underlay.is_ipv6()))? else { continue };
+            let neighbours = self.socket.neighbours(link.index)?.into_iter().gather();
+            let forwarding = self.socket.forwarding(link.index)?.into_iter().map(|(ip, mac)| (mac, ip)).gather();
+            found.extend(machines(&neighbours, &forwarding));
+        }
+        Ok(found)
+    }
+
     /// Makes the kernel hold what is desired and nothing else of ours. What it refuses does not keep the rest back.
     ///
     /// # Errors
@@ -111,8 +124,9 @@ impl Kernel {
         let mut outcome = Outcome::default();
         let mut indexes = OrdMap::new();
         let relays = desired.ways.values().any(|way| matches!(way, PeerRoute::Relay { .. }));
-        self.has_relayed = own.may_relay && (self.has_relayed || relays);
-        let has_other_paths = self.has_relayed || desired.neighbours.values().any(|direct| *direct);
+        self.has_relayed = own.policy.relay != Consent::Refused && (self.has_relayed || relays);
+        let has_other_paths =
+            self.has_relayed || own.has_wireguard || desired.neighbours.values().any(|direct| *direct);
         let settings = if has_other_paths { LOOSE_LINK_SETTINGS } else { LINK_SETTINGS };
         for underlay in Underlay::ALL {
             let name = names::overlay_link(&own.instance_id, underlay.is_ipv6());
@@ -176,18 +190,15 @@ impl Kernel {
         }
         if !found.is_up {
             batch.set_up(found.index, &settings, false);
-        } else if settings
-            .iter()
-            .any(|(_, mode)| !sysctl::has(&format!("net/ipv4/conf/{name}/rp_filter"), &mode.to_string()))
-        {
+        } else if !has_settings(name, settings) {
             batch.set_up(found.index, &settings, true);
         }
         self.change(&mut batch, "", outcome)?;
         Ok(Some(found.index))
     }
 
-    /// As [`Self::link`], with the addresses.
-    fn wireguard_link(
+    /// Brings the WireGuard link into being with its addresses, or out of it. Its index when it is there.
+    pub fn wireguard_link(
         &mut self,
         instance_id: &str,
         wanted: Option<&WireguardLink>,
@@ -212,8 +223,9 @@ impl Kernel {
         if found.mtu != wanted.mtu {
             batch.set_mtu(found.index, wanted.mtu);
         }
-        if !found.is_up {
-            batch.set_up(found.index, &LINK_SETTINGS, false);
+        let settings = if wanted.has_other_paths { LOOSE_LINK_SETTINGS } else { LINK_SETTINGS };
+        if !found.is_up || !has_settings(&name, settings) {
+            batch.set_up(found.index, &settings, found.is_up);
         }
         self.set_addresses(&mut batch, found.index, &wanted.addresses)?;
         self.change(&mut batch, "", outcome)?;
@@ -244,7 +256,7 @@ impl Kernel {
         }
         for end in [&peer, &link] {
             // udev applies the distribution's default to each new link.
-            if !end.is_up || !sysctl::has(&format!("net/ipv4/conf/{}/rp_filter", end.name), "2") {
+            if !end.is_up || !has_settings(&end.name, LOOSE_LINK_SETTINGS) {
                 // Frames then have their sender's address as destination, so only the packet socket takes them.
                 batch.disable_arp(end.index);
                 batch.set_up(end.index, &LOOSE_LINK_SETTINGS, end.is_up);
@@ -356,6 +368,10 @@ fn set_route(batch: &mut Batch, route: &Route) {
     batch.add_route(&to_gateway);
     batch.add_route(route);
     batch.delete_route(&to_gateway);
+}
+
+fn has_settings(link: &str, [(_, mode)]: [(u16, u32); 1]) -> bool {
+    sysctl::has(&format!("net/ipv4/conf/{link}/rp_filter"), &mode.to_string())
 }
 
 fn describe(route: &Route) -> String {

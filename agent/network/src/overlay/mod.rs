@@ -5,12 +5,13 @@
 //!
 //! | module | what it holds |
 //! | --- | --- |
+//! | [`encryption`] | which pairs need encryption, and what provides it (pure) |
 //! | [`plan`] | what the kernel is to hold (pure) |
 //! | [`kernel`] | the difference to what it holds, and the changes |
 //! | [`probe`] | whether packets get through |
 //! | [`direct`] | routes without VXLAN between nodes on one segment |
 //! | [`paths`] | the choice between the direct path and the relay |
-//! | [`wireguard`] | keys and peers of the encrypted backend |
+//! | [`wireguard`] | keys and peers of the encrypted link |
 //!
 //! | task | owns | lives |
 //! | --- | --- | --- |
@@ -19,11 +20,12 @@
 //! | thread `overlay-probe` | peers that are to be asked | from the first peer on, as long as the thread |
 //! | thread `overlay-direct` | the proofs of direct routes | from the first node in the same subnet on, as long as the thread |
 //! | path selector | the path to each pod range, and the tasks of its backend | with VXLAN and WireGuard, until shutdown |
-//! | WireGuard's key keeper | the key file | with that backend, as long as the thread |
-//! | WireGuard's prober | the raw sockets on WireGuard's port | with that backend, until shutdown |
+//! | WireGuard's key keeper | the key file | with VXLAN and WireGuard, as long as the thread |
+//! | WireGuard's prober | the raw sockets on WireGuard's port | with `wireguard-native`, until shutdown |
 //! | WireGuard's proxies | a loopback socket each | while their peer is relayed, and some seconds longer |
 
 pub mod direct;
+pub mod encryption;
 pub mod kernel;
 pub mod paths;
 pub mod plan;
@@ -44,23 +46,26 @@ use super::netlink::changes;
 use super::netlink::route::{Notice, notice};
 use super::netlink::wireguard::PrivateKey;
 use super::netlink::{NetlinkError, Socket};
-use super::network::on_thread;
+use super::network::{Parts, on_thread};
 use super::nodes::Node;
+use super::perimeter::Perimeter;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Code, Finding, Findings};
-use coracle_common::overlay::OverlayBackend;
+use coracle_common::overlay::{OverlayBackend, WIREGUARD_PORT};
 use coracle_tasks::Task;
 use direct::Neighbours;
+use encryption::Policy;
 use ipnet::IpNet;
 use kernel::{Kernel, Outcome, Refusal};
-use paths::{Backend, Paths, Selector, View};
+use paths::{Backend, Paths, Selector, Target, View};
 use plan::{Desired, Own, Underlay};
 use probe::Peer;
 use tokio_util::sync::CancellationToken;
 use wireguard::Tunnel;
+use wireguard::keys::Announcement;
 
 /// A read of the kernel begins when nothing new came for so long …
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
@@ -78,10 +83,18 @@ pub(crate) enum Input {
     NodeIps(Vec<IpAddr>),
     /// Somebody changed links, addresses or routes.
     Disturbed,
+    /// Another program changed the table of the perimeter.
+    RulesChanged,
+    /// These cluster IPs lie outside the configured ranges.
+    AddedServiceIps(OrdSet<IpAddr>),
     /// These ranges are proven to be reachable directly through these machines.
     Direct(OrdSet<(IpNet, IpAddr)>),
-    /// The cluster's switch for the relay.
-    MayRelay(bool),
+    /// The cluster's settings for the relay and for encryption.
+    Policy(Policy),
+    /// All Namespaces were listed. If `kube-system` was not among them, the defaults apply.
+    NamespacesListed,
+    /// This target awaited a proof, and has responded.
+    Proven(Target),
     /// These ranges are to be routed to the relay.
     Relayed(OrdSet<IpNet>),
     /// The WireGuard key was rotated.
@@ -97,7 +110,7 @@ pub(crate) enum Input {
 /// As [`start`], or the WireGuard key cannot be written.
 pub(crate) async fn launch(
     config: &NetworkConfig,
-    has_firewall_rules: bool,
+    parts: Parts,
     client: &Client,
     relist: Relist,
     shutdown: &CancellationToken,
@@ -106,11 +119,11 @@ pub(crate) async fn launch(
     let runtime = tokio::runtime::Handle::current();
     let handles = (config.relay.clone(), config.paths.clone());
     let (overlay, keeper, prober, selector) = on_thread(move || {
-        let is_encrypted = config.backend == OverlayBackend::WireguardNative;
-        let (tunnel, keeper) = is_encrypted.then(|| wireguard::keys::open(&config, runtime)).transpose()?.unzip();
-        let prober = tunnel.as_ref().map(|tunnel| tunnel.prober.clone());
+        let may_encrypt = config.backend.port().is_some();
+        let (tunnel, keeper) = may_encrypt.then(|| wireguard::keys::open(&config, runtime)).transpose()?.unzip();
+        let prober = tunnel.as_ref().and_then(Tunnel::prober);
         let backend = backend(&config, tunnel.as_ref());
-        let overlay = start(&config, tunnel, has_firewall_rules, Box::new(move || relist.request()));
+        let overlay = start(&config, tunnel, parts, Box::new(move || relist.request()));
         let overlay = overlay.map_err(|source| NetworkError::Kernel { step: "start the overlay".into(), source })?;
         let selector = backend.map(|backend| Selector::new(&config, backend, overlay.informer()));
         Ok((overlay, keeper, prober, selector))
@@ -136,20 +149,20 @@ pub(crate) async fn launch(
 fn backend(config: &NetworkConfig, tunnel: Option<&Tunnel>) -> Option<Box<dyn Backend>> {
     match config.backend {
         OverlayBackend::Vxlan => Some(Box::new(paths::vxlan::Vxlan::new(config))),
-        OverlayBackend::WireguardNative => Some(Box::new(tunnel?.prober.clone())),
+        OverlayBackend::WireguardNative => Some(Box::new(tunnel?.prober()?)),
         OverlayBackend::HostGw | OverlayBackend::None => None,
     }
 }
 
 /// Starts the thread, in the namespace of the calling one; it ends when the mailbox is gone. Nothing changes until all
-/// Nodes were listed. `relist` has them listed anew, after a panic. `has_firewall_rules`: the host's iptables accept pods on every link.
+/// Nodes were listed and the policy is known. `relist` has them listed anew, after a panic.
 ///
 /// # Errors
 /// No netlink socket or no thread.
 pub(crate) fn start(
     config: &NetworkConfig,
     tunnel: Option<Tunnel>,
-    has_firewall_rules: bool,
+    parts: Parts,
     relist: Box<dyn Fn() + Send>,
 ) -> std::io::Result<Mailbox<Input>> {
     let (sender, inbox) = mailbox();
@@ -165,20 +178,21 @@ pub(crate) fn start(
         sender.informer(),
         Input::Disturbed,
     )?;
-    let relayed = kernel.relayed(&config.instance_id).map_err(std::io::Error::other)?;
     let own = Own {
         instance_id: config.instance_id.clone(),
         node_name: config.node_name.clone(),
-        addresses: Vec::new(),
+        addresses: kernel.addresses(&config.node_ips).map_err(std::io::Error::other)?,
         backend: config.backend,
         prefers_external: false,
         cluster_cidrs: config.cluster_cidrs.clone(),
         segments: Vec::new(),
         // Neighbours go on sending directly while this process restarts.
         direct: kernel.next_hops().map_err(std::io::Error::other)?,
-        // Until the switch is known, routes to the relay show that it was on.
-        may_relay: !relayed.is_empty(),
-        relayed,
+        policy: Policy::of(&serde_json::Value::Null),
+        relayed: kernel.relayed(&config.instance_id).map_err(std::io::Error::other)?,
+        in_clear: kernel.in_clear(&config.instance_id).map_err(std::io::Error::other)?,
+        has_wireguard: false,
+        has_encrypted: false,
     };
     let mut worker = Worker {
         own,
@@ -188,6 +202,8 @@ pub(crate) fn start(
         nodes: OrdMap::new(),
         unseen: None,
         listed: false,
+        has_policy: false,
+        lacks_wireguard: false,
         dirty: true,
         reported: OrdSet::new(),
         findings: config.findings.clone(),
@@ -196,7 +212,8 @@ pub(crate) fn start(
         probe: None,
         tunnel,
         routes_directly: config.routes_directly(),
-        has_firewall_rules,
+        has_firewall_rules: parts.firewall_rules,
+        perimeter: Perimeter::open(config, parts.service_proxy, sender.informer(), Input::RulesChanged)?,
         neighbours: Neighbours::new(),
         direct: None,
         paths: config.paths.clone(),
@@ -240,6 +257,10 @@ struct Worker {
     unseen: Option<OrdSet<String>>,
     /// All nodes were listed once.
     listed: bool,
+    /// The policy has arrived. A guess could send in clear, or move the pairs of a running node.
+    has_policy: bool,
+    /// The WireGuard link of a VXLAN cluster could not be set up. Only the next process tries again.
+    lacks_wireguard: bool,
     /// The kernel may differ from the plan. Most events of Nodes are status updates, which change nothing here.
     dirty: bool,
     /// What has been logged and is still so.
@@ -251,10 +272,11 @@ struct Worker {
     relist: Box<dyn Fn() + Send>,
     /// Asks new peers; started with the first one.
     probe: Option<Mailbox<OrdSet<Peer>>>,
-    /// With WireGuard.
+    /// With VXLAN and WireGuard.
     tunnel: Option<Tunnel>,
     routes_directly: bool,
     has_firewall_rules: bool,
+    perimeter: Perimeter,
     /// What `direct` was last sent.
     neighbours: Neighbours,
     /// Proves direct routes; started with the first neighbour.
@@ -276,7 +298,8 @@ impl Worker {
     fn run(&mut self, inbox: &Inbox<Input>) {
         let mut synced = Instant::now();
         loop {
-            let endpoints = self.tunnel.as_ref().filter(|_| self.listed).map(Tunnel::next_sync);
+            let endpoints =
+                self.tunnel.as_ref().filter(|_| self.is_informed() && self.uses_wireguard()).map(Tunnel::next_sync);
             match inbox.receive(self.retry.into_iter().chain(endpoints).min()) {
                 Ok(input) => self.take(input),
                 Err(Nothing::Yet) => self.dirty = true,
@@ -285,28 +308,57 @@ impl Worker {
             if !inbox.coalesce(DEBOUNCE_DELAY, MAX_DEBOUNCE_DELAY, |input| self.take(input)) {
                 return;
             }
-            if self.listed {
+            if self.is_informed() {
                 let is_retry_due = self.retry.is_some_and(|delay| synced.elapsed() >= delay);
-                let try_next = self.tunnel.as_mut().is_some_and(Tunnel::take_turn);
+                let try_next = self.uses_wireguard() && self.tunnel.as_mut().is_some_and(Tunnel::take_turn);
                 if std::mem::take(&mut self.dirty) || is_retry_due || try_next {
                     self.sync(try_next);
                     synced = Instant::now();
                 }
                 #[cfg(test)]
                 self.barriers.drain(..).for_each(|barrier| drop(barrier.send(self.reported.clone())));
+            } else {
+                self.perimeter.sync_unlisted(&self.node_ips);
             }
         }
+    }
+
+    fn is_informed(&self) -> bool {
+        self.listed && self.has_policy
+    }
+
+    fn uses_wireguard(&self) -> bool {
+        self.own.backend == OverlayBackend::WireguardNative || self.own.has_wireguard
     }
 
     fn take(&mut self, input: Input) {
         match input {
             Input::Node(event) => self.node(event),
-            Input::NodeIps(ips) => (self.node_ips, self.dirty) = (ips, true),
+            Input::NodeIps(ips) => {
+                // The machine may be in another network now.
+                let has_left = |machine: &IpAddr| {
+                    self.node_ips.iter().any(|own| own.is_ipv6() == machine.is_ipv6() && !ips.contains(own))
+                };
+                self.own.in_clear.retain(|(_, machine)| !has_left(machine));
+                self.node_ips = ips;
+                self.dirty = true;
+            }
             Input::Disturbed => self.dirty = true,
+            Input::RulesChanged => {
+                self.perimeter.forget();
+                self.dirty = true;
+            }
+            Input::AddedServiceIps(ips) => (self.perimeter.added_service_ips, self.dirty) = (ips, true),
             Input::Direct(proven) => (self.own.direct, self.dirty) = (proven, true),
-            Input::MayRelay(is_on) => {
-                self.dirty |= self.own.may_relay != is_on;
-                self.own.may_relay = is_on;
+            Input::Policy(policy) => {
+                self.dirty |= self.own.policy != policy;
+                self.own.policy = policy;
+                self.has_policy = true;
+            }
+            Input::NamespacesListed => self.has_policy = true,
+            Input::Proven(target) => {
+                self.own.take_proof(&target);
+                self.dirty = true;
             }
             Input::Relayed(ranges) => {
                 self.own.relayed = ranges;
@@ -314,7 +366,7 @@ impl Worker {
             }
             Input::Key(key) => {
                 if let Some(tunnel) = &mut self.tunnel {
-                    (tunnel.key, self.dirty) = (key, true);
+                    (tunnel.key, self.dirty) = (Some(key), true);
                 }
             }
             #[cfg(test)]
@@ -352,6 +404,8 @@ impl Worker {
 
     /// Brings the kernel to what the nodes say. With `try_next`, silent WireGuard peers move on to their next address.
     fn sync(&mut self, try_next: bool) {
+        let is_clear = |node: &Node| encryption::may_send_in_clear(&self.own, &self.nodes, node);
+        let is_closed = self.perimeter.sync(&self.node_ips, &self.nodes, &is_clear);
         let refusals = match self.try_sync(try_next) {
             Ok((desired, outcome)) => {
                 self.prove(&desired.neighbours);
@@ -364,10 +418,11 @@ impl Worker {
                         "updated the routes to pods on other nodes"
                     );
                 }
+                let wireguard = outcome.wireguard.zip(desired.wireguard.map(|link| link.mtu));
                 self.paths.set_view(View {
                     targets: desired.targets,
                     relayed: self.own.relayed.clone(),
-                    may_relay: self.own.may_relay,
+                    wireguard: wireguard.filter(|_| self.own.has_wireguard),
                     links: outcome.links,
                     relay_port: outcome.relay.map(|[_, port]| port),
                 });
@@ -389,7 +444,7 @@ impl Worker {
         for new in refusals.difference(&self.reported) {
             tracing::error!(what = new.what, remedy = new.remedy, "some pods on other nodes are unreachable");
         }
-        self.retry = match (refusals.is_empty(), self.retry) {
+        self.retry = match (refusals.is_empty() && is_closed, self.retry) {
             (true, _) => None,
             (false, Some(last)) => Some((last * 2).min(RETRY_DELAY.1)),
             (false, None) => Some(RETRY_DELAY.0),
@@ -427,12 +482,40 @@ impl Worker {
         }
     }
 
+    /// Sets up the WireGuard link of a VXLAN cluster if a pair needs encryption. Returns whether it can be used.
+    fn prepare_wireguard(&mut self) -> Result<bool, NetlinkError> {
+        let Some(tunnel) = &mut self.tunnel else { return Ok(false) };
+        if !self.own.peers(&self.nodes).any(|peer| encryption::is_needed(&self.own, &self.nodes, peer)) {
+            tunnel.announce(Announcement::Unused, None);
+            return Ok(false);
+        }
+        if !self.lacks_wireguard {
+            let mut outcome = Outcome::default();
+            let link = plan::wireguard_link(&self.own, &self.nodes);
+            let index = self.kernel.wireguard_link(&self.own.instance_id, Some(&link), &mut outcome)?;
+            let device = index.map(|index| tunnel.listen(index, &mut outcome)).transpose()?;
+            if device.is_some_and(|device| device.port == WIREGUARD_PORT) {
+                return Ok(true);
+            }
+            for Refusal { what, remedy } in outcome.refusals {
+                tracing::info!(what, remedy, "WireGuard is unavailable, so only the relay can encrypt pod traffic");
+            }
+            self.lacks_wireguard = true;
+        }
+        tunnel.announce(Announcement::Unavailable, self.nodes.get(&self.own.node_name));
+        Ok(false)
+    }
+
     fn try_sync(&mut self, try_next: bool) -> Result<(Desired, Outcome), NetlinkError> {
         self.own.addresses = self.kernel.addresses(&self.node_ips)?;
         if self.routes_directly && self.nodes.len() > 1 {
             self.own.segments = self.kernel.segments(&self.node_ips)?;
         }
+        if self.own.backend == OverlayBackend::Vxlan {
+            self.own.has_wireguard = self.prepare_wireguard()?;
+        }
         let desired = plan::desired(&self.own, &self.nodes);
+        self.own.record(&desired);
         let mut outcome = self.kernel.sync(&self.own, &desired)?;
         if let Some(tunnel) = &mut self.tunnel {
             tunnel.sync(&self.own, &self.nodes, &mut outcome, try_next)?;

@@ -13,8 +13,10 @@ use super::super::netlink::route::{Mac, Route};
 use super::super::netlink::vxlan::Vxlan;
 use super::super::nodes::Node;
 use super::direct::{Neighbour, Neighbours, probe_source};
+use super::encryption::{self, Policy, Protection, Scope};
 use super::paths::targets::{Target, targets};
 use super::probe::Peer;
+use crate::scrapers::Consent;
 
 /// Network identifier of all our VXLAN links: "co". Not flannel's 1, which may run on the same machine.
 pub const VNI: u32 = 0x636f;
@@ -68,10 +70,16 @@ pub struct Own {
     pub segments: Vec<(u32, IpNet)>,
     /// The ranges that are proven to be reachable directly through these machines.
     pub direct: OrdSet<(IpNet, IpAddr)>,
-    /// The cluster's switch for the relay is on.
-    pub may_relay: bool,
+    /// What the administrator has decided.
+    pub policy: Policy,
     /// The ranges for which the relay was chosen.
     pub relayed: OrdSet<IpNet>,
+    /// The overlay addresses that VXLAN carries pod traffic to, each with the address of its machine.
+    pub in_clear: OrdSet<(IpAddr, IpAddr)>,
+    /// The WireGuard link of a VXLAN cluster has its key and its port.
+    pub has_wireguard: bool,
+    /// A pair has needed encryption since the start. Packets for its pods must not take the default route after its Node is gone.
+    pub has_encrypted: bool,
 }
 
 impl Own {
@@ -96,12 +104,52 @@ impl Own {
         }
     }
 
-    /// Whether the packets for a node go through the relay.
+    /// Whether the datagrams of the backend `wireguard-native` for a node go through the relay.
     pub fn relays(&self, node: &Node) -> bool {
-        self.may_relay && node.pod_cidrs.iter().any(|range| self.relayed.contains(range))
+        self.may_relay(Protection::Wireguard) && node.pod_cidrs.iter().any(|range| self.relayed.contains(range))
     }
 
-    fn address(&self, underlay: Underlay) -> Option<(IpAddr, u32)> {
+    /// Whether a pair may use the relay. A missing switch is no decision, so it does not leave a pair without encryption.
+    pub fn may_relay(&self, protection: Protection) -> bool {
+        match self.policy.relay {
+            Consent::Given => true,
+            Consent::Missing => self.backend == OverlayBackend::Vxlan && !protection.is_clear(),
+            Consent::Refused => false,
+        }
+    }
+
+    /// Remembers the paths of a plan, which the next one does not leave without a proof.
+    pub fn record(&mut self, desired: &Desired) {
+        let is_relayed = |range: &&IpNet| matches!(desired.ways.get(*range), Some(PeerRoute::Relay { .. }));
+        self.relayed.extend(desired.targets.keys().filter(is_relayed).copied());
+        self.in_clear = desired.links.values().flat_map(|link| machines(&link.neighbours, &link.forwarding)).gather();
+        self.has_encrypted |= desired.targets.values().any(|target| target.needs_encryption);
+    }
+
+    /// Takes a target that [awaits a proof](Target::awaits_proof) and has responded.
+    pub fn take_proof(&mut self, target: &Target) {
+        let Some(machine) = target.address else { return };
+        let entry = (overlay_address(target.range), machine);
+        if target.protection.is_clear() {
+            self.in_clear.insert(entry);
+        } else {
+            self.in_clear.remove(&entry);
+        }
+    }
+
+    /// Whether VXLAN carries pod traffic to a range at its machine's present address.
+    pub fn sends_in_clear(&self, peer: &Node, range: IpNet) -> bool {
+        self.machine(peer, range).is_some_and(|(_, machine)| self.in_clear.contains(&(overlay_address(range), machine)))
+    }
+
+    /// The family and the address of the machine to which VXLAN would send the packets for one of its ranges.
+    pub fn machine(&self, peer: &Node, range: IpNet) -> Option<(Underlay, IpAddr)> {
+        let mut shared = Underlay::of(range).into_iter().filter(|underlay| self.address(*underlay).is_some());
+        shared.find_map(|it| Some((it, peer.tunnel_ip(it.is_ipv6(), self.prefers_external)?)))
+    }
+
+    /// The own address of a family, with the MTU of its link.
+    pub fn address(&self, underlay: Underlay) -> Option<(IpAddr, u32)> {
         self.addresses.iter().copied().find(|(ip, _)| ip.is_ipv6() == underlay.is_ipv6())
     }
 }
@@ -119,6 +167,11 @@ pub struct Link {
     pub forwarding: OrdMap<Mac, IpAddr>,
 }
 
+/// Each neighbour of a VXLAN link with the address of its machine.
+pub fn machines(neighbours: &OrdMap<IpAddr, Mac>, forwarding: &OrdMap<Mac, IpAddr>) -> Vec<(IpAddr, IpAddr)> {
+    neighbours.iter().filter_map(|(gateway, mac)| Some((*gateway, *forwarding.get(mac)?))).collect()
+}
+
 /// The WireGuard link, without its keys and peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WireguardLink {
@@ -126,6 +179,8 @@ pub struct WireguardLink {
     pub mtu: u32,
     /// As [`Link::addresses`].
     pub addresses: OrdSet<IpAddr>,
+    /// Packets arrive on it while the routes to their senders lead elsewhere.
+    pub has_other_paths: bool,
 }
 
 /// A way to a range of pods.
@@ -153,7 +208,7 @@ pub enum PeerRoute {
 pub struct Desired {
     /// At most one link per family underneath.
     pub links: OrdMap<Underlay, Link>,
-    /// With that backend.
+    /// With that backend, or if a pair of a VXLAN cluster needs encryption.
     pub wireguard: Option<WireguardLink>,
     /// The ranges that are probed for a direct route.
     pub neighbours: Neighbours,
@@ -185,14 +240,19 @@ pub fn desired(own: &Own, nodes: &OrdMap<String, Node>) -> Desired {
         out.links = own_links(own, ranges, nodes);
     }
     for peer in own.peers(nodes) {
+        let protection = encryption::protection(own, nodes, peer);
         for range in &peer.pod_cidrs {
             if out.ways.contains_key(range) {
                 continue;
             }
             match own.backend {
                 OverlayBackend::Vxlan => {
-                    through_link(&mut out, own, peer, *range);
-                    beside_link(&mut out, own, ranges, peer, *range, is_metered || peer.is_metered);
+                    if let Some(route) = encrypted_route(&out, own, peer, *range, protection) {
+                        out.ways.insert(*range, route);
+                    } else {
+                        through_link(&mut out, own, peer, *range);
+                        beside_link(&mut out, own, ranges, peer, *range, is_metered || peer.is_metered);
+                    }
                 }
                 OverlayBackend::HostGw => match peer.internal_ip(range.addr().is_ipv6()) {
                     Some(ip) => drop(out.ways.insert(*range, PeerRoute::Machine(ip))),
@@ -207,20 +267,43 @@ pub fn desired(own: &Own, nodes: &OrdMap<String, Node>) -> Desired {
             }
         }
     }
-    if own.backend == OverlayBackend::WireguardNative {
-        let underlay = own.addresses.iter().map(|(_, mtu)| *mtu).min().unwrap_or_default();
-        let mtu = underlay.saturating_sub(own.backend.overhead(true)).max(WIREGUARD_MTU_MIN);
-        out.wireguard = Some(WireguardLink { mtu, addresses: ranges.iter().copied().map(overlay_address).collect() });
-        // Without the link, or for a node that is not known yet, packets would take the default route unencrypted.
+    out.targets = targets(own, nodes, &out);
+    if own.backend == OverlayBackend::WireguardNative || own.has_wireguard {
+        out.wireguard = Some(wireguard_link(own, nodes));
+    }
+    if is_sealed(own, &out, !ranges.is_empty()) {
+        // Without a link, or for a node that is not known, packets would take the default route unencrypted.
         for cluster in &own.cluster_cidrs {
             out.ways.entry(*cluster).or_insert(PeerRoute::Nowhere);
         }
     }
-    out.targets = targets(own, nodes, &out);
-    if own.may_relay {
-        through_relay(&mut out, &own.relayed);
+    if own.policy.scope != Scope::None {
+        withhold_unproven(&mut out, own);
     }
+    through_relay(&mut out, &own.relayed);
     out
+}
+
+/// Whether the rest of the cluster's range is unreachable. A private cluster may share it with networks behind its router.
+fn is_sealed(own: &Own, out: &Desired, has_ranges: bool) -> bool {
+    match own.backend {
+        OverlayBackend::WireguardNative => true,
+        OverlayBackend::Vxlan if has_ranges && own.policy.scope != Scope::None => {
+            let is_public = own.addresses.iter().all(|(ip, _)| !encryption::is_local(*ip));
+            is_public || own.has_encrypted || out.targets.values().any(|target| target.needs_encryption)
+        }
+        _ => false,
+    }
+}
+
+/// In a VXLAN cluster the link takes the largest packets of running pods, and the kernel fragments the datagrams that they make.
+pub fn wireguard_link(own: &Own, nodes: &OrdMap<String, Node>) -> WireguardLink {
+    let has_other_paths = own.backend == OverlayBackend::Vxlan;
+    let mtus = own.addresses.iter().map(|(ip, mtu)| mtu.saturating_sub(own.backend.overhead(ip.is_ipv6())));
+    let mtu = if has_other_paths { mtus.max() } else { mtus.min() };
+    let ranges = nodes.get(&own.node_name).into_iter().flat_map(|node| &node.pod_cidrs);
+    let addresses = ranges.copied().map(overlay_address).collect();
+    WireguardLink { mtu: mtu.unwrap_or_default().max(WIREGUARD_MTU_MIN), addresses, has_other_paths }
 }
 
 fn own_links(own: &Own, ranges: &[IpNet], nodes: &OrdMap<String, Node>) -> OrdMap<Underlay, Link> {
@@ -248,10 +331,9 @@ fn own_links(own: &Own, ranges: &[IpNet], nodes: &OrdMap<String, Node>) -> OrdMa
 }
 
 fn through_link(out: &mut Desired, own: &Own, peer: &Node, range: IpNet) {
-    let machine = |underlay: Underlay| peer.tunnel_ip(underlay.is_ipv6(), own.prefers_external);
-    let usable = |underlay: &Underlay| out.links.contains_key(underlay) && machine(*underlay).is_some();
-    let Some(underlay) = Underlay::of(range).into_iter().find(usable) else {
-        let why = if Underlay::ALL.map(machine) == [None; 2] || own.addresses.is_empty() {
+    let address = |underlay: Underlay| peer.tunnel_ip(underlay.is_ipv6(), own.prefers_external);
+    let Some((underlay, machine)) = own.machine(peer, range) else {
+        let why = if Underlay::ALL.map(address) == [None; 2] || own.addresses.is_empty() {
             "the node has no address"
         } else {
             "the two nodes have no address family in common"
@@ -259,9 +341,7 @@ fn through_link(out: &mut Desired, own: &Own, peer: &Node, range: IpNet) {
         out.unreachable.insert((peer.name.clone(), range, why));
         return;
     };
-    let (Some(link), Some(machine)) = (out.links.get_mut(&underlay), machine(underlay)) else {
-        return;
-    };
+    let Some(link) = out.links.get_mut(&underlay) else { return };
     let flannel = peer.flannel_link(underlay.is_ipv6()).filter(|_| link.vxlan.vni != VNI);
     let mac = flannel.map_or_else(|| names::overlay_mac(&peer.name, underlay.is_ipv6()), |link| link.mac);
     let machine = flannel.filter(|_| peer.is_pending).map_or(machine, |link| link.machine);
@@ -271,13 +351,40 @@ fn through_link(out: &mut Desired, own: &Own, peer: &Node, range: IpNet) {
     out.ways.insert(range, PeerRoute::Link(underlay, gateway));
 }
 
-/// Replaces VXLAN routes. Their forwarding entries stay, for the probes of the direct path.
+/// The route of a range whose pair is encrypted. A running pair waits for the proof of WireGuard on the relay, or else where it is.
+fn encrypted_route(out: &Desired, own: &Own, peer: &Node, range: IpNet, protection: Protection) -> Option<PeerRoute> {
+    match protection {
+        Protection::Unneeded | Protection::Missing => None,
+        Protection::Wireguard if !own.sends_in_clear(peer, range) => Some(PeerRoute::Wireguard),
+        Protection::Wireguard if !own.may_relay(protection) => None,
+        Protection::Wireguard | Protection::Relay => Some(relay_route(&out.links, range).unwrap_or(PeerRoute::Nowhere)),
+    }
+}
+
+fn relay_route(links: &OrdMap<Underlay, Link>, range: IpNet) -> Option<PeerRoute> {
+    let link = Underlay::of(range).into_iter().find_map(|underlay| links.get(&underlay))?;
+    Some(PeerRoute::Relay { mtu: link.vxlan.mtu })
+}
+
+/// A private address behind a router may belong to another site, and packets for it would leave this one. Without its neighbour
+/// entry the kernel queues the packets for such a node until it has responded to a probe, which needs only the forwarding entry.
+fn withhold_unproven(out: &mut Desired, own: &Own) {
+    for target in out.targets.values_mut().filter(|target| target.protection == Protection::Unneeded) {
+        let Some(((underlay, _), machine)) = target.hop.zip(target.address) else { continue };
+        let gateway = overlay_address(target.range);
+        let is_in_subnet = own.segments.iter().any(|(_, subnet)| subnet.contains(&machine));
+        target.awaits_proof = !is_in_subnet && !own.in_clear.contains(&(gateway, machine));
+        if let Some(link) = out.links.get_mut(&underlay).filter(|_| target.awaits_proof) {
+            link.neighbours.remove(&gateway);
+        }
+    }
+}
+
+/// Replaces the routes of a VXLAN cluster. Forwarding entries stay, for the probes of the direct path.
 fn through_relay(out: &mut Desired, relayed: &OrdSet<IpNet>) {
-    for target in out.targets.values().filter(|target| relayed.contains(&target.range) && !target.is_on_segment) {
-        let Some(link) = Underlay::of(target.range).iter().find_map(|underlay| out.links.get(underlay)) else {
-            continue;
-        };
-        out.ways.insert(target.range, PeerRoute::Relay { mtu: link.vxlan.mtu });
+    for target in out.targets.values().filter(|target| relayed.contains(&target.range) && target.may_relay) {
+        let Some(route) = relay_route(&out.links, target.range) else { continue };
+        out.ways.insert(target.range, route);
         out.unreachable.retain(|(_, range, _)| *range != target.range);
     }
 }
@@ -386,8 +493,11 @@ pub(super) mod tests {
             cluster_cidrs: vec![net("10.42.0.0/16")],
             segments: Vec::new(),
             direct: OrdSet::new(),
-            may_relay: false,
+            policy: Policy { scope: Scope::None, relay: Consent::Refused },
             relayed: OrdSet::new(),
+            in_clear: OrdSet::new(),
+            has_wireguard: false,
+            has_encrypted: false,
         }
     }
 
@@ -401,11 +511,11 @@ pub(super) mod tests {
         all.iter().map(node).map(|node| (node.name.clone(), node)).collect()
     }
 
-    fn net(text: &str) -> IpNet {
+    pub fn net(text: &str) -> IpNet {
         text.parse().unwrap()
     }
 
-    fn ip(text: &str) -> IpAddr {
+    pub fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 

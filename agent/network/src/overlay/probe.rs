@@ -329,18 +329,21 @@ impl Echo {
         Ok(())
     }
 
-    /// A request with its IP header, for a sender that bypasses the routes. Its reply arrives at this socket.
-    pub(crate) fn ip_packet(&self, from: IpAddr, to: IpAddr, sequence: u16) -> Vec<u8> {
+    /// A request with its IP header, padded to `size` bytes, for a sender that bypasses the routes. Its reply arrives at this socket.
+    pub(crate) fn ip_packet(&self, from: IpAddr, to: IpAddr, sequence: u16, size: u32) -> Vec<u8> {
         let addresses = [octets(from), octets(to)].concat();
-        let mut icmp = request(self.ipv6, self.id, sequence, &[]);
-        let length = ECHO_HEADER as u8;
+        let ip_header = if self.ipv6 { 40 } else { 20 };
+        let length = u16::try_from(size).unwrap_or(u16::MAX).saturating_sub(ip_header).max(ECHO_HEADER as u16);
+        let mut icmp = request(self.ipv6, self.id, sequence, &vec![0; usize::from(length) - ECHO_HEADER]);
         if self.ipv6 {
             let protocol = libc::IPPROTO_ICMPV6 as u8;
-            let sum = checksum(&[&addresses[..], &[0, length, 0, protocol], &icmp].concat());
+            let [high, low] = length.to_be_bytes();
+            let sum = checksum(&[&addresses[..], &[high, low, 0, protocol], &icmp].concat());
             icmp[2..4].copy_from_slice(&sum.to_be_bytes());
-            return [vec![0x60, 0, 0, 0, 0, length, protocol, 64], addresses, icmp].concat();
+            return [vec![0x60, 0, 0, 0, high, low, protocol, 64], addresses, icmp].concat();
         }
-        let mut header = vec![0x45, 0, 0, 20 + length, 0, 0, 0, 0, 64, libc::IPPROTO_ICMP as u8, 0, 0];
+        let [high, low] = (ip_header + length).to_be_bytes();
+        let mut header = vec![0x45, 0, high, low, 0, 0, 0, 0, 64, libc::IPPROTO_ICMP as u8, 0, 0];
         header.extend(addresses);
         let sum = checksum(&header);
         header[10..12].copy_from_slice(&sum.to_be_bytes());

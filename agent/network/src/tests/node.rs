@@ -77,7 +77,9 @@ impl Host {
             teardown::remember(&config).unwrap();
             let ipam = ipam::Ipam::load(config.agent_dir.join("ipam")).unwrap();
             let sender = proxy::start(&config, health, Box::new(|| ())).unwrap();
-            let overlay = overlay::start(&config, None, true, Box::new(|| ())).unwrap();
+            let parts = Parts { service_proxy: true, dns: false, network_policy: true, firewall_rules: true };
+            let overlay = overlay::start(&config, None, parts, Box::new(|| ())).unwrap();
+            overlay.send(super::relayed::without_encryption(false));
             let attached = network::pods::attached(&config, facts, &ipam);
             let known: Vec<_> = ipam.attachments().cloned().collect();
             let threads = Threads {

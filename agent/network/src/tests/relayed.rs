@@ -12,9 +12,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::cluster::{Cluster, Families, at, can_vxlan, node_object};
 use super::*;
+use crate::overlay::encryption::{Policy, Scope};
 use crate::overlay::paths::{Obstacle, Path, PeerPath, Selector};
 use crate::reachability::{PodNetwork, Reachability};
 use crate::relay::{Channel, Relay, Route, Transport};
+use crate::scrapers::Consent;
 
 const NAMES: [&str; 2] = ["n1", "n2"];
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
@@ -50,6 +52,12 @@ struct Pair {
     cluster: Cluster,
     pods: Vec<(Space, Vec<IpAddr>)>,
     server: Arc<Server>,
+}
+
+/// The addresses of the test machines count as public.
+pub fn without_encryption(may_relay: bool) -> overlay::Input {
+    let relay = if may_relay { Consent::Given } else { Consent::Refused };
+    overlay::Input::Policy(Policy { scope: Scope::None, relay })
 }
 
 fn start_selector(host: &Host) -> (DropGuard, JoinHandle<()>) {
@@ -90,7 +98,7 @@ impl Pair {
     }
 
     fn set_switch(&self, is_on: bool) {
-        self.cluster.hosts.iter().for_each(|host| host.overlay.send(overlay::Input::MayRelay(is_on)));
+        self.cluster.hosts.iter().for_each(|host| host.overlay.send(without_encryption(is_on)));
     }
 
     fn block(&self, packets: &str) {
@@ -192,6 +200,25 @@ fn a_relayed_pair_keeps_source_addresses_and_carries_offloaded_packets() {
         assert_eq!([(); 3].map(|()| receiver.recv(&mut buffer).unwrap()), [1000, 1000, 500]);
     }
     assert!(pair.server.largest_datagram.load(Ordering::Relaxed) > 3000, "TCP segments travel in batches");
+}
+
+#[test]
+fn a_pair_that_needs_encryption_stays_on_a_dead_relay_although_vxlan_would_work() {
+    if !can_vxlan() {
+        return;
+    }
+    let pair = Pair::new("0000e2d", Families::Both);
+    let policy = Policy { scope: Scope::Public, relay: Consent::Given };
+    pair.cluster.hosts.iter().for_each(|host| host.overlay.send(overlay::Input::Policy(policy)));
+    pair.await_routes("cor-");
+    pair.assert_connected();
+    pair.server.is_down.store(true, Ordering::Relaxed);
+    pair.await_paths(Path::RelayLost);
+    pair.pods[0].0.probe(&at(pair.pods[1].1[0], 8080)).unwrap_err();
+    assert_eq!(pair.cluster.hosts[0].node.command("bridge fdb show dev co4-0000e2d1"), "");
+    pair.set_switch(true);
+    pair.await_paths(Path::Direct);
+    pair.assert_connected();
 }
 
 #[test]
@@ -305,6 +332,7 @@ fn relayed_routes_outlive_a_restart_without_a_server_but_not_the_teardown() {
     pair.server.is_down.store(true, Ordering::Relaxed);
     pair.stop_second_selector();
     pair.cluster.hosts[1].restart(|_| ());
+    pair.set_switch(true);
     let far = &pair.cluster.hosts[1];
     for n in [1, 2] {
         let node = node_object(n, &[format!("192.0.2.{n}")], &[format!("10.42.{n}.0/24")]);
@@ -333,7 +361,7 @@ fn a_node_that_was_rolled_back_is_reached_directly_again() {
     }
     let mut pair = Pair::relayed("0000e2b", Families::Both);
     pair.stop_second_selector();
-    pair.cluster.hosts[1].overlay.send(overlay::Input::MayRelay(false));
+    pair.cluster.hosts[1].overlay.send(without_encryption(false));
     pair.unblock();
     pair.await_path(0, Path::Direct);
     pair.assert_connected();

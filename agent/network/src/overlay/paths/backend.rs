@@ -14,10 +14,10 @@ pub(crate) struct View {
     pub targets: OrdMap<IpNet, Target>,
     /// The ranges that are routed to the relay.
     pub relayed: OrdSet<IpNet>,
-    /// The cluster's switch for the relay is on.
-    pub may_relay: bool,
     /// The indexes of the VXLAN links.
     pub links: OrdMap<Underlay, u32>,
+    /// The index and the MTU of the WireGuard link of a VXLAN cluster.
+    pub wireguard: Option<(u32, u32)>,
     /// The index of the link at which packets for the relay arrive.
     pub relay_port: Option<u32>,
 }
@@ -31,7 +31,7 @@ pub(crate) trait Backend: Send {
     /// [`super::Paths::responded`] with the same `stamp`.
     fn probe(&mut self, target: &Target, stamp: u32, is_relayed: bool);
 
-    /// Sends an IP packet on the direct path of a relayed range. Returns false if the backend cannot bypass the route.
+    /// Sends an IP packet on the direct path, whatever the route is. Returns false if the backend cannot bypass the route.
     fn send_directly(&mut self, _target: &Target, _packet: &[u8]) -> bool {
         false
     }

@@ -4,6 +4,8 @@
 //! moves nothing, in either direction. A direct path is probed only on events, such as a new Node or an echo request of
 //! `reachability` that got no response.
 //!
+//! The direct path of a pair that needs [encryption](super::encryption) is WireGuard. Without that, the pair has only the relay.
+//!
 //! | module | what it holds |
 //! | --- | --- |
 //! | here | [`Paths`], the handle that the other parts share |
@@ -36,7 +38,7 @@ use tokio::sync::{Notify, watch};
 use crate::relay::{Relay, Route};
 pub(crate) use backend::{Backend, View};
 use message::Message;
-pub use report::{Obstacle, Path, PeerPath};
+pub use report::{Encryption, Obstacle, Path, PeerPath};
 pub(crate) use selector::Selector;
 pub use targets::Target;
 

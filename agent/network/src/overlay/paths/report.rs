@@ -15,10 +15,28 @@ pub struct PeerPath {
     pub address: Option<IpAddr>,
     /// The last round trip on the path in use.
     pub round_trip_micros: Option<u64>,
-    /// Why the path is not direct.
+    /// Why the path is not direct. A pair whose only encryption is the relay has none.
     pub obstacle: Option<Obstacle>,
     /// The address of the server that relays.
     pub server: Option<String>,
+    /// What encrypts the path. Earlier releases do not report it.
+    #[serde(default)]
+    pub encryption: Option<Encryption>,
+    /// The pair is within the scope of encryption.
+    #[serde(default)]
+    pub needs_encryption: bool,
+}
+
+/// What encrypts a path, ordered from the weakest to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Encryption {
+    /// The packets travel in clear.
+    None,
+    /// Each node has a TLS connection to a server, which can read the packets.
+    Tls,
+    /// Only the two nodes can read the packets.
+    Wireguard,
 }
 
 /// How packets travel, ordered from the best to the worst.

@@ -15,10 +15,11 @@ use tokio::time::Instant;
 use super::choice::{Choice, Terms};
 use super::echoes::{self, Echoes};
 use super::message::Message;
-use super::{Backend, Event, Obstacle, Path, Paths, PeerPath, Target, View, targets};
+use super::{Backend, Encryption, Event, Obstacle, Path, Paths, PeerPath, Target, View, targets};
 use crate::NetworkConfig;
 use crate::mailbox::Informer;
 use crate::overlay::Input;
+use crate::overlay::encryption::Protection;
 use crate::overlay::plan::overlay_address;
 use crate::reachability::PROBED_MAX;
 use crate::relay::{Channel, Relay};
@@ -142,10 +143,11 @@ impl Selector {
     }
 
     fn set_view(&mut self, view: View) {
-        let could_relay = self.view.may_relay && self.backend.can_relay();
+        let could_relay = self.backend.can_relay();
         self.backend.update(&view);
-        let can_relay = view.may_relay && self.backend.can_relay();
-        let affects_all = can_relay != could_relay || view.links != self.view.links;
+        let can_relay = self.backend.can_relay();
+        let affects_all =
+            can_relay != could_relay || view.links != self.view.links || view.wireguard != self.view.wireguard;
         self.ranges.clear();
         for target in view.targets.values() {
             self.ranges.entry(target.node.clone()).or_default().push(target.range);
@@ -153,12 +155,14 @@ impl Selector {
         self.choices.retain(|range, _| view.targets.contains_key(range));
         let now = self.now();
         for (range, target) in &view.targets {
-            let may_relay = can_relay && !target.is_on_segment;
+            let may_relay = can_relay && target.may_relay;
             let terms = Terms { may_relay, is_ready: target.is_ready, is_metered: target.is_metered };
             let start = now + rand::random_range(0..SPREAD_PER_NODE * self.ranges.len() as u64);
             match (self.view.targets.get(range), self.choices.get_mut(range)) {
                 (Some(known), Some(_)) if known == target && !affects_all => {}
-                (Some(known), Some(choice)) if known.node == target.node => choice.set_terms(terms, start),
+                (Some(known), Some(choice)) if known.node == target.node && known.protection == target.protection => {
+                    choice.set_terms(terms, start);
+                }
                 _ => {
                     self.choices.insert(*range, Choice::new(terms, view.relayed.contains(range), start));
                 }
@@ -174,10 +178,8 @@ impl Selector {
             Event::Retry(node) => self.retry(&node),
             Event::Measure => self.choices.values_mut().take(PROBED_MAX).for_each(|choice| choice.retry(now)),
             Event::Response { range, stamp } => {
-                if let Some(round_trip) = self.round_trip(stamp)
-                    && let Some(choice) = self.choices.get_mut(&range)
-                {
-                    choice.direct_response(round_trip, now);
+                if let Some(round_trip) = self.round_trip(stamp) {
+                    self.take_response(range, round_trip);
                 }
             }
             Event::Probed { range, is_relayed } => {
@@ -205,14 +207,22 @@ impl Selector {
     }
 
     fn take_echo(&mut self, source: IpAddr, sequence: u16) {
-        let now = self.now();
         let round_trip = echoes::round_trip(sequence, self.stamp());
         if let Some(target) = targets::containing(&self.view.targets, source)
             && source == overlay_address(target.range)
-            && let Some(choice) = self.choices.get_mut(&target.range)
-            && choice.trusts_echoes()
+            && let Some(choice) = self.choices.get(&target.range)
+            && (choice.trusts_echoes() || wireguard_mtu(&self.view, target).is_some())
         {
-            choice.direct_response(round_trip, now);
+            self.take_response(target.range, round_trip);
+        }
+    }
+
+    fn take_response(&mut self, range: IpNet, round_trip: u32) {
+        let now = self.now();
+        let Some((target, choice)) = self.view.targets.get(&range).zip(self.choices.get_mut(&range)) else { return };
+        choice.direct_response(round_trip, now);
+        if target.awaits_proof {
+            self.overlay.send(Input::Proven(target.clone()));
         }
     }
 
@@ -243,10 +253,11 @@ impl Selector {
         let stamp = self.stamp();
         for (target, choice) in self.view.targets.values().zip(self.choices.values_mut()) {
             let due = choice.poll(now);
-            if due.direct && target.obstacle.is_none() {
+            if due.direct && target.obstacle.is_none() && target.protection != Protection::Relay {
                 self.backend.probe(target, stamp, choice.is_relayed());
-                if choice.trusts_echoes()
-                    && let Err(error) = send_echo(&mut self.echoes, self.backend.as_mut(), target, choice, stamp)
+                let mtu = wireguard_mtu(&self.view, target);
+                if (choice.trusts_echoes() || mtu.is_some())
+                    && let Err(error) = send_echo(&mut self.echoes, self.backend.as_mut(), target, choice, stamp, mtu)
                 {
                     tracing::debug!(node = target.node, %error, "failed to send an echo request");
                 }
@@ -260,8 +271,9 @@ impl Selector {
     }
 
     fn update_routes(&mut self) {
-        let relayed = self.choices.iter().filter(|(_, choice)| choice.is_relayed());
-        let relayed: OrdSet<IpNet> = relayed.map(|(range, _)| *range).gather();
+        let pairs = self.view.targets.values().zip(self.choices.values());
+        let relayed = pairs.filter(|(target, choice)| choice.is_relayed() || target.protection == Protection::Relay);
+        let relayed: OrdSet<IpNet> = relayed.map(|(target, _)| target.range).gather();
         if relayed != self.view.relayed {
             self.view.relayed.clone_from(&relayed);
             self.overlay.send(Input::Relayed(relayed));
@@ -276,9 +288,12 @@ impl Selector {
                 continue;
             }
             let peer = self.describe(target, choice);
-            if table.get(&target.node).is_none_or(|other| other.path < peer.path) {
-                table.insert(target.node.clone(), peer);
+            let known = table.entry(target.node.clone()).or_insert_with(|| peer.clone());
+            let encryption = known.encryption.min(peer.encryption);
+            if known.path < peer.path {
+                *known = peer;
             }
+            known.encryption = encryption;
         }
         self.paths.0.table.send_if_modified(|known| {
             log_moves(known, &table);
@@ -289,35 +304,57 @@ impl Selector {
     }
 
     fn describe(&self, target: &Target, choice: &Choice) -> PeerPath {
+        // The probes of such a range test WireGuard, and not the path that it keeps meanwhile.
+        let is_leaving_vxlan = target.protection == Protection::Wireguard && target.awaits_proof;
         let path = match choice.path() {
+            _ if is_leaving_vxlan => Path::Direct,
             // That route has a proof of its own, which also holds where VXLAN and ICMP are filtered.
             _ if target.is_on_segment => Path::Direct,
-            Path::Unreachable if !self.view.may_relay => Path::RelayOff,
+            Path::Unreachable if !target.may_relay => Path::RelayOff,
             path => path,
         };
+        let encryption = match target.protection {
+            Protection::Wireguard if is_leaving_vxlan => Encryption::None,
+            // The backend `wireguard-native` relays WireGuard's own datagrams.
+            Protection::Wireguard if !path.uses_relay() || self.view.wireguard.is_none() => Encryption::Wireguard,
+            Protection::Unneeded | Protection::Missing if !path.uses_relay() => Encryption::None,
+            _ => Encryption::Tls,
+        };
+        let has_obstacle = path != Path::Direct && target.protection != Protection::Relay;
         PeerPath {
             path,
+            encryption: Some(encryption),
+            needs_encryption: target.needs_encryption,
             address: self.backend.address(target),
             round_trip_micros: choice.round_trip_micros().map(u64::from),
-            obstacle: if path == Path::Direct { None } else { target.obstacle.or(choice.obstacle()) },
+            obstacle: if has_obstacle { target.obstacle.or(choice.obstacle()) } else { None },
             server: None,
         }
     }
 }
 
-/// A request for a relayed range bypasses the route: the node may have been rolled back to a release without the relay.
+/// The size of the echo requests that probe WireGuard in a VXLAN cluster. They always take that link, so a reply on any path shows
+/// that it carries the largest packets of pods to the node. That node proves the other direction.
+fn wireguard_mtu(view: &View, target: &Target) -> Option<u32> {
+    view.wireguard.filter(|_| target.protection == Protection::Wireguard).map(|(_, mtu)| mtu)
+}
+
+/// A request bypasses a route that does not lead to the direct path, because the node's agent may be down.
 fn send_echo(
     echoes: &mut Echoes,
     backend: &mut dyn Backend,
     target: &Target,
     choice: &Choice,
     stamp: u32,
+    size: Option<u32>,
 ) -> io::Result<()> {
     let source = overlay_address(target.own_range);
     let destination = overlay_address(target.range);
     let echo = echoes.socket(destination.is_ipv6())?;
     let sequence = echoes::sequence(stamp);
-    if choice.is_relayed() && backend.send_directly(target, &echo.ip_packet(source, destination, sequence)) {
+    let bypasses = choice.is_relayed() || target.awaits_proof || size.is_some();
+    let packet = || echo.ip_packet(source, destination, sequence, size.unwrap_or_default());
+    if (bypasses && backend.send_directly(target, &packet())) || size.is_some() {
         return Ok(());
     }
     echo.send(destination, sequence, 0)
@@ -328,7 +365,7 @@ fn log_moves(before: &OrdMap<String, PeerPath>, after: &OrdMap<String, PeerPath>
         let was_relayed = before.get(node).is_some_and(|known| known.path.uses_relay());
         match (was_relayed, peer.path.uses_relay()) {
             (false, true) => {
-                let reason = peer.obstacle.unwrap_or(Obstacle::NoResponse);
+                let reason = peer.obstacle.map_or_else(|| "the pair needs encryption".to_owned(), |it| it.to_string());
                 tracing::info!(node, %reason, "relaying the pod traffic of a node through a server");
             }
             (true, false) => tracing::info!(node, "no longer relaying the pod traffic of a node"),
@@ -369,6 +406,10 @@ mod tests {
             hop: None,
             obstacle: None,
             is_on_segment: false,
+            needs_encryption: false,
+            protection: Protection::Unneeded,
+            may_relay: true,
+            awaits_proof: false,
             is_ready: true,
             is_metered: false,
         }
@@ -382,7 +423,7 @@ mod tests {
         let backend = Box::new(Responder(config.paths.clone(), counts.clone()));
         let mut selector = Selector::new(&config, backend, overlay.informer());
         let targets = (1..=nodes).map(target).map(|target| (target.range, target)).collect();
-        config.paths.set_view(View { targets, may_relay: true, ..View::default() });
+        config.paths.set_view(View { targets, ..View::default() });
         tokio::time::timeout(Duration::from_secs(180), selector.run()).await.unwrap_err();
         counts.lock().values().copied().collect()
     }

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use super::Obstacle;
 use crate::netlink::route::Mac;
 use crate::nodes::Node;
+use crate::overlay::encryption::{self, Protection};
 use crate::overlay::plan::{Desired, Own, PeerRoute, Underlay, overlay_address};
 
 /// One pod range of another node. With VXLAN each family can take another link, and so has a path of its own.
@@ -28,6 +29,14 @@ pub struct Target {
     pub obstacle: Option<Obstacle>,
     /// It has a proven route without VXLAN, which takes precedence over the relay.
     pub is_on_segment: bool,
+    /// The pair is within the scope of encryption.
+    pub needs_encryption: bool,
+    /// What keeps its traffic from the wire.
+    pub protection: Protection,
+    /// The pair may use the relay now.
+    pub may_relay: bool,
+    /// The probes take a path that pod traffic takes only after a response: VXLAN through a router, or WireGuard instead of VXLAN.
+    pub awaits_proof: bool,
     /// Its Node is ready.
     pub is_ready: bool,
     /// One of the two nodes is metered.
@@ -48,6 +57,8 @@ pub fn targets(own: &Own, nodes: &OrdMap<String, Node>, direct: &Desired) -> Ord
     for node in nodes.values().filter(|node| node.name != this.name && !node.is_pending) {
         let Some(first_address) = node.internal_ips.first().or(node.external_ips.first()) else { continue };
         let is_twin = own.is_twin(nodes, node);
+        let needs_encryption = !is_twin && encryption::is_needed(own, nodes, node);
+        let protection = if is_twin { Protection::Unneeded } else { encryption::protection(own, nodes, node) };
         for &range in node.pod_cidrs.iter().take(ranges_per_node) {
             let own_range = this.pod_cidrs.iter().find(|own| own.addr().is_ipv6() == range.addr().is_ipv6());
             let Some(&own_range) = own_range else { continue };
@@ -60,15 +71,20 @@ pub fn targets(own: &Own, nodes: &OrdMap<String, Node>, direct: &Desired) -> Ord
                 _ => continue,
             };
             let hop = hop(direct, range);
-            let machine = hop.and_then(|(underlay, mac)| direct.links.get(&underlay)?.forwarding.get(&mac));
+            let machine = own.machine(node, range).filter(|_| is_vxlan).map(|(_, machine)| machine);
+            let is_on_segment = matches!(route, Some(PeerRoute::Direct(_)));
             targets.entry(range).or_insert(Target {
                 node: node.name.clone(),
                 range,
                 own_range,
-                address: Some(*machine.unwrap_or(first_address)),
+                address: Some(machine.unwrap_or(*first_address)),
                 hop,
                 obstacle,
-                is_on_segment: matches!(route, Some(PeerRoute::Direct(_))),
+                is_on_segment,
+                needs_encryption,
+                protection,
+                may_relay: own.may_relay(protection) && !is_on_segment,
+                awaits_proof: protection == Protection::Wireguard && hop.is_some(),
                 is_ready: node.is_ready,
                 is_metered: node.is_metered || this.is_metered,
             });
@@ -111,7 +127,7 @@ mod tests {
 
         own.relayed = direct.targets.keys().copied().collect();
         assert_eq!(desired(&own, &nodes), direct, "the switch is off");
-        own.may_relay = true;
+        own.policy.relay = crate::scrapers::Consent::Given;
         let relayed = desired(&own, &nodes);
         for range in &own.relayed {
             assert_eq!(relayed.ways[range], PeerRoute::Relay { mtu: 1450 });

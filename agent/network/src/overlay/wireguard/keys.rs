@@ -7,6 +7,7 @@ use coracle_apimachinery::client::{ApiError, Backoff, Client, PatchKind};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::files::write_durably;
 use coracle_common::findings::{Code, Finding, Findings};
+use coracle_common::overlay::OverlayBackend;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::runtime::Handle;
@@ -16,10 +17,11 @@ use super::Tunnel;
 use crate::mailbox::Informer;
 use crate::netlink::wireguard::{PrivateKey, PublicKey};
 use crate::network::on_thread;
+use crate::nodes::Node;
 use crate::overlay::Input;
 use crate::{NetworkConfig, NetworkError};
 
-/// The public key of a node. Only that node and administrators can write it.
+/// The public key of a node, which is empty if the node cannot use WireGuard. Only that node and administrators can write it.
 pub const ANNOTATION: &str = "coracle.io/wireguard-public-key";
 /// Below `DATA/agent`.
 const FILE: &str = "wireguard.key";
@@ -29,28 +31,49 @@ const MAX_SETBACK: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
+/// What the other nodes are to know of this node's WireGuard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Announcement {
+    /// No pair needs it.
+    Unused,
+    /// The kernel lacks it, or another program has its port.
+    Unavailable,
+    Key(PublicKey),
+}
+
+impl Announcement {
+    pub(super) fn is_in(self, node: &Node) -> bool {
+        match self {
+            Self::Unused => true,
+            Self::Unavailable => node.lacks_wireguard,
+            Self::Key(key) => node.public_key == Some(key),
+        }
+    }
+}
+
 /// The task that rotates and publishes the key.
 #[derive(Debug)]
 pub(crate) struct Keeper {
     file: PathBuf,
     node_path: String,
-    unpublished: watch::Receiver<Option<PublicKey>>,
+    /// It counts as changed whenever the Node says something else.
+    announcement: watch::Receiver<Announcement>,
     findings: Findings,
 }
 
-/// Reads the key, or creates one. An old key stays in use until a server can take the new one.
+/// Reads or creates the key of the backend `wireguard-native`. An old key stays in use until a server can take the new one.
 pub(crate) fn open(config: &NetworkConfig, runtime: Handle) -> Result<(Tunnel, Keeper), NetworkError> {
     let file = config.agent_dir.join(FILE);
-    let key = load(&file)?;
-    let (sender, unpublished) = watch::channel(None);
+    let key = (config.backend == OverlayBackend::WireguardNative).then(|| load(&file)).transpose()?;
+    let (sender, announcement) = watch::channel(Announcement::Unused);
     let node_path = format!("/api/v1/nodes/{}", config.node_name);
     Ok((
-        Tunnel::new(config, key, sender, runtime),
-        Keeper { file, node_path, unpublished, findings: config.findings.clone() },
+        Tunnel::new(config, key, file.clone(), sender, runtime),
+        Keeper { file, node_path, announcement, findings: config.findings.clone() },
     ))
 }
 
-fn load(file: &Path) -> Result<PrivateKey, NetworkError> {
+pub(super) fn load(file: &Path) -> Result<PrivateKey, NetworkError> {
     std::fs::read_to_string(file).ok().and_then(|text| PrivateKey::parse(&text)).map_or_else(|| create(file), Ok)
 }
 
@@ -74,9 +97,10 @@ impl Keeper {
         let mut used_at = SystemTime::now();
         loop {
             used_at = used_at.max(SystemTime::now());
-            match tokio::time::timeout(CHECK_INTERVAL, self.unpublished.changed()).await {
+            match tokio::time::timeout(CHECK_INTERVAL, self.announcement.changed()).await {
                 Ok(Ok(())) => self.publish(client).await,
                 Ok(Err(_)) => return,
+                Err(_) if !matches!(*self.announcement.borrow(), Announcement::Key(_)) => {}
                 Err(_) if is_due(&self.file, SystemTime::now()) || used_at > SystemTime::now() + MAX_SETBACK => {
                     if self.rotate(client, overlay).await {
                         used_at = SystemTime::now();
@@ -90,13 +114,18 @@ impl Keeper {
     async fn publish(&mut self, client: &Client) {
         let mut retry = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         loop {
-            let Some(key) = *self.unpublished.borrow_and_update() else { return };
-            let refusal = match annotate(client, &self.node_path, key.to_string(), "").await {
+            let announcement = *self.announcement.borrow_and_update();
+            let key = match announcement {
+                Announcement::Unused => return self.findings.set(Code::WireguardKeyRefused, None),
+                Announcement::Unavailable => String::new(),
+                Announcement::Key(key) => key.to_string(),
+            };
+            let refusal = match annotate(client, &self.node_path, key, "").await {
                 Ok(()) => return self.findings.set(Code::WireguardKeyRefused, None),
                 Err(error) => Some(error).filter(|error| matches!(error.code(), Some(400 | 403 | 422))),
             };
             let finding = refusal.map(|error| {
-                let what = format!("other nodes cannot reach this node's pods: its WireGuard key was refused: {error}");
+                let what = format!("other nodes cannot use WireGuard with this node: its key was refused: {error}");
                 Finding::new(what, format!("let the node write the annotation {ANNOTATION} of its Node"))
             });
             self.findings.set(Code::WireguardKeyRefused, finding);

@@ -10,6 +10,7 @@ use coracle_common::overlay::WIREGUARD_PORT;
 use super::discovery::Contact;
 use crate::netlink::wireguard::{Change, Device, Peer};
 use crate::nodes::Node;
+use crate::overlay::encryption::{Protection, protection};
 use crate::overlay::plan::Own;
 
 /// Seconds. Keeps the mapping in a NAT open, and makes the kernel start a handshake with each new peer.
@@ -47,7 +48,8 @@ pub fn plan(
     try_next: bool,
 ) -> Plan {
     let has_ranges = |peer: &Peer, node: &Node| node.pod_cidrs.iter().any(|range| peer.allowed.contains(range));
-    let mut others: Vec<_> = own.peers(nodes).filter_map(|node| Some((node.public_key?, node))).collect();
+    let encrypted = own.peers(nodes).filter(|node| protection(own, nodes, node) == Protection::Wireguard);
+    let mut others: Vec<_> = encrypted.filter_map(|node| Some((node.public_key?, node))).collect();
     // A node that copies a key must not displace its owner.
     others.order_by_key(|(key, node)| !device.peers.get(key).is_some_and(|peer| has_ranges(peer, node)));
     let (mut plan, mut keys) = (Plan::default(), OrdSet::new());

@@ -62,7 +62,8 @@ impl<'a> Datagram<'a> {
     /// Whether it leads from the pod range of `sender` to that of this node. The relay is no way into the machine's other networks.
     pub fn is_allowed(&self, sender: &str, targets: &OrdMap<IpNet, Target>) -> bool {
         let owner = targets::containing(targets, self.source);
-        owner.is_some_and(|owner| owner.node == sender && owner.own_range.contains(&self.destination))
+        owner
+            .is_some_and(|owner| owner.node == sender && owner.may_relay && owner.own_range.contains(&self.destination))
     }
 }
 
@@ -92,7 +93,12 @@ mod tests {
             ("b", &["192.0.2.2"], &["10.42.1.0/24", "fd42:0:0:1::/64"]),
             ("c", &["192.0.2.3"], &["10.42.2.0/24", "fd42:0:0:2::/64"]),
         ]);
-        let targets = desired(&own(OverlayBackend::Vxlan, &["192.0.2.1"]), &nodes).targets;
+        let mut own = own(OverlayBackend::Vxlan, &["192.0.2.1"]);
+        own.policy.relay = crate::scrapers::Consent::Missing;
+        let packet = bytes("10.42.1.7", "10.42.0.7");
+        assert!(!Datagram::parse(&packet).unwrap().is_allowed("b", &desired(&own, &nodes).targets));
+        own.policy.relay = crate::scrapers::Consent::Given;
+        let targets = desired(&own, &nodes).targets;
         for (sender, source, destination, is_allowed) in [
             ("b", "10.42.1.7", "10.42.0.7", true),
             ("b", "fd42:0:0:1::7", "fd42::7", true),

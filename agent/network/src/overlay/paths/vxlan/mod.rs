@@ -29,6 +29,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Backend, Paths, Target, View};
 use crate::NetworkConfig;
+use crate::netlink::route::Mac;
 use crate::relay::{Channel, Relay};
 use port::Port;
 use probes::Probes;
@@ -44,6 +45,8 @@ pub(crate) struct Vxlan {
     targets: Targets,
     probes: Option<(Arc<Probes>, DropGuard)>,
     port: Option<(u32, DropGuard)>,
+    /// The index of the WireGuard link.
+    wireguard: Option<u32>,
     /// A socket could not be opened. The next view causes another attempt.
     has_failed: bool,
 }
@@ -57,6 +60,7 @@ impl Vxlan {
             targets: Targets::default(),
             probes: None,
             port: None,
+            wireguard: None,
             has_failed: false,
         }
     }
@@ -99,6 +103,7 @@ impl Vxlan {
 impl Backend for Vxlan {
     fn update(&mut self, view: &View) {
         self.targets.write().clone_from(&view.targets);
+        self.wireguard = view.wireguard.map(|(index, _)| index);
         let outcome = self.update_probes(view).and_then(|()| self.update_port(view));
         self.has_failed = outcome.is_err();
         if let Err(error) = outcome {
@@ -107,14 +112,20 @@ impl Backend for Vxlan {
     }
 
     fn probe(&mut self, target: &Target, stamp: u32, is_relayed: bool) {
-        if let Some((probes, _)) = &self.probes {
+        if let Some((probes, _)) = self.probes.as_ref().filter(|_| target.protection.is_clear()) {
             probes.request(target, stamp, is_relayed);
         }
     }
 
     fn send_directly(&mut self, target: &Target, packet: &[u8]) -> bool {
         let Some((probes, _)) = &self.probes else { return false };
-        probes.send(target, datagram::ether_type(target.range.addr()), packet);
+        let protocol = datagram::ether_type(target.range.addr());
+        if target.protection.is_clear() {
+            probes.send(target, protocol, packet);
+        } else if let Some(link) = self.wireguard {
+            // WireGuard has no hardware addresses.
+            probes.send_through(target, (link, Mac::default()), protocol, packet);
+        }
         true
     }
 

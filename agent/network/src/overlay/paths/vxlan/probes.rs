@@ -11,7 +11,7 @@ use coracle_apimachinery::collections::OrdMap;
 
 use super::Targets;
 use crate::announce::packet::PacketSocket;
-use crate::netlink::route::{ip, octets};
+use crate::netlink::route::{Mac, ip, octets};
 use crate::overlay::paths::{Event, Paths, Target, targets};
 use crate::overlay::plan::{Underlay, overlay_address};
 
@@ -43,8 +43,14 @@ impl Probes {
     pub fn send(&self, target: &Target, protocol: u16, payload: &[u8]) {
         if let Some((underlay, mac)) = target.hop
             && let Some(link) = self.links.get(&underlay)
-            && let Err(error) = self.socket.send_as(protocol, *link, mac, payload)
         {
+            self.send_through(target, (*link, mac), protocol, payload);
+        }
+    }
+
+    /// Sends a frame through a link to a hardware address.
+    pub fn send_through(&self, target: &Target, (link, mac): (u32, Mac), protocol: u16, payload: &[u8]) {
+        if let Err(error) = self.socket.send_as(protocol, link, mac, payload) {
             tracing::debug!(node = target.node, %error, "failed to send a probe");
         }
     }
@@ -69,6 +75,8 @@ impl Probes {
         let all = self.targets.read();
         let Some(target) = ip(sender).and_then(|sender| targets::containing(&all, sender)) else { return };
         match kind {
+            // Anybody can send a frame, so it must not speak for an encrypted path.
+            _ if !target.protection.is_clear() => {}
             RESPONSE => self.paths.responded(target.range, stamp),
             REQUEST | REQUEST_WHILE_RELAYED => {
                 self.send_probe(target, RESPONSE, stamp);

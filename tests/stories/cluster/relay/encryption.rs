@@ -1,0 +1,296 @@
+//! What the router between two sites with public addresses can read. `cluster::wireguard` runs the same steps with WireGuard.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, setsockopt, socket, sockopt};
+use nix::sys::time::TimeVal;
+
+use super::super::hosts::Host;
+use super::super::switch::inside;
+use super::{Cluster, Connection, Nat, Role, WebPod, datagrams_pass, finding, nothing_is_wrong, pods_on, row, status};
+use crate::assert_eventually;
+
+const SECRET: &[u8] = b"salary-list-of-march";
+const SETTING: &str = "coracle.io/pod-encryption";
+/// The switch of the relay in a cluster that is older than it, and after the administrator has turned it off.
+pub(in super::super) const SWITCH_MISSING: &str = "defaults.coracle.io/relay-";
+pub(in super::super) const SWITCH_OFF: &str = "defaults.coracle.io/relay=false";
+
+/// Counts the packets on the links of a router, until it is dropped.
+struct Capture(Arc<Counts>);
+
+#[derive(Default)]
+struct Counts {
+    all: AtomicUsize,
+    readable: AtomicUsize,
+}
+
+impl Capture {
+    fn start(router: &Host) -> Capture {
+        let open = || socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll);
+        let wire = inside(&router.namespace, open).join().unwrap().unwrap();
+        setsockopt(&wire, sockopt::RcvBufForce, &(16 << 20)).unwrap();
+        setsockopt(&wire, sockopt::ReceiveTimeout, &TimeVal::new(1, 0)).unwrap();
+        let counts = Arc::new(Counts::default());
+        let shared = Arc::downgrade(&counts);
+        std::thread::spawn(move || {
+            // The datagrams with the secret are short.
+            let mut packet = [0; 256];
+            while let Some(counts) = shared.upgrade() {
+                let Ok(length) = recv(wire.as_raw_fd(), &mut packet, MsgFlags::empty()) else { continue };
+                let is_readable = packet[..length].windows(SECRET.len()).any(|window| window == SECRET);
+                counts.readable.fetch_add(usize::from(is_readable), Ordering::SeqCst);
+                counts.all.fetch_add(1, Ordering::SeqCst);
+            }
+        });
+        Capture(counts)
+    }
+
+    fn readable(&self) -> usize {
+        self.0.readable.load(Ordering::SeqCst)
+    }
+
+    fn assert_unreadable(&self, during: &str) {
+        assert!(self.0.all.load(Ordering::SeqCst) > 0, "the router saw no packet {during}");
+        assert_eq!(self.readable(), 0, "the router read pod traffic {during}");
+    }
+
+    fn await_readable(&self) {
+        let before = self.readable();
+        assert_eventually!(60, "the router reads pod traffic", {
+            if self.readable() > before { Ok(()) } else { Err(format!("{before} packets so far")) }
+        });
+    }
+}
+
+/// Sends the secret from a pod to the pod ranges of the first three nodes, whether they exist or not, until it is dropped.
+struct Beacon {
+    _socket: Arc<UdpSocket>,
+}
+
+impl Beacon {
+    fn start(pod: &WebPod) -> Beacon {
+        let socket = Arc::new(pod.inside(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap()));
+        let shared = Arc::downgrade(&socket);
+        std::thread::spawn(move || {
+            while let Some(socket) = shared.upgrade() {
+                for node in 0..3 {
+                    let _ = socket.send_to(SECRET, (Ipv4Addr::new(10, 42, node, 2), 9999));
+                }
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        });
+        Beacon { _socket: socket }
+    }
+}
+
+/// The server `s1` and the agent `a1` in different public networks.
+pub(in super::super) struct Sites {
+    pub cluster: Cluster,
+    pub router: usize,
+    agent: usize,
+    /// Another program has WireGuard's port on the agent, so that a story without WireGuard runs on any kernel.
+    occupant: Option<UdpSocket>,
+}
+
+/// A pod on each node, which sends the secret all the time.
+pub(in super::super) struct Pods {
+    pods: [WebPod; 2],
+    connection: Connection,
+    _beacons: [Beacon; 2],
+}
+
+impl Pods {
+    pub fn assert_connected(&self) {
+        self.connection.echoes();
+        datagrams_pass(&self.pods[0], &self.pods[1]);
+        datagrams_pass(&self.pods[1], &self.pods[0]);
+    }
+}
+
+pub(in super::super) fn previous() -> Option<PathBuf> {
+    Some(std::env::var_os("PREVIOUS_BIN").expect("PREVIOUS_BIN names the previous release").into())
+}
+
+impl Sites {
+    /// Starts the server. Both hosts run `program`, or else the binary under test.
+    pub fn new(has_wireguard: bool, program: Option<PathBuf>) -> Sites {
+        let mut cluster = Cluster::internet();
+        let server = cluster.add(Role::Server, &[]);
+        let site = cluster.routed_site(server);
+        let agent = cluster.add_at(site, Role::Agent, &[]);
+        let occupy = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 51820)).unwrap();
+        let occupant = (!has_wireguard).then(|| inside(&cluster.hosts[agent].namespace, occupy).join().unwrap());
+        cluster.hosts[server].program.clone_from(&program);
+        cluster.hosts[agent].program = program;
+        cluster.start(server);
+        cluster.wait_ready(server);
+        Sites { cluster, router: site.router, agent, occupant }
+    }
+
+    pub fn annotate(&self, annotation: &str) {
+        self.cluster.kubectl(0, &["annotate", "--overwrite", "namespace/kube-system", annotation]).unwrap();
+    }
+
+    /// Starts a pod on the server, and then lets the agent join.
+    pub fn join(&mut self) -> Pods {
+        let [near] = pods_on(&mut self.cluster, [0]);
+        let first = Beacon::start(&near);
+        let [far] = pods_on(&mut self.cluster, [self.agent]);
+        let beacons = [first, Beacon::start(&far)];
+        Pods { connection: Connection::open(&near, &far), pods: [near, far], _beacons: beacons }
+    }
+
+    /// Waits until `coracle status` shows both directions so.
+    pub fn path_is(&self, path: &str, encryption: &str) {
+        assert_eventually!(180, format!("the path is {path}, with the encryption {encryption}"), {
+            let status = status(&self.cluster)?;
+            let rows = [row(&status, "s1", "a1", path)?, row(&status, "a1", "s1", path)?];
+            if rows.iter().all(|row| row["encryption"] == encryption) { Ok(()) } else { Err(format!("{rows:?}")) }
+        });
+    }
+
+    fn is_encrypted(&self) {
+        if self.occupant.is_some() { self.path_is("relayed", "tls") } else { self.path_is("direct", "wireguard") }
+    }
+
+    pub fn is_exposed(&self) {
+        self.path_is("direct", "none");
+        assert_eventually!(60, "that is a problem", finding(&self.cluster, "problems", "overlay-unencrypted"));
+    }
+
+    fn restart(&mut self, host: usize, program: Option<PathBuf>) {
+        self.cluster.hosts[host].kill9();
+        self.cluster.hosts[host].program = program;
+        self.cluster.start(host);
+    }
+
+    /// Joins the agent, restarts both nodes, and calls `change_path` while the router listens.
+    pub fn stay_unreadable(&mut self, change_path: impl FnOnce(&Self, &Pods)) -> Pods {
+        let capture = Capture::start(&self.cluster.hosts[self.router]);
+        let pods = self.join();
+        capture.assert_unreadable("during the join");
+        self.is_encrypted();
+        pods.assert_connected();
+        nothing_is_wrong(&self.cluster);
+        capture.assert_unreadable("during traffic");
+
+        for host in [self.agent, 0] {
+            self.restart(host, None);
+            pods.connection.echoes();
+            self.is_encrypted();
+        }
+        capture.assert_unreadable("during a restart");
+
+        change_path(self, &pods);
+        self.is_encrypted();
+        pods.assert_connected();
+        capture.assert_unreadable("during a change of path");
+
+        self.annotate(&format!("{SETTING}=none"));
+        capture.await_readable();
+        self.path_is("direct", "none");
+        pods.connection.echoes();
+        nothing_is_wrong(&self.cluster);
+        pods
+    }
+
+    /// Upgrades both nodes from the previous release, and rolls the agent back. The connection of the pods outlasts that.
+    pub fn upgrade(&mut self, pods: &Pods) {
+        Capture::start(&self.cluster.hosts[self.router]).await_readable();
+        for host in [0, self.agent] {
+            self.restart(host, None);
+            pods.connection.echoes();
+        }
+        self.is_encrypted();
+        let capture = Capture::start(&self.cluster.hosts[self.router]);
+        pods.assert_connected();
+        capture.assert_unreadable("after the upgrade");
+        self.restart(self.agent, previous());
+    }
+}
+
+#[test]
+#[ignore = "waits for restarts"]
+fn the_router_between_public_nodes_reads_nothing_until_the_administrator_says_so() {
+    let mut sites = Sites::new(false, None);
+    let pods = sites.stay_unreadable(|sites, pods| {
+        // Only the relay fails, and VXLAN would still pass.
+        let router = &sites.cluster.hosts[sites.router];
+        router.nft("table ip cut { chain forward { type filter hook forward priority 0; tcp dport 6443 drop; }; }");
+        for _ in 0..5 {
+            pods.pods[0].fetch(&pods.pods[1].url()).unwrap_err();
+        }
+        router.nft("delete table ip cut");
+    });
+    sites.annotate(&format!("{SETTING}-"));
+    sites.is_encrypted();
+    sites.annotate(SWITCH_OFF);
+    sites.is_exposed();
+    pods.assert_connected();
+}
+
+#[test]
+#[ignore = "needs PREVIOUS_BIN"]
+fn an_upgrade_encrypts_a_running_pair_and_a_rollback_keeps_it_on_the_relay() {
+    let mut sites = Sites::new(false, previous());
+    let pods = sites.join();
+    sites.upgrade(&pods);
+    pods.assert_connected();
+    sites.path_is("relayed", "tls");
+}
+
+#[test]
+#[ignore = "needs PREVIOUS_BIN"]
+fn an_upgrade_encrypts_without_the_switch_and_a_rollback_returns_to_vxlan() {
+    let mut sites = Sites::new(false, previous());
+    sites.annotate(SWITCH_MISSING);
+    let pods = sites.join();
+    sites.upgrade(&pods);
+    sites.is_exposed();
+    pods.assert_connected();
+}
+
+#[test]
+#[ignore = "three nodes"]
+fn nothing_readable_leaves_a_home_for_a_public_node_or_for_another_private_network() {
+    let mut cluster = super::public_servers(1, &[]);
+    let [home, carrier] = [Nat::PortPreserving; 2].map(|nat| cluster.site(nat));
+    let other = cluster.site_behind(carrier, Nat::PortPreserving);
+    let [first, second] = [home, other].map(|site| cluster.add_at(site, Role::Agent, &[]));
+    let capture = Capture::start(&cluster.hosts[home.router]);
+    let [public, near] = pods_on(&mut cluster, [0, first]);
+    let _beacon = Beacon::start(&near);
+    let [far] = pods_on(&mut cluster, [second]);
+    for pod in [&public, &far] {
+        Connection::open(&near, pod).echoes();
+    }
+    capture.assert_unreadable("during the joins");
+}
+
+#[test]
+#[ignore = "waits for a change of path"]
+fn one_setting_encrypts_a_private_pair() {
+    let mut cluster = Cluster::of(1, 0, &[]);
+    let agent = cluster.add(Role::Agent, &[]);
+    let [first, second] = pods_on(&mut cluster, [0, agent]);
+    let connection = Connection::open(&first, &second);
+    let sites = Sites { cluster, router: agent, agent, occupant: None };
+    sites.path_is("direct", "none");
+    nothing_is_wrong(&sites.cluster);
+
+    sites.cluster.hosts[agent].nft(super::NO_WIREGUARD);
+    sites.annotate(&format!("{SETTING}=all"));
+    sites.path_is("relayed", "tls");
+    connection.echoes();
+
+    sites.annotate(&format!("{SETTING}=everything"));
+    let found =
+        assert_eventually!(60, "the value is reported", finding(&sites.cluster, "problems", "overlay-unencrypted"));
+    assert!(found["what"].as_str().unwrap().contains("expected public, all or none"), "{found}");
+}
