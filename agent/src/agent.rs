@@ -389,6 +389,7 @@ fn start_ingress(
             .flat_map(serde_json::to_value)
             .collect()
     };
+    let turn = context.shutdown_turn.subscribe();
     let proxy = supervisor::Config {
         settings: config.ingress.clone(),
         instance: instance.clone(),
@@ -405,6 +406,7 @@ fn start_ingress(
         cached_pods: Arc::new(cached_pods),
         seal: config.seal.clone(),
         metrics: metrics.clone(),
+        is_shutting_down: Arc::new(move || turn.borrow().is_some()),
         halt: halt.clone(),
     };
     tasks.spawn(Task::IngressProxy.until(shutdown).may_return().run(proxy, supervisor::run));
@@ -609,6 +611,7 @@ fn make_context(
         runtime,
         images,
         cluster_registry,
+        removed_images: Default::default(),
         deleted_pods: DeletedPods::new(&config.agent_dir(), config.logs.deleted_max_bytes),
         history: history::Recorder::new(&config.agent_dir()),
         devices: Devices::load(config.agent_dir(), &config.devices),

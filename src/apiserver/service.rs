@@ -536,7 +536,7 @@ impl ApiServer {
             Err(refused) => return Ok(refused),
         };
         if let Some(route) = info.deleted_pods {
-            return crate::nodes::deleted_pods::answer(self, identity, route, query).await;
+            return crate::nodes::deleted_pods::answer(self, identity, info.verb, route, query).await;
         }
         if info.is_port_test {
             return subresource::port::answer(self, info.namespace, &info.name).await;

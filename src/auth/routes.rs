@@ -98,6 +98,7 @@ pub const ROUTES: &[Route] = &[
     row(Api, "GET", "/coracle/ingress/feed", Nodes),
     row(Api, "POST", "/coracle/kubelet/certificate", Nodes),
     row(Api, "POST", "/coracle/kubelet/namespaces", Nodes),
+    row(Api, "POST", "/coracle/kubelet/removed-images", Nodes),
     row(Api, "GET", "/coracle/v1/certificates", Readers),
     row(Api, "GET", "/coracle/v1/certificates/rotation", Readers),
     row(Api, "GET", "/coracle/v1/holder", Readers),

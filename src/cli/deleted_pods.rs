@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use bytes::Bytes;
@@ -11,10 +12,10 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::query_escape;
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
-use coracle_common::deleted_pods::{DeletedPod, List, PATH};
+use coracle_common::deleted_pods::{DeletedPod, List, PATH, Purge};
 use coracle_dashboard::cluster::{Caller, Cluster, refusal};
 use coracle_diagnosis::Kind;
-use http::Request;
+use http::{Request, Response};
 use http_body_util::BodyExt;
 
 use super::args::DATA_DIR;
@@ -24,6 +25,9 @@ use super::{status, terminal};
 const FORMS: &str = "expected a pod's name, or KIND/NAME such as deployment/web";
 /// Bytes of an unfinished line that are held back from a terminal.
 const PENDING_MAX: usize = 8 << 10;
+/// How long a purge waits for terminating pods, which is twice the default grace period.
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `coracle deleted-pods`.
 #[derive(Debug, Args)]
@@ -61,6 +65,22 @@ pub enum DeletedPodsCommand {
     },
     /// Print the log of a deleted pod
     Logs(LogsArgs),
+    /// Erase the logs of deleted pods for good on all nodes
+    Purge(PurgeArgs),
+}
+
+/// `coracle deleted-pods purge`.
+#[derive(Debug, Args)]
+pub struct PurgeArgs {
+    /// Name of a pod, or a workload such as deployment/web
+    #[arg(value_name = "POD|KIND/NAME", required_unless_present = "all")]
+    pub target: Option<String>,
+    /// Purge all deleted pods of the namespace
+    #[arg(long, conflicts_with = "target")]
+    pub all: bool,
+    /// Do not ask for confirmation; required without a terminal
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// `coracle deleted-pods logs`.
@@ -106,14 +126,28 @@ pub fn run(args: &DeletedPodsArgs) -> anyhow::Result<ExitCode> {
         match &args.command {
             DeletedPodsCommand::List { target, output } => api.print_list(target.as_deref(), *output).await,
             DeletedPodsCommand::Logs(logs) => api.print_log(logs).await,
+            DeletedPodsCommand::Purge(purge) => api.purge(purge).await,
         }
     }))?;
     Ok(ExitCode::SUCCESS)
 }
 
 impl Api {
+    fn path(&self, target: Option<&str>) -> anyhow::Result<String> {
+        Ok(format!("{PATH}/{}{}", self.namespace, target.map(selection).transpose()?.unwrap_or_default()))
+    }
+
+    async fn send(&self, request: http::request::Builder) -> anyhow::Result<Response<Body>> {
+        let response = self.cluster.send(request.body(Bytes::new())?, &Caller::default()).await;
+        let response = response.map_err(|status| explain(&status))?.map(Body::new);
+        if !response.status().is_success() {
+            return Err(explain(&refusal(response).await));
+        }
+        Ok(response)
+    }
+
     async fn list(&self, target: Option<&str>) -> anyhow::Result<List> {
-        let path = format!("{PATH}/{}{}", self.namespace, target.map(selection).transpose()?.unwrap_or_default());
+        let path = self.path(target)?;
         let body = self.cluster.get(&path, MAX_RESPONSE, &Caller::default()).await.map_err(|it| explain(&it))?;
         let list: List = serde_json::from_slice(&body).context("parse the server's response")?;
         if !list.missing_nodes.is_empty() {
@@ -161,13 +195,55 @@ impl Api {
         let tail = args.tail.map(|lines| format!("&tailLines={lines}")).unwrap_or_default();
         let options = format!("container={container}&previous={previous}&timestamps={timestamps}{tail}");
         let request = Request::get(format!("{PATH}/{namespace}/{name}/log?uid={uid}&node={node}&{options}"));
-        let response = self.cluster.send(request.body(Bytes::new())?, &Caller::default()).await;
-        let response = response.map_err(|status| explain(&status))?.map(Body::new);
-        if !response.status().is_success() {
-            return Err(explain(&refusal(response).await));
-        }
-        print_body(response.into_body()).await
+        print_body(self.send(request).await?.into_body()).await
     }
+
+    async fn purge(&self, args: &PurgeArgs) -> anyhow::Result<()> {
+        let path = self.path(args.target.as_deref())?;
+        let what = format!("{} in the namespace {}", args.target.as_deref().unwrap_or("deleted pods"), self.namespace);
+        terminal::consent(args.yes, &format!("The logs that nodes keep of {what} will be erased for good."))?;
+        let (deadline, mut count) = (Instant::now() + TERMINATION_TIMEOUT, 0);
+        let Purge { purged, existing, terminating } = loop {
+            let body = self.send(Request::delete(&path)).await?.into_body().collect(MAX_RESPONSE).await;
+            let body = body.map_err(|error| anyhow!("the response was interrupted: {error}"))?;
+            let purge: Purge = serde_json::from_slice(&body).context("parse the server's response")?;
+            for pod in &purge.purged.items {
+                print_line(format_args!("purged the logs of {} (uid {}) on {}", pod.name, pod.uid, pod.node));
+            }
+            if purge.purged.omitted > 0 {
+                print_line(format_args!("purged the logs of {} more pods", purge.purged.omitted));
+            }
+            count += purge.purged.items.len();
+            // A node keeps the logs of a pod only when it has finished with it.
+            if purge.terminating.items.is_empty() || Instant::now() >= deadline {
+                break purge;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        if !existing.items.is_empty() {
+            print_line(format_args!("these pods exist, so their logs stay: {}", pod_names(&existing)));
+        }
+        let mut remains = Vec::new();
+        if !purged.missing_nodes.is_empty() {
+            let nodes = terminal::excerpt(&purged.missing_nodes.join(", "));
+            remains.push(format!("these nodes are away, failed or run an older release, and may keep logs: {nodes}"));
+        }
+        if !terminating.items.is_empty() {
+            remains.push(format!("these pods are still terminating: {}", pod_names(&terminating)));
+        }
+        if count == 0 && existing.items.iter().any(|pod| path.ends_with(&format!("{}/{}", self.namespace, pod.name))) {
+            remains.push("the pod has not been deleted".to_owned());
+        }
+        ensure!(remains.is_empty(), "the purge is not complete; repeat it later:\n{}", remains.join("\n"));
+        if count == 0 {
+            eprintln!("Nothing was purged: no node keeps the logs of {what}.");
+        }
+        Ok(())
+    }
+}
+
+fn pod_names(list: &List) -> String {
+    terminal::excerpt(&list.items.iter().map(|pod| pod.name.as_str()).collect::<Vec<_>>().join(", "))
 }
 
 /// The rest of the path and the query that select a pod or a workload.
@@ -231,7 +307,7 @@ fn explain(status: &Status) -> anyhow::Error {
         code => code == 404 && status.reason() != "NotFound",
     };
     if is_unknown_path {
-        return anyhow!("this cluster keeps no logs of deleted pods; it needs a later release of Coracle");
+        return anyhow!("the server does not know this request; it needs a later release of Coracle");
     }
     anyhow!(terminal::escape(status.message()))
 }

@@ -7,12 +7,14 @@
 //! | [`args`] | the subcommands and their flags |
 //! | `cluster` | the choice of the cluster; `ls --cluster` and `rm --cluster` |
 //! | `push` | `push`, and the report on outdated workloads |
+//! | `purge` | `purge` |
 //! | `serve` | `serve` |
 //! | `progress` | progress and notes on standard error |
 
 pub mod args;
 mod cluster;
 mod progress;
+mod purge;
 mod push;
 mod serve;
 
@@ -40,6 +42,7 @@ pub fn run(ImagesArgs { instance, command }: ImagesArgs) -> anyhow::Result<ExitC
     match command {
         ImagesCommand::Push(args) => push::run(&instance, &args),
         ImagesCommand::Serve(args) => serve::run(&instance, &args),
+        ImagesCommand::Purge(args) => purge::run(&instance, &args),
         ImagesCommand::Ls(args) if args.cluster => cluster::list(&instance, &args),
         ImagesCommand::Rm(args) if args.cluster => cluster::remove(&instance, &args),
         ImagesCommand::Ls(args) => list(&open(&instance)?, args.digests),

@@ -99,6 +99,18 @@ pub fn confirm(question: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Requires `--yes` or a response on a terminal. Unlike with [`confirm`], a script must consent too.
+///
+/// # Errors
+/// There is no consent.
+pub fn consent(has_yes: bool, consequence: &str) -> anyhow::Result<()> {
+    if has_yes {
+        return Ok(());
+    }
+    anyhow::ensure!(is_interactive(), "nothing was changed\n{consequence} To confirm that, add --yes.");
+    confirm(&format!("{consequence} Continue?"))
+}
+
 fn indented(message: &str) -> String {
     let lines = message.split('\n').map(|line| escape(line.strip_prefix("  ").unwrap_or(line)));
     lines.collect::<Vec<_>>().join("\n  ")

@@ -24,6 +24,13 @@ pub const POD_HEADER: &str = "coracle-pod";
 pub const PREVIOUS_DIGEST_HEADER: &str = "coracle-previous-digest";
 /// With this parameter and a digest, the start of an upload returns the unfinished upload of that digest.
 pub const RESUME_PARAMETER: &str = "resume";
+/// A node posts a list of `NAME@DIGEST` to this path of the API, and receives those that the cluster no longer has.
+pub const REMOVED_PATH: &str = "/coracle/kubelet/removed-images";
+/// The names in one such request.
+pub const REMOVED_NAMES_MAX: usize = 200;
+/// A server posts to this path of a node, with `namespace` and `purge` as parameters. The node then deletes its copies of removed
+/// images, and responds with that namespace's [`KeptCopy`]s.
+pub const COPIES_PATH: &str = "/coracle/removed-images";
 /// The largest manifest, in bytes.
 pub const MAX_MANIFEST: usize = 4 << 20;
 
@@ -85,6 +92,8 @@ pub enum Target<'a> {
     Uploads,
     /// The upload with this ID.
     Upload(&'a str),
+    /// The purge of the image with this tag or digest. A `GET` only returns what a `POST` would purge.
+    Purge(&'a str),
 }
 
 impl<'a> Route<'a> {
@@ -104,6 +113,7 @@ impl<'a> Route<'a> {
             ((repository, "blobs"), "uploads") => (repository, Target::Uploads),
             ((repository, "blobs"), digest) => (repository, Target::Blob(digest)),
             ((repository, "manifests"), reference) => (repository, Target::Manifest(reference)),
+            ((repository, "purges"), reference) => (repository, Target::Purge(reference)),
             ((repository, "referrers"), digest) => (repository, Target::Referrers(digest)),
             ((repository, "tags"), "list") => (repository, Target::Tags),
             ((parent, "uploads"), "") => (parent.strip_suffix("/blobs")?, Target::Uploads),
@@ -119,6 +129,7 @@ impl<'a> Route<'a> {
         let is_read = matches!(*method, Method::GET | Method::HEAD);
         match self.target {
             Target::Uploads | Target::Upload(_) => "create",
+            Target::Purge(_) => "purge",
             Target::Listing | Target::Tags if is_read => "list",
             _ if is_read => "get",
             _ if method == Method::DELETE => "delete",
@@ -157,6 +168,62 @@ pub struct ListedImage {
     pub size: u64,
     /// When it was pushed, in RFC 3339.
     pub pushed: String,
+}
+
+/// What a purge erases, and what stays. Names of images lack the domain and the namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Purge {
+    /// A removed tag may have named several images, one after the other.
+    pub digests: Vec<String>,
+    /// The tags that these images have, or had when they were removed.
+    pub tags: Vec<String>,
+    /// How many manifests, configurations and layers are erased.
+    pub erased_files: usize,
+    /// How many stay, because other images use them.
+    pub shared_files: usize,
+    /// Some of those images.
+    pub shared_with: Vec<String>,
+    /// The latest images of the repository that have no tag, or that were removed but not purged.
+    pub earlier: Vec<String>,
+    /// The servers that have erased the files.
+    pub servers: Vec<String>,
+    /// Each other server, with the reason.
+    pub missing_servers: Vec<String>,
+    pub copies: Copies,
+}
+
+/// What the nodes have done with their copies of removed images.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Copies {
+    /// How many nodes have responded. They have no copy except those in `kept`.
+    pub nodes: usize,
+    pub kept: Vec<KeptCopy>,
+    pub missing_nodes: Vec<String>,
+}
+
+/// A node's copy of a removed image.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct KeptCopy {
+    pub node: String,
+    /// `NAME@DIGEST`.
+    pub image: String,
+    pub reason: KeptFor,
+}
+
+/// Why a node keeps a [`KeptCopy`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum KeptFor {
+    /// Pods use it. Only those of the image's own namespace are named.
+    Pods(Vec<String>),
+    /// The same image has another name, under which it has not been removed.
+    OtherName,
+    /// The node's administrator has imported or pulled it too.
+    #[default]
+    Administrator,
 }
 
 /// The body of an error in the distribution specification.
@@ -210,6 +277,8 @@ mod tests {
         assert_eq!(verb(Method::GET, "web/tags/list"), "list");
         assert_eq!(verb(Method::PUT, "web/manifests/v1"), "create");
         assert_eq!(verb(Method::DELETE, "web/manifests/v1"), "delete");
+        assert_eq!(verb(Method::POST, "web/purges/v1"), "purge");
+        assert_eq!(verb(Method::GET, "web/purges/v1"), "purge");
         assert_eq!(verb(Method::GET, "web/blobs/uploads/7"), "create");
         assert_eq!(verb(Method::DELETE, "web/blobs/uploads/7"), "create");
     }

@@ -4,6 +4,8 @@
 //! | --- | --- | --- |
 //! | `GET PATH/NAMESPACE[/POD][?workload=KIND/NAME]` | the API | a [`List`] |
 //! | `GET PATH/NAMESPACE/POD/log?uid=&node=`, with the options of `pods/log` | the API | the log |
+//! | `DELETE PATH/NAMESPACE[/POD][?workload=KIND/NAME]` | the API | a [`Purge`] |
+//! | `POST PURGE_PATH?` [`Namespace::query`] `[&pod=][&workload=]` | a node | a [`NodePurge`] |
 //! | `GET PATH?` [`Namespace::query`] `[&pod=][&workload=]` | a node | its [`DeletedPod`]s |
 //! | `GET PATH/UID?` [`Namespace::query`], with the options of `pods/log` | a node | the log |
 //! | `POST NAMESPACES_PATH` with a list of names | the API, from a node | those [`Namespace`]s that exist and are not being deleted |
@@ -15,6 +17,8 @@ use crate::query::Query;
 
 /// The prefix on the API and on a node's service.
 pub const PATH: &str = "/coracle/deleted-pods";
+/// Where a node purges logs. It is not [`PATH`], at which a node that cannot purge would respond with a list.
+pub const PURGE_PATH: &str = "/coracle/purged-pods";
 /// Where a node learns which namespaces still exist. It may not read their objects.
 pub const NAMESPACES_PATH: &str = "/coracle/kubelet/namespaces";
 /// Deleted pods that a node keeps, and that one response lists.
@@ -61,6 +65,26 @@ pub struct List {
     pub omitted: usize,
     /// The nodes that have not responded, and may keep more.
     pub missing_nodes: Vec<String>,
+}
+
+/// What a purge has done on all nodes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Purge {
+    /// The pods whose logs are gone, and the nodes that have not confirmed the purge.
+    pub purged: List,
+    /// The selected pods that have not been deleted. Their logs stay.
+    pub existing: List,
+    /// The selected pods that their nodes are still removing. Their logs need another purge.
+    pub terminating: List,
+}
+
+/// What a purge has done on one node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NodePurge {
+    pub purged: Vec<DeletedPod>,
+    /// The selected pods whose folders the node still had before the purge.
+    pub present: Vec<DeletedPod>,
 }
 
 /// One life of a namespace.

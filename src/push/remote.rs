@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
-use coracle_apimachinery::client::{Backoff, Client, Exchange, Failure};
+use coracle_apimachinery::client::{Backoff, Client, Exchange, Failure, query_escape};
 use coracle_apimachinery::status::Status;
-use coracle_common::cluster_images::{BASE, ErrorEntry, Errors, Listing, listing_path};
+use coracle_common::cluster_images::{BASE, ErrorEntry, Errors, Listing, Purge, listing_path};
 use coracle_dashboard::cluster::{Caller, Cause, Cluster, read_short};
 use coracle_http::pool::PoolOptions;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::name::Name;
@@ -35,7 +36,7 @@ const FIRST_CONTACT_PERIOD: Duration = Duration::from_secs(5);
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(4));
 const LISTING_MAX: usize = 256 << 20;
 const RBAC_REMEDY: &str =
-    "the ClusterRole edit grants all rights to images, and system:coracle:image-pusher all except removal";
+    "the ClusterRole system:coracle:image-pusher allows pushing, edit also removal, and admin also purging";
 
 /// Why a request has failed.
 #[derive(Debug, thiserror::Error)]
@@ -134,7 +135,27 @@ impl Remote {
     /// # Errors
     /// The cluster is unreachable or refuses.
     pub async fn list(&self, namespace: Option<&str>) -> Result<Listing, RemoteError> {
-        let response = self.call(Method::GET, &listing_path(namespace)).await?;
+        self.read(Method::GET, &listing_path(namespace)).await
+    }
+
+    /// What a purge of this image would erase.
+    ///
+    /// # Errors
+    /// The cluster is unreachable or refuses, or knows no such image.
+    pub async fn plan_purge(&self, name: &Name) -> Result<Purge, RemoteError> {
+        self.read(Method::GET, &name.path(format_args!("purges/{}", name.reference()))).await
+    }
+
+    /// Purges a digest of the name's repository. The request may be repeated, in which time a tag could move.
+    ///
+    /// # Errors
+    /// As for [`Remote::plan_purge`].
+    pub async fn purge(&self, name: &Name, digest: &str) -> Result<Purge, RemoteError> {
+        self.read(Method::POST, &name.path(format_args!("purges/{}", query_escape(digest)))).await
+    }
+
+    async fn read<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T, RemoteError> {
+        let response = self.call(method, path).await?;
         let body = response.into_body().collect(LISTING_MAX).await.map_err(RemoteError::malformed)?;
         serde_json::from_slice(&body).map_err(RemoteError::malformed)
     }
@@ -155,7 +176,7 @@ impl Remote {
         (self.0.notify)(text);
     }
 
-    /// Removes a tag, or a manifest with all its tags.
+    /// Removes a tag, or a manifest with all its tags. An image goes with its last tag.
     ///
     /// # Errors
     /// The cluster is unreachable or refuses, or has no such image.
@@ -297,7 +318,7 @@ fn error_in(status: StatusCode, body: &[u8], is_about_images: bool) -> ErrorEntr
         401 => ("UNAUTHORIZED", "the cluster rejects the credential of the kubeconfig".to_owned()),
         403 if is_about_images => ("DENIED", format!("{message}; {RBAC_REMEDY}")),
         404 if is_about_images => {
-            ("UNSUPPORTED", "this cluster does not store images; it needs a newer release of Coracle".to_owned())
+            ("UNSUPPORTED", "the server does not know this request; it needs a newer release of Coracle".to_owned())
         }
         429 => ("TOOMANYREQUESTS", message),
         _ => ("UNKNOWN", message),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
+use coracle_common::cluster_images::POD_HEADER;
 use coracle_images::Hasher;
 use futures::{TryFutureExt, stream};
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
@@ -58,8 +59,15 @@ impl Download {
 
 impl Registry {
     pub(crate) async fn get_blob(self: &Arc<Self>, call: &Call, digest: Digest) -> Result<Response<Body>> {
+        if self.is_hidden(&call.space, &digest).await? {
+            return Err(Error::UnknownBlob(digest));
+        }
         if call.method == Method::GET {
             return self.download(&call.space, &digest, call.header(RANGE)).await;
+        }
+        // A node only checks its copy of a layer, so the file needs no protection for a push.
+        if call.headers.contains_key(POD_HEADER) {
+            return Ok(self.download(&call.space, &digest, None).await?.map(|_| Body::empty()));
         }
         let size = self.claim_anywhere(&call.space, &digest).await?;
         let size = size.ok_or_else(|| Error::UnknownBlob(digest.clone()))?;

@@ -1,4 +1,4 @@
-//! The records of a namespace in the store: one for each manifest and tag.
+//! The records of a namespace in the store: one for each manifest, tag and tombstone.
 //!
 //! Every change also writes the namespace's head key, and compares its revision. The rules that span records therefore hold:
 //! the manifest of a tag and the children of an index exist, and the limits are kept.
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use coracle_apimachinery::collections::OrdMap;
+use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_storage::objects::Objects;
 use coracle_store::{Compare, Op, Store, Txn, prefix_end};
 use jiff::Timestamp;
@@ -18,10 +18,13 @@ use crate::Registry;
 use crate::error::{Error, Result};
 use crate::names::{Digest, Space};
 use crate::references::{Blob, References};
+use crate::tombstones::Tombstone;
 
 /// The prefix of the head keys. Only namespaces with records have one.
 pub const HEADS: &str = "/coracle/images/heads/";
 const RECORDS: &str = "/coracle/images/records/";
+/// It is followed by `REPOSITORY/HEX`. Releases without tombstones skip such a key, since it has neither `@` nor `:`.
+const TOMBSTONES: &str = "_removed/";
 /// The manifests of one namespace, and also its tags.
 const MAX_RECORDS: usize = 2000;
 /// The bytes of one namespace's records.
@@ -64,6 +67,7 @@ pub type TagKey = (String, String);
 pub struct Catalog {
     pub manifests: OrdMap<ManifestKey, Manifest>,
     pub tags: OrdMap<TagKey, Tag>,
+    pub tombstones: OrdMap<ManifestKey, Tombstone>,
     /// The revision of the head key, which is 0 without records.
     revision: u64,
 }
@@ -78,7 +82,10 @@ impl Catalog {
         for row in store.reader()?.rows(prefix.as_bytes()) {
             let row = row?;
             let name = String::from_utf8_lossy(&row.key[prefix.len()..]);
-            if let Some((repository, digest)) = name.split_once('@') {
+            if let Some((repository, hex)) = name.strip_prefix(TOMBSTONES).and_then(|rest| rest.rsplit_once('/')) {
+                let digest = Digest::from_hex(hex).ok_or_else(|| Error::MalformedDigest(hex.to_owned()))?;
+                catalog.tombstones.insert((repository.to_owned(), digest), serde_json::from_slice(&row.value)?);
+            } else if let Some((repository, digest)) = name.split_once('@') {
                 catalog
                     .manifests
                     .insert((repository.to_owned(), Digest::parse(digest)?), serde_json::from_slice(&row.value)?);
@@ -157,16 +164,18 @@ impl Catalog {
         Some(digest)
     }
 
-    /// Removes a manifest with its tags, and returns whether it existed.
-    pub fn remove(&mut self, key: &ManifestKey) -> Result<bool> {
-        let contains = |index: &Manifest| index.references.children.iter().any(|child| child.digest == key.1);
-        if let Some(((_, index), _)) =
-            self.manifests.iter().find(|((repository, _), it)| *repository == key.0 && contains(it))
-        {
-            return Err(Error::InIndex(index.clone()));
+    /// The manifests that have no tag and belong to no index.
+    pub fn untagged(&self) -> impl Iterator<Item = (&ManifestKey, &Manifest)> {
+        let mut named = OrdSet::new();
+        named.extend(self.tags.iter().map(|((repository, _), tag)| (repository, &tag.digest)));
+        for ((repository, _), index) in &self.manifests {
+            named.extend(index.references.children.iter().map(|child| (repository, &child.digest)));
         }
-        self.tags.retain(|(repository, _), tag| (repository, &tag.digest) != (&key.0, &key.1));
-        Ok(self.manifests.remove(key).is_some())
+        self.manifests.iter().filter(move |((repository, digest), _)| !named.contains(&(repository, digest)))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.manifests.is_empty() && self.tombstones.is_empty()
     }
 
     /// Refuses a change from `before` that goes beyond a limit. A namespace that exceeds a lowered quota may still change its tags.
@@ -193,13 +202,14 @@ impl Catalog {
     fn changes_from(&self, before: &Self, space: &Space) -> Result<Option<Txn>> {
         let key = head_key(space);
         let mut then = Vec::new();
-        if self.manifests.is_empty() && !before.manifests.is_empty() {
+        if self.is_empty() && !before.is_empty() {
             let start = Bytes::from(prefix(space));
             then.push(Op::DeleteRange { end: prefix_end(&start), start });
             then.push(Op::Delete { key: key.clone() });
         } else {
             push_changes(&mut then, &before.manifests, &self.manifests, |key| manifest_key(space, &key.0, &key.1))?;
             push_changes(&mut then, &before.tags, &self.tags, |key| tag_key(space, &key.0, &key.1))?;
+            push_changes(&mut then, &before.tombstones, &self.tombstones, |key| tombstone_key(space, key))?;
             if then.is_empty() {
                 return Ok(None);
             }
@@ -283,6 +293,18 @@ pub fn read_tag(store: &Store, space: &Space, repository: &str, tag: &str) -> Re
     read_record(store, &tag_key(space, repository, tag))
 }
 
+/// Whether a tombstone hides a file. This blocks.
+pub fn has_tombstone(store: &Store, space: &Space, file: &Digest) -> Result<bool> {
+    let finder = memchr::memmem::Finder::new(file.hex());
+    for row in store.reader()?.rows(format!("{}{TOMBSTONES}", prefix(space)).as_bytes()) {
+        let value = row?.value;
+        if finder.find(&value).is_some() && serde_json::from_slice::<Tombstone>(&value)?.hidden.contains(file) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 fn read_record<T: DeserializeOwned>(store: &Store, key: &[u8]) -> Result<Option<T>> {
     Ok(store.get(key)?.map(|row| serde_json::from_slice(&row.value)).transpose()?)
 }
@@ -314,4 +336,8 @@ fn manifest_key(space: &Space, repository: &str, digest: &Digest) -> Bytes {
 
 fn tag_key(space: &Space, repository: &str, tag: &str) -> Bytes {
     format!("{}{repository}:{tag}", prefix(space)).into()
+}
+
+fn tombstone_key(space: &Space, (repository, digest): &ManifestKey) -> Bytes {
+    format!("{}{TOMBSTONES}{repository}/{}", prefix(space), digest.hex()).into()
 }

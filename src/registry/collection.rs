@@ -1,7 +1,7 @@
 //! Removes the records and files that nothing needs.
 //!
-//! A file that loses its last record goes to the trash, from which any lookup brings it back. Restoring an older snapshot, and undoing
-//! that, therefore loses no image while the trash has room.
+//! A file that loses its last record goes to the trash, which no request reads. The upkeep brings it back when a record lists it again.
+//! Restoring an older snapshot, and undoing that, therefore loses no image while the trash has room.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -81,16 +81,18 @@ impl Registry {
         let collect = move |this: &Registry, catalog: &mut Catalog| {
             if !own.is_current(this.backend.store())? {
                 catalog.tags.clear();
+                catalog.tombstones.clear();
                 return Ok(std::mem::take(&mut catalog.manifests).len());
             }
             let now = Timestamp::now();
+            catalog.expire_tombstones(now);
             let candidates = retention::unneeded(catalog, &OrdSet::new(), urgency, now);
             if candidates.is_empty() {
                 return Ok(0);
             }
             let used = retention::find_used(this.backend.store(), &candidates.into_iter().map(|key| key.1).collect())?;
             let unneeded = retention::unneeded(catalog, &used, urgency, now);
-            catalog.manifests.retain(|key, _| unneeded.binary_search(key).is_err());
+            catalog.collect(&unneeded, now);
             Ok(unneeded.len())
         };
         self.change(space, Arc::new(collect)).await
@@ -131,7 +133,7 @@ impl Registry {
         let if_listed = |name: &str| Digest::from_hex(name).filter(|digest| listed.contains_key(digest));
         for entry in self.files.entries(space, Folder::Trash)? {
             if let Some(digest) = if_listed(&entry.name) {
-                self.files.open(space, &digest)?;
+                self.files.restore(space, &digest)?;
             }
         }
         for entry in self.files.entries(space, Folder::Blobs)? {

@@ -102,16 +102,15 @@ impl Files {
         Ok(self.entries(space, folder)?.iter().map(|entry| entry.size).sum())
     }
 
-    /// Opens a finished file, and takes it out of the trash if it is there.
+    /// Opens a finished file. One in the trash counts as missing.
     pub fn open(&self, space: &Space, digest: &Digest) -> io::Result<Option<File>> {
-        let _moves = self.moves.lock();
-        self.open_locked(space, digest)
+        optional(File::open(self.path(space, Folder::Blobs, digest.hex())))
     }
 
     /// Protects a file for a push, and returns its size.
     pub fn claim(&self, space: &Space, digest: &Digest) -> io::Result<Option<u64>> {
         let _moves = self.moves.lock();
-        let Some(file) = self.open_locked(space, digest)? else { return Ok(None) };
+        let Some(file) = self.open(space, digest)? else { return Ok(None) };
         file.set_modified(SystemTime::now())?;
         Ok(Some(file.metadata()?.len()))
     }
@@ -119,7 +118,7 @@ impl Files {
     /// Ends the protection of a file, unless a push has claimed it after `since`.
     pub fn release(&self, space: &Space, digest: &Digest, since: SystemTime) -> io::Result<()> {
         let _moves = self.moves.lock();
-        let Some(file) = self.open_locked(space, digest)? else { return Ok(()) };
+        let Some(file) = self.open(space, digest)? else { return Ok(()) };
         let claimed = file.metadata()?.modified()?;
         if claimed > SystemTime::UNIX_EPOCH && claimed < since {
             file.set_modified(SystemTime::UNIX_EPOCH)?;
@@ -127,14 +126,11 @@ impl Files {
         Ok(())
     }
 
-    fn open_locked(&self, space: &Space, digest: &Digest) -> io::Result<Option<File>> {
-        let path = self.path(space, Folder::Blobs, digest.hex());
-        if let Some(file) = optional(File::open(&path))? {
-            return Ok(Some(file));
-        }
-        // A crash may undo this move, which the next lookup repeats.
-        optional(fs::rename(self.path(space, Folder::Trash, digest.hex()), &path))?;
-        optional(File::open(path))
+    /// Takes a file that a record lists out of the trash. A crash may undo this move, which the upkeep then repeats.
+    pub fn restore(&self, space: &Space, digest: &Digest) -> io::Result<()> {
+        let _moves = self.moves.lock();
+        let [path, trashed] = [Folder::Blobs, Folder::Trash].map(|folder| self.path(space, folder, digest.hex()));
+        optional(if path.try_exists()? { fs::remove_file(trashed) } else { fs::rename(trashed, path) }).map(drop)
     }
 
     /// Gives a verified and synced file its final name.
@@ -151,6 +147,11 @@ impl Files {
     /// Makes the names of the finished files durable.
     pub fn sync(&self, space: &Space) -> io::Result<()> {
         sync_folder(&self.folder(space, Folder::Blobs))
+    }
+
+    /// Makes the removal of files durable.
+    pub fn sync_removals(&self, space: &Space) -> io::Result<()> {
+        Folder::ALL.into_iter().try_for_each(|folder| optional(sync_folder(&self.folder(space, folder))).map(drop))
     }
 
     /// Moves a finished file to the trash, unless a push has needed it within `grace`.

@@ -4,6 +4,7 @@ use std::io;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
+use coracle_common::cluster_images::Copies;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 
@@ -35,4 +36,7 @@ pub trait Host: Send + Sync {
 
     /// Passes if the cluster has at least [`CLUSTER_VERSION`](crate::CLUSTER_VERSION).
     fn require_version(&self) -> BoxFuture<'_, Result<(), Status>>;
+
+    /// Makes the nodes delete their copies of removed images, and returns what stays of this namespace's.
+    fn remove_copies<'a>(&'a self, namespace: &'a str, is_purge: bool) -> BoxFuture<'a, Result<Copies, Status>>;
 }

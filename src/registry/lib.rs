@@ -21,6 +21,8 @@
 //! | `copies` | files that this server fetches from others, and the wait for a majority |
 //! | `peers` | requests between servers |
 //! | `catalog` | the records of a namespace in the store |
+//! | `tombstones` | the records of removed images, which hide their files |
+//! | `purge` | erases removed images on servers and nodes |
 //! | `listing` | lists of images, tags and referrers |
 //! | `retention` | which manifests are kept |
 //! | `collection` | removes records and files that nothing needs |
@@ -40,6 +42,7 @@ mod manifests;
 mod names;
 mod partial;
 mod peers;
+mod purge;
 mod references;
 mod removal;
 mod retention;
@@ -49,6 +52,7 @@ mod service;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod tombstones;
 mod upkeep;
 mod uploads;
 

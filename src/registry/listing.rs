@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::collections::OrdSet;
 use coracle_common::cluster_images::{ListedImage, Listing, NamespaceListing};
 use http::header::LINK;
 use http::{HeaderValue, Response};
@@ -44,6 +43,7 @@ impl Registry {
                 listing.namespaces.push(self.inspect(&space, describe).await?);
             }
         }
+        listing.namespaces.retain(|namespace| !namespace.images.is_empty());
         json(&listing)
     }
 
@@ -111,18 +111,11 @@ fn describe(registry: &Registry, space: &Space, catalog: Catalog) -> Result<Name
         pushed: Timestamp::from_second(pushed).unwrap_or_default().to_string(),
     };
     let mut images = Vec::new();
-    let mut named = OrdSet::new();
     for ((repository, name), tag) in &catalog.tags {
         images.push(image(repository, Some(name), &tag.digest, tag.pushed));
-        named.insert((repository, &tag.digest));
     }
-    for ((repository, _), index) in &catalog.manifests {
-        named.extend(index.references.children.iter().map(|child| (repository, &child.digest)));
-    }
-    for ((repository, digest), manifest) in &catalog.manifests {
-        if !named.contains(&(repository, digest)) {
-            images.push(image(repository, None, digest, manifest.pushed));
-        }
+    for ((repository, digest), manifest) in catalog.untagged() {
+        images.push(image(repository, None, digest, manifest.pushed));
     }
     Ok(NamespaceListing {
         name: space.namespace().to_owned(),

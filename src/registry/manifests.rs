@@ -34,19 +34,21 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(600);
 const CHECKED_MANIFESTS: usize = 32;
 /// The most files that one such check opens.
 const CHECKED_FILES: usize = 1000;
+/// How long a removal waits for the nodes. The others learn of it at their next poll.
+const NODES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What names a manifest in a path.
-enum Reference<'a> {
-    Tag(&'a str),
+pub enum Reference {
+    Tag(String),
     Digest(Digest),
 }
 
-impl<'a> Reference<'a> {
-    fn parse(text: &'a str) -> Result<Self> {
-        if text.contains(':') { Digest::parse(text).map(Self::Digest) } else { Ok(Self::Tag(text)) }
+impl Reference {
+    pub fn parse(text: &str) -> Result<Self> {
+        if text.contains(':') { Digest::parse(text).map(Self::Digest) } else { Ok(Self::Tag(text.to_owned())) }
     }
 
-    fn unknown(&self, call: &Call) -> Error {
+    pub fn unknown(&self, call: &Call) -> Error {
         let name = call.space.image_name(&call.repository);
         Error::UnknownManifest(match self {
             Self::Tag(tag) => format!("{name}:{}", excerpt(tag)),
@@ -174,12 +176,13 @@ impl Registry {
         let (digest, references, _turn) = parsed.await?;
         let manifest = Blob { digest, size: bytes.len() as u64 };
         let tag = match Reference::parse(reference)? {
-            Reference::Tag(tag) if is_tag(tag) => Some(tag.to_owned()),
-            Reference::Tag(tag) => return Err(Error::InvalidTag(excerpt(tag))),
+            Reference::Tag(tag) if is_tag(&tag) => Some(tag),
+            Reference::Tag(tag) => return Err(Error::InvalidTag(excerpt(&tag))),
             Reference::Digest(digest) if digest == manifest.digest => None,
             Reference::Digest(expected) => return Err(Error::WrongDigest { expected, found: manifest.digest }),
         };
         let references = references.map_err(Error::InvalidManifest)?;
+        self.reveal(&call.space, &manifest.digest).await?;
         if self.claim(&call.space, &manifest.digest).await? != Some(manifest.size) {
             self.store_file(&call.space, &manifest, bytes).await?;
         }
@@ -199,6 +202,10 @@ impl Registry {
     async fn commit(self: &Arc<Self>, space: &Space, push: &Arc<Push>) -> Result<Option<Digest>> {
         let (own, push) = (space.clone(), push.clone());
         let add = move |this: &Registry, catalog: &mut Catalog| {
+            let hidden = catalog.hidden_files(|_| true);
+            if let Some(blob) = push.references.blobs.iter().find(|blob| hidden.contains(&blob.digest)) {
+                return Err(Error::MissingReference(blob.digest.clone()));
+            }
             let before = catalog.clone();
             let previous = catalog.add(&push, Timestamp::now())?;
             catalog.check_limits(&before, &own, this.quota(&own)?)?;
@@ -228,18 +235,20 @@ impl Registry {
 
     pub(crate) async fn delete_manifest(self: &Arc<Self>, call: &Call, reference: &str) -> Result<Response<Body>> {
         let (reference, repository) = (Reference::parse(reference)?, call.repository.clone());
-        let change: catalog::Change<bool> = match &reference {
-            Reference::Tag(tag) => {
-                let key = (repository, (*tag).to_owned());
-                Arc::new(move |_, catalog| Ok(catalog.untag(&key, Timestamp::now()).is_some()))
-            }
+        let unknown = reference.unknown(call);
+        let remove = move |_: &Registry, catalog: &mut Catalog| match &reference {
+            Reference::Tag(tag) => catalog.remove_tag(&(repository.clone(), tag.clone()), Timestamp::now()),
             Reference::Digest(digest) => {
-                let key = (repository, digest.clone());
-                Arc::new(move |_, catalog| catalog.remove(&key))
+                let key = (repository.clone(), digest.clone());
+                let is_removed = catalog.remove(&key, Timestamp::now())?;
+                // Clients remove a tag, then its manifest, and then that manifest's children.
+                Ok((is_removed || catalog.was_removed(&key)).then_some(is_removed))
             }
         };
-        if !self.change(&call.space, change).await? {
-            return Err(reference.unknown(call));
+        let is_image_gone = self.change(&call.space, Arc::new(remove)).await?.ok_or(unknown)?;
+        if is_image_gone {
+            // A node that loses contact later must not start new pods from its copy.
+            let _ = tokio::time::timeout(NODES_TIMEOUT, self.host.remove_copies(call.space.namespace(), false)).await;
         }
         Ok(Response::builder().status(StatusCode::ACCEPTED).body(Body::empty())?)
     }

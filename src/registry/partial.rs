@@ -81,6 +81,11 @@ impl Partials {
 }
 
 impl Partial {
+    /// The digest of what has been written.
+    pub fn digest(&self) -> Digest {
+        Digest::of_hasher(&self.hasher)
+    }
+
     fn append(&mut self, registry: &Registry, frames: &[Bytes]) -> Result<()> {
         let bytes = frames.concat();
         if let Err(error) = self.file.write_all(&bytes) {
@@ -221,7 +226,7 @@ impl Registry {
     pub(crate) async fn finish(self: &Arc<Self>, mut partial: Partial, expected: &Digest) -> Result<()> {
         let expected = expected.clone();
         self.blocking(move |this| {
-            let found = Digest::of_hasher(&partial.hasher);
+            let found = partial.digest();
             if found != expected {
                 partial.remove(this)?;
                 return Err(Error::WrongDigest { expected, found });

@@ -73,6 +73,7 @@ impl Registry {
                 let files: Vec<Blob> = serde_json::from_slice(&body.collect(MAX_MESSAGE).await.map_err(Status::from)?)?;
                 json(&self.report_copies(&call.space, &files).boxed().await?)
             }
+            ("purges", &Method::POST) => self.erase(&call.space).boxed().await.and_then(|done| json(&done)),
             ("uploads", _) => self.continue_upload(&call, &UploadId::parse(name)?, body).boxed().await,
             _ => Err(Error::UnknownPath),
         }
@@ -149,6 +150,10 @@ impl Registry {
     pub(crate) async fn request_copies(&self, server: &Server, space: &Space, files: &[Blob]) -> Result<Report> {
         let body = Body::full(serde_json::to_vec(files)?);
         self.exchange(server, request(Method::POST, space, "copies", NONE).body(body)?).await
+    }
+
+    pub(crate) async fn request_erasure(&self, server: &Server, space: &Space) -> Result<()> {
+        self.exchange(server, request(Method::POST, space, "purges", NONE).body(Body::empty())?).await
     }
 
     pub(crate) async fn forward_upload(&self, call: &Call, id: &UploadId, body: Body) -> Result<Response<Body>> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use coracle_apimachinery::ordering::Gather;
 use coracle_storage::objects::Objects;
 use coracle_store::Store;
 use jiff::Timestamp;
@@ -64,24 +65,60 @@ impl Urgency {
     }
 }
 
-/// The manifests that have no tag, are not `used` or recent, and do not belong to one that is kept. They are sorted.
-pub fn unneeded(catalog: &Catalog, used: &OrdSet<Digest>, urgency: Urgency, now: Timestamp) -> Vec<ManifestKey> {
-    let mut roots: Vec<Key<'_>> = catalog.tags.iter().map(|(key, tag)| (&key.0, &tag.digest)).collect();
-    let mut dependants = Edges::new();
-    for ((repository, digest), manifest) in &catalog.manifests {
-        if used.contains(digest) || urgency.protects(manifest, now) {
-            roots.push((repository, digest));
+/// Which manifests keep which others: an index keeps its children, and a subject its referrers.
+pub struct Graph<'a> {
+    catalog: &'a Catalog,
+    dependants: Edges<'a>,
+}
+
+impl<'a> Graph<'a> {
+    pub fn new(catalog: &'a Catalog) -> Self {
+        let mut dependants = Edges::new();
+        for ((repository, digest), manifest) in &catalog.manifests {
+            dependants
+                .entry((repository, digest))
+                .or_default()
+                .extend(manifest.references.children.iter().map(|it| &it.digest));
+            if let Some(referrer) = &manifest.references.referrer {
+                dependants.entry((repository, &referrer.subject)).or_default().push(digest);
+            }
         }
-        dependants
-            .entry((repository, digest))
-            .or_default()
-            .extend(manifest.references.children.iter().map(|it| &it.digest));
-        if let Some(referrer) = &manifest.references.referrer {
-            dependants.entry((repository, &referrer.subject)).or_default().push(digest);
-        }
+        Self { catalog, dependants }
     }
-    let kept = reachable(roots, &dependants);
+
+    /// The files of a manifest and of all that it keeps.
+    pub fn files_of(&self, key: &'a ManifestKey) -> OrdSet<Digest> {
+        let mut files = OrdSet::new();
+        for (repository, digest) in reachable(vec![(&key.0, &key.1)], &self.dependants) {
+            let manifest = self.catalog.manifests.get(&(repository.clone(), digest.clone()));
+            files.extend(manifest.into_iter().flat_map(|it| &it.references.blobs).map(|blob| blob.digest.clone()));
+            files.insert(digest.clone());
+        }
+        files
+    }
+
+    /// A manifest and those that only it keeps.
+    pub fn parts_of(mut self, key: &'a ManifestKey) -> OrdSet<ManifestKey> {
+        let own = (&key.0, &key.1);
+        let parts = reachable(vec![own], &self.dependants);
+        self.dependants.remove(&own);
+        let others = self.catalog.manifests.keys().map(|key| (&key.0, &key.1)).filter(|key| !parts.contains(key));
+        let kept = reachable(tagged(self.catalog).chain(others).collect(), &self.dependants);
+        let gone = parts.into_iter().filter(|part| *part == own || !kept.contains(part));
+        gone.map(|(repository, digest)| (repository.clone(), digest.clone())).gather()
+    }
+}
+
+/// The manifests that have no tag, are not `used` or recent, and do not belong to one that is kept.
+pub fn unneeded(catalog: &Catalog, used: &OrdSet<Digest>, urgency: Urgency, now: Timestamp) -> Vec<ManifestKey> {
+    let needed = catalog.manifests.iter().filter(|(key, it)| used.contains(&key.1) || urgency.protects(it, now));
+    let roots = tagged(catalog).chain(needed.map(|(key, _)| (&key.0, &key.1))).collect();
+    let kept = reachable(roots, &Graph::new(catalog).dependants);
     catalog.manifests.keys().filter(|key| !kept.contains(&(&key.0, &key.1))).cloned().collect()
+}
+
+fn tagged(catalog: &Catalog) -> impl Iterator<Item = Key<'_>> {
+    catalog.tags.iter().map(|(key, tag)| (&key.0, &tag.digest))
 }
 
 /// The manifests that need one of these files, themselves or through a child.

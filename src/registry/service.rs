@@ -100,6 +100,7 @@ impl Registry {
             (Target::Manifest(reference), _) if is_read => self.get_manifest(&call, reference).boxed(),
             (Target::Manifest(reference), &Method::PUT) => self.put_manifest(&call, reference, body).boxed(),
             (Target::Manifest(reference), &Method::DELETE) => self.delete_manifest(&call, reference).boxed(),
+            (Target::Purge(reference), &Method::GET | &Method::POST) => self.purge(&call, reference).boxed(),
             (Target::Uploads, &Method::POST) => self.start_upload(&call, body).boxed(),
             (Target::Upload(id), _) => self.route_upload(&call, id, body).boxed(),
             _ => return Err(Error::UnsupportedMethod),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::status::Status;
-use coracle_common::cluster_images::BASE;
+use coracle_common::cluster_images::{BASE, Copies};
 use coracle_storage::backend::{StoreHandle, memory};
 use coracle_store::{Op, Txn};
 use futures::future::BoxFuture;
@@ -58,6 +58,10 @@ impl Host for FakeHost {
 
     fn require_version(&self) -> BoxFuture<'_, Result<(), Status>> {
         Box::pin(async { Ok(()) })
+    }
+
+    fn remove_copies<'a>(&'a self, _: &'a str, _: bool) -> BoxFuture<'a, Result<Copies, Status>> {
+        Box::pin(async { Ok(Copies::default()) })
     }
 }
 

@@ -21,6 +21,9 @@ use crate::room::{Limits, MAX_FILES, Usage};
 use crate::testing::{Cluster, IMAGE, descriptor, digest, eventually, manifest};
 use crate::uploads::MAX_UPLOADS;
 
+#[path = "removal_tests.rs"]
+mod removal;
+
 fn index(children: &[&str]) -> String {
     let manifests: Vec<_> = children.iter().map(|child| descriptor(IMAGE, child)).collect();
     json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": manifests}).to_string()
@@ -199,7 +202,7 @@ async fn the_quota_refuses_a_push_until_an_image_is_neither_tagged_nor_used() {
 
     let image = format!("localhost:5000/web@{}", digest(&manifest(&first)));
     cluster.store("apps/replicasets/other/old", &json!({"spec": {"image": image}})).await;
-    cluster.call(0, "DELETE shop/web/manifests/v1", "").await.expect(202);
+    cluster.push(0, "v1", "small").await.expect(201);
     cluster.push(0, "v2", &second).await.expect(403);
     cluster.blob(0, &first).await.expect(200);
 
@@ -222,17 +225,23 @@ async fn uploads_to_several_servers_share_one_quota() {
 }
 
 #[tokio::test]
-async fn a_deleted_image_can_return_from_the_trash_and_an_unfinished_push_is_left_alone() {
+async fn a_restored_record_brings_its_files_back_from_the_trash_and_an_unfinished_push_is_left_alone() {
     let cluster = Cluster::new(1).await;
     cluster.push(0, "v1", "layer").await.expect(201);
     cluster.upload(0, "pending").await.expect(201);
+    let snapshot = Catalog::read(cluster.servers[0].backend.store(), &cluster.shop()).unwrap();
     cluster.call(0, &format!("DELETE shop/web/manifests/{}", digest(&manifest("layer"))), "").await.expect(202);
     cluster.manifest("v1").await.expect(404);
     cluster.servers[0].sweep(&cluster.shop(), Urgency::Routine).await.unwrap();
     assert!(cluster.file(0, Folder::Trash, "layer").exists());
-    cluster.call(0, "PUT shop/web/manifests/v1", &manifest("layer")).await.expect(201);
+    let restore = move |_: &crate::Registry, catalog: &mut Catalog| {
+        (catalog.manifests, catalog.tags) = (snapshot.manifests.clone(), snapshot.tags.clone());
+        catalog.tombstones.clear();
+        Ok(())
+    };
+    cluster.servers[0].change(&cluster.shop(), std::sync::Arc::new(restore)).await.unwrap();
     cluster.servers[0].reclaim(&cluster.shop(), Urgency::Unfinished).await.unwrap();
-    assert!(cluster.file(0, Folder::Blobs, "layer").exists());
+    assert_eq!(cluster.blob(0, "layer").await.text(), "layer");
     assert!(cluster.file(0, Folder::Blobs, "pending").exists());
 }
 

@@ -156,11 +156,15 @@ impl Registry {
         self.blocking(|this| this.empty_trash_until(2 * this.disk()?.reserve)).await
     }
 
-    /// Fetches the files of a namespace that this server lacks.
+    /// Erases the purged files of a namespace, and fetches those that this server lacks.
     async fn complete(self: &Arc<Self>, space: &Space) -> Result<Outcome> {
-        let read =
-            self.inspect(space, |this, space, catalog| Ok((this.missing(space, &catalog)?, catalog.push_times())));
-        let (mut missing, pushed) = read.await?;
+        let read = self.inspect(space, |this, space, catalog| {
+            Ok((this.missing(space, &catalog)?, catalog.push_times(), this.purged_files(space, &catalog)?))
+        });
+        let (mut missing, pushed, purged) = read.await?;
+        if !purged.is_empty() {
+            self.erase(space).await?;
+        }
         self.release(space, pushed).await;
         // Files that no server has must not keep the same others waiting in every pass.
         missing.shuffle(&mut rand::rng());
@@ -187,6 +191,7 @@ impl Registry {
             return Ok(missing);
         }
         for (digest, size) in catalog.files() {
+            self.files.restore(space, digest)?;
             match self.files.open(space, digest)? {
                 Some(file) if file.metadata()?.len() == size => continue,
                 Some(_) => self.remove_damaged(space, digest)?,

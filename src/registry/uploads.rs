@@ -54,6 +54,7 @@ impl Registry {
     pub(crate) async fn start_upload(self: &Arc<Self>, call: &Call, body: Body) -> Result<Response<Body>> {
         // Blobs are shared within a namespace, so the source of a mount does not matter.
         if let Some(digest) = call.query.get("mount").and_then(|text| Digest::parse(text).ok())
+            && !self.is_hidden(&call.space, &digest).await?
             && self.claim_anywhere(&call.space, &digest).await?.is_some()
         {
             return created(call, &digest);
@@ -146,6 +147,9 @@ impl Registry {
         let partial = self.receive(partial, body, Limits::QuotaAndDisk).boxed().await?;
         let size = partial.length;
         let Some(digest) = digest else { return unfinished(call, id, StatusCode::ACCEPTED, size) };
+        if partial.digest() == digest {
+            self.reveal(&call.space, &digest).boxed().await?;
+        }
         self.finish(partial, &digest).await?;
         self.announce(&call.space, &digest, size);
         created(call, &digest)

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
+use coracle_apiserver::nodes::image_copies;
 use coracle_apiserver::transport::protocols::Protocols;
+use coracle_common::cluster_images::{Copies, REMOVED_PATH};
 use coracle_registry::{CLUSTER_VERSION, FOLDER, Host, PEER_PREFIX, Registry, Server};
 use coracle_upgrade::cluster_version;
 use futures::future::{BoxFuture, FutureExt};
@@ -17,44 +19,55 @@ use crate::admin::Admin;
 use crate::cluster::Cluster;
 use crate::startup::Readiness;
 
-impl Host for Cluster {
+struct ServerHost {
+    cluster: Cluster,
+    api: ApiServer,
+}
+
+impl Host for ServerHost {
     fn id(&self) -> u64 {
-        self.node.id()
+        self.cluster.node.id()
     }
 
     fn is_leader(&self) -> bool {
-        self.leader() == Some(self.node.id())
+        self.cluster.leader() == Some(self.cluster.node.id())
     }
 
     fn servers(&self) -> Vec<Server> {
-        let witnesses = crate::witness::all(&self.node);
-        let members = self.node.members().into_iter().filter(|member| !witnesses.contains(&member.id));
+        let witnesses = crate::witness::all(&self.cluster.node);
+        let members = self.cluster.node.members().into_iter().filter(|member| !witnesses.contains(&member.id));
         members.map(|member| Server { id: member.id, name: member.name, is_voter: !member.learner }).collect()
     }
 
     fn send(&self, server: u64, request: Request<Body>) -> BoxFuture<'_, io::Result<Response<Body>>> {
         Box::pin(async move {
-            let member = self.node.members().into_iter().find(|member| member.id == server);
+            let member = self.cluster.node.members().into_iter().find(|member| member.id == server);
             let member = member.ok_or_else(|| io::Error::other("it is no longer a member"))?;
-            self.peers.stream(member.id, &member.address, request).await
+            self.cluster.peers.stream(member.id, &member.address, request).await
         })
     }
 
     fn configured_limit(&self, key: &str) -> Result<Option<u64>, Status> {
-        coracle_apiserver::footprint::configured(self.node.store(), key).map_err(Status::internal)
+        coracle_apiserver::footprint::configured(self.cluster.node.store(), key).map_err(Status::internal)
     }
 
     fn require_version(&self) -> BoxFuture<'_, Result<(), Status>> {
-        cluster_version::require(&self.node, CLUSTER_VERSION, "pushing an image").boxed()
+        cluster_version::require(&self.cluster.node, CLUSTER_VERSION, "pushing an image").boxed()
+    }
+
+    fn remove_copies<'a>(&'a self, namespace: &'a str, is_purge: bool) -> BoxFuture<'a, Result<Copies, Status>> {
+        image_copies::remove(&self.api, namespace, is_purge).boxed()
     }
 }
 
-/// Serves the registry to clients and to the other servers. A witness serves neither.
+/// Serves the registry to clients, nodes and the other servers. A witness serves none of them.
 pub(crate) fn attach(api: &ApiServer, protocols: &Protocols, cluster: &Cluster, settings: &Settings) -> Arc<Registry> {
     let folder = settings.data_dir.join(FOLDER);
-    let registry = Registry::new(api.backend().clone(), Box::new(cluster.clone()), folder, api.shutdown());
+    let host = Box::new(ServerHost { cluster: cluster.clone(), api: api.clone() });
+    let registry = Registry::new(api.backend().clone(), host, folder, api.shutdown());
     if !settings.is_witness {
-        let (for_clients, for_peers) = (registry.clone(), registry.clone());
+        let (for_clients, for_nodes, for_peers) = (registry.clone(), registry.clone(), registry.clone());
+        api.add_path(REMOVED_PATH, Arc::new(move |request| for_nodes.clone().respond_to_node(request)));
         api.serve_images(Box::new(move |path, request| for_clients.clone().respond(path, request)));
         protocols.on_path(PEER_PREFIX, Arc::new(move |request, _, _| for_peers.clone().respond_to_peer(request)));
     }

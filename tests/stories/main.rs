@@ -53,6 +53,7 @@ mod packaged;
 mod peak_memory;
 mod pods;
 mod publishing;
+mod purges;
 mod push;
 mod pushed_pods;
 mod registry;

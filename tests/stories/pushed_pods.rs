@@ -28,7 +28,7 @@ pub fn push(server: &Server, version: &str) {
     assert!(said.contains(APP), "{said}");
 }
 
-fn pod(namespace: &str, name: &str, image: &str, policy: &str) -> Value {
+pub fn pod(namespace: &str, name: &str, image: &str, policy: &str) -> Value {
     let containers = [json!({"name": "c", "image": image, "imagePullPolicy": policy})];
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": namespace, "name": name},
         "spec": {"terminationGracePeriodSeconds": 0, "containers": containers}})
@@ -83,7 +83,7 @@ impl<'a> Pod<'a> {
     }
 
     /// Kills the container and waits for its next run.
-    fn restart(self) -> Self {
+    pub fn restart(self) -> Self {
         let (uid, count) = (self.field(".metadata.uid"), ".status.containerStatuses[0].restartCount");
         let before = self.field(count);
         kill9(container_of(&uid).unwrap());
@@ -117,8 +117,14 @@ fn a_new_pod_runs_the_current_digest_and_an_old_one_keeps_its_own() {
     assert_eq!(Pod::new(&server, "default", "ko", &loopback, "Always").runs("v1").image_id(), first);
     Pod::new(&server, "default", "by-tag", "localhost:5000/app:1", "Always").waits("localhost:5000/v2/");
 
+    let running = Pod::new(&server, "default", "running", &second, "IfNotPresent").runs("v2");
     server.coracle(&["images", "rm", "--cluster", "app:1"]);
     orphan.restart().runs("v1");
+    running.restart().runs("v2");
+    // The tag has only moved from the first digest, and was removed with the second.
+    Pod::new(&server, "default", "moved", &first, "IfNotPresent").runs("v1");
+    Pod::new(&server, "default", "removed", &second, "IfNotPresent").waits("not found in the cluster");
+    Pod::new(&server, "default", "removed-never", &second, "Never").waits("ErrImageNeverPull");
     Pod::new(&server, "default", "late", APP, "IfNotPresent").waits("coracle images push -n default");
     Pod::new(&server, "default", "short", "cluster.coracle.local/app:1", "Always").waits("lacks a namespace");
     let refused = server.coracle(&["images", "pull", APP]);

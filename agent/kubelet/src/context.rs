@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::quantity::Quantity;
@@ -26,6 +26,10 @@ use crate::AgentConfig;
 use crate::devices::Devices;
 use crate::setup::pod_logs;
 
+/// How often a node compares the logs and images that it keeps with the cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+const METERED_POLL_INTERVAL: Duration = Duration::from_secs(3600);
+
 /// The node as its pods see it.
 pub struct Context {
     /// Checked configuration.
@@ -44,6 +48,8 @@ pub struct Context {
     pub images: Arc<dyn Images>,
     /// Decides which pods may use the images that were pushed to the cluster.
     pub cluster_registry: ClusterRegistry,
+    /// Deletes the copies of pushed images that the cluster no longer has.
+    pub removed_images: crate::lifecycle::removed_images::RemovedImages,
     /// Writes events.
     pub recorder: Recorder,
     /// Wakes workers when an object in a volume changes.
@@ -103,6 +109,12 @@ impl Context {
     /// What is so now.
     pub fn facts(&self) -> Facts {
         Facts { now: (self.clock)(), instant: Instant::now(), host_ips: self.host_ips() }
+    }
+
+    /// Returns when the node should compare what it keeps with the cluster again, which it also does when it regains contact.
+    pub async fn next_poll(&self) {
+        let interval = if self.config.metering.is_some() { METERED_POLL_INTERVAL } else { POLL_INTERVAL };
+        let _ = tokio::time::timeout(interval, self.config.contact.changes().changed()).await;
     }
 
     /// Addresses of the node, one per family.

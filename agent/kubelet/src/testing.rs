@@ -133,6 +133,7 @@ fn context(runtime: &FakeRuntime, api: &FakeApi, folder: &Path, agent: &Cancella
         cgroup_root: "coracle-test".to_owned(),
         recorder: Recorder::start(client.clone(), config.node_name.clone(), agent.clone()),
         watches: ObjectWatches::new(client.clone(), agent.clone()),
+        removed_images: Default::default(),
         cluster_registry: ClusterRegistry::in_process(client.clone(), config.contact.clone()),
         api: client,
         runtime: Arc::new(runtime.clone()),

@@ -8,14 +8,16 @@ use coracle_apimachinery::client::query_escape;
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
 use coracle_auth::Identity;
-use coracle_common::deleted_pods::{DeletedPod, List, NAMESPACES_PATH, Namespace, PATH, PODS_MAX, Route};
+use coracle_common::deleted_pods::{
+    DeletedPod, List, NAMESPACES_PATH, Namespace, NodePurge, PATH, PODS_MAX, PURGE_PATH, Purge, Route,
+};
 use coracle_http::server::respond;
 use coracle_storage::objects::{self, Metadata};
 use futures::FutureExt;
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use serde::Serialize;
 
-use super::fan_out::fan_out;
+use super::fan_out::{all_nodes, fan_out};
 use crate::ApiServer;
 use crate::routing::query::Query;
 use crate::subresource::connect;
@@ -33,10 +35,11 @@ pub fn attach(server: &ApiServer) {
     server.add_path(NAMESPACES_PATH, Arc::new(handler));
 }
 
-/// Responds to a caller who may get the logs of the route's pod, or of all pods in its namespace.
+/// Responds to a caller who may `get` or `delete` the logs of the route's pod, or of all pods in its namespace.
 pub(crate) async fn answer(
     server: &ApiServer,
     identity: &Identity,
+    verb: &str,
     route: Route<'_>,
     query: &Query<'_>,
 ) -> Result<Response<Body>, Status> {
@@ -54,11 +57,33 @@ pub(crate) async fn answer(
         }
         selection = format!("{selection}&workload={}", query_escape(workload));
     }
-    let nodes = server.authorizer().objects().scan("", "nodes", "").project(|node: Metadata| Some(node.metadata.name));
-    let nodes = nodes.map_err(Status::internal)?.skip_unreadable();
-    let mut list = List::default();
-    let missing = fan_out(server, nodes, &format!("{PATH}?{selection}"), |node, pods| add(&mut list, node, pods)).await;
+    if verb == "delete" {
+        return encoded(&purge(server, route.namespace, &selection).await?);
+    }
+    let (mut list, path) = (List::default(), format!("{PATH}?{selection}"));
+    let missing =
+        fan_out(server, all_nodes(server)?, &Method::GET, &path, |node, pods| add(&mut list, node, pods)).await;
     encoded(&List { missing_nodes: missing, ..list })
+}
+
+async fn purge(server: &ApiServer, namespace: &str, selection: &str) -> Result<Purge, Status> {
+    // An outdated store would lack new nodes, and would show deleted pods as existing.
+    server.backend().barrier().await?;
+    let exists = |pod: &DeletedPod| {
+        let stored = server.authorizer().objects().get::<Metadata>("", "pods", namespace, &pod.name).ok().flatten();
+        stored.is_some_and(|Metadata { metadata }| metadata.uid == pod.uid && metadata.deletion_timestamp.is_none())
+    };
+    let mut purge = Purge::default();
+    let receive = |node: &str, NodePurge { purged, present }| {
+        let (existing, terminating) = present.into_iter().partition(exists);
+        add(&mut purge.purged, node, purged);
+        add(&mut purge.existing, node, existing);
+        add(&mut purge.terminating, node, terminating);
+    };
+    let path = format!("{PURGE_PATH}?{selection}");
+    let missing = fan_out(server, all_nodes(server)?, &Method::POST, &path, receive).await;
+    purge.purged.missing_nodes = missing;
+    Ok(purge)
 }
 
 fn add(list: &mut List, node: &str, pods: Vec<DeletedPod>) {

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::status::Status;
+use coracle_storage::objects::Metadata;
 use futures::StreamExt;
 use http::{HeaderMap, Method};
 use http_body_util::BodyExt;
@@ -20,16 +22,23 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long all nodes together may take. The caller gets the responses of the others before its own request times out.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The names of all nodes.
+pub(super) fn all_nodes(server: &ApiServer) -> Result<Vec<String>, Status> {
+    let nodes = server.authorizer().objects().scan("", "nodes", "").project(|node: Metadata| Some(node.metadata.name));
+    Ok(nodes.map_err(Status::internal)?.skip_unreadable())
+}
+
 /// Passes the response of each node to `receive`. Returns the nodes that are silent or lack the path, in order.
 pub(super) async fn fan_out<T: DeserializeOwned>(
     server: &ApiServer,
     nodes: Vec<String>,
+    method: &Method,
     path: &str,
     mut receive: impl FnMut(&str, T),
 ) -> Vec<String> {
     let mut missing = Vec::new();
     let deadline = Instant::now() + TOTAL_TIMEOUT;
-    let requests = futures::stream::iter(nodes).map(|node| request(server, node, path, deadline));
+    let requests = futures::stream::iter(nodes).map(|node| request(server, node, method, path, deadline));
     let mut responses = requests.buffer_unordered(PARALLEL_REQUESTS);
     while let Some((node, response)) = responses.next().await {
         match response {
@@ -44,18 +53,21 @@ pub(super) async fn fan_out<T: DeserializeOwned>(
 async fn request<T: DeserializeOwned>(
     server: &ApiServer,
     node: String,
+    method: &Method,
     path: &str,
     deadline: Instant,
 ) -> (String, Option<T>) {
-    let json = timeout_at(deadline, fetch(server, &node, path)).await.ok().flatten();
+    let json = timeout_at(deadline, fetch(server, &node, method, path)).await.ok().flatten();
     (node, json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
-async fn fetch(server: &ApiServer, node: &str, path: &str) -> Option<Vec<u8>> {
+async fn fetch(server: &ApiServer, node: &str, method: &Method, path: &str) -> Option<Vec<u8>> {
     let link = server.links().get(node)?;
     let progress = link.progress();
-    let sent = connect::send(&link, path, Method::GET, HeaderMap::new(), Body::empty());
-    let response = progress.within(SILENCE_TIMEOUT, sent).await?.ok()?;
+    let sent = connect::send(&link, path, method.clone(), HeaderMap::new(), Body::empty());
+    // A node responds to a change only when its disk has finished.
+    let silence = if method == Method::GET { SILENCE_TIMEOUT } else { TOTAL_TIMEOUT };
+    let response = progress.within(silence, sent).await?.ok()?;
     if !response.status().is_success() {
         return None;
     }
@@ -102,7 +114,7 @@ mod tests {
             .map(|(name, json, pause)| api.server.links().register(name, trickling(json, Duration::from_secs(pause))));
         let names = ["slow", "stalled", "endless", "absent"].map(str::to_owned).to_vec();
         let mut received = Vec::new();
-        let missing = fan_out(&api.server, names, "/", |_, number: u64| received.push(number)).await;
+        let missing = fan_out(&api.server, names, &Method::GET, "/", |_, number: u64| received.push(number)).await;
         assert_eq!(received, [12345]);
         assert_eq!(missing, ["absent", "endless", "stalled"]);
     }

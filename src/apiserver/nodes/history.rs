@@ -42,7 +42,7 @@ pub(crate) async fn answer(server: &ApiServer, route: Route<'_>, query: &Query<'
     let nodes = identities(server, "nodes", node)?.into_iter().map(|node| node.name).collect();
     let mut merged = History::default();
     let receive = |node: &str, reported: History| merge(&mut merged, node, &reported, &namespaces);
-    let missing = fan_out(server, nodes, &path, receive).await;
+    let missing = fan_out(server, nodes, &http::Method::GET, &path, receive).await;
     merged.missing_nodes = missing.len();
     let json = serde_json::to_vec(&merged).map_err(Status::internal)?;
     Ok(respond(StatusCode::OK, "application/json", json.into()))

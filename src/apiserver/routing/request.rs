@@ -45,7 +45,7 @@ pub struct RequestInfo<'a> {
     pub is_evidence: bool,
     /// The [test of a pod's port](evidence::port), which is authorized as `get` of `pods/proxy`.
     pub is_port_test: bool,
-    /// A request for the logs of deleted pods, which is authorized as `get` of `pods/log`.
+    /// A request for the logs of deleted pods, which is authorized as `get` or `delete` of `pods/log`.
     pub deleted_pods: Option<deleted_pods::Route<'a>>,
     /// A request for the [`history`], which is authorized as one for `metrics.k8s.io`.
     pub history: Option<history::Route<'a>>,
@@ -94,8 +94,10 @@ impl<'a> RequestInfo<'a> {
         if let Some(info) = Self::of_evidence(method, path).or_else(|| Self::of_port_test(method, path)) {
             return Ok(info);
         }
-        if let Some(route) = deleted_pods::Route::parse(path).filter(|_| method == Method::GET) {
-            return Ok(Self::of_deleted_pods(path, route));
+        if let Some(route) = deleted_pods::Route::parse(path)
+            && (method == Method::GET || (method == Method::DELETE && !route.is_log))
+        {
+            return Ok(Self::of_deleted_pods(method, path, route));
         }
         if let Some(route) = history::Route::parse(path).filter(|_| method == Method::GET) {
             return Ok(Self::of_history(path, route));
@@ -205,12 +207,12 @@ impl<'a> RequestInfo<'a> {
         })
     }
 
-    fn of_deleted_pods(path: &'a str, route: deleted_pods::Route<'a>) -> RequestInfo<'a> {
+    fn of_deleted_pods(method: &Method, path: &'a str, route: deleted_pods::Route<'a>) -> RequestInfo<'a> {
         RequestInfo {
             is_resource: true,
             deleted_pods: Some(route),
             path,
-            verb: "get",
+            verb: lower(method),
             version: "v1",
             resource: "pods",
             subresource: "log",

@@ -39,6 +39,8 @@ pub enum ImagesCommand {
     /// Remove images by name or digest
     #[command(visible_alias = "remove")]
     Rm(RemoveArgs),
+    /// Erase a pushed image for good from the disks of all servers and nodes
+    Purge(PurgeArgs),
 }
 
 /// Which cluster, and which of its namespaces.
@@ -146,11 +148,25 @@ pub struct RemoveArgs {
     pub target: TargetArgs,
 }
 
+/// `coracle images purge`.
+#[derive(Debug, Args)]
+pub struct PurgeArgs {
+    /// REPO, REPO:TAG or REPO@DIGEST of a pushed image, which may already have been removed
+    #[arg(value_name = "IMAGE")]
+    pub image: String,
+    /// Do not ask for confirmation; required without a terminal
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Which cluster.
+    #[command(flatten)]
+    pub target: TargetArgs,
+}
+
 impl ImagesCommand {
     /// Whether it works through the API, and so needs no data directory.
     pub fn uses_cluster(&self) -> bool {
         match self {
-            ImagesCommand::Push(_) | ImagesCommand::Serve(_) => true,
+            ImagesCommand::Push(_) | ImagesCommand::Serve(_) | ImagesCommand::Purge(_) => true,
             ImagesCommand::Ls(args) => args.cluster,
             ImagesCommand::Rm(args) => args.cluster,
             ImagesCommand::Import { .. } | ImagesCommand::Pull(_) => false,
@@ -163,6 +179,7 @@ impl ImagesCommand {
             ImagesCommand::Push(PushArgs { target, .. })
             | ImagesCommand::Serve(ServeArgs { target, .. })
             | ImagesCommand::Ls(ListArgs { target, .. })
+            | ImagesCommand::Purge(PurgeArgs { target, .. })
             | ImagesCommand::Rm(RemoveArgs { target, .. }) => target.names_instance = true,
             ImagesCommand::Import { .. } | ImagesCommand::Pull(_) => {}
         }

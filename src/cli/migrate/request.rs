@@ -65,7 +65,7 @@ pub async fn begin(args: &MigrateArgs) -> anyhow::Result<Request> {
     print_lines(&report);
     ensure!(!report.is_blocked(), "the migration is blocked; nothing was changed");
     print_lines("The migration is experimental: it has never been tried on k3s's own binary. Back up k3s first.");
-    confirm(args, "The pods of this machine will restart under Coracle.")?;
+    terminal::consent(args.yes, "The pods of this machine will restart under Coracle.")?;
     Ok(Request::Begin(Box::new(Journal {
         step: Step::Prepare,
         reached: Step::Prepare,
@@ -202,7 +202,7 @@ pub async fn revert(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
             storage::verify(journal, client, data_dir(), &accepted_storage).await?;
             confirmed = confirm_changes(journal, args).await?;
         } else if args.without.contains(&journal.offer.first) {
-            confirm(args, UNKNOWN_LOSS)?;
+            terminal::consent(args.yes, UNKNOWN_LOSS)?;
         }
     }
     Ok(Some(Request::Revert { without: args.without.clone(), timeout: args.timeout, confirmed, accepted_storage }))
@@ -254,12 +254,12 @@ async fn check_without(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<
 async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Option<OrdSet<String>>> {
     let changes = lost_changes(journal).await.inspect(|changes| print_lines(changes));
     match &changes {
-        Ok(changes) if changes.needs_confirmation() => confirm(args, "The marked changes will be lost.")?,
+        Ok(changes) if changes.needs_confirmation() => terminal::consent(args.yes, "The marked changes will be lost.")?,
         Ok(_) if args.yes => {}
         Ok(_) => terminal::confirm("All pods will restart under k3s. Continue?")?,
         Err(error) => {
             terminal::print_error(format_args!("failed to list the changes: {}", explain(error.as_ref())));
-            confirm(args, UNKNOWN_LOSS)?;
+            terminal::consent(args.yes, UNKNOWN_LOSS)?;
         }
     }
     Ok(changes.ok().filter(|_| !args.yes).map(|changes| changes.critical()))
@@ -292,17 +292,11 @@ pub async fn finish(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
         );
         volumes = applications::host_paths_on(&client, name).await?;
     }
-    confirm(args, "k3s's datastore, images and service will be deleted, and the cluster cannot go back.")?;
+    terminal::consent(
+        args.yes,
+        "k3s's datastore, images and service will be deleted, and the cluster cannot go back.",
+    )?;
     Ok(Some(Request::Finish { volumes }))
-}
-
-/// Unlike with [`terminal::confirm`], a script must consent too.
-fn confirm(args: &MigrateArgs, consequence: &str) -> anyhow::Result<()> {
-    if args.yes {
-        return Ok(());
-    }
-    ensure!(terminal::is_interactive(), "nothing was changed\n{consequence} To confirm that, add --yes.");
-    terminal::confirm(&format!("{consequence} Continue?"))
 }
 
 pub async fn runs_k3s(k3s: &Installation, server: SocketAddr) -> bool {

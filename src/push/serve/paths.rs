@@ -23,7 +23,7 @@ pub(super) fn to_cluster(namespace: &str, path: &str) -> Result<String, Rejectio
 pub(super) fn route(path: &str) -> Result<Route<'_>, Rejection> {
     let route = Route::parse(path).ok_or_else(unknown)?;
     let is_plain = match route.target {
-        Target::Listing => return Err(unknown()),
+        Target::Listing | Target::Purge(_) => return Err(unknown()),
         Target::Tags | Target::Uploads => true,
         Target::Manifest(last) | Target::Referrers(last) | Target::Blob(last) | Target::Upload(last) => {
             is_segment(last)

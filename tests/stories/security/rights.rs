@@ -121,6 +121,7 @@ fn every_route_serves_only_its_callers() {
                 JOIN[1],
                 "/coracle/v1/join/holder",
                 "/coracle/kubelet/namespaces",
+                "/coracle/kubelet/removed-images",
                 "coracle-link/1",
                 "coracle-metered-link/1",
             ],

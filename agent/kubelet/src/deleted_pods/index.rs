@@ -1,7 +1,8 @@
 //! The kept pods in memory, so that a pass reads only the records that are new. All calls block.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,11 +120,32 @@ impl Index {
     }
 
     pub fn list(&self, namespace: &Namespace, is_wanted: &dyn Fn(&DeletedPod) -> bool, now: Now) -> Vec<DeletedPod> {
-        let read = |entry: &Entry| {
-            let pod = Record::read(&self.folder.join(&entry.uid)).ok()?.pod;
-            Some(DeletedPod { uid: entry.uid.clone(), age_seconds: entry.age(now).as_secs(), ..pod })
-        };
-        self.entries.iter().filter(|entry| entry.origin.is(namespace)).filter_map(read).filter(is_wanted).collect()
+        self.read(namespace, now).flatten().filter(is_wanted).collect()
+    }
+
+    /// Erases the logs of the pods that [`Self::list`] would return. After a failure the pod stays listed.
+    pub fn erase(
+        &mut self,
+        namespace: &Namespace,
+        is_wanted: &dyn Fn(&DeletedPod) -> bool,
+        now: Now,
+    ) -> io::Result<Vec<DeletedPod>> {
+        self.refresh(now);
+        let mut pods = self.read(namespace, now).collect::<io::Result<Vec<_>>>()?;
+        pods.retain(is_wanted);
+        for pod in &pods {
+            empty_logs(&self.folder.join(&pod.uid))?;
+        }
+        self.remove_where(&|entry| pods.iter().any(|pod| pod.uid == entry.uid));
+        self.tidy();
+        Ok(pods)
+    }
+
+    fn read<'a>(&'a self, namespace: &'a Namespace, now: Now) -> impl Iterator<Item = io::Result<DeletedPod>> + 'a {
+        self.entries.iter().filter(|entry| entry.origin.is(namespace)).map(move |entry| {
+            let pod = Record::read(&self.folder.join(&entry.uid))?.pod;
+            Ok(DeletedPod { uid: entry.uid.clone(), age_seconds: entry.age(now).as_secs(), ..pod })
+        })
     }
 
     pub fn namespaces(&self) -> Question {
@@ -197,6 +219,22 @@ fn is_hidden(name: &str) -> bool {
 
 fn is_incomplete(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidData)
+}
+
+/// Truncates the logs durably. Removing their names would leave the content to other hard links and to open descriptors.
+fn empty_logs(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.file_name() != record::FILE {
+            File::options()
+                .write(true)
+                .truncate(true)
+                .custom_flags(nix::libc::O_NOFOLLOW)
+                .open(entry.path())?
+                .sync_all()?;
+        }
+    }
+    Ok(())
 }
 
 fn remove(folder: &Path) {

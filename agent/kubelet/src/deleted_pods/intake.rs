@@ -79,7 +79,7 @@ pub(super) fn keep(
     Ok(true)
 }
 
-fn summary(pod: &Pod, kept: Vec<DeletedContainer>) -> DeletedPod {
+pub(super) fn summary(pod: &Pod, kept: Vec<DeletedContainer>) -> DeletedPod {
     let reference = |kind: &str, name: &str| format!("{kind}/{name}").chars().take(REFERENCE_MAX).collect::<String>();
     let owner = pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
     let (kind, name) = workload::of(pod);

@@ -25,14 +25,15 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_common::deleted_pods::{DeletedPod, NAMESPACES_PATH, Namespace};
+use coracle_common::deleted_pods::{DeletedPod, NAMESPACES_PATH, Namespace, NodePurge};
 use coracle_common::pod::containers;
 use coracle_host::tree;
+use coracle_volumes::pod_copy;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, Notify};
@@ -45,9 +46,6 @@ pub use intake::log_name;
 pub const FOLDER: &str = "deleted-pods";
 /// The pods of a rollout are deleted together, and share one pass.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
-/// How often a node that keeps logs checks their ages and their namespaces.
-const POLL_INTERVAL: Duration = Duration::from_secs(60);
-const METERED_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 /// No bound is enforced while a request waits.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -78,8 +76,28 @@ impl DeletedPods {
         self.with_index(move |index, now| index.list(&namespace, &is_wanted, now)).await
     }
 
+    /// Erases the logs of the pods that [`Self::list`] would return. `pods_dir` has the folders of the node's other pods.
+    ///
+    /// # Errors
+    /// A log may still be there.
+    pub async fn erase(
+        &self,
+        namespace: Namespace,
+        is_wanted: impl Fn(&DeletedPod) -> bool + Send + 'static,
+        pods_dir: PathBuf,
+    ) -> io::Result<NodePurge> {
+        let erase = move |index: &mut Index| {
+            // A pod's folder goes after its logs were kept, so in this order no pod is missed on its way.
+            let mut present = present_pods(&pods_dir, &namespace.name)?;
+            present.retain(&is_wanted);
+            Ok(NodePurge { purged: index.erase(&namespace, &is_wanted, Now::read())?, present })
+        };
+        let erased = self.with_index(move |index, _| Some(erase(index))).await;
+        erased.unwrap_or_else(|| Err(io::Error::other("the purge has panicked")))
+    }
+
     /// The path of a file of a listed pod. It has no link, although the agent's folder may be one.
-    pub fn path(&self, pod: &DeletedPod, name: &str) -> std::io::Result<PathBuf> {
+    pub fn path(&self, pod: &DeletedPod, name: &str) -> io::Result<PathBuf> {
         Ok(self.folder.canonicalize()?.join(&pod.uid).join(name))
     }
 
@@ -125,7 +143,6 @@ pub fn keep(context: &Context, pod: &Pod, status: &PodStatus) {
 /// Enforces the bounds, and follows the namespaces. It never returns, and has no timer while nothing is kept.
 pub async fn maintain(context: &Context) {
     let kept = &context.deleted_pods;
-    let interval = if context.config.metering.is_some() { METERED_POLL_INTERVAL } else { POLL_INTERVAL };
     loop {
         let asked = kept.with_index(|index, _| index.namespaces()).await;
         if asked.names.is_empty() {
@@ -138,11 +155,9 @@ pub async fn maintain(context: &Context) {
                 Ok(Err(error)) => tracing::debug!(%error, "failed to check the namespaces of deleted pods"),
                 Err(_) => tracing::debug!("timed out checking the namespaces of deleted pods"),
             }
-            let mut contact = context.config.contact.changes();
             tokio::select! {
                 () = kept.added.notified() => {}
-                _ = contact.changed() => {}
-                () = tokio::time::sleep(interval) => {}
+                () = context.next_poll() => {}
             }
         }
         tokio::time::sleep(BATCH_DELAY).await;
@@ -152,6 +167,17 @@ pub async fn maintain(context: &Context) {
 /// Removes all kept logs, and returns whether there were any. It blocks, and needs neither a running node nor free space.
 pub fn purge(agent_dir: &Path) -> bool {
     remove(&agent_dir.join(FOLDER))
+}
+
+/// The pods of a namespace whose logs will be kept when their folders are removed.
+fn present_pods(pods_dir: &Path, namespace: &str) -> io::Result<Vec<DeletedPod>> {
+    let mut found = Vec::new();
+    for entry in pods_dir.try_exists()?.then(|| pods_dir.read_dir()).transpose()?.into_iter().flatten() {
+        let pod = pod_copy::load_copy(&entry?.path());
+        let pod = pod.filter(|pod| containers::namespace(pod) == namespace && !containers::is_static(pod));
+        found.extend(pod.map(|pod| intake::summary(&pod, Vec::new())));
+    }
+    Ok(found)
 }
 
 fn remove(path: &Path) -> bool {

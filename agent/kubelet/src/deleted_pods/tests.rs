@@ -187,3 +187,19 @@ fn the_index_follows_a_purge() {
     index.maintain(START);
     assert_eq!(names(&index, &shop("a", 1)), ["after"]);
 }
+
+#[test]
+fn a_purge_empties_every_link_to_the_logs_of_the_selected_pods() {
+    let disk = Disk::new();
+    let mut index = disk.start(MAX_BYTES, START);
+    disk.delete("web", 15, &["password", "password"], START);
+    disk.delete("db", 15, &["text"], START);
+    assert_eq!(index.erase(&shop("later", 20), &|_| true, START).unwrap(), []);
+    let erased = index.erase(&shop("a", 10), &|pod| pod.name == "web", START).unwrap();
+    assert_eq!(erased.len(), 1);
+    assert!(!disk.root().join("web").exists());
+    for (log, text) in [("web/app/0.log", ""), ("web/app/1.log", ""), ("db/app/0.log", "text")] {
+        assert_eq!(fs::read_to_string(disk.0.path().join("log/pods").join(log)).unwrap(), text);
+    }
+    assert_eq!(names(&index, &shop("a", 10)), ["db"]);
+}

@@ -118,6 +118,7 @@ impl EvictionManager {
             () = pods => {}
             () = self.maintain_deleted_volumes() => {}
             () = deleted_pods::maintain(&self.context) => {}
+            () = Box::pin(crate::lifecycle::removed_images::maintain(&self.context)) => {}
             () = shutdown.cancelled() => {}
         }
     }

@@ -206,6 +206,7 @@ impl Attempt<'_> {
             }
         };
         self.need.pin(&digested);
+        self.need.context.removed_images.pulled.notify_one();
         Ok(PodImage { image, reference: Some(digested) })
     }
 

@@ -8,6 +8,7 @@
 //! | [`image_pull`] | makes sure that a container has its image |
 //! | `pushed_image` | decides which pushed image a pod may run |
 //! | `image_pins` | the digests of the pushed images that a pod has used |
+//! | [`removed_images`] | deletes the copies of pushed images that the cluster no longer has |
 //! | [`observed`] | the observed state of a pod |
 //! | [`plan`] | what to do next for a pod that should run |
 //! | [`resize`] | compares cgroups with the specification, and updates them |
@@ -23,6 +24,7 @@ pub mod image_pull;
 pub mod observed;
 pub mod plan;
 mod pushed_image;
+pub mod removed_images;
 pub mod resize;
 pub mod restart_all;
 mod start;

@@ -3,7 +3,7 @@
 //! | the pod | what it runs |
 //! | --- | --- |
 //! | is new | the digest that a server returns for it |
-//! | is new, on a node that is alone | the node's copy, if the image is of the pod's namespace |
+//! | is new, on a node that is alone | the node's copy, if the image is of the pod's namespace and not known to be removed |
 //! | has used the name before | the same digest, without a request |
 //! | has used it, with `Always` | the current digest; the same one if the tag is gone or no server responds |
 //! | has the policy `Never` | the node's copy, if the image is of the pod's namespace and a server does not deny that it exists |
@@ -15,7 +15,7 @@ use coracle_images::registry::cluster::{Consumer, Grant, LookupError};
 use coracle_images::{Image, ImageError, PullPolicy, Reference};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::image_pins;
+use super::{image_pins, removed_images};
 use crate::context::Context;
 
 /// How many names of an image are looked up for a pod that gives only its ID.
@@ -101,7 +101,7 @@ impl Need<'_> {
             (_, Some(pinned)) => self.stored(pinned).await,
             // A node that has contact must not start a stale tag because one server is busy.
             (LookupError::Unavailable(_), None) if self.is_own(name) && self.context.config.contact.is_alone() => {
-                self.stored(name).await
+                self.stored(name).await.filter(|source| !self.is_removed(source))
             }
             _ => None,
         };
@@ -146,9 +146,14 @@ impl Need<'_> {
         let source = self.stored(name).await?;
         let Source::Stored(_, digested) = &source else { return None };
         match self.look_up(&Reference::parse(digested).ok()?).await {
-            Ok(_) | Err(LookupError::Unavailable(_)) => Some(source),
+            Ok(_) => Some(source),
+            Err(LookupError::Unavailable(_)) if !self.is_removed(&source) => Some(source),
             Err(_) => None,
         }
+    }
+
+    fn is_removed(&self, source: &Source) -> bool {
+        matches!(source, Source::Stored(_, digested) if removed_images::is_removed(self.context, digested))
     }
 
     fn is_own(&self, name: &Reference) -> bool {

@@ -22,15 +22,27 @@ pub async fn log(context: &Context, uid: &str, query: &Query) -> Result<Response
     logs::of_file(context, context.deleted_pods.path(&pod, &name).map_err(|_| gone())?, query)
 }
 
+/// Erases the logs of the pods that the query selects.
+pub async fn purge(context: &Context, query: &Query) -> Result<Response<Body>, Refusal> {
+    let erased = context.deleted_pods.erase(namespace(query)?, filter(query), context.volumes.pods_dir.clone()).await;
+    let erased = erased.map_err(|error| Refusal::failed("failed to purge the logs of deleted pods", &error))?;
+    Ok(answer(StatusCode::OK, "application/json", json!(erased).to_string()))
+}
+
 async fn select(context: &Context, query: &Query) -> Result<Vec<DeletedPod>, Refusal> {
-    let namespace = Namespace::from_query(query);
-    let namespace = namespace.ok_or_else(|| Refusal::bad_request("expected namespace, uid and revision"))?;
+    Ok(context.deleted_pods.list(namespace(query)?, filter(query)).await)
+}
+
+fn namespace(query: &Query) -> Result<Namespace, Refusal> {
+    Namespace::from_query(query).ok_or_else(|| Refusal::bad_request("expected namespace, uid and revision"))
+}
+
+fn filter(query: &Query) -> impl Fn(&DeletedPod) -> bool + use<> {
     let query = query.clone();
-    let is_wanted = move |pod: &DeletedPod| {
+    move |pod| {
         query.get("pod").is_none_or(|name| name == pod.name)
             && query.get("workload").is_none_or(|workload| pod.belongs_to(workload))
-    };
-    Ok(context.deleted_pods.list(namespace, is_wanted).await)
+    }
 }
 
 fn file_name(pod: &DeletedPod, query: &Query) -> Result<String, String> {

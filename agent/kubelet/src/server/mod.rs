@@ -4,7 +4,8 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`logs`], [`log_file`] | `/containerLogs` |
-//! | `deleted_pods` | `/coracle/deleted-pods` |
+//! | `deleted_pods` | `/coracle/deleted-pods`, `/coracle/purged-pods` |
+//! | `image_copies` | `/coracle/removed-images` |
 //! | [`node_logs`] | `/logs/` |
 //! | [`exec`], [`channel`] | `/exec`, `/attach` over WebSocket |
 //! | `stream_exec` | the same over SPDY streams |
@@ -31,6 +32,7 @@ pub mod channel_forward;
 mod deleted_pods;
 mod evidence;
 pub mod exec;
+mod image_copies;
 pub mod local_path;
 pub mod log_file;
 pub mod logs;
@@ -51,10 +53,13 @@ use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
 use bytes::Bytes;
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::load_balancer::ANNOUNCEMENTS_PATH;
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
 use coracle_apimachinery::release::UPGRADE_PATH;
 use coracle_apimachinery::statusz::Statusz;
+use coracle_common::cluster_images::COPIES_PATH;
+use coracle_common::deleted_pods::PURGE_PATH;
 use coracle_common::evidence::Source;
 use coracle_common::exposition::Format;
 use coracle_common::pod::containers;
@@ -93,6 +98,12 @@ impl Refusal {
 
     fn bad_request(text: impl Into<String>) -> Self {
         Self(StatusCode::BAD_REQUEST, text.into())
+    }
+
+    /// It is logged too, because a server that calls many nodes reports only which of them have failed.
+    fn failed(what: &str, error: &(dyn std::error::Error + 'static)) -> Self {
+        tracing::warn!(error = explain(error), "{what}");
+        Self(StatusCode::INTERNAL_SERVER_ERROR, what.to_owned())
     }
 }
 
@@ -188,6 +199,12 @@ impl NodeService {
             ["coracle", "usage"] => self.usage(),
             ["coracle", "usage", namespace, pod] => {
                 Ok(answer(StatusCode::OK, "application/json", self.usage.history(namespace, pod).to_string()))
+            }
+            _ if path == PURGE_PATH && request.method() == Method::POST => {
+                deleted_pods::purge(&self.context, &query).await
+            }
+            _ if path == COPIES_PATH && request.method() == Method::POST => {
+                image_copies::remove(self.context.clone(), &query).await
             }
             _ if path == UPGRADE_PATH => upgrade::respond(self.context.config.upgrade.as_ref(), request).await,
             _ if path == diagnosis::PATH => self.probe_network().await,

@@ -1,0 +1,89 @@
+//! `coracle images purge`.
+
+use std::process::ExitCode;
+
+use coracle_common::cluster_images::{KeptCopy, KeptFor, Purge};
+use coracle_push::name::Name;
+
+use super::args::PurgeArgs;
+use super::cluster::Target;
+use super::progress::note;
+use crate::cli::client::{Instance, print_line};
+use crate::cli::runtime;
+use crate::cli::terminal::{consent, escape, print_error};
+
+pub fn run(instance: &Instance, args: &PurgeArgs) -> anyhow::Result<ExitCode> {
+    let Target { remote, namespace, .. } = Target::open(instance, &args.target)?;
+    let name = namespace.parse(&args.image)?;
+    let runtime = runtime()?;
+    let plan = runtime.block_on(remote.plan_purge(&name))?;
+    let images: Vec<String> = plan.digests.iter().map(|digest| by_digest(&name, digest)).collect();
+    let what = format!("{}{}", images.join(", "), tags(&plan));
+    consent(args.yes, &escape(format!("{what} will be erased for good; no snapshot brings it back.")))?;
+
+    let mut code = ExitCode::SUCCESS;
+    let mut earlier = Vec::new();
+    for (digest, image) in plan.digests.iter().zip(&images) {
+        let purge = runtime.block_on(remote.purge(&name, digest))?;
+        print_report(image, &purge);
+        let remains = remains(&purge);
+        if !remains.is_empty() {
+            let remedy = format!("`coracle images purge {image}` checks again");
+            print_error(format_args!("the purge is not complete:\n{}\n{remedy}", remains.join("\n")));
+            code = ExitCode::FAILURE;
+        }
+        earlier = purge.earlier;
+    }
+    if !earlier.is_empty() {
+        note(format_args!("these replaced or removed images are not purged: {}", escape(earlier.join(", "))));
+    }
+    Ok(code)
+}
+
+fn by_digest(name: &Name, digest: &str) -> String {
+    Name { tag: None, digest: Some(digest.to_owned()), ..name.clone() }.to_string()
+}
+
+fn tags(purge: &Purge) -> String {
+    if purge.tags.is_empty() { String::new() } else { format!(" (tags: {})", purge.tags.join(", ")) }
+}
+
+fn print_report(image: &str, purge: &Purge) {
+    let Purge { erased_files, shared_files, copies, .. } = purge;
+    print_line(format_args!("removed {image}{}", tags(purge)));
+    if !purge.servers.is_empty() {
+        print_line(format_args!("files erased: {erased_files}, on the servers {}", purge.servers.join(", ")));
+    }
+    print_line(format_args!("nodes without a copy: {}", copies.nodes.saturating_sub(copies.kept.len())));
+    if *shared_files > 0 {
+        print_line(format_args!("files that stay: {shared_files}, used by {}", purge.shared_with.join(", ")));
+    }
+    for copy in copies.kept.iter().filter(|copy| copy.reason == KeptFor::OtherName) {
+        print_line(describe(copy));
+    }
+}
+
+/// The places from which the image should have gone, but has not.
+fn remains(purge: &Purge) -> Vec<String> {
+    let servers = purge
+        .missing_servers
+        .iter()
+        .map(|failure| format!("{failure}; it erases the files when it is back and runs this release"));
+    let nodes = purge.copies.missing_nodes.iter().map(|node| {
+        format!("node {node} has not confirmed it; it deletes its copy when it is back and runs this release")
+    });
+    let kept = purge.copies.kept.iter().filter(|copy| copy.reason != KeptFor::OtherName);
+    servers.chain(nodes).chain(kept.map(describe)).collect()
+}
+
+fn describe(KeptCopy { node, image, reason }: &KeptCopy) -> String {
+    let why = match reason {
+        KeptFor::Pods(pods) if pods.is_empty() => {
+            "until the pods of other namespaces that use it are deleted".to_owned()
+        }
+        KeptFor::Pods(pods) => format!("until the pods that use it are deleted: {}", pods.join(", ")),
+        KeptFor::OtherName => "because the same image has another name".to_owned(),
+        KeptFor::Administrator => format!("because it was imported there; run `coracle images rm {image}` on it"),
+    };
+    format!("node {node} keeps its copy {why}")
+}

@@ -1,0 +1,211 @@
+//! Erases removed images on servers and nodes.
+//!
+//! A purge is recorded in the image's tombstone before anything is erased, so a server that is away follows when it returns.
+//! Nodes need no record: they delete their copy of any image that the cluster no longer has.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::collections::OrdSet;
+use coracle_apimachinery::ordering::Order;
+use coracle_apimachinery::status::Status;
+use coracle_common::cluster_images::{KeptCopy, Purge, REMOVED_NAMES_MAX, split_name};
+use futures::FutureExt;
+use futures::future::{BoxFuture, join, join_all};
+use http::{Method, Request, Response};
+use jiff::Timestamp;
+
+use crate::catalog::{self, Catalog};
+use crate::error::{Error, Result};
+use crate::files::Folder;
+use crate::manifests::Reference;
+use crate::names::{Digest, Space};
+use crate::service::{Call, json};
+use crate::tombstones::Cause;
+use crate::{Registry, Server, retention};
+
+/// How long a server may take to erase the files.
+const ERASE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The other images that a response names.
+const NAMED: usize = 10;
+/// The longest `NAME@DIGEST` in a list of JSON fits.
+const NAME_BYTES_MAX: usize = 512;
+
+/// Images that are marked as purged.
+struct Marked {
+    report: Purge,
+    /// Their manifests, configurations and layers.
+    files: OrdSet<Digest>,
+}
+
+impl Catalog {
+    /// Marks an image as purged. A removed tag stands for all images that were removed with it. Returns `None` without any.
+    fn purge(&mut self, repository: &str, reference: &Reference, now: Timestamp) -> Result<Option<Marked>> {
+        let digests = match reference {
+            Reference::Digest(digest) => vec![digest.clone()],
+            Reference::Tag(tag) => match self.tags.get(&(repository.to_owned(), tag.clone())) {
+                Some(current) => vec![current.digest.clone()],
+                None => {
+                    let removed =
+                        self.tombstones.iter().filter(|(key, it)| key.0 == repository && it.tags.contains(tag));
+                    removed.map(|(key, _)| key.1.clone()).collect()
+                }
+            },
+        };
+        let mut purge = Purge::default();
+        let (mut tags, mut erased, mut shared) = (OrdSet::new(), OrdSet::new(), OrdSet::new());
+        for key in digests.into_iter().map(|digest| (repository.to_owned(), digest)) {
+            self.remove(&key, now)?;
+            self.hide(&key, Cause::Purged, now);
+            let Some(tombstone) = self.tombstones.get(&key).cloned() else { continue };
+            purge.digests.push(key.1.to_string());
+            tags.extend(tombstone.tags);
+            erased.extend(tombstone.hidden);
+            shared.extend(tombstone.shared);
+        }
+        if purge.digests.is_empty() {
+            return Ok(None);
+        }
+        let report = Purge {
+            tags: tags.into_iter().collect(),
+            erased_files: erased.len(),
+            shared_files: shared.len(),
+            shared_with: self.users_of(&shared),
+            earlier: self.earlier_images(repository),
+            ..purge
+        };
+        Ok(Some(Marked { report, files: &erased | &shared }))
+    }
+
+    fn users_of(&self, files: &OrdSet<Digest>) -> Vec<String> {
+        let users = retention::containing(self, files);
+        let tags = self.tags.iter().filter(|(key, tag)| users.contains(&(&key.0, &tag.digest)));
+        let untagged = self.untagged().filter(|(key, _)| users.contains(&(&key.0, &key.1)));
+        let names = tags.map(|((repository, tag), _)| format!("{repository}:{tag}"));
+        names.chain(untagged.map(|((repository, digest), _)| format!("{repository}@{digest}"))).take(NAMED).collect()
+    }
+
+    fn earlier_images(&self, repository: &str) -> Vec<String> {
+        let removed =
+            self.tombstones.iter().filter(|(key, it)| it.cause != Cause::Purged && !self.manifests.contains_key(*key));
+        let all = self.untagged().map(|(key, it)| (key, it.changed)).chain(removed.map(|(key, it)| (key, it.time)));
+        let mut own: Vec<_> = all.filter(|(key, _)| key.0 == repository).collect();
+        own.order_by_key(|(_, time)| -time);
+        own.into_iter().take(NAMED).map(|((_, digest), _)| format!("{repository}@{digest}")).collect()
+    }
+}
+
+impl Registry {
+    /// Purges an image, or for a `GET` only describes that.
+    pub(crate) async fn purge(self: &Arc<Self>, call: &Call, reference: &str) -> Result<Response<Body>> {
+        let (reference, repository) = (Reference::parse(reference)?, call.repository.clone());
+        let unknown = reference.unknown(call);
+        let mark = move |_: &Registry, catalog: &mut Catalog| catalog.purge(&repository, &reference, Timestamp::now());
+        if call.method == Method::GET {
+            let plan = self.inspect(&call.space, move |this, _, mut catalog| mark(this, &mut catalog)).await?;
+            return json(&plan.ok_or(unknown)?.report);
+        }
+        let Marked { report: mut purge, files } = self.change(&call.space, Arc::new(mark)).await?.ok_or(unknown)?;
+        let servers = self.host.servers();
+        let erasures = join_all(servers.iter().map(|server| self.erase_on(server, &call.space).boxed()));
+        let (erased, copies) = join(erasures, self.host.remove_copies(call.space.namespace(), true)).await;
+        for (server, result) in servers.iter().zip(erased) {
+            match result {
+                Ok(()) => purge.servers.push(server.name.clone()),
+                Err(error) => purge.missing_servers.push(error.explain()),
+            }
+        }
+        purge.copies = copies?;
+        let name = call.space.image_name(&call.repository);
+        // A pod may have named one manifest of an index.
+        let digest = |copy: &KeptCopy| Digest::parse(copy.image.strip_prefix(&name)?.strip_prefix('@')?).ok();
+        purge.copies.kept.retain(|copy| digest(copy).is_some_and(|digest| files.contains(&digest)));
+        json(&purge)
+    }
+
+    async fn erase_on(self: &Arc<Self>, server: &Server, space: &Space) -> Result<()> {
+        let failed = |cause| Error::Peer { server: server.name.clone(), cause };
+        let erase = async {
+            if server.id == self.host.id() {
+                self.erase(space).await.map_err(|error| failed(error.explain()))
+            } else {
+                self.request_erasure(server, space).await
+            }
+        };
+        tokio::time::timeout(ERASE_TIMEOUT, erase).await.map_err(|_| failed("it has not responded".to_owned()))?
+    }
+
+    /// Deletes this server's files of purged images.
+    pub(crate) async fn erase(self: &Arc<Self>, space: &Space) -> Result<()> {
+        // A store that is behind would lack the purge, or a later push of the same files.
+        self.backend.barrier().await?;
+        let turn = self.sweeps.enter(space.owner()).await;
+        self.inspect(space, move |this, space, catalog| {
+            let _turn = turn;
+            let files = this.purged_files(space, &catalog)?;
+            this.usage.lock().remove(space);
+            for (folder, name) in &files {
+                // A client may be uploading the same content again.
+                if *folder == Folder::Partial && Digest::from_hex(name).is_some() {
+                    this.partials.remove_idle(this, space, name)?;
+                } else {
+                    this.files.remove(space, *folder, name)?;
+                }
+            }
+            Ok(this.files.sync_removals(space)?)
+        })
+        .await
+    }
+
+    /// The files of purged images that this server still has, also unfinished and damaged ones. This blocks.
+    pub(crate) fn purged_files(&self, space: &Space, catalog: &Catalog) -> Result<Vec<(Folder, String)>> {
+        let purged = catalog.hidden_files(|cause| cause == Cause::Purged);
+        let mut found = Vec::new();
+        if purged.is_empty() {
+            return Ok(found);
+        }
+        // Files move in this order, so none is missed on its way.
+        for folder in [Folder::Partial, Folder::Blobs, Folder::Trash] {
+            for entry in self.files.entries(space, folder)? {
+                let digest = entry.name.rsplit('-').next().and_then(Digest::from_hex);
+                if digest.is_some_and(|digest| purged.contains(&digest)) {
+                    found.push((folder, entry.name));
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Responds to a node's list of its copies with those that the cluster no longer has.
+    pub fn respond_to_node(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        async move { self.list_removed(request.into_body()).await.unwrap_or_else(Error::into_response) }.boxed()
+    }
+
+    async fn list_removed(self: &Arc<Self>, body: Body) -> Result<Response<Body>> {
+        let body = body.collect(REMOVED_NAMES_MAX * NAME_BYTES_MAX).await.map_err(Status::too_large)?;
+        let names: OrdSet<String> =
+            serde_json::from_slice(&body).map_err(|_| Status::bad_request("expected a list of NAME@DIGEST"))?;
+        // The node deletes what is returned, so an outdated store must not respond.
+        self.backend.barrier().await?;
+        let removed = self.blocking(move |this| {
+            let mut removed = Vec::new();
+            for name in names {
+                if this.is_removed(&name)? {
+                    removed.push(name);
+                }
+            }
+            Ok(removed)
+        });
+        json(&removed.await?)
+    }
+
+    fn is_removed(&self, name: &str) -> Result<bool> {
+        let Some((namespace, rest)) = split_name(name) else { return Ok(false) };
+        let Some((repository, digest)) = rest.split_once('@') else { return Ok(false) };
+        let Ok(digest) = Digest::parse(digest) else { return Ok(false) };
+        let store = self.backend.store();
+        let Some(space) = Space::current(store, namespace)? else { return Ok(true) };
+        Ok(catalog::read_manifest(store, &space, repository, &digest)?.is_none())
+    }
+}
