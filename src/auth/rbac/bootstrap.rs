@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn the_table_is_understood_whole() {
         let objects = objects().unwrap();
-        assert_eq!(objects.len(), 159);
+        assert_eq!(objects.len(), 160);
         let admin = find(&objects, "clusterrolebindings", "cluster-admin");
         assert_eq!(admin["subjects"][0]["name"], "system:masters");
         let view = find(&objects, "clusterroles", "view");
