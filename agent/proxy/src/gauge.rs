@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 use tokio::io::ReadBuf;
 use tokio::time::Instant;
 
-/// The percentages of the limit at which the levels begin.
+/// Below this percentage of the limit, buffers may grow for the sake of speed.
+const PLENTIFUL: u64 = 25;
+/// The percentages at which the levels begin.
 const SHORT: u64 = 70;
 const EXHAUSTED: u64 = 80;
 const CRITICAL: u64 = 90;
@@ -53,6 +55,7 @@ pub(crate) struct Gauge {
     memory: Option<Arc<dyn ProcessMemory>>,
     /// Spares each read the lock while memory is ample.
     is_ample: AtomicBool,
+    is_plentiful: AtomicBool,
     unmeasured: AtomicUsize,
     state: Mutex<State>,
 }
@@ -67,11 +70,21 @@ struct State {
 
 impl Gauge {
     pub(crate) fn new(memory: Option<Arc<dyn ProcessMemory>>) -> Self {
-        Self { memory, is_ample: AtomicBool::new(true), unmeasured: AtomicUsize::new(0), state: Mutex::default() }
+        Self {
+            memory,
+            is_ample: AtomicBool::new(true),
+            is_plentiful: AtomicBool::new(true),
+            unmeasured: AtomicUsize::new(0),
+            state: Mutex::default(),
+        }
     }
 
     pub(crate) fn level(&self) -> Level {
         if self.is_ample.load(Relaxed) { Level::Ample } else { self.recent(|state| state.level) }
+    }
+
+    pub(crate) fn is_plentiful(&self) -> bool {
+        self.is_plentiful.load(Relaxed)
     }
 
     /// The level that a new connection or request meets.
@@ -123,6 +136,7 @@ impl Gauge {
             None if used >= SHORT => Level::Short,
             None => Level::Ample,
         };
+        self.is_plentiful.store(used < PLENTIFUL, Relaxed);
         self.is_ample.store(state.level == Level::Ample, Relaxed);
     }
 }

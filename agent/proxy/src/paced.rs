@@ -1,8 +1,10 @@
 //! A stream that keeps the buffers behind it within the proxy's memory. Every connection, to clients and to backends, is one.
 //!
-//! hyper keeps a read buffer at its largest size, and has no way to shrink it. It offers that buffer to each read, however, so an
-//! idle stream can return its pages. When memory is exhausted, small messages still pass and large transfers wait. If that does
-//! not help, the streams whose peers take nothing are broken off first, because their buffers are full.
+//! hyper enlarges its read buffer whenever a read fills it, and has no way to shrink it. Only a sustained transfer therefore gets
+//! large reads. hyper also offers the unused part of the buffer to each read, so an idle stream can return those pages.
+//!
+//! When memory is exhausted, small messages still pass and large transfers wait. If that does not help, the streams whose peers
+//! take nothing are broken off first, because their buffers are full.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,7 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::gauge::{Gauge, Level, MEASUREMENT_VALID};
@@ -19,6 +21,10 @@ use crate::timer::Stall;
 /// A buffer of this size is given back when its stream has been silent for [`IDLE`].
 const LARGE_BUFFER: usize = 16 << 10;
 const IDLE: Duration = Duration::from_millis(500);
+/// The bytes of one read, just below the size at which hyper would enlarge its buffer again.
+const USUAL_READ: usize = LARGE_BUFFER - 1;
+/// After this many bytes without a pause, a stream may read any amount while memory is plentiful.
+const SUSTAINED: usize = 8 << 20;
 /// The bytes of one read while memory is exhausted. A stream that has that many is a large transfer.
 const SMALL_READ: usize = 4 << 10;
 /// How long a peer may take nothing while memory is exhausted.
@@ -62,10 +68,13 @@ impl<S: AsyncRead + Unpin> Paced<S> {
         let level = self.gauge.level();
         if level < Level::Exhausted {
             self.is_waiting = false;
-            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+            let may_grow = self.received >= SUSTAINED && self.gauge.is_plentiful();
+            return self.poll_read_at_most(cx, buffer, if may_grow { usize::MAX } else { USUAL_READ }).map_ok(drop);
         }
         if !self.is_waiting {
-            return self.poll_small_read(cx, buffer);
+            return self
+                .poll_read_at_most(cx, buffer, SMALL_READ)
+                .map_ok(|count| self.is_waiting = count == SMALL_READ);
         }
         if level == Level::Critical {
             return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
@@ -76,13 +85,15 @@ impl<S: AsyncRead + Unpin> Paced<S> {
         Poll::Pending
     }
 
-    fn poll_small_read(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut small = ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(SMALL_READ)));
-        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut small))?;
-        let count = small.filled().len();
-        self.is_waiting = small.remaining() == 0;
-        buffer.advance(count);
-        Poll::Ready(Ok(()))
+    fn poll_read_at_most(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+        most: usize,
+    ) -> Poll<io::Result<usize>> {
+        let room = buffer.remaining();
+        ready!(Pin::new(&mut (&mut self.stream).take(most as u64)).poll_read(cx, buffer))?;
+        Poll::Ready(Ok(room - buffer.remaining()))
     }
 }
 
@@ -139,7 +150,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Paced<S> {
 mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+    use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
     use tokio::time::timeout;
 
     use super::*;
@@ -167,6 +178,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn only_a_sustained_transfer_gets_large_reads_and_only_while_memory_is_plentiful() {
+        for (received, percent, expected) in [(0, 0, USUAL_READ), (SUSTAINED, 0, CAPACITY), (SUSTAINED, 25, USUAL_READ)]
+        {
+            let (memory, mut near, mut far) = pair();
+            let mut buffer = vec![0; CAPACITY];
+            memory.set(&near.gauge, percent);
+            for _ in 0..received / CAPACITY {
+                far.write_all(&buffer).await.unwrap();
+                near.read_exact(&mut buffer).await.unwrap();
+            }
+            far.write_all(&buffer).await.unwrap();
+            assert_eq!(near.read(&mut buffer).await.unwrap(), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn without_memory_small_messages_pass_and_a_large_transfer_waits() {
         let (memory, mut near, mut far) = pair();
         let mut buffer = vec![0; CAPACITY];
@@ -187,7 +214,7 @@ mod tests {
             memory.percent.store(75, Relaxed);
         };
         let (rest, ()) = tokio::join!(near.read(&mut buffer), recovery);
-        assert_eq!(rest.unwrap(), CAPACITY - SMALL_READ);
+        assert_eq!(rest.unwrap(), USUAL_READ);
         assert!(begin.elapsed() >= BLOCKED_MAX);
     }
 

@@ -52,8 +52,8 @@ impl ProcessMemory for Memory {
     fn percent_used(&self) -> Option<u64> {
         let cgroup = self.cgroup.as_ref()?;
         let (mut used, limit) = (number(&cgroup.usage)?, number(&cgroup.limit)?);
-        // The statistics are costly, and the proxy takes no measure at half of its limit.
-        if used > limit / 2 {
+        // The statistics are costly, and a use below a fifth of the limit decides nothing.
+        if used > limit / 5 {
             used = used.saturating_sub(cgroup.page_cache().unwrap_or(0));
         }
         used.saturating_mul(100).checked_div(limit)
