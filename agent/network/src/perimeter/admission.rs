@@ -50,6 +50,8 @@ pub struct Machine {
     /// The identifiers of the overlay's VXLAN links, and the machines that they send to.
     pub vnis: OrdSet<u32>,
     pub tunnel_ends: OrdSet<IpAddr>,
+    /// The MTU of the overlay's WireGuard link, if it exists.
+    pub wireguard_mtu: Option<u32>,
     /// A kernel without IPsec refuses rules that test for it.
     pub has_ipsec: bool,
 }
@@ -62,6 +64,9 @@ impl Machine {
         let mut machine = Self { node_ips: node_ips.to_vec(), has_ipsec, ..Self::default() };
         let (inside, networks) = (names::inside_links(instance_id), socket.networks()?);
         for link in socket.links()? {
+            if link.name == names::wireguard_link(instance_id) {
+                machine.wireguard_mtu = Some(link.mtu);
+            }
             if link.name.starts_with(names::LINK_PREFIX) || inside.contains(&link.name) {
                 continue;
             }
@@ -102,11 +107,9 @@ pub struct Admission {
 
 impl Admission {
     fn new(config: &NetworkConfig, machine: &Machine) -> Self {
-        let mut vnis = machine.vnis.clone();
-        vnis.extend((config.backend == OverlayBackend::Vxlan).then_some(VNI));
         Self {
             protected: [&config.cluster_cidrs[..], &config.service_cidrs].concat(),
-            vnis,
+            vnis: (config.backend == OverlayBackend::Vxlan).then_some(VNI).into_iter().collect(),
             own_ends: machine.node_ips.clone(),
             // The administrator routes these ranges, in ways that no Node shows.
             routed: if config.backend == OverlayBackend::None { config.cluster_cidrs.clone() } else { Vec::new() },
@@ -168,10 +171,11 @@ impl Admission {
         admission
     }
 
-    /// The pods and tunnels are the plug-in's. It may translate a client's packet to a pod's address before netfilter sees it.
-    pub fn of_cni(config: &NetworkConfig, machine: &Machine) -> Self {
-        let (protected, routed) = (config.service_cidrs.clone(), config.cluster_cidrs.clone());
-        Self { protected, routed, own_ends: machine.node_ips.clone(), ..Self::default() }
+    /// The pods are left to the plug-in, which may translate a client's packet to a pod's address before netfilter sees it.
+    /// A VXLAN link of ours has no peers then.
+    pub fn of_cni(config: &NetworkConfig, machine: &Machine, has_service_proxy: bool) -> Self {
+        let protected = if has_service_proxy { config.service_cidrs.clone() } else { Vec::new() };
+        Self { protected, routed: config.cluster_cidrs.clone(), ..Self::new(config, machine) }
     }
 }
 

@@ -68,25 +68,31 @@ impl Perimeter {
         self.report(outcome);
     }
 
-    /// Admits the nodes. One that is not `is_clear` may send only through WireGuard and the relay. Returns whether that has succeeded.
+    /// Admits the nodes. One that is not `is_clear` may send only through WireGuard and the relay.
+    /// Returns false if this must be repeated, after a failure or once the overlay has replaced a link.
     pub(crate) fn sync(
         &mut self,
         node_ips: &[IpAddr],
         nodes: &OrdMap<String, Node>,
         is_clear: &dyn Fn(&Node) -> bool,
     ) -> bool {
-        let outcome = Machine::read(&self.config.instance_id, node_ips)
-            .and_then(|machine| self.write(&machine, Admission::of_nodes(&self.config, &machine, nodes, is_clear)));
-        self.report(outcome)
+        let mut has_old_link = false;
+        let outcome = Machine::read(&self.config.instance_id, node_ips).and_then(|machine| {
+            let admission = Admission::of_nodes(&self.config, &machine, nodes, is_clear);
+            has_old_link = !machine.vnis.is_subset(&admission.vnis);
+            self.write(&machine, admission)
+        });
+        self.report(outcome) && !has_old_link
     }
 
     fn write(&mut self, machine: &Machine, mut admission: Admission) -> Result<(), NetlinkError> {
         let has_cni = cni::is_active(&self.config.agent_dir);
-        if has_cni && !self.has_service_proxy {
-            return self.kernel.delete();
-        }
         if has_cni {
-            admission = Admission::of_cni(&self.config, machine);
+            admission = Admission::of_cni(&self.config, machine, self.has_service_proxy);
+        }
+        admission.vnis.extend(&machine.vnis);
+        if admission.protected.is_empty() && admission.vnis.is_empty() {
+            return self.kernel.delete();
         }
         admission.protected.extend(self.added_service_ips.iter().map(|ip| ipnet::IpNet::from(*ip)));
         self.kernel.apply(rules::ruleset(&self.config, machine, &admission, has_cni))

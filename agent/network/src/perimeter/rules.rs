@@ -4,6 +4,7 @@
 //! looked up by its destination. The other two base chains test for the tunnel's port first.
 
 use coracle_apimachinery::address::PRIVATE_RANGES;
+use coracle_common::overlay::OverlayBackend;
 use ipnet::IpNet;
 
 use super::admission::{Admission, Machine, Uplink};
@@ -18,6 +19,8 @@ use crate::{NetworkConfig, names};
 
 /// After connection tracking, and before destination NAT, so that node ports and external addresses are not taken for pods.
 const PRIORITY: i32 = -140;
+/// The bytes of the IPv6 and TCP headers.
+const TCP_V6_HEADERS: u32 = 60;
 const FAMILIES: [Family; 2] = [Family::Ip, Family::Ip6];
 /// The chain for packets that claim a pod's address on an uplink.
 const POD_SOURCE: &str = "pod-source";
@@ -34,6 +37,9 @@ pub fn ruleset(config: &NetworkConfig, machine: &Machine, admission: &Admission,
     table.connections(config, has_cni);
     if !admission.vnis.is_empty() {
         table.tunnels(config);
+    }
+    if let Some(mtu) = machine.wireguard_mtu.filter(|_| config.backend == OverlayBackend::Vxlan) {
+        table.segments(&names::wireguard_link(&config.instance_id), mtu);
     }
     let decrypted = machine.has_ipsec.then(|| (ANY, vec![Expr::WasDecrypted, Expr::Return]));
     table.chain(PUBLIC_LINK, None, decrypted.into_iter().chain([(ANY, vec![Expr::Drop])]).collect());
@@ -115,6 +121,17 @@ impl Table<'_> {
         });
         let disguised = [from_pod(true), vec![Expr::WasDnat]].map(|origin| (ANY, [origin, vec![Expr::Drop]].concat()));
         self.chain("forwarded-tunnel", None, to_pods.chain(disguised).collect());
+    }
+
+    /// Pods keep the MTU of VXLAN, whose largest packets need IP fragments in WireGuard. Smaller segments spare TCP those.
+    fn segments(&mut self, link: &str, mtu: u32) {
+        let extra = OverlayBackend::WireguardNative.overhead(false) - OverlayBackend::Vxlan.overhead(false);
+        let size = u16::try_from(mtu.saturating_sub(extra + TCP_V6_HEADERS)).unwrap_or(u16::MAX);
+        let is_tcp = [Expr::L4Proto(0), Expr::Equal(0, vec![libc::IPPROTO_TCP as u8])];
+        let rules = [Expr::InName(0), Expr::OutName(0)].map(|name| {
+            (ANY, [&[name, Expr::Equal(0, link_key(link))], &is_tcp[..], &[Expr::LimitMss(size)]].concat())
+        });
+        self.chain("wireguard-segments", Some(NF_FORWARD), rules.into());
     }
 
     /// No member sends on a public link that lacks the node's address, so the address of one is forged there.

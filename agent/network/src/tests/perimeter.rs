@@ -81,6 +81,29 @@ fn a_public_network_reaches_only_what_is_published_and_a_private_one_everything(
 }
 
 #[test]
+fn with_cni_plug_ins_only_cluster_ips_are_closed_to_a_public_network() {
+    if !can_vxlan() {
+        return;
+    }
+    let cluster = Cluster::new("0000c1h", OverlayBackend::Vxlan, Families::Both, 1);
+    cluster.tell_all();
+    let (host, stranger) = (&cluster.hosts[0], &cluster.outside);
+    let (pod, ips) = host.pod_of_all_families("a", Vec::new());
+    publish(host, &ips);
+    route_to(stranger, ["192.0.2.1", "2001:db8::1"]);
+    let neighbour = add_lan(&cluster, "192.168.1.", "fd00:1::");
+    std::fs::create_dir(host.config.agent_dir.join("cni")).unwrap();
+    std::fs::write(host.config.agent_dir.join("cni/active"), "").unwrap();
+    host.overlay.send(overlay::Input::Disturbed);
+    cluster.settle();
+    for (ip, service) in ips.iter().zip(["10.43.0.50:80", "[fd43::50]:80"]) {
+        assert!(stranger.ask(&at(ip, 8080)).is_ok() && neighbour.ask(service).is_ok() && pod.ask(service).is_ok());
+        assert_eq!(stranger.probe(service), Err(TimedOut));
+    }
+    assert!(host.nft().contains("goto tunnel"), "the idle VXLAN link stays closed");
+}
+
+#[test]
 fn forged_sources_do_not_pass_an_uplink() {
     if !can_vxlan() {
         return;
@@ -227,9 +250,7 @@ fn flannels_identifier_is_filtered_only_during_a_migration() {
     for (event, arrives) in [(Event::Applied(object("n2", &node)), false), (Event::Deleted(object("n2", "{}")), true)] {
         cluster.notify(&event);
         cluster.settle();
-        // The identifier stays filtered until the link that has it is gone.
-        cluster.hosts[0].overlay.send(overlay::Input::Disturbed);
-        cluster.settle();
+        until("the rules follow", || cluster.hosts[0].nft().contains("@th,96,24 0x1 goto forwarded-tunnel") != arrives);
         bind(&pod, "0.0.0.0:0").send_to(&[8, 0, 0, 0, 0, 0, 1, 0], "192.0.2.200:8472").unwrap();
         assert_arrives(&receiver, arrives);
     }
