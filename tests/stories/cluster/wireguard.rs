@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::hosts::{Cluster, Role};
-use super::pod_routes::WebPod;
+use super::pod_routes::{WebPod, field};
 use super::relay::addresses::reaches_host_listener;
 use super::relay::encryption::{SWITCH_OFF, Sites, previous};
 use super::relay::{
@@ -16,6 +16,7 @@ use super::relay::{
 use super::sites::Nat;
 use super::switch::Weather;
 use crate::assert_eventually;
+use crate::harness::ip;
 
 pub(super) const BACKEND: &str = "--flannel-backend=wireguard-native";
 const BLOCK_UDP: &str =
@@ -186,6 +187,7 @@ fn a_node_behind_a_random_nat_returns_to_the_direct_path_without_loss() {
 fn a_public_pair_of_a_default_cluster_uses_wireguard_while_that_carries_its_largest_packets() {
     Sites::new(true, None).stay_unreadable(|sites, pods| {
         let router = &sites.cluster.hosts[sites.router];
+        assert!(pods.segment_size() <= 1500 - 60 - 40, "a segment needs fragments");
         for obstacle in [NO_WIREGUARD, DROP_FRAGMENTS] {
             router.nft(obstacle);
             sites.path_is("relayed", "tls");
@@ -212,6 +214,25 @@ fn a_default_cluster_mixes_wireguard_through_nat_with_a_clear_private_pair() {
     path_is(&cluster, "s1", "a1", "direct");
     cluster.hosts[0].kill9();
     connections.iter().for_each(Connection::echoes);
+}
+
+#[test]
+#[ignore = "needs a kernel with WireGuard"]
+fn two_ipv6_links_make_a_dual_stack_pair_use_wireguard() {
+    let mut cluster = Cluster::empty();
+    let families = ["--cluster-cidr=10.42.0.0/16,fd42::/56", "--service-cidr=10.43.0.0/16,fd43::/112"];
+    let hosts = [cluster.add(Role::Server, &families), cluster.add(Role::Agent, &[])];
+    for host in hosts {
+        let namespace = &cluster.hosts[host].namespace;
+        ip(&format!("-n {namespace} addr add 2001:db8:{host}::1/64 dev eth0 nodad"));
+        ip(&format!("-n {namespace} route add 2001:db8::/32 dev eth0"));
+    }
+    cluster.start(0);
+    cluster.wait_ready(0);
+    let [first, second] = pods_on(&mut cluster, hosts);
+    assert_eq!(path_is(&cluster, "s1", "a1", "direct")["encryption"], "wireguard");
+    datagrams_pass(&first, &second);
+    first.reaches(&format!("http://[{}]:8080/", field(&cluster, "pod/a1", ".status.podIPs[1].ip")));
 }
 
 #[test]

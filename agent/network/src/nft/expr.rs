@@ -140,6 +140,8 @@ pub enum Expr {
     RejectReset,
     /// Lower the maximum segment size of a SYN to what the route carries.
     ClampMss,
+    /// Lower the maximum segment size of a SYN to this number.
+    LimitMss(u16),
     /// Verdict.
     Accept,
     /// Verdict.
@@ -205,6 +207,17 @@ fn route_test(list: &mut Writer<'_>, keys: u32, property: u32, value: u32) {
         data.attr_be32(3, keys);
     });
     compare(list, 0, 0, &value.to_ne_bytes());
+}
+
+/// The kernel never raises the option, and leaves a packet without it unchanged.
+fn lower_mss(list: &mut Writer<'_>, register: Register) {
+    expression(list, "exthdr", |data| {
+        data.attr(2, &[TCPOPT_MAXSEG]);
+        data.attr_be32(3, 2);
+        data.attr_be32(4, 2);
+        data.attr_be32(6, 1);
+        data.attr_be32(7, number(register));
+    });
 }
 
 fn lookup(list: &mut Writer<'_>, key: Register, set: &str, to: Option<u32>) {
@@ -329,13 +342,11 @@ impl Expr {
                     data.attr_be32(4, 2);
                     data.attr_be32(5, 2);
                 });
-                expression(list, "exthdr", |data| {
-                    data.attr(2, &[TCPOPT_MAXSEG]);
-                    data.attr_be32(3, 2);
-                    data.attr_be32(4, 2);
-                    data.attr_be32(6, 1);
-                    data.attr_be32(7, number(0));
-                });
+                lower_mss(list, 0);
+            }
+            Self::LimitMss(size) => {
+                Self::Immediate(0, size.to_be_bytes().to_vec()).write(list, family);
+                lower_mss(list, 0);
             }
             Self::Accept => verdict(list, Verdict::Accept),
             Self::Return => verdict(list, Verdict::Return),

@@ -7,15 +7,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, setsockopt, socket, sockopt};
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, getsockopt, recv, setsockopt, socket, sockopt,
+};
 use nix::sys::time::TimeVal;
 
 use super::super::hosts::Host;
 use super::super::switch::inside;
 use super::{Cluster, Connection, Nat, Role, WebPod, datagrams_pass, finding, nothing_is_wrong, pods_on, row, status};
 use crate::assert_eventually;
+use crate::harness::run;
 
 const SECRET: &[u8] = b"salary-list-of-march";
+const BEACON_PORT: u16 = 9999;
 const SETTING: &str = "coracle.io/pod-encryption";
 /// The switch of the relay in a cluster that is older than it, and after the administrator has turned it off.
 pub(in super::super) const SWITCH_MISSING: &str = "defaults.coracle.io/relay-";
@@ -75,12 +79,13 @@ struct Beacon {
 
 impl Beacon {
     fn start(pod: &WebPod) -> Beacon {
-        let socket = Arc::new(pod.inside(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap()));
+        // A closed port would use up the pod's rate of ICMP errors, which `datagrams_pass` needs.
+        let socket = Arc::new(pod.inside(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, BEACON_PORT)).unwrap()));
         let shared = Arc::downgrade(&socket);
         std::thread::spawn(move || {
             while let Some(socket) = shared.upgrade() {
                 for node in 0..3 {
-                    let _ = socket.send_to(SECRET, (Ipv4Addr::new(10, 42, node, 2), 9999));
+                    let _ = socket.send_to(SECRET, (Ipv4Addr::new(10, 42, node, 2), BEACON_PORT));
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -106,6 +111,11 @@ pub(in super::super) struct Pods {
 }
 
 impl Pods {
+    /// The largest TCP segment of a new connection.
+    pub fn segment_size(&self) -> u32 {
+        getsockopt(&Connection::open(&self.pods[0], &self.pods[1]).0, sockopt::TcpMaxSeg).unwrap()
+    }
+
     pub fn assert_connected(&self) {
         self.connection.echoes();
         datagrams_pass(&self.pods[0], &self.pods[1]);
@@ -185,6 +195,13 @@ impl Sites {
             pods.connection.echoes();
             self.is_encrypted();
         }
+        // A reboot also loses the links, and with them the routes to other nodes.
+        self.cluster.hosts[self.agent].kill9();
+        let script = "for link in $(ip -o link | grep -o ': co[4wr]-[0-9a-f]*' | cut -c3-); do ip link del $link; done";
+        run(self.cluster.hosts[self.agent].command("sh").args(["-ec", script]));
+        self.cluster.start(self.agent);
+        pods.connection.echoes();
+        self.is_encrypted();
         capture.assert_unreadable("during a restart");
 
         change_path(self, &pods);
