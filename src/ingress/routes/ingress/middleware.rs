@@ -23,9 +23,11 @@ const KINDS: [Kind; 2] = [Kind::Middleware, Kind::LegacyMiddleware];
 const PROVIDER: &str = "@kubernetescrd";
 /// The other namespaces whose routes may use a Middleware. Without it all may, as under Traefik, unless it [`holds_credential`].
 pub const SHARE_ANNOTATION: &str = "coracle.io/share-with";
-/// Request headers that describe the connection. The value of any other one may be a credential.
-const PUBLIC_HEADERS: &str = "connection host upgrade x-forwarded-host x-forwarded-port x-forwarded-prefix x-forwarded-proto \
-    x-forwarded-protocol x-forwarded-scheme x-forwarded-ssl x-scheme";
+/// Request headers that describe the connection or the format. The value of any other one may be a credential.
+const PUBLIC_HEADERS: &str = "accept accept-encoding accept-language cache-control connection front-end-https host origin \
+    upgrade x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-prefix x-forwarded-proto x-forwarded-protocol \
+    x-forwarded-scheme x-forwarded-server x-forwarded-ssl x-frame-options x-real-ip x-robots-tag x-scheme x-script-name \
+    x-url-scheme";
 
 /// One Middleware.
 pub(super) struct Middleware<'a> {

@@ -187,7 +187,7 @@ fn a_middleware_with_a_credential_serves_other_namespaces_only_if_it_is_shared()
         (headers(json!({"Authorization": "Bearer secret"})), true),
         (headers(json!({"X-Forwarded-Proto": "https", "X-Forwarded-Access-Token": "secret"})), true),
         (json!({"forwardAuth": {"address": "https://sso.test", "tls": {"certSecret": "client"}}}), true),
-        (headers(json!({"X-Forwarded-Proto": "https", "Cookie": ""})), false),
+        (headers(json!({"X-Forwarded-Proto": "https", "X-Script-Name": "/app", "Cookie": ""})), false),
         (json!({"forwardAuth": {"address": "https://sso.test"}}), false),
     ] {
         assert_eq!(crate::holds_credential(&spec), is_private, "{spec}");
