@@ -10,6 +10,7 @@ use coracle_routes::{Kind, Objects, WantedCertificate};
 
 use crate::acme::issued::{Issued, Leaf};
 use crate::acme::resolvers::Issuers;
+use crate::acme::zones::is_within;
 use crate::acme::{Need, Obstacle};
 use crate::notices::{self, Notice, Remedy, Severity};
 use crate::{AcmeSettings, records};
@@ -18,6 +19,9 @@ use crate::{AcmeSettings, records};
 const MAX_HOSTS: usize = 100;
 /// Host names that a message lists.
 const NAMED_MAX: usize = 3;
+/// Domains that are reserved, or commonly used, for private networks and documentation.
+const PRIVATE_DOMAINS: &str =
+    "arpa corp example example.com example.net example.org home internal invalid lan local localdomain localhost test";
 
 /// The input of [`survey`].
 pub(crate) struct Situation<'a> {
@@ -181,6 +185,7 @@ fn summary(names: &[String]) -> String {
 
 /// Why no order can succeed for a host.
 fn why_impossible(host: &str, user: &WantedCertificate, acme: &AcmeSettings) -> Option<&'static str> {
+    let is_below = |domain| is_within(host, domain);
     if !coracle_apimachinery::names::dns1123_subdomain(host.strip_prefix("*.").unwrap_or(host)).is_empty() {
         Some("it is not a host name")
     } else if acme.zone(host).is_some_and(|zone| !zone.permits(&user.owner.name.namespace)) {
@@ -189,7 +194,7 @@ fn why_impossible(host: &str, user: &WantedCertificate, acme: &AcmeSettings) -> 
         Some("a wildcard needs a DNS-01 challenge, which --acme-dns-file enables")
     } else if host.parse::<IpAddr>().is_ok() {
         Some("it is an IP address")
-    } else if acme.is_public() && !coracle_routes::is_public_name(host) {
+    } else if acme.is_public() && (!host.contains('.') || PRIVATE_DOMAINS.split(' ').any(is_below)) {
         Some("it is not a public name")
     } else {
         None

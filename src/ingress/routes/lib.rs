@@ -61,7 +61,6 @@ pub use excerpts::{Excerpts, Omission, Outcome};
 pub use incremental::ledger::{Admission, Charge, Ledger, Limit};
 pub use ingress::class::{ADDRESSES_ANNOTATION, ALIAS_CLASSES, CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION};
 pub use ingress::middleware::{SHARE_ANNOTATION, holds_credential};
-pub use names::{is_public_name, is_within};
 pub use objects::{Difference, Id, Identity, Kind, Objects};
 pub use references::References;
 pub use report::{Problem, Report, WantedCertificate};

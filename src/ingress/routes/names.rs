@@ -9,21 +9,6 @@ use crate::table::{Host, Name};
 
 /// One more than the bytes of the longest name in DNS. Longer ones are cut, and match no request either way.
 const HOST_MAX: usize = 254;
-/// Domains that are reserved, or commonly used, for private networks and documentation.
-const PRIVATE_DOMAINS: &str =
-    "arpa corp example example.com example.net example.org home internal invalid lan local localdomain localhost test";
-
-/// Whether a DNS name in lower case can exist on the internet, and so get a certificate from a public CA.
-#[must_use]
-pub fn is_public_name(host: &str) -> bool {
-    host.contains('.') && !PRIVATE_DOMAINS.split(' ').any(|domain| is_within(host, domain))
-}
-
-/// Whether a name is `domain` or lies below it.
-#[must_use]
-pub fn is_within(host: &str, domain: &str) -> bool {
-    host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
-}
 
 /// A host in the order of DNS, from the right: a wildcard comes directly before the names that it covers.
 #[derive(Clone, Debug, PartialEq, Eq)]

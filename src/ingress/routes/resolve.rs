@@ -154,6 +154,11 @@ pub(crate) fn host_target(objects: &Objects, options: &Options, host: &str, port
     Ok(in_cluster().unwrap_or(Target::External { host, port }))
 }
 
+/// Whether a target is neither a Service nor the DNS name of one.
+pub(crate) fn is_outside_cluster(target: &Target) -> bool {
+    matches!(target, Target::External { host, .. } if service_of_host(host).is_none())
+}
+
 /// Splits `SERVICE.NAMESPACE.svc[.DOMAIN]` into the Service and the domain.
 pub(crate) fn service_of_host(host: &str) -> Option<(Name, String)> {
     let host = host.trim_end_matches('.').to_ascii_lowercase();

@@ -434,6 +434,8 @@ pub struct BackendTls {
 pub enum Trust {
     /// Only where the replaced controller does not verify either.
     Unverified,
+    /// Anybody on a private path. Across the internet, the machine's CAs and these in PEM.
+    UnlessPrivate(Vec<u8>),
     /// The machine's CAs.
     System,
     /// CA certificates in PEM.

@@ -12,7 +12,7 @@ mod owners;
 mod passing;
 mod protocols;
 mod reuse;
-mod support;
+pub(crate) mod support;
 mod telemetry;
 mod tenants;
 mod tls;

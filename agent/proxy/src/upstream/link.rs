@@ -21,7 +21,7 @@ use crate::paced::Paced;
 use crate::server::keep_alive;
 
 /// The headers of an HTTP/1.1 response.
-const MAX_FIELDS: usize = 1000;
+pub(crate) const MAX_FIELDS: usize = 1000;
 
 pub(super) enum Link {
     /// It is in a pool or in one lease.
@@ -123,9 +123,10 @@ pub(super) async fn dial(
     let connecting = async {
         let stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).and_then(|()| keep_alive(&stream)).map_err(failed)?;
+        let local = stream.local_addr().map_err(failed)?;
         let stream = Watched::new(stream, control);
         let Some(tls) = tls else { return Ok(Box::new(Paced::new(Lenient::new(stream), gauge)) as Io) };
-        let mut config = rustls::ClientConfig::clone(&tls.config);
+        let mut config = tls.config(local.ip(), address.ip()).clone();
         config.alpn_protocols = protocol.into_iter().map(<[u8]>::to_vec).collect();
         let name = tls.name.clone().unwrap_or_else(|| address.ip().into());
         match coracle_http::tls::connect(Arc::new(config), name, Box::new(stream)).await {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_http::tls::{self, OwnCertificate};
 use coracle_routes::table::{Backend, BackendTls, Protocol, Reuse, Target, Trust};
@@ -48,7 +49,9 @@ pub(super) struct TlsClient {
     pub id: u64,
     /// `None` stands for the endpoint's address.
     pub name: Option<ServerName<'static>>,
-    pub config: Arc<ClientConfig>,
+    config: Arc<ClientConfig>,
+    /// Replaces `config` on a private path.
+    private_config: Option<Arc<ClientConfig>>,
     settings: Arc<BackendTls>,
 }
 
@@ -143,27 +146,48 @@ impl Registry {
             (&a.trust, &a.subject_alt_names, &a.client_certificate)
                 == (&b.trust, &b.subject_alt_names, &b.client_certificate)
         });
-        let config = match similar {
-            Some(similar) => similar.config.clone(),
-            None => client_config(settings)
+        let (config, private_config) = match similar {
+            Some(similar) => (similar.config.clone(), similar.private_config.clone()),
+            None => client_configs(settings)
                 .inspect_err(|error| tracing::warn!(%error, "invalid TLS settings of a backend"))
                 .ok()?,
         };
         self.last_tls_id += 1;
-        let client = Arc::new(TlsClient { id: self.last_tls_id, name, config, settings: settings.clone() });
+        let client =
+            Arc::new(TlsClient { id: self.last_tls_id, name, config, private_config, settings: settings.clone() });
         self.tls.push(client.clone());
         Some(client)
     }
 }
 
-fn client_config(settings: &BackendTls) -> Result<Arc<ClientConfig>, tls::ConfigError> {
-    let trust = match &settings.trust {
-        Trust::Unverified => tls::Trust::Anybody,
-        Trust::System => tls::Trust::SystemAnd(Vec::new()),
-        Trust::Roots(pem) => tls::Trust::Only(tls::certificates(pem)),
-    };
+/// The `config` and `private_config` of a [`TlsClient`].
+fn client_configs(settings: &BackendTls) -> Result<(Arc<ClientConfig>, Option<Arc<ClientConfig>>), tls::ConfigError> {
     let own = settings.client_certificate.as_ref().map(|own| OwnCertificate::from_pem(&own.chain, &own.key));
-    tls::config_for_names(trust, own.transpose()?.as_ref(), &settings.subject_alt_names)
+    let own = own.transpose()?;
+    let config = |trust| tls::config_for_names(trust, own.as_ref(), &settings.subject_alt_names);
+    Ok(match &settings.trust {
+        Trust::Unverified => (config(tls::Trust::Anybody)?, None),
+        Trust::UnlessPrivate(pem) => {
+            (config(tls::Trust::SystemAnd(tls::certificates(pem)))?, Some(config(tls::Trust::Anybody)?))
+        }
+        Trust::System => (config(tls::Trust::SystemAnd(Vec::new()))?, None),
+        Trust::Roots(pem) => (config(tls::Trust::Only(tls::certificates(pem)))?, None),
+    })
+}
+
+impl TlsClient {
+    /// The configuration for a connection between two addresses. A name can lead anywhere, so only they show whether it stays on this
+    /// machine, in a private range or on one IPv6 link.
+    pub(super) fn config(&self, local: IpAddr, peer: IpAddr) -> &ClientConfig {
+        let is_near = match (local, peer) {
+            (IpAddr::V6(local), IpAddr::V6(peer)) => local.segments()[..4] == peer.segments()[..4],
+            _ => local == peer,
+        };
+        match &self.private_config {
+            Some(config) if is_near || is_private(peer) => config,
+            _ => &self.config,
+        }
+    }
 }
 
 impl Upstream {

@@ -279,3 +279,35 @@ async fn an_upload_outlasts_its_response_but_not_for_ever() {
         assert_eq!(request.ends_with(&body), is_whole);
     }
 }
+
+#[tokio::test]
+async fn a_default_skips_verification_only_on_a_private_path() {
+    use coracle_routes::table::{Backend, BackendTls, Trust};
+
+    use crate::tests::support::{self, acceptor, certificate};
+
+    let own = certificate(&["shop.test"]);
+    for (local, peer, roots, is_accepted) in [
+        ("192.168.1.2", "192.168.7.7", &[][..], true),
+        ("203.0.113.2", "203.0.113.2", &[], true),
+        ("2001:db8::2", "2001:db8::7", &[], true),
+        ("192.168.1.2", "203.0.113.7", &[], false),
+        ("203.0.113.2", "203.0.113.7", &[], false),
+        ("2001:db8::2", "2001:db8:0:1::7", &[], false),
+        ("192.168.1.2", "203.0.113.7", &own.chain, true),
+    ] {
+        let settings = BackendTls {
+            server_name: "shop.test".to_owned(),
+            trust: Trust::UnlessPrivate(roots.to_vec()),
+            subject_alt_names: Vec::new(),
+            client_certificate: None,
+        };
+        let backend = Backend { tls: Some(Arc::new(settings)), ..support::backend("web") };
+        let tls = Registry::default().upstream(&backend).tls.unwrap();
+        let config = Arc::new(tls.config(local.parse().unwrap(), peer.parse().unwrap()).clone());
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let connecting = coracle_http::tls::connect(config, tls.name.clone().unwrap(), Box::new(near));
+        let (connected, _accepted) = tokio::join!(connecting, acceptor(&own).accept(far));
+        assert_eq!(connected.is_ok(), is_accepted, "from {local} to {peer}");
+    }
+}

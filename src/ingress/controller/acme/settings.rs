@@ -7,7 +7,7 @@ use url::Url;
 
 use super::dns::Provider;
 use super::resolvers::{CertificateResolver, PROVIDER};
-use super::zones::Zone;
+use super::zones::{Zone, is_within};
 
 /// The values of `--acme-*`, or of one of Traefik's resolvers.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ impl AcmeSettings {
 
     /// The most specific zone of a host.
     pub(crate) fn zone(&self, host: &str) -> Option<&Zone> {
-        self.zones.iter().filter(|zone| coracle_routes::is_within(host, &zone.name)).max_by_key(|zone| zone.name.len())
+        self.zones.iter().filter(|zone| is_within(host, &zone.name)).max_by_key(|zone| zone.name.len())
     }
 
     pub(super) fn provider(&self, host: &str) -> Option<&Provider> {

@@ -68,3 +68,8 @@ impl Zone {
         self.namespaces.iter().any(|listed| listed == "*" || listed == namespace)
     }
 }
+
+/// Whether a host is a domain or below it.
+pub(crate) fn is_within(host: &str, domain: &str) -> bool {
+    host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}

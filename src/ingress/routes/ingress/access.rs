@@ -17,7 +17,7 @@ use crate::filter::{AuthOptions, ExternalAuth, Refusal};
 use crate::message::Message;
 use crate::objects::{Kind, Objects};
 use crate::resolve;
-use crate::table::{Backend, Host, Name, Protocol, Reuse, Target};
+use crate::table::{Backend, Name, Protocol, Reuse};
 
 /// Bytes of a Secret with users, in base64.
 const USERS_SIZE_MAX: usize = 128 * 1024;
@@ -156,16 +156,6 @@ pub(super) fn service_of_url(url: &str, namespace: &str) -> Option<Name> {
         [service, namespace] => Some(Name::new(namespace, service)),
         _ => resolve::service_of_host(&host).map(|(name, _)| name),
     }
-}
-
-/// Whether an authentication server has a public address, or a public name other than `own`, whose certificate may be self-signed.
-pub(super) fn is_on_internet(server: &Backend, own: &Host) -> bool {
-    let Some(Target::External { host, .. }) = &server.target else { return false };
-    if let Some(ip) = address::parse_ip(host) {
-        return !address::is_private(ip);
-    }
-    let is_own = matches!(own, Host::Exact(name) if name == host);
-    !is_own && resolve::service_of_host(host).is_none() && crate::is_public_name(host)
 }
 
 /// External authentication by a GET request to `url`. The error does not quote the URL, whose query may hold a token.

@@ -53,6 +53,7 @@ pub(super) fn resolve<'a>(
 
     let (protocol, is_tls) = settings.protocol.or(requested.protocol).unwrap_or_else(|| implied(ingress, &port));
     let mut trust = settings.trust.clone();
+    trust.needs_private_path &= resolve::is_outside_cluster(&port.target);
     if trust.roots.is_some() && trust.server_name.is_none() && port.external_name.is_none() {
         trust.names = service_names(&name, &builder.options.cluster_domain);
         trust.server_name = trust.names.first().cloned();

@@ -488,6 +488,7 @@ impl<'a> Reader<'_, '_, 'a> {
         let trust = &mut self.settings.trust;
         let is_bare = self.settings.protocol.is_some() && trust.roots.is_none() && trust.server_name.is_none();
         trust.is_unverified = class != "traefik" && !verifies.unwrap_or(class != "nginx" && !is_bare);
+        trust.needs_private_path = verifies.is_none();
     }
 
     fn backend_identity(&mut self) {

@@ -23,7 +23,7 @@ use crate::cluster::telemetry::{self, INGRESS, RouteLabel};
 use crate::filter::{Dialect, Filter, Refusal};
 use crate::incremental::inputs::Input;
 use crate::is_ingress_port;
-use crate::table::{Host, Match, Origin, PathMatch, Route, Rule, Stream};
+use crate::table::{Host, Match, Origin, PathMatch, Route, Rule, Stream, Trust};
 
 /// cert-manager's solvers respond below it, before the host has a certificate.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -405,14 +405,14 @@ impl<'a, 'b> Compiler<'_, 'b, 'a> {
         };
         let auth = access::external_auth(self.builder, self.ingress.namespace(), &url, &BackendTrust::default());
         let mut auth = auth.map_err(|error| format!("annotation {NGINX}auth-url {error}"))?;
-        // The server gets every visitor's credentials, so it is always verified if the way there crosses the internet.
-        let may_skip = self.ingress.class != "traefik" && !access::is_on_internet(&auth.backend, host);
-        if let Some(tls) = auth.backend.tls.as_mut().filter(|_| may_skip) {
+        if let Some(tls) = auth.backend.tls.as_mut().filter(|_| self.ingress.class != "traefik") {
             // A server outside the cluster may have a certificate that the machine trusts, and then needs no remedy.
             let is_service = matches!(auth.backend.target, Some(crate::table::Target::Service { .. }));
             let findings = if is_service { &mut *self.findings } else { &mut Findings::default() };
             if super::transport::may_skip_verification(self.builder.objects, "the server of auth-url", findings) {
-                Arc::make_mut(tls).trust = crate::table::Trust::Unverified;
+                let is_outside = auth.backend.target.as_ref().is_some_and(crate::resolve::is_outside_cluster);
+                Arc::make_mut(tls).trust =
+                    if is_outside { Trust::UnlessPrivate(Vec::new()) } else { Trust::Unverified };
             }
         }
         if paths::follows(self.builder, self.ingress, "nginx") {

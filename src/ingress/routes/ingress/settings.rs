@@ -77,6 +77,8 @@ pub(super) struct PendingAuth {
 #[derive(Clone, Default)]
 pub(super) struct BackendTrust {
     pub is_unverified: bool,
+    /// Whether `is_unverified` holds only on a private path, because it is a default that nobody has chosen.
+    pub needs_private_path: bool,
     /// As [`BackendTls::subject_alt_names`].
     pub names: Vec<String>,
     /// In PEM. Without them the machine's CAs apply.
@@ -89,7 +91,11 @@ impl BackendTrust {
     pub(super) fn into_tls(self, default_name: &str) -> BackendTls {
         BackendTls {
             server_name: self.server_name.unwrap_or_else(|| default_name.to_owned()),
-            trust: if self.is_unverified { Trust::Unverified } else { self.roots.map_or(Trust::System, Trust::Roots) },
+            trust: match (self.is_unverified, self.needs_private_path) {
+                (true, true) => Trust::UnlessPrivate(self.roots.unwrap_or_default()),
+                (true, false) => Trust::Unverified,
+                (false, _) => self.roots.map_or(Trust::System, Trust::Roots),
+            },
             subject_alt_names: self.names,
             client_certificate: self.client_certificate,
         }

@@ -14,24 +14,32 @@ fn new_cluster(transport: &str) -> Cluster {
 }
 
 #[test]
-fn an_authentication_server_on_the_internet_is_verified() {
+fn a_server_outside_the_cluster_goes_unverified_by_default_only_on_a_private_path() {
     for class in ["nginx", "coracle"] {
         for (server, expected) in [
-            ("sso.provider.net", Trust::System),
-            ("198.51.100.7", Trust::System),
-            ("[2001:db8::7]", Trust::System),
-            ("192.168.1.7", Trust::Unverified),
-            ("sso.lan", Trust::Unverified),
-            ("web.a.svc:80", Trust::Unverified),
-            ("$host", Trust::Unverified),
+            ("sso.provider.net", Trust::UnlessPrivate(Vec::new())),
+            ("198.51.100.7", Trust::UnlessPrivate(Vec::new())),
+            ("web.a.svc", Trust::Unverified),
+            ("absent.a.svc", Trust::Unverified),
         ] {
-            let ingress = rule("shop.firm.net/=web").class(class).nginx("auth-url", &format!("https://{server}/auth"));
-            let served = new_cluster("").ingress("a/web", ingress).compile();
-            let trust = served.route("shop.firm.net/").filters.iter().find_map(|filter| match filter {
-                Filter::ExternalAuth(auth) => auth.backend.tls.as_ref().map(|tls| tls.trust.clone()),
-                _ => None,
-            });
-            assert_eq!(trust, Some(expected), "{class} {server}");
+            let trust_of = |ingress: Ingress| {
+                let mut cluster = new_cluster("");
+                let spec = json!({"type": "ExternalName", "externalName": server});
+                cluster.put(Kind::Service, "a/alias", json!({"spec": spec}));
+                let served = cluster.ingress("a/web", ingress).compile();
+                let route = served.route("h.test/");
+                let auth = route.filters.iter().find_map(|filter| match filter {
+                    Filter::ExternalAuth(auth) => Some(&auth.backend),
+                    _ => None,
+                });
+                auth.unwrap_or(&route.backends[0]).tls.as_ref().unwrap().trust.clone()
+            };
+            let alias = || rule("h.test/=alias").class(class).nginx("backend-protocol", "HTTPS");
+            assert_eq!(trust_of(alias()), expected, "{class} {server}");
+            let declined = || alias().nginx("proxy-ssl-verify", "off");
+            assert_eq!(trust_of(declined()), Trust::Unverified, "{class} {server}");
+            let url = format!("https://{server}:80/auth");
+            assert_eq!(trust_of(declined().nginx("auth-url", &url)), expected, "{class} {url}");
         }
     }
 }
