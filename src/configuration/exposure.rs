@@ -24,6 +24,10 @@ struct Hidden {
     variables: OrdMap<String, String>,
 }
 
+fn has_secret(flag: &str, value: &str) -> bool {
+    secrecy::shown(flag, value) != value
+}
+
 /// None if the command line has no secret, or is invalid.
 fn split(role: Role, mut rest: &[String]) -> Option<Hidden> {
     let cli = Cli::command();
@@ -31,10 +35,15 @@ fn split(role: Role, mut rest: &[String]) -> Option<Hidden> {
     let given = sources::command_line(command, rest).ok()?;
     let (mut names, mut variables) = (Vec::new(), OrdMap::new());
     for (name, values) in &given {
-        let variable = find_flag(command, name).and_then(sources::variable);
+        let variable = find_flag(command, name).map_or_else(|| Some(sources::variable_of(name)), sources::variable);
         // An empty flag hides the other sources, which an empty variable does not.
         let value = values.last().filter(|value| !value.text.trim().is_empty());
-        if let (Secrecy::Secret, Some(variable), Some(value)) = (secrecy::of(name), variable, value) {
+        // A variable holds one value, and only the last of several secrets counts.
+        let fits = values.len() == 1 || secrecy::of(name) == Secrecy::Secret;
+        if let Some((variable, value)) = variable.zip(value)
+            && fits
+            && has_secret(name, &value.text)
+        {
             names.push(name.as_str());
             variables.insert(variable, value.text.clone());
         }
@@ -103,7 +112,7 @@ impl Configuration {
                 (Secrecy::SecretFile | Secrecy::Document, _) if name != REGISTRIES => {
                     named.push(value.text.clone().into())
                 }
-                (_, Origin::File { path, .. }) if secrecy::shown(name, &value.text) != value.text => {
+                (_, Origin::File { path, .. }) if has_secret(name, &value.text) => {
                     files.push(path.clone());
                 }
                 _ => {}
@@ -143,6 +152,7 @@ mod tests {
             ("--token hunter2 --audit", "--audit"),
             ("--audit false -t hunter1 -v --token=hunter2", "--audit false -v"),
             ("-thunter2 --kubelet-arg --max-pods=9 --agent-token -hunter3", "--kubelet-arg --max-pods=9"),
+            ("--cluster-secret hunter2 --etcd-s3-proxy http://me:hunter3@proxy --audit", "--audit"),
             ("--etcd-s3-secret-key hunter2 --token-file /t --alert-url=https://ntfy.sh/hunter3", "--token-file /t"),
         ] {
             let hidden = split(Role::Server, &words(given)).unwrap();
