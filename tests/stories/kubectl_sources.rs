@@ -53,6 +53,13 @@ impl Machine {
         self.command(wrapper, coracle).args(["kubectl", "KUBECONFIG"]).output().unwrap()
     }
 
+    /// The directory of the binary need not be open to that user.
+    fn kubectl_of_nobody(&self, variables: &[&str]) -> Output {
+        let as_nobody = r#"exec setpriv --reuid=65534 --regid=65534 --clear-groups "$@" 3<"$0""#;
+        let mut command = self.command(&["sh", "-c", as_nobody, binary().to_str().unwrap()], "/usr/bin/env".as_ref());
+        command.args(variables).args(["/proc/self/fd/3", "kubectl", "KUBECONFIG"]).output().unwrap()
+    }
+
     /// A copy of the binary whose stamp pins this digest.
     fn release(&self, digest: &str) -> PathBuf {
         let (path, marker) = (self.path("coracle"), r"\x00coracle-stamp-1\x00");
@@ -79,6 +86,16 @@ fn assert_fails(output: Output, message: &str) {
 }
 
 #[test]
+fn files_that_are_closed_to_a_user_do_not_prevent_the_fetch() {
+    let machine = Machine::new("http://127.0.0.1:5000");
+    for name in ["registries.yaml", "config.yaml"] {
+        fs::set_permissions(machine.path(name), fs::Permissions::from_mode(0o640)).unwrap();
+        // Nothing listens there, and the request goes no further.
+        assert_fails(machine.kubectl_of_nobody(&["HTTPS_PROXY=http://127.0.0.1:1"]), "Connection refused");
+    }
+}
+
+#[test]
 fn kubectl_is_fetched_once_from_a_mirror_and_then_works_offline() {
     let machine = Machine::new("http://127.0.0.1:5000");
     let registry = Registry::start(&machine.host, &machine.path("registry"), 5000, false);
@@ -100,9 +117,7 @@ fn kubectl_is_fetched_once_from_a_mirror_and_then_works_offline() {
     assert_eq!(notes.iter().filter(|notes| notes.contains("fetching it once")).count(), 1, "{notes:?}");
     assert_eq!(fs::read_dir(machine.path("data/bin")).unwrap().count(), 1);
 
-    // The directory of the binary need not be open to that user.
-    let as_nobody = r#"exec setpriv --reuid=65534 --regid=65534 --clear-groups "$@" 3<"$0""#;
-    assert_ran(machine.kubectl(&["sh", "-c", as_nobody, binary().to_str().unwrap()], "/proc/self/fd/3".as_ref()));
+    assert_ran(machine.kubectl_of_nobody(&[]));
     assert!(machine.path(&format!("home/.cache/coracle/kubectl-{TAG}")).exists());
 
     // A release gets the image of its digest, wherever the tag points.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use clap::Parser;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::kubernetes::{EMULATED_RELEASE, RELEASE};
 use coracle_images::registry::Registries;
@@ -22,7 +23,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 use super::elf::machine_of;
 use super::{DIRECTORY, NAME, OWN_EXECUTABLE};
-use crate::cli::args::Command;
+use crate::cli::args::{Cli, Command};
 use crate::cli::images::args::{ImagesArgs, ImagesCommand};
 use crate::cli::{images, instance};
 
@@ -168,11 +169,21 @@ fn open_stored<'a>(data_dir: &Path, references: impl Iterator<Item = &'a String>
 
 fn download(image: &str, data_dir: Option<&Path>, work: &Path, file: &mut File) -> anyhow::Result<()> {
     // The settings are those that `coracle images pull` finds in the environment, the service and the configuration.
-    let parsed = instance::parse(["coracle", "images", "pull", image].map(Into::into).into())?.command;
+    let arguments = ["coracle", "images", "pull", image];
+    // Files with secrets are closed to other users, who then get the defaults.
+    let is_root = nix::unistd::geteuid().is_root();
+    let parsed = match instance::parse(arguments.map(Into::into).into()) {
+        Err(_) if !is_root => Cli::try_parse_from(arguments)?.command,
+        parsed => parsed?.command,
+    };
     let Command::Images(ImagesArgs { command: ImagesCommand::Pull(args), .. }) = parsed else {
         bail!("failed to read the registry settings");
     };
     let mut options = args.registries.options();
+    if File::open(&options.config_file).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+        // This file does not exist.
+        options.config_file = work.join("registries.yaml");
+    }
     if data_dir.is_none() {
         // The node's credential providers are for root; this file does not exist.
         options.credential_provider_config = work.join("credential-providers");
