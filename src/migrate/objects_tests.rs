@@ -133,6 +133,23 @@ async fn the_cluster_its_nodes_charts_and_volumes_are_marked() {
 }
 
 #[tokio::test]
+async fn a_middleware_with_a_credential_stays_shared_with_the_namespaces_that_have_routes() {
+    let cluster = Cluster::with(K3S).await;
+    for definition in coracle_apiserver::definitions::bundled::traefik() {
+        cluster.api.server.registry().add_bundled(&definition);
+    }
+    for (header, shared) in [("Authorization", json!("blog,default")), ("X-Forwarded-Proto", Value::Null)] {
+        let middleware = json!([{
+            "apiVersion": "traefik.io/v1alpha1", "kind": "Middleware", "metadata": {"name": "m", "namespace": "default"},
+            "spec": {"headers": {"customRequestHeaders": {header: "value"}}},
+        }]);
+        cluster.store(&middleware.to_string()).await;
+        let (all, _) = cluster.convert().await;
+        assert_eq!(all["Middleware default/m"]["metadata"]["annotations"]["coracle.io/share-with"], shared, "{header}");
+    }
+}
+
+#[tokio::test]
 async fn a_released_volume_that_its_driver_would_delete_is_held() {
     for (policy, phase) in [("Delete", "Bound"), ("Retain", "Released")] {
         let volume = format!(

@@ -1,4 +1,4 @@
-//! The join token that the installer has saved for an agent.
+//! The join token that the installer or a migration has saved for an agent.
 //!
 //! The server token joins agents too, and k3s's instructions use it for that. It opens every key of the cluster, so an agent
 //! exchanges it for the agent token, which serves the same purposes here.
@@ -22,8 +22,9 @@ use ring::digest::{SHA256, digest};
 
 /// Where a holder of the server token gets the agent token, as a JSON string.
 pub const AGENT_TOKEN_PATH: &str = "/coracle/v1/join/agent-token";
-/// Below the data directory. `install.sh` writes the first, and does not write a token again whose digest is in the second.
-const TOKEN_FILE: &str = "join-token";
+/// Where `install.sh` and a migration save the token, below the data directory.
+pub const TOKEN_FILE: &str = "join-token";
+/// `install.sh` does not save a token again whose digest is in this file.
 const REPLACED_FILE: &str = "agent/replaced-token.sha256";
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
 

@@ -116,7 +116,10 @@ impl Actions<'_> {
         Unit::coracle(k3s.role).require_volumes(k3s, data_dir(), UNITS.as_ref())?;
         Unit::coracle(k3s.role).install(self.installer.binary(), data_dir(), &environment)?;
         if let Some(token) = &journal.token {
-            let config = format!("server: \"https://{}\"\ntoken: {}\n", journal.address, json!(token));
+            // k3s's agents commonly have the server token, which an agent can replace only in this file.
+            let token_file = data_dir().join(coracle_node::saved_token::TOKEN_FILE);
+            files::write(&token_file, format!("{token}\n").as_bytes(), 0o600)?;
+            let config = format!("server: \"https://{}\"\ntoken-file: {}\n", journal.address, json!(token_file));
             return Ok(files::write(&Path::new(CONFIG_DIR).join(JOIN_CONFIG), config.as_bytes(), 0o600)?);
         }
         keys::take_over(k3s, data_dir())?;
