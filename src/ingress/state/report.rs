@@ -22,8 +22,10 @@ const CERTIFICATE_MAX: usize = 1024;
 pub struct NodeReport {
     /// `None` for a port that is served, otherwise why it is not.
     pub ports: OrdMap<u16, Option<String>>,
-    /// By which other proxies know this one, as DER in base64. A proxy without one neither passes on nor takes over clients.
+    /// By which other proxies know this one, as DER in base64.
     pub certificate: Option<String>,
+    /// Whether it takes over the clients of other proxies. A process of the previous release does not.
+    pub takes_over: bool,
 }
 
 impl NodeReport {
@@ -37,13 +39,15 @@ impl NodeReport {
             ))
         });
         let certificate = report["certificate"].as_str().filter(|text| text.len() <= CERTIFICATE_MAX);
-        Self { ports: ports.take(PORTS_MAX).collect(), certificate: certificate.map(str::to_owned) }
+        let takes_over = certificate.is_some() && report["takesOver"] == true;
+        Self { ports: ports.take(PORTS_MAX).collect(), certificate: certificate.map(str::to_owned), takes_over }
     }
 
     /// The text of the annotation.
     pub fn to_json(&self) -> String {
         let ports = self.ports.iter().map(|(port, reason)| (port.to_string(), json!(reason)));
-        json!({"ports": Value::Object(ports.collect()), "certificate": self.certificate}).to_string()
+        let ports = Value::Object(ports.collect());
+        json!({"ports": ports, "certificate": self.certificate, "takesOver": self.takes_over}).to_string()
     }
 
     /// Whether the node accepts connections on a port.
@@ -113,7 +117,7 @@ pub(crate) mod tests {
 
     pub(crate) fn node(number: u8, ports: &[(u16, Option<&str>)]) -> Node {
         let ports = ports.iter().map(|(port, why)| (*port, why.map(str::to_owned))).collect();
-        let report = NodeReport { ports, certificate: None };
+        let report = NodeReport { ports, ..NodeReport::default() };
         let status = json!({
             "conditions": [{"type": "Ready", "status": "True"}],
             "addresses": [

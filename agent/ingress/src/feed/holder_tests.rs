@@ -93,7 +93,7 @@ fn cluster() -> Objects {
 }
 
 fn node(created: &str) -> Node {
-    let report = NodeReport { ports: [(443, None)].into(), certificate: Some(String::new()) };
+    let report = NodeReport { ports: [(443, None)].into(), certificate: Some(String::new()), takes_over: true };
     Node { created: created.to_owned(), is_ready: true, report: Some(report), ..Node::default() }
 }
 

@@ -66,7 +66,7 @@ impl Node {
     fn has_proxy(&self) -> bool {
         self.report.as_ref().is_some_and(|report| {
             let has_port = report.ports.is_empty() || report.ports.values().any(Option::is_none);
-            report.certificate.is_some() && has_port
+            report.takes_over && has_port
         })
     }
 
@@ -97,7 +97,7 @@ impl<'a> Selection<'a> {
             let report = node.report.as_ref()?;
             // The link names the client's port, so any port will do. Firewalls most often admit these two.
             let mut ports = [HTTPS_PORT, HTTP_PORT].into_iter().chain(report.ports.keys().copied());
-            let port = ports.find(|port| report.serves(*port));
+            let port = ports.find(|port| report.takes_over && report.serves(*port));
             let addresses = port.iter().flat_map(|port| node.addresses.iter().map(|ip| SocketAddr::new(*ip, *port)));
             Some(Peer {
                 certificate: report.certificate.clone()?,

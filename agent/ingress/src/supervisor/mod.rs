@@ -90,6 +90,8 @@ pub struct Config {
     /// Encrypts the routes on disk.
     pub seal: Option<Arc<dyn Seal>>,
     pub metrics: Metrics,
+    /// Whether the machine has begun to shut down.
+    pub is_shutting_down: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Cancelled when the pods have been stopped because the machine goes down.
     pub halt: CancellationToken,
 }
@@ -278,6 +280,7 @@ impl Supervisor {
         self.apply(outcome.changes);
         self.config.findings.set(report::FINDING, report::finding(&outcome.report).filter(|_| !is_down));
         outcome.report.certificate = self.credential.certificate();
+        outcome.report.takes_over = self.current.as_ref().is_none_or(|current| current.passes_on);
         self.set_report(Some(&outcome.report));
         outcome.poll_at
     }

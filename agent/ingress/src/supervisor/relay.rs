@@ -98,6 +98,10 @@ async fn fetch(Config { client, findings, .. }: &Config, path: &str, replica: &M
 async fn save(config: &Config, replica: &Mutex<Replica>, changed: &Notify) {
     loop {
         changed.notified().await;
+        // The node loses the Secrets of the pods that it stops, but its next boot may find no server to send them again.
+        if (config.is_shutting_down)() {
+            continue;
+        }
         let (file, objects) = (file(config), replica.lock().objects());
         let interval = SAVE_INTERVAL * u32::try_from(objects.len().div_ceil(SAVE_BYTES)).unwrap_or(u32::MAX);
         let written = coracle_tasks::spawn_blocking(move || {

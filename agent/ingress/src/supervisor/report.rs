@@ -103,7 +103,7 @@ mod tests {
             (RESERVED, "change the Gateway's port"),
         ] {
             let ports = [80_u16, 443].map(|port| (port, Some(format!("port {port} is not served because {reason}"))));
-            let remedy = finding(&NodeReport { ports: ports.into(), certificate: None }).unwrap().remedy;
+            let remedy = finding(&NodeReport { ports: ports.into(), ..NodeReport::default() }).unwrap().remedy;
             assert!(remedy.starts_with(start) && remedy.matches(start).count() == 1, "{remedy}");
         }
         assert!(finding(&NodeReport::default()).is_none());

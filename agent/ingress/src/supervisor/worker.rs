@@ -35,6 +35,8 @@ pub(super) enum Event {
 /// Dropping it leaves the process running.
 pub(super) struct Worker {
     generation: u64,
+    /// Whether it passes on clients whose Secrets it lacks, and takes over those of other proxies.
+    pub passes_on: bool,
     commands: Commands,
     events: mpsc::Receiver<Event>,
     task: AbortOnDropHandle<()>,
@@ -97,7 +99,7 @@ impl Worker {
             });
         let relay = coracle_tasks::spawn(relay);
         let (task, _relay) = (AbortOnDropHandle::new(task), AbortOnDropHandle::new(relay));
-        Ok((Self { generation, commands, events, task, _relay }, ports))
+        Ok((Self { generation, passes_on, commands, events, task, _relay }, ports))
     }
 
     pub(super) fn generation(&self) -> u64 {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use coracle_apimachinery::client::Backoff;
 use coracle_http::Io;
 use coracle_http::race::first_success;
 use coracle_http::tls::{self, ConfigError, OwnCertificate, Trust};
@@ -23,7 +24,7 @@ use rustls::sign::SingleCertAndKey;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Error;
 use super::peers::Candidate;
@@ -40,6 +41,9 @@ pub const PEER_NAME: &str = "coracle-proxy.invalid";
 pub(in crate::server) const PROTOCOL: &[u8] = b"coracle-proxy/1";
 /// For a connection with its handshake, and again for the response to the header.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Proxies learn of each other and of moved keys at slightly different times, so a refused client is offered again this long.
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 /// One pass for the key, one for the passwords of a request, and one for a Secret that has moved meanwhile.
 const PASSES_MAX: u8 = 3;
 /// It can have a client's certificates, which TLS limits to 64 KiB.
@@ -124,9 +128,23 @@ pub(super) async fn open(connection: &Connection, secrets: &[Name], starttls: bo
     if connection.passes >= PASSES_MAX {
         return Err(Error::TooManyPasses);
     }
+    let (begin, header) = (Instant::now(), Header::of(connection, secrets, starttls));
+    let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
+    loop {
+        match offer_to_holders(connection, secrets, &header).await {
+            Err(Error::Unreachable(..)) if begin.elapsed() < RETRY_PERIOD => tokio::time::sleep(backoff.delay()).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+async fn offer_to_holders(
+    connection: &Connection,
+    secrets: &[Name],
+    header: &Header,
+) -> Result<(Io, SocketAddr), Error> {
     let (shared, secret) = (connection.shared(), || secrets.first().cloned().unwrap_or_default());
     let own = shared.peers.own().ok_or_else(|| Error::NoHolder(secret()))?;
-    let header = Header::of(connection, secrets, starttls);
     let mut candidates = shared.peers.candidates(secrets, connection.peer);
     let mut failure = Error::NoHolder(secret());
     while let Some(dialed) = own.dial_any(&candidates).await {
