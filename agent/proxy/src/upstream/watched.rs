@@ -24,6 +24,7 @@ const TIMEOUT: u32 = 45_000;
 pub(super) struct Control {
     /// Whether the timeout applies to the next writes. It also counts a closed window, so it is off where a backend may stop reading.
     pub has_timeout: AtomicBool,
+    is_http: bool,
     is_severed: AtomicBool,
     reader: AtomicWaker,
     writer: AtomicWaker,
@@ -42,8 +43,8 @@ impl Control {
 pub(crate) struct Connections(Mutex<Vec<(IpAddr, Weak<Control>)>>);
 
 impl Connections {
-    pub(super) fn open(&self, address: IpAddr, has_timeout: bool) -> Arc<Control> {
-        let control = Arc::new(Control { has_timeout: has_timeout.into(), ..Control::default() });
+    pub(super) fn open(&self, address: IpAddr, is_http: bool) -> Arc<Control> {
+        let control = Arc::new(Control { has_timeout: is_http.into(), is_http, ..Control::default() });
         let mut all = self.0.lock();
         // Ended ones are dropped instead of growing, and the room that is then left makes that rare.
         if all.len() == all.capacity() {
@@ -69,11 +70,13 @@ pub(super) struct Watched {
     stream: Batched,
     control: Arc<Control>,
     is_on: bool,
+    /// Reads wait for the first write. A server such as `nc -l` responds at once, and hyper refuses what precedes its request.
+    awaits_request: bool,
 }
 
 impl Watched {
     pub(super) fn new(stream: TcpStream, control: Arc<Control>) -> Self {
-        Self { stream: Batched::new(stream), control, is_on: false }
+        Self { stream: Batched::new(stream), awaits_request: control.is_http, control, is_on: false }
     }
 
     /// Fails instead of waiting once the connection is severed.
@@ -93,6 +96,9 @@ impl Watched {
     }
 
     fn writer(&mut self) -> io::Result<Pin<&mut Batched>> {
+        if std::mem::take(&mut self.awaits_request) {
+            self.control.reader.wake();
+        }
         if self.control.has_timeout.load(Ordering::Relaxed) != self.is_on {
             self.is_on = !self.is_on;
             setsockopt(&*self.stream.socket(), sockopt::TcpUserTimeout, &if self.is_on { TIMEOUT } else { 0 })?;
@@ -105,7 +111,7 @@ impl Watched {
 
 impl AsyncRead for Watched {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let poll = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        let poll = if self.awaits_request { Poll::Pending } else { Pin::new(&mut self.stream).poll_read(cx, buffer) };
         self.unless_severed(&self.control.reader, cx, poll)
     }
 }
@@ -141,6 +147,8 @@ impl AsyncWrite for Watched {
 
 #[cfg(test)]
 mod tests {
+    use coracle_apimachinery::body::Body;
+    use coracle_http::client::{Http1Options, http1_once};
     use futures::FutureExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -167,6 +175,19 @@ mod tests {
         all.sever(&[address.ip()].into());
         let read = tokio::time::timeout(std::time::Duration::from_secs(20), reading).await;
         assert_eq!(read.unwrap().unwrap().unwrap_err().kind(), io::ErrorKind::HostUnreachable);
+    }
+
+    #[tokio::test]
+    async fn a_response_that_precedes_the_first_request_is_received() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let stream = TcpStream::connect(address).await.unwrap();
+        let (mut backend, _) = listener.accept().await.unwrap();
+        backend.write_all(b"HTTP/1.1 204 \r\n\r\n").await.unwrap();
+        stream.readable().await.unwrap();
+        let io = Box::new(Watched::new(stream, Connections::default().open(address.ip(), true)));
+        let exchange = http1_once(Http1Options::new(), io, http::Request::new(Body::empty()));
+        assert_eq!(crate::tests::support::soon(exchange).await.unwrap().0.status(), 204);
     }
 
     #[tokio::test]
