@@ -15,14 +15,14 @@ use tokio::net::{TcpListener, TcpStream};
 use super::support::*;
 
 /// A server that authenticates a connection by a header that ends with `first`, and then one that ends with `last`.
-struct Windows {
-    address: SocketAddr,
+pub(super) struct Windows {
+    pub address: SocketAddr,
     open: Arc<AtomicUsize>,
     logins: Arc<AtomicUsize>,
 }
 
 impl Windows {
-    async fn start() -> Self {
+    pub(super) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = Self { address: listener.local_addr().unwrap(), open: Arc::default(), logins: Arc::default() };
         let (open, logins) = (server.open.clone(), server.logins.clone());
@@ -74,7 +74,7 @@ async fn behind(route: Route, service: &str) -> (Stage, Windows) {
 }
 
 /// The status of a request with `headers`, each of which ends with a line end.
-async fn status(client: &mut Io, method: &str, headers: &str) -> u16 {
+pub(super) async fn status(client: &mut Io, method: &str, headers: &str) -> u16 {
     client.write_all(format!("{method} / HTTP/1.1\r\nHost: a\r\n{headers}\r\n").as_bytes()).await.unwrap();
     let head = read_until(client, "\r\n\r\n").await;
     let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
@@ -126,6 +126,17 @@ async fn a_login_in_one_step_is_bound_too_and_outlasts_a_pause() {
     // A shared connection would be too old for this request.
     tokio::time::sleep(Duration::from_secs(1) + SHORT).await;
     assert_eq!(status(&mut client, "POST", "Content-Length: 0\r\n").await, 200);
+}
+
+#[tokio::test]
+async fn the_other_schemes_of_windows_are_bound_too() {
+    for scheme in ["Kerberos", "Nego2", "CredSSP"] {
+        let (stage, _server) = behind(route(vec![]), "web").await;
+        let mut client = stage.connect().await;
+        assert_eq!(status(&mut client, "GET", &format!("Authorization: {scheme} ticket\r\n")).await, 200);
+        assert_strangers_are_refused(&stage).await;
+        assert_eq!(status(&mut client, "GET", "").await, 200, "{scheme}");
+    }
 }
 
 #[tokio::test]
@@ -244,4 +255,16 @@ async fn a_backend_can_limit_or_forbid_reuse() {
         check(&stage.get("/").await, 200, &[header]);
         assert_eq!(stage.web.seen.lock().accepted, accepted, "{reuse:?}");
     }
+}
+
+#[tokio::test]
+async fn an_upgrade_avoids_a_connection_that_has_fallen_back_to_http_1_0() {
+    let stage = Stage::new(route(vec![])).await;
+    let listener = scripted(&stage).await;
+    let (mut client, mut old) = begin(&stage, &listener, "GET / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    old.write_all(b"HTTP/1.0 204 \r\nConnection: keep-alive\r\n\r\n").await.unwrap();
+    check(&read_until(&mut client, "\r\n\r\n").await, 204, &[]);
+    client.write_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: a\r\n\r\n").await.unwrap();
+    let mut fresh: Io = Box::new(soon(listener.accept()).await.unwrap().0);
+    assert_eq!(read_until(&mut fresh, "\r\n").await, "GET / HTTP/1.1\r\n");
 }

@@ -275,8 +275,9 @@ impl Attempt<'_> {
             Sharing::None => (None, Duration::ZERO),
         };
         let is_chunked = self.outgoing.payload.upload().is_some_and(|upload| upload.length().is_none());
+        let needs_1_1 = is_chunked || self.outgoing.is_upgrade;
         if self.may_reuse
-            && let Some(link) = pool.and_then(|pool| pool.take(key, max_idle, is_chunked, now))
+            && let Some(link) = pool.and_then(|pool| pool.take(key, max_idle, needs_1_1, now))
         {
             return Ok(Lease::new(pool.cloned(), key, link));
         }

@@ -16,7 +16,7 @@ use super::registry::Endpoints;
 use super::{Pool, Upstream};
 use crate::{clients, headers};
 
-const SCHEMES: [&[u8]; 3] = [b"NTLM", b"Negotiate", b"Kerberos"];
+const SCHEMES: [&[u8]; 5] = [b"NTLM", b"Negotiate", b"Kerberos", b"Nego2", b"CredSSP"];
 /// A proxy in front may send several visitors over one connection, and names each in one of these headers. They need no trust,
 /// because they only divide what belongs to that connection.
 static VISITOR_HEADERS: [HeaderName; 4] = [headers::X_FORWARDED_FOR, headers::X_REAL_IP, FORWARDED, clients::HEADER];

@@ -53,7 +53,7 @@ struct State {
 
 impl Pool {
     /// A connection with room for a request. One for HTTP/1 has been idle for at most `max_idle`.
-    pub(super) fn take(&self, key: Key, max_idle: Duration, is_chunked: bool, now: Instant) -> Option<Link> {
+    pub(super) fn take(&self, key: Key, max_idle: Duration, needs_1_1: bool, now: Instant) -> Option<Link> {
         let mut state = self.0.lock();
         let State { by_key, count, .. } = &mut *state;
         let all = by_key.get_mut(&key)?;
@@ -70,7 +70,7 @@ impl Pool {
                     return link.share();
                 }
                 Link::Http1(_) if now - *last_used > max_idle => break,
-                Link::Http1(link) if is_chunked && link.is_downgraded => {}
+                Link::Http1(link) if needs_1_1 && link.is_downgraded => {}
                 Link::Http1(_) => {
                     *count -= 1;
                     return Some(all.remove(index).link);
