@@ -9,6 +9,7 @@ use coracle_routes::table::{Certificate, Host, Name, Rule, Site};
 use http::Request;
 use tokio::io::AsyncWriteExt;
 
+use super::reuse::{self, Windows};
 use super::support::*;
 use crate::{Options, PEER_NAME, Peer};
 
@@ -156,6 +157,32 @@ async fn only_the_requests_that_need_a_password_leave_a_plain_connection() {
     entry.knows("holder", None);
     check(&entry.stage.send("GET /", &format!("{login}\r\n")).await, 502, &[]);
     check(&entry.stage.get("/open").await, 200, &[]);
+}
+
+#[tokio::test]
+async fn a_login_at_a_backend_serves_only_its_own_client_when_requests_are_passed_on() {
+    let (entry, holder) = Node::pair().await;
+    entry.stage.rules(protected(false));
+    holder.stage.rules(protected(true));
+    holder.stage.endpoints("web", &[Windows::start().await.address]);
+    let mut clients = [entry.stage.connect().await, entry.stage.connect().await];
+    for (client, step, expected) in [(0, "first", 401), (1, "last", 403), (0, "last", 200), (1, "", 403), (0, "", 200)]
+    {
+        let headers = format!("Authorization: {LOGIN}\r\nX-Credentials: {step}\r\n");
+        assert_eq!(reuse::status(&mut clients[client], "GET", &headers).await, expected, "{client} {step}");
+    }
+}
+
+#[tokio::test]
+async fn a_response_with_many_headers_returns_from_the_holder() {
+    let (entry, holder) = Node::pair().await;
+    entry.stage.rules(protected(false));
+    holder.stage.rules(protected(true));
+    let request = format!("GET / HTTP/1.1\r\nHost: a\r\nAuthorization: {LOGIN}\r\n\r\n");
+    let (mut client, mut backend) = begin(&entry.stage, &scripted(&holder.stage).await, &request).await;
+    let cookies = "Set-Cookie: a=b\r\n".repeat(900);
+    backend.write_all(format!("HTTP/1.1 204 \r\n{cookies}\r\n").as_bytes()).await.unwrap();
+    check(&read_until(&mut client, "\r\n\r\n").await, 204, &[&cookies]);
 }
 
 #[tokio::test]

@@ -32,6 +32,7 @@ use http::StatusCode;
 
 pub(crate) use self::attempts::{DEFAULT_READ_TIMEOUT, Policy, connect_stream, forward};
 pub(crate) use self::lease::Lease;
+pub(crate) use self::link::MAX_FIELDS;
 pub(crate) use self::logins::{Logins, Visitor, has_challenge};
 pub(crate) use self::outgoing::{Outgoing, Payload};
 pub(crate) use self::pool::Pool;

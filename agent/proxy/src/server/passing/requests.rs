@@ -31,7 +31,7 @@ use crate::record::Record;
 use crate::request::Exchange;
 use crate::server::Connection;
 use crate::tunnel::{self, Upgraded};
-use crate::upstream::{DEFAULT_READ_TIMEOUT, Payload};
+use crate::upstream::{DEFAULT_READ_TIMEOUT, MAX_FIELDS, Payload};
 use crate::{headers, response};
 
 /// Links of one client's connection that are kept for further requests.
@@ -157,7 +157,7 @@ impl Link {
             Sender::Http2(sender)
         } else {
             let mut options = Http1Options::new();
-            options.max_buf_size(MAX_BUFFER).preserve_header_case(true);
+            options.max_buf_size(MAX_BUFFER).max_headers(MAX_FIELDS).preserve_header_case(true);
             Sender::Http1(client::http1(options, io).await?.0)
         };
         sender.ready().await?;
