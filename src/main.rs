@@ -12,10 +12,11 @@ use std::ptr::null_mut;
 static ALLOCATOR: allocator::Metered = allocator::Metered;
 
 /// Few arenas, whose free pages go back to the kernel after a second. Each thread keeps only a few of the larger blocks,
-/// up to the size of a TLS record. A free run of pages is split for an allocation of any size: otherwise small allocations
-/// take new pages while a large run is still resident, and the peak grows with the request rate.
+/// up to the size of a TLS record, and the two arrays of 32 KB in which hyper parses each response of an ingress backend.
+/// A free run of pages is split for an allocation of any size: otherwise small allocations take new pages while a large run
+/// is still resident, and the peak grows with the request rate.
 const ALLOCATOR_OPTIONS: &[u8] = b"narenas:2,dirty_decay_ms:1000,muzzy_decay_ms:0,lg_extent_max_active_fit:32,\
-    tcache_max:20480,tcache_ncached_max:1-1024:100|1025-4096:16|4097-20480:6\0";
+    tcache_max:32768,tcache_ncached_max:1-1024:100|1025-4096:16|4097-20480:6|20481-28672:0|28673-32768:2\0";
 
 /// Replaces jemalloc's weak `const char *malloc_conf`. A build setting would be lost with `cargo install --git`, which does
 /// not read `.cargo/config.toml`.
