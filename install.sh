@@ -1047,7 +1047,10 @@ start_service() {
 	aws_variables | sort | sed 's/\([^=]*\).*/saving \1 for the service/'
 	# The next run would use the file again.
 	! is_among token "$UNSET" || rm -f "$TOKEN_FILE"
-	is_token_replaced || write_token "$TOKEN_FILE" "$TOKEN"
+	if [ -n "$TOKEN" ] && ! is_token_replaced; then
+		rm -f "$DATA_DIR/agent/replaced-token.sha256"
+		write_token "$TOKEN_FILE" "$TOKEN"
+	fi
 	write_token "$AGENT_TOKEN_FILE" "$AGENT_TOKEN"
 	if is "${INSTALL_CORACLE_SKIP_ENABLE:-}"; then
 		if on_systemd; then write_unit; elif on_openrc; then write_openrc_service; fi

@@ -290,6 +290,11 @@ fn an_agent_that_was_installed_with_the_server_token_does_not_keep_it() {
         let copies = Command::new("grep").args(["-rlsaF", "a-planted-secret"]).arg(machine.path("data")).output();
         assert_eq!(String::from_utf8_lossy(&copies.unwrap().stdout), "");
     }
+    for token in ["abcdef.0123456789abcdef", "a-planted-secret"] {
+        let settings = [("CORACLE_URL", &*url), ("CORACLE_TOKEN", token), ("INSTALL_CORACLE_SKIP_START", "true")];
+        machine.install(&["dash"], &settings, &[]).unwrap();
+        assert_eq!(read(machine.path("data/join-token")).unwrap().trim(), token, "a changed token is saved");
+    }
     drop(server);
     crate::run_dir::assert_no_leaks(crate::run_dir::uninstall(&data).as_slice());
 }
