@@ -266,7 +266,7 @@ fn without_the_relay_a_running_pair_keeps_its_path_until_wireguard_passes_and_ne
 
 #[test]
 #[ignore = "needs a kernel with WireGuard, and PREVIOUS_BIN"]
-fn a_relayed_node_that_is_rolled_back_is_found_directly() {
+fn a_relayed_node_that_is_rolled_back_stays_reachable() {
     let previous = std::env::var_os("PREVIOUS_BIN").expect("PREVIOUS_BIN names the previous release");
     let mut cluster = public_servers(1, &[BACKEND, "--disable-agent"]);
     let home = cluster.site(Nat::Random);

@@ -222,6 +222,25 @@ fn a_pair_that_needs_encryption_stays_on_a_dead_relay_although_vxlan_would_work(
 }
 
 #[test]
+fn a_private_node_outside_the_own_subnets_gets_pod_traffic_once_its_kernel_has_responded() {
+    if !can_vxlan() {
+        return;
+    }
+    // The machines share an IPv6 link. Without direct routing, a node knows none of its subnets.
+    let cluster = Cluster::new("0000e2e", OverlayBackend::Vxlan, Families::V6, 2);
+    let near = &cluster.hosts[0];
+    near.overlay.send(overlay::Input::Policy(Policy { scope: Scope::Public, relay: Consent::Refused }));
+    cluster.tell_all();
+    let pods = cluster.pods();
+    let far_pod = at(pods[1].1[0], 8080);
+    pods[0].0.probe(&far_pod).unwrap_err();
+    let (guard, thread) = start_selector(near);
+    until("the pods reach each other", || pods[0].0.probe(&far_pod).is_ok());
+    drop(guard);
+    thread.join().unwrap();
+}
+
+#[test]
 fn lost_pings_move_a_pair_whose_machines_still_respond() {
     if !can_vxlan() {
         return;
