@@ -24,6 +24,8 @@ const STEP: usize = 1 << 20;
 const ADMISSION: usize = 32 << 10;
 /// How long a measurement that has found a shortage is valid.
 pub(crate) const MEASUREMENT_VALID: Duration = Duration::from_millis(100);
+/// Streams that may be broken off until the next measurement shows whether that was enough, unless the limit is near.
+const BREAKS_MAX: usize = 16;
 const RELEASE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The memory of the proxy's process, as its kernel and its allocator see it.
@@ -66,6 +68,7 @@ struct State {
     measured: Option<Instant>,
     released: Option<Instant>,
     exhausted_since: Option<Instant>,
+    breaks_left: usize,
 }
 
 impl Gauge {
@@ -105,6 +108,14 @@ impl Gauge {
         self.recent(|state| state.exhausted_since.is_some_and(|since| since.elapsed() >= duration))
     }
 
+    /// Whether one more stream may be broken off.
+    pub(crate) fn take_break(&self) -> bool {
+        let mut state = self.state.lock();
+        let is_allowed = state.breaks_left > 0;
+        state.breaks_left = state.breaks_left.saturating_sub(1);
+        is_allowed
+    }
+
     /// Gives back the buffer of an idle stream, and those that it has freed. An idle allocator would keep them.
     pub(crate) fn give_back(&self, buffer: &mut ReadBuf<'_>) {
         if let Some(memory) = &self.memory {
@@ -129,6 +140,7 @@ impl Gauge {
         }
         let (used, now) = (used.unwrap_or(0), Instant::now());
         state.measured = Some(now);
+        state.breaks_left = if used >= CRITICAL { usize::MAX } else { BREAKS_MAX };
         state.exhausted_since = (used >= EXHAUSTED).then(|| state.exhausted_since.unwrap_or(now));
         state.level = match state.exhausted_since {
             Some(since) if used >= CRITICAL || now - since >= EXHAUSTED_MAX => Level::Critical,

@@ -26,7 +26,7 @@ const USUAL_READ: usize = LARGE_BUFFER - 1;
 /// After this many bytes without a pause, a stream may read any amount while memory is plentiful.
 const SUSTAINED: usize = 8 << 20;
 /// The bytes of one read while memory is exhausted. A stream that has that many is a large transfer.
-const SMALL_READ: usize = 4 << 10;
+const SMALL_READ: usize = 1500;
 /// How long a peer may take nothing while memory is exhausted.
 const BLOCKED_MAX: Duration = Duration::from_secs(2);
 
@@ -55,7 +55,7 @@ impl<S> Paced<S> {
         }
         while self.blocked.expired(cx, || Instant::now() + BLOCKED_MAX) {
             self.blocked.end();
-            if self.gauge.has_been_exhausted_for(BLOCKED_MAX) {
+            if self.gauge.has_been_exhausted_for(BLOCKED_MAX) && self.gauge.take_break() {
                 return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
             }
         }
@@ -76,7 +76,7 @@ impl<S: AsyncRead + Unpin> Paced<S> {
                 .poll_read_at_most(cx, buffer, SMALL_READ)
                 .map_ok(|count| self.is_waiting = count == SMALL_READ);
         }
-        if level == Level::Critical {
+        if level == Level::Critical && self.gauge.take_break() {
             return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
         }
         while self.retry.expired(cx, || Instant::now() + MEASUREMENT_VALID) {
@@ -228,6 +228,22 @@ mod tests {
             assert_eq!(near.read_exact(&mut buffer).await.unwrap_err().kind(), io::ErrorKind::OutOfMemory);
             assert_eq!(begin.elapsed().as_secs(), seconds);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_more_transfers_are_broken_off_than_it_takes_to_recover() {
+        let memory = Arc::new(FakeMemory::default());
+        let gauge = Arc::new(Gauge::new(Some(memory.clone())));
+        memory.set(&gauge, 85);
+        let transfer = async |_| {
+            let ((near, mut far), mut buffer) = (duplex(CAPACITY), vec![0; CAPACITY]);
+            far.write_all(&buffer).await.unwrap();
+            let result = Paced::new(near, &gauge).read_exact(&mut buffer).await;
+            memory.percent.store(75, Relaxed);
+            result.is_err()
+        };
+        let failed = futures::future::join_all((0..25).map(transfer)).await;
+        assert_eq!(failed.into_iter().filter(|has_failed| *has_failed).count(), 16);
     }
 
     #[tokio::test(start_paused = true)]
