@@ -24,7 +24,7 @@ pub struct NodeReport {
     pub ports: OrdMap<u16, Option<String>>,
     /// By which other proxies know this one, as DER in base64.
     pub certificate: Option<String>,
-    /// Whether it takes over the clients of other proxies. A process of the previous release does not.
+    /// Whether it takes over the clients of other proxies. One of the previous release does not, nor one without any port.
     pub takes_over: bool,
 }
 

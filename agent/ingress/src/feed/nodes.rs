@@ -62,12 +62,8 @@ impl Node {
         })
     }
 
-    /// Whether it has reported a proxy that takes over clients, or will once its ports are open.
     fn has_proxy(&self) -> bool {
-        self.report.as_ref().is_some_and(|report| {
-            let has_port = report.ports.is_empty() || report.ports.values().any(Option::is_none);
-            report.takes_over && has_port
-        })
+        self.report.as_ref().is_some_and(|report| report.takes_over)
     }
 
     fn holds_all(&self) -> bool {

@@ -275,12 +275,15 @@ impl Supervisor {
             service().or_else(pod).or_else(|| is_down.then(|| "the proxy is not running".to_owned()))
         };
         self.ports.declared.clone_from(&view.entry_ports);
-        let mut outcome = self.ports.reconcile(wanted, &obstacle, self.current.is_some() && pods.is_listed(), now);
+        let has_pods = pods.is_listed();
+        let mut outcome = self.ports.reconcile(wanted, &obstacle, self.current.is_some() && has_pods, now);
         drop(view);
         self.apply(outcome.changes);
         self.config.findings.set(report::FINDING, report::finding(&outcome.report).filter(|_| !is_down));
         outcome.report.certificate = self.credential.certificate();
-        outcome.report.takes_over = self.current.as_ref().is_none_or(|current| current.passes_on);
+        // A proxy that is starting counts, or a slow start would make the servers send its Secrets to another node.
+        let has_port = !self.ports.open().is_empty() || !has_pods;
+        outcome.report.takes_over = self.current.as_ref().is_none_or(|current| current.passes_on && has_port);
         self.set_report(Some(&outcome.report));
         outcome.poll_at
     }
