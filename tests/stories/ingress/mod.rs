@@ -3,6 +3,8 @@
 mod chart;
 mod external_names;
 mod gateway;
+mod keys;
+mod memory;
 mod nodes;
 mod process;
 mod rules;
@@ -63,6 +65,14 @@ pub fn output(command: &mut Command) -> Result<String, String> {
     let output = command.output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+/// The text of the feed that a command prints, up to the first commit. The feed itself never ends.
+fn first_commit(command: &mut Command) -> String {
+    use std::io::BufRead;
+    let mut reader = crate::harness::Background(command.stdout(std::process::Stdio::piped()).spawn().unwrap());
+    let lines = std::io::BufReader::new(reader.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    lines.take_while(|line| line != "commit").collect::<Vec<_>>().join("\n")
 }
 
 /// Waits until an outcome, successful or not, contains `expected`.

@@ -136,6 +136,6 @@ fn no_request_fails_while_pods_certificates_agents_binaries_and_keys_change() {
     wait_for("Hello from shop", || {
         output(curl(&cluster, SERVER).arg("--cacert").arg(&new).arg(format!("https://{HOST}/")))
     });
-    let stale = output(&mut trusting(&cluster, &new)).unwrap_err();
-    assert!(stale.contains("certificate"), "a revoked node has got the new key: {stale}");
+    // The revoked node has no key, and the server's proxy takes no more clients from it.
+    wait_for("curl: (35)", || output(&mut trusting(&cluster, &new)));
 }

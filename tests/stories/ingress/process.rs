@@ -5,7 +5,7 @@ use std::process::Command;
 use coracle_common::ingress::{FEED_PATH, NODE_LABEL, USER_ID};
 use serde_json::json;
 
-use super::{HOST, SHOP, no_proxy, output, proxies, proxy_other_than, via, wait_for};
+use super::{HOST, SHOP, first_commit, no_proxy, output, proxies, proxy_other_than, via, wait_for};
 use crate::harness::{Server, kill9, run, status_of};
 
 fn get(server: &Server, arguments: &[&str]) -> Result<String, String> {
@@ -112,15 +112,7 @@ fn only_nodes_read_the_feed_and_it_has_only_the_secrets_of_routes(server: &Serve
     server.kubectl(&["create", "secret", "generic", "named", "--from-literal=tls.crt=none"]);
     server.kubectl(&["create", "ingress", "other", "--rule=tls.example.com/*=shop:80,tls=named"]);
     let node = ["--as=system:node:n1", "--as-group=system:nodes"];
-    // The feed never ends, so its text is read up to the first commit.
-    let feed = || {
-        use std::io::BufRead;
-        let mut command = server.kubectl_command(&["get", "--raw", FEED_PATH]);
-        let mut reader =
-            crate::harness::Background(command.args(node).stdout(std::process::Stdio::piped()).spawn().unwrap());
-        let lines = std::io::BufReader::new(reader.0.stdout.take().unwrap()).lines().map(Result::unwrap);
-        lines.take_while(|line| line != "commit").collect::<Vec<_>>().join("\n")
-    };
+    let feed = || first_commit(server.kubectl_command(&["get", "--raw", FEED_PATH]).args(node));
     wait_for("+ secrets. default/named ", || Ok(feed()));
     assert!(!feed().contains("default/private"), "the Secret of another controller's Ingress");
     for name in ["named", "private"] {
