@@ -280,6 +280,11 @@ pub fn heads(store: &Store) -> Result<Vec<(Space, u64)>> {
     Ok(rows.iter().filter_map(|row| Some((space(&row.key)?, row.mod_revision))).collect())
 }
 
+/// The spaces with records of all namespaces that have had this name.
+pub fn spaces_named(store: &Store, namespace: &str) -> Result<Vec<Space>> {
+    Ok(heads(store)?.into_iter().map(|(space, _)| space).filter(|space| space.namespace() == namespace).collect())
+}
+
 /// Whether images have been pushed to the cluster.
 pub fn has_images(store: &Store) -> bool {
     heads(store).is_ok_and(|heads| !heads.is_empty())
@@ -299,6 +304,18 @@ pub fn has_tombstone(store: &Store, space: &Space, file: &Digest) -> Result<bool
     for row in store.reader()?.rows(format!("{}{TOMBSTONES}", prefix(space)).as_bytes()) {
         let value = row?.value;
         if finder.find(&value).is_some() && serde_json::from_slice::<Tombstone>(&value)?.hidden.contains(file) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether a tombstone of the repository names a manifest. This blocks.
+pub fn has_tombstone_of(store: &Store, space: &Space, repository: &str, digest: &Digest) -> Result<bool> {
+    let (start, text) = (format!("{}{TOMBSTONES}{repository}/", prefix(space)), digest.to_string());
+    for row in store.reader()?.rows(start.as_bytes()) {
+        let row = row?;
+        if !row.key[start.len()..].contains(&b'/') && memchr::memmem::find(&row.value, text.as_bytes()).is_some() {
             return Ok(true);
         }
     }

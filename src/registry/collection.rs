@@ -79,13 +79,14 @@ impl Registry {
         self.backend.barrier().await?;
         let own = space.clone();
         let collect = move |this: &Registry, catalog: &mut Catalog| {
-            if !own.is_current(this.backend.store())? {
+            let (now, is_current) = (Timestamp::now(), own.is_current(this.backend.store())?);
+            catalog.expire_tombstones(now, is_current);
+            if !is_current {
+                let all: Vec<_> = catalog.manifests.keys().cloned().collect();
+                catalog.collect(&all, now);
                 catalog.tags.clear();
-                catalog.tombstones.clear();
-                return Ok(std::mem::take(&mut catalog.manifests).len());
+                return Ok(all.len());
             }
-            let now = Timestamp::now();
-            catalog.expire_tombstones(now);
             let candidates = retention::unneeded(catalog, &OrdSet::new(), urgency, now);
             if candidates.is_empty() {
                 return Ok(0);

@@ -1,13 +1,12 @@
 //! Erases removed images on servers and nodes.
 //!
-//! A purge is recorded in the image's tombstone before anything is erased, so a server that is away follows when it returns.
-//! Nodes need no record: they delete their copy of any image that the cluster no longer has.
+//! A purge is recorded in the image's tombstone before anything is erased, so a machine that is away follows when it returns.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::collections::OrdSet;
+use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
 use coracle_common::cluster_images::{KeptCopy, Purge, REMOVED_NAMES_MAX, split_name};
@@ -21,9 +20,10 @@ use crate::error::{Error, Result};
 use crate::files::Folder;
 use crate::manifests::Reference;
 use crate::names::{Digest, Space};
+use crate::retention::{self, Urgency};
 use crate::service::{Call, json};
 use crate::tombstones::Cause;
-use crate::{Registry, Server, retention};
+use crate::{Registry, Server};
 
 /// How long a server may take to erase the files.
 const ERASE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -107,8 +107,10 @@ impl Registry {
             return json(&plan.ok_or(unknown)?.report);
         }
         let Marked { report: mut purge, files } = self.change(&call.space, Arc::new(mark)).await?.ok_or(unknown)?;
+        let mut spaces = self.purge_predecessors(call, &purge.digests).await?;
+        spaces.push(call.space.clone());
         let servers = self.host.servers();
-        let erasures = join_all(servers.iter().map(|server| self.erase_on(server, &call.space).boxed()));
+        let erasures = join_all(servers.iter().map(|server| self.erase_on(server, &spaces).boxed()));
         let (erased, copies) = join(erasures, self.host.remove_copies(call.space.namespace(), true)).await;
         for (server, result) in servers.iter().zip(erased) {
             match result {
@@ -124,14 +126,58 @@ impl Registry {
         json(&purge)
     }
 
-    async fn erase_on(self: &Arc<Self>, server: &Server, space: &Space) -> Result<()> {
+    /// The space of a deleted namespace that had this image.
+    pub(crate) async fn former_space(
+        self: &Arc<Self>,
+        namespace: &str,
+        repository: &str,
+        reference: &str,
+    ) -> Result<Option<Space>> {
+        for space in catalog::spaces_named(self.backend.store(), namespace)? {
+            let (repository, reference) = (repository.to_owned(), Reference::parse(reference)?);
+            let plan = self.inspect(&space, move |_, _, mut it| it.purge(&repository, &reference, Timestamp::now()));
+            if plan.await?.is_some() {
+                return Ok(Some(space));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Marks the same images in the deleted namespaces of the same name, and returns the spaces that had one.
+    async fn purge_predecessors(self: &Arc<Self>, call: &Call, digests: &[String]) -> Result<Vec<Space>> {
+        let mut marked = Vec::new();
+        for space in catalog::spaces_named(self.backend.store(), call.space.namespace())? {
+            if space == call.space {
+                continue;
+            }
+            // Their remaining records would keep the layers that they share.
+            self.collect_records(&space, Urgency::Routine).await?;
+            let (repository, digests) = (call.repository.clone(), digests.to_vec());
+            let mark = move |_: &Registry, catalog: &mut Catalog| {
+                let mut is_marked = false;
+                for digest in &digests {
+                    is_marked |= catalog.purge(&repository, &Reference::parse(digest)?, Timestamp::now())?.is_some();
+                }
+                Ok(is_marked)
+            };
+            if self.change(&space, Arc::new(mark)).await? {
+                marked.push(space);
+            }
+        }
+        Ok(marked)
+    }
+
+    async fn erase_on(self: &Arc<Self>, server: &Server, spaces: &[Space]) -> Result<()> {
         let failed = |cause| Error::Peer { server: server.name.clone(), cause };
         let erase = async {
-            if server.id == self.host.id() {
-                self.erase(space).await.map_err(|error| failed(error.explain()))
-            } else {
-                self.request_erasure(server, space).await
+            for space in spaces {
+                if server.id == self.host.id() {
+                    self.erase(space).await.map_err(|error| failed(error.explain()))?;
+                } else {
+                    self.request_erasure(server, space).await?;
+                }
             }
+            Ok(())
         };
         tokio::time::timeout(ERASE_TIMEOUT, erase).await.map_err(|_| failed("it has not responded".to_owned()))?
     }
@@ -177,7 +223,7 @@ impl Registry {
         Ok(found)
     }
 
-    /// Responds to a node's list of its copies with those that the cluster no longer has.
+    /// Responds to a node's list of its copies with those that the cluster lacks, each with whether its removal is recorded.
     pub fn respond_to_node(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         async move { self.list_removed(request.into_body()).await.unwrap_or_else(Error::into_response) }.boxed()
     }
@@ -186,26 +232,39 @@ impl Registry {
         let body = body.collect(REMOVED_NAMES_MAX * NAME_BYTES_MAX).await.map_err(Status::too_large)?;
         let names: OrdSet<String> =
             serde_json::from_slice(&body).map_err(|_| Status::bad_request("expected a list of NAME@DIGEST"))?;
-        // The node deletes what is returned, so an outdated store must not respond.
+        // An outdated store would lack a later push of a removed image.
         self.backend.barrier().await?;
-        let removed = self.blocking(move |this| {
-            let mut removed = Vec::new();
+        let absent = self.blocking(move |this| {
+            let mut absent = OrdMap::new();
             for name in names {
-                if this.is_removed(&name)? {
-                    removed.push(name);
-                }
+                absent.extend(this.absence(&name)?.map(|is_recorded| (name, is_recorded)));
             }
-            Ok(removed)
+            Ok(absent)
         });
-        json(&removed.await?)
+        json(&absent.await?)
     }
 
-    fn is_removed(&self, name: &str) -> Result<bool> {
-        let Some((namespace, rest)) = split_name(name) else { return Ok(false) };
-        let Some((repository, digest)) = rest.split_once('@') else { return Ok(false) };
-        let Ok(digest) = Digest::parse(digest) else { return Ok(false) };
+    /// For an image that the cluster lacks, whether a record shows its removal. After a restore, the cluster also lacks images that
+    /// nobody has removed.
+    fn absence(&self, name: &str) -> Result<Option<bool>> {
+        let Some((namespace, rest)) = split_name(name) else { return Ok(None) };
+        let Some((repository, digest)) = rest.split_once('@') else { return Ok(None) };
+        let Ok(digest) = Digest::parse(digest) else { return Ok(None) };
         let store = self.backend.store();
-        let Some(space) = Space::current(store, namespace)? else { return Ok(true) };
-        Ok(catalog::read_manifest(store, &space, repository, &digest)?.is_none())
+        if let Some(space) = Space::current(store, namespace)?
+            && catalog::read_manifest(store, &space, repository, &digest)?.is_some()
+        {
+            return Ok(None);
+        }
+        for space in catalog::spaces_named(store, namespace)? {
+            // A record that has outlived its namespace shows the deletion of that namespace.
+            if catalog::has_tombstone_of(store, &space, repository, &digest)?
+                || (catalog::read_manifest(store, &space, repository, &digest)?.is_some()
+                    && !space.is_current(store)?)
+            {
+                return Ok(Some(true));
+            }
+        }
+        Ok(Some(false))
     }
 }

@@ -118,15 +118,71 @@ async fn a_purge_erases_the_files_of_one_image_also_on_a_server_that_was_away() 
     assert!(has(&cluster, 2, "secret"));
 }
 
-#[tokio::test]
-async fn a_node_learns_which_of_its_copies_are_gone() {
-    let cluster = Cluster::new(1).await;
-    cluster.push(0, "v1", "layer").await.expect(201);
-    let image = digest(&manifest("layer"));
-    let names = ["gone/web", "shop/api", "shop/web"].map(|name| format!("cluster.coracle.local/{name}@{image}"));
-    let request = http::Request::new(Body::full(json!(names).to_string()));
+/// What a node learns about its copy of the image with this layer.
+async fn absence(cluster: &Cluster, repository: &str, layer: &str) -> Option<bool> {
+    let name = format!("cluster.coracle.local/{repository}@{}", digest(&manifest(layer)));
+    let request = http::Request::new(Body::full(json!([name]).to_string()));
     let body = cluster.servers[0].clone().respond_to_node(request).await.into_body().collect(usize::MAX).await.unwrap();
-    assert_eq!(serde_json::from_slice::<Vec<String>>(&body).unwrap(), names[..2]);
+    serde_json::from_slice::<serde_json::Value>(&body).unwrap()[name].as_bool()
+}
+
+#[tokio::test]
+async fn a_node_learns_of_a_removal_only_from_its_record() {
+    let cluster = Cluster::new(1).await;
+    for layer in ["kept", "removed"] {
+        cluster.push(0, layer, layer).await.expect(201);
+    }
+    cluster.call(0, "PUT shop/web/sub/manifests/v1", &manifest("removed")).await.expect(201);
+    cluster.call(0, "PUT shop/api/sub/manifests/v1", &manifest("removed")).await.expect(201);
+    for path in ["web/manifests/removed", "api/sub/manifests/v1"] {
+        cluster.call(0, &format!("DELETE shop/{path}"), "").await.expect(202);
+    }
+    for (repository, layer, expected) in [
+        ("shop/web", "kept", None),
+        ("shop/web/sub", "removed", None),
+        ("shop/web", "removed", Some(true)),
+        ("shop/web", "newer than the snapshot", Some(false)),
+        ("shop/api", "removed", Some(false)),
+        ("unknown/web", "removed", Some(false)),
+    ] {
+        assert_eq!(absence(&cluster, repository, layer).await, expected, "{repository}: {layer}");
+    }
+    cluster.push(0, "again", "removed").await.expect(201);
+    assert_eq!(absence(&cluster, "shop/web", "removed").await, None);
+}
+
+#[tokio::test]
+async fn the_images_of_deleted_namespaces_leave_the_nodes_and_can_be_purged() {
+    let cluster = Cluster::new(2).await;
+    let mut lives = Vec::new();
+    for uid in ["1", "2"] {
+        cluster.store("core/namespaces/shop", &json!({"metadata": {"name": "shop", "uid": uid}})).await;
+        for layer in ["secret", "other"] {
+            cluster.push(0, layer, layer).await.expect(201);
+        }
+        lives.push(cluster.shop());
+    }
+    let delete = coracle_store::Op::Delete { key: "/registry/core/namespaces/shop".into() };
+    cluster.servers[0].backend.txn(coracle_store::Txn { then: vec![delete], ..Default::default() }).await.unwrap();
+    assert_eq!(absence(&cluster, "shop/web", "other").await, Some(true));
+    for space in &lives {
+        cluster.servers[0].collect_records(space, Urgency::Routine).await.unwrap();
+    }
+    assert_eq!(absence(&cluster, "shop/web", "other").await, Some(true));
+
+    cluster.call(0, "POST shop/web/purges/typo", "").await.expect(404);
+    assert_eq!(purge(&cluster, "POST", "secret").await.servers, ["s0", "s1"]);
+    for space in &lives {
+        for server in &cluster.servers {
+            let exists = |layer| server.files.open(space, &digest(layer)).unwrap().is_some();
+            assert_eq!(["secret", "other"].map(exists), [false, true]);
+        }
+        let mut catalog = Catalog::read(cluster.servers[0].backend.store(), space).unwrap();
+        for (has_namespace, left) in [(true, 1), (false, 0)] {
+            catalog.expire_tombstones(Timestamp::MAX, has_namespace);
+            assert_eq!(catalog.tombstones.len(), left);
+        }
+    }
 }
 
 #[test]
@@ -139,6 +195,6 @@ fn the_tombstones_of_a_namespace_are_bounded() {
     }
     assert_eq!(catalog.tombstones.len(), 1000);
     assert!(!catalog.tombstones.contains_key(&("web".to_owned(), digest("0"))));
-    catalog.expire_tombstones(Timestamp::now());
+    catalog.expire_tombstones(Timestamp::now(), true);
     assert!(catalog.tombstones.is_empty());
 }

@@ -77,7 +77,10 @@ impl Registry {
         if route.namespace.is_empty() {
             return if is_read { self.list_all().boxed().await } else { Err(Error::UnsupportedMethod) };
         }
-        let space = Space::current(self.backend.store(), route.namespace)?;
+        let space = match (Space::current(self.backend.store(), route.namespace)?, route.target) {
+            (None, Target::Purge(reference)) => self.former_space(route.namespace, route.repository, reference).await?,
+            (current, _) => current,
+        };
         let space = space.ok_or_else(|| Error::UnknownNamespace(excerpt(route.namespace)))?;
         if route.target != Target::Listing {
             space.check_repository(route.repository)?;

@@ -101,8 +101,13 @@ async fn a_namespace_sees_no_blob_of_another_or_of_its_predecessor() {
     cluster.blob(0, "secret").await.expect(404);
     cluster.servers[0].collect_records(&former, Urgency::Routine).await.unwrap();
     cluster.servers[0].sweep(&former, Urgency::Routine).await.unwrap();
-    assert!(!crate::has_images(cluster.servers[0].backend.store()));
     assert!(trashed.exists());
+    let expire = |_: &crate::Registry, catalog: &mut Catalog| {
+        catalog.expire_tombstones(Timestamp::MAX, false);
+        Ok(())
+    };
+    cluster.servers[0].change(&former, std::sync::Arc::new(expire)).await.unwrap();
+    assert!(!crate::has_images(cluster.servers[0].backend.store()));
 }
 
 #[tokio::test]

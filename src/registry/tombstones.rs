@@ -20,14 +20,14 @@ use crate::room::MAX_FILES;
 
 /// The tombstones of one namespace. Together they name at most [`MAX_FILES`] files.
 const MAX_TOMBSTONES: usize = 1000;
-/// It outlasts the trash. The tombstone of a purge has no such limit, since a server may be away for longer.
+/// It outlasts the trash. A purge is remembered for as long as its namespace exists, since a machine may be away for longer.
 const LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Why an image is gone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Cause {
-    /// Its tag has moved, and nothing used it. It hides nothing, because a running push may rely on its layers.
+    /// Its tag has moved and nothing used it, or its namespace is gone. It hides nothing, because a running push may rely on its layers.
     #[default]
     Collected,
     Removed,
@@ -89,7 +89,8 @@ impl Catalog {
             if files > MAX_FILES {
                 break;
             }
-            tombstones.push((key.clone(), Tombstone { time: now.as_second(), shared, ..Tombstone::default() }));
+            let tags = self.tags_of(key);
+            tombstones.push((key.clone(), Tombstone { time: now.as_second(), tags, shared, ..Tombstone::default() }));
         }
         self.tombstones.extend(tombstones);
         for key in unneeded {
@@ -121,9 +122,9 @@ impl Catalog {
         removed.any(|(_, tombstone)| tombstone.hidden.contains(digest) || tombstone.shared.contains(digest))
     }
 
-    pub fn expire_tombstones(&mut self, now: Timestamp) {
+    pub fn expire_tombstones(&mut self, now: Timestamp, has_namespace: bool) {
         let age = |tombstone: &Tombstone| Duration::from_secs(now.as_second().abs_diff(tombstone.time));
-        self.tombstones.retain(|_, tombstone| tombstone.cause == Cause::Purged || age(tombstone) < LIFETIME);
+        self.tombstones.retain(|_, it| (has_namespace && it.cause == Cause::Purged) || age(it) < LIFETIME);
     }
 
     /// Drops the oldest tombstones, those of collected images first. By then a sweep has moved their files to the trash.

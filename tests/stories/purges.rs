@@ -84,6 +84,37 @@ fn a_purged_image_leaves_the_server_and_also_a_node_that_was_away() {
 }
 
 #[test]
+fn a_node_keeps_its_copy_of_an_image_that_a_restore_has_forgotten() {
+    let cluster = server_and_agent();
+    let data = cluster.hosts[AGENT].data_dir();
+    let saved = coracle(&cluster, "snapshot save").unwrap();
+    push_and_run(&cluster, "newer");
+    kubectl(&cluster, "delete pod newer");
+    coracle(&cluster, &format!("snapshot restore {}", saved.split_whitespace().next().unwrap())).unwrap();
+    assert_eventually!(TIMEOUT, "the API is back", cluster.kubectl(SERVER, &["get", "serviceaccount", "default"]));
+
+    // A complete purge shows that the node has compared all its copies with the cluster.
+    push_and_run(&cluster, "purged");
+    kubectl(&cluster, "delete pod purged");
+    assert_eventually!(TIMEOUT, "the purge is complete", coracle(&cluster, "images purge purged:1 --yes"));
+    assert_eq!(["secret-of-newer", "secret-of-purged"].map(|text| has(&data.join("agent/store"), text)), [true, false]);
+    assert!(has(&data.join("agent/removed-images.json"), "default/newer@"));
+}
+
+#[test]
+fn an_image_can_be_purged_after_its_namespace_was_deleted() {
+    let cluster = server_and_agent();
+    let (folder, images) = (tempfile::tempdir().unwrap(), cluster.hosts[SERVER].data_dir().join("server/images"));
+    kubectl(&cluster, "create namespace shop");
+    coracle(&cluster, &format!("images push {} --name app:1 -n shop", archive(folder.path(), "secret-of-app")))
+        .unwrap();
+    kubectl(&cluster, "delete namespace shop");
+    assert!(has(&images, "secret-of-app"));
+    assert_eventually!(TIMEOUT, "the purge is complete", coracle(&cluster, "images purge app:1 -n shop --yes"));
+    assert!(!has(&images, "secret-of-app"));
+}
+
+#[test]
 fn a_node_that_is_alone_starts_no_new_pod_from_a_removed_image() {
     let mut cluster = server_and_agent();
     for name in ["removed", "kept"] {

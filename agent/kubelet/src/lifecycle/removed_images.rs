@@ -1,7 +1,7 @@
 //! The node's copies of pushed images that the cluster no longer has.
 //!
-//! Such a copy is deleted as soon as no pod uses it. Until then its name is recorded, so that no new pod gets it while the node is
-//! alone. The node compares all its copies with the cluster, and therefore misses nothing while it is away.
+//! The names of such copies are recorded, so that no new pod gets one while the node is alone. A copy is deleted when no pod uses it,
+//! but only if the cluster has a record of its removal: after a restore, the node may have the last copy of an image.
 
 use std::io;
 use std::path::Path;
@@ -53,7 +53,7 @@ pub enum CheckError {
 /// The pods that use each `name@digest`, by namespace and name.
 type Users = OrdMap<String, OrdSet<(String, String)>>;
 
-/// Whether the cluster had removed this `name@digest` at the last check.
+/// Whether the cluster lacked this `name@digest` at the last check.
 pub(super) fn is_removed(context: &Context, digested: &str) -> bool {
     load(&context.config.agent_dir().join(FILE)).contains(digested)
 }
@@ -79,13 +79,14 @@ pub async fn check(context: &Context) -> Result<Vec<KeptCopy>, CheckError> {
     let _checking = context.removed_images.checking.lock().await;
     let images = context.images.list().await?;
     let names: Vec<&String> = images.iter().flat_map(pushed_names).collect();
-    let mut removed = OrdSet::new();
+    let mut absent = OrdMap::new();
     for chunk in names.chunks(REMOVED_NAMES_MAX) {
-        let request = context.api.create::<_, Vec<String>>(REMOVED_PATH, &chunk);
-        removed.extend(tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|_| CheckError::Timeout)??);
+        let request = context.api.create::<_, OrdMap<String, bool>>(REMOVED_PATH, &chunk);
+        absent.extend(tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|_| CheckError::Timeout)??);
     }
     // On a full disk the record may fail, and the copies must still go.
-    let recorded = save(context, removed.clone()).await;
+    let recorded = save(context, absent.keys().cloned().collect()).await;
+    let (removed, unknown): (OrdSet<_>, OrdSet<_>) = absent.keys().cloned().partition(|name| absent[name]);
     if removed.is_empty() {
         return recorded.map(|()| Vec::new()).map_err(CheckError::Io);
     }
@@ -109,7 +110,7 @@ pub async fn check(context: &Context) -> Result<Vec<KeptCopy>, CheckError> {
             kept.push(KeptCopy { node: String::new(), image: name.clone(), reason });
         }
     }
-    save(context, kept.iter().map(|copy| copy.image.clone()).collect()).await?;
+    save(context, kept.iter().map(|copy| copy.image.clone()).chain(unknown).collect()).await?;
     Ok(kept)
 }
 
