@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use coracle_apimachinery::address::PRIVATE_RANGES;
 use ipnet::IpNet;
 
 use super::message::{ACK, Batch, CREATE, DUMP, EXCL, REPLACE, Writer, attribute, text, u32_at};
@@ -405,6 +406,8 @@ impl Batch {
 /// What a notification on a socket for links and routes is about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
+    /// Another program's route to a private network came or went.
+    PrivateRoute,
     /// A link came, changed or went.
     Link(Link),
     /// An address came or went.
@@ -420,6 +423,7 @@ pub fn notice(kind: u16, payload: &[u8]) -> Option<Notice> {
     match kind {
         RTM_NEWLINK | RTM_DELLINK => link(payload).map(Notice::Link),
         RTM_NEWADDR | RTM_DELADDR => Some(Notice::Address),
+        RTM_NEWROUTE | RTM_DELROUTE if private_route(payload).is_some() => Some(Notice::PrivateRoute),
         RTM_DELROUTE => route(payload).map(Notice::RouteGone),
         super::neighbour::RTM_DELNEIGH => Some(Notice::NeighbourGone(u32_at(payload, 4))),
         _ => None,
@@ -556,11 +560,20 @@ impl Socket {
         batch.push("list the routes", &[], RTM_GETROUTE, DUMP, |message| {
             message.raw(&[libc::AF_INET as u8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
         });
-        self.list(&mut batch, |payload| IpNet::new(ip(attribute(payload.get(12..)?, RTA_DST)?)?, *payload.get(1)?).ok())
+        self.list(&mut batch, destination)
     }
 
     /// Our routes in the main table, of both families.
     pub fn own_routes(&mut self) -> Result<Vec<Route>, NetlinkError> {
+        self.routes(route)
+    }
+
+    /// The links and destinations of other programs' routes to private networks, in all tables.
+    pub fn private_routes(&mut self) -> Result<Vec<(u32, IpNet)>, NetlinkError> {
+        self.routes(private_route)
+    }
+
+    fn routes<T>(&mut self, read: fn(&[u8]) -> Option<T>) -> Result<Vec<T>, NetlinkError> {
         let mut found = Vec::new();
         for family in [libc::AF_INET, libc::AF_INET6] {
             let mut batch = Batch::new();
@@ -568,10 +581,23 @@ impl Socket {
             batch.push("list the routes", &[libc::EOPNOTSUPP], RTM_GETROUTE, DUMP, |message| {
                 message.raw(&[family as u8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
             });
-            found.extend(self.list(&mut batch, route)?);
+            found.extend(self.list(&mut batch, read)?);
         }
         Ok(found)
     }
+}
+
+/// A default route has none.
+fn destination(payload: &[u8]) -> Option<IpNet> {
+    IpNet::new(ip(attribute(payload.get(12..)?, RTA_DST)?)?, *payload.get(1)?).ok()
+}
+
+/// The kernel clones a route for an ICMP error, which anybody can send.
+fn private_route(payload: &[u8]) -> Option<(u32, IpNet)> {
+    let to = destination(payload).filter(|to| PRIVATE_RANGES.iter().any(|range| range.contains(to)))?;
+    let (protocol, kind, flags) = (*payload.get(5)?, *payload.get(7)?, u32_at(payload, 8));
+    let is_configured = protocol != ROUTE_PROTOCOL && kind == RTN_UNICAST && flags & libc::RTM_F_CLONED == 0;
+    is_configured.then_some((next_hop(payload)?.device, to))
 }
 
 pub(super) fn next_hop(payload: &[u8]) -> Option<NextHop> {

@@ -240,7 +240,7 @@ fn is_relevant(notice: Option<Notice>, devices: &Devices) -> bool {
     match notice {
         Some(Notice::Link(link)) => !link.name.starts_with(names::LINK_PREFIX),
         Some(Notice::RouteGone(route)) => !plan::is_pod_route(&route),
-        Some(Notice::Address) => true,
+        Some(Notice::Address | Notice::PrivateRoute) => true,
         Some(Notice::NeighbourGone(from)) => devices.iter().any(|device| device.load(Ordering::Relaxed) == from),
         None => false,
     }

@@ -23,7 +23,7 @@ pub struct Uplink {
 }
 
 impl Uplink {
-    /// Whether it has only public addresses. A private source on such a link is forged, unless IPsec has carried the packet.
+    /// Whether it has only public addresses. A private source on such a link is forged, unless a route or IPsec explains it.
     pub fn is_public(&self) -> bool {
         !self.networks.is_empty() && !self.networks.iter().any(|network| is_private(network.addr()))
     }
@@ -47,6 +47,8 @@ impl Uplink {
 pub struct Machine {
     pub node_ips: Vec<IpAddr>,
     pub uplinks: Vec<Uplink>,
+    /// The private networks that have routes of their own through public links.
+    pub behind_routers: Vec<IpNet>,
     /// The identifiers of the overlay's VXLAN links, and the machines that they send to.
     pub vnis: OrdSet<u32>,
     pub tunnel_ends: OrdSet<IpAddr>,
@@ -73,6 +75,11 @@ impl Machine {
             let own = networks.iter().filter(|(on, net)| *on == link.index && not_endpoint(net.addr()).is_empty());
             let networks = own.map(|(_, network)| *network).collect();
             machine.uplinks.push(Uplink { index: link.index, name: link.name, networks });
+        }
+        let public: Vec<u32> = machine.uplinks.iter().filter(|link| link.is_public()).map(|link| link.index).collect();
+        if !public.is_empty() {
+            let routes = socket.private_routes()?.into_iter();
+            machine.behind_routers.extend(routes.filter(|(link, _)| public.contains(link)).map(|(_, to)| to));
         }
         for ipv6 in [false, true] {
             if let Some(link) = socket.vxlan(&names::overlay_link(instance_id, ipv6))? {
@@ -145,8 +152,13 @@ impl Admission {
             if node.is_pending && config.backend == OverlayBackend::Vxlan {
                 admission.vnis.extend(node.flannel.iter().map(|link| link.vni));
             }
-            // NAT replaces the internal address by the external one.
-            let addresses = node.internal_ips.iter().chain(&node.external_ips).copied();
+            // NAT replaces the internal address by the external one. Between private addresses, a public one can only be forged.
+            let is_private_pair = |ipv6| {
+                let fits = |ip: &IpAddr| ip.is_ipv6() == ipv6 && is_private(*ip);
+                node.internal_ips.iter().any(fits) && machine.node_ips.iter().any(fits)
+            };
+            let external = node.external_ips.iter().filter(|ip| is_private(**ip) || !is_private_pair(ip.is_ipv6()));
+            let addresses = node.internal_ips.iter().chain(external).copied();
             let addresses = addresses.chain(flannel.filter(|_| node.is_pending));
             let is_neighbour = || node.internal_ips.iter().any(|ip| machine.subnets().any(|net| net.contains(ip)));
             let (may_tunnel, may_route) = match config.backend {
@@ -198,10 +210,11 @@ mod tests {
             ..Machine::default()
         };
         let flannel = vec![FlannelLink { vni: 1, mac: [2; 6], machine: "172.16.1.5".parse().unwrap() }];
+        let external_ips = vec!["172.16.1.2".parse().unwrap(), "203.0.113.2".parse().unwrap()];
         let nodes = [
             node("me", "192.168.1.1", "10.42.0.0/24"),
             node("neighbour", "192.168.1.2", "10.42.1.0/24"),
-            Node { external_ips: vec!["203.0.113.2".parse().unwrap()], ..node("nat", "172.16.0.2", "10.42.2.0/24") },
+            Node { external_ips, ..node("nat", "172.16.0.2", "10.42.2.0/24") },
             node("encrypted", "198.51.100.3", "10.42.3.0/24"),
             Node { is_pending: true, flannel, ..node("k3s", "172.16.0.5", "10.42.4.0/24") },
         ];
@@ -210,9 +223,9 @@ mod tests {
     }
 
     #[test]
-    fn clear_peers_tunnel_from_all_their_addresses_and_only_neighbours_route() {
+    fn private_peers_tunnel_from_their_private_addresses_and_only_neighbours_route() {
         let found = admission(OverlayBackend::Vxlan, &["192.168.1.1/24"]);
-        assert_eq!(format!("{:?}", found.peers), "{172.16.0.2, 172.16.0.5, 172.16.1.5, 192.168.1.2, 203.0.113.2}");
+        assert_eq!(format!("{:?}", found.peers), "{172.16.0.2, 172.16.0.5, 172.16.1.2, 172.16.1.5, 192.168.1.2}");
         assert_eq!(format!("{:?}", found.routed), "[10.42.1.0/24, 192.168.1.2/32]");
         assert_eq!(format!("{:?}", found.tunnelled), "[10.42.3.0/24, 10.42.4.0/24, 10.42.0.0/24, 10.42.2.0/24]");
         assert_eq!(found.vnis, [1, VNI].into());

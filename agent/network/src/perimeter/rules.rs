@@ -28,7 +28,7 @@ const POD_SOURCE: &str = "pod-source";
 const ENTERING: &str = "entering";
 /// The chain for the tunnel packets that this machine receives.
 const TUNNEL: &str = "tunnel";
-/// The chain that drops what a public link has delivered, unless IPsec has carried it.
+/// The chain that drops what a public link has delivered, unless it comes from a private network behind that link or by IPsec.
 const PUBLIC_LINK: &str = "public-link";
 
 /// The whole table.
@@ -41,8 +41,11 @@ pub fn ruleset(config: &NetworkConfig, machine: &Machine, admission: &Admission,
     if let Some(mtu) = machine.wireguard_mtu.filter(|_| config.backend == OverlayBackend::Vxlan) {
         table.segments(&names::wireguard_link(&config.instance_id), mtu);
     }
-    let decrypted = machine.has_ipsec.then(|| (ANY, vec![Expr::WasDecrypted, Expr::Return]));
-    table.chain(PUBLIC_LINK, None, decrypted.into_iter().chain([(ANY, vec![Expr::Drop])]).collect());
+    let mut rules =
+        table.ranges("behind-routers", Address::Source, &machine.behind_routers, &admission.protected, &Expr::Return);
+    rules.extend(machine.has_ipsec.then(|| (ANY, vec![Expr::WasDecrypted, Expr::Return])));
+    rules.push((ANY, vec![Expr::Drop]));
+    table.chain(PUBLIC_LINK, None, rules);
     table.ruleset
 }
 
@@ -57,6 +60,7 @@ impl Table<'_> {
         let (machine, admission) = (self.machine, self.admission);
         let lans: Vec<IpNet> = machine.uplinks.iter().flat_map(Uplink::private_ipv6_subnets).collect();
         let lans = self.ranges("lans", Address::Source, &lans, &[], &Expr::Accept);
+        let lans = self.on_uplinks("lan-links", |link| !link.has_public_ipv4(), lans);
         let mut members = vec![self.close_unused_links()];
         members.extend(self.ranges("routed", Address::Source, &admission.routed, &[], &Expr::Accept));
         let public = self.uplinks("public-links", Uplink::is_public);
@@ -71,8 +75,8 @@ impl Table<'_> {
         let mut rules = Vec::new();
         if has_cni {
             // The links of a plug-in have no known names, and its pods may have addresses outside the cluster's range.
-            let outer = self.uplinks("outer-links", |link| link.has_any(&machine.node_ips) || link.has_public_ipv4());
-            entering.iter_mut().for_each(|(_, rule)| drop(rule.splice(..0, outer.clone())));
+            let is_outer = |link: &Uplink| link.has_any(&machine.node_ips) || link.has_public_ipv4();
+            entering = self.on_uplinks("outer-links", is_outer, entering);
         } else {
             let inside = self.links("inside-links", names::inside_links(&config.instance_id).iter());
             rules.extend([from_pod(true), inside].map(|link| (ANY, [link, vec![Expr::Accept]].concat())));
@@ -105,7 +109,10 @@ impl Table<'_> {
         self.chain("input", Some(NF_INPUT), to(TUNNEL));
         self.chain("forward", Some(NF_FORWARD), to("forwarded-tunnel"));
 
-        let mut rules = vec![(ANY, [from_pod(true), vec![Expr::Drop]].concat()), self.close_unused_links()];
+        // What a pod or a Service's client sends to another machine gets the node's address, which that machine would trust.
+        // If a Service of that machine leads to this port, only that machine can tell.
+        let disguised = [from_pod(true), vec![Expr::WasDnat]].map(|origin| (ANY, [origin, vec![Expr::Drop]].concat()));
+        let mut rules = [&disguised[..], &[self.close_unused_links()]].concat();
         for family in FAMILIES {
             let peers = admission.peers.iter().filter(|ip| Family::of(**ip) == family);
             let elements = peers.map(|ip| (octets(*ip), ElementData::None));
@@ -115,11 +122,9 @@ impl Table<'_> {
         rules.push((ANY, vec![Expr::Drop]));
         self.chain(TUNNEL, None, rules);
 
-        // What a pod or a Service's client sends to another machine gets this node's address, which that machine would trust.
         let to_pods = config.cluster_cidrs.iter().map(|pods| {
             of_family(Family::of(pods.addr()), [within(Address::Destination, *pods, true), vec![Expr::Accept]].concat())
         });
-        let disguised = [from_pod(true), vec![Expr::WasDnat]].map(|origin| (ANY, [origin, vec![Expr::Drop]].concat()));
         self.chain("forwarded-tunnel", None, to_pods.chain(disguised).collect());
     }
 
@@ -169,6 +174,12 @@ impl Table<'_> {
     fn uplinks(&mut self, name: &str, is_wanted: impl Fn(&Uplink) -> bool) -> Vec<Expr> {
         let machine = self.machine;
         self.links(name, machine.uplinks.iter().filter(|link| is_wanted(link)).map(|link| &link.name))
+    }
+
+    /// Limits rules to what arrives on some uplinks.
+    fn on_uplinks(&mut self, name: &str, is_wanted: impl Fn(&Uplink) -> bool, rules: Vec<Statement>) -> Vec<Statement> {
+        let links = self.uplinks(name, is_wanted);
+        rules.into_iter().map(|(family, rule)| (family, [links.clone(), rule].concat())).collect()
     }
 
     /// The rules that give a verdict to an address in `ranges` but not in `except`.

@@ -113,7 +113,7 @@ fn forged_sources_do_not_pass_an_uplink() {
     cluster.tell_all();
     let (host, stranger) = (&cluster.hosts[0], &cluster.outside);
     let (pod, ips) = host.pod_of_all_families("a", Vec::new());
-    let neighbour = add_lan(&cluster, "192.168.1.", "fd00:1::");
+    let neighbour = add_lan(&cluster, "192.168.1.", "2001:db8:1::");
     route_to(stranger, ["192.0.2.1", "2001:db8::1"]);
     disable_reverse_path_filter(&cluster);
     let victim = bind(&pod, "[::]:9000");
@@ -123,6 +123,8 @@ fn forged_sources_do_not_pass_an_uplink() {
         (&neighbour, "10.42.2.9", false),
         (&neighbour, "fd42:0:0:2::9", false),
         (&neighbour, "203.0.113.9", false),
+        (&neighbour, "2001:db8:1::9", true),
+        (stranger, "2001:db8:1::9", false),
         (stranger, "172.16.0.9", false),
         (stranger, "fd00:9::9", false),
         (stranger, "10.42.2.9", false),
@@ -131,6 +133,49 @@ fn forged_sources_do_not_pass_an_uplink() {
     ] {
         machine.address("lo", &ipnet::IpNet::from(source.parse::<IpAddr>().unwrap()).to_string());
         bind(machine, &at(source, 0)).send_to(b"?", (ips[usize::from(source.contains(':'))], 9000)).unwrap();
+        assert_arrives(&victim, arrives);
+    }
+}
+
+#[test]
+fn a_public_link_admits_a_private_network_while_a_route_leads_there() {
+    if !can_vxlan() {
+        return;
+    }
+    let cluster = Cluster::new("0000c1i", OverlayBackend::Vxlan, Families::Both, 1);
+    cluster.tell_all();
+    let (host, router) = (&cluster.hosts[0], &cluster.outside);
+    let (_pod, ips) = host.pod_of_all_families("a", Vec::new());
+    for (pod, subnet, client, node, gateway) in [
+        (ips[0], "172.16.0.0/24", "172.16.0.9", "192.0.2.1", "192.0.2.200"),
+        (ips[1], "fd00:9::/64", "fd00:9::9", "2001:db8::1", "2001:db8::200"),
+    ] {
+        host.node.command(&format!("ip route add default via {gateway}"));
+        router.address("lo", &ipnet::IpNet::from(client.parse::<IpAddr>().unwrap()).to_string());
+        router.command(&format!("ip route add {pod} via {node} src {client}"));
+        assert_eq!(router.probe(&at(pod, 8080)), Err(TimedOut));
+        host.node.command(&format!("ip route add {subnet} via {gateway}"));
+        until("the client is admitted", || router.probe(&at(pod, 8080)).is_ok());
+        host.node.command(&format!("ip route delete {subnet}"));
+        until("the client is refused", || router.probe(&at(pod, 8080)) == Err(TimedOut));
+    }
+}
+
+#[test]
+fn a_service_does_not_lead_a_peers_packets_into_the_tunnel() {
+    if !can_vxlan() {
+        return;
+    }
+    let cluster = Cluster::new("0000c1j", OverlayBackend::Vxlan, Families::Both, 1);
+    cluster.notify(&node_object(2, &["192.0.2.200".into()], &["10.42.2.0/24".into()]));
+    cluster.tell_all();
+    let (pod, ip) = cluster.hosts[0].pod("a", Vec::new());
+    cluster.service("s", r#""clusterIP":"10.43.0.50","ports":[{"port":80,"protocol":"UDP","nodePort":30080}]"#);
+    cluster.slice("s", r#"{"port":8472,"protocol":"UDP"}"#, &[("192.0.2.1", "n1")]);
+    cluster.settle();
+    let (victim, packet) = (bind(&pod, "[::]:9000"), vxlan_packet("10.42.2.9".parse().unwrap(), ip));
+    for (port, arrives) in [(8472, true), (30080, false)] {
+        bind(&cluster.outside, "192.0.2.200:0").send_to(&packet, at("192.0.2.1", port)).unwrap();
         assert_arrives(&victim, arrives);
     }
 }
