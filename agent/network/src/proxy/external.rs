@@ -5,18 +5,19 @@
 
 use std::net::IpAddr;
 
+use coracle_apimachinery::address::not_endpoint;
 use coracle_apimachinery::collections::OrdMap;
 
 use super::desired::{ElementKey, NodeFacts, address_key, target};
+use super::machine::Machine;
 use super::model::{EXTERNAL_FRONTENDS_MAX, Slice};
 use super::tables::Map;
 use crate::netlink::route::octets;
 use crate::nft::{ElementData, Family};
-use crate::nodes::Addresses;
 
 /// The elements of [`Map::ExternalAddresses`].
-pub(super) fn addresses(nodes: &Addresses, node: &NodeFacts) -> impl Iterator<Item = (ElementKey, ElementData)> {
-    let all = nodes.external.keys().flat_map(|name| of_node(nodes, name));
+pub(super) fn addresses(machine: &Machine, node: &NodeFacts) -> impl Iterator<Item = (ElementKey, ElementData)> {
+    let all = machine.nodes.external.keys().flat_map(|name| of_node(machine, name));
     all.filter(|ip| node.families.contains(&Family::of(*ip)))
         .map(|ip| ((Family::of(ip), Map::ExternalAddresses, octets(ip)), ElementData::None))
 }
@@ -25,7 +26,7 @@ pub(super) fn addresses(nodes: &Addresses, node: &NodeFacts) -> impl Iterator<It
 /// endpoint may have another program on these ports. All proxies serve the same routes, so the nearest one is taken.
 pub(super) fn routes<'a>(
     slices: impl Iterator<Item = &'a Slice>,
-    nodes: &Addresses,
+    machine: &Machine,
     node: &NodeFacts,
 ) -> OrdMap<ElementKey, ElementData> {
     let mut elements = OrdMap::new();
@@ -36,7 +37,7 @@ pub(super) fn routes<'a>(
                 Some(own) => (Map::OwnProxy, own.ip),
                 None => (Map::OtherProxies, endpoint.resolve(&node.detours)),
             };
-            let external = of_node(nodes, endpoint.node.as_deref().unwrap_or_default());
+            let external = of_node(machine, endpoint.node.as_deref().unwrap_or_default());
             let external = external.filter(|ip| Family::of(*ip) == Family::of(to));
             for (ip, port) in external.flat_map(|ip| slice.ports.iter().map(move |port| (ip, port))) {
                 if elements.len() == EXTERNAL_FRONTENDS_MAX {
@@ -50,7 +51,24 @@ pub(super) fn routes<'a>(
     elements
 }
 
-/// An address that is also an internal one needs no router.
-fn of_node<'a>(nodes: &'a Addresses, name: &str) -> impl Iterator<Item = IpAddr> + use<'a> {
-    nodes.external.get(name).into_iter().flatten().copied().filter(|ip| !nodes.internal.contains(ip))
+/// An address that is also an internal one needs no router. A node writes its own addresses, so it must not take those of a pod,
+/// of a Service or of a cloud's metadata service.
+fn of_node<'a>(machine: &'a Machine, name: &str) -> impl Iterator<Item = IpAddr> + use<'a> {
+    machine.nodes.external.get(name).into_iter().flatten().copied().filter(|ip| {
+        let is_of_cluster = machine.nodes.internal.contains(ip) || machine.ranges.iter().any(|it| it.contains(ip));
+        !is_of_cluster && not_endpoint(*ip).is_empty()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_cannot_claim_a_pods_a_loopback_or_a_link_local_address() {
+        let mut machine = Machine { ranges: vec!["10.42.0.0/16".parse().unwrap()], ..Machine::default() };
+        let claimed = ["10.42.1.2", "127.0.0.1", "169.254.7.7", "fe80::1", "203.0.113.1"];
+        machine.nodes.external.insert("n".into(), claimed.map(|ip| ip.parse().unwrap()).into());
+        assert_eq!(of_node(&machine, "n").map(|ip| ip.to_string()).collect::<Vec<_>>(), ["203.0.113.1"]);
+    }
 }

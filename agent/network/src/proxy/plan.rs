@@ -337,7 +337,7 @@ impl Plan {
         let endpoints = Endpoints::new(service, self.slices_of(key));
         let mut wanted = contribution(key, service, &endpoints, &self.node, grant.endpoints, |it| grant.has(it));
         if *key == crate::ingress::own_service() {
-            wanted.elements.extend(external::routes(self.slices_of(key), &self.machine.nodes, &self.node));
+            wanted.elements.extend(external::routes(self.slices_of(key), &self.machine, &self.node));
         }
         wanted
     }
@@ -517,7 +517,7 @@ impl Plan {
                 }
             }
         }
-        elements.extend(external::addresses(&self.machine.nodes, &self.node));
+        elements.extend(external::addresses(&self.machine, &self.node));
         let ips = self.pods.values().flat_map(|pod| &pod.ips);
         for ip in ips.filter(|ip| self.node.families.contains(&Family::of(**ip))) {
             elements.insert((Family::of(*ip), Map::Hairpin, octets(*ip).repeat(2)), ElementData::None);
