@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
@@ -15,6 +16,8 @@ use crate::policy::Source;
 
 const SERVICE: &str = "10.43.0.50:80";
 const ROUND_TRIPS: u64 = 200;
+/// A netfilter program ends the fast path in all network namespaces, so the test that attaches one runs alone.
+static MACHINE: RwLock<()> = RwLock::new(());
 
 /// Two nodes, the pods `a` and `b` on them, and a Service that leads to another port of `b`.
 struct Pair {
@@ -22,6 +25,7 @@ struct Pair {
     pods: [Space; 2],
     ips: [IpAddr; 2],
     listener: TcpListener,
+    _turn: Option<RwLockReadGuard<'static, ()>>,
 }
 
 /// The client's and the server's end of a connection.
@@ -30,6 +34,10 @@ struct Ends([TcpStream; 2]);
 impl Pair {
     /// `direct` has the nodes that try direct routes. Returns `None` if this machine cannot run the test.
     fn new(instance: &str, direct: &[usize]) -> Option<Self> {
+        Self::in_turn(instance, direct, Some(MACHINE.read().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    fn in_turn(instance: &str, direct: &[usize], turn: Option<RwLockReadGuard<'static, ()>>) -> Option<Self> {
         if !can_vxlan() || !has_tcx() {
             return None;
         }
@@ -46,7 +54,7 @@ impl Pair {
             until("the route is direct", || route().contains("dev wire"));
         }
         let listener = pods[1].run(|| TcpListener::bind("0.0.0.0:8080").unwrap());
-        Some(Self { cluster, pods, ips, listener })
+        Some(Self { cluster, pods, ips, listener, _turn: turn })
     }
 
     fn node(&self, index: usize) -> &Space {
@@ -259,7 +267,8 @@ fn a_foreign_firewall_is_a_finding_until_it_is_gone_or_the_switch_is_off() {
 
 #[test]
 fn a_default_ipsec_policy_and_a_netfilter_program_end_the_fast_path_and_are_named() {
-    let Some(pair) = Pair::new("0000f1i", &[]) else { return };
+    let _alone = MACHINE.write().unwrap_or_else(PoisonError::into_inner);
+    let Some(pair) = Pair::in_turn("0000f1i", &[], None) else { return };
     let ends = pair.fast_connection(SERVICE);
     let await_reason = |reason: &str| {
         until(reason, || {
@@ -267,7 +276,6 @@ fn a_default_ipsec_policy_and_a_netfilter_program_end_the_fast_path_and_are_name
             pair.cluster.hosts[0].config.findings.list().iter().any(|finding| finding.what.contains(reason))
         });
     };
-    // The kernel reports no namespace of a program, so this one also ends the fast path of other tests for a moment.
     match pair.node(0).run(|| crate::bpf::attach_to_netfilter(proxy::tables::NF_FORWARD)) {
         Ok(_program) => {
             await_reason("netfilter program in eBPF");
