@@ -32,7 +32,7 @@ part_modern-linux() { # what depends on cgroup v2, AppArmor or systemd, and the 
 	step "${guest[@]}" "$stories" --test-threads=2 pods:: storage:: --skip=cluster:: --skip=security::
 }
 
-tools_for_wireguard() { tests/uml/run --prepare; tools_for_relay; }
+tools_for_wireguard() { tests/uml/run --prepare; tools_for_previous-release; }
 part_wireguard() { # WireGuard through NAT and through the relay, on a kernel that has it
 	local stories
 	install_kubectl

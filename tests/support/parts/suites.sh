@@ -144,11 +144,9 @@ part_faults() {
 }
 part_node-add() { use_binary; tests/node-add/run; }
 part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; . tests/conformance/go.sh; go_quick vet -C tests/cloud .; }
-previous_release=20c042bf
+previous_release=08d1eb75
 # The last release of the Kubernetes version that this one emulates until an upgrade is finalized.
 emulated_release=bfa8b85b
-# The last release that sends VXLAN between public addresses, and the keys of all routes to every node.
-clear_release=08d1eb75
 use_previous_binary() { # commit; PREVIOUS_BIN saves the build
 	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit "$1")}
 	export PREVIOUS_BIN
@@ -160,9 +158,9 @@ part_emulated-release() { part_previous-release; }
 tools_for_accidents() { install_packages vde-switch vde-wirefilter; }
 part_accidents() { stories --ignored --nocapture --skip=::outages:: cluster::accidents::; }
 part_outages() { stories --ignored --nocapture cluster::accidents::outages::; }
-tools_for_route-keys-upgrade() { use_previous_binary $clear_release; }
+tools_for_route-keys-upgrade() { tools_for_previous-release; }
 part_route-keys-upgrade() { stories --ignored ingress::keys::; }
-tools_for_relay() { use_previous_binary $clear_release; }
+tools_for_relay() { tools_for_previous-release; }
 part_relay() { stories --test-threads=2 --ignored cluster::relay::; }
 part_slow-hardware() { stories --test-threads=2 --ignored --nocapture cluster::slow_hardware::; }
 part_upgrade() { stories --test-threads=1 --ignored --nocapture cluster::upgrade::; }
