@@ -24,7 +24,8 @@ pub const POD_HEADER: &str = "coracle-pod";
 pub const PREVIOUS_DIGEST_HEADER: &str = "coracle-previous-digest";
 /// With this parameter and a digest, the start of an upload returns the unfinished upload of that digest.
 pub const RESUME_PARAMETER: &str = "resume";
-/// A node posts a list of `NAME@DIGEST` to this path of the API, and receives those that the cluster no longer has.
+/// A node posts a list of `NAME@DIGEST` to this path of the API, and receives a map of those that the cluster lacks. A value is true
+/// if the cluster has a record of the removal.
 pub const REMOVED_PATH: &str = "/coracle/kubelet/removed-images";
 /// The names in one such request.
 pub const REMOVED_NAMES_MAX: usize = 200;
@@ -221,6 +222,8 @@ pub enum KeptFor {
     Pods(Vec<String>),
     /// The same image has another name, under which it has not been removed.
     OtherName,
+    /// The cluster has a record of neither the image nor its removal.
+    NoRecord,
     /// The node's administrator has imported or pulled it too.
     #[default]
     Administrator,

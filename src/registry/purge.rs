@@ -9,7 +9,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
-use coracle_common::cluster_images::{KeptCopy, Purge, REMOVED_NAMES_MAX, split_name};
+use coracle_common::cluster_images::{KeptCopy, KeptFor, Purge, REMOVED_NAMES_MAX, split_name};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join, join_all};
 use http::{Method, Request, Response};
@@ -120,9 +120,11 @@ impl Registry {
         }
         purge.copies = copies?;
         let name = call.space.image_name(&call.repository);
-        // A pod may have named one manifest of an index.
+        // A pod may have named one manifest of an index, and a forgotten image of the repository may have the same layers.
         let digest = |copy: &KeptCopy| Digest::parse(copy.image.strip_prefix(&name)?.strip_prefix('@')?).ok();
-        purge.copies.kept.retain(|copy| digest(copy).is_some_and(|digest| files.contains(&digest)));
+        let is_related =
+            |copy: &KeptCopy| digest(copy).is_some_and(|it| copy.reason == KeptFor::NoRecord || files.contains(&it));
+        purge.copies.kept.retain(is_related);
         json(&purge)
     }
 

@@ -99,6 +99,11 @@ fn a_node_keeps_its_copy_of_an_image_that_a_restore_has_forgotten() {
     assert_eventually!(TIMEOUT, "the purge is complete", coracle(&cluster, "images purge purged:1 --yes"));
     assert_eq!(["secret-of-newer", "secret-of-purged"].map(|text| has(&data.join("agent/store"), text)), [true, false]);
     assert!(has(&data.join("agent/removed-images.json"), "default/newer@"));
+
+    let folder = tempfile::tempdir().unwrap();
+    coracle(&cluster, &format!("images push {} --name newer:2", archive(folder.path(), "second"))).unwrap();
+    let report = coracle(&cluster, "images purge newer:2 --yes").unwrap();
+    assert!(report.contains("keeps its copy of cluster.coracle.local/default/newer@"), "{report}");
 }
 
 #[test]

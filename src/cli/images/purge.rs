@@ -54,11 +54,12 @@ fn print_report(image: &str, purge: &Purge) {
     if !purge.servers.is_empty() {
         print_line(format_args!("files erased: {erased_files}, on the servers {}", purge.servers.join(", ")));
     }
-    print_line(format_args!("nodes without a copy: {}", copies.nodes.saturating_sub(copies.kept.len())));
+    let holders = copies.kept.iter().filter(|copy| copy.reason != KeptFor::NoRecord).count();
+    print_line(format_args!("nodes without a copy: {}", copies.nodes.saturating_sub(holders)));
     if *shared_files > 0 {
         print_line(format_args!("files that stay: {shared_files}, used by {}", purge.shared_with.join(", ")));
     }
-    for copy in copies.kept.iter().filter(|copy| copy.reason == KeptFor::OtherName) {
+    for copy in copies.kept.iter().filter(|copy| is_other_image(copy)) {
         print_line(describe(copy));
     }
 }
@@ -72,8 +73,12 @@ fn remains(purge: &Purge) -> Vec<String> {
     let nodes = purge.copies.missing_nodes.iter().map(|node| {
         format!("node {node} has not confirmed it; it deletes its copy when it is back and runs this release")
     });
-    let kept = purge.copies.kept.iter().filter(|copy| copy.reason != KeptFor::OtherName);
+    let kept = purge.copies.kept.iter().filter(|copy| !is_other_image(copy));
     servers.chain(nodes).chain(kept.map(describe)).collect()
+}
+
+fn is_other_image(copy: &KeptCopy) -> bool {
+    matches!(copy.reason, KeptFor::OtherName | KeptFor::NoRecord)
 }
 
 fn describe(KeptCopy { node, image, reason }: &KeptCopy) -> String {
@@ -83,6 +88,11 @@ fn describe(KeptCopy { node, image, reason }: &KeptCopy) -> String {
         }
         KeptFor::Pods(pods) => format!("until the pods that use it are deleted: {}", pods.join(", ")),
         KeptFor::OtherName => "because the same image has another name".to_owned(),
+        KeptFor::NoRecord => {
+            format!(
+                "of {image}, which the cluster does not know and which may share layers; `coracle images rm` there deletes it"
+            )
+        }
         KeptFor::Administrator => format!("because it was imported there; run `coracle images rm {image}` on it"),
     };
     format!("node {node} keeps its copy {why}")

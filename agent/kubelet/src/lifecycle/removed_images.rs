@@ -87,8 +87,10 @@ pub async fn check(context: &Context) -> Result<Vec<KeptCopy>, CheckError> {
     // On a full disk the record may fail, and the copies must still go.
     let recorded = save(context, absent.keys().cloned().collect()).await;
     let (removed, unknown): (OrdSet<_>, OrdSet<_>) = absent.keys().cloned().partition(|name| absent[name]);
+    let unknown: Vec<_> =
+        unknown.into_iter().map(|image| KeptCopy { node: String::new(), image, reason: KeptFor::NoRecord }).collect();
     if removed.is_empty() {
-        return recorded.map(|()| Vec::new()).map_err(CheckError::Io);
+        return recorded.map(|()| unknown).map_err(CheckError::Io);
     }
     let users = users(context).await?;
     let mut kept = Vec::new();
@@ -110,7 +112,8 @@ pub async fn check(context: &Context) -> Result<Vec<KeptCopy>, CheckError> {
             kept.push(KeptCopy { node: String::new(), image: name.clone(), reason });
         }
     }
-    save(context, kept.iter().map(|copy| copy.image.clone()).chain(unknown).collect()).await?;
+    kept.extend(unknown);
+    save(context, kept.iter().map(|copy| copy.image.clone()).collect()).await?;
     Ok(kept)
 }
 
