@@ -17,6 +17,8 @@ const PLENTIFUL: u64 = 25;
 const SHORT: u64 = 70;
 const EXHAUSTED: u64 = 80;
 const CRITICAL: u64 = 90;
+/// Exhaustion lasts until the use is below this percentage. Transfers would only crawl while it hovers around [`EXHAUSTED`].
+const RECOVERED: u64 = 75;
 /// How long memory may stay exhausted before that is critical.
 const EXHAUSTED_MAX: Duration = Duration::from_secs(10);
 /// The bytes of possible growth between two measurements, and what a connection or request counts as.
@@ -105,7 +107,9 @@ impl Gauge {
     }
 
     pub(crate) fn has_been_exhausted_for(&self, duration: Duration) -> bool {
-        self.recent(|state| state.exhausted_since.is_some_and(|since| since.elapsed() >= duration))
+        self.recent(|state| {
+            state.level >= Level::Exhausted && state.exhausted_since.is_some_and(|since| since.elapsed() >= duration)
+        })
     }
 
     /// Whether one more stream may be broken off.
@@ -141,8 +145,12 @@ impl Gauge {
         let (used, now) = (used.unwrap_or(0), Instant::now());
         state.measured = Some(now);
         state.breaks_left = if used >= CRITICAL { usize::MAX } else { BREAKS_MAX };
-        state.exhausted_since = (used >= EXHAUSTED).then(|| state.exhausted_since.unwrap_or(now));
-        state.level = match state.exhausted_since {
+        if used >= EXHAUSTED {
+            state.exhausted_since.get_or_insert(now);
+        } else if used < RECOVERED {
+            state.exhausted_since = None;
+        }
+        state.level = match state.exhausted_since.filter(|_| used >= EXHAUSTED) {
             Some(since) if used >= CRITICAL || now - since >= EXHAUSTED_MAX => Level::Critical,
             Some(_) => Level::Exhausted,
             None if used >= SHORT => Level::Short,
