@@ -15,7 +15,7 @@ use crate::nodes::Node;
 use crate::overlay::paths::{Encryption, Path, PeerPath};
 use crate::overlay::plan::overlay_address;
 
-/// An internal address of a node, and its address of the same family on the overlay.
+/// The own address of a node, and its address of the same family on the overlay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Detour {
     pub address: IpAddr,
@@ -148,7 +148,7 @@ impl Tracker {
 
 fn detours_of(node: &Node) -> Vec<Detour> {
     let detours = node.pod_cidrs.iter().filter_map(|range| {
-        let address = node.internal_ip(range.addr().is_ipv6())?;
+        let address = node.tunnel_ip(range.addr().is_ipv6(), false)?;
         Some(Detour { address, overlay: overlay_address(*range) })
     });
     detours.collect()
@@ -272,6 +272,13 @@ pub(crate) mod tests {
             let path = PeerPath { encryption: Some(encryption), needs_encryption: true, ..path };
             assert_eq!(tracker.update(&[(name, path)].into()).is_some(), has_detour, "{encryption:?}");
         }
+    }
+
+    #[test]
+    fn a_node_with_only_an_external_address_has_a_detour() {
+        let (address, pod_cidrs) = (ip("198.51.100.1"), vec!["10.42.1.0/24".parse().unwrap()]);
+        let node = Node { external_ips: vec![address], pod_cidrs, ..Node::default() };
+        assert_eq!(detours_of(&node), [Detour { address, overlay: ip("10.42.1.1") }]);
     }
 
     #[test]

@@ -63,7 +63,7 @@ struct Inner {
     losses: Arc<Mutex<Losses>>,
     fates: watch::Sender<Fates>,
     detours: watch::Sender<Detours>,
-    detoured: watch::Sender<DetouredServices>,
+    detoured: watch::Sender<Option<DetouredServices>>,
     scrapers: watch::Sender<Scrapers>,
     own_node_changes: watch::Sender<()>,
     /// The cluster is known to lack the default `pod-network`. Its pods may have invalid annotations, and its kernels no queues.
@@ -184,8 +184,8 @@ impl Network {
         self.inner.detours.subscribe()
     }
 
-    /// Follows the Services with endpoints at those addresses. Only the service proxy finds them.
-    pub fn detoured_services(&self) -> watch::Receiver<DetouredServices> {
+    /// Follows the Services with endpoints at those addresses. It is `None` until the service proxy has looked for them.
+    pub fn detoured_services(&self) -> watch::Receiver<Option<DetouredServices>> {
         self.inner.detoured.subscribe()
     }
 

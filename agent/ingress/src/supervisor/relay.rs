@@ -7,6 +7,7 @@ use coracle_apimachinery::client::{ApiError, Backoff, WaitForServer};
 use coracle_common::findings::{Code, Finding};
 use coracle_common::ingress::{FEED_PATH, PASSES_ON_QUERY};
 use coracle_host::secret_file::SecretFile;
+use coracle_network::proxy::DETOURS_TIMEOUT;
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use http_body_util::BodyExt;
@@ -56,7 +57,7 @@ pub(super) async fn run(config: Config, commands: Commands, passes_on: bool) {
         OptionFuture::from(passes_on.then(|| save(&config, &replica, &changed))),
         follow_node(&config, &replica),
         follow_detours(&config, &replica),
-        deliver(&replica, &commands),
+        deliver(&config, &replica, &commands),
         report_stranded(&config, &commands),
     );
 }
@@ -144,7 +145,21 @@ async fn follow_detours(config: &Config, replica: &Mutex<Replica>) {
     let mut services = config.network.detoured_services();
     services.mark_changed();
     while services.changed().await.is_ok() {
-        replica.lock().set_detoured(&services.borrow_and_update());
+        if let Some(services) = &*services.borrow_and_update() {
+            replica.lock().set_detoured(services);
+        }
+    }
+}
+
+/// An adopted process keeps its routes meanwhile, because routes without detours would bypass the encryption.
+async fn await_detours(config: &Config, replica: &Mutex<Replica>) {
+    let mut reader = replica.lock().reader();
+    reader.next().await;
+    let mut services = config.network.detoured_services();
+    if let Ok(Ok(known)) = timeout(DETOURS_TIMEOUT, services.wait_for(Option::is_some)).await
+        && let Some(services) = &*known
+    {
+        replica.lock().set_detoured(services);
     }
 }
 
@@ -159,7 +174,10 @@ async fn report_stranded(config: &Config, commands: &Commands) {
 }
 
 /// Each attempt gets a socket of its own, so that a broken line ends with it.
-async fn deliver(replica: &Mutex<Replica>, commands: &Commands) {
+async fn deliver(config: &Config, replica: &Mutex<Replica>, commands: &Commands) {
+    if config.network.has_service_proxy() {
+        await_detours(config, replica).await;
+    }
     let mut backoff = Backoff::new(FEED_RETRY_DELAY.0, FEED_RETRY_DELAY.1);
     loop {
         if let Ok((mut own, other)) = socket_pair()

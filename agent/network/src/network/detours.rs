@@ -38,8 +38,15 @@ impl DetourPublisher {
     }
 
     async fn follow_paths(self: Arc<Self>) {
+        let inner = &self.network.inner;
+        if inner.config.backend.port().is_some() {
+            inner.config.paths.known().await;
+        }
         let mut paths = self.network.paths();
-        paths.mark_changed();
+        self.publish();
+        if let Some(proxy) = &inner.threads.proxy {
+            proxy.send(proxy::Input::DetoursKnown);
+        }
         while paths.changed().await.is_ok() {
             self.publish();
         }

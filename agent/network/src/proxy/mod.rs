@@ -90,6 +90,9 @@ pub enum ServerRoute {
     Forwarded(SocketAddr),
 }
 
+/// A node that cannot list the Nodes still serves its Services after this time.
+pub const DETOURS_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// What the proxy's thread receives.
 #[derive(Debug, Clone)]
 pub(crate) enum Input {
@@ -107,8 +110,10 @@ pub(crate) enum Input {
     Servers(ServerRoutes),
     /// The nodes that this one reaches at other addresses than their own.
     Detours(Detours),
-    /// Where the Services with endpoints at those addresses go.
-    Detoured(tokio::sync::watch::Sender<DetouredServices>),
+    /// Where the Services with endpoints at those addresses go. The first rules then wait for [`Input::DetoursKnown`].
+    Detoured(tokio::sync::watch::Sender<Option<DetouredServices>>),
+    /// The first detours were sent, or there are none.
+    DetoursKnown,
     /// Nodes that this one cannot reach.
     LostNodes(Losses),
     /// Where the fates of their endpoints go.
@@ -173,6 +178,7 @@ pub(crate) fn start(
         stranded: Stranded::default(),
         fates: tokio::sync::watch::Sender::default(),
         detoured: tokio::sync::watch::Sender::default(),
+        awaits_detours: false,
         built: false,
         #[cfg(test)]
         barriers: Vec::new(),
@@ -233,6 +239,8 @@ struct Listed {
     slices: Option<OrdSet<Key>>,
     services_once: bool,
     slices_once: bool,
+    /// When both were first complete.
+    at: Option<Instant>,
 }
 
 struct Worker {
@@ -252,7 +260,9 @@ struct Worker {
     gone: OrdSet<IpAddr>,
     stranded: Stranded,
     fates: tokio::sync::watch::Sender<Fates>,
-    detoured: tokio::sync::watch::Sender<DetouredServices>,
+    detoured: tokio::sync::watch::Sender<Option<DetouredServices>>,
+    /// The rules of the last process stay meanwhile, because rules without detours would bypass the encryption.
+    awaits_detours: bool,
     /// The kernel holds what the plan says.
     built: bool,
     #[cfg(test)]
@@ -301,6 +311,9 @@ impl Worker {
             }
             if !inbox.coalesce(DEBOUNCE_DELAY, MAX_DEBOUNCE_DELAY, |input| self.take(input)) {
                 return;
+            }
+            if self.listed.services_once && self.listed.slices_once {
+                self.listed.at.get_or_insert_with(Instant::now);
             }
             if self.is_ready() {
                 self.sync();
@@ -392,11 +405,11 @@ impl Worker {
     }
 
     fn is_ready(&self) -> bool {
-        self.listed.services_once && self.listed.slices_once
+        self.listed.at.is_some_and(|at| !self.awaits_detours || at.elapsed() >= DETOURS_TIMEOUT)
     }
 
     fn wants_rebuild(&self) -> bool {
-        self.is_ready() && !self.built
+        self.listed.at.is_some() && !self.built
     }
 
     fn take(&mut self, input: Input) {
@@ -408,7 +421,8 @@ impl Worker {
             Input::Zone(zone) => self.plan.set_zone(zone),
             Input::Servers(routes) => self.set_server_routes(routes),
             Input::Detours(detours) => self.set_detours(detours),
-            Input::Detoured(sender) => self.detoured = sender,
+            Input::Detoured(sender) => (self.detoured, self.awaits_detours) = (sender, true),
+            Input::DetoursKnown => self.awaits_detours = false,
             Input::LostNodes(losses) => self.set_losses(losses),
             Input::Fates(sender) => self.fates = sender,
             Input::NodeIps(ips) => {
@@ -600,7 +614,7 @@ impl Worker {
         let mut diff = self.plan.take();
         self.report_withheld();
         self.report_added_ips();
-        let detoured = self.plan.detoured_services();
+        let detoured = Some(self.plan.detoured_services());
         if detoured != *self.detoured.borrow() {
             self.detoured.send_replace(detoured);
         }

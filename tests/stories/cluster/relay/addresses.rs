@@ -40,7 +40,7 @@ fn host_pod(cluster: &Cluster, node: &str) {
 }
 
 /// Creates a Service for the pod of [`host_pod`], and returns its cluster IP and port.
-fn expose(cluster: &Cluster, node: &str, name: &str, flags: &str) -> String {
+pub(super) fn expose(cluster: &Cluster, node: &str, name: &str, flags: &str) -> String {
     kubectl(cluster, &format!("expose pod host-{node} --name={name} --port=80 {flags}")).unwrap();
     field(cluster, &format!("service/{name}"), ".spec.clusterIP") + ":80"
 }

@@ -5,6 +5,7 @@ use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use nix::sys::socket::{
@@ -14,6 +15,7 @@ use nix::sys::time::TimeVal;
 
 use super::super::hosts::Host;
 use super::super::switch::inside;
+use super::addresses::{expose, reaches_host_listener};
 use super::{Cluster, Connection, Nat, Role, WebPod, datagrams_pass, finding, nothing_is_wrong, pods_on, row, status};
 use crate::assert_eventually;
 use crate::harness::run;
@@ -271,6 +273,31 @@ fn an_upgrade_encrypts_without_the_switch_and_a_rollback_returns_to_vxlan() {
     sites.upgrade(&pods);
     sites.is_exposed();
     pods.assert_connected();
+}
+
+#[test]
+#[ignore = "waits for restarts"]
+fn a_service_leads_to_a_host_pod_through_the_encryption_also_during_restarts() {
+    let mut sites = Sites::new(false, None);
+    let [near, _] = pods_on(&mut sites.cluster, [0, sites.agent]);
+    reaches_host_listener(&sites.cluster, &near, sites.agent);
+    let capture = Capture::start(&sites.cluster.hosts[sites.router]);
+    let service = expose(&sites.cluster, "a1", "beacon", "--protocol=UDP --target-port=9999");
+    let (_running, stopped) = mpsc::channel::<()>();
+    // Each datagram has a new socket, so that it meets the current rules.
+    let send = move || {
+        while stopped.recv_timeout(Duration::from_millis(5)) == Err(RecvTimeoutError::Timeout) {
+            let _ = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| socket.send_to(SECRET, &service));
+        }
+    };
+    near.inside(move || drop(std::thread::spawn(send)));
+    for _ in 0..3 {
+        sites.restart(0, None);
+        sites.is_encrypted();
+    }
+    capture.assert_unreadable("during a restart");
+    sites.annotate(&format!("{SETTING}=none"));
+    capture.await_readable();
 }
 
 #[test]

@@ -34,6 +34,7 @@ use coracle_apimachinery::collections::OrdMap;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::relay::{Relay, Route};
 pub(crate) use backend::{Backend, View};
@@ -72,6 +73,8 @@ struct Shared {
     events: Mutex<Vec<Event>>,
     changed: Notify,
     table: watch::Sender<OrdMap<String, PeerPath>>,
+    /// Cancelled when the table reflects the first view.
+    known: CancellationToken,
 }
 
 impl Paths {
@@ -88,6 +91,11 @@ impl Paths {
     /// Follows the path to each other node.
     pub(crate) fn subscribe(&self) -> watch::Receiver<OrdMap<String, PeerPath>> {
         self.0.table.subscribe()
+    }
+
+    /// Waits until a node that has no path in the table needs none.
+    pub(crate) async fn known(&self) {
+        self.0.known.cancelled().await;
     }
 
     /// The paths with fresh round trips, and with the servers that relay.

@@ -115,6 +115,7 @@ impl Selector {
     /// Events come before timeouts, so that a process that was suspended finds the responses.
     fn turn(&mut self) {
         let view = self.paths.0.view.lock().take();
+        let has_view = view.is_some();
         if let Some(view) = view {
             self.set_view(view);
         }
@@ -126,6 +127,9 @@ impl Selector {
         self.send_probes();
         self.update_routes();
         self.publish();
+        if has_view {
+            self.paths.0.known.cancel();
+        }
     }
 
     /// The start of the current tick, so that intervals are not stretched by a late wake-up.
