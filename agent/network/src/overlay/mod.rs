@@ -486,7 +486,7 @@ impl Worker {
     fn prepare_wireguard(&mut self) -> Result<bool, NetlinkError> {
         let Some(tunnel) = &mut self.tunnel else { return Ok(false) };
         if !self.own.peers(&self.nodes).any(|peer| encryption::is_needed(&self.own, &self.nodes, peer)) {
-            tunnel.announce(Announcement::Unused, None);
+            tunnel.announce(Announcement::Unused, self.nodes.get(&self.own.node_name));
             return Ok(false);
         }
         if !self.lacks_wireguard {

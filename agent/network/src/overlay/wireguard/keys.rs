@@ -56,7 +56,7 @@ impl Announcement {
 pub(crate) struct Keeper {
     file: PathBuf,
     node_path: String,
-    /// It counts as changed whenever the Node says something else.
+    /// It counts as changed whenever the Node says something else, and when WireGuard is first needed.
     announcement: watch::Receiver<Announcement>,
     findings: Findings,
 }
@@ -93,6 +93,11 @@ fn is_due(file: &Path, now: SystemTime) -> bool {
 impl Keeper {
     /// Runs as long as the overlay.
     pub(crate) async fn run(&mut self, client: &Client, overlay: &Informer<Input>) {
+        // A private cluster runs no timer.
+        if self.announcement.wait_for(|it| *it != Announcement::Unused).await.is_err() {
+            return;
+        }
+        self.publish(client).await;
         // The latest time at which the key was in use. Peers drop its handshakes with an earlier timestamp as replays.
         let mut used_at = SystemTime::now();
         loop {

@@ -114,12 +114,12 @@ impl Tunnel {
         control.device(index)
     }
 
-    /// Has the keeper write to the own Node, unless that says the same already.
+    /// Has the keeper write to the own Node, unless that says the same already. The first announcement also starts the keeper.
     pub(super) fn announce(&self, announcement: Announcement, this: Option<&Node>) {
-        let is_missing = this.is_some_and(|this| !announcement.is_in(this));
+        let Some(this) = this else { return };
         self.announcement.send_if_modified(|known| {
-            *known = announcement;
-            is_missing
+            let was_unused = std::mem::replace(known, announcement) == Announcement::Unused;
+            !announcement.is_in(this) || (was_unused && announcement != Announcement::Unused)
         });
     }
 
