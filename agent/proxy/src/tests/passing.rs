@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_routes::filter::{BasicAuth, Filter};
-use coracle_routes::table::{Certificate, Host, Name, Rule, Site};
+use coracle_routes::table::{Certificate, Change, Host, Name, Rule, Site, Stream, Tcp, Transport};
 use http::Request;
 use tokio::io::AsyncWriteExt;
 
@@ -118,6 +118,41 @@ async fn holders_that_are_dead_or_have_lost_the_key_are_passed_over() {
     entry.stage.proxy.set_holders(&shop.secret, Some(vec!["dead".into(), "former".into()]));
     check(&entry.visit(&shop).await.unwrap(), 200, &[]);
     assert_eq!(holder.stage.web.seen.lock().begun, 1);
+}
+
+#[tokio::test]
+async fn a_link_avoids_a_port_that_a_plain_stream_has_taken() {
+    let (entry, holder, shop) = shop().await;
+    let listen = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let (of_entry, of_holder, of_stream) = (listen(), listen(), listen());
+    let [address, secure, plain] = [&of_entry, &of_holder, &of_stream].map(|it| it.local_addr().unwrap());
+    for (node, key) in [(&entry, Vec::new()), (&holder, shop.key.clone())] {
+        let certificates = vec![Arc::new(Certificate { key, ..Certificate::clone(&shop) })];
+        let stream = Stream {
+            tcp: Tcp { is_plain: true, ..Tcp::default() },
+            through: None,
+            host: Host::Any,
+            origin: origin(),
+            terminate: false,
+            source_ranges: Vec::new(),
+            backends: vec![backend("web")],
+        };
+        let sites = [
+            (secure.port(), true, Site { certificates, ..site(Host::Any, vec![rule("", route(vec![]))]) }),
+            (plain.port(), false, Site { streams: vec![stream], ..site(Host::Any, vec![]) }),
+        ];
+        node.stage.proxy.change_table(|apply| {
+            for (port, tls, site) in sites {
+                apply(Change::Port { port, transport: Some(Transport { tls, public: None }) });
+                apply(Change::Site { port, host: Host::Any, site: Some(site) });
+            }
+        });
+    }
+    let _serving = [(&entry, secure, of_entry), (&holder, secure, of_holder), (&holder, plain, of_stream)]
+        .map(|(node, key, listener)| node.stage.proxy.serve(key.port(), listener).unwrap());
+    entry.knows("holder", Some(&Peer { addresses: vec![plain], ..holder.peer.clone() }));
+    let entry = Node { stage: Stage { address, ..entry.stage }, peer: entry.peer };
+    check(&entry.visit(&shop).await.unwrap(), 200, &["x-forwarded-for=192.0.2.7\n"]);
 }
 
 #[tokio::test]

@@ -146,6 +146,15 @@ async fn offer_to_holders(
     let (shared, secret) = (connection.shared(), || secrets.first().cloned().unwrap_or_default());
     let own = shared.peers.own().ok_or_else(|| Error::NoHolder(secret()))?;
     let mut candidates = shared.peers.candidates(secrets, connection.peer);
+    // A plain stream would take the link for one of its clients. The client's own port is known to wait for a first byte.
+    let router = shared.router();
+    let is_taken =
+        |port| router.port(port).is_some_and(|it| !it.is_tls) && router.first_stream(port, true, "").is_some();
+    candidates
+        .iter_mut()
+        .filter(|it| is_taken(it.address.port()))
+        .for_each(|it| it.address.set_port(connection.port()));
+    drop(router);
     let mut failure = Error::NoHolder(secret());
     while let Some(dialed) = own.dial_any(&candidates).await {
         let (at, mut io) = dialed.map_err(|error| Error::Unreachable(secret(), error))?;
