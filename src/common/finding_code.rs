@@ -334,6 +334,7 @@ codes! {
         IngressAccessLogFailed "ingress-access-log-failed",
         IngressChartLog "ingress-chart-log",
         IngressNamespaceLimit "ingress-namespace-limit",
+        IngressSecretUnheld "ingress-secret-unheld",
         NotEnabled "not-enabled",
         InvalidValues "invalid-values",
         UnsupportedValues "unsupported-values",

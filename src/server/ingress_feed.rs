@@ -107,6 +107,10 @@ impl Authority for Facts {
         self.has_key("pods", namespace, name, ["annotations", MIRROR]) == Some(false)
     }
 
+    fn is_upgrading(&self) -> bool {
+        cluster_version::current(&self.raft).is_ok_and(|version| version < CLUSTER_VERSION)
+    }
+
     fn options(&self) -> Options {
         Options { cluster_domain: self.cluster_domain.clone() }
     }
@@ -145,8 +149,7 @@ impl Feed {
         if !node.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(REPORT_ANNOTATION)) {
             return Err(Refusal::NoProxy);
         }
-        let is_upgrading = || cluster_version::current(&self.facts.raft).is_ok_and(|version| version < CLUSTER_VERSION);
-        if holds_all_secrets(node.label(), self.facts.is_server(name)) || !passes_on && is_upgrading() {
+        if holds_all_secrets(node.label(), self.facts.is_server(name)) || !passes_on && self.facts.is_upgrading() {
             return Ok(Audience::Unrestricted);
         }
         Ok(Audience::Node(name.to_owned()))

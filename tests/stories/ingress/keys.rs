@@ -10,7 +10,7 @@ use super::{HOST, Load, first_commit, output, proxies, proxy_other_than, via, wa
 use crate::assert_eventually;
 use crate::cluster::agents::node_is;
 use crate::cluster::hosts::{Cluster, Role};
-use crate::harness::run;
+use crate::harness::{binary, run};
 
 const SERVER: usize = 0;
 const A1: usize = 1;
@@ -235,15 +235,37 @@ fn a_static_pod_gets_its_node_no_secret() {
 }
 
 #[test]
-fn routes_stay_reachable_when_no_server_runs_a_proxy() {
+fn an_idle_agent_needs_the_label_even_if_no_server_runs_a_proxy() {
     let shop = Shop::new(None, &["--disable-agent"]);
     shop.place("shop", A2);
     shop.place("admin", A2);
     shop.is_served_by(&[A2, A1]);
     shop.stores(A1, &[]);
     shop.cluster.kubectl(SERVER, &["label", "node", "a2", &format!("{NODE_LABEL}=false")]).unwrap();
+    let server = &shop.cluster.hosts[SERVER];
+    let status = || {
+        let output = server.command(binary()).args(["status", "--data-dir"]).arg(server.data_dir()).output().unwrap();
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    wait_for("Secret default/shop", status);
+    assert_eq!(shop.sends(A1), [""; 0]);
+    shop.cluster.kubectl(SERVER, &["label", "node", "a1", &format!("{NODE_LABEL}=true")]).unwrap();
     shop.stores(A1, &["key", "users"]);
     shop.is_served_by(&[A1]);
+}
+
+#[test]
+fn clients_are_passed_on_through_the_relay() {
+    let shop = Shop::new(None, &["--disable-agent"]);
+    let peer = shop.cluster.hosts[A1].address;
+    shop.cluster.hosts[A2].nft(&format!(
+        "table ip outside {{ chain prerouting {{ type filter hook prerouting priority -400; \
+         iifname eth0 ip saddr {peer} drop; iifname eth0 ip daddr 10.42.0.0/16 drop; }}; }}"
+    ));
+    shop.place("shop", A2);
+    shop.place("admin", A2);
+    shop.is_served_by(&[A2, A1]);
+    shop.stores(A1, &[]);
 }
 
 #[test]

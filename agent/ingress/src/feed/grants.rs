@@ -7,40 +7,37 @@ use bytes::Bytes;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
 use coracle_apimachinery::client::watch::Target;
-use coracle_apimachinery::clock;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
-use coracle_ingress_state::service;
+use coracle_common::findings::Finding;
+use coracle_common::ingress::NODE_LABEL;
 use coracle_routes::table::{Name, Origin};
 use coracle_routes::{Kind, Objects, withheld};
 use futures::FutureExt;
 use futures::future::OptionFuture;
-use jiff::Timestamp;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::holders::{self, Holders, Placement};
+use super::holders::{self, Decision, Holders, Placement};
 use super::lines::Line;
 use super::listed::Listed;
 use super::nodes::Selection;
 use super::uses::{Needs, Uses};
 use super::{Authority, HOLDERS, key, resource, split_line};
 
-/// How long after the first route the nodes may take to report their proxies.
-const START_PERIOD: Duration = Duration::from_secs(15);
-const START_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Between two looks at the cluster version, while the holders depend on it.
+const UPGRADE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A decision covers all Secrets, so the next waits this many times as long as it has taken.
 const PAUSE_FACTOR: u32 = 4;
 
 pub(super) struct Grants {
+    authority: Arc<dyn Authority>,
     uses: Uses,
     /// `None` after a change of the table.
     needs: Option<Needs>,
     placements: Listed<Placement>,
     /// The whole line of each Secret, and that of its public part.
     secrets: OrdMap<Name, (Bytes, Bytes)>,
-    holders: OrdMap<Name, Holders>,
-    /// When the Service of the proxies was created.
-    started: Option<Timestamp>,
+    decision: Decision,
     /// Whether the holders must be decided again.
     pub is_stale: bool,
     next_decision: Instant,
@@ -48,15 +45,15 @@ pub(super) struct Grants {
 
 impl Grants {
     pub(super) async fn new(client: Client, authority: Arc<dyn Authority>) -> Self {
-        let uses = Uses::new(authority.options());
-        let read = Box::new(move |object: &_| Placement::read(object, &*authority));
+        let (uses, asked) = (Uses::new(authority.options()), authority.clone());
+        let read = Box::new(move |object: &_| Placement::read(object, &*asked));
         Self {
+            authority,
             uses,
             needs: None,
             placements: Listed::new(client, Target::all(ENDPOINT_SLICES.collection("")), read).await,
             secrets: OrdMap::new(),
-            holders: OrdMap::new(),
-            started: None,
+            decision: Decision::default(),
             is_stale: true,
             next_decision: Instant::now(),
         }
@@ -85,8 +82,6 @@ impl Grants {
         if changed.is_empty() && !self.is_behind() {
             return;
         }
-        let own = objects.get(Kind::Service, &service::name());
-        self.started = own.and_then(|service| service["metadata"]["creationTimestamp"].as_str()?.parse().ok());
         if self.uses.update(objects, changed) {
             (self.needs, self.is_stale) = (None, true);
         }
@@ -108,26 +103,32 @@ impl Grants {
         changed.iter().flat_map(|name| self.lines(name)).collect()
     }
 
+    /// Names the first Secret to which no proxy is entitled.
+    pub(super) fn finding(&self) -> Option<Finding> {
+        let secret = self.decision.unheld.first()?;
+        let when = if self.authority.is_upgrading() { " after the cluster version has risen" } else { "" };
+        let what = format!("no node that may hold Secret {secret} runs a proxy, so its routes are not served{when}");
+        Some(Finding::new(what, format!("set the label {NODE_LABEL}=true on all nodes that should serve routes")))
+    }
+
     /// Returns the Secrets whose holders have changed.
     fn decide(&mut self, selection: &Selection<'_>) -> OrdSet<Name> {
-        let begin = Instant::now();
-        let age = self.started.map(|started| clock::timestamp().duration_since(started).unsigned_abs());
-        let is_starting = age.is_some_and(|age| age < START_PERIOD) && selection.substitute().is_some();
+        let (begin, is_upgrading) = (Instant::now(), self.authority.is_upgrading());
         let needs = self.needs.get_or_insert_with(|| self.uses.needs());
-        let decided = holders::decide(needs, self.placements.all.values(), selection, is_starting);
-        let earlier = std::mem::replace(&mut self.holders, decided);
-        let names = earlier.keys().chain(self.holders.keys());
-        let changed = names.filter(|name| earlier.get(*name) != self.holders.get(*name)).cloned().collect();
-        self.is_stale = is_starting;
+        let decided = holders::decide(needs, self.placements.all.values(), selection, is_upgrading);
+        let (earlier, present) = (std::mem::replace(&mut self.decision, decided).holders, &self.decision.holders);
+        let names = earlier.keys().chain(present.keys());
+        let changed = names.filter(|name| earlier.get(*name) != present.get(*name)).cloned().collect();
+        self.is_stale = is_upgrading && !self.decision.unheld.is_empty();
         let pause = begin.elapsed() * PAUSE_FACTOR;
-        self.next_decision = Instant::now() + if is_starting { pause.max(START_POLL_INTERVAL) } else { pause };
+        self.next_decision = Instant::now() + if self.is_stale { pause.max(UPGRADE_POLL_INTERVAL) } else { pause };
         changed
     }
 
     fn lines(&self, name: &Name) -> [(String, Option<Line>); 2] {
         let (secret_key, holders_key) = (key(&resource(Kind::Secret), name), key(HOLDERS, name));
         let Some((whole, public)) = self.secrets.get(name) else { return [(secret_key, None), (holders_key, None)] };
-        let Holders { all, named } = self.holders.get(name).cloned().unwrap_or_default();
+        let Holders { all, named } = self.decision.holders.get(name).cloned().unwrap_or_default();
         let directions = format!("+ {holders_key} {}\n", Value::from(named));
         [
             (secret_key, Some(Line::restricted(whole.clone(), all.clone(), public.clone()))),

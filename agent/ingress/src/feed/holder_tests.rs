@@ -35,6 +35,10 @@ impl Authority for Pods {
         name.starts_with("ordinary")
     }
 
+    fn is_upgrading(&self) -> bool {
+        false
+    }
+
     fn options(&self) -> Options {
         Options::default()
     }
@@ -92,21 +96,22 @@ fn cluster() -> Objects {
     objects
 }
 
-fn node(created: &str) -> Node {
+fn node() -> Node {
     let report = NodeReport { ports: [(443, None)].into(), certificate: Some(String::new()), takes_over: true };
-    Node { created: created.to_owned(), is_ready: true, report: Some(report), ..Node::default() }
+    Node { report: Some(report), ..Node::default() }
 }
 
 /// The holders of each Secret while each of `services` has a pod on a node of its name.
-fn holders(services: &[&str], nodes: Vec<(&str, Node)>, is_starting: bool) -> Vec<String> {
-    let (mut objects, mut uses) = (cluster(), Uses::new(Options::default()));
-    let all = objects.origins();
+fn holders(mut objects: Objects, services: &[&str], nodes: Vec<(&str, Node)>, is_upgrading: bool) -> Vec<String> {
+    let (all, mut uses) = (objects.origins(), Uses::new(Options::default()));
     uses.update(&mut objects, &all);
     let place = |name: &&str| Placement { service: Name::new("shop", name), nodes: [(*name).to_owned()].into() };
     let placements: Vec<Placement> = services.iter().map(place).collect();
     let nodes: OrdMap<Name, Node> = nodes.into_iter().map(|(name, node)| (Name::new("", name), node)).collect();
-    let decided = decide(&uses.needs(), placements.iter(), &Selection::new(&nodes, None), is_starting);
-    decided.iter().map(|(secret, holders)| format!("{} {:?}", secret.name, Vec::from_iter(&holders.all))).collect()
+    let decided = decide(&uses.needs(), placements.iter(), &Selection::new(&nodes, None), is_upgrading);
+    let mark = |secret| if decided.unheld.contains(secret) { " unheld" } else { "" };
+    let all = decided.holders.iter();
+    all.map(|(secret, it)| format!("{} {:?}{}", secret.name, Vec::from_iter(&it.all), mark(secret))).collect()
 }
 
 #[test]
@@ -119,26 +124,35 @@ fn a_secret_goes_to_the_nodes_whose_backends_it_serves() {
         r#"users ["admin"]"#,
         r#"wildcard ["covered", "first"]"#,
     ];
-    assert_eq!(holders(&services, vec![("s1", Node { is_server: true, ..node("1") })], false), expected);
+    assert_eq!(holders(cluster(), &services, vec![("s1", Node { is_server: true, ..node() })], false), expected);
 }
 
 #[test]
-fn the_oldest_node_holds_only_what_no_other_proxy_can_serve() {
-    let users = |services: &[&str], others: Vec<(&str, Node)>, is_starting| {
-        let broken = Node { is_ready: false, ..node("0") };
-        let nodes = [("new", node("3")), ("old", node("2")), ("broken", broken)].into_iter().chain(others);
-        holders(services, nodes.collect(), is_starting).into_iter().find(|line| line.starts_with("users")).unwrap()
+fn an_idle_node_keeps_what_no_other_proxy_can_serve_only_during_an_upgrade() {
+    let users = |services: &[&str], mut nodes: Vec<(&str, Node)>, is_upgrading| {
+        nodes.push(("idle", node()));
+        holders(cluster(), services, nodes, is_upgrading).into_iter().find(|line| line.starts_with("users")).unwrap()
     };
-    let (alone, substituted) = (r#"users ["admin"]"#, r#"users ["admin", "old"]"#);
-    let silent = || Node { report: None, ..node("4") };
-    assert_eq!(users(&["admin"], vec![("admin", node("4"))], false), alone);
-    assert_eq!(users(&["admin"], vec![("admin", silent())], true), alone);
-    assert_eq!(users(&["admin"], vec![("admin", silent())], false), substituted);
-    assert_eq!(users(&[], vec![], false), "users []");
-    let server =
-        |label: Option<&str>| Node { is_server: true, is_ready: false, label: label.map(Into::into), ..silent() };
-    assert_eq!(users(&["admin"], vec![("s1", server(None))], false), alone);
-    assert_eq!(users(&["admin"], vec![("s1", server(Some("false")))], false), substituted);
+    let (alone, unheld) = (r#"users ["admin"]"#, r#"users ["admin"] unheld"#);
+    assert_eq!(users(&["admin"], vec![("admin", node())], true), alone);
+    assert_eq!(users(&["admin"], vec![("admin", Node::default())], false), unheld);
+    assert_eq!(users(&["admin"], vec![("admin", Node::default())], true), r#"users ["admin", "idle"] unheld"#);
+    assert_eq!(users(&[], vec![], true), "users []");
+    let server = |label: Option<&str>| Node { is_server: true, label: label.map(Into::into), ..Node::default() };
+    assert_eq!(users(&["admin"], vec![("s1", server(None))], true), alone);
+    assert_eq!(users(&["admin"], vec![("s1", server(Some("false")))], false), unheld);
+}
+
+#[test]
+fn without_a_server_an_unused_default_certificate_follows_the_backends() {
+    let mut objects = Objects::default();
+    let (chain, key) = pem("shop.test");
+    add(&mut objects, Kind::Secret, "shop-tls", secret(&[("tls.crt", &chain), ("tls.key", &key)]));
+    let generated = secret(&[(self_signed::FALLBACK, &chain), (self_signed::KEY, &key)]);
+    add(&mut objects, Kind::Secret, &self_signed::secret().to_string(), generated);
+    publish(&mut objects, "front", "shop.test/", Some("shop-tls"), &[]);
+    let found = holders(objects, &["front"], vec![("front", node()), ("idle", node())], false);
+    assert_eq!(found, [r#"coracle-self-signed ["front"]"#, r#"shop-tls ["front"]"#]);
 }
 
 #[test]

@@ -29,6 +29,13 @@ pub(super) struct Holders {
     pub named: Vec<String>,
 }
 
+#[derive(Default)]
+pub(super) struct Decision {
+    pub holders: OrdMap<Name, Holders>,
+    /// The Secrets of routes for which no proxy is entitled to them.
+    pub unheld: OrdSet<Name>,
+}
+
 #[derive(Deserialize)]
 struct Slice {
     metadata: Metadata,
@@ -73,29 +80,38 @@ impl Placement {
     }
 }
 
-/// The holders of the Secrets in `needs`. While `is_starting`, nodes may not have reported their proxies yet.
+/// While `is_upgrading`, all proxies keep the Secrets to which none is entitled, which gives the administrator time to choose nodes.
 pub(super) fn decide<'a>(
     needs: &Needs,
     placements: impl Iterator<Item = &'a Placement>,
     selection: &Selection<'_>,
-    is_starting: bool,
-) -> OrdMap<Name, Holders> {
+    is_upgrading: bool,
+) -> Decision {
     let mut by_service = OrdMap::<&Name, Vec<&String>>::new();
     placements.for_each(|placement| by_service.entry(&placement.service).or_default().extend(&placement.nodes));
-    let (mut decided, substitute) = (OrdMap::<Name, Holders>::new(), selection.substitute());
+    let nodes_of = |services: &mut dyn Iterator<Item = &Option<Name>>| -> OrdSet<String> {
+        services.flatten().filter_map(|service| by_service.get(service)).flatten().copied().cloned().collect()
+    };
+    let (mut decision, has_complete_proxy) = (Decision::default(), selection.has_complete_proxy());
     for (secrets, services) in needs {
-        let placed = services.iter().flatten().filter_map(|service| by_service.get(service));
-        let mut nodes: OrdSet<String> = placed.flatten().copied().cloned().collect();
+        let mut nodes = nodes_of(&mut services.iter());
         // Until a pod exists there is nothing to serve, and its node will hold the Secrets.
         let lacks_pods = |service: &Option<Name>| service.as_ref().is_some_and(|name| !by_service.contains_key(name));
-        let awaits_pods = !services.is_empty() && services.iter().all(lacks_pods);
-        if !awaits_pods && !selection.has_proxy_among(&nodes, is_starting) {
-            nodes.extend(substitute.map(str::to_owned));
+        if !has_complete_proxy && services.is_empty() {
+            // It is no route's own certificate, but each route is served with it to clients without a server name.
+            nodes = nodes_of(&mut needs.values().flatten());
+        } else if !has_complete_proxy && !services.iter().all(lacks_pods) && !selection.has_proxy_among(&nodes) {
+            decision.unheld.extend(secrets.iter().cloned());
+            if is_upgrading {
+                nodes.extend(selection.proxies().map(str::to_owned));
+            }
         }
-        secrets.iter().for_each(|it| decided.entry(it.clone()).or_default().all.extend(nodes.iter().cloned()));
+        for secret in secrets {
+            decision.holders.entry(secret.clone()).or_default().all.extend(nodes.iter().cloned());
+        }
     }
-    for Holders { all, named } in decided.values_mut() {
+    for Holders { all, named } in decision.holders.values_mut() {
         named.extend(all.iter().filter(|name| selection.is_worth_naming(name)).take(NAMED_MAX).cloned());
     }
-    decided
+    decision
 }

@@ -31,7 +31,8 @@ use super::{ENDPOINTS, PEERS, key, resource, split_key};
 
 /// Changes within this time after a commit share the next one.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
-const FINDING: Code = Code::IngressNamespaceLimit;
+const LIMIT_FINDING: Code = Code::IngressNamespaceLimit;
+const UNHELD_FINDING: Code = Code::IngressSecretUnheld;
 
 /// What the server knows beyond the objects that the feed watches.
 pub trait Authority: Send + Sync {
@@ -43,6 +44,9 @@ pub trait Authority: Send + Sync {
 
     /// Whether a pod exists and is not a mirror pod.
     fn is_ordinary_pod(&self, namespace: &str, name: &str) -> bool;
+
+    /// Whether the cluster version still admits agents that hold all Secrets.
+    fn is_upgrading(&self) -> bool;
 
     /// Those with which the proxies compile.
     fn options(&self) -> Options;
@@ -65,7 +69,8 @@ struct Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.findings.set(FINDING, None);
+        self.findings.set(LIMIT_FINDING, None);
+        self.findings.set(UNHELD_FINDING, None);
     }
 }
 
@@ -215,7 +220,7 @@ impl Publisher {
             self.content.update(objects, references, &mut batch.touched)
         });
         let mut changes = Vec::from_iter(lines);
-        self.findings.set(FINDING, self.content.finding());
+        self.findings.set(LIMIT_FINDING, self.content.finding());
         for origin in batch.touched.into_iter().filter(|origin| origin.kind == Kind::Service) {
             // The endpoints of our own Service are the nodes, which external names must not reach.
             if self.content.is_enabled && (references.contains(&origin) || origin.name == service::name()) {
@@ -252,6 +257,7 @@ impl Publisher {
         if let Some(grants) = self.grants.as_mut().filter(|grants| grants.is_stale || !secrets.is_empty()) {
             let selection = Selection::new(&self.nodes.all, self.authority.own_node());
             lines.extend(blocking(true, || grants.restrict(secrets, &selection)));
+            self.findings.set(UNHELD_FINDING, grants.finding());
         }
         lines
     }

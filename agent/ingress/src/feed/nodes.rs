@@ -19,8 +19,6 @@ use super::Authority;
 pub(super) struct Node {
     pub is_server: bool,
     pub label: Option<String>,
-    pub created: String,
-    pub is_ready: bool,
     pub is_metered: bool,
     pub report: Option<NodeReport>,
     /// The overlay comes first, because it also leads to nodes behind NAT. Another plug-in has no such address.
@@ -32,10 +30,8 @@ struct Document {
     metadata: Metadata,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+#[derive(Deserialize)]
 struct Metadata {
-    creation_timestamp: Option<String>,
     annotations: Option<Annotations>,
 }
 
@@ -53,8 +49,6 @@ impl Node {
         let own = [node.internal_ips.first(), node.external_ips.first()].into_iter().flatten().copied();
         Some(Self {
             is_server: authority.is_server(&node.name),
-            created: metadata.creation_timestamp.unwrap_or_default(),
-            is_ready: node.is_ready,
             is_metered: node.is_metered,
             report: metadata.annotations.and_then(|all| all.report).as_deref().map(NodeReport::parse),
             addresses: overlay.into_iter().chain(own).collect(),
@@ -105,10 +99,13 @@ impl<'a> Selection<'a> {
         self.nodes.iter().filter_map(|(name, node)| Some(((*name).to_owned(), peer(node)?))).collect()
     }
 
-    /// Whether any of these nodes has a proxy, or with `is_starting` has yet to report one.
-    pub(super) fn has_proxy_among(&self, names: &OrdSet<String>, is_starting: bool) -> bool {
-        let mut nodes = names.iter().filter_map(|name| self.nodes.get(name.as_str()));
-        nodes.any(|node| node.has_proxy() || is_starting && node.report.is_none())
+    /// The nodes whose proxies take over clients.
+    pub(super) fn proxies(&self) -> impl Iterator<Item = &'a str> {
+        self.nodes.iter().filter(|(_, node)| node.has_proxy()).map(|(name, _)| *name)
+    }
+
+    pub(super) fn has_proxy_among(&self, names: &OrdSet<String>) -> bool {
+        names.iter().filter_map(|name| self.nodes.get(name.as_str())).any(|node| node.has_proxy())
     }
 
     /// Whether a node must be named as a holder for others to find it.
@@ -116,14 +113,9 @@ impl<'a> Selection<'a> {
         self.nodes.get(name).is_some_and(|node| node.has_proxy() && !node.holds_all())
     }
 
-    /// The node that holds the Secrets that no other proxy has, if no proxy has all. It is the oldest that works, since a newcomer
-    /// cannot make itself that. A server that is down or restarts still counts, so that no outage spreads keys.
-    pub(super) fn substitute(&self) -> Option<&'a str> {
+    /// Whether any proxy holds all Secrets. A server that is down or restarts still counts, so that no outage spreads keys.
+    pub(super) fn has_complete_proxy(&self) -> bool {
         let is_complete = |node: &&Node| node.holds_all() && (node.has_proxy() || node.report.is_none());
-        if self.expects_server || self.nodes.values().any(is_complete) {
-            return None;
-        }
-        let working = self.nodes.iter().filter(|(_, node)| node.is_ready && node.has_proxy());
-        working.min_by_key(|(_, node)| &node.created).map(|(name, _)| *name)
+        self.expects_server || self.nodes.values().any(is_complete)
     }
 }

@@ -9,7 +9,8 @@ use coracle_routes::table::{Backend, Change, Host, Name, Origin, Site, Table, Ta
 use coracle_routes::withheld::Credentials;
 use coracle_routes::{Compiler, Objects, Options};
 
-/// For the Secrets that are needed together, the Services behind them. `None` is a backend outside the cluster.
+/// For the Secrets that are needed together, the Services behind them. `None` is a route without one, or with a backend outside the
+/// cluster. An empty set is a default certificate that no route uses.
 pub(super) type Needs = OrdMap<Vec<Name>, OrdSet<Option<Name>>>;
 
 pub(super) struct Uses {
@@ -82,7 +83,8 @@ impl Uses {
         });
         let (wider, mut by_host) = (site.host.covering(), OrdMap::new());
         for one in rules.chain(streams).filter(|one| !one.is_closed()) {
-            let mut add = |secrets: Vec<Name>| needs.entry(secrets).or_default().extend(one.services());
+            let services = || one.services().chain(one.backends.is_empty().then_some(None));
+            let mut add = |secrets: Vec<Name>| needs.entry(secrets).or_default().extend(services());
             let credentials = Credentials::of(one.filters, one.backends).all;
             if !credentials.is_empty() {
                 add(credentials.into_iter().collect());
