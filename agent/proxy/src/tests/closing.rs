@@ -1,4 +1,5 @@
 //! Backends that end an exchange abruptly, or before its upload has ended.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
 //! Exchanges with backends in memory.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::sync::Arc;
 use std::time::Duration;
