@@ -17,10 +17,14 @@ const PLENTIFUL: u64 = 25;
 const SHORT: u64 = 70;
 const EXHAUSTED: u64 = 80;
 const CRITICAL: u64 = 90;
-/// Exhaustion lasts until the use is below this percentage. Transfers would only crawl while it hovers around [`EXHAUSTED`].
+/// Exhaustion lasts until the use is below this percentage. Peers that take nothing would otherwise keep it around [`EXHAUSTED`].
 const RECOVERED: u64 = 75;
-/// How long memory may stay exhausted before that is critical.
-const EXHAUSTED_MAX: Duration = Duration::from_secs(10);
+/// Transfers that have waited go on for this long after memory is exhausted again, and up to this percentage.
+/// Each resumption fills a buffer, so they would only crawl if they paused at once.
+const TURN: Duration = Duration::from_secs(1);
+const TURN_BELOW: u64 = 85;
+/// How long no waiting transfer may resume before that is critical.
+const STANDSTILL_MAX: Duration = Duration::from_secs(10);
 /// The bytes of possible growth between two measurements, and what a connection or request counts as.
 const STEP: usize = 1 << 20;
 const ADMISSION: usize = 32 << 10;
@@ -70,6 +74,9 @@ struct State {
     measured: Option<Instant>,
     released: Option<Instant>,
     exhausted_since: Option<Instant>,
+    /// Since when no measurement has let waiting transfers resume.
+    standstill_since: Option<Instant>,
+    is_turn_over: bool,
     breaks_left: usize,
 }
 
@@ -92,7 +99,7 @@ impl Gauge {
         self.is_plentiful.load(Relaxed)
     }
 
-    /// The level that a new connection or request meets.
+    /// The level that a new connection, a new request or a resumed transfer meets.
     pub(crate) fn admit(&self) -> Level {
         self.grow(ADMISSION);
         self.level()
@@ -110,6 +117,11 @@ impl Gauge {
         self.recent(|state| {
             state.level >= Level::Exhausted && state.exhausted_since.is_some_and(|since| since.elapsed() >= duration)
         })
+    }
+
+    /// Whether the transfers that have resumed must wait again.
+    pub(crate) fn is_turn_over(&self) -> bool {
+        self.recent(|state| state.is_turn_over)
     }
 
     /// Whether one more stream may be broken off.
@@ -150,8 +162,10 @@ impl Gauge {
         } else if used < RECOVERED {
             state.exhausted_since = None;
         }
-        state.level = match state.exhausted_since.filter(|_| used >= EXHAUSTED) {
-            Some(since) if used >= CRITICAL || now - since >= EXHAUSTED_MAX => Level::Critical,
+        state.standstill_since = (used >= EXHAUSTED).then(|| state.standstill_since.unwrap_or(now));
+        state.is_turn_over = used >= TURN_BELOW || state.standstill_since.is_some_and(|since| now - since >= TURN);
+        state.level = match state.standstill_since {
+            Some(since) if used >= CRITICAL || now - since >= STANDSTILL_MAX => Level::Critical,
             Some(_) => Level::Exhausted,
             None if used >= SHORT => Level::Short,
             None => Level::Ample,

@@ -3,8 +3,8 @@
 //! hyper enlarges its read buffer whenever a read fills it, and has no way to shrink it. Only a sustained transfer therefore gets
 //! large reads. hyper also offers the unused part of the buffer to each read, so an idle stream can return those pages.
 //!
-//! When memory is exhausted, small messages still pass and large transfers wait. If that does not help, the streams whose peers
-//! take nothing are broken off first, because their buffers are full.
+//! When memory is exhausted, small messages still pass and large transfers take turns. If that does not help, the streams whose
+//! peers take nothing are broken off first, because their buffers are full.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -37,6 +37,8 @@ pub(crate) struct Paced<S> {
     received: usize,
     /// Whether reads wait for memory.
     is_waiting: bool,
+    /// Whether reads have resumed during this shortage.
+    has_turn: bool,
     retry: Stall,
     idle: Stall,
     blocked: Stall,
@@ -45,7 +47,7 @@ pub(crate) struct Paced<S> {
 impl<S> Paced<S> {
     pub(crate) fn new(stream: S, gauge: &Arc<Gauge>) -> Self {
         let (retry, idle, blocked) = Default::default();
-        Self { stream, gauge: gauge.clone(), received: 0, is_waiting: false, retry, idle, blocked }
+        Self { stream, gauge: gauge.clone(), received: 0, is_waiting: false, has_turn: false, retry, idle, blocked }
     }
 
     fn unless_blocked<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
@@ -66,8 +68,12 @@ impl<S> Paced<S> {
 impl<S: AsyncRead + Unpin> Paced<S> {
     fn poll_within_memory(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let level = self.gauge.level();
-        if level < Level::Exhausted {
-            self.is_waiting = false;
+        if level < Level::Exhausted && std::mem::take(&mut self.is_waiting) {
+            self.gauge.admit();
+            self.has_turn = true;
+        }
+        self.has_turn = self.has_turn && level > Level::Ample && !self.gauge.is_turn_over();
+        if level < Level::Exhausted || self.has_turn {
             let may_grow = self.received >= SUSTAINED && self.gauge.is_plentiful();
             return self.poll_read_at_most(cx, buffer, if may_grow { usize::MAX } else { USUAL_READ }).map_ok(drop);
         }
@@ -101,12 +107,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Paced<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let room = buffer.remaining();
         let polled = self.poll_within_memory(cx, buffer);
+        // Streams that wait return buffers of any size, or they would wait for the memory that they hold themselves.
+        let kept = if self.is_waiting { 1 } else { LARGE_BUFFER };
         if polled.is_ready() {
             let count = room - buffer.remaining();
             self.received = self.received.saturating_add(count);
             self.gauge.grow(count);
             self.idle.end();
-        } else if room.min(self.received) >= LARGE_BUFFER && self.idle.expired(cx, || Instant::now() + IDLE) {
+        } else if room.min(self.received) >= kept && self.idle.expired(cx, || Instant::now() + IDLE) {
             self.received = 0;
             self.gauge.give_back(buffer);
         }
@@ -227,6 +235,47 @@ mod tests {
             far.write_all(&buffer).await.unwrap();
             assert_eq!(near.read_exact(&mut buffer).await.unwrap_err().kind(), io::ErrorKind::OutOfMemory);
             assert_eq!(begin.elapsed().as_secs(), seconds);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_that_waits_gives_back_even_a_small_buffer() {
+        let (memory, mut near, mut far) = pair();
+        let mut buffer = vec![0; 8 << 10];
+        memory.set(&near.gauge, 85);
+        far.write_all(&buffer).await.unwrap();
+        assert_eq!(near.read(&mut buffer).await.unwrap(), SMALL_READ);
+        timeout(BLOCKED_MAX, near.read(&mut buffer)).await.unwrap_err();
+        assert_eq!(memory.discarded.load(Relaxed), buffer.len());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn while_memory_hovers_around_exhaustion_only_a_peer_that_takes_nothing_is_broken_off() {
+        let (memory, mut near, mut far) = pair();
+        let (mut buffer, gauge) = (vec![0; CAPACITY], near.gauge.clone());
+        for _ in 0..60 {
+            memory.set(&gauge, 85);
+            far.write_all(&buffer[..2 * SMALL_READ]).await.unwrap();
+            assert_eq!(near.read(&mut buffer).await.unwrap(), SMALL_READ);
+            timeout(BLOCKED_MAX / 2, near.read(&mut buffer)).await.unwrap_err();
+            memory.set(&gauge, 79);
+            assert_eq!(near.read(&mut buffer).await.unwrap(), SMALL_READ);
+        }
+        memory.set(&gauge, 85);
+        assert!(gauge.has_been_exhausted_for(MINUTE));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transfer_that_has_waited_goes_on_for_one_turn() {
+        let (memory, mut near, mut far) = pair();
+        let mut buffer = vec![0; CAPACITY];
+        far.write_all(&buffer).await.unwrap();
+        for (percent, pause, expected) in
+            [(81, 0, SMALL_READ), (79, 0, USUAL_READ), (84, 0, USUAL_READ), (84, 1, SMALL_READ)]
+        {
+            memory.set(&near.gauge, percent);
+            tokio::time::sleep(Duration::from_secs(pause)).await;
+            assert_eq!(near.read(&mut buffer).await.unwrap(), expected);
         }
     }
 
