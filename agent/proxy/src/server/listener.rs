@@ -114,11 +114,11 @@ fn dispatch(listener: &Arc<Listener>, own: &Arc<Worker>, stream: TcpStream, peer
     if !entrance.admits(shared, peer) || shared.bypasses_service(listener.port, &stream, peer) {
         return;
     }
-    if shared.gauge.admit() >= Level::Short {
+    let client = client_key(&shared.options, peer).filter(|_| !entrance.stands_for_many(peer));
+    if !shared.admission.has_memory(shared.gauge.admit(), client) {
         shared.metrics.warn("refused a connection", None, &Overload::ProxyMemory);
         return shared.metrics.count(Event::ConnectionLimit);
     }
-    let client = client_key(&shared.options, peer).filter(|_| !entrance.stands_for_many(peer));
     if !shared.admission.enter(&shared.options, client) {
         return shared.metrics.count(Event::ConnectionLimit);
     }
@@ -156,6 +156,15 @@ struct Counts {
 impl Admission {
     pub(crate) fn open(&self) -> usize {
         self.0.lock().all
+    }
+
+    /// A shortage does not shut out the others if one client holds most connections.
+    fn has_memory(&self, level: Level, client: Option<IpAddr>) -> bool {
+        if level != Level::Short {
+            return level == Level::Ample;
+        }
+        let counts = self.0.lock();
+        counts.by_client.iter().any(|(other, count)| *count > counts.all / 2 && Some(*other) != client)
     }
 
     fn enter(&self, options: &Options, client: Option<IpAddr>) -> bool {
@@ -202,7 +211,9 @@ impl Slot {
     pub(super) fn reassign(&mut self, arrival: &Arrival) -> bool {
         let shared = &self.listener.shared;
         let client = (!arrival.is_trusted).then(|| coracle_http::places::network(arrival.client.ip()));
-        if !shared.admission.enter(&shared.options, client) {
+        if !shared.admission.has_memory(shared.gauge.level(), client)
+            || !shared.admission.enter(&shared.options, client)
+        {
             return false;
         }
         shared.admission.leave(std::mem::replace(&mut self.client, client));
@@ -219,5 +230,25 @@ impl Drop for Slot {
         self.worker.connections.fetch_sub(1, Relaxed);
         self.entrance.connections.fetch_sub(1, Relaxed);
         self.listener.shared.admission.leave(self.client);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_that_fills_the_memory_does_not_shut_out_the_others() {
+        let (admission, options) = (Admission::default(), Options::default());
+        let [greedy, second, third] = [1, 2, 3].map(|host| Some(IpAddr::from([192, 0, 2, host])));
+        for client in [greedy, greedy, second] {
+            assert!(admission.enter(&options, client));
+        }
+        let admitted = |level| [greedy, second, third].map(|client| admission.has_memory(level, client));
+        assert_eq!(admitted(Level::Ample), [true; 3]);
+        assert_eq!(admitted(Level::Short), [false, true, true]);
+        assert_eq!(admitted(Level::Exhausted), [false; 3]);
+        assert!(admission.enter(&options, third));
+        assert_eq!(admitted(Level::Short), [false; 3]);
     }
 }
