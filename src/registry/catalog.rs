@@ -199,7 +199,7 @@ impl Catalog {
     }
 
     /// The transaction that turns `before` into this catalog, unless they are equal.
-    fn changes_from(&self, before: &Self, space: &Space) -> Result<Option<Txn>> {
+    pub fn changes_from(&self, before: &Self, space: &Space) -> Result<Option<Txn>> {
         let key = head_key(space);
         let mut then = Vec::new();
         if self.is_empty() && !before.is_empty() {

@@ -73,6 +73,8 @@ pub enum Error {
     WrongSize { digest: Digest, declared: u64, found: u64 },
     #[error("the manifest belongs to the index {0}; delete that first")]
     InIndex(Digest),
+    #[error("nothing was purged, because these pods use the image: {}; delete them first", .0.join(", "))]
+    InUse(Vec<String>),
     #[error(
         "the images of the namespace {namespace} would exceed its quota of {}; remove some with `coracle images rm --cluster`, or set `{namespace}.images` in the ConfigMap kube-system/coracle-namespace-limits",
         as_written(*quota)
@@ -135,6 +137,7 @@ impl Error {
             Self::MissingReference(_) => (StatusCode::BAD_REQUEST, "MANIFEST_BLOB_UNKNOWN"),
             Self::WrongSize { .. } => (StatusCode::BAD_REQUEST, "SIZE_INVALID"),
             Self::InIndex(_) | Self::OverQuota { .. } | Self::TooMany { .. } => (StatusCode::FORBIDDEN, "DENIED"),
+            Self::InUse(_) => (StatusCode::CONFLICT, "DENIED"),
             Self::DiskFull { .. } => (StatusCode::INSUFFICIENT_STORAGE, "DENIED"),
             Self::Busy(_) => (StatusCode::TOO_MANY_REQUESTS, "TOOMANYREQUESTS"),
             Self::NoMajority { .. } | Self::Peer { .. } | Self::UnreachableBlob { .. } => {

@@ -23,6 +23,7 @@
 //! | `catalog` | the records of a namespace in the store |
 //! | `tombstones` | the records of removed images, which hide their files |
 //! | `purge` | erases removed images on servers and nodes |
+//! | `purge_log` | each server's copy of the purges, which a restore repeats |
 //! | `listing` | lists of images, tags and referrers |
 //! | `retention` | which manifests are kept |
 //! | `collection` | removes records and files that nothing needs |
@@ -43,6 +44,7 @@ mod names;
 mod partial;
 mod peers;
 mod purge;
+mod purge_log;
 mod references;
 mod removal;
 mod retention;
@@ -67,6 +69,7 @@ use tokio_util::sync::CancellationToken;
 pub use catalog::has_images;
 pub use host::{Host, Server};
 pub use peers::PEER_PREFIX;
+pub use purge_log::repeat_purges;
 
 use crate::error::{Error, Result};
 
@@ -89,6 +92,7 @@ pub struct Registry {
     backend: StoreHandle,
     host: Box<dyn Host>,
     files: files::Files,
+    purge_log: purge_log::PurgeLog,
     partials: partial::Partials,
     usage: room::Usages,
     copies: copies::Copies,
@@ -114,6 +118,7 @@ impl Registry {
         Arc::new(Self {
             backend,
             host,
+            purge_log: purge_log::PurgeLog::in_registry(&folder),
             files: files::Files::new(folder),
             partials: partial::Partials::default(),
             usage: room::Usages::default(),

@@ -10,6 +10,7 @@ use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
 use coracle_common::cluster_images::{KeptCopy, KeptFor, Purge, REMOVED_NAMES_MAX, split_name};
+use coracle_storage::objects::{Metadata, Objects, required};
 use futures::FutureExt;
 use futures::future::{BoxFuture, join, join_all};
 use http::{Method, Request, Response};
@@ -27,7 +28,7 @@ use crate::{Registry, Server};
 
 /// How long a server may take to erase the files.
 const ERASE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The other images that a response names.
+/// The other images, or the pods, that a response names.
 const NAMED: usize = 10;
 /// The longest `NAME@DIGEST` in a list of JSON fits.
 const NAME_BYTES_MAX: usize = 512;
@@ -37,6 +38,8 @@ struct Marked {
     report: Purge,
     /// Their manifests, configurations and layers.
     files: OrdSet<Digest>,
+    /// The digests by which pods may name those that were not purged before.
+    fresh: OrdSet<Digest>,
 }
 
 impl Catalog {
@@ -55,11 +58,16 @@ impl Catalog {
         };
         let mut purge = Purge::default();
         let (mut tags, mut erased, mut shared) = (OrdSet::new(), OrdSet::new(), OrdSet::new());
+        let (erased_before, mut fresh) = (self.hidden_files(|cause| cause == Cause::Purged), OrdSet::new());
         for key in digests.into_iter().map(|digest| (repository.to_owned(), digest)) {
+            let is_repeated = self.is_purged(&key);
             self.remove(&key, now)?;
             self.hide(&key, Cause::Purged, now);
             let Some(tombstone) = self.tombstones.get(&key).cloned() else { continue };
             purge.digests.push(key.1.to_string());
+            if !is_repeated {
+                fresh.extend(tombstone.hidden.iter().cloned().chain([key.1]));
+            }
             tags.extend(tombstone.tags);
             erased.extend(tombstone.hidden);
             shared.extend(tombstone.shared);
@@ -69,13 +77,13 @@ impl Catalog {
         }
         let report = Purge {
             tags: tags.into_iter().collect(),
-            erased_files: erased.len(),
+            erased_files: erased.difference(&erased_before).count(),
             shared_files: shared.len(),
             shared_with: self.users_of(&shared),
             earlier: self.earlier_images(repository),
             ..purge
         };
-        Ok(Some(Marked { report, files: &erased | &shared }))
+        Ok(Some(Marked { report, files: &erased | &shared, fresh }))
     }
 
     fn users_of(&self, files: &OrdSet<Digest>) -> Vec<String> {
@@ -97,16 +105,23 @@ impl Catalog {
 }
 
 impl Registry {
-    /// Purges an image, or for a `GET` only describes that.
+    /// Purges an image, or for a `GET` only describes that. Both are refused while a pod of its namespace uses it.
     pub(crate) async fn purge(self: &Arc<Self>, call: &Call, reference: &str) -> Result<Response<Body>> {
         let (reference, repository) = (Reference::parse(reference)?, call.repository.clone());
         let unknown = reference.unknown(call);
-        let mark = move |_: &Registry, catalog: &mut Catalog| catalog.purge(&repository, &reference, Timestamp::now());
+        let space = call.space.clone();
+        let mark = move |this: &Registry, catalog: &mut Catalog| {
+            let marked = catalog.purge(&repository, &reference, Timestamp::now())?;
+            if let Some(marked) = &marked {
+                this.refuse_if_used(&space, &repository, &marked.fresh)?;
+            }
+            Ok(marked)
+        };
         if call.method == Method::GET {
             let plan = self.inspect(&call.space, move |this, _, mut catalog| mark(this, &mut catalog)).await?;
             return json(&plan.ok_or(unknown)?.report);
         }
-        let Marked { report: mut purge, files } = self.change(&call.space, Arc::new(mark)).await?.ok_or(unknown)?;
+        let Marked { report: mut purge, files, .. } = self.change(&call.space, Arc::new(mark)).await?.ok_or(unknown)?;
         let mut spaces = self.purge_predecessors(call, &purge.digests).await?;
         spaces.push(call.space.clone());
         let servers = self.host.servers();
@@ -126,6 +141,22 @@ impl Registry {
             |copy: &KeptCopy| digest(copy).is_some_and(|it| copy.reason == KeptFor::NoRecord || files.contains(&it));
         purge.copies.kept.retain(is_related);
         json(&purge)
+    }
+
+    /// The pods of other namespaces must not be able to prevent a purge, nor a terminating one on a dead node. This blocks.
+    fn refuse_if_used(&self, space: &Space, repository: &str, digests: &OrdSet<Digest>) -> Result<()> {
+        let prefix = format!("{}@", space.image_name(repository));
+        let mut pods = Vec::new();
+        let objects = Objects::new(self.backend.store().clone());
+        let read = objects.scan("", "pods", space.namespace()).raw(|item| {
+            if pods.len() < NAMED && retention::digests_after(item.json, &prefix).any(|it| digests.contains(&it)) {
+                let Metadata { metadata } = serde_json::from_slice(item.json)?;
+                pods.extend(metadata.deletion_timestamp.is_none().then_some(metadata.name));
+            }
+            Ok(())
+        });
+        required(read).map_err(Error::Api)?;
+        if pods.is_empty() { Ok(()) } else { Err(Error::InUse(pods)) }
     }
 
     /// The space of a deleted namespace that had this image.
@@ -201,7 +232,9 @@ impl Registry {
                     this.files.remove(space, *folder, name)?;
                 }
             }
-            Ok(this.files.sync_removals(space)?)
+            this.files.sync_removals(space)?;
+            // On a full disk, the erasure makes room for this.
+            this.purge_log.save(space, &catalog)
         })
         .await
     }

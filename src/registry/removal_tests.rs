@@ -118,6 +118,78 @@ async fn a_purge_erases_the_files_of_one_image_also_on_a_server_that_was_away() 
     assert!(has(&cluster, 2, "secret"));
 }
 
+#[tokio::test]
+async fn a_purge_is_refused_while_a_pod_of_its_namespace_uses_the_image() {
+    let cluster = Cluster::new(1).await;
+    cluster.push(0, "v1", "secret").await.expect(201);
+    let pod = |name: &str, repository: &str| {
+        let image = format!("cluster.coracle.local/shop/{repository}@{}", digest(&manifest("secret")));
+        json!({"metadata": {"name": name}, "status": {"containerStatuses": [{"imageID": image}]}})
+    };
+    cluster.store("core/pods/other/stranger", &pod("stranger", "web")).await;
+    cluster.store("core/pods/shop/renamed", &pod("renamed", "api")).await;
+    let mut user = pod("user", "web");
+    cluster.store("core/pods/shop/user", &user).await;
+    for method in ["GET", "POST"] {
+        let refusal = cluster.call(0, &format!("{method} shop/web/purges/v1"), "").await.expect(409).text();
+        assert!(refusal.contains("use the image: user;"), "{refusal}");
+    }
+    cluster.manifest("v1").await.expect(200);
+    cluster.blob(0, "secret").await.expect(200);
+
+    user["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    cluster.store("core/pods/shop/user", &user).await;
+    assert_eq!(purge(&cluster, "POST", "v1").await.erased_files, 3);
+    assert_eq!(purge(&cluster, "POST", "v1").await.erased_files, 0);
+}
+
+/// Gives `shop` the records of a snapshot, and starts this server on them.
+async fn restore(cluster: &Cluster, server: usize, snapshot: &Catalog) {
+    let (registry, space) = (&cluster.servers[server], cluster.shop());
+    let store = registry.backend.store();
+    let txn = snapshot.changes_from(&Catalog::read(store, &space).unwrap(), &space).unwrap().unwrap();
+    assert!(registry.backend.txn(txn).await.unwrap().succeeded);
+    for txn in crate::repeat_purges(store, &registry.files.root).unwrap() {
+        assert!(registry.backend.txn(txn).await.unwrap().succeeded);
+    }
+    registry.erase(&space).await.unwrap();
+}
+
+#[tokio::test]
+async fn no_restore_undoes_a_purge_or_a_later_push() {
+    let cluster = Cluster::new(2).await;
+    let save = || Catalog::read(cluster.servers[0].backend.store(), &cluster.shop()).unwrap();
+    let empty = save();
+    cluster.push(0, "v1", "secret").await.expect(201);
+    cluster.call(0, "PUT shop/web/manifests/all", &index(&[&manifest("secret")])).await.expect(201);
+    cluster.call(0, "PUT shop/api/manifests/v1", &manifest("secret")).await.expect(201);
+    let before = save();
+    for path in ["web/manifests/all", "api/manifests/v1"] {
+        cluster.call(0, &format!("DELETE shop/{path}"), "").await.expect(202);
+    }
+    cluster.push(0, "v2", "later").await.expect(201);
+    purge(&cluster, "POST", "v1").await;
+    let after = save();
+
+    for (server, snapshot) in [(1, &before), (0, &empty)] {
+        restore(&cluster, server, snapshot).await;
+        assert!(save().manifests.is_empty() && save().tags.is_empty(), "{:?}", save());
+        assert_eq!(absence(&cluster, "shop/web", "secret").await, Some(true));
+        assert!(has(&cluster, server, "{}"), "the later image shares this file");
+    }
+
+    restore(&cluster, 0, &after).await;
+    cluster.push(0, "v1", "secret").await.expect(201);
+    let mut again = save();
+    for manifest in again.manifests.values_mut() {
+        manifest.pushed += 1;
+    }
+    // Without its upkeep, the server still has the purge in its file.
+    restore(&cluster, 1, &again).await;
+    cluster.manifest("v1").await.expect(200);
+    assert_eq!(cluster.servers[1].purge_log.spaces().unwrap(), []);
+}
+
 /// What a node learns about its copy of the image with this layer.
 async fn absence(cluster: &Cluster, repository: &str, layer: &str) -> Option<bool> {
     let name = format!("cluster.coracle.local/{repository}@{}", digest(&manifest(layer)));

@@ -7,7 +7,6 @@ use coracle_apimachinery::ordering::Gather;
 use coracle_storage::objects::Objects;
 use coracle_store::Store;
 use jiff::Timestamp;
-use memchr::memmem::Finder;
 
 use crate::catalog::{Catalog, Manifest, ManifestKey};
 use crate::error::{Error, Result};
@@ -145,18 +144,22 @@ fn reachable<'a>(mut pending: Vec<Key<'a>>, edges: &Edges<'a>) -> OrdSet<Key<'a>
     reached
 }
 
+/// The digests that follow `prefix` in an object.
+pub fn digests_after<'a>(json: &'a [u8], prefix: &'a str) -> impl Iterator<Item = Digest> + 'a {
+    const LENGTH: usize = "sha256:".len() + 64;
+    memchr::memmem::find_iter(json, prefix).filter_map(move |start| {
+        let text = std::str::from_utf8(json[start + prefix.len()..].get(..LENGTH)?).ok()?;
+        Digest::from_hex(text.strip_prefix("sha256:")?)
+    })
+}
+
 /// Those of the `candidates` that occur in a pod or a workload of any namespace, under any registry's name. This blocks.
 pub fn find_used(store: &Store, candidates: &OrdSet<Digest>) -> Result<OrdSet<Digest>> {
-    const MARK: &[u8] = b"@sha256:";
-    const DIGITS: usize = 64;
-    let (objects, finder) = (Objects::new(store.clone()).pinned()?, Finder::new(MARK));
+    let objects = Objects::new(store.clone()).pinned()?;
     let mut used = OrdSet::new();
     for (group, plural) in USERS {
         let read = objects.scan(group, plural, "").raw(|item| {
-            for start in finder.find_iter(item.json) {
-                let digits = item.json[start + MARK.len()..].get(..DIGITS).and_then(|it| std::str::from_utf8(it).ok());
-                used.extend(digits.and_then(Digest::from_hex).filter(|digest| candidates.contains(digest)));
-            }
+            used.extend(digests_after(item.json, "@").filter(|digest| candidates.contains(digest)));
             Ok(())
         });
         coracle_storage::objects::required(read).map_err(Error::Api)?;

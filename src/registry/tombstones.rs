@@ -108,6 +108,37 @@ impl Catalog {
         self.limit_tombstones(Some(key));
     }
 
+    /// Whether an image was purged and has not been pushed again.
+    pub fn is_purged(&self, key: &ManifestKey) -> bool {
+        !self.manifests.contains_key(key) && self.tombstones.get(key).is_some_and(|it| it.cause == Cause::Purged)
+    }
+
+    /// Applies a purge to a restored catalog, unless that has a later push or removal of the image.
+    pub fn repeat_purge(&mut self, key: ManifestKey, purge: Tombstone) -> Result<()> {
+        let changes = [self.manifests.get(&key).map(|it| it.pushed), self.tombstones.get(&key).map(|it| it.time)];
+        if changes.into_iter().flatten().any(|time| time > purge.time) {
+            return Ok(());
+        }
+        // The same manifests may have had other names, and an index is of no use without its child.
+        let erased = self
+            .manifests
+            .iter()
+            .filter(|(other, it)| **other == key || (purge.hidden.contains(&other.1) && it.pushed <= purge.time));
+        let mut pending: Vec<_> = erased.map(|(key, _)| key.clone()).collect();
+        let then = Timestamp::from_second(purge.time).unwrap_or_default();
+        while let Some(next) = pending.pop() {
+            if let Some(index) = self.index_of(&next) {
+                pending.extend([next.clone(), (next.0.clone(), index.clone())]);
+            } else {
+                self.remove(&next, then)?;
+            }
+        }
+        // Its shared files stay shared: undoing the restore brings back the images that use them.
+        self.tombstones.insert(key.clone(), purge);
+        self.limit_tombstones(Some(&key));
+        Ok(())
+    }
+
     /// The hidden files of the tombstones that `is_wanted` accepts. A release without tombstones may have listed one again.
     pub fn hidden_files(&self, is_wanted: impl Fn(Cause) -> bool) -> OrdSet<Digest> {
         let listed = self.files();

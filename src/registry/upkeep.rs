@@ -151,6 +151,10 @@ impl Registry {
             for space in self.blocking(|this| Ok(this.files.spaces()?)).await? {
                 log(&space, self.sweep(&space, Urgency::Routine).await);
             }
+            // A namespace whose last record has expired is in no pass.
+            for space in self.blocking(|this| Ok(this.purge_log.spaces()?)).await? {
+                log(&space, self.inspect(&space, |this, space, catalog| this.purge_log.save(space, &catalog)).await);
+            }
         }
         self.partials.forget_idle();
         self.blocking(|this| this.empty_trash_until(2 * this.disk()?.reserve)).await
@@ -159,6 +163,7 @@ impl Registry {
     /// Erases the purged files of a namespace, and fetches those that this server lacks.
     async fn complete(self: &Arc<Self>, space: &Space) -> Result<Outcome> {
         let read = self.inspect(space, |this, space, catalog| {
+            this.purge_log.refresh(space, &catalog);
             Ok((this.missing(space, &catalog)?, catalog.push_times(), this.purged_files(space, &catalog)?))
         });
         let (mut missing, pushed, purged) = read.await?;

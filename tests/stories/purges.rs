@@ -58,24 +58,31 @@ fn a_purged_image_leaves_the_server_and_also_a_node_that_was_away() {
     }
     kubectl(&cluster, "delete pod away kept");
 
-    let refusal = coracle(&cluster, "images purge used:1").unwrap_err();
+    let refusal = coracle(&cluster, "images purge kept:1").unwrap_err();
     assert!(refusal.contains("add --yes"), "{refusal}");
     let refusal = coracle(&cluster, "images purge used:2 --yes").unwrap_err();
     assert!(refusal.contains("used:2 has not been pushed"), "{refusal}");
+    let refusal = coracle(&cluster, "images purge used:1 --yes").unwrap_err();
+    assert!(refusal.contains("nothing was purged, because these pods use the image: used;"), "{refusal}");
     assert_eq!(holders("used"), [true, true]);
+    assert!(coracle(&cluster, "images ls --cluster").unwrap().contains("used:1"));
 
-    let incomplete = coracle(&cluster, "images purge used:1 --yes").unwrap_err();
-    assert!(incomplete.contains("until the pods that use it are deleted: used"), "{incomplete}");
-    assert_eq!(holders("used"), [false, true]);
     kubectl(&cluster, "delete pod used");
     assert_eventually!(TIMEOUT, "the purge is complete", coracle(&cluster, "images purge used:1 --yes"));
     assert_eq!(holders("used"), [false, false]);
+    let repeated = coracle(&cluster, "images purge used:1 --yes").unwrap();
+    assert!(repeated.contains("no files to erase"), "{repeated}");
 
+    let saved = coracle(&cluster, "snapshot save").unwrap();
     cluster.hosts[AGENT].kill9();
     coracle(&cluster, "images rm --cluster away:1").unwrap();
     let incomplete = coracle(&cluster, "images purge away:1 --yes").unwrap_err();
     assert!(incomplete.contains(&format!("node {} has not confirmed", cluster.hosts[AGENT].name)), "{incomplete}");
     assert_eq!(holders("away"), [false, true]);
+    coracle(&cluster, &format!("snapshot restore {}", saved.split_whitespace().next().unwrap())).unwrap();
+    assert_eventually!(TIMEOUT, "the API is back", coracle(&cluster, "images ls --cluster"));
+    let listing = coracle(&cluster, "images ls --cluster").unwrap();
+    assert!(listing.contains("kept:1") && !listing.contains("away"), "{listing}");
     cluster.start(AGENT);
     assert_eventually!(TIMEOUT, "the node deletes its copy", {
         if holders("away")[1] { Err(cluster.hosts[AGENT].log()) } else { Ok(()) }

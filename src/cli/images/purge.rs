@@ -29,7 +29,10 @@ pub fn run(instance: &Instance, args: &PurgeArgs) -> anyhow::Result<ExitCode> {
         let remains = remains(&purge);
         if !remains.is_empty() {
             let remedy = format!("`coracle images purge {image}` checks again");
-            print_error(format_args!("the purge is not complete:\n{}\n{remedy}", remains.join("\n")));
+            print_error(format_args!(
+                "the image is removed for good, but copies remain:\n{}\n{remedy}",
+                remains.join("\n")
+            ));
             code = ExitCode::FAILURE;
         }
         earlier = purge.earlier;
@@ -50,9 +53,11 @@ fn tags(purge: &Purge) -> String {
 
 fn print_report(image: &str, purge: &Purge) {
     let Purge { erased_files, shared_files, copies, .. } = purge;
-    print_line(format_args!("removed {image}{}", tags(purge)));
+    print_line(format_args!("{image}{} is removed", tags(purge)));
     if !purge.servers.is_empty() {
-        print_line(format_args!("files erased: {erased_files}, on the servers {}", purge.servers.join(", ")));
+        let count =
+            if *erased_files == 0 { "no files to erase".to_owned() } else { format!("files erased: {erased_files},") };
+        print_line(format_args!("{count} on the servers {}", purge.servers.join(", ")));
     }
     let holders = copies.kept.iter().filter(|copy| copy.reason != KeptFor::NoRecord).count();
     print_line(format_args!("nodes without a copy: {}", copies.nodes.saturating_sub(holders)));

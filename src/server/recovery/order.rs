@@ -179,7 +179,8 @@ pub(crate) fn prepare(data_dir: &Path, snapshot: Option<&SnapshotHead>, is_drill
     })?)
 }
 
-/// At the first start after an order: stores it, and the removals that the snapshot predates. The port must not be open yet.
+/// At the first start after an order: stores it, and the removals of servers and purges of images that the snapshot predates.
+/// The port must not be open yet.
 pub(crate) async fn publish(cluster: &Cluster, data_dir: &Path) -> anyhow::Result<()> {
     let Memo { pending: Some(pending), removed, .. } = Memo::read(data_dir) else { return Ok(()) };
     let node = &cluster.node;
@@ -199,6 +200,11 @@ pub(crate) async fn publish(cluster: &Cluster, data_dir: &Path) -> anyhow::Resul
         let record = |id: &String| Op::Put { key: format!("{REMOVED}{id}").into(), value: "{}".into(), lease: 0 };
         let mut also: Vec<Op> = removed.iter().filter(|id| **id != to_text(node.id())).map(record).collect();
         also.push(if pending.is_drill { drill::mark("it was restored with --drill") } else { drill::unmark() });
+        let (store, images) = (node.store().clone(), data_dir.join(coracle_registry::FOLDER));
+        let purges = coracle_tasks::spawn_blocking(move || coracle_registry::repeat_purges(&store, &images)).await?;
+        for purge in purges.context("read the purges of images")? {
+            node.txn(purge).await.context("repeat the purges of images")?;
+        }
         order.store(cluster, also).await?;
     }
     Ok(Memo::update(data_dir, &mut |memo| memo.pending = None)?)
