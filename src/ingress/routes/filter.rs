@@ -76,6 +76,11 @@ pub enum Filter {
     RewriteHost(HeaderValue),
     RewritePath(PathChange),
     RequestHeaders(HeaderChanges),
+    /// Marks a route with a Middleware that can be [withheld](crate::withheld). It changes no request.
+    SecretHeaders {
+        secret: Box<Name>,
+        is_withheld: bool,
+    },
     ResponseHeaders(HeaderChanges),
     /// Only for requests with HTTPS, or with one of the headers in `signs`.
     HttpsResponseHeaders {

@@ -1,11 +1,15 @@
 //! Secrets that a node may not hold. It gets their public part instead, so that it compiles the same table as the nodes that hold
 //! them, and sees in that table which connections and requests it cannot serve itself.
+//!
+//! A Middleware with request headers that may be credentials counts as a Secret, under its [`secret_name`].
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_apimachinery::collections::OrdSet;
 use serde_json::{Map, Value, json};
 
 use crate::filter::Filter;
+use crate::ingress::middleware::{KINDS, SHARE_ANNOTATION, has_secret_header};
+use crate::objects::{Kind, annotation};
 use crate::resolve::{parse_certificates, secret_data};
 use crate::table::{Backend, Certificate, Name};
 use crate::{self_signed, tls};
@@ -31,6 +35,38 @@ pub fn public_part(secret: &Value) -> Value {
     json!({"metadata": secret["metadata"], "type": secret["type"], "data": data, MARK: true})
 }
 
+/// What stands for a Middleware with secret request headers, or `None` for any other one.
+pub fn public_middleware(middleware: &Value) -> Option<Value> {
+    has_secret_header(&middleware["spec"]).then(|| {
+        let mut metadata = middleware["metadata"].clone();
+        // Deployment tools copy the whole object into other annotations.
+        let shared = annotation(middleware, SHARE_ANNOTATION);
+        metadata["annotations"] = shared.map_or_else(|| json!({}), |list| json!({SHARE_ANNOTATION: list}));
+        // A number is no header value, so a proxy that does not know the mark closes the route.
+        json!({"metadata": metadata, "spec": {"headers": {"customRequestHeaders": {"x": 0}}}, MARK: true})
+    })
+}
+
+/// The name under which an object has holders, if its kind can be withheld. No stored name has a colon.
+pub fn secret_name(kind: Kind, name: &Name) -> Option<Name> {
+    match kind {
+        Kind::Secret => Some(name.clone()),
+        _ if KINDS.contains(&kind) => Some(Name::new(&name.namespace, &format!("{}{}", name.name, suffix(kind)))),
+        _ => None,
+    }
+}
+
+/// The inverse of [`secret_name`].
+pub fn object_of(secret: &Name) -> (Kind, Name) {
+    let middleware = |kind| Some((kind, Name::new(&secret.namespace, secret.name.strip_suffix(&suffix(kind))?)));
+    KINDS.into_iter().find_map(middleware).unwrap_or_else(|| (Kind::Secret, secret.clone()))
+}
+
+fn suffix(kind: Kind) -> String {
+    let (group, _, plural) = kind.names();
+    format!(":{plural}.{group}")
+}
+
 /// Whether the presence of a key changes a route. The names of other keys can be those of users.
 fn is_significant(key: &str) -> bool {
     [tls::CURRENT, tls::PREVIOUS].as_flattened().contains(&key)
@@ -48,7 +84,7 @@ impl Certificate {
     }
 }
 
-/// The Secrets with the passwords and client certificates of a route or a stream.
+/// The Secrets with the passwords, request headers and client certificates of a route or a stream.
 #[derive(Debug, Default, PartialEq)]
 pub struct Credentials {
     pub all: OrdSet<Name>,
@@ -69,6 +105,7 @@ impl Credentials {
         for filter in filters {
             match filter {
                 Filter::BasicAuth(auth) => self.add(&auth.secret, auth.users.is_empty()),
+                Filter::SecretHeaders { secret, is_withheld } => self.add(secret, *is_withheld),
                 Filter::ExternalAuth(auth) => self.add_backend(&auth.backend),
                 Filter::ErrorPages(pages) => self.add_backend(&pages.backend),
                 Filter::Fallback { backend, .. } | Filter::Mirror { backend, .. } => self.add_backend(backend),

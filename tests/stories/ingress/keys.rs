@@ -200,6 +200,49 @@ fn secrets_follow_their_backends_and_every_node_serves_every_route() {
 }
 
 #[test]
+fn secret_request_headers_follow_their_backends() {
+    let shop = Shop::new(None, &[]);
+    let apply = |version: &str, kind: &str, metadata, spec| {
+        let object = json!({"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec});
+        shop.cluster.apply(SERVER, &object.to_string());
+    };
+    let middleware = |name: &str, spec| apply("traefik.io/v1alpha1", "Middleware", json!({"name": name}), spec);
+    let set =
+        |name: &str, value: &str| middleware("token", json!({"headers": {"customRequestHeaders": {name: value}}}));
+    let stores = |agent: usize, text: &str| {
+        assert_eventually!(90, format!("node {agent} stores {text}"), {
+            let cache = std::fs::read_to_string(shop.cluster.hosts[agent].data_dir().join("agent/ingress-routes"));
+            cache.map_err(|error| error.to_string()).and_then(|it| if it.contains(text) { Ok(it) } else { Err(it) })
+        })
+    };
+    let token = format!("Basic {}", BASE64_STANDARD.encode("ann:secret"));
+    set("Authorization", &token);
+    middleware("login", json!({"basicAuth": {"secret": "users"}}));
+    // The second route admits only requests that have received the true value.
+    for (name, list) in [("api", "default-token"), ("checked", "default-token@kubernetescrd,default-login")] {
+        let annotations = json!({"traefik.ingress.kubernetes.io/router.middlewares": format!("{list}@kubernetescrd")});
+        let backend = json!({"service": {"name": "admin", "port": {"number": 80}}});
+        let path = json!({"path": format!("/{name}"), "pathType": "Prefix", "backend": backend});
+        let spec = json!({"rules": [{"host": HOST, "http": {"paths": [path]}}]});
+        apply("networking.k8s.io/v1", "Ingress", json!({"name": name, "annotations": annotations}), spec);
+    }
+    shop.place("admin", A2);
+    let is_served = |node, path: &str| {
+        wait_for("Hello from admin", || output(shop.curl(CLIENT, node).arg(format!("http://{HOST}/{path}"))));
+    };
+    stores(A2, &token);
+    assert!(!stores(A1, "+ middlewares.traefik.io default/token ").contains(&token), "an idle agent has the value");
+    for node in [SERVER, A1, A2] {
+        is_served(node, "api");
+        is_served(node, "checked");
+    }
+
+    set("X-Script-Name", "/public-value");
+    stores(A1, "/public-value");
+    is_served(A1, "api");
+}
+
+#[test]
 fn a_static_pod_gets_its_node_no_secret() {
     let shop = Shop::new(None, &[]);
     let kubectl = |arguments: &[&str]| shop.cluster.kubectl(SERVER, arguments);
@@ -303,5 +346,19 @@ fn keys_leave_an_upgraded_agent_while_all_nodes_keep_serving() {
     assert_eq!(shop.sends(A2), ["key", "users"]);
     assert_eventually!(60, "the upgrade is finalized", shop.cluster.hosts[SERVER].coracle(&["upgrade", "--finalize"]));
     assert_eq!(shop.sends(A2), [""; 0]);
+    shop.stores(A2, &[]);
     shop.is_served_by(&[A1]);
+    let reports_old_agent = |shop: &Shop, expected: bool| {
+        assert_eventually!(60, format!("the report of the old agent is {expected}"), {
+            let server = &shop.cluster.hosts[SERVER];
+            let mut command = server.command(binary());
+            let printed = command.args(["status", "-o", "json", "--data-dir"]).arg(server.data_dir()).output().unwrap();
+            let status = String::from_utf8(printed.stdout).unwrap();
+            if status.contains("agent a2 is not upgraded") == expected { Ok(()) } else { Err(status) }
+        });
+    };
+    reports_old_agent(&shop, true);
+    switch(&mut shop, A2, None);
+    shop.is_served_by(&[A2]);
+    reports_old_agent(&shop, false);
 }

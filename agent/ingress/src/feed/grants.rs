@@ -35,8 +35,8 @@ pub(super) struct Grants {
     /// `None` after a change of the table.
     needs: Option<Needs>,
     placements: Listed<Placement>,
-    /// The whole line of each Secret, and that of its public part.
-    secrets: OrdMap<Name, (Bytes, Bytes)>,
+    /// The whole line of each Secret and Middleware, and that of its public part unless all of it is public.
+    secrets: OrdMap<Name, (Bytes, Option<Bytes>)>,
     decision: Decision,
     /// Whether the holders must be decided again.
     pub is_stale: bool,
@@ -97,7 +97,7 @@ impl Grants {
             if self.is_stale && Instant::now() >= self.next_decision { self.decide(selection) } else { OrdSet::new() };
         for (name, line) in secrets {
             self.secrets.remove(&name);
-            self.secrets.extend(line.map(|line| (name.clone(), (line.clone(), public_line(&line)))));
+            self.secrets.extend(line.map(|line| (name.clone(), (line.clone(), public_line(&name, &line)))));
             changed.insert(name);
         }
         changed.iter().flat_map(|name| self.lines(name)).collect()
@@ -105,9 +105,10 @@ impl Grants {
 
     /// Names the first Secret to which no proxy is entitled.
     pub(super) fn finding(&self) -> Option<Finding> {
-        let secret = self.decision.unheld.first()?;
+        let (kind, name) = withheld::object_of(self.decision.unheld.first()?);
+        let kind = kind.names().1;
         let when = if self.authority.is_upgrading() { " after the cluster version has risen" } else { "" };
-        let what = format!("no node that may hold Secret {secret} runs a proxy, so its routes are not served{when}");
+        let what = format!("no node that may hold {kind} {name} runs a proxy, so its routes are not served{when}");
         Some(Finding::new(what, format!("set the label {NODE_LABEL}=true on all nodes that should serve routes")))
     }
 
@@ -126,8 +127,10 @@ impl Grants {
     }
 
     fn lines(&self, name: &Name) -> [(String, Option<Line>); 2] {
-        let (secret_key, holders_key) = (key(&resource(Kind::Secret), name), key(HOLDERS, name));
+        let (kind, object) = withheld::object_of(name);
+        let (secret_key, holders_key) = (key(&resource(kind), &object), key(HOLDERS, name));
         let Some((whole, public)) = self.secrets.get(name) else { return [(secret_key, None), (holders_key, None)] };
+        let Some(public) = public else { return [(secret_key, Some(whole.clone().into())), (holders_key, None)] };
         let Holders { all, named } = self.decision.holders.get(name).cloned().unwrap_or_default();
         let directions = format!("+ {holders_key} {}\n", Value::from(named));
         [
@@ -137,10 +140,14 @@ impl Grants {
     }
 }
 
-fn public_line(whole: &[u8]) -> Bytes {
-    let public = std::str::from_utf8(whole).ok().and_then(split_line).and_then(|(key, json)| {
-        let secret: Value = coracle_apimachinery::json::from_slice(json.as_bytes()).ok()?;
-        Some(format!("+ {key} {}\n", withheld::public_part(&secret)))
-    });
-    public.unwrap_or_default().into()
+/// A line that cannot be read has an empty public part.
+fn public_line(name: &Name, whole: &[u8]) -> Option<Bytes> {
+    let parsed = std::str::from_utf8(whole)
+        .ok()
+        .and_then(split_line)
+        .and_then(|(key, json)| Some((key, coracle_apimachinery::json::from_slice::<Value>(json.as_bytes()).ok()?)));
+    let Some((key, object)) = parsed else { return Some(Bytes::new()) };
+    let is_secret = withheld::object_of(name).0 == Kind::Secret;
+    let public = if is_secret { withheld::public_part(&object) } else { withheld::public_middleware(&object)? };
+    Some(format!("+ {key} {public}\n").into())
 }

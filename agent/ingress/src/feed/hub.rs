@@ -13,7 +13,7 @@ use coracle_common::findings::{Code, Findings};
 use coracle_ingress_state::{Source, blocking, service};
 use coracle_proxy::Peer;
 use coracle_routes::table::Name;
-use coracle_routes::{Kind, Options};
+use coracle_routes::{Kind, Options, withheld};
 use coracle_tasks::Task;
 use futures::future::OptionFuture;
 use futures::{FutureExt, StreamExt};
@@ -27,7 +27,7 @@ use super::grants::Grants;
 use super::lines::{Audience, Line, Reader, Shared, raise};
 use super::listed::Listed;
 use super::nodes::{Node, Selection};
-use super::{ENDPOINTS, PEERS, key, resource, split_key};
+use super::{ENDPOINTS, PEERS, key, kinds, resource, split_key};
 
 /// Changes within this time after a commit share the next one.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
@@ -244,11 +244,12 @@ impl Publisher {
         names.filter(|node| earlier.get(*node) != self.peers.get(*node)).map(line).collect()
     }
 
-    /// Every line of a Secret leaves this function with a restriction.
+    /// Every line that may hold a credential leaves this function with a restriction.
     fn restrict(&mut self, changes: Vec<(String, Option<Bytes>)>) -> Vec<(String, Option<Line>)> {
-        let (mut lines, mut secrets, of_secrets) = (Vec::new(), Vec::new(), resource(Kind::Secret));
+        let (mut lines, mut secrets) = (Vec::new(), Vec::new());
+        let kinds: OrdMap<String, Kind> = kinds().map(|kind| (resource(kind), kind)).collect();
         for (key, text) in changes {
-            match split_key(&key).filter(|(resource, _)| *resource == of_secrets).map(|(_, name)| name) {
+            match split_key(&key).and_then(|(resource, name)| withheld::secret_name(*kinds.get(resource)?, &name)) {
                 Some(name) if self.grants.is_some() => secrets.push((name, text)),
                 Some(_) => lines.push((key, text.map(|text| Line::restricted(text, OrdSet::new(), Bytes::new())))),
                 None => lines.push((key, text.map(Line::from))),

@@ -142,7 +142,7 @@ impl Chain {
                     let permit = record.connection.shared().limiter.enter(origin, client, *requests);
                     refuse_unless(permit.map(|permit| record.permits.push(permit)).is_some(), *status)
                 }
-                Filter::PreserveMethod | Filter::CountBy(_) => None,
+                Filter::PreserveMethod | Filter::CountBy(_) | Filter::SecretHeaders { .. } => None,
                 Filter::Buffer => match exchange.upload().filter(|upload| upload.length().is_none()) {
                     Some(upload) if !is_grpc(&exchange.outgoing.headers) => {
                         buffer(upload, record).await.err().map(response::status)

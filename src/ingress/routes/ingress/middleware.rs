@@ -19,7 +19,7 @@ pub(super) const STEPS_MAX: usize = 32;
 /// Bytes of a Middleware's `spec`.
 const SIZE_MAX: usize = 64 * 1024;
 /// Of two with the same name, the first applies.
-const KINDS: [Kind; 2] = [Kind::Middleware, Kind::LegacyMiddleware];
+pub(crate) const KINDS: [Kind; 2] = [Kind::Middleware, Kind::LegacyMiddleware];
 const PROVIDER: &str = "@kubernetescrd";
 /// The other namespaces whose routes may use a Middleware. Without it all may, as under Traefik, unless it [`holds_credential`].
 pub const SHARE_ANNOTATION: &str = "coracle.io/share-with";
@@ -199,11 +199,20 @@ impl<'a> Middlewares<'a> {
 /// Whether a route could learn or use a credential through the Middleware with this `spec`.
 #[must_use]
 pub fn holds_credential(spec: &Value) -> bool {
-    let types = spec.as_object().into_iter().flatten();
-    types.filter_map(|(kind, value)| Options::decode(kind, value, &mut Reader::default())).any(|it| has_credential(&it))
+    types(spec).any(|it| has_credential(&it))
 }
 
-fn has_credential(options: &Options<'_>) -> bool {
+/// Whether the credential is in the `spec` itself.
+pub(crate) fn has_secret_header(spec: &Value) -> bool {
+    types(spec).any(|it| matches!(it, Options::Headers(_)) && has_credential(&it))
+}
+
+fn types(spec: &Value) -> impl Iterator<Item = Options<'_>> {
+    let types = spec.as_object().into_iter().flatten();
+    types.filter_map(|(kind, value)| Options::decode(kind, value, &mut Reader::default()))
+}
+
+pub(super) fn has_credential(options: &Options<'_>) -> bool {
     let is_public = |name: &str| PUBLIC_HEADERS.split(' ').any(|known| known.eq_ignore_ascii_case(name));
     match options {
         // An empty value removes the header.

@@ -8,7 +8,7 @@ use http::{HeaderName, StatusCode};
 
 use super::access::{self, UserFormat};
 use super::annotations::Findings;
-use super::middleware::Middleware;
+use super::middleware::{Middleware, has_credential};
 use super::options::{self, Options, is_unset};
 use super::settings::{BackendTrust, Settings, scheme_redirect};
 use super::{bodies, headers, transport, upgraded};
@@ -19,6 +19,7 @@ use crate::message::Message;
 use crate::objects::Kind;
 use crate::references::{Keys, Named};
 use crate::table::{Name, Pattern, Retry};
+use crate::withheld;
 
 /// Fields that the proxy lacks and that restrict nothing.
 const HARMLESS_FIELDS: [&str; 6] =
@@ -149,8 +150,17 @@ impl Step<'_, '_> {
             Options::BasicAuth(spec) => self.basic_auth(spec),
             Options::ForwardAuth(spec) => self.forward_auth(spec, is_exact),
             Options::Headers(spec) => {
-                let is_version_3 = is_exact && self.builder.objects.get(Kind::Middleware, self.name).is_some();
-                Ok(headers::translate(self.builder, spec, is_version_3, &mut self.skipped)?)
+                let objects = self.builder.objects;
+                let is_current = objects.get(Kind::Middleware, self.name).is_some();
+                let kind = if is_current { Kind::Middleware } else { Kind::LegacyMiddleware };
+                let is_withheld = objects.get(kind, self.name).is_some_and(withheld::is_public_part);
+                let mut filters = Vec::new();
+                if !is_withheld {
+                    filters = headers::translate(self.builder, spec, is_exact && is_current, &mut self.skipped)?;
+                }
+                let secret = withheld::secret_name(kind, self.name).filter(|_| has_credential(options));
+                filters.extend(secret.map(|secret| Filter::SecretHeaders { secret: secret.into(), is_withheld }));
+                Ok(filters)
             }
             Options::PassCertificates(spec) => Ok(spec.pem.then_some(Filter::PassCertificates).into_iter().collect()),
             Options::Buffering(spec) => Ok(bodies::buffering(spec, is_exact)),

@@ -158,7 +158,9 @@ fn the_common_types_become_filters() {
         "customRequestHeaders": {"X-Old": "", "X-Forwarded-Proto": "https", "Content-Length": "0"},
         "frameDeny": true, "stsSeconds": 60, "stsPreload": true,
     }}));
-    let [Filter::RequestHeaders(request), Filter::ResponseHeaders(response)] = &headers[..] else {
+    let [Filter::RequestHeaders(request), Filter::ResponseHeaders(response), Filter::SecretHeaders { .. }] =
+        &headers[..]
+    else {
         panic!("{headers:?}")
     };
     assert_eq!(format!("{:?} {:?}", request.remove, request.set), r#"["x-old"] [("x-forwarded-proto", "https")]"#);
