@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 pub const NAMESPACE: &str = "kube-system";
 /// Its URL path.
 pub const NAMESPACE_PATH: &str = "/api/v1/namespaces/kube-system";
+/// Its annotation that selects the pairs of nodes whose pod traffic is encrypted.
+pub const POD_ENCRYPTION: &str = "coracle.io/pod-encryption";
 /// In the selector of the Deployments that a new cluster has there for its built-in components.
 pub const BUILT_IN_LABEL: &str = "coracle.io/built-in";
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
-use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apimachinery::defaults::{NAMESPACE, POD_ENCRYPTION, WiderDefault};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::findings::{Code, Finding, Severity};
 use coracle_common::overlay::{OverlayBackend, VXLAN_PORT, WIREGUARD_PORT};
 use coracle_network::diagnosis::PEER_PATHS;
-use coracle_network::overlay::encryption::{SETTING, Scope, UnknownScope, is_local};
+use coracle_network::overlay::encryption::{Scope, UnknownScope, is_local};
 use coracle_network::overlay::paths::{Encryption, Obstacle, Path, PeerPath};
 use rand::seq::SliceRandom;
 use serde_json::Value;
@@ -110,9 +110,9 @@ fn unusable_setting(scope: Result<Scope, UnknownScope>, backend: OverlayBackend)
         (Ok(Scope::None), OverlayBackend::WireguardNative) => format!("--flannel-backend {backend} always encrypts"),
         _ => return None,
     };
-    let what = format!("the annotation {SETTING} of the Namespace {NAMESPACE} has no effect: {why}");
+    let what = format!("the annotation {POD_ENCRYPTION} of the Namespace {NAMESPACE} has no effect: {why}");
     let finding = Finding::coded(Code::OverlayUnencrypted, what, "correct the annotation, or remove it");
-    Some(finding.with_command(format!("kubectl annotate namespace {NAMESPACE} {SETTING}-")))
+    Some(finding.with_command(format!("kubectl annotate namespace {NAMESPACE} {POD_ENCRYPTION}-")))
 }
 
 /// Adds the findings of the probes. `relay-off` stands for all pairs without a path, which the probes report in each direction.
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn a_setting_without_effect_is_a_problem() {
-        let unknown = Scope::of(&json!({"metadata": {"annotations": {SETTING: "yes"}}}));
+        let unknown = Scope::of(&json!({"metadata": {"annotations": {POD_ENCRYPTION: "yes"}}}));
         let finding = unusable_setting(unknown, OverlayBackend::Vxlan).unwrap();
         assert!(finding.what.ends_with(r#"expected public, all or none, but found "yes""#), "{}", finding.what);
         assert!(unusable_setting(Ok(Scope::All), OverlayBackend::HostGw).is_some());

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::field::Field;
 use super::value::{each_mut, list, object_mut, truth};
 use super::{Context, Strategy, warnings};
+use coracle_apimachinery::defaults::{self, POD_ENCRYPTION};
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::{canonical_base64, text_at};
 use coracle_apimachinery::names::{self, config_key};
@@ -189,8 +190,10 @@ pub static NAMESPACE: Strategy = Strategy {
         label_with_name(context, new);
     },
     validate_create: |_, new| namespace_finalizers(new),
-    validate_update: |context, new, _| {
-        if context.subresource == "status" { namespace_phase(new) } else { ErrorList::new() }
+    validate_update: |context, new, old| {
+        let mut errors = if context.subresource == "status" { namespace_phase(new) } else { ErrorList::new() };
+        errors.extend(pod_encryption(new, old));
+        errors
     },
     names: super::NameRule::Label,
     ..Strategy::DEFAULT
@@ -223,6 +226,17 @@ pub fn standard_finalizer(name: &str) -> Vec<String> {
         return Vec::new();
     }
     vec!["name is neither a standard finalizer name nor is it fully qualified".to_owned()]
+}
+
+/// A mistyped value would replace the present one, and could turn encryption off.
+fn pod_encryption(new: &Value, old: &Value) -> ErrorList {
+    let mut errors = ErrorList::new();
+    let annotations = Field::new(&new["metadata"]["annotations"], "metadata.annotations");
+    let is_changed = new["metadata"]["annotations"][POD_ENCRYPTION] != old["metadata"]["annotations"][POD_ENCRYPTION];
+    if is_changed && new["metadata"]["name"] == defaults::NAMESPACE {
+        annotations.key(POD_ENCRYPTION).check_one_of(&mut errors, &["all", "none", "public"]);
+    }
+    errors
 }
 
 fn namespace_phase(namespace: &Value) -> ErrorList {

@@ -333,8 +333,8 @@ fn one_setting_encrypts_a_private_pair() {
     sites.path_is("relayed", "tls");
     connection.echoes();
 
-    sites.annotate(&format!("{SETTING}=everything"));
-    let found =
-        assert_eventually!(60, "the value is reported", finding(&sites.cluster, "problems", "overlay-unencrypted"));
-    assert!(found["what"].as_str().unwrap().contains("expected public, all or none"), "{found}");
+    let mistyped = ["annotate", "--overwrite", "namespace/kube-system", &format!("{SETTING}=ALL")];
+    let refusal = sites.cluster.kubectl(0, &mistyped).unwrap_err();
+    assert!(refusal.contains(r#""ALL": supported values: "all", "none", "public""#), "{refusal}");
+    sites.path_is("relayed", "tls");
 }

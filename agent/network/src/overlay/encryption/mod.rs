@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::collections::OrdMap;
-use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::defaults::{POD_ENCRYPTION, WiderDefault};
 use coracle_common::overlay::OverlayBackend;
 use serde_json::Value;
 
@@ -15,8 +15,6 @@ use super::plan::{Own, Underlay};
 use crate::nodes::Node;
 use crate::scrapers::Consent;
 
-/// The annotation of the Namespace `kube-system` that holds the [`Scope`].
-pub const SETTING: &str = "coracle.io/pod-encryption";
 /// The entry of `status.declaredFeatures` by which a node states that it follows this module. Unlike an annotation, it does not
 /// outlast a rollback.
 pub const FEATURE: &str = "CoraclePodEncryption";
@@ -33,7 +31,7 @@ pub enum Scope {
     None,
 }
 
-/// A value of [`SETTING`] that names no [`Scope`].
+/// A value of [`POD_ENCRYPTION`] that names no [`Scope`]. Only a server of the previous release accepts one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("expected public, all or none, but found {0:?}")]
 pub struct UnknownScope(String);
@@ -44,7 +42,7 @@ impl Scope {
     /// # Errors
     /// The annotation has another value.
     pub fn of(namespace: &Value) -> Result<Self, UnknownScope> {
-        match namespace["metadata"]["annotations"][SETTING].as_str() {
+        match namespace["metadata"]["annotations"][POD_ENCRYPTION].as_str() {
             None | Some("public") => Ok(Self::Public),
             Some("all") => Ok(Self::All),
             Some("none") => Ok(Self::None),

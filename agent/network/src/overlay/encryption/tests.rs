@@ -54,7 +54,7 @@ fn only_private_addresses_and_one_ipv6_link_need_no_encryption() {
 
 #[test]
 fn an_unknown_scope_is_an_error_and_counts_as_the_default() {
-    let namespace = |value: &str| json!({"metadata": {"annotations": {SETTING: value}}});
+    let namespace = |value: &str| json!({"metadata": {"annotations": {POD_ENCRYPTION: value}}});
     assert_eq!(Scope::of(&namespace("all")), Ok(Scope::All));
     assert_eq!(Scope::of(&namespace("none")), Ok(Scope::None));
     assert_eq!(Scope::of(&namespace("no")).unwrap_err().to_string(), r#"expected public, all or none, but found "no""#);
