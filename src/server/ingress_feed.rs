@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
-use coracle_common::findings::Findings;
+use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::ingress::{
     FEED_PATH, NODE_LABEL, PASSES_ON_QUERY, REPORT_ANNOTATION, holds_all_secrets, is_selected,
 };
@@ -32,6 +33,7 @@ const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const SCAN_VALIDITY: Duration = Duration::from_millis(10);
 /// Before this cluster version, an agent of the previous release gets all Secrets, because it passes no client on.
 const CLUSTER_VERSION: u32 = 6;
+const VERSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -116,9 +118,33 @@ impl Authority for Facts {
     }
 }
 
+/// The finding about an agent of the previous release that has lost the Secrets of other nodes' routes. It lasts as long as its stream.
+struct OutdatedAgent {
+    findings: Findings,
+    /// Differs for each stream, because an agent opens the next before it closes one.
+    subject: String,
+}
+
+impl OutdatedAgent {
+    fn report(findings: &Findings, node: &str) -> Self {
+        static STREAMS: AtomicU32 = AtomicU32::new(0);
+        let subject = format!("{node}/{}", STREAMS.fetch_add(1, Ordering::Relaxed));
+        let what = format!("agent {node} is not upgraded, so it serves HTTPS and passwords only for its own pods");
+        findings.set_for(Code::VersionSkew, &subject, Some(Finding::new(what, "upgrade that agent")));
+        Self { findings: findings.clone(), subject }
+    }
+}
+
+impl Drop for OutdatedAgent {
+    fn drop(&mut self) {
+        self.findings.set_for(Code::VersionSkew, &self.subject, None);
+    }
+}
+
 struct Feed {
     hub: Hub,
     facts: Arc<Facts>,
+    findings: Findings,
     /// Whether the label of any Node is `true`, and when to scan again.
     scan: Mutex<Option<(bool, Instant)>>,
 }
@@ -134,9 +160,22 @@ impl Feed {
             }
         };
         let chunks = self.hub.subscribe(audience.clone()).into_data_stream();
+        let lacks_keys = !passes_on && audience != Audience::Unrestricted;
+        let outdated = lacks_keys.then(|| OutdatedAgent::report(&self.findings, &node));
         // An open stream must not outlast the right to open it.
         let is_unchanged = move || self.check(&node, passes_on).is_ok_and(|present| present == audience);
-        Ok(Body::stream(chunks.take_while(move |_| std::future::ready(is_unchanged()))))
+        let is_still_unchanged = is_unchanged.clone();
+        let changed = async move {
+            let _outdated = outdated;
+            if passes_on {
+                return std::future::pending().await;
+            }
+            // The rise of the cluster version sends no chunk.
+            while is_still_unchanged() {
+                tokio::time::sleep(VERSION_POLL_INTERVAL).await;
+            }
+        };
+        Ok(Body::stream(chunks.take_while(move |_| std::future::ready(is_unchanged())).take_until(changed.boxed())))
     }
 
     /// The label is the administrator's decision. The report is the node's, and only keeps a reader from hiding.
@@ -183,7 +222,7 @@ fn hub(api: &ApiServer, facts: Arc<Facts>, findings: Findings) -> Hub {
 pub fn attach(api: &ApiServer, raft: &coracle_raft::Node, settings: &Settings) {
     let facts = Facts::new(raft, settings);
     let hub = hub(api, facts.clone(), settings.node.findings.clone());
-    let feed = Arc::new(Feed { hub, facts, scan: Mutex::default() });
+    let feed = Arc::new(Feed { hub, facts, findings: settings.node.findings.clone(), scan: Mutex::default() });
     let server = api.clone();
     let handler = move |request: Request<Body>| {
         // A store that has not caught up would report the node as unregistered.
