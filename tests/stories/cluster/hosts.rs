@@ -125,7 +125,14 @@ impl Host {
         if self.role == Role::Server {
             command.arg("--write-kubeconfig").arg(self.kubeconfig());
         }
-        command.args(&self.flags).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        for flag in &self.flags {
+            // The process executes itself again to hide a token in its arguments, which would end the shift of its clock.
+            match flag.strip_prefix("--token=").filter(|_| self.clock.is_some()) {
+                Some(token) => command.env("CORACLE_TOKEN", token),
+                None => command.arg(flag),
+            };
+        }
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.child = Some(match self.clock {
             Some(seconds) => crate::clock::spawn(&mut command, &program, seconds),
             None => command.spawn().unwrap(),
