@@ -82,7 +82,7 @@ pub const NAMESPACES: Collection = Collection {
         &["metadata", "annotations", WiderDefault::SoftEviction.annotation()],
         &["metadata", "annotations", WiderDefault::Relay.annotation()],
         &["metadata", "annotations", WiderDefault::FastPath.annotation()],
-        &["metadata", "annotations", crate::overlay::encryption::SETTING],
+        &["metadata", "annotations", coracle_apimachinery::defaults::POD_ENCRYPTION],
     ],
 };
 /// Nodes. Of the status, a change shows only the addresses, the condition `Ready` and Coracle's own features.
