@@ -351,6 +351,7 @@ fn round_trip(service: Service, encryption: &str) {
     let options = [encryption, "--snapshot-s3-storage-class=REDUCED_REDUNDANCY"].map(str::to_owned);
     cluster.hosts[0].clock = crate::clock::IS_SUPPORTED.then_some(-3 * 3600);
     start(&mut cluster, 0, flags.iter().cloned().chain(options).chain(["--snapshot-schedule-cron=".to_owned()]));
+    assert!(!crate::clock::IS_SUPPORTED || cluster.hosts[0].set_clock(-3 * 3600), "the clock is not shifted");
 
     let small = [(); 2].map(|()| save(&cluster.hosts[0], &[]));
     create_secret(&cluster, SECRETS, "last", json!({"password": "hunter2"}));

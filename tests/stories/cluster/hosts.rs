@@ -21,6 +21,12 @@ use crate::harness::{binary, ip, run};
 
 /// How long a server may take until it is ready, on a machine that is busy with other stories.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// The flags with secrets that the stories give to hosts with a shifted clock, and their variables.
+const SECRET_FLAGS: [(&str, &str); 3] = [
+    ("--token=", "CORACLE_TOKEN"),
+    ("--etcd-s3-access-key=", "CORACLE_SNAPSHOT_S3_ACCESS_KEY"),
+    ("--etcd-s3-secret-key=", "CORACLE_SNAPSHOT_S3_SECRET_KEY"),
+];
 
 /// What a host runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -126,9 +132,10 @@ impl Host {
             command.arg("--write-kubeconfig").arg(self.kubeconfig());
         }
         for flag in &self.flags {
-            // The process executes itself again to hide a token in its arguments, which would end the shift of its clock.
-            match flag.strip_prefix("--token=").filter(|_| self.clock.is_some()) {
-                Some(token) => command.env("CORACLE_TOKEN", token),
+            // The process executes itself again to hide a secret in its arguments, which would end the shift of its clock.
+            let secret = SECRET_FLAGS.iter().find_map(|(name, variable)| Some((variable, flag.strip_prefix(name)?)));
+            match secret.filter(|_| self.clock.is_some()) {
+                Some((variable, value)) => command.env(variable, value),
                 None => command.arg(flag),
             };
         }
