@@ -205,17 +205,17 @@ module.exports = (story) => {
     discard("labels");
   });
 
-  story("selected rows are deleted only while the search still finds them", async (page) => {
-    apply("rows", ...["a", "b"].map((name) => map(name, {}, { labels: { use: "none" } })));
+  story("selected rows are deleted only while they are unchanged and the search still finds them", async (page) => {
+    apply("rows", ...["a", "b", "c"].map((name) => map(name, {}, { labels: { use: "none" } })));
     await page.visit("/r/configmaps?ns=rows&q=use%3Dnone");
-    await page.getByLabel("Select b").waitFor();
+    await page.getByLabel("Select c").waitFor();
     await page.getByLabel("Select all").check();
     await page.push("Delete");
     kubectl("-n", "rows", "label", "--overwrite", "configmap/a", "use=production");
-    kubectl("-n", "rows", "label", "configmap/b", "team=a");
+    kubectl("-n", "rows", "patch", "configmap/b", "--patch", '{"data": {"key": "new"}}');
     await confirm(page, "Delete");
-    await page.sees("Deleted 1 of 2 ConfigMaps.");
-    assert.deepEqual(names("rows", "configmaps").filter((name) => name.length === 1), ["a"]);
+    await page.sees("Deleted 1 of 3 ConfigMaps.");
+    assert.deepEqual(names("rows", "configmaps").filter((name) => name.length === 1), ["a", "b"]);
     discard("rows");
   });
 

@@ -89,7 +89,12 @@ export function confirmOperation({ verb, done, effect, run }, kind, selected, se
   let order;
   const redraw = throttle(200, () => draw(order));
   // The generation counts the changes of a spec, so a restart whose response was lost is not made twice.
-  const premise = (/** @type {Item} */ row) => ({ spec: row.metadata.generation, owner: controllerOf(row), "match with the search": matches(row) });
+  // A row has only metadata, so for a kind without generations any change counts.
+  const premise = (/** @type {Item} */ row) => ({
+    content: row.metadata.generation ?? row.metadata.resourceVersion,
+    owner: controllerOf(row),
+    "match with the search": matches(row),
+  });
   /** @param {unknown} error @returns {{tone: Tone, text: string, isUnknown: boolean}} */
   const failed = (error) => ({ tone: error instanceof Stale ? "warn" : "bad", text: messageOf(error), isUnknown: error instanceof Unknown });
   /** A second confirmation repeats only what has failed. @param {AbortSignal} signal */
