@@ -12,8 +12,9 @@ use crate::Usage;
 pub(super) const RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// How long a record waits for a disk that may not be mounted.
 const MISSING_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Deleted volumes on the local disks of one node, and again on its shared file systems.
-pub(super) const KEPT_MAX: usize = 256;
+/// Deleted volumes on the local disks of one node, and again on its shared file systems. It bounds the records, and is far above
+/// the number of claims that a node's pods can use, so that deleting all of those at once purges none.
+pub(super) const KEPT_MAX: usize = 4096;
 
 /// Why data is purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

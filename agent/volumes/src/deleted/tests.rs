@@ -128,11 +128,16 @@ fn a_namespace_that_deletes_too_many_volumes_displaces_its_own() {
     let node = Node::new();
     let other = node.delete("blog", 1);
     let record = node.records().join(format!("{}.json", node.delete("ci", 1)));
-    for id in 0..KEPT_MAX {
-        fs::copy(&record, node.records().join(format!("{id}.json"))).unwrap();
-        fs::create_dir(node.base().join(FOLDER).join(id.to_string())).unwrap();
-    }
-    node.run_until(0);
+    let delete_more = |ids: std::ops::Range<usize>| {
+        for id in ids {
+            fs::copy(&record, node.records().join(format!("{id}.json"))).unwrap();
+            fs::create_dir(node.base().join(FOLDER).join(id.to_string())).unwrap();
+        }
+        node.run_until(0);
+    };
+    delete_more(0..1000);
+    assert_eq!(node.ids().len(), 1002, "the claims of a large namespace all stay");
+    delete_more(1000..KEPT_MAX);
     assert_eq!(node.ids().len(), KEPT_MAX);
     assert!(node.ids().contains(&other));
 }
