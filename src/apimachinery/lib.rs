@@ -14,6 +14,7 @@
 //! | [`ingress_ports`] | which Services precede the ingress proxy on a port | |
 //! | [`load_balancer`] | the pool of load balancers' addresses, and what nodes announce of it | |
 //! | [`failover`] | sightings of other machines, and the lease of fenced pods | |
+//! | [`turns`] | pods of a Deployment that must not share their claim | |
 //! | [`metered`] | the marks and times of a node on a metered link | |
 //! | [`traffic`] | the bytes that a node exchanges with its cluster | |
 //! | [`helm`] | the kinds and the namespace of the Helm controller | |
@@ -22,6 +23,7 @@
 //! | [`volume`] | names of claims, CSI volumes and their attachments | `pkg/volume/csi` |
 //! | [`names`] | names of objects, labels and annotations | `apimachinery/pkg/util/validation` |
 //! | [`duration`] | durations in Go's notation | `time` |
+//! | [`pem`] | the textual form of keys and certificates | `encoding/pem` |
 //! | [`percent`] | percent-decoding and query strings | `net/url` |
 //! | [`printable`] | characters that logs and commands escape | |
 //! | [`redact`] | users' values in messages, which alerts and reports hide | |
@@ -79,6 +81,7 @@ pub mod mirror;
 pub mod names;
 pub mod node_features;
 pub mod ordering;
+pub mod pem;
 pub mod percent;
 pub mod printable;
 pub mod qos;
@@ -99,6 +102,7 @@ pub mod taint;
 pub mod time;
 pub mod timezone;
 pub mod traffic;
+pub mod turns;
 pub mod volume;
 
 pub use coracle_tasks::{budget, fair, memory, workers};

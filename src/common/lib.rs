@@ -21,7 +21,6 @@
 //! | [`join`] | the protocol by which a machine joins a cluster |
 //! | [`link`] | how the API server reaches a node's HTTP service without a port on the node |
 //! | [`overlay`] | the values of `--flannel-backend` |
-//! | [`pem`] | the textual form of keys and certificates |
 //! | [`pod`] | rules that depend only on a pod's specification |
 //! | [`pod_key`] | the keys of pod certificates, and the requests that prove them |
 //! | [`query`] | query strings |
@@ -47,9 +46,10 @@ pub mod instance;
 pub mod join;
 pub mod link;
 pub mod overlay;
-pub mod pem;
 pub mod pod;
 pub mod pod_key;
 pub mod query;
 pub mod room;
 pub mod server_hints;
+
+pub use coracle_apimachinery::pem;

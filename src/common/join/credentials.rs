@@ -10,8 +10,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use coracle_apimachinery::pem;
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -193,7 +192,7 @@ impl Credentials {
     /// # Errors
     /// It cannot be written.
     pub fn keep_root(&self, ca: &CertificateDer<'_>) -> Result<(), CredentialsError> {
-        self.write("server-ca.crt", to_pem("CERTIFICATE", ca).as_bytes(), 0o644)
+        self.write("server-ca.crt", pem::encode(pem::CERTIFICATE, ca).as_bytes(), 0o644)
     }
 
     /// The settings of the cluster; `None` before the first admission or when they are damaged.
@@ -218,19 +217,6 @@ impl Credentials {
     pub fn agent_dir(&self) -> &Path {
         &self.agent_dir
     }
-}
-
-/// PEM (RFC 7468) as servers write it: lines of 64 characters.
-#[must_use]
-pub fn to_pem(label: &str, der: &[u8]) -> String {
-    let text = STANDARD.encode(der);
-    let mut pem = format!("-----BEGIN {label}-----\n");
-    for line in text.as_bytes().chunks(64) {
-        pem.push_str(&String::from_utf8_lossy(line));
-        pem.push('\n');
-    }
-    pem.push_str(&format!("-----END {label}-----\n"));
-    pem
 }
 
 #[cfg(test)]
@@ -275,6 +261,6 @@ mod tests {
     fn pem_is_what_others_write() {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::default().self_signed(&key).unwrap();
-        assert_eq!(to_pem("CERTIFICATE", certificate.der()), certificate.pem());
+        assert_eq!(pem::encode(pem::CERTIFICATE, certificate.der()), certificate.pem());
     }
 }

@@ -6,11 +6,11 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use coracle_apimachinery::pem;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::credentials::to_pem;
 use super::exchange;
 use super::pinned::{self, ConnectError, PinnedConnection};
 use crate::dns::resolve::Resolver;
@@ -32,7 +32,7 @@ impl CaHash {
     /// The hash of a CA.
     #[must_use]
     pub fn of(ca: &CertificateDer<'_>) -> CaHash {
-        CaHash::of_pem(&to_pem("CERTIFICATE", ca))
+        CaHash::of_pem(&pem::encode(pem::CERTIFICATE, ca))
     }
 
     /// The form that k3s's tokens have for a CA with a chain.

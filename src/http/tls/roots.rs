@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use coracle_apimachinery::pem;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
 /// The bundle that is tried first.
 pub const SYSTEM_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
@@ -20,13 +20,12 @@ const FILES: [&str; 6] = [
 ];
 /// Every file in these is read in addition.
 const FOLDERS: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
-const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
 /// The certificates in a PEM text, in order. Other blocks, damaged ones and text between them are skipped.
-pub fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
-    let text = coracle_schema::text::decode_lossy(pem);
-    let blocks = text.split(BEGIN).skip(1).map(|rest| format!("{BEGIN}{rest}"));
-    let decoded = blocks.filter_map(|block| CertificateDer::from_pem_slice(block.as_bytes()).ok());
+pub fn certificates(bundle: &[u8]) -> Vec<CertificateDer<'static>> {
+    let text = coracle_schema::text::decode_lossy(bundle);
+    let blocks = pem::blocks(&text).filter(|block| block.label == pem::CERTIFICATE);
+    let decoded = blocks.map(|block| CertificateDer::from(block.der));
     decoded.filter(|der| x509_parser::parse_x509_certificate(der).is_ok()).collect()
 }
 

@@ -1,23 +1,34 @@
 //! Secrets that a node may not hold. It gets their public part instead, so that it compiles the same table as the nodes that hold
 //! them, and sees in that table which connections and requests it cannot serve itself.
 //!
-//! A Middleware with request headers that may be credentials counts as a Secret, under its [`secret_name`].
+//! A route, a Middleware or a ConfigMap whose values may be credentials counts as a Secret, under its [`secret_name`].
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_apimachinery::collections::OrdSet;
+use coracle_apimachinery::pem;
 use serde_json::{Map, Value, json};
 
 use crate::filter::Filter;
-use crate::ingress::middleware::{KINDS, SHARE_ANNOTATION, has_secret_header};
-use crate::objects::{Kind, annotation};
+use crate::ingress::{annotations, credentials};
+use crate::objects::Kind;
 use crate::resolve::{parse_certificates, secret_data};
 use crate::table::{Backend, Certificate, Name};
-use crate::{self_signed, tls};
+use crate::{gateway, references, self_signed, tls};
 
-/// The member that marks a public part. The feed passes on no such member of a stored Secret.
+/// The member that marks a public part. The feed passes on no such member of a stored object.
 const MARK: &str = "withheld";
 /// Neither PEM nor a password, so a proxy that does not know [`MARK`] closes the route.
 const SUBSTITUTE: &str = "/3dpdGhoZWxk";
+/// The same for the value of a header, which cannot have a control character.
+pub(crate) const SUBSTITUTE_TEXT: &str = "\0withheld";
+/// The kinds besides Secret that can have a public part.
+const KINDS: [Kind; 6] =
+    [Kind::Ingress, Kind::HttpRoute, Kind::GrpcRoute, Kind::Middleware, Kind::LegacyMiddleware, Kind::ConfigMap];
+/// Request headers that describe the connection or the format. The value of any other one may be a credential.
+const PUBLIC_HEADERS: &str = "accept accept-encoding accept-language cache-control connection front-end-https host origin \
+    upgrade x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-prefix x-forwarded-proto x-forwarded-protocol \
+    x-forwarded-scheme x-forwarded-server x-forwarded-ssl x-frame-options x-real-ip x-robots-tag x-scheme x-script-name \
+    x-url-scheme";
 
 /// The certificates of a Secret without anything else. They are encoded anew, because a PEM file can also contain a key.
 pub fn public_part(secret: &Value) -> Value {
@@ -25,8 +36,7 @@ pub fn public_part(secret: &Value) -> Value {
     for key in secret["data"].as_object().into_iter().flat_map(Map::keys) {
         let Some(value) = secret_data(secret, key) else { continue };
         if let Some(certificates) = parse_certificates(&value) {
-            let blocks = certificates.iter().map(|der| BASE64_STANDARD.encode(der));
-            let pem = blocks.map(|text| format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n"));
+            let pem = certificates.iter().map(|der| pem::encode(pem::CERTIFICATE, der));
             data.insert(key.clone(), BASE64_STANDARD.encode(pem.collect::<String>()).into());
         } else if is_significant(key) {
             data.insert(key.clone(), if value.is_empty() { "" } else { SUBSTITUTE }.into());
@@ -35,31 +45,62 @@ pub fn public_part(secret: &Value) -> Value {
     json!({"metadata": secret["metadata"], "type": secret["type"], "data": data, MARK: true})
 }
 
-/// What stands for a Middleware with secret request headers, or `None` for any other one.
-pub fn public_middleware(middleware: &Value) -> Option<Value> {
-    has_secret_header(&middleware["spec"]).then(|| {
-        let mut metadata = middleware["metadata"].clone();
-        // Deployment tools copy the whole object into other annotations.
-        let shared = annotation(middleware, SHARE_ANNOTATION);
-        metadata["annotations"] = shared.map_or_else(|| json!({}), |list| json!({SHARE_ANNOTATION: list}));
-        // A number is no header value, so a proxy that does not know the mark closes the route.
-        json!({"metadata": metadata, "spec": {"headers": {"customRequestHeaders": {"x": 0}}}, MARK: true})
-    })
+/// Removes from an object what no proxy reads and what may hold a credential.
+pub fn drop_unread(kind: Kind, object: &mut Value) {
+    if (KINDS.contains(&kind) || kind.is_traefik() || kind == Kind::TlsRoute)
+        && let Some(all) = object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
+    {
+        annotations::drop_unread(all);
+    }
+    if kind.current() == Kind::Middleware
+        && let Some(spec) = object.get_mut("spec")
+    {
+        credentials::drop_unknown_types(spec);
+    }
+}
+
+/// What stands for an object after [`drop_unread`], or `None` if all of it is public.
+pub fn public_object(kind: Kind, name: &Name, mut object: Value) -> Option<Value> {
+    let is_record = || references::records().iter().any(|record| record.kind == kind && record.name == *name);
+    let is_changed = match kind.current() {
+        Kind::Secret => return Some(public_part(&object)),
+        Kind::Ingress => credentials::redact_annotations(object.pointer_mut("/metadata/annotations")?),
+        Kind::HttpRoute | Kind::GrpcRoute => gateway::redact_headers(object.get_mut("spec")?),
+        Kind::Middleware => credentials::redact_middleware(object.get_mut("spec")?),
+        Kind::ConfigMap if !is_record() => credentials::redact_entries(object.get_mut("data")?),
+        _ => false,
+    };
+    object[MARK] = true.into();
+    is_changed.then_some(object)
+}
+
+/// Whether the value of a request header may be a credential.
+pub(crate) fn is_secret_header(name: &str, value: &str) -> bool {
+    !value.is_empty() && !PUBLIC_HEADERS.split(' ').any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// The filter for a route that uses a credential in this object.
+pub(crate) fn mark(kind: Kind, name: &Name, is_withheld: bool) -> Filter {
+    Filter::SecretHeaders { secret: Box::new(with_suffix(kind, name)), is_withheld }
 }
 
 /// The name under which an object has holders, if its kind can be withheld. No stored name has a colon.
 pub fn secret_name(kind: Kind, name: &Name) -> Option<Name> {
     match kind {
         Kind::Secret => Some(name.clone()),
-        _ if KINDS.contains(&kind) => Some(Name::new(&name.namespace, &format!("{}{}", name.name, suffix(kind)))),
+        _ if KINDS.contains(&kind) => Some(with_suffix(kind, name)),
         _ => None,
     }
 }
 
 /// The inverse of [`secret_name`].
 pub fn object_of(secret: &Name) -> (Kind, Name) {
-    let middleware = |kind| Some((kind, Name::new(&secret.namespace, secret.name.strip_suffix(&suffix(kind))?)));
-    KINDS.into_iter().find_map(middleware).unwrap_or_else(|| (Kind::Secret, secret.clone()))
+    let of_kind = |kind| Some((kind, Name::new(&secret.namespace, secret.name.strip_suffix(&suffix(kind))?)));
+    KINDS.into_iter().find_map(of_kind).unwrap_or_else(|| (Kind::Secret, secret.clone()))
+}
+
+fn with_suffix(kind: Kind, name: &Name) -> Name {
+    Name::new(&name.namespace, &format!("{}{}", name.name, suffix(kind)))
 }
 
 fn suffix(kind: Kind) -> String {

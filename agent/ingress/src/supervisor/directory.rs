@@ -14,8 +14,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use coracle_apimachinery::pem;
 use coracle_common::files;
 use coracle_common::instance::Instance;
 use coracle_http::tls;
@@ -103,9 +102,7 @@ impl Directory {
         let root = self.path.join("root");
         let bundle = root.join(tls::SYSTEM_BUNDLE.trim_start_matches('/'));
         bundle.parent().map(std::fs::create_dir_all).transpose()?;
-        let pem = tls::system_certificates()
-            .into_iter()
-            .map(|der| format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(der)));
+        let pem = tls::system_certificates().into_iter().map(|der| pem::encode(pem::CERTIFICATE, &der));
         files::write(&bundle, pem.collect::<String>().as_bytes(), 0o644)?;
         // Before the cgroup, because the socket is how a later agent finds what to remove.
         let listener = UnixListener::bind(self.socket(generation))?;
