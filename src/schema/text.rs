@@ -1,4 +1,4 @@
-//! Text files as people save them: UTF-8 with or without a byte order mark, UTF-16, any line ends.
+//! Text files as people save them: UTF-8 with or without a byte order mark, UTF-16 with one, any line ends.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 /// Bytes of a file that is read as text.
 pub const MAX_FILE: u64 = 16 << 20;
+/// What editors, browsers and typing leave at the end of the name of a YAML file.
+const MISTAKEN_ENDINGS: [&str; 10] = ["", "conf", "json", "rtf", "txt", "yam", "yaml", "yalm", "ymal", "yml"];
 
 /// A fault in a file, with as much of its place as is known: `FILE: line 3: rules[0].level: problem`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,41 +131,18 @@ pub fn read_lossy(path: &Path) -> Result<String, Error> {
 /// # Errors
 /// The bytes are in neither encoding.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
-    let refuse = |before: &str| {
-        let line = 1 + normalize(before.into()).matches('\n').count();
-        Error::new("the text is neither UTF-8 nor UTF-16; save the file as UTF-8").at_line(line)
-    };
-    let Some(characters) = utf16(bytes) else {
-        let text = std::str::from_utf8(bytes);
-        let text = text.map_err(|error| refuse(&String::from_utf8_lossy(&bytes[..error.valid_up_to()])))?;
-        return Ok(normalize(text.into()));
-    };
-    let mut text = String::with_capacity(bytes.len() / 2);
-    for character in characters {
-        // UTF-32 begins with the same mark, and has a NUL in every other place.
-        text.push(character.filter(|character| *character != '\0').ok_or_else(|| refuse(&text))?);
-    }
-    Ok(normalize(text.into()))
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    let text = normalize(text);
+    // UTF-32, and UTF-16 without its mark, decode to a text with NULs.
+    let fault = if is_malformed { text.find(['\0', char::REPLACEMENT_CHARACTER]) } else { text.find('\0') };
+    let Some(at) = fault else { return Ok(text) };
+    let line = 1 + text[..at].matches('\n').count();
+    Err(Error::new("the text is neither UTF-8 nor UTF-16 with a byte order mark; save the file as UTF-8").at_line(line))
 }
 
 /// As [`decode`], with U+FFFD for what is not valid.
 pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
-    normalize(match utf16(bytes) {
-        Some(characters) => characters.map(|character| character.unwrap_or(char::REPLACEMENT_CHARACTER)).collect(),
-        None => String::from_utf8_lossy(bytes),
-    })
-}
-
-/// The characters of UTF-16, which shows by its byte order mark or by the zero byte of a first character that is ASCII.
-fn utf16(bytes: &[u8]) -> Option<impl Iterator<Item = Option<char>>> {
-    let unit: fn([u8; 2]) -> u16 = match bytes {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => u16::from_be_bytes,
-        _ => return None,
-    };
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let characters = char::decode_utf16(pairs.iter().map(move |pair| unit(*pair))).map(Result::ok);
-    Some(characters.chain(rest.iter().map(|_| None)))
+    normalize(encoding_rs::UTF_8.decode(bytes).0)
 }
 
 fn normalize(mut text: Cow<'_, str>) -> Cow<'_, str> {
@@ -196,6 +175,22 @@ pub fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     path.extension().is_some_and(|found| extensions.iter().any(|extension| found.eq_ignore_ascii_case(extension)))
 }
 
+/// Whether a file that is not read by its name looks as if it were meant to be. Backups and hidden files do not.
+pub fn is_misnamed(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().trim().to_lowercase();
+    let ending = name.rsplit_once('.').map(|(_, ending)| ending);
+    !name.starts_with('.')
+        && !name.starts_with("readme")
+        && ending.is_none_or(|ending| MISTAKEN_ENDINGS.contains(&ending))
+        && path.is_file()
+}
+
+/// Whether two names differ only in case, separators and two letters; one for a short name.
+pub fn resembles(typed: &str, known: &str) -> bool {
+    let [typed, known] = [typed, known].map(|name| name.to_lowercase().replace(['-', '_', ' ', '.'], ""));
+    strsim::osa_distance(&typed, &known) <= (known.len() / 4).min(2)
+}
+
 /// A text in every form that [`decode`] reads, each with its name. Tests of all kinds of files go through them.
 pub fn saved_forms(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let wide = |text: &str, unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect();
@@ -207,8 +202,6 @@ pub fn saved_forms(text: &str) -> Vec<(&'static str, Vec<u8>)> {
         ("UTF-8 with a mark", format!("\u{feff}{text}").into()),
         ("UTF-16LE with a mark and CRLF", wide(&windows, u16::to_le_bytes)),
         ("UTF-16BE with a mark and CRLF", wide(&windows, u16::to_be_bytes)),
-        ("UTF-16LE", wide(text, u16::to_le_bytes)),
-        ("UTF-16BE", wide(text, u16::to_be_bytes)),
     ]
 }
 
@@ -230,10 +223,17 @@ mod tests {
 
     #[test]
     fn other_encodings_are_refused_with_the_line() {
-        let cases: [(&[u8], usize); 4] =
-            [(b"a\r\n# caf\xe9\n", 2), (b"\xff\xfe\0\0a\0\0\0", 1), (b"\xff\xfe\n\0a", 2), (b"\xfe\xff\xd8\0\0a", 1)];
+        let cases: [(&[u8], usize); 5] = [
+            (b"a\r\n# caf\xe9\n", 2),
+            (b"\xff\xfe\0\0a\0\0\0", 1),
+            (b"\xff\xfe\n\0a", 2),
+            (b"\xfe\xff\xd8\0\0a", 1),
+            (b"a\0\n\0", 1),
+        ];
         for (bytes, line) in cases {
-            let expected = format!("line {line}: the text is neither UTF-8 nor UTF-16; save the file as UTF-8");
+            let expected = format!(
+                "line {line}: the text is neither UTF-8 nor UTF-16 with a byte order mark; save the file as UTF-8"
+            );
             assert_eq!(decode(bytes).unwrap_err().to_string(), expected);
         }
         assert_eq!(decode_lossy(b"# caf\xe9\r\na"), "# caf\u{fffd}\na");

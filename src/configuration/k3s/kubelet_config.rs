@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::collections::OrdMap;
 use coracle_auth::component_config::duration;
-use coracle_schema::text::Error;
+use coracle_schema::text::{self, Error};
 use coracle_schema::yaml::{self, Content, Entry, Node};
 use serde_json::json;
 
@@ -59,12 +59,12 @@ impl Merged {
     /// Applies the next file.
     ///
     /// # Errors
-    /// It cannot be read, or is no `KubeletConfiguration`.
+    /// It cannot be read, or is no `KubeletConfiguration`. A file with a slip is applied before the error, because a member
+    /// of a cluster starts with it.
     pub fn apply(&mut self, path: &Path) -> Result<(), Error> {
-        let document = yaml::read(path)?;
-        let (Content::Mapping(entries), Some("KubeletConfiguration")) =
-            (&document.content, document.get("kind").and_then(Node::text))
-        else {
+        let file = yaml::scan(&text::read(path)?).map_err(|error| error.in_file(path))?.single();
+        let is_meant = |document: &&Node| document.get("kind").and_then(Node::text) == Some("KubeletConfiguration");
+        let Some(Node { content: Content::Mapping(entries), .. }) = file.documents.first().filter(is_meant) else {
             return Err(Error::new("expected kind: KubeletConfiguration").in_file(path));
         };
         for entry in entries.iter().filter(|entry| !["apiVersion", "kind"].contains(&&*entry.key)) {
@@ -77,7 +77,7 @@ impl Merged {
                 _ => self.set(entry.key.clone(), entry, path),
             }
         }
-        Ok(())
+        file.checked().map(drop).map_err(|error| error.in_file(path))
     }
 
     fn set(&mut self, name: String, patch: &Entry, path: &Path) {

@@ -10,6 +10,9 @@ use super::super::patch::go_print;
 use super::set::Element;
 use super::walk::{child, item_element};
 
+/// Receives the path and the name of a field.
+type Removed<'a> = &'a mut dyn FnMut(&dyn fmt::Display, &str);
+
 /// Where in an object a check is; written out only when something is wrong there.
 enum Path<'p> {
     Root,
@@ -59,11 +62,11 @@ pub(super) fn validate(schema: &Schema, id: TypeId, value: &Value) -> Result<(),
 }
 
 /// Removes the fields that an apply would refuse as not declared, and passes their paths to `removed`.
-pub fn remove_undeclared(schema: &Schema, id: TypeId, value: &mut Value, removed: &mut dyn FnMut(&dyn fmt::Display)) {
+pub fn remove_undeclared(schema: &Schema, id: TypeId, value: &mut Value, removed: Removed<'_>) {
     prune(schema, id, value, &Path::Root, removed);
 }
 
-fn prune(schema: &Schema, id: TypeId, value: &mut Value, path: &Path<'_>, removed: &mut dyn FnMut(&dyn fmt::Display)) {
+fn prune(schema: &Schema, id: TypeId, value: &mut Value, path: &Path<'_>, removed: Removed<'_>) {
     match (schema.kind(id), value) {
         (Kind::List, Value::Array(items)) => {
             for (index, item) in (0..).zip(items) {
@@ -74,7 +77,7 @@ fn prune(schema: &Schema, id: TypeId, value: &mut Value, path: &Path<'_>, remove
             let (path, declared) = (Path::Key(path, key), child(schema, id, key));
             match declared {
                 Some(id) => prune(schema, id, value, &path, removed),
-                None => removed(&path),
+                None => removed(&path, key),
             }
             declared.is_some()
         }),

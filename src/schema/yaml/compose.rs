@@ -4,10 +4,12 @@ use std::collections::HashMap;
 use std::io::{BufReader, Chain, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use coracle_apimachinery::redact::mark_key;
 use libyaml_safer::{Encoding, ErrorKind, Event, EventData, Parser, ScalarStyle};
 use serde_json::Value;
 
 use super::scalar::{self, CORE_TAGS, Meaning};
+use super::slip::{self, MAX_SLIPS, Slip, SlipKind};
 use super::{MAX_COLLECTIONS, MAX_DEPTH};
 
 /// Duplicate keys that are named; a document of nothing else would make a message many times its size.
@@ -139,7 +141,6 @@ impl Fault {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Extent {
     First,
-    FirstNonEmpty,
     All,
     /// All documents, which together have at most so many keys and values, and as many collections as one may have.
     AllWithin(usize),
@@ -151,6 +152,8 @@ pub(super) struct Stream<T> {
     pub documents: Vec<T>,
     /// Keys that replaced an earlier one, with the lines of their values.
     pub duplicates: Vec<(usize, String)>,
+    /// Those that the trees do not show.
+    pub slips: Vec<Slip>,
 }
 
 /// Reads documents from a text whose lines end with `\n`.
@@ -263,6 +266,8 @@ struct Composer<'a, T> {
     values: usize,
     values_max: Option<usize>,
     duplicates: Vec<(usize, String)>,
+    /// A slip with the name of an anchor is none if an alias uses that anchor.
+    slips: Vec<(Slip, Option<String>)>,
 }
 
 impl<'a, T: Tree> Composer<'a, T> {
@@ -285,6 +290,7 @@ impl<'a, T: Tree> Composer<'a, T> {
             values: 0,
             values_max: None,
             duplicates: Vec::new(),
+            slips: Vec::new(),
         }
     }
 
@@ -317,11 +323,28 @@ impl<'a, T: Tree> Composer<'a, T> {
                     }
                 }
                 EventData::DocumentEnd { .. } if extent == Extent::First => break,
-                EventData::DocumentEnd { .. } if extent == Extent::FirstNonEmpty && !documents.is_empty() => break,
                 _ => {}
             }
         }
-        Ok(Stream { documents, duplicates: self.duplicates })
+        let slips = self.slips.into_iter().map(|(slip, _)| slip).collect();
+        Ok(Stream { documents, duplicates: self.duplicates, slips })
+    }
+
+    fn note(&mut self, line: usize, kind: SlipKind, anchor: Option<String>) {
+        if self.slips.len() < MAX_SLIPS {
+            self.slips.push((Slip { line, key: None, kind }, anchor));
+        }
+    }
+
+    /// Checks a scalar without quotes and tag that ends at the byte `end`.
+    fn check_plain(&mut self, value: &str, anchor: Option<&String>, end: usize) {
+        if let Some(kind) = slip::of_plain(value) {
+            self.note(self.line, kind, None);
+        } else if value.is_empty() && anchor.is_some() {
+            self.note(self.line, SlipKind::Anchor, anchor.cloned());
+        } else if value.is_empty() && self.text.get(end..).is_some_and(slip::is_commented_value) {
+            self.note(self.line, SlipKind::Comment, None);
+        }
     }
 
     /// The value that begins with the last event, inside `depth` collections.
@@ -340,6 +363,9 @@ impl<'a, T: Tree> Composer<'a, T> {
                     ));
                 }
                 self.charge_tag(tag.as_deref())?;
+                if style == ScalarStyle::Plain && tag.is_none() {
+                    self.check_plain(&value, anchor.as_ref(), event.end_mark.index as usize);
+                }
                 (anchor, self.scalar(value, style, tag.as_deref())?)
             }
             EventData::SequenceStart { anchor, tag, .. } => {
@@ -364,6 +390,9 @@ impl<'a, T: Tree> Composer<'a, T> {
 
     /// A `%TAG` prefix is copied for each use, as an alias is.
     fn charge_tag(&mut self, tag: Option<&str>) -> Result<(), Fault> {
+        if tag.is_some_and(|tag| !slip::is_core_tag(tag)) {
+            self.note(self.line, SlipKind::Tag, None);
+        }
         self.alias_budget.spend(Size { values: 0, text: tag.map_or(0, str::len) }, self.line)
     }
 
@@ -401,6 +430,7 @@ impl<'a, T: Tree> Composer<'a, T> {
     }
 
     fn alias(&mut self, anchor: &str, depth: usize) -> Result<Measured<T>, Fault> {
+        self.slips.retain(|(_, name)| name.as_deref() != Some(anchor));
         let node = match self.anchors.get(anchor) {
             Some(Some(node)) => node,
             Some(None) => return Err(Fault::new(self.line, format!("anchor '{anchor}' value contains itself"))),
@@ -449,8 +479,12 @@ impl<'a, T: Tree> Composer<'a, T> {
                 return Ok(Measured { tree: T::mapping(start, entries), size, height: height + 1, collections: 0 });
             }
             let is_merge = is_merge_key(&event.data);
+            let spelling = match &event.data {
+                EventData::Scalar { value, .. } => Some(value.clone()),
+                _ => None,
+            };
             let key = self.node(event, depth)?;
-            let (event, value_line) = (self.next()?, self.line);
+            let (event, value_line, known_slips) = (self.next()?, self.line, self.slips.len());
             let value = self.node(event, depth)?;
             size.add(key.size);
             size.add(value.size);
@@ -467,6 +501,12 @@ impl<'a, T: Tree> Composer<'a, T> {
             };
             let key =
                 key.ok_or_else(|| Fault::new(line, "invalid map key: expected a string, a number or a boolean"))?;
+            for (slip, _) in self.slips.iter_mut().skip(known_slips) {
+                slip.key.get_or_insert_with(|| mark_key(&key).into_owned());
+            }
+            if spelling.is_some_and(|spelling| !spelling.eq_ignore_ascii_case(&key)) {
+                self.note(line, SlipKind::RetypedKey, None);
+            }
             pairs.push(Pair { key, line, value_line, value: value.tree, is_merged: false });
         }
     }
@@ -477,6 +517,9 @@ impl<'a, T: Tree> Composer<'a, T> {
         for (index, pair) in pairs.iter().enumerate() {
             let Some(earlier) = last.insert(pair.key.as_str(), index) else { continue };
             kept[earlier] = !pair.is_merged && !pairs[earlier].is_merged;
+            if pair.is_merged && !pairs[earlier].is_merged {
+                self.note(pairs[earlier].line, SlipKind::OverriddenByMerge, None);
+            }
             if self.duplicates.len() < MAX_DUPLICATES {
                 self.duplicates.push((pair.value_line, pair.key.clone()));
             }

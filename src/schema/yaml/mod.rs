@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `compose` | the parser's events to trees; aliases, merge keys, duplicates, bounds on cost |
 //! | `scalar` | which scalars are null, booleans and numbers |
+//! | `slip` | [`Slip`]: valid YAML that does not mean what it shows |
 //! | `node` | [`Node`]: a tree with lines and spellings |
 //! | `deserializer` | a [`Node`] to a type, with errors for people |
 //! | `emit` | [`to_string`]: a value to a document, for responses and the dashboard |
@@ -16,6 +17,7 @@ mod emit;
 mod emit_tests;
 mod node;
 mod scalar;
+mod slip;
 #[cfg(test)]
 mod tests;
 
@@ -23,12 +25,14 @@ use std::path::Path;
 
 use coracle_apimachinery::field::quote;
 use coracle_apimachinery::json;
+use coracle_apimachinery::ordering::Order;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::compose::{Extent, Fault};
 pub use self::emit::to_string;
 pub use self::node::{Content, Entry, Node};
+pub use self::slip::{Slip, SlipKind};
 use crate::generic;
 use crate::text::{self, Error};
 
@@ -37,12 +41,42 @@ pub const MAX_DEPTH: usize = 127;
 /// Mappings and lists that are not empty in one document, with aliases expanded; the same as in JSON bodies.
 const MAX_COLLECTIONS: usize = json::CONTAINERS_MAX;
 
+/// The documents of a file that are not empty, as upstream reads them, and where that is not what the file shows.
+#[derive(Debug, Default)]
+pub struct File {
+    pub documents: Vec<Node>,
+    /// In the order of their lines.
+    pub slips: Vec<Slip>,
+}
+
+impl File {
+    /// The documents.
+    ///
+    /// # Errors
+    /// The first slip.
+    pub fn checked(self) -> Result<Vec<Node>, Error> {
+        self.slips.into_iter().next().map_or(Ok(self.documents), |slip| Err(slip.into()))
+    }
+
+    /// The same for a format that has only one document, in which a second one is a slip.
+    #[must_use]
+    pub fn single(mut self) -> File {
+        let second = self.documents.get(1).map(|second| second.line);
+        self.slips.extend(second.map(|line| Slip { line, key: None, kind: SlipKind::SecondDocument }));
+        self.documents.truncate(1);
+        self
+    }
+}
+
 /// The first document of a request body, and what a strict reader reports about duplicate keys (none when there are none).
 ///
 /// # Errors
 /// go-yaml's text, `yaml: ...`.
 pub fn to_json(body: &[u8]) -> Result<(Value, Option<String>), String> {
-    let text = text::decode(body).map_err(|_| "yaml: invalid leading UTF-8 octet".to_owned())?;
+    let text = text::decode(body).map_err(|_| match std::str::from_utf8(body) {
+        Ok(_) => "yaml: control characters are not allowed".to_owned(),
+        Err(_) => "yaml: invalid leading UTF-8 octet".to_owned(),
+    })?;
     // Most clients that may send YAML send JSON.
     if is_json(&text)
         && let Ok((value, duplicates)) = generic::parse(text.as_bytes())
@@ -60,42 +94,38 @@ pub fn to_json(body: &[u8]) -> Result<(Value, Option<String>), String> {
     Ok((value, (!duplicates.is_empty()).then(|| format!("yaml: unmarshal errors:{duplicates}"))))
 }
 
-/// The first document of a file that is not empty; null when there is none.
-///
-/// # Errors
-/// The file cannot be read or is not YAML.
-pub fn read(path: &Path) -> Result<Node, Error> {
-    parse(&text::read(path)?).map_err(|error| error.in_file(path))
-}
-
-/// As [`read`], from a text.
+/// Reads a file for a caller that decides itself what its slips lead to. JSON objects may follow each other without `---`.
 ///
 /// # Errors
 /// It is not YAML.
-pub fn parse(text: &str) -> Result<Node, Error> {
-    Ok(first(nodes(text, Extent::FirstNonEmpty)?))
+pub fn scan(text: &str) -> Result<File, Error> {
+    nodes(text, Extent::All)
 }
 
-/// As [`parse`], for files in which nothing may go unread.
+/// The only document of a text; null when there is none.
 ///
 /// # Errors
-/// Also for a second document and for a key that stands twice.
+/// It is not YAML, or has a [`Slip`] or a second document.
+pub fn parse(text: &str) -> Result<Node, Error> {
+    Ok(scan(text)?.single().checked()?.pop().unwrap_or_else(|| Node::from_value(1, Value::Null)))
+}
+
+/// As [`parse`], for the files that upstream decodes strictly.
+///
+/// # Errors
+/// Also for a key that stands twice with the same value.
 pub fn parse_strict(text: &str) -> Result<Node, Error> {
-    let documents = documents(text)?;
-    if let Some(second) = documents.get(1) {
-        return Err(Error::new("found a second document; this file must contain only one").at_line(second.line));
-    }
-    let document = first(documents);
+    let document = parse(text)?;
     document.refuse_duplicates()?;
     Ok(document)
 }
 
-/// All documents that are not empty. JSON objects may follow each other without `---`.
+/// All documents that are not empty.
 ///
 /// # Errors
-/// One of them is not YAML.
+/// One of them is not YAML or has a [`Slip`].
 pub fn documents(text: &str) -> Result<Vec<Node>, Error> {
-    nodes(text, Extent::All)
+    scan(text)?.checked()
 }
 
 /// As [`documents`], for untrusted text: the limit on collections, and `values_max` keys and values, apply to all documents together.
@@ -103,55 +133,62 @@ pub fn documents(text: &str) -> Result<Vec<Node>, Error> {
 /// # Errors
 /// Also when they exceed these limits.
 pub fn documents_within(text: &str, values_max: usize) -> Result<Vec<Node>, Error> {
-    nodes(text, Extent::AllWithin(values_max))
+    nodes(text, Extent::AllWithin(values_max))?.checked()
 }
 
-/// [`read`] into a type; see [`Node::deserialize`].
+/// The only document of a file as a type; see [`Node::deserialize`].
 ///
 /// # Errors
-/// Also when the document does not suit the type.
+/// As [`from_str`], and when the file cannot be read.
 pub fn from_file<T: DeserializeOwned>(path: &Path) -> Result<T, Error> {
-    read(path)?.deserialize().map_err(|error| error.in_file(path))
+    from_str(&text::read(path)?).map_err(|error| error.in_file(path))
 }
 
 /// As [`from_file`], from a text.
 ///
 /// # Errors
-/// It is not YAML or does not suit the type.
+/// As [`parse`], and when it does not suit the type.
 pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     parse(text)?.deserialize()
 }
 
-fn first(documents: Vec<Node>) -> Node {
-    documents.into_iter().next().unwrap_or_else(|| Node::from_value(1, Value::Null))
+/// The error for a file in a folder of manifests that is not read by its name, but holds one.
+pub fn misnamed_manifest(path: &Path) -> Option<Error> {
+    let is_meant = text::is_misnamed(path) && text::read_lossy(path).is_ok_and(|text| text.contains("metadata"));
+    is_meant.then(|| Error::new("its name does not end in .yaml, .yml or .json; rename it"))
 }
 
 fn is_json(text: &str) -> bool {
     text.trim_start().starts_with('{')
 }
 
-fn nodes(text: &str, extent: Extent) -> Result<Vec<Node>, Error> {
+fn nodes(text: &str, extent: Extent) -> Result<File, Error> {
     let text = text::decode(text.as_bytes())?;
-    match compose::read(&text, extent) {
-        Ok(stream) => Ok(stream.documents),
+    let mut file = match compose::read(&text, extent) {
+        Ok(stream) => File { documents: stream.documents, slips: stream.slips },
         Err(fault) if matches!(extent, Extent::AllWithin(most) if !json::is_within(text.as_bytes(), most)) => {
-            Err(explain(&fault, &text))
+            return Err(explain(&fault, &text));
         }
-        Err(fault) => json_stream(&text).ok_or_else(|| explain(&fault, &text)),
-    }
+        Err(fault) => json_stream(&text).ok_or_else(|| explain(&fault, &text))?,
+    };
+    file.documents.iter().for_each(|document| slip::find_duplicates(document, slip::differ, &mut file.slips));
+    file.slips.order_by_key(|slip| slip.line);
+    Ok(file)
 }
 
 /// JSON that is not YAML: several objects in a row, or surrogate pairs in strings.
-fn json_stream(text: &str) -> Option<Vec<Node>> {
+fn json_stream(text: &str) -> Option<File> {
     let mut stream = is_json(text).then(|| serde_json::Deserializer::from_str(text).into_iter::<Value>())?;
-    let (mut nodes, mut line, mut counted) = (Vec::new(), 1, 0);
+    let (mut file, mut line, mut counted) = (File::default(), 1, 0);
     loop {
         let start = text.len() - text.get(stream.byte_offset()..)?.trim_start().len();
         line += text.get(counted..start)?.matches('\n').count();
         counted = start;
-        match stream.next() {
-            Some(value) => nodes.push(Node::from_value(line, value.ok()?)),
-            None => return Some(nodes),
+        let Some(value) = stream.next() else { return Some(file) };
+        file.documents.push(Node::from_value(line, value.ok()?));
+        let (_, duplicates) = generic::parse(text.get(start..stream.byte_offset())?.as_bytes()).ok()?;
+        if !duplicates.is_empty() && file.slips.is_empty() {
+            file.slips.push(Slip { line, key: None, kind: SlipKind::DuplicateInJson });
         }
     }
 }

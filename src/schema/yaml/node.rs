@@ -1,12 +1,11 @@
 //! A document with the line of each value and the spelling of each scalar.
 
-use std::collections::HashMap;
-
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::compose::{Parts, Tree};
 use super::scalar::Meaning;
+use super::slip;
 use crate::text::Error;
 
 /// A value and where it begins.
@@ -114,23 +113,11 @@ impl Node {
     }
 
     /// # Errors
-    /// A mapping has a key twice.
+    /// A mapping has a key twice, even with the same value.
     pub fn refuse_duplicates(&self) -> Result<(), Error> {
-        match &self.content {
-            Content::Scalar { .. } => Ok(()),
-            Content::Sequence(items) => items.iter().try_for_each(Node::refuse_duplicates),
-            Content::Mapping(entries) => {
-                let mut lines = HashMap::new();
-                entries.iter().try_for_each(|Entry { key, line, value }| match lines.insert(key, line) {
-                    Some(first) => {
-                        let key = coracle_apimachinery::redact::mark_key(key);
-                        let problem = format!("duplicate key {key:?}, first set on line {first}; remove one");
-                        Err(Error::new(problem).at_line(*line))
-                    }
-                    None => value.refuse_duplicates(),
-                })
-            }
-        }
+        let mut slips = Vec::new();
+        slip::find_duplicates(self, |_, _| true, &mut slips);
+        slips.into_iter().next().map_or(Ok(()), |slip| Err(slip.into()))
     }
 }
 

@@ -86,12 +86,14 @@ pub(super) fn key(value: Value) -> Option<String> {
     }
 }
 
-/// Whether go-yaml, or another reader of YAML 1.1 or 1.2, may take this plain scalar for something other than a string.
+/// Whether go-yaml, or another reader of YAML 1.1 or 1.2, may take this plain scalar for something other than a string, or
+/// the reader of files for a slip.
 pub(super) fn is_ambiguous(text: &str) -> bool {
     matches!(text, "<<" | "=")
         || !matches!(plain(text), Meaning::Text)
         || resembles_number(text)
         || resembles_date(text)
+        || super::slip::of_plain(text).is_some() && text.trim_matches([' ', '\t']) == text
 }
 
 /// Unlike [`plain`], without a limit on the magnitude, and with base 60.

@@ -22,7 +22,8 @@ fn documents_mean_what_they_mean_upstream() {
             Some(error) => read == Err(string(error)),
             None => {
                 let value: Value = serde_json::from_str(fields[1]).unwrap();
-                let as_file = value.is_null() || parse(&document).is_ok_and(|node| node.to_value() == value);
+                let as_file = value.is_null()
+                    || nodes(&document, Extent::First).is_ok_and(|file| file.documents[0].to_value() == value);
                 as_file && read == Ok((value, fields.get(2).map(|strict| string(strict))))
             }
         };
@@ -68,7 +69,8 @@ fn a_stream_has_documents_with_or_without_separators() {
     assert_eq!(read("{\"a\":\n1}\n\n{\"b\": \"\\ud83e\\udd80\"}\n"), [(1, a.clone()), (4, b.clone())]);
     assert_eq!(read("{\"a\": 1}\n---\nb: 🦀"), [(1, a.clone()), (3, b)]);
     assert_eq!(read("# nothing\n"), []);
-    assert_eq!(parse("---\n---\na: 1\n---\n[").unwrap().to_value(), a);
+    assert_eq!(parse("---\n---\na: 1\n---\n").unwrap().to_value(), a);
+    assert!(parse("a: 1\n---\n[").is_err());
     assert!(documents("a: &x 1\n---\nb: *x\n").is_err());
 }
 
@@ -79,6 +81,52 @@ fn a_strict_file_has_one_document_and_no_key_twice() {
     assert_eq!(error("a:\n- b: 1\n  b: 2\n"), "line 3: duplicate key \"b\", first set on line 2; remove one");
     let merged = parse_strict("a: &a {b: 1, c: 1}\nd: {<<: *a, b: 2}\n---\n").unwrap();
     assert_eq!(merged.to_value()["d"], json!({"b": 2, "c": 1}));
+}
+
+#[test]
+fn a_file_that_does_not_mean_what_it_shows_is_refused_without_its_values() {
+    for (text, expected) in [
+        ("kind: A\nspec: 1\nkind: B\n", "line 3: duplicate key \"kind\", first set on line 1; put a line --- between"),
+        ("a: 007\na: 7\n", "line 2: duplicate key \"a\""),
+        ("{\"a\": 1}\n{\"a\": 1, \"a\": 2}", "line 2: the JSON object that begins here has a duplicate key"),
+        ("a:\n  password: !k7Qm\n", "line 2: password: YAML drops a word that begins with !"),
+        ("a: !!k7Qm", "line 1: a: YAML drops"),
+        ("a: !secret k7Qm", "line 1: a: YAML drops"),
+        ("a: ! k7Qm", "line 1: a: YAML drops"),
+        ("a: !vault |\n  k7Qm\n", "line 1: a: YAML drops"),
+        ("a: !override [k7Qm]", "line 1: a: YAML drops"),
+        ("é: 1\na: &k7Qm\nb: 1", "line 2: a: it has no value, because a leading &"),
+        ("é: 1\na: #k7Qm\nb: 1", "line 2: a: it has no value, because a leading #"),
+        ("a:\n- ##k7Qm", "line 2: a: it has no value, because a leading #"),
+        ("a: \u{201c}k7Qm\u{201d}", "line 1: a: typographic quotation marks"),
+        ("a:\n\u{a0}\u{a0}b: k7Qm", "line 2: a no-break space"),
+        ("a: k7Qm\u{200b}\n", "line 1: a: a no-break space"),
+        ("a:\n  no: k7Qm", "line 2: a: YAML reads a key as a number or a boolean"),
+        ("1.10: k7Qm", "line 1: YAML reads a key"),
+        ("a: &a {b: 1}\nc:\n  b: k7Qm\n  <<: *a", "line 3: c: << replaces a key"),
+    ] {
+        let error = documents(text).unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{text:?}: {error}");
+        assert!(!error.contains("k7Qm"), "{error}");
+        assert!(scan(text).is_ok(), "{text:?}");
+    }
+}
+
+#[test]
+fn what_only_resembles_a_slip_is_read() {
+    for text in [
+        "a: '!b'\nc: \"#d\"\ne: f#g\nh: 1 #comment\n",
+        "a: # comment\nb: ## comment\nc: #comment\n  d: 1\ne:\n#f: 1\n",
+        "a: &none\nb: *none\nc: &unused 1\n",
+        "a: !!str 1\nb: !!binary YQ==\nc: !!map {}\n",
+        "a: {b: [1]}\na: {b: [1]}\n",
+        "80: a\ntrue: b\n'no': c\n",
+        "--- #comment\n---\na: |\n  \u{201c}b\u{201d}\n",
+        to_string(&json!({"\u{a0}a": "\u{201c}b\u{201d}", "no": "!c"})).as_str(),
+    ] {
+        assert_eq!(parse(text).err(), None, "{text:?}");
+    }
+    assert!(parse_strict("a: 1\na: 1\n").is_err());
 }
 
 #[test]
@@ -127,8 +175,7 @@ enum Level {
 
 #[test]
 fn types_are_filled_as_go_fills_them() {
-    let read: Settings =
-        from_str("name: 007\nport: 1\nport: 0x50\nenabled: Yes\nlabels: {a: 1.10, b: }\nrules:\n").unwrap();
+    let read: Settings = from_str("name: 007\nport: 0x50\nenabled: Yes\nlabels: {a: 1.10, b: }\nrules:\n").unwrap();
     let labels = [("a".to_owned(), "1.10".to_owned()), ("b".to_owned(), String::new())].into();
     assert_eq!(read, Settings { name: "007".to_owned(), port: 80, enabled: true, labels, rules: Vec::new() });
     assert_eq!(from_str::<Settings>("").unwrap(), Settings::default());
