@@ -1,6 +1,7 @@
 //! `/exec` and `/attach`: the streams of a process over a WebSocket, or over SPDY (`stream_exec`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,8 +10,8 @@ use coracle_http::websocket::Socket;
 use coracle_runtime::{
     AttachRequest, BoxRead, BoxWrite, ExecRequest, RuntimeError, StreamServer, StreamSession, TerminalSize,
 };
-use futures::future::{join3, ready};
-use futures::stream::BoxStream;
+use futures::future::{join, join3, ready};
+use futures::stream::{self, BoxStream};
 use futures::{SinkExt, StreamExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -21,6 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, mpsc};
 
 use super::channel::{self, CLOSE, Protocol};
+use super::stream_setup::Client;
 use super::{Body, Refusal, spdy, stream_exec};
 
 /// How long the client may take to confirm the end of a WebSocket.
@@ -86,22 +88,18 @@ pub fn answer(
         let asked = Wanted { stderr: either("error", "stderr") && !asks_tty, tty: asks_tty, ..wanted };
         return stream_exec::answer(request, asked, session);
     }
+    let client = Client::of(request.headers());
     let (response, protocol, socket) = channel::upgrade(request)?;
     coracle_tasks::spawn(async move {
         match socket.await {
-            Ok(socket) => over_websocket(socket, protocol, session).await,
+            Ok(socket) => over_websocket(socket, protocol, client, session).await,
             Err(error) => tracing::debug!(%error, "failed to upgrade an exec connection"),
         }
     });
     Ok(response)
 }
 
-async fn over_websocket(socket: Socket, protocol: Protocol, session: Session) {
-    let (sink, mut source) = socket.split();
-    let sink = &Mutex::new(sink);
-    let send =
-        |channel: u8, data: Bytes| async move { sink.lock().await.send(protocol.encode(channel, &data)).await.is_ok() };
-    // An empty frame signals the client that the connection is established.
+async fn over_websocket(mut socket: Socket, protocol: Protocol, client: Client, session: Session) {
     let first = if session.wanted.stdout {
         STDOUT
     } else if session.wanted.stderr {
@@ -109,9 +107,29 @@ async fn over_websocket(socket: Socket, protocol: Protocol, session: Session) {
     } else {
         ERROR
     };
-    send(first, Bytes::new()).await;
-    let messages =
-        source.by_ref().take_while(|message| ready(message.as_ref().is_ok_and(|message| !message.is_close())));
+    let opening = async {
+        let early = client.wait(&mut socket).await;
+        // An empty frame signals the client that the connection is established. client-go has no use for it.
+        if client != Client::ClientGo {
+            let _ = socket.send(protocol.encode(first, &[])).await;
+        }
+        early
+    };
+    let (early, started) = join(opening, session.start()).await;
+    let (sink, mut source) = socket.split();
+    let (sink, is_status_begun) = (&Mutex::new(sink), &AtomicBool::new(false));
+    let send = |channel: u8, mut data: Bytes| async move {
+        let mut sink = sink.lock().await;
+        // The opening brace of the Status precedes the output; `stream_setup` gives the reason.
+        if channel == ERROR {
+            data = data.slice(usize::from(is_status_begun.load(Ordering::Relaxed))..);
+        } else if client == Client::ClientGo && !is_status_begun.swap(true, Ordering::Relaxed) {
+            let _ = sink.feed(protocol.encode(ERROR, b"{")).await;
+        }
+        sink.send(protocol.encode(channel, &data)).await.is_ok()
+    };
+    let messages = stream::iter(early).chain(source.by_ref());
+    let messages = messages.take_while(|message| ready(message.as_ref().is_ok_and(|message| !message.is_close())));
     let input = messages.filter_map(move |message| {
         ready(match message.ok().and_then(|message| protocol.decode(&message)) {
             Some((STDIN, data)) => Some(Input::Stdin(data)),
@@ -120,7 +138,7 @@ async fn over_websocket(socket: Socket, protocol: Protocol, session: Session) {
             _ => None,
         })
     });
-    session.run(input.boxed(), send, protocol.status).await;
+    started.run(input.boxed(), send, protocol.status).await;
     let mut sink = sink.lock().await;
     let _ = sink.send(coracle_http::websocket::goodbye()).await;
     let _ = sink.close().await;
@@ -145,7 +163,27 @@ pub(super) struct Session {
     mode: Mode,
 }
 
+/// A session whose process runs, or has failed to start.
+pub(super) struct Started {
+    process: Result<StreamSession, RuntimeError>,
+    wanted: Wanted,
+    mode: Mode,
+}
+
 impl Session {
+    /// Starts the command, or connects to the container. Its output waits in the runtime until [`Started::run`] reads it.
+    pub(super) async fn start(self) -> Started {
+        let Session { streams, id: container_id, command, wanted, mode } = self;
+        let Wanted { stdin, stdout, stderr, tty, .. } = wanted;
+        let process = match mode {
+            Mode::Exec => streams.exec(&ExecRequest { container_id, command, tty, stdin, stdout, stderr }).await,
+            Mode::Attach => streams.attach(&AttachRequest { container_id, stdin, stdout, stderr }).await,
+        };
+        Started { process, wanted, mode }
+    }
+}
+
+impl Started {
     /// Runs until the process ends, or `input` because the client has gone. `send` writes to a channel, and says whether the client
     /// is still there. With `status` the error channel carries a Status.
     pub(super) async fn run<F: Future<Output = bool>>(
@@ -154,13 +192,8 @@ impl Session {
         send: impl Fn(u8, Bytes) -> F,
         status: bool,
     ) {
-        let Session { streams, id: container_id, command, wanted, mode } = self;
-        let Wanted { stdin, stdout, stderr, tty, .. } = wanted;
-        let started = match mode {
-            Mode::Exec => streams.exec(&ExecRequest { container_id, command, tty, stdin, stdout, stderr }).await,
-            Mode::Attach => streams.attach(&AttachRequest { container_id, stdin, stdout, stderr }).await,
-        };
-        let outcome = match started {
+        let Started { process, wanted, mode } = self;
+        let outcome = match process {
             Err(error) => Err(error),
             Ok(StreamSession { stdin, stdout, stderr, resize, exit }) => {
                 let output = join3(copy(stdout, STDOUT, &send), copy(stderr, STDERR, &send), exit);
@@ -286,6 +319,9 @@ fn error_frame(as_status: bool, outcome: Result<i32, RuntimeError>, mode: Mode) 
     let failed = status["status"] == "Failure";
     failed.then(|| status["message"].as_str().unwrap_or_default().as_bytes().to_vec())
 }
+
+#[cfg(test)]
+mod client_go_tests;
 
 #[cfg(test)]
 mod tests {

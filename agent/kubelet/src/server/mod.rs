@@ -8,6 +8,7 @@
 //! | `image_copies` | `/coracle/removed-images` |
 //! | [`node_logs`] | `/logs/` |
 //! | [`exec`], [`channel`] | `/exec`, `/attach` over WebSocket |
+//! | `stream_setup` | the wait for a WebSocket client that may not have its streams yet |
 //! | `stream_exec` | the same over SPDY streams |
 //! | [`port_forward`] | `/portForward`: which ports, which protocol |
 //! | [`channel_forward`] | ports over the channels of a WebSocket |
@@ -43,6 +44,7 @@ pub mod spdy;
 pub mod stats;
 mod stream_exec;
 pub mod stream_forward;
+mod stream_setup;
 pub mod summary;
 pub mod upgrade;
 pub mod volume_stats;

@@ -100,7 +100,7 @@ async fn run(streams: HashMap<&'static str, Stream>, session: Session, status: b
             }
         }
     };
-    session.run(input.boxed(), send, status).await;
+    session.start().await.run(input.boxed(), send, status).await;
     for output in outputs.into_values() {
         output.finish().await;
     }
