@@ -76,7 +76,7 @@ pub enum Filter {
     RewriteHost(HeaderValue),
     RewritePath(PathChange),
     RequestHeaders(HeaderChanges),
-    /// Marks a route with a Middleware that can be [withheld](crate::withheld). It changes no request.
+    /// Marks a route with a header or a URL that can be [withheld](crate::withheld). It changes no request.
     SecretHeaders {
         secret: Box<Name>,
         is_withheld: bool,

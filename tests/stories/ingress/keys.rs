@@ -242,6 +242,45 @@ fn secret_request_headers_follow_their_backends() {
     is_served(A1, "api");
 }
 
+/// Adds two routes to `admin` with credentials in an annotation and in a ConfigMap, and returns these.
+fn add_routes_with_credentials(shop: &Shop) -> [&'static str; 2] {
+    let tokens = ["token-in-url", "token-in-config-map"];
+    shop.cluster
+        .kubectl(SERVER, &["create", "configmap", "token", &format!("--from-literal=X-Key={}", tokens[1])])
+        .unwrap();
+    for (name, query, map) in [("url", format!("?key={}", tokens[0]), ""), ("map", String::new(), "token")] {
+        let annotations = json!({
+            "nginx.ingress.kubernetes.io/auth-url": format!("http://admin.default.svc/{query}"),
+            "nginx.ingress.kubernetes.io/auth-proxy-set-headers": map,
+        });
+        let backend = json!({"service": {"name": "admin", "port": {"number": 80}}});
+        let path = json!({"path": format!("/{name}"), "pathType": "Prefix", "backend": backend});
+        let ingress = json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+            "metadata": {"name": name, "annotations": annotations},
+            "spec": {"rules": [{"host": HOST, "http": {"paths": [path]}}]}});
+        shop.cluster.apply(SERVER, &ingress.to_string());
+    }
+    tokens
+}
+
+#[test]
+fn the_credentials_for_an_authentication_server_follow_the_backends() {
+    let shop = Shop::new(None, &[]);
+    let tokens = add_routes_with_credentials(&shop);
+    shop.place("admin", A2);
+    for (agent, expected) in [(A2, [true; 2]), (A1, [false; 2])] {
+        assert_eventually!(90, format!("node {agent} stores the tokens: {expected:?}"), {
+            let cache = std::fs::read_to_string(shop.cluster.hosts[agent].data_dir().join("agent/ingress-routes"));
+            let cache = cache.map_err(|error| error.to_string())?;
+            let has_routes = ["token", "url", "map"].iter().all(|name| cache.contains(&format!(" default/{name} ")));
+            if has_routes && tokens.map(|token| cache.contains(token)) == expected { Ok(()) } else { Err(cache) }
+        });
+        for path in ["url", "map"] {
+            wait_for("Hello from admin", || output(shop.curl(CLIENT, agent).arg(format!("http://{HOST}/{path}"))));
+        }
+    }
+}
+
 #[test]
 fn a_static_pod_gets_its_node_no_secret() {
     let shop = Shop::new(None, &[]);
@@ -343,11 +382,20 @@ fn keys_leave_an_upgraded_agent_while_all_nodes_keep_serving() {
         }
     }
 
+    add_routes_with_credentials(&shop);
+    let expect_pages = |shop: &Shop, node, expected| {
+        for path in ["url", "map"] {
+            wait_for(expected, || output(shop.curl(CLIENT, node).arg(format!("http://{HOST}/{path}"))));
+        }
+    };
+    expect_pages(&shop, A2, "Hello from admin");
     assert_eq!(shop.sends(A2), ["key", "users"]);
     assert_eventually!(60, "the upgrade is finalized", shop.cluster.hosts[SERVER].coracle(&["upgrade", "--finalize"]));
     assert_eq!(shop.sends(A2), [""; 0]);
     shop.stores(A2, &[]);
     shop.is_served_by(&[A1]);
+    expect_pages(&shop, A1, "Hello from admin");
+    expect_pages(&shop, A2, "error: 503");
     let reports_old_agent = |shop: &Shop, expected: bool| {
         assert_eventually!(60, format!("the report of the old agent is {expected}"), {
             let server = &shop.cluster.hosts[SERVER];

@@ -1,4 +1,4 @@
-//! Which objects and fields a proxy gets. Of the Secrets, `grants` withholds more from most nodes.
+//! Which objects and fields a proxy gets. `grants` withholds their credentials from most nodes.
 
 use bytes::Bytes;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
@@ -6,7 +6,7 @@ use coracle_apimachinery::json::items;
 use coracle_common::findings::Finding;
 use coracle_common::ingress::NAMESPACE;
 use coracle_routes::table::Origin;
-use coracle_routes::{Charge, Id, Kind, Ledger, Limit, Objects, Omission, References};
+use coracle_routes::{Charge, Id, Kind, Ledger, Limit, Objects, Omission, References, withheld};
 use serde_json::{Map, Value};
 
 use super::{key, placeholder, resource};
@@ -97,7 +97,7 @@ impl Content {
             return Some(line.into());
         }
         self.refused.insert(origin.clone(), &ROUTES);
-        let line = format!("+ {key} {}\n", placeholder::of(origin.kind, object)?);
+        let line = format!("+ {key} {}\n", placeholder::of(origin.kind, &kept)?);
         if self.placeholders.charge(id, vec![Charge::Amount(&PLACEHOLDERS, line.len())]).is_ok() {
             return Some(line.into());
         }
@@ -157,5 +157,6 @@ fn trimmed(kind: Kind, object: &Value) -> Value {
         annotations.remove(LAST_APPLIED);
     }
     kept["metadata"] = metadata;
+    withheld::drop_unread(kind, &mut kept);
     kept
 }

@@ -11,7 +11,7 @@ use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::findings::Finding;
 use coracle_common::ingress::NODE_LABEL;
 use coracle_routes::table::{Name, Origin};
-use coracle_routes::{Kind, Objects, withheld};
+use coracle_routes::{Objects, withheld};
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use serde_json::Value;
@@ -35,7 +35,7 @@ pub(super) struct Grants {
     /// `None` after a change of the table.
     needs: Option<Needs>,
     placements: Listed<Placement>,
-    /// The whole line of each Secret and Middleware, and that of its public part unless all of it is public.
+    /// The whole line of each object that can be withheld, and that of its public part unless all of it is public.
     secrets: OrdMap<Name, (Bytes, Option<Bytes>)>,
     decision: Decision,
     /// Whether the holders must be decided again.
@@ -141,13 +141,13 @@ impl Grants {
 }
 
 /// A line that cannot be read has an empty public part.
-fn public_line(name: &Name, whole: &[u8]) -> Option<Bytes> {
+pub(super) fn public_line(name: &Name, whole: &[u8]) -> Option<Bytes> {
     let parsed = std::str::from_utf8(whole)
         .ok()
         .and_then(split_line)
         .and_then(|(key, json)| Some((key, coracle_apimachinery::json::from_slice::<Value>(json.as_bytes()).ok()?)));
     let Some((key, object)) = parsed else { return Some(Bytes::new()) };
-    let is_secret = withheld::object_of(name).0 == Kind::Secret;
-    let public = if is_secret { withheld::public_part(&object) } else { withheld::public_middleware(&object)? };
+    let (kind, name) = withheld::object_of(name);
+    let public = withheld::public_object(kind, &name, object)?;
     Some(format!("+ {key} {public}\n").into())
 }

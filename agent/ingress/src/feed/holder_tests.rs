@@ -7,9 +7,8 @@ use bytes::Bytes;
 use coracle_apimachinery::client::watch::RawObject;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_ingress_state::report::NodeReport;
-use coracle_routes::filter::Filter;
 use coracle_routes::table::Name;
-use coracle_routes::withheld::{Credentials, object_of, public_middleware, public_part};
+use coracle_routes::withheld::{Credentials, public_part};
 use coracle_routes::{Kind, Objects, Options, self_signed};
 use serde_json::{Value, json};
 
@@ -45,7 +44,7 @@ impl Authority for Pods {
     }
 }
 
-fn add(objects: &mut Objects, kind: Kind, name: &str, mut object: Value) {
+pub(super) fn add(objects: &mut Objects, kind: Kind, name: &str, mut object: Value) {
     let (namespace, name) = name.split_once('/').unwrap_or(("shop", name));
     object["metadata"]["namespace"] = namespace.into();
     object["metadata"]["name"] = name.into();
@@ -64,7 +63,7 @@ fn pem(host: &str) -> (String, String) {
 }
 
 /// An Ingress with a Service of the same name.
-fn publish(objects: &mut Objects, name: &str, url: &str, tls: Option<&str>, annotations: &[(&str, &str)]) {
+pub(super) fn publish(objects: &mut Objects, name: &str, url: &str, tls: Option<&str>, annotations: &[(&str, &str)]) {
     let (host, path) = url.split_at(url.find('/').unwrap());
     let backend = json!({"service": {"name": name, "port": {"number": 80}}});
     let rule = json!({"host": host, "http": {"paths": [{"path": path, "pathType": "Prefix", "backend": backend}]}});
@@ -97,13 +96,18 @@ fn cluster() -> Objects {
     objects
 }
 
-fn node() -> Node {
+pub(super) fn node() -> Node {
     let report = NodeReport { ports: [(443, None)].into(), certificate: Some(String::new()), takes_over: true };
     Node { report: Some(report), ..Node::default() }
 }
 
 /// The holders of each Secret while each of `services` has a pod on a node of its name.
-fn holders(mut objects: Objects, services: &[&str], nodes: Vec<(&str, Node)>, is_upgrading: bool) -> Vec<String> {
+pub(super) fn holders(
+    mut objects: Objects,
+    services: &[&str],
+    nodes: Vec<(&str, Node)>,
+    is_upgrading: bool,
+) -> Vec<String> {
     let (all, mut uses) = (objects.origins(), Uses::new(Options::default()));
     uses.update(&mut objects, &all);
     let place = |name: &&str| Placement { service: Name::new("shop", name), nodes: [(*name).to_owned()].into() };
@@ -201,46 +205,6 @@ fn a_node_without_secrets_compiles_the_same_routes_and_sees_what_it_lacks() {
         lines
     };
     assert_eq!(describe(&mirror.objects, true), describe(&whole, false));
-}
-
-#[test]
-fn secret_request_headers_go_only_to_the_nodes_of_their_backends() {
-    let middleware = |name: &str| {
-        let spec = json!({"headers": {"customRequestHeaders": {name: "Bearer 4711"}}});
-        json!({"metadata": {"annotations": {"kapp.k14s.io/original": spec.to_string()}}, "spec": spec})
-    };
-    assert_eq!(public_middleware(&middleware("X-Forwarded-Proto")), None);
-    let whole = middleware("Authorization");
-    let public = public_middleware(&whole).unwrap();
-    assert!(!public.to_string().contains("4711"), "{public}");
-    for kind in [Kind::Middleware, Kind::LegacyMiddleware] {
-        let with = |middleware: &Value| {
-            let mut objects = Objects::default();
-            publish(&mut objects, "api", "shop.test/", None, &[]);
-            let mut ingress = objects.get(Kind::Ingress, &Name::new("shop", "api")).unwrap().clone();
-            ingress["metadata"]["annotations"]["traefik.ingress.kubernetes.io/router.middlewares"] =
-                "shop-token@kubernetescrd".into();
-            add(&mut objects, Kind::Ingress, "api", ingress);
-            add(&mut objects, kind, "token", middleware.clone());
-            objects
-        };
-        let route = |middleware: &Value| {
-            let table = coracle_routes::compile(&with(middleware), &Options::default()).table;
-            let mut rules = table.ports[&80].sites.iter().flat_map(|site| &site.hosts).flat_map(|host| &host.rules);
-            rules.find(|rule| rule.route.origin.name.name == "api").unwrap().route.clone()
-        };
-        let lacks = |middleware: &Value| {
-            Vec::from_iter(Credentials::of(&route(middleware).filters, &[]).withheld.iter().map(object_of))
-        };
-        assert_eq!(lacks(&whole), []);
-        assert_eq!(lacks(&public), [(kind, Name::new("shop", "token"))]);
-        let found = holders(with(&whole), &["api", "other"], vec![("api", node()), ("other", node())], false);
-        assert_eq!(found, [format!(r#"token:middlewares.{} ["api"]"#, kind.names().0)]);
-
-        // The previous release does not know the mark.
-        let closed = route(&json!({"spec": public["spec"]}));
-        assert!(matches!(closed.filters.last(), Some(Filter::Respond(status)) if status.is_server_error()));
-    }
 }
 
 #[tokio::test]

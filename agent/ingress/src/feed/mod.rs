@@ -21,6 +21,8 @@
 //! | `replica`, `mirror` | the copies of the agent and of the proxy |
 
 mod content;
+#[cfg(test)]
+mod credential_tests;
 mod endpoints;
 mod grants;
 #[cfg(test)]

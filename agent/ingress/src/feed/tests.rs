@@ -17,7 +17,7 @@ fn object(namespace: &str, name: &str, mut object: Value) -> Arc<Value> {
     Arc::new(object)
 }
 
-fn enabled() -> Objects {
+pub(super) fn enabled() -> Objects {
     let mut objects = Objects::default();
     objects.insert(Kind::Service, object("kube-system", "coracle-ingress", json!({})));
     objects
@@ -27,7 +27,7 @@ fn with_backend() -> Value {
     json!({"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}})
 }
 
-fn text(objects: &Objects) -> String {
+pub(super) fn text(objects: &Objects) -> String {
     let lines = Content::default().update(&mut objects.clone(), &References::of(objects), &mut objects.origins());
     lines.values().flatten().map(|line| String::from_utf8_lossy(line)).collect()
 }
@@ -81,7 +81,7 @@ fn a_namespace_over_its_limit_loses_only_its_own_objects() {
     let ingress = |path: &str, note: &str| {
         let path =
             json!({"path": path, "pathType": "Exact", "backend": {"service": {"name": "web", "port": {"number": 80}}}});
-        json!({"metadata": {"annotations": {"note": note}}, "spec": {"rules": [{"http": {"paths": [path]}}]}})
+        json!({"metadata": {"annotations": {"coracle.io/note": note}}, "spec": {"rules": [{"http": {"paths": [path]}}]}})
     };
     for (name, note) in [("a", &large[..]), ("b", &large), ("c", &large), ("d", &large), ("e", "")] {
         objects.insert(Kind::Ingress, object("large", name, ingress(&format!("/{name}"), note)));

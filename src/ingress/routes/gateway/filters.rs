@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
+use coracle_apimachinery::json::text;
 use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE};
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, StatusCode};
+use serde_json::Value;
 
 use super::api;
 use super::condition::Fault;
 use super::matches::header_name;
 use crate::decode::owned;
 use crate::filter::{Cors, Filter, HeaderChanges, PathChange, Redirect};
+use crate::withheld::{SUBSTITUTE_TEXT, is_secret_header};
 
 /// The default of the API, in seconds.
 const CORS_MAX_AGE: u64 = 5;
@@ -38,6 +41,34 @@ pub(super) fn mirrored_share(spec: &api::Mirror<'_>) -> (u32, u32) {
     let number = |value: Option<i64>| u32::try_from(value?).ok();
     let numerator = number(spec.percent.or(spec.fraction.numerator)).unwrap_or(100);
     (numerator, number(spec.fraction.denominator).unwrap_or(100).max(1))
+}
+
+/// Whether a filter sets a request header that may be a credential.
+pub(super) fn has_secret_header(filter: &api::Filter<'_>) -> bool {
+    let spec = &filter.request_header_modifier;
+    spec.set.iter().chain(&spec.add).any(|entry| is_secret_header(entry.name, entry.value))
+}
+
+/// Replaces the values of those headers in the `spec` of a route, and returns whether there were any.
+pub(crate) fn redact_headers(spec: &mut Value) -> bool {
+    fn list<'a>(object: &'a mut Value, pointer: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+        object.pointer_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten()
+    }
+    let mut is_changed = false;
+    let mut redact_filters = |owner: &mut Value| {
+        for filter in list(owner, "/filters") {
+            for pointer in ["/requestHeaderModifier/set", "/requestHeaderModifier/add"] {
+                for entry in list(filter, pointer).filter(|it| is_secret_header(text(it, "name"), text(it, "value"))) {
+                    (entry["value"], is_changed) = (SUBSTITUTE_TEXT.into(), true);
+                }
+            }
+        }
+    };
+    for rule in list(spec, "/rules") {
+        redact_filters(rule);
+        list(rule, "/backendRefs").for_each(&mut redact_filters);
+    }
+    is_changed
 }
 
 fn header_changes(spec: &api::HeaderModifier<'_>) -> Result<HeaderChanges, Fault> {

@@ -45,6 +45,7 @@ pub(crate) use address::PRIVATE_PORTS;
 pub use address::{SERVICE_LABEL, SERVICE_NAMESPACE, wanted_services};
 pub(crate) use api::Reference;
 pub(crate) use class::add as add_class;
+pub(crate) use filters::redact_headers;
 pub(crate) use listeners::add as add_gateway;
 pub(crate) use policy::add as add_policy;
 pub(crate) use routes::add as add_route;

@@ -24,6 +24,7 @@ use crate::table::{
     Backend, BackendTls, Certificate, Match, Name, Origin, PathMatch, Protocol, Retry, Reuse, Route, Rule, Target,
     Timeouts,
 };
+use crate::withheld;
 
 /// Retries of one request.
 pub(super) const RETRIES_MAX: u32 = 10;
@@ -172,6 +173,14 @@ impl Compiler<'_, '_> {
                     if backend.target.is_some() {
                         compiled.push(Filter::Mirror { backend, numerator, denominator, body_max: usize::MAX });
                     }
+                }
+                "RequestHeaderModifier" if filters::has_secret_header(filter) => {
+                    let Origin { kind, name } = &**self.origin;
+                    let is_withheld = self.builder.objects.get(*kind, name).is_some_and(withheld::is_public_part);
+                    if !is_withheld {
+                        compiled.extend(filters::compile(filter, prefix)?);
+                    }
+                    compiled.push(withheld::mark(*kind, name, is_withheld));
                 }
                 "ExtensionRef" => compiled.extend(self.extension(&filter.extension_ref)?),
                 _ => compiled.extend(filters::compile(filter, prefix)?),

@@ -1,7 +1,7 @@
 //! Reads annotations, and judges those that nothing has read.
 
 use coracle_apimachinery::collections::OrdMap;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::message::Message;
 use crate::report::PROBLEMS_MAX;
@@ -24,6 +24,23 @@ const CONTROLLER_PREFIXES: [&str; 10] = [
     "konghq.com/",
     "k8s.apisix.apache.org/",
 ];
+
+/// The annotations of ingress-nginx whose values are read. No proxy gets the value of any other one.
+const NGINX_NAMES: &str = "affinity allowlist-source-range app-root auth-keepalive auth-keepalive-requests \
+    auth-keepalive-timeout auth-method auth-proxy-set-headers auth-realm auth-request-redirect auth-response-headers \
+    auth-secret auth-secret-type auth-signin auth-signin-redirect-param auth-snippet \
+    auth-tls-pass-certificate-to-upstream auth-tls-secret auth-tls-verify-client auth-tls-verify-depth auth-type \
+    auth-url auth-withheld backend-protocol canary connection-proxy-header cors-allow-credentials cors-allow-headers \
+    cors-allow-methods cors-allow-origin cors-expose-headers cors-max-age custom-http-errors default-backend \
+    denylist-source-range enable-cors force-ssl-redirect limit-burst-multiplier limit-connections limit-rpm limit-rps \
+    permanent-redirect permanent-redirect-code proxy-body-size proxy-connect-timeout proxy-http-version \
+    proxy-next-upstream proxy-next-upstream-tries proxy-read-timeout proxy-request-buffering proxy-send-timeout \
+    proxy-ssl-name proxy-ssl-secret proxy-ssl-verify rewrite-target satisfy session-cookie-domain \
+    session-cookie-expires session-cookie-max-age session-cookie-name session-cookie-path session-cookie-samesite \
+    session-cookie-secure ssl-passthrough ssl-redirect temporal-redirect temporal-redirect-code upstream-hash-by \
+    upstream-vhost use-regex whitelist-source-range x-forwarded-prefix";
+/// The prefixes of the other annotations that routes read.
+const OWN_PREFIXES: [&str; 3] = ["coracle.io/", "kubernetes.io/", "cert-manager.io/"];
 
 /// An annotation whose name has one of these words restricts access. Words also catch misspellings and other controllers' names.
 const PROTECTIVE_WORDS: [&str; 21] = [
@@ -146,7 +163,9 @@ impl<'a> Annotations<'a> {
 
     /// Reads a value. An empty one counts as absent, as charts often render it.
     pub(super) fn take(&mut self, prefix: &str, name: &str) -> Option<&'a str> {
-        let value = self.unread.remove(format!("{prefix}{name}").as_str())?;
+        let key = format!("{prefix}{name}");
+        debug_assert!(is_read(&key), "proxies do not get the value of {key}");
+        let value = self.unread.remove(key.as_str())?;
         self.size += value.len();
         Some(value).filter(|value| !value.is_empty())
     }
@@ -183,7 +202,7 @@ impl<'a> Annotations<'a> {
     pub(super) fn finish(self, findings: &mut Findings) {
         for (key, value) in self.unread {
             let name = name_of(key);
-            if value.is_empty() || ALWAYS_TRUE.contains(&(name, value)) || (is_off(value) && is_protective(name)) {
+            if has_no_effect(name, value) {
                 continue;
             }
             let hint = hint(key, value);
@@ -196,6 +215,30 @@ impl<'a> Annotations<'a> {
             }
         }
     }
+}
+
+/// Removes what no route reads, since snippets hold credentials and deployment tools copy whole objects into annotations. An
+/// unsupported annotation keeps its key, and with it its effect.
+pub(crate) fn drop_unread(annotations: &mut Map<String, Value>) {
+    annotations.retain(|key, value| {
+        if !configures_a_controller(key) {
+            return OWN_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
+        }
+        if !is_read(key) && !has_no_effect(name_of(key), value.as_str().unwrap_or_default().trim()) {
+            *value = "withheld".into();
+        }
+        true
+    });
+}
+
+fn is_read(key: &str) -> bool {
+    key.strip_prefix(NGINX).is_some_and(|name| NGINX_NAMES.split(' ').any(|known| known == name))
+        || key.strip_prefix(TRAEFIK).is_some_and(|name| name.starts_with("router.") || name.starts_with("service."))
+}
+
+/// Whether an annotation that nothing has read requests nothing.
+fn has_no_effect(name: &str, value: &str) -> bool {
+    value.is_empty() || ALWAYS_TRUE.contains(&(name, value)) || (is_off(value) && is_protective(name))
 }
 
 fn configures_a_controller(key: &str) -> bool {

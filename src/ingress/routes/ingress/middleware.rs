@@ -5,29 +5,27 @@ use coracle_apimachinery::ordering::Order;
 use serde_json::Value;
 
 use super::annotations::{TRAEFIK, list};
+use super::credentials::{has_secret_header, is_secret_middleware};
 use super::options::Options;
 use super::spec::Ingress;
 use crate::decode::Reader;
+use crate::filter::Filter;
 use crate::incremental::inputs::Input;
 use crate::message::Message;
 use crate::objects::{Kind, Objects, annotation};
 use crate::table::Name;
 use crate::traefik_kinds::normalize;
+use crate::withheld;
 
 /// Middlewares of one Ingress, chains included. It also ends a chain that contains itself.
 pub(super) const STEPS_MAX: usize = 32;
 /// Bytes of a Middleware's `spec`.
 const SIZE_MAX: usize = 64 * 1024;
 /// Of two with the same name, the first applies.
-pub(crate) const KINDS: [Kind; 2] = [Kind::Middleware, Kind::LegacyMiddleware];
+const KINDS: [Kind; 2] = [Kind::Middleware, Kind::LegacyMiddleware];
 const PROVIDER: &str = "@kubernetescrd";
 /// The other namespaces whose routes may use a Middleware. Without it all may, as under Traefik, unless it [`holds_credential`].
 pub const SHARE_ANNOTATION: &str = "coracle.io/share-with";
-/// Request headers that describe the connection or the format. The value of any other one may be a credential.
-const PUBLIC_HEADERS: &str = "accept accept-encoding accept-language cache-control connection front-end-https host origin \
-    upgrade x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-prefix x-forwarded-proto x-forwarded-protocol \
-    x-forwarded-scheme x-forwarded-server x-forwarded-ssl x-frame-options x-real-ip x-robots-tag x-scheme x-script-name \
-    x-url-scheme";
 
 /// One Middleware.
 pub(super) struct Middleware<'a> {
@@ -39,6 +37,8 @@ pub(super) struct Middleware<'a> {
     pub unknown: Vec<(&'a str, &'a Value)>,
     /// Bytes of its `spec` as JSON.
     pub size: usize,
+    /// The [mark](withheld::mark) for its routes, if its `spec` may hold a credential.
+    pub mark: Option<Filter>,
     pub objects: &'a Objects,
 }
 
@@ -48,6 +48,7 @@ struct Stored<'a> {
     spec: &'a Value,
     size: usize,
     shared_with: Option<&'a str>,
+    mark: Option<Filter>,
 }
 
 /// All Middlewares by Traefik's identifier, `NAMESPACE-NAME`, which several can share.
@@ -99,7 +100,7 @@ impl<'a> Middlewares<'a> {
         steps: &mut Vec<Middleware<'a>>,
         visited: &mut usize,
     ) -> Result<(), Message> {
-        let Stored { name, spec, size, shared_with } = middleware;
+        let Stored { name, spec, size, shared_with, mark } = middleware;
         let fault = |text| Message::about(Kind::Middleware, name, text);
         if user != name.namespace && shared_with.is_some_and(|all| !list(all).any(|one| one == user || one == "*")) {
             return Err(fault(format!(
@@ -135,7 +136,7 @@ impl<'a> Middlewares<'a> {
             )));
         }
         let Options::Chain(chain) = &options else {
-            steps.push(Middleware { name, kind, options, unknown: reader.unknown, size, objects: self.0 });
+            steps.push(Middleware { name, kind, options, unknown: reader.unknown, size, mark, objects: self.0 });
             return Ok(());
         };
         let links = chain.middlewares.as_ref();
@@ -190,8 +191,11 @@ impl<'a> Middlewares<'a> {
         let objects = self.0;
         KINDS.into_iter().find_map(|kind| {
             let (name, object) = objects.get_with_name(kind, name)?;
-            let size = *objects.derived(kind, name, |object| object["spec"].to_string().len())?;
-            Some(Stored { name, spec: &object["spec"], size, shared_with: annotation(object, SHARE_ANNOTATION) })
+            let spec = &object["spec"];
+            let (size, is_secret) =
+                *objects.derived(kind, name, |_| (spec.to_string().len(), is_secret_middleware(spec)))?;
+            let mark = is_secret.then(|| withheld::mark(kind, name, withheld::is_public_part(object)));
+            Some(Stored { name, spec, size, shared_with: annotation(object, SHARE_ANNOTATION), mark })
         })
     }
 }
@@ -199,26 +203,13 @@ impl<'a> Middlewares<'a> {
 /// Whether a route could learn or use a credential through the Middleware with this `spec`.
 #[must_use]
 pub fn holds_credential(spec: &Value) -> bool {
-    types(spec).any(|it| has_credential(&it))
-}
-
-/// Whether the credential is in the `spec` itself.
-pub(crate) fn has_secret_header(spec: &Value) -> bool {
-    types(spec).any(|it| matches!(it, Options::Headers(_)) && has_credential(&it))
-}
-
-fn types(spec: &Value) -> impl Iterator<Item = Options<'_>> {
     let types = spec.as_object().into_iter().flatten();
-    types.filter_map(|(kind, value)| Options::decode(kind, value, &mut Reader::default()))
+    types.filter_map(|(kind, value)| Options::decode(kind, value, &mut Reader::default())).any(|it| has_credential(&it))
 }
 
-pub(super) fn has_credential(options: &Options<'_>) -> bool {
-    let is_public = |name: &str| PUBLIC_HEADERS.split(' ').any(|known| known.eq_ignore_ascii_case(name));
+fn has_credential(options: &Options<'_>) -> bool {
     match options {
-        // An empty value removes the header.
-        Options::Headers(headers) => {
-            headers.request.into_iter().flatten().any(|(name, value)| value != "" && !is_public(name))
-        }
+        Options::Headers(headers) => has_secret_header(headers.request),
         Options::ForwardAuth(auth) => !auth.tls.cert_secret.is_empty(),
         _ => false,
     }

@@ -12,6 +12,7 @@
 //! | `middleware`, `options`, `steps`, `headers`, `bodies` | finding, decoding and translating Traefik's Middlewares |
 //! | `extension` | Middlewares for the routes of the Gateway API |
 //! | `access` | source ranges and authentication, for both |
+//! | `credentials` | which of their values only some nodes may hold |
 //! | `backend`, `transport` | Services, their annotations and ServersTransports |
 //! | `outpost` | the path that authentik serves on the hosts of other namespaces |
 //! | `paths` | path types and regular expressions |
@@ -21,11 +22,12 @@
 //! | `routers` | IngressRoute and IngressRouteTCP |
 
 mod access;
-mod annotations;
+pub(crate) mod annotations;
 mod backend;
 mod bodies;
 pub(crate) mod class;
 mod client_certificates;
+pub(crate) mod credentials;
 mod default_backend;
 mod entry;
 mod extension;

@@ -10,15 +10,15 @@ use super::annotations::{Annotations, Findings, NGINX, boolean, list};
 use super::default_backend::DefaultBackend;
 use super::settings::{self, Cookie, HttpsRedirect, Matcher, PendingAuth, Settings};
 use super::spec::Ingress;
-use super::upgraded;
+use super::{credentials, upgraded};
 use crate::builder::Builder;
 use crate::excerpts::Omission;
 use crate::filter::{BasicAuth, Cors, Filter, HeaderChanges, RateLimit};
 use crate::message::Message;
 use crate::objects::Kind;
 use crate::references::{Keys, Named};
-use crate::resolve;
 use crate::table::{Name, Protocol, Retry, Reuse};
+use crate::{resolve, withheld};
 
 /// Splits a URL into the groups that [`URL_VARIABLES`] name.
 const URL_PARTS: &str = r"^([a-z]+)://((\[[^\]]*\]|[^/:]*)[^/]*)(.*)$";
@@ -107,6 +107,7 @@ pub(super) fn read<'a>(
     reader.external_auth();
     reader.satisfy();
     reader.backend_trust(ingress.class);
+    reader.mark_credentials(ingress);
 }
 
 struct Reader<'r, 'b, 'a> {
@@ -415,6 +416,15 @@ impl<'a> Reader<'_, '_, 'a> {
         }
     }
 
+    fn mark_credentials(&mut self, ingress: &Ingress<'_>) {
+        if ingress.is_withheld {
+            self.take(credentials::CLOSING_ANNOTATION);
+        }
+        if ingress.is_withheld || credentials::are_secret(&ingress.object["metadata"]["annotations"]) {
+            self.settings.filters.push(withheld::mark(Kind::Ingress, &ingress.origin.name, ingress.is_withheld));
+        }
+    }
+
     fn external_auth(&mut self) {
         let Some(url) = self.take("auth-url") else { return };
         let method = self.required("auth-method", "an HTTP method", |text| text.parse::<Method>().ok());
@@ -452,21 +462,17 @@ impl<'a> Reader<'_, '_, 'a> {
             if let Some(omission) = Omission::of(map, &|_| true) {
                 return Err(format!("ConfigMap {name} {omission}"));
             }
-            all.extend(
-                map["data"]
-                    .as_object()
-                    .into_iter()
-                    .flatten()
-                    .filter_map(|(name, value)| Some((name.as_str(), value.as_str()?))),
-            );
+            let is_withheld = withheld::is_public_part(map);
+            if credentials::has_secret_entry(&map["data"]) {
+                self.settings.filters.push(withheld::mark(Kind::ConfigMap, &name, is_withheld));
+            }
+            if !is_withheld {
+                let entries = map["data"].as_object().into_iter().flatten();
+                all.extend(entries.filter_map(|(name, value)| Some((name.as_str(), value.as_str()?))));
+            }
         }
-        let lines = snippet.lines().filter(|line| !line.trim_start().starts_with('#'));
-        for statement in lines.flat_map(|line| line.split(';')).map(str::trim).filter(|it| !it.is_empty()) {
-            let parts = statement.strip_prefix("proxy_set_header ").and_then(|rest| rest.trim().split_once(' '));
-            let (name, value) =
-                parts.ok_or_else(|| format!("annotation {NGINX}auth-snippet supports only proxy_set_header"))?;
-            all.push((name, value.trim().trim_matches(['"', '\''])));
-        }
+        let unsupported = || format!("annotation {NGINX}auth-snippet supports only proxy_set_header");
+        all.extend(snippet_headers(snippet).ok_or_else(unsupported)?);
         if all.len() > AUTH_HEADERS_MAX {
             return Err(format!("auth-url gets {} headers, but can get {AUTH_HEADERS_MAX}", all.len()));
         }
@@ -514,10 +520,32 @@ pub(super) fn own_secret(namespace: &str, text: &str) -> Option<Name> {
     (written == namespace && is_valid).then(|| Name::new(namespace, name))
 }
 
+/// The names and values that an `auth-snippet` sets. `None` if it has another directive than `proxy_set_header`.
+pub(super) fn snippet_headers(snippet: &str) -> Option<Vec<(&str, &str)>> {
+    let lines = snippet.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let statements = lines.flat_map(|line| line.split(';')).map(str::trim).filter(|it| !it.is_empty());
+    statements
+        .map(|statement| {
+            let (name, value) = statement.strip_prefix("proxy_set_header ")?.trim().split_once(' ')?;
+            Some((name, value.trim().trim_matches(['"', '\''])))
+        })
+        .collect()
+}
+
 fn has_known_variables(text: &str) -> bool {
+    without_variables(text).is_some()
+}
+
+/// Whether a text has more than known variables and punctuation.
+pub(super) fn has_literal_word(text: &str) -> bool {
+    without_variables(text).is_none_or(|rest| rest.contains(char::is_alphanumeric))
+}
+
+/// `None` if a variable is unknown.
+fn without_variables(text: &str) -> Option<String> {
     let known =
         |name: &str| (name.starts_with("http_") || AUTH_VARIABLES.split(' ').any(|it| it == name)).then(String::new);
-    text.split(' ').all(|word| substitute(word, &known).is_some())
+    text.split(' ').map(|word| substitute(word, &known)).collect()
 }
 
 /// Bytes, with an optional `k`, `m` or `g`. The spellings `Mi` and `MB` are common mistakes whose meaning is clear.

@@ -24,12 +24,14 @@ pub(super) struct Document {
     #[serde(rename = "metadata")]
     pub head: Value,
     pub spec: IngressSpec,
+    /// The mark of a [public part](crate::withheld).
+    withheld: bool,
 }
 
 impl Document {
     pub(super) fn read(objects: &Objects, origin: &Origin) -> Option<Self> {
-        let Self { head: metadata, spec } = objects.decode(origin)?;
-        Some(Self { head: Value::from_iter([("metadata", metadata)]), spec })
+        let Self { head: metadata, spec, withheld } = objects.decode(origin)?;
+        Some(Self { head: Value::from_iter([("metadata", metadata)]), spec, withheld })
     }
 }
 
@@ -45,6 +47,8 @@ pub(super) struct Ingress<'a> {
     pub paths: Vec<Path<'a>>,
     pub tls: Vec<TlsEntry>,
     pub default_backend: Option<&'a IngressBackend>,
+    /// Whether this node lacks the credentials in its annotations.
+    pub is_withheld: bool,
 }
 
 /// A path of a rule.
@@ -109,6 +113,7 @@ impl<'a> Ingress<'a> {
             paths,
             tls,
             default_backend: spec.default_backend.as_ref(),
+            is_withheld: document.withheld,
         }
     }
 

@@ -8,7 +8,7 @@ use http::{HeaderName, StatusCode};
 
 use super::access::{self, UserFormat};
 use super::annotations::Findings;
-use super::middleware::{Middleware, has_credential};
+use super::middleware::Middleware;
 use super::options::{self, Options, is_unset};
 use super::settings::{BackendTrust, Settings, scheme_redirect};
 use super::{bodies, headers, transport, upgraded};
@@ -19,7 +19,6 @@ use crate::message::Message;
 use crate::objects::Kind;
 use crate::references::{Keys, Named};
 use crate::table::{Name, Pattern, Retry};
-use crate::withheld;
 
 /// Fields that the proxy lacks and that restrict nothing.
 const HARMLESS_FIELDS: [&str; 6] =
@@ -75,6 +74,12 @@ pub(super) fn add(
 ) {
     let (name, kind) = (middleware.name, middleware.kind);
     settings.size += middleware.size;
+    if let Some(Filter::SecretHeaders { is_withheld: true, .. }) = middleware.mark {
+        // A guard closes a stream on this node too, which would otherwise be served without it.
+        let is_guard = !matches!(middleware.options, Options::Headers(_));
+        let guard = is_guard.then_some(Filter::Respond(StatusCode::SERVICE_UNAVAILABLE));
+        return settings.late_filters.extend(guard.into_iter().chain(middleware.mark.clone()));
+    }
     if matches!(middleware.options, Options::Harmless) {
         let message = format!("Middleware {name}: {kind} is not supported and is skipped");
         return findings.add("IgnoredMiddleware", message);
@@ -85,10 +90,15 @@ pub(super) fn add(
     let translated = translated
         .map_err(|error| error.or_about(Kind::Middleware, name).prefixed(&format!("Middleware {name}: {kind:.100}: ")));
     if let Some(filters) = step.findings.required(translated) {
-        step.settings.late_filters.extend(filters);
+        step.settings.late_filters.extend(filters.into_iter().chain(middleware.mark.clone()));
         let problem = |field| ("IgnoredMiddleware", format!("Middleware {name}: {kind}.{field} has no effect"));
         step.findings.extend(step.skipped.into_iter().map(problem));
     }
+}
+
+/// Whether a field that the proxy lacks is known to restrict nothing.
+pub(super) fn is_harmless(field: &str) -> bool {
+    HARMLESS_FIELDS.contains(&field) || WITHHELD_HARMLESS_FIELDS.contains(&field)
 }
 
 /// Traefik redirects GET with 301 or 302, and other methods with 308 or 307.
@@ -150,17 +160,8 @@ impl Step<'_, '_> {
             Options::BasicAuth(spec) => self.basic_auth(spec),
             Options::ForwardAuth(spec) => self.forward_auth(spec, is_exact),
             Options::Headers(spec) => {
-                let objects = self.builder.objects;
-                let is_current = objects.get(Kind::Middleware, self.name).is_some();
-                let kind = if is_current { Kind::Middleware } else { Kind::LegacyMiddleware };
-                let is_withheld = objects.get(kind, self.name).is_some_and(withheld::is_public_part);
-                let mut filters = Vec::new();
-                if !is_withheld {
-                    filters = headers::translate(self.builder, spec, is_exact && is_current, &mut self.skipped)?;
-                }
-                let secret = withheld::secret_name(kind, self.name).filter(|_| has_credential(options));
-                filters.extend(secret.map(|secret| Filter::SecretHeaders { secret: secret.into(), is_withheld }));
-                Ok(filters)
+                let is_version_3 = is_exact && self.builder.objects.get(Kind::Middleware, self.name).is_some();
+                Ok(headers::translate(self.builder, spec, is_version_3, &mut self.skipped)?)
             }
             Options::PassCertificates(spec) => Ok(spec.pem.then_some(Filter::PassCertificates).into_iter().collect()),
             Options::Buffering(spec) => Ok(bodies::buffering(spec, is_exact)),
@@ -195,14 +196,13 @@ impl Step<'_, '_> {
         let is_exact = crate::traefik_kinds::are_enabled(self.builder.objects);
         let fields = middleware.unknown.iter().filter(|(_, value)| !is_unset(value)).map(|(field, _)| *field);
         for field in fields.chain(matches!(middleware.options, Options::Withheld).then_some(middleware.kind)) {
-            let is_harmless = WITHHELD_HARMLESS_FIELDS.contains(&field);
-            if !is_exact && (is_harmless || upgraded::withholds(field)) {
+            if !is_exact && (WITHHELD_HARMLESS_FIELDS.contains(&field) || upgraded::withholds(field)) {
                 let message = upgraded::needs(field, WiderDefault::TraefikKinds);
                 if !upgraded::ignores(field) {
                     return Err(message.into());
                 }
                 self.findings.add("IgnoredMiddleware", format!("Middleware {}: {message}", self.name));
-            } else if is_harmless || HARMLESS_FIELDS.contains(&field) {
+            } else if is_harmless(field) {
                 self.skipped.push(field.to_owned());
             } else {
                 return Err(format!("{field:.100} may restrict access and is not supported").into());
