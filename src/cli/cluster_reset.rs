@@ -35,10 +35,11 @@ pub(super) fn run(configuration: &Configuration, settings: &mut Settings) -> any
         return Ok(false);
     }
     if is_typed && configuration.is_member() {
-        terminal::confirm(match settings.restore_path {
-            Some(_) => "The whole cluster returns to the state of the snapshot; its current state is kept. Continue?",
-            None => "This server becomes a cluster of its own, without writes that only the others have. Continue?",
-        })?;
+        let consequence = match settings.restore_path {
+            Some(_) => "The whole cluster returns to the state of the snapshot; its current state is kept.",
+            None => "This server becomes a cluster of its own, without writes that only the others have.",
+        };
+        terminal::consent_if_attended(false, consequence)?;
     }
     let result = runtime()?.block_on(reset::run(settings));
     // A reset that is refused today must not succeed during a later outage of the other servers.

@@ -21,6 +21,7 @@ use serde::de::DeserializeOwned;
 
 use super::client::{Client, Instance, Output, Refused, print_line, print_table};
 use super::s3::{self, S3Args};
+use super::terminal;
 
 /// `coracle snapshot`.
 #[derive(Debug, Args)]
@@ -63,6 +64,9 @@ pub enum SnapshotCommand {
         /// Name prefix of the snapshots to prune (default: the prefix of scheduled snapshots)
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
+        /// Do not ask for confirmation; required without a terminal
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Delete snapshots by name, locally and in S3
     #[command(visible_alias = "rm")]
@@ -70,6 +74,9 @@ pub enum SnapshotCommand {
         /// Names of the snapshots, as `coracle snapshot ls` shows them
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
+        /// Do not ask for confirmation; required without a terminal
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Restore the cluster's state from a snapshot; the other servers follow automatically
     Restore(restore::RestoreArgs),
@@ -83,8 +90,17 @@ pub fn run(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         SnapshotCommand::Save { name, dir } => invocation.save(name, dir)?,
         SnapshotCommand::Ls { output } => invocation.list(output)?,
-        SnapshotCommand::Prune { keep, name } => invocation.prune(keep, name)?,
-        SnapshotCommand::Delete { names } => names.into_iter().try_for_each(|name| invocation.delete(name))?,
+        SnapshotCommand::Prune { keep, name, yes } => {
+            if !yes {
+                invocation.confirm_prune(keep, name.as_deref())?;
+            }
+            invocation.prune(keep, name)?;
+        }
+        SnapshotCommand::Delete { names, yes } => {
+            let list = terminal::lines(&names);
+            terminal::consent(yes, &format!("These snapshots will be deleted for good, locally and in S3:{list}"))?;
+            names.into_iter().try_for_each(|name| invocation.delete(name))?;
+        }
         SnapshotCommand::Restore(args) => invocation.restore(&args)?,
         SnapshotCommand::Verify(args) => invocation.verify(&args)?,
     }
@@ -134,7 +150,7 @@ impl Invocation {
             _ if self.flags.enabled == Some(false) || offsite.as_ref().is_ok_and(|it| !it.is_enabled()) => {}
             Operation::List => return runtime()?.block_on(offsite?.list()),
             _ if self.requires_s3() => bail!(UNCHANGED),
-            _ => super::terminal::print_error(UNCHANGED),
+            _ => terminal::print_error(UNCHANGED),
         }
         Ok(Vec::new())
     }
@@ -215,11 +231,29 @@ impl Invocation {
         let listed = self.remote(Operation::List).map(|copies| all.extend(copies));
         match saved {
             Err(error) if all.is_empty() => return Err(error),
-            Err(error) => super::terminal::print_error(format_args!("{error:#}")),
+            Err(error) => terminal::print_error(format_args!("{error:#}")),
             Ok(()) => {}
         }
         print(&all, output)?;
         listed
+    }
+
+    /// Each new snapshot of the series condemns an older one, so the question lists them all.
+    fn confirm_prune(&self, keep: Option<usize>, name: Option<&str>) -> anyhow::Result<()> {
+        let settings = self.settings()?;
+        let prefix = name.unwrap_or(&settings.name);
+        let kept =
+            keep.map_or_else(|| "those that the retention keeps".to_owned(), |keep| format!("the newest {keep}"));
+        let consequence = format!("This server's snapshots named {prefix}-* will be deleted for good, except {kept}.");
+        let series = || {
+            let all = self.saved()?.into_iter().chain(self.remote(Operation::List)?);
+            let own =
+                all.filter(|it| prefix.is_empty() || it.name.starts_with(&format!("{prefix}-{}-", settings.server)));
+            anyhow::Ok(own.map(|it| it.path.display().to_string()).collect())
+        };
+        let mut confirmed = terminal::Confirmed::default();
+        while confirmed.prompt(&consequence, series()?)? {}
+        Ok(())
     }
 
     fn prune(&self, keep: Option<usize>, name: Option<String>) -> anyhow::Result<()> {
@@ -272,7 +306,7 @@ fn print_deleted(deleted: &[Snapshot]) -> usize {
 
 fn print(all: &[Snapshot], output: Output) -> anyhow::Result<()> {
     if output == Output::Json {
-        super::terminal::print_json(all)?;
+        terminal::print_json(all)?;
         return Ok(());
     }
     let row = |s: &Snapshot| [s.name.clone(), s.path.display().to_string(), size(s.size), s.created.clone()];

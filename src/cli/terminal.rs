@@ -4,6 +4,8 @@
 use std::fmt::{self, Display};
 use std::io::{IsTerminal, Write as _};
 
+use anyhow::ensure;
+use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::printable::{self, is_unsafe};
 use serde::Serialize;
 use tracing_subscriber::field::RecordFields;
@@ -82,24 +84,7 @@ pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
-/// Prompts on a terminal; a script proceeds.
-///
-/// # Errors
-/// The response is not yes.
-pub fn confirm(question: &str) -> anyhow::Result<()> {
-    if is_interactive() {
-        eprint!("{} [y/N] ", escape(question));
-        let mut response = String::new();
-        std::io::stdin().read_line(&mut response)?;
-        anyhow::ensure!(
-            ["y", "yes"].contains(&response.trim().to_lowercase().as_str()),
-            "nothing was removed or changed"
-        );
-    }
-    Ok(())
-}
-
-/// Requires `--yes` or a response on a terminal. Unlike with [`confirm`], a script must consent too.
+/// Requires `--yes` or a response on a terminal, for a step that cannot be undone. The `consequence` may end with [`lines`].
 ///
 /// # Errors
 /// There is no consent.
@@ -107,8 +92,48 @@ pub fn consent(has_yes: bool, consequence: &str) -> anyhow::Result<()> {
     if has_yes {
         return Ok(());
     }
-    anyhow::ensure!(is_interactive(), "nothing was changed\n{consequence} To confirm that, add --yes.");
-    confirm(&format!("{consequence} Continue?"))
+    let separator = if consequence.contains('\n') { '\n' } else { ' ' };
+    ensure!(is_interactive(), "nothing was changed\n{consequence}{separator}To confirm that, add --yes.");
+    eprint!("{}{separator}Continue? [y/N] ", indented(consequence));
+    let mut response = String::new();
+    std::io::stdin().read_line(&mut response)?;
+    ensure!(["y", "yes"].contains(&response.trim().to_lowercase().as_str()), "nothing was removed or changed");
+    Ok(())
+}
+
+/// As [`consent`], for a step that keeps a way back, which therefore also runs unattended.
+///
+/// # Errors
+/// The response is not yes.
+pub fn consent_if_attended(has_yes: bool, consequence: &str) -> anyhow::Result<()> {
+    consent(has_yes || !is_interactive(), consequence)
+}
+
+/// The items as further lines of a message.
+pub fn lines(items: impl IntoIterator<Item = impl Display>) -> String {
+    items.into_iter().map(|item| "\n".to_owned() + &escape(item)).collect()
+}
+
+/// The items that a person has agreed to lose. A question may stay open for hours, during which others appear.
+#[derive(Default)]
+pub struct Confirmed(Option<OrdSet<String>>);
+
+impl Confirmed {
+    /// Requires [`consent`], unless an earlier response covers all `items`. Returns whether it has prompted, after which the caller
+    /// must list the items again.
+    ///
+    /// # Errors
+    /// There is no consent.
+    pub fn prompt(&mut self, consequence: &str, items: Vec<String>) -> anyhow::Result<bool> {
+        match &self.0 {
+            Some(confirmed) if items.iter().all(|item| confirmed.contains(item)) => return Ok(false),
+            Some(_) => eprintln!("The list has changed since the question."),
+            None => {}
+        }
+        consent(false, &format!("{consequence}{}", lines(&items)))?;
+        self.0 = Some(items.into_iter().collect());
+        Ok(true)
+    }
 }
 
 fn indented(message: &str) -> String {

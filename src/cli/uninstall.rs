@@ -1,6 +1,7 @@
 //! `coracle uninstall`: stops an instance and removes everything it made. Goes on after errors and reports them all.
 
 pub(super) mod data;
+pub(super) mod mounts;
 mod service;
 mod target;
 
@@ -17,6 +18,7 @@ use coracle_common::instance::Instance;
 use coracle_kubelet::fence;
 use coracle_node::lock::DataDirLock;
 use coracle_runtime::watchdog::Watchdog;
+use coracle_server::recovery::memo::Memo;
 use coracle_server::recovery::survey::{LostMajority, majority_without};
 use coracle_server::{admin_kubeconfig, user_kubeconfig_link};
 use coracle_volumes::deleted::DeletedVolumes;
@@ -24,8 +26,12 @@ use coracle_volumes::{csi, hidden};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use self::data::Data;
+use self::mounts::remove_unmounted;
 use self::target::{Layout, Package, Selection, Target};
 use super::args::{CONFIG, DATA_DIR, KUBECONFIG, UninstallArgs};
+use super::invocation::Invocation;
+use super::terminal;
 use crate::configuration::file::Syntax;
 
 const UNITS: &str = "/etc/systemd/system";
@@ -106,7 +112,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         Some(data_dir) => Target { data_dir, installed: false, others: Vec::new() },
         None => {
             let data_dir = std::env::var_os("CORACLE_DATA_DIR").filter(|value| !value.is_empty()).map(PathBuf::from);
-            layout.target(Selection { data_dir, config: args.config })?
+            layout.target(Selection { data_dir, config: args.config.clone() })?
         }
     };
     if !whole && !data_dir.exists() {
@@ -125,19 +131,29 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     // k3s's installer replaces this link.
     let owns_k3s_files = replaces_k3s && is_own_link(&layout.binary.with_file_name("k3s"));
     let units = layout.units();
-    if warn_of_lost_majority(&data_dir)? && !args.yes {
-        super::terminal::confirm("Uninstall anyway?")?;
+    if warn_of_lost_majority(&data_dir)? && args.keep_data {
+        terminal::consent_if_attended(args.yes, "This server will stop, and keep its data.")?;
     }
     let run_dir = Instance::of(&data_dir).run_dir();
     let agent_dir = data_dir.join("agent");
     let trusts_records = may_follow_records(&data_dir);
-    if !args.yes && !args.keep_data && super::terminal::is_interactive() {
-        let mut volumes = data::volumes_with_data(&data_dir);
-        if trusts_records {
-            volumes.extend(data::deleted_volumes_elsewhere(&data_dir));
+    let data = (!args.keep_data).then(|| {
+        let assumed = || whole.then(|| Invocation::assume(&data_dir, args.config.as_deref()));
+        let storage =
+            Invocation::find(&data_dir).or_else(assumed).and_then(|it| it.value("default-local-storage-path"));
+        Data::new(&data_dir, exclusive, storage.map(PathBuf::from))
+    });
+    let mut confirmed = terminal::Confirmed::default();
+    let mut require_consent = || {
+        let Some(data) = data.as_ref().filter(|_| !args.yes) else { return anyhow::Ok(()) };
+        loop {
+            let volumes = data.volumes(trusts_records);
+            if !confirmed.prompt(&consequence(&data_dir, whole, !volumes.is_empty()), volumes)? {
+                return Ok(());
+            }
         }
-        confirm(&volumes)?;
-    }
+    };
+    require_consent()?;
     let mut errors = Vec::new();
     if trusts_records && belongs_to_another_user(&agent_dir) {
         // This run removes the run directory, so the new owner tells a later run that the records are trusted.
@@ -177,30 +193,35 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     }
     if trusts_records {
         errors.extend(hidden::uninstall(&agent_dir.join("pods")).iter().map(ToString::to_string));
-        if args.keep_data {
-            data::unmount_volumes(&data_dir, &mut errors);
-        } else {
-            errors.extend(DeletedVolumes::load(&agent_dir).uninstall().iter().map(ToString::to_string));
-        }
+        mounts::unmount_pods(&data_dir, &mut errors);
+    }
+    // Only now can no more volumes appear.
+    if require_consent().is_err() {
+        errors.push(format!("the instance is stopped, and keeps its data in {}", data_dir.display()));
+        return Ok(fail(&errors));
+    }
+    if trusts_records && !args.keep_data {
+        mounts::unmount_drivers(&data_dir, &mut errors);
+        errors.extend(DeletedVolumes::load(&agent_dir).uninstall().iter().map(ToString::to_string));
     }
     super::standard_dirs::release(&data_dir, whole);
     // On NFS, an open file keeps its directory from being removed.
     drop(lock);
-    if !args.keep_data {
+    if let Some(data) = data {
         if let Some(kubeconfig) = own_kubeconfig(&data_dir) {
-            remove(&kubeconfig, &mut errors);
+            remove_unmounted(&kubeconfig, &mut errors);
         }
-        for place in data::remove_data(&data_dir, exclusive, &mut errors).iter().chain(&others) {
-            println!("not removed, and may hold data or keys: {}", place.display());
-        }
+        let snapshots = Memo::read(&data_dir).snapshots.map(|settings| settings.dir);
+        let left = data.remove(Vec::from_iter(snapshots), &mut errors);
+        left.iter().chain(&others).for_each(|place| report_left(place));
         if whole && owns_k3s_files {
-            remove(Path::new("/etc/rancher/k3s"), &mut errors);
+            remove_unmounted(Path::new("/etc/rancher/k3s"), &mut errors);
             for unit in units {
                 remove(&layout.environment_of(&unit.replacen("coracle", "k3s", 1)), &mut errors);
             }
         }
         if whole {
-            remove(Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), &mut errors);
+            remove_unmounted(Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), &mut errors);
             remove(coracle_migrate::switch::journal::DIRECTORY.as_ref(), &mut errors);
         }
     }
@@ -228,10 +249,12 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         println!("{outcome} in {}", data_dir.display());
         return Ok(ExitCode::SUCCESS);
     }
-    for error in &errors {
-        super::terminal::print_error(error);
-    }
-    Ok(ExitCode::FAILURE)
+    Ok(fail(&errors))
+}
+
+fn fail(errors: &[String]) -> ExitCode {
+    errors.iter().for_each(terminal::print_error);
+    ExitCode::FAILURE
 }
 
 /// Without a service manager, install.sh finds the saved settings in a custom data directory by a link beside the binary.
@@ -290,14 +313,18 @@ pub(super) fn own_kubeconfig(data_dir: &Path) -> Option<PathBuf> {
     (authority(&path)? == ours).then_some(path)
 }
 
-/// Requests confirmation before the data of `volumes` is deleted.
-fn confirm(volumes: &[PathBuf]) -> anyhow::Result<()> {
-    if volumes.is_empty() {
-        return Ok(());
-    }
-    eprintln!("These volumes hold data:");
-    volumes.iter().for_each(|volume| eprintln!("  {}", super::terminal::escape(volume.display())));
-    super::terminal::confirm("Delete them with the instance?")
+/// Ends where the volumes are listed.
+fn consequence(data_dir: &Path, is_installed: bool, has_volumes: bool) -> String {
+    let settings = if is_installed { ", and /etc/coracle" } else { "" };
+    let volumes = if has_volumes { " So will the data of these volumes:" } else { "" };
+    let data_dir = terminal::escape(data_dir.display());
+    format!(
+        "The instance in {data_dir} will be deleted for good, with its keys, state and snapshots{settings}.{volumes}"
+    )
+}
+
+fn report_left(place: &Path) {
+    println!("not removed, and may hold data or keys: {}", terminal::escape(place.display()));
 }
 
 /// Returns whether the other servers depend on this one.
@@ -310,7 +337,7 @@ fn warn_of_lost_majority(data_dir: &Path) -> anyhow::Result<bool> {
     let Some(LostMajority { server, voters, running }) = runtime.block_on(majority_without(data_dir)) else {
         return Ok(false);
     };
-    super::terminal::print_error(format_args!(
+    terminal::print_error(format_args!(
         "without this server the cluster has no majority ({running} of {voters} servers), so its API stops.\n\
          To keep the cluster, first start all servers and run `coracle member remove {server}` on another one.\n\
          Afterwards, start the other servers, or if they are too few run `coracle server --cluster-reset` on one."

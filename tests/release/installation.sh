@@ -28,6 +28,7 @@ run_next_steps() { # output of the quick start
 		*' status') { typed "$line" </dev/null || true; } | grep '^Server' ;;
 		# It serves until it is interrupted.
 		*' dashboard') { typed "timeout 5 env $line" </dev/null || true; } | grep -c '#code=' ;;
+		*' uninstall') typed "$line --yes" </dev/null ;;
 		*) typed "$line" </dev/null ;;
 		esac
 	done <"$dir/steps"

@@ -311,7 +311,8 @@ impl Server {
     }
 
     pub fn uninstall(&mut self) -> Output {
-        let output = Command::new(binary()).arg("uninstall").arg("--data-dir").arg(self.data_dir()).output().unwrap();
+        let output =
+            Command::new(binary()).args(["uninstall", "--yes", "--data-dir"]).arg(self.data_dir()).output().unwrap();
         if let Some(mut child) = self.child.take() {
             let _ = child.wait();
         }

@@ -12,7 +12,7 @@ fn a_lan_in_the_pod_range_is_refused_before_anything_is_stored() {
     let output = command.arg("--write-kubeconfig").arg(folder.path().join("kubeconfig")).output().unwrap();
     let files = std::fs::read_dir(folder.path().join("server")).unwrap();
     let stored: Vec<_> = files.map(|file| file.unwrap().file_name()).filter(|name| name != "coracle.pid").collect();
-    run(host.command(binary()).args(["uninstall", "--data-dir"]).arg(folder.path()));
+    run(host.command(binary()).args(["uninstall", "--yes", "--data-dir"]).arg(folder.path()));
     let refusal = String::from_utf8_lossy(&output.stderr);
     assert!(refusal.contains("10.42.0.1/24 on eth0 overlaps --cluster-cidr 10.42.0.0/16"), "{refusal}");
     assert!(stored.is_empty(), "{stored:?}");

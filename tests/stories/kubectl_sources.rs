@@ -193,7 +193,7 @@ fn kubectl_is_fetched_through_the_proxy_of_the_running_server() {
     assert_eventually!(60, "the server runs", fs::metadata(machine.path("kubeconfig")).map_err(|e| e.to_string()));
     let output = machine.kubectl(&[], &binary());
     drop(server);
-    run(Command::new(binary()).args(["uninstall", "--data-dir"]).arg(machine.path("data")));
+    run(Command::new(binary()).args(["uninstall", "--yes", "--data-dir"]).arg(machine.path("data")));
     assert_fails(output, "could not be fetched");
     let request = requests.try_recv().unwrap();
     assert!(request[0].contains("mirror.test:5000"), "{request:?}");

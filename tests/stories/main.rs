@@ -17,6 +17,7 @@ mod clones;
 mod cluster;
 mod cni;
 mod command_line;
+mod consent;
 mod csi;
 mod custom;
 mod database;

@@ -307,7 +307,7 @@ fn scheduled_copies_are_pruned_and_every_server_reports_their_age_and_failures()
     let remedy = format!("coracle snapshot delete {}\"", former[0]);
     wait_for_offsite(&cluster.hosts[second], "the surplus is reported", |view| view.to_string().contains(&remedy));
     assert!(copies(&cluster.hosts[0]).iter().any(|url| url.ends_with(&former[0])));
-    let delete: Vec<_> = ["snapshot", "delete"].into_iter().chain(former.iter().map(String::as_str)).collect();
+    let delete: Vec<_> = ["snapshot", "delete", "--yes"].into_iter().chain(former.iter().map(String::as_str)).collect();
     cluster.hosts[0].coracle(&delete).unwrap();
     wait_for_offsite(&cluster.hosts[0], "the report ends", |view| !view.to_string().contains("retention skips"));
 
@@ -325,11 +325,11 @@ fn scheduled_copies_are_pruned_and_every_server_reports_their_age_and_failures()
     let view = wait_for_offsite(&cluster.hosts[0], "the upload is retried", |view| {
         view["lastGood"]["path"].as_str().is_some_and(|url| url.ends_with(".sealed")) && view["problems"] == json!([])
     });
-    cluster.hosts[0].coracle(&["snapshot", "prune", "--keep=0"]).unwrap();
+    cluster.hosts[0].coracle(&["snapshot", "prune", "--yes", "--keep=0"]).unwrap();
     assert_eq!(copies(&cluster.hosts[0])[1..], [view["lastGood"]["path"].as_str().unwrap()]);
-    assert_refused(cluster.hosts[0].coracle(&["snapshot", "delete", "scheduled-s1-1"]), "another cluster");
+    assert_refused(cluster.hosts[0].coracle(&["snapshot", "delete", "--yes", "scheduled-s1-1"]), "another cluster");
     assert_refused(cluster.hosts[0].coracle(&["snapshot", "restore", "s3://backups/site/one/"]), "several clusters");
-    cluster.hosts[0].coracle(&["snapshot", "delete", view["lastGood"]["name"].as_str().unwrap()]).unwrap();
+    cluster.hosts[0].coracle(&["snapshot", "delete", "--yes", view["lastGood"]["name"].as_str().unwrap()]).unwrap();
     assert_eq!(copies(&cluster.hosts[0]).len(), 1);
     assert!(foreign.iter().all(|name| storage.curl(&cluster, name, &[]).is_ok()));
 }
@@ -359,7 +359,7 @@ fn round_trip(service: Service, encryption: &str) {
         create_secret(&cluster, SECRETS, &format!("large{n}"), json!({"a": "x".repeat(950_000)}));
     }
     let large = save(&cluster.hosts[0], &[]);
-    cluster.hosts[0].coracle(&["snapshot", "prune", "--name=on-demand", "--keep=2"]).unwrap();
+    cluster.hosts[0].coracle(&["snapshot", "prune", "--yes", "--name=on-demand", "--keep=2"]).unwrap();
     assert_eq!(copies(&cluster.hosts[0]), [small[1].clone(), large]);
     let metrics = cluster.kubectl(0, &["get", "--raw", "/metrics"]).unwrap();
     assert!(metrics.contains("coracle_backup_age_seconds{location=\"s3\"}"));
@@ -409,7 +409,7 @@ fn a_drill_does_not_become_the_newest_copy_and_a_recovery_does() {
     assert!(restore_with(&cluster.hosts[0], FOLDER, &flags).unwrap().contains(&recovered));
     start(&mut cluster, 0, flags.clone());
     let restored = save(&cluster.hosts[0], &[]);
-    cluster.hosts[0].coracle(&["snapshot", "prune", "--name=on-demand", "--keep=1"]).unwrap();
+    cluster.hosts[0].coracle(&["snapshot", "prune", "--yes", "--name=on-demand", "--keep=1"]).unwrap();
     // Copies of different histories can have the same second, and then any order.
     let kept = copies(&cluster.hosts[0]);
     assert!(kept.len() == 3 && [&original, &recovered, &restored].iter().all(|url| kept.contains(url)), "{kept:?}");
@@ -423,7 +423,7 @@ fn a_drill_does_not_become_the_newest_copy_and_a_recovery_does() {
     restore_with(&cluster.hosts[0], &restored, &[&flags[..], &["--drill".to_owned()]].concat()).unwrap();
     start(&mut cluster, 0, flags.clone());
     assert_refused(cluster.hosts[0].coracle(&["snapshot", "save"]), "restore drill");
-    assert_refused(cluster.hosts[0].coracle(&["snapshot", "delete", &restored]), "restore drill");
+    assert_refused(cluster.hosts[0].coracle(&["snapshot", "delete", "--yes", &restored]), "restore drill");
 }
 
 #[test]

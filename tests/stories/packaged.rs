@@ -50,6 +50,40 @@ fn uninstall_and_the_installer_leave_the_files_of_a_package() {
 }
 
 #[test]
+fn purging_the_package_keeps_the_data_and_what_is_mounted() {
+    let output = with_package(
+        &Machine::new(),
+        r#"mount -t tmpfs t /var/lib
+        mkdir -p /var/lib/coracle/storage/pvc-1 /etc/coracle/keys /run/keys
+        touch /var/lib/coracle/storage/pvc-1/table /run/keys/key
+        mount --bind /run/keys /etc/coracle/keys
+        . "${2%/*}/.ci/releasing/scripts.sh"
+        purge
+        umount /etc/coracle/keys
+        purge
+        ls /var/lib/coracle/storage/pvc-1/table /run/keys/key
+        test ! -e /etc/coracle"#,
+    );
+    assert!(output.contains("/var/lib/coracle was not removed"), "{output}");
+}
+
+#[test]
+fn a_disk_at_the_default_data_directory_stays_mounted_with_the_files_of_others() {
+    let output = with_package(
+        &Machine::new(),
+        "rm /etc/coracle/config.yaml
+        mount -t tmpfs t /var/lib
+        mkdir /var/lib/coracle
+        mount -t tmpfs disk /var/lib/coracle
+        mkdir /var/lib/coracle/server /var/lib/coracle/photos
+        /usr/bin/coracle uninstall --yes
+        mountpoint -q /var/lib/coracle
+        test \"$(ls /var/lib/coracle)\" = photos",
+    );
+    assert!(output.contains("may hold data or keys: /var/lib/coracle\n"), "{output}");
+}
+
+#[test]
 fn the_installer_takes_the_place_of_k3s_on_request() {
     let output = with_package(
         &Machine::new(),

@@ -11,7 +11,7 @@ use crate::harness::binary;
 #[must_use]
 pub fn uninstall(data_dir: &Path) -> Option<String> {
     let instance = Instance::of(data_dir);
-    let output = Command::new(binary()).arg("uninstall").arg("--data-dir").arg(data_dir).output();
+    let output = Command::new(binary()).args(["uninstall", "--yes", "--data-dir"]).arg(data_dir).output();
     let run_dir = instance.run_dir();
     run_dir.exists().then(|| {
         let errors = coracle_runtime::purge(&run_dir, &instance.scoped_name());

@@ -1,10 +1,11 @@
 //! Nothing is left behind.
 
-use std::io::{Read, Write};
+use std::io::Read;
 use std::os::unix::fs::{lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::consent::on_terminal;
 use crate::harness::{Background, Host, Server, binary, run};
 use crate::web;
 
@@ -57,7 +58,7 @@ fn uninstall_stops_a_server_that_is_restarting() {
     command.args(["-c", RESTARTING]).arg(dir.path().join("server/coracle.pid")).stdout(Stdio::piped());
     let mut server = Background(command.spawn().unwrap());
     server.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-    run(host.command(binary()).args(["uninstall", "--data-dir"]).arg(dir.path()));
+    run(host.command(binary()).args(["uninstall", "--yes", "--data-dir"]).arg(dir.path()));
     assert!(server.0.try_wait().unwrap().is_some(), "the server outlived its instance");
 }
 
@@ -66,7 +67,7 @@ fn a_mistyped_data_folder_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("photo"), "x").unwrap();
     let host = Host::new();
-    let output = host.command(binary()).args(["uninstall", "--data-dir"]).arg(dir.path()).output().unwrap();
+    let output = host.command(binary()).args(["uninstall", "--yes", "--data-dir"]).arg(dir.path()).output().unwrap();
     assert!(
         String::from_utf8_lossy(&output.stderr).contains("contains no Coracle instance")
             && dir.path().join("photo").exists()
@@ -94,7 +95,7 @@ fn uninstall_follows_only_the_records_that_belong_to_root() {
             symlink(&agent, data_dir.join("agent")).unwrap();
         }
         lchown(data_dir.join("agent"), Some(owner), None).unwrap();
-        let output = run(host.command(binary()).args(["uninstall", "--data-dir"]).arg(&data_dir));
+        let output = run(host.command(binary()).args(["uninstall", "--yes", "--data-dir"]).arg(&data_dir));
         let is_foreign = owner != 0;
         assert_eq!(targets.map(|target| target.exists()), [is_foreign; 2], "owner {owner}, linked: {is_linked}");
         assert_eq!(String::from_utf8_lossy(&output.stdout).contains("does not belong to root"), is_foreign);
@@ -137,16 +138,7 @@ fn deleted_volume(data_dir: &Path, base: &Path) -> PathBuf {
 
 /// Returns what the terminal has shown.
 fn uninstall_on_terminal(host: &Host, data_dir: &Path, response: &str) -> String {
-    let line = format!("'{}' uninstall --data-dir '{}'", binary().display(), data_dir.display());
-    let mut command = host.command("timeout");
-    command.args(["120", "script", "-qc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut script = command.spawn().unwrap();
-    let mut input = script.stdin.take().unwrap();
-    writeln!(input, "{response}").unwrap();
-    let output = script.wait_with_output().unwrap();
-    let shown = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success(), "the command did not end: {shown}");
-    shown
+    on_terminal(host, "uninstall", data_dir, &mut |_| response.to_owned())
 }
 
 #[test]
@@ -174,7 +166,7 @@ fn a_deleted_volume_in_the_records_of_another_user_stays_with_a_hint() {
     let data_dir = dir.path().join("data");
     let folder = deleted_volume(&data_dir, &dir.path().join("disk"));
     lchown(data_dir.join("agent"), Some(NOBODY), None).unwrap();
-    let shown = uninstall_on_terminal(&host, &data_dir, "n");
+    let shown = uninstall_on_terminal(&host, &data_dir, "y");
     assert!(shown.contains("deleted volumes in `.deleted`"), "{shown}");
     assert!(folder.join("note").exists() && !data_dir.exists());
 }
@@ -203,7 +195,7 @@ fn a_second_server_takes_neither_the_network_nor_the_kubeconfig_of_the_first() {
         command.arg("60").arg(binary()).args(["server", "--config=/dev/null", "--https-listen-port=7443", flag]);
         command.arg("--data-dir").arg(&trial).arg("--write-kubeconfig").arg(first.kubeconfig());
         let error = String::from_utf8(command.output().unwrap().stderr).unwrap();
-        run(first.host.command(binary()).args(["uninstall", "--data-dir"]).arg(&trial));
+        run(first.host.command(binary()).args(["uninstall", "--yes", "--data-dir"]).arg(&trial));
         assert!(error.contains(cause), "{error}");
         assert!(error.contains(first.data_dir().to_str().unwrap()), "{error}");
     }

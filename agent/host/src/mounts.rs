@@ -83,12 +83,39 @@ pub fn make_shared(folder: &Path) -> Result<(), MountError> {
     change(MsFlags::MS_SHARED)
 }
 
+/// The mount points at or below `folder`, which must not lead through links.
+///
+/// # Errors
+/// When the mount table cannot be read.
+pub fn below(folder: &Path) -> Result<Vec<PathBuf>, MountError> {
+    Ok(points()?.into_iter().filter(|point| point.starts_with(folder)).collect())
+}
+
+/// Prepares the recursive binds at or below `folder` for their removal. As peers of their sources, they would take along what is
+/// mounted inside those; see mount_namespaces(7). Only binds with such mounts are touched. `folder` must not lead through links.
+///
+/// # Errors
+/// When the kernel refuses.
+pub fn separate_below(folder: &Path) -> Result<(), MountError> {
+    let points = below(folder)?;
+    let encloses = |outer: &Path, inner: &Path| inner != outer && inner.starts_with(outer);
+    // A container may control the paths inside a bind, but not that of the outermost one.
+    let outermost = points.iter().filter(|point| !points.iter().any(|outer| encloses(outer, point)));
+    for point in outermost.filter(|point| points.iter().any(|inner| encloses(point, inner))) {
+        match mount(None::<&str>, point, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>) {
+            Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
+            Err(errno) => return Err(MountError::io("make a slave mount of", point)(errno.into())),
+        }
+    }
+    Ok(())
+}
+
 /// Detaches every mount at or below `folder`, the deepest first. `folder` must not lead through links.
 ///
 /// # Errors
 /// When the kernel refuses one; the others are gone then.
 pub fn detach_below(folder: &Path) -> Result<(), MountError> {
-    let mut points: Vec<PathBuf> = points()?.into_iter().filter(|point| point.starts_with(folder)).collect();
+    let mut points = below(folder)?;
     points.order_by_key(|point| std::cmp::Reverse(point.components().count()));
     let mut result = Ok(());
     for point in points {

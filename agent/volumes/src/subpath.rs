@@ -149,6 +149,7 @@ pub fn read(root: &Path, path: &str, most: usize) -> io::Result<Vec<u8>> {
 /// # Errors
 /// When the kernel refuses.
 pub fn unbind(target: &Path) -> Result<(), VolumeError> {
+    coracle_host::mounts::separate_below(target)?;
     match umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
         Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
         Err(errno) => return Err(VolumeError::io("unmount", target)(errno.into())),

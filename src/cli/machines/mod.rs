@@ -102,7 +102,7 @@ pub struct RemoveArgs {
     /// Also delete pods that no controller would replace
     #[arg(long)]
     force: bool,
-    /// Remove without prompting; the prompt appears only on a terminal
+    /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]
     yes: bool,
     /// Time that the pods have to leave the node

@@ -43,17 +43,20 @@ pub fn run(instance: &Instance, args: &RemoveArgs) -> anyhow::Result<()> {
         volumes::require_none(&client, &instance.data_dir, name, &mut ephemeral, connection)
     };
     require_no_volumes(&mut connection)?;
-    if !args.force {
-        drain::require_controllers(&drain::evictees(&client, name)?)?;
-    }
-    if !args.yes {
-        terminal::confirm(&format!(
-            "Remove {name}, and erase its emptyDir and ephemeral volumes, deleted volumes, snapshots and settings?"
-        ))?;
-    }
+    let require_controllers = || {
+        if args.force {
+            return Ok(());
+        }
+        drain::require_controllers(&cluster::retry(cluster::ELECTION_TIMEOUT, || drain::evictees(&client, name))?)
+    };
+    require_controllers()?;
+    let erased = "emptyDir and ephemeral volumes, deleted volumes, snapshots and settings";
+    terminal::consent(args.yes, &format!("{name} will be removed, and its {erased} erased for good."))?;
     if let Some(node) = cluster.nodes.get(name) {
         drain::cordon(&client, name)?;
         connection.report(format_args!("draining the node {name}; if you keep it, run `kubectl uncordon {name}`"));
+        // A pod may have arrived while the question was open.
+        require_controllers()?;
         drain::run(&client, name, machine.is_running && node.is_ready, args.timeout, &|text| connection.report(text))?;
         // A volume may have been created before the cordon took effect.
         require_no_volumes(&mut connection)?;

@@ -1,6 +1,7 @@
 //! From the arguments to a confirmed request. Nothing here changes the machine or the cluster.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -255,8 +256,7 @@ async fn confirm_changes(journal: &Journal, args: &MigrateArgs) -> anyhow::Resul
     let changes = lost_changes(journal).await.inspect(|changes| print_lines(changes));
     match &changes {
         Ok(changes) if changes.needs_confirmation() => terminal::consent(args.yes, "The marked changes will be lost.")?,
-        Ok(_) if args.yes => {}
-        Ok(_) => terminal::confirm("All pods will restart under k3s. Continue?")?,
+        Ok(_) => terminal::consent_if_attended(args.yes, "All pods will restart under k3s.")?,
         Err(error) => {
             terminal::print_error(format_args!("failed to list the changes: {}", explain(error.as_ref())));
             terminal::consent(args.yes, UNKNOWN_LOSS)?;
@@ -274,6 +274,18 @@ pub async fn finish(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
     check_without(journal, args).await?;
     let ready = service::run("coracle ready", child::command(std::env::current_exe()?).arg("ready"));
     ready.context("k3s is kept while Coracle does not work here")?;
+    let mut volumes = volumes_to_spare(journal, args).await?;
+    if !args.yes {
+        let consequence = "k3s's datastore, images and service will be deleted, and the cluster cannot go back.";
+        terminal::consent(false, consequence)?;
+        // Others may have been created while the question was open.
+        volumes.extend(volumes_to_spare(journal, args).await?);
+    }
+    Ok(Some(Request::Finish { volumes }))
+}
+
+/// Also verifies that the cluster lets this machine finish.
+async fn volumes_to_spare(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Vec<PathBuf>> {
     let (client, name, first) = (coracle_client(journal), &journal.k3s.node_name, &journal.offer.first);
     let mut volumes = Vec::new();
     if journal.is_server() {
@@ -292,11 +304,7 @@ pub async fn finish(journal: &Journal, args: &MigrateArgs) -> anyhow::Result<Opt
         );
         volumes = applications::host_paths_on(&client, name).await?;
     }
-    terminal::consent(
-        args.yes,
-        "k3s's datastore, images and service will be deleted, and the cluster cannot go back.",
-    )?;
-    Ok(Some(Request::Finish { volumes }))
+    Ok(volumes)
 }
 
 pub async fn runs_k3s(k3s: &Installation, server: SocketAddr) -> bool {

@@ -116,9 +116,7 @@ fn prepare(args: &ResetIdentityArgs, data_dir: &Path) -> anyhow::Result<PathBuf>
         );
     }
     let state = if is_server { "keys, store and local snapshots" } else { "keys" };
-    let question = format!("Stop Coracle, delete its pods, and move its {state} to {}?", path.display());
-    if !args.yes {
-        super::terminal::confirm(&question)?;
-    }
+    let consequence = format!("Coracle will stop, delete its pods, and move its {state} to {}.", path.display());
+    super::terminal::consent_if_attended(args.yes, &consequence)?;
     Ok(path)
 }

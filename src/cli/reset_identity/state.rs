@@ -6,7 +6,9 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+
+use crate::cli::uninstall::mounts::{self, ForeignMounts};
 
 const KEPT: [&str; 13] = [
     "agent/etc",
@@ -83,33 +85,38 @@ pub(super) fn list(data_dir: &Path) -> io::Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// Removes all of it, and the kubeconfig that the server wrote for its user.
+/// Removes all of it, and the kubeconfig that the server wrote for its user. What the administrator has mounted there stays.
 pub(super) fn erase(data_dir: &Path) -> anyhow::Result<()> {
     // The path then leads to the original's file.
     let is_copy = coracle_agent::join::holder::Holder::open(data_dir).is_beside_original();
     let kubeconfig = super::uninstall::own_kubeconfig(data_dir).filter(|_| !is_copy);
+    let mut errors = Vec::new();
+    mounts::unmount_pods(data_dir, &mut errors);
+    ensure!(errors.is_empty(), "{}", errors.join("; "));
     for Entry { path, kind } in
         kubeconfig.map(|path| Entry { path, kind: Kind::Identity }).into_iter().chain(list(data_dir)?)
     {
-        let path = data_dir.join(path);
-        if !path.is_symlink()
-            && let Ok(real) = path.canonicalize()
-        {
-            coracle_host::mounts::detach_below(&real)?;
-        }
-        let overwritten = if kind == Kind::Identity { overwrite(&path) } else { Ok(()) };
-        match overwritten.and_then(|()| coracle_host::tree::remove(&path)) {
+        let path = mounts::resolve_parent(&data_dir.join(path));
+        let foreign = ForeignMounts::below(&path);
+        let overwritten = if kind == Kind::Identity { overwrite(&path, &foreign) } else { Ok(()) };
+        match overwritten {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed.with_context(|| format!("remove {}", path.display()))?,
+            other => other.with_context(|| format!("overwrite {}", path.display()))?,
         }
+        foreign.remove_around(&path, &mut errors);
+        ensure!(errors.is_empty(), "{}", errors.join("; "));
+        foreign.report();
     }
     Ok(())
 }
 
-fn overwrite(path: &Path) -> io::Result<()> {
+fn overwrite(path: &Path, foreign: &ForeignMounts) -> io::Result<()> {
+    if foreign.cover(path) {
+        return Ok(());
+    }
     let found = path.symlink_metadata()?;
     if found.is_dir() {
-        return fs::read_dir(path)?.try_for_each(|child| overwrite(&child?.path()));
+        return fs::read_dir(path)?.try_for_each(|child| overwrite(&child?.path(), foreign));
     }
     // Another hard link may be a backup, and a program may be running.
     if found.is_file() && found.nlink() == 1 && found.mode() & 0o100 == 0 && found.len() <= MAX_OVERWRITTEN {

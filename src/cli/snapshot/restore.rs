@@ -62,10 +62,13 @@ impl Invocation {
         if self.is_running() && (args.no_volumes || args.volume_wait.is_some()) {
             bail!("--no-volumes and --volume-wait need a stopped server; stop it, or omit them");
         }
-        if has_cluster && !args.yes {
-            terminal::confirm(&format!(
-                "The whole cluster returns to the state of {source}; its current state is kept as a snapshot. Continue?"
-            ))?;
+        if has_cluster {
+            terminal::consent_if_attended(
+                args.yes,
+                &format!(
+                    "The whole cluster returns to the state of {source}; its current state is kept as a snapshot."
+                ),
+            )?;
         }
         if self.is_running() && !self.wait_for_port(None, START_TIMEOUT) && self.is_running() {
             bail!("the server in {} does not respond: stop it, and repeat this command", data_dir.display());

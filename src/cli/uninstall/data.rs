@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use coracle_host::mounts;
+use coracle_apimachinery::collections::OrdSet;
 use coracle_volumes::deleted::DeletedVolumes;
 
+use super::mounts::ForeignMounts;
 use super::remove;
 use crate::cli::kubectl;
 
@@ -19,6 +20,8 @@ const OWN_ENTRIES: [&str; 8] = [
     "credentialprovider",
     coracle_agent::quarantine::FOLDER,
 ];
+/// Beside the volumes of a disk: the data of the deleted ones.
+const DELETED: &str = ".deleted";
 /// Folders with data or keys that people move to another disk.
 const MOVABLE: [&str; 7] =
     ["server", "server/db", "server/snapshots", "agent", "agent/store", "agent/images", "storage"];
@@ -37,46 +40,71 @@ pub(super) fn holds_instance(data_dir: &Path) -> bool {
             && std::fs::read_dir(data_dir).into_iter().flatten().flatten().all(is_own))
 }
 
-/// Removes the data; returns the places where something stays.
-///
-/// Only a folder that is `exclusive` and no link goes whole. Any other may be a disk or a home that holds more than this instance.
-pub(super) fn remove_data(data_dir: &Path, exclusive: bool, errors: &mut Vec<String>) -> Vec<PathBuf> {
-    // Without a final slash, which would make a link look like its target.
-    let data_dir: PathBuf = data_dir.components().collect();
-    let Ok(real) = data_dir.canonicalize() else {
-        remove(&data_dir, errors);
-        return Vec::new();
-    };
-    let links = MOVABLE.iter().map(|name| real.join(name)).filter(|path| path.is_symlink());
-    let mut left: Vec<PathBuf> = links.filter_map(|link| link.canonicalize().ok()).collect();
-    let whole = exclusive && !data_dir.is_symlink();
-    // A data directory such as /opt may have a `bin` with other programs.
-    kubectl_files(&real).for_each(|file| remove(&file, errors));
-    let _ = std::fs::remove_dir(real.join(kubectl::DIRECTORY));
-    // The content first: the folder may be the mount point of a disk, which would keep the data once it is detached.
-    let entries = std::fs::read_dir(&real).into_iter().flatten().flatten();
-    for entry in entries.filter(|entry| whole || OWN_ENTRIES.iter().any(|name| entry.file_name() == *name)) {
-        errors.extend(mounts::detach_below(&entry.path()).err().map(|error| error.to_string()));
-        remove(&entry.path(), errors);
-    }
-    if whole {
-        errors.extend(mounts::detach_below(&real).err().map(|error| error.to_string()));
-        remove(&real, errors);
-    } else if std::fs::remove_dir(&real).is_err() {
-        left.push(real);
-    }
-    if data_dir.is_symlink() {
-        remove(&data_dir, errors);
-    }
-    left.retain(|folder| has_entries(folder));
-    left
+/// The data of an instance.
+pub(super) struct Data {
+    /// The data folder as it was named, which may be a link.
+    named: PathBuf,
+    real: PathBuf,
+    /// Otherwise the folder may be a disk or a home that holds more than this instance, and only [`OWN_ENTRIES`] go.
+    goes_whole: bool,
+    /// The folders for volumes, without links.
+    storage: Vec<PathBuf>,
 }
 
-/// Unmounts the volumes of pods. Disks that are mounted elsewhere in the data directory stay.
-pub(super) fn unmount_volumes(data_dir: &Path, errors: &mut Vec<String>) {
-    let pods = data_dir.join("agent/pods").canonicalize().and_then(std::fs::read_dir);
-    for pod in pods.into_iter().flatten().flatten() {
-        errors.extend(mounts::detach_below(&pod.path()).err().map(|error| error.to_string()));
+impl Data {
+    /// `exclusive`: it is the default data folder. `storage`: the configured folder for volumes.
+    pub fn new(data_dir: &Path, exclusive: bool, storage: Option<PathBuf>) -> Self {
+        // Without a final slash, which would make a link look like its target.
+        let named: PathBuf = data_dir.components().collect();
+        let real = named.canonicalize().unwrap_or_else(|_| named.clone());
+        let goes_whole = exclusive && !named.is_symlink() && !ForeignMounts::below(&real).cover(&real);
+        let storage = storage.into_iter().chain([real.join("storage")]).flat_map(|folder| folder.canonicalize());
+        Self { storage: storage.collect(), named, real, goes_whole }
+    }
+
+    /// The folders of the volumes whose data an uninstallation deletes. The records name deleted volumes on any disk.
+    pub fn volumes(&self, trusts_records: bool) -> Vec<String> {
+        let foreign = ForeignMounts::inside(&self.real);
+        let goes = |path: &PathBuf| self.includes(path) && !foreign.cover(path) && !path.is_symlink();
+        let mut volumes = OrdSet::new();
+        for entry in self.storage.iter().filter(|base| goes(base)).flat_map(|base| entries(base)).filter(goes) {
+            // Each deleted volume counts by itself, so that another one is noticed.
+            let folders = if entry.ends_with(DELETED) { entries(&entry).collect() } else { vec![entry] };
+            volumes.extend(folders.into_iter().filter(|folder| goes(folder) && has_entries(folder)));
+        }
+        if trusts_records {
+            let folders = DeletedVolumes::load(&self.real.join("agent")).kept_folders();
+            volumes.extend(folders.into_iter().map(|folder| folder.canonicalize().unwrap_or(folder)));
+        }
+        volumes.iter().map(|folder| folder.display().to_string()).collect()
+    }
+
+    /// Removes the data, and names the mounts that stay. Returns the other places where something stays, also among `elsewhere`.
+    pub fn remove(&self, elsewhere: Vec<PathBuf>, errors: &mut Vec<String>) -> Vec<PathBuf> {
+        let (real, foreign) = (&self.real, ForeignMounts::inside(&self.real));
+        let is_reachable = |path: &PathBuf| !foreign.cover(path);
+        let volumes = self.storage.iter().filter(|base| self.includes(base) && is_reachable(base));
+        let movable = MOVABLE.iter().map(|name| real.join(name)).chain(volumes.flat_map(|base| entries(base)));
+        let links = movable.filter(|path| is_reachable(path) && path.is_symlink());
+        let mut left: OrdSet<PathBuf> = links.chain(elsewhere).flat_map(|path| path.canonicalize()).collect();
+        left.extend(self.storage.iter().cloned());
+        // A data directory such as /opt may have a `bin` with other programs.
+        kubectl_files(real).filter(is_reachable).for_each(|file| remove(&file, errors));
+        let _ = std::fs::remove_dir(real.join(kubectl::DIRECTORY));
+        entries(real).filter(|entry| self.includes(entry)).for_each(|entry| foreign.remove_around(&entry, errors));
+        if std::fs::remove_dir(real).is_err() {
+            left.insert(real.clone());
+        }
+        if self.named.is_symlink() {
+            remove(&self.named, errors);
+        }
+        foreign.report();
+        left.into_iter().filter(|place| is_reachable(place) && has_entries(place)).collect()
+    }
+
+    fn includes(&self, path: &Path) -> bool {
+        let is_own = || OWN_ENTRIES.iter().any(|name| path.starts_with(self.real.join(name)));
+        path.starts_with(&self.real) && (self.goes_whole || is_own())
     }
 }
 
@@ -86,16 +114,11 @@ pub(in crate::cli) fn volumes_with_data(data_dir: &Path) -> Vec<PathBuf> {
     if storage.is_symlink() {
         return Vec::new();
     }
-    let volumes = std::fs::read_dir(storage).into_iter().flatten().flatten().map(|entry| entry.path());
-    volumes.filter(|volume| has_entries(volume)).collect()
+    entries(&storage).filter(|volume| has_entries(volume)).collect()
 }
 
-/// The data of deleted volumes outside the folder `storage`, or behind a link in its place.
-pub(super) fn deleted_volumes_elsewhere(data_dir: &Path) -> Vec<PathBuf> {
-    let storage = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned()).join("storage");
-    let folders = DeletedVolumes::load(&data_dir.join("agent")).kept_folders();
-    let real = folders.into_iter().map(|folder| folder.canonicalize().unwrap_or(folder));
-    real.filter(|folder| !folder.starts_with(&storage)).collect()
+fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 fn kubectl_files(data_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
@@ -112,6 +135,29 @@ fn has_entries(folder: &Path) -> bool {
 mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
+
+    fn remove_data(data_dir: &Path, exclusive: bool, errors: &mut Vec<String>) -> Vec<PathBuf> {
+        Data::new(data_dir, exclusive, None).remove(Vec::new(), errors)
+    }
+
+    #[test]
+    fn only_volumes_that_go_are_listed_and_the_others_are_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let path = |name: &str| root.join(name);
+        fill(&root, &["data/storage/a/file", "data/storage/.deleted/1/file", "data/own/b/file", "disk/c/file"]);
+        symlink(path("disk/c"), path("data/storage/c")).unwrap();
+        let listed = |exclusive, storage: &str| {
+            let volumes = Data::new(&path("data"), exclusive, Some(path(storage))).volumes(false);
+            volumes.join(" ").replace(&format!("{}/", path("data").display()), "")
+        };
+        assert_eq!(listed(true, "data/own"), "own/b storage/.deleted/1 storage/a");
+        assert_eq!(listed(false, "data/own"), "storage/.deleted/1 storage/a");
+        assert_eq!(listed(true, "disk"), "storage/.deleted/1 storage/a");
+        let left = Data::new(&path("data"), true, Some(path("disk"))).remove(Vec::new(), &mut Vec::new());
+        assert_eq!(left, [path("disk"), path("disk/c")]);
+        assert!(path("disk/c/file").exists());
+    }
 
     fn fill(folder: &Path, files: &[&str]) {
         for file in files.iter().map(|file| folder.join(file)) {

@@ -148,9 +148,7 @@ impl Session {
         };
         if operation.holds_mixed_group(&self.volumes(operation.order.namespace())?) {
             eprintln!("Warning: without {name}, the pods that it keeps stopped start with only some claims restored.");
-            if !is_confirmed {
-                terminal::confirm("Continue?")?;
-            }
+            terminal::consent_if_attended(is_confirmed, "The replaced data is kept until it is released.")?;
         }
         self.delete(name)
     }

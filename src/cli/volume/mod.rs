@@ -11,6 +11,7 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use coracle_apimachinery::names;
 use coracle_volume_operations::record::{Choice, Claim, Maintenance, Order, Restore, Source};
+use coracle_volume_operations::volume::FormerCopy;
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
@@ -78,7 +79,7 @@ enum VolumeCommand {
         /// Claims whose former copies to delete
         #[arg(value_name = "CLAIM", required = true)]
         claims: Vec<String>,
-        /// Delete without prompting; the prompt appears only on a terminal
+        /// Do not ask for confirmation; required without a terminal
         #[arg(long, short)]
         yes: bool,
     },
@@ -98,6 +99,9 @@ enum VolumeCommand {
         /// Permanently delete unreadable data and damaged backups; their salvaged copies stay
         #[arg(long)]
         discard_damaged: bool,
+        /// Do not ask for confirmation of --read-data and --discard-damaged; required without a terminal
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Cancel an operation, or dismiss one that has failed
     Cancel {
@@ -179,8 +183,9 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
             let mut order = restore.order(of_one_namespace(named(&restore.claims)?)?)?;
             if order.new_claim.is_none() && !restore.yes && terminal::is_interactive() {
                 session.preview(&mut order)?;
-                terminal::confirm(
-                    "The pods of the claims restart with other data; the present data is kept until it is released. Continue?",
+                terminal::consent_if_attended(
+                    restore.yes,
+                    "The pods of the claims restart with other data; the present data is kept until it is released.",
                 )?;
             }
             Order::Restore(order)
@@ -192,12 +197,14 @@ pub fn run(args: VolumeArgs) -> anyhow::Result<ExitCode> {
         VolumeCommand::Deleted(command) => return command.run(&args.instance, namespace, args.output),
         VolumeCommand::Release { claims, yes } => {
             let claims = named(&claims)?;
-            if !yes {
-                terminal::confirm("The replaced data is deleted for good. Continue?")?;
-            }
-            Order::Release { claims }
+            let only = (!yes).then(|| confirm_release(&session, &claims)).transpose()?;
+            Order::Release { claims, only }
         }
-        VolumeCommand::Check { read_data, discard_damaged } => {
+        VolumeCommand::Check { read_data, discard_damaged, yes } => {
+            if read_data || discard_damaged {
+                let backups = if discard_damaged { ", with the backups that are damaged" } else { "" };
+                terminal::consent(yes, &format!("What the repository cannot read will be deleted for good{backups}."))?;
+            }
             Order::Maintain(Maintenance { must_check: true, reads_all: read_data, discards_damaged: discard_damaged })
         }
         VolumeCommand::Grant { name } => {
@@ -235,6 +242,24 @@ impl RestoreArgs {
             ensure!(claims.len() == 1, "--as takes one claim, not {}", claims.len());
         }
         Ok(Restore { claims, source, node: self.node.clone(), new_claim: self.new_claim.clone(), force: self.force })
+    }
+}
+
+/// Returns the names of the confirmed former copies.
+fn confirm_release(session: &Session, claims: &[Claim]) -> anyhow::Result<Vec<String>> {
+    let mut confirmed = terminal::Confirmed::default();
+    // A leader of an earlier release deletes all copies, so the list must be current.
+    loop {
+        let (mut names, mut lines) = (Vec::new(), Vec::new());
+        for volume in session.volumes(None)?.iter().filter(|volume| claims.contains(&volume.claim)) {
+            for FormerCopy { node, aside, since, .. } in volume.former_copies() {
+                lines.push(format!("{} until {since:.0}: {aside} on {node}", volume.claim));
+                names.push(aside);
+            }
+        }
+        if !confirmed.prompt("The replaced data will be deleted for good.", lines)? {
+            return Ok(names);
+        }
     }
 }
 

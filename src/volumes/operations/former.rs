@@ -26,12 +26,19 @@ pub(crate) fn encode(copies: &[FormerCopy]) -> Value {
 
 /// What is done to former copies.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Scope {
+pub(crate) enum Scope<'a> {
     /// They are set aside and removed when that is due.
     Due,
     /// Also, the records of those that do not exist are removed.
     Verify,
-    ReleaseAll,
+    /// Those with these names are removed, or else all.
+    Release(Option<&'a [String]>),
+}
+
+impl Scope<'_> {
+    fn releases(self, copy: &FormerCopy) -> bool {
+        matches!(self, Self::Release(only) if only.is_none_or(|names| names.contains(&copy.aside)))
+    }
 }
 
 /// Why a former copy is deleted.
@@ -45,9 +52,9 @@ pub(crate) enum Removal {
     Expired,
 }
 
-fn removal(expires: Option<Timestamp>, scope: Scope, is_deleted: bool, now: Timestamp) -> Option<Removal> {
+fn removal(expires: Option<Timestamp>, is_named: bool, is_deleted: bool, now: Timestamp) -> Option<Removal> {
     match expires {
-        _ if scope == Scope::ReleaseAll => Some(Removal::Released),
+        _ if is_named => Some(Removal::Released),
         _ if is_deleted => Some(Removal::VolumeDeleted),
         Some(time) if time <= now => Some(Removal::Expired),
         _ => None,
@@ -100,12 +107,11 @@ impl Cluster {
     }
 
     /// Returns the copies that are left, and the first failure.
-    pub async fn tidy(&self, name: &str, scope: Scope) -> Outcome<(Vec<FormerCopy>, Option<Failure>)> {
-        let releases_all = scope == Scope::ReleaseAll;
+    pub async fn tidy(&self, name: &str, scope: Scope<'_>) -> Outcome<(Vec<FormerCopy>, Option<Failure>)> {
         let volume: PersistentVolume = self.api.get(&PERSISTENT_VOLUMES, &Key::new("", name)).await?;
         let (spec, before) = (volume.spec.clone().unwrap_or_default(), former_copies(&volume));
         let is_deleted = is_released(&volume) && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
-        let due = |copy: &FormerCopy| removal(copy.expires, scope, is_deleted, Timestamp::now());
+        let due = |copy: &FormerCopy| removal(copy.expires, scope.releases(copy), is_deleted, Timestamp::now());
         // After an interrupted exchange, any of them may not exist.
         let is_doubtful = scope == Scope::Verify || before.iter().any(|copy| copy.exchange.is_some());
         let Some(site) = Site::of(&volume)
@@ -128,7 +134,7 @@ impl Cluster {
             let own = Some(own.as_str()).filter(|_| *node == own_node);
             match self.has_node(node) {
                 // It is out of reach, and left to its machine.
-                false if releases_all || is_deleted => {}
+                false if scope.releases(copy) || is_deleted => {}
                 _ => match self.advance(name, copy, node, own, due(copy)).await {
                     Ok(Some(copy)) if is_doubtful => match self.inspect(node, copy.place(&copy.aside)).await {
                         Ok(found) => left.extend(found.exists.then_some(FormerCopy { exchange: None, ..copy })),
@@ -181,17 +187,20 @@ impl Cluster {
 }
 
 impl Run {
-    pub async fn release(&self, claims: &[Claim]) -> Outcome {
+    pub async fn release(&self, claims: &[Claim], only: Option<&[String]>) -> Outcome {
         for claim in claims {
             let _reservation = self.reserve(std::slice::from_ref(claim)).await;
             let volume = self.cluster.volume(claim)?;
             self.require_free(std::slice::from_ref(&volume))?;
             self.progress(format!("Removing the former copies of {claim}"));
-            let (left, failure) = self.cluster.tidy(volume.name(), Scope::ReleaseAll).await?;
+            let (left, failure) = self.cluster.tidy(volume.name(), Scope::Release(only)).await?;
             self.result(format!(
                 "{claim}: former copies removed: {}",
                 volume.former_copies().len().saturating_sub(left.len())
             ));
+            for copy in left.iter().filter(|copy| !Scope::Release(only).releases(copy)) {
+                self.result(format!("{claim}: {} on {} stays, because it was not confirmed", copy.aside, copy.node));
+            }
             failure.map_or(Ok(()), Err)?;
         }
         Ok(())
@@ -205,12 +214,22 @@ mod tests {
     #[test]
     fn replaced_data_is_deleted_only_for_a_reason() {
         let now = Timestamp::UNIX_EPOCH;
-        for scope in [Scope::Due, Scope::Verify] {
-            assert_eq!(removal(None, scope, false, Timestamp::MAX), None);
-            assert_eq!(removal(Some(Timestamp::MAX), scope, false, now), None);
-            assert_eq!(removal(Some(now), scope, false, now), Some(Removal::Expired));
-            assert_eq!(removal(None, scope, true, now), Some(Removal::VolumeDeleted));
+        assert_eq!(removal(None, false, false, Timestamp::MAX), None);
+        assert_eq!(removal(Some(Timestamp::MAX), false, false, now), None);
+        assert_eq!(removal(Some(now), false, false, now), Some(Removal::Expired));
+        assert_eq!(removal(None, false, true, now), Some(Removal::VolumeDeleted));
+        assert_eq!(removal(None, true, false, now), Some(Removal::Released));
+    }
+
+    #[test]
+    fn a_release_spares_the_copies_that_were_not_confirmed() {
+        let copy = json!({"node": "a1", "base": "", "aside": ".replaced-b", "since": Timestamp::UNIX_EPOCH});
+        let copy: FormerCopy = serde_json::from_value(copy).unwrap();
+        let names = [".replaced-a", ".replaced-b"].map(str::to_owned);
+        for scope in [Scope::Due, Scope::Verify, Scope::Release(Some(&[])), Scope::Release(Some(&names[..1]))] {
+            assert!(!scope.releases(&copy));
         }
-        assert_eq!(removal(None, Scope::ReleaseAll, false, now), Some(Removal::Released));
+        assert!(Scope::Release(Some(&names)).releases(&copy));
+        assert!(Scope::Release(None).releases(&copy));
     }
 }

@@ -66,6 +66,9 @@ pub enum Order {
     /// Removes the former copies.
     Release {
         claims: Vec<Claim>,
+        /// Limits it to the copies with these names, because a restore that runs first adds another.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        only: Option<Vec<String>>,
     },
     /// Applies the retention, after a check of the repository if that is due or `must_check`.
     Maintain(Maintenance),
@@ -279,7 +282,7 @@ impl Order {
         match self {
             Self::Backup { claims, .. }
             | Self::Move { claims, .. }
-            | Self::Release { claims }
+            | Self::Release { claims, .. }
             | Self::Restore(Restore { claims, .. }) => claims,
             Self::Fill { claim, .. } => std::slice::from_ref(claim),
             Self::List { .. } | Self::Maintain { .. } | Self::Recover { .. } => &[],

@@ -386,7 +386,7 @@ impl Run {
             Order::Move { claims, from, to, force } => {
                 self.move_all(claims, from.as_deref(), to.as_deref(), *force).boxed()
             }
-            Order::Release { claims } => self.release(claims).boxed(),
+            Order::Release { claims, only } => self.release(claims, only.as_deref()).boxed(),
             Order::Maintain(order) => self.maintain(*order).boxed(),
             Order::Recover { is_new_machine, wait_seconds, gives_up_nodes } => {
                 self.recover(*is_new_machine, Duration::from_secs(*wait_seconds), *gives_up_nodes).boxed()

@@ -228,7 +228,7 @@ fn an_address_in_use_is_refused_or_reported() {
         if view["holder"] == "s1" { Ok(()) } else { Err(view.to_string()) }
     });
     cluster.hosts[server].kill9();
-    cluster.hosts[server].coracle(&["uninstall"]).unwrap();
+    cluster.hosts[server].coracle(&["uninstall", "--yes"]).unwrap();
     assert_eq!(output(&cluster.hosts[server], "nft", &["list", "ruleset"]), "");
 }
 

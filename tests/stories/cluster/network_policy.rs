@@ -153,6 +153,6 @@ fn policies_hold_across_nodes_from_the_first_packet_and_over_restarts() {
 
     assert!(tables(&cluster.hosts[agent]).contains("-policy-copy"));
     cluster.hosts[agent].stop();
-    cluster.hosts[agent].coracle(&["uninstall"]).unwrap();
+    cluster.hosts[agent].coracle(&["uninstall", "--yes"]).unwrap();
     assert_eq!(tables(&cluster.hosts[agent]), "");
 }

@@ -145,7 +145,7 @@ fn a_revoked_node_stays_out_across_a_restore_and_its_name_can_be_used_again() {
     }
     cluster.start(agent);
     assert!(cluster.hosts[agent].wait_for_end(60).contains("were revoked"));
-    cluster.hosts[agent].coracle(&["uninstall"]).unwrap();
+    cluster.hosts[agent].coracle(&["uninstall", "--yes"]).unwrap();
     cluster.start(agent);
     node_is(&mut cluster, 0, agent, "True");
     cluster.hosts[agent].coracle(&["certificate", "rotate"]).unwrap();
@@ -196,7 +196,7 @@ fn a_restore_on_a_reinstalled_machine_refuses_bad_input_without_a_trace_and_brin
     std::fs::write(&wrong, "ab".repeat(32)).unwrap();
     std::fs::write(&cut, &std::fs::read(snapshot).unwrap()[..1000]).unwrap();
     cluster.hosts[0].stop();
-    cluster.hosts[0].coracle(&["uninstall"]).unwrap();
+    cluster.hosts[0].coracle(&["uninstall", "--yes"]).unwrap();
 
     let restore =
         |file: &str, key: &str| cluster.hosts[0].coracle(&["snapshot", "restore", file, "--cluster-key", key]);

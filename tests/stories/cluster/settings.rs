@@ -61,7 +61,7 @@ fn a_name_is_free_as_soon_as_its_node_is_deleted() {
     node_is(&mut cluster, 0, agent, "True");
     cluster.hosts[agent].stop();
     let (data_dir, disk) = (cluster.hosts[agent].data_dir(), cluster.hosts[agent].data_dir().with_file_name("disk"));
-    cluster.hosts[agent].coracle(&["uninstall"]).unwrap();
+    cluster.hosts[agent].coracle(&["uninstall", "--yes"]).unwrap();
     std::fs::create_dir(&disk).unwrap();
     std::os::unix::fs::symlink(&disk, &data_dir).unwrap();
     cluster.start(agent);
@@ -83,6 +83,6 @@ fn a_name_is_free_as_soon_as_its_node_is_deleted() {
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     assert_eq!(files.split_whitespace().next(), Some("1024"), "an agent raises its limit of open files");
 
-    host.coracle(&["uninstall"]).unwrap();
+    host.coracle(&["uninstall", "--yes"]).unwrap();
     assert!(!disk.exists() && !data_dir.is_symlink(), "the data behind the link is gone");
 }

@@ -71,7 +71,8 @@ fn a_busy_application_is_backed_up_whole_and_restored_in_every_way() {
     assert_eq!(site.await_finding("volume-copy-kept")["command"], "coracle volume release default/files");
     site.volume("restore files --undo");
     assert!(files.join("newer").exists());
-    site.volume("release files");
+    site.refuses("release files", ".replaced-");
+    site.volume("release files --yes");
     assert_eq!((site.hidden(".replaced-"), site.findings()), (Vec::new(), Vec::new()));
     site.await_tidy();
 }

@@ -54,7 +54,7 @@ fn damage_is_repaired_from_the_volume_or_costs_one_file() {
     site.refuses("restore data", "coracle volume check --read-data");
     site.await_finding("volume-repository-failing");
     for _ in 0..2 {
-        site.refuses("check --read-data", "some backups of default/data are damaged");
+        site.refuses("check --read-data --yes", "some backups of default/data are damaged");
     }
     assert_eq!(site.row("data")["lastBackup"], oldest);
     assert_eq!(site.backups_in_state("failed").len(), 2);
@@ -71,7 +71,9 @@ fn damage_is_repaired_from_the_volume_or_costs_one_file() {
 
     site.volume(&format!("restore data --backup {}", salvaged[1]["id"].as_str().unwrap()));
     assert_eq!(std::fs::read(folder.join("letter")).unwrap(), b"text");
-    site.volume("check --discard-damaged");
+    site.refuses("check --read-data", "add --yes");
+    site.refuses("check --discard-damaged", "add --yes");
+    site.volume("check --discard-damaged --yes");
     run(site.restic().args(["check", "--read-data"]));
 
     std::fs::create_dir(site.path("other")).unwrap();

@@ -62,7 +62,7 @@ fn an_administrator_brings_a_deleted_volume_back_but_not_to_a_stranger() {
     site.kubectl(&step);
     site.restart(0);
     assert_eventually!(120, "the node responds", site.try_volume("deleted"));
-    site.refuses(&format!("purge {first}"), "being brought back");
+    site.refuses(&format!("purge {first} --yes"), "being brought back");
     site.cluster.apply(0, &claim("default", "db").to_string());
     site.volume(&format!("undelete {first}"));
     assert_eq!(site.bound_content("default", "db"), "first");
@@ -80,9 +80,10 @@ fn an_administrator_brings_a_deleted_volume_back_but_not_to_a_stranger() {
     site.volume("undelete shop/orders --to-namespace shop");
     assert_eq!(site.bound_content("shop", "orders"), "orders");
     site.delete_all("namespace/shop");
-    site.volume("purge --all -n shop");
+    site.refuses("purge --all", "add --yes");
+    site.volume("purge --all -n shop --yes");
     assert_eq!(site.deleted("/origin/claim"), ["db", "db"]);
-    site.volume("purge --all");
+    site.volume("purge --all --yes");
     assert_eq!(site.hidden(""), Vec::<PathBuf>::new());
 }
 
@@ -121,6 +122,6 @@ fn a_full_disk_purges_the_largest_namespace_and_an_uninstall_the_rest() {
         if left == ["db", "b"] { Ok(()) } else { Err(format!("{left:?}")) }
     });
     site.cluster.hosts[0].kill9();
-    site.cluster.hosts[0].coracle(&["uninstall"]).unwrap();
+    site.cluster.hosts[0].coracle(&["uninstall", "--yes"]).unwrap();
     assert_eq!(std::fs::read_dir(storage).unwrap().count(), 0);
 }

@@ -176,13 +176,13 @@ fn kills_of_agents_jobs_and_leaders_lose_nothing_and_leave_nothing_frozen() {
                 site.folder("files").join(format!("round-{}", round - 1)).exists()
                     && !site.folder("files").join(&mark).exists()
             );
-            site.volume("release db files");
+            site.volume("release db files --yes");
         }
         if kills == count("KILLS", 50) {
             break;
         }
     }
-    site.volume("release db files");
+    site.volume("release db files --yes");
     site.await_tidy();
     assert_eq!((site.hidden(".replaced-").len(), site.hidden("pvc-").len()), (0, 2));
     site.volume("check");
@@ -219,7 +219,7 @@ fn a_full_disk_and_an_unreachable_bucket_cost_no_pod_and_no_good_backup() {
     assert_eq!(site.json("restore db --as trial --node s1")["status"]["backups"][0]["id"], good);
     site.volume("move media --to s1");
     site.refuses("move media --to a1", "free disk space");
-    site.volume("release media");
+    site.volume("release media --yes");
     std::fs::remove_file(db.join("large")).unwrap();
 
     // The copy gives way when the application needs the room during an upload that hangs.
@@ -279,7 +279,7 @@ fn a_group_that_is_half_restored_stays_stopped_until_the_restore_is_repeated() {
         ([true, false], String::new())
     );
     site.refuses("move a --to s1", "holds the volume");
-    site.refuses("release a", "holds the volume");
+    site.refuses("release a --yes", "holds the volume");
     site.refuses("restore b --undo", "name all of them");
 
     site.kubectl("delete deployment/intruder --cascade=foreground");

@@ -59,7 +59,7 @@ fn an_application_moves_with_all_its_claims_and_can_return() {
 
     site.kubectl("delete deployment/app pvc/db pvc/files");
     assert_eventually!(120, "the former copies go with their volumes", {
-        let _ = site.try_volume("purge --all");
+        let _ = site.try_volume("purge --all --yes");
         let left = (site.hidden(""), site.kubectl("get pv -oname"));
         if left.0.is_empty() && left.1.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });

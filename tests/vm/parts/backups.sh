@@ -44,7 +44,7 @@ restore_with_quota() {
 	eventually 600 app_is_ready
 	in_app test ! -e /v/newer -a -s /v/large
 	in_app df -m /v | awk 'NR == 2 { print; exit $2 != 240 }'
-	on 1 'test -e /storage/.replaced-*/newer && coracle volume release data && coracle volume purge --all && ! ls -A /storage | grep -v ^pvc-'
+	on 1 'test -e /storage/.replaced-*/newer && coracle volume release data --yes && coracle volume purge --all --yes && ! ls -A /storage | grep -v ^pvc-'
 }
 part_backups() {
 	vm up "$prefix-1" --mem 1536M

@@ -11,14 +11,14 @@ start_later() {
 	works_beside "$@"
 }
 install_later() {
-	on 1 'coracle uninstall'
+	on 1 'coracle uninstall --yes'
 	docker_works
 	on 1 '! grep coracle /sys/kernel/security/apparmor/profiles && ! ls /etc/systemd/system | grep coracle'
 	set_up
 	works_beside "$@"
 }
 inside_docker() {
-	on 1 'cp /usr/local/bin/coracle /srv/coracle && coracle uninstall
+	on 1 'cp /usr/local/bin/coracle /srv/coracle && coracle uninstall --yes
 		docker run -d --name node --hostname node --privileged --tmpfs /run -v /var/lib/coracle -v /srv/coracle:/coracle:ro busybox /coracle server'
 	eventually 600 on 1 'docker exec node /coracle ready'
 	on 1 'docker exec -i node /busybox sh -c "/busybox mkdir -p /var/lib/coracle/server/manifests; /busybox cat >/var/lib/coracle/server/manifests/web.yaml"' <examples/web.yaml

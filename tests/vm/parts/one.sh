@@ -46,7 +46,7 @@ left_behind() { # everything of an instance that can be seen on a machine, and n
 		ls -d /var/lib/coracle /etc/coracle /run/coracle /usr/local/bin/coracle /etc/systemd/system/*coracle* /etc/systemd/system/*/*coracle* 2>/dev/null; ip route show table all | grep -E "10\.4[23]\."; ls /run/netns 2>/dev/null; true'
 }
 uninstall() {
-	on 1 'coracle uninstall'
+	on 1 'coracle uninstall --yes'
 	local left; left=$(left_behind)
 	[ -z "$left" ] || { echo "left behind:"; echo "$left"; return 1; }
 }

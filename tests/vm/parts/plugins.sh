@@ -91,7 +91,7 @@ containerd_survives_reboot() {
 }
 containerd_is_left_clean() {
 	on 1 'rm /etc/coracle/config.yaml.d/*'
-	on 1 'coracle uninstall'
+	on 1 'coracle uninstall --yes'
 	if left_behind | grep -vx /etc/coracle; then return 1; fi
 	on 1 '! { ctr -n k8s.io containers list -q; systemctl list-units --no-legend "coracle*"; ls /run/systemd/system.control /etc/cni/net.d | grep coracle; } | grep .'
 }

@@ -200,7 +200,8 @@ pub async fn tear_down(host: &VolumeHost, uid: &str) -> Result<(), VolumeError> 
     }
     // They keep the devices busy.
     let sub_paths = host.pods_dir.join(uid).join("volume-subpaths");
-    host.exclusively(&format!("subpaths of {uid}"), move || Ok(mounts::detach_below(&sub_paths)?)).await?;
+    let detach = move || Ok(mounts::separate_below(&sub_paths).and_then(|()| mounts::detach_below(&sub_paths))?);
+    host.exclusively(&format!("subpaths of {uid}"), detach).await?;
     let mut calls = Vec::new();
     for (key, volume) in &volumes {
         calls.push(unpublish(host, key, volume).boxed());

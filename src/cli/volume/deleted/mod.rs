@@ -28,7 +28,7 @@ pub(super) enum Command {
         /// Purge all deleted volumes, in --namespace if given
         #[arg(long)]
         all: bool,
-        /// Purge without prompting; the prompt appears only on a terminal
+        /// Do not ask for confirmation; required without a terminal
         #[arg(long, short)]
         yes: bool,
     },
@@ -91,10 +91,8 @@ fn purge(client: &Client, chosen: &[&Found], is_confirmed: bool, report: &mut dy
         report("No deleted volumes were found.".to_owned());
         return Ok(());
     }
-    if !is_confirmed {
-        let names: Vec<_> = chosen.iter().map(ToString::to_string).collect();
-        terminal::confirm(&format!("The data of {} is deleted for good. Continue?", names.join(", ")))?;
-    }
+    let list = terminal::lines(chosen);
+    terminal::consent(is_confirmed, &format!("The data of these volumes will be deleted for good:{list}"))?;
     let mut failures = Vec::new();
     for found in chosen {
         match client.send(Method::DELETE, &found.path(), &()) {

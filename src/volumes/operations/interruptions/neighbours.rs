@@ -178,7 +178,7 @@ async fn a_backup_that_waits_for_a_check_or_for_its_turn_leaves_its_claims_to_ot
         for order in obstacles.iter().chain([&backup()]) {
             assert_eq!(site.perform(order).await.phase, Phase::Running);
         }
-        let status = site.perform(&Order::Release { claims: vec![claim("data")] }).await;
+        let status = site.perform(&Order::Release { claims: vec![claim("data")], only: None }).await;
         assert_eq!(status.phase, Phase::Succeeded, "{text}: {}", status.message);
     }
 }

@@ -1,5 +1,6 @@
 //! Runs the `sh` blocks of the guide's recovery procedures line by line. Only placeholders and paths are replaced, and the
-//! harness stands in for `systemctl`. A line whose comment says "on the machine" runs on the host `NAME`.
+//! harness stands in for `systemctl` and for the reader who confirms an uninstallation. A line whose comment says "on the machine"
+//! runs on the host `NAME`.
 
 use std::path::Path;
 
@@ -39,6 +40,7 @@ fn shell(host: &Host, script: &str) -> String {
 
 fn follow(cluster: &mut Cluster, host: usize, block: &str, values: &[(&str, &str)]) -> String {
     let (mut output, mut exports) = (String::new(), String::new());
+    let block = block.replace("coracle uninstall", "coracle uninstall --yes");
     for (line, comment) in block.lines().map(|line| line.split_once('#').unwrap_or((line, ""))) {
         let fill = |word| values.iter().find(|(placeholder, _)| *placeholder == word).map_or(word, |(_, value)| *value);
         let words: Vec<&str> = line.split_whitespace().map(fill).collect();
@@ -131,7 +133,7 @@ fn a_lost_majority_is_recovered_and_machines_are_removed() {
     assert!(decline("coracle uninstall").contains("no majority (1 of 2 servers)"));
     assert!(decline(&format!("coracle snapshot restore {}", save(&cluster, 1))).contains("[y/N]"));
     follow(&mut cluster, 0, &blocks("add-machines.md", "Remove a server")[0], &[("NAME", "s2")]);
-    assert!(!shell(&cluster.hosts[1], "coracle uninstall").contains("majority"));
+    assert!(!shell(&cluster.hosts[1], "coracle uninstall --yes").contains("majority"));
     agree(&cluster, &[0], &["early", "late"]);
 }
 

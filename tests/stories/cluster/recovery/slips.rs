@@ -238,7 +238,7 @@ fn snapshots_from_before_a_restore_are_listed_last_bounded_and_pruned() {
     cluster.start(0);
     let left = || old.iter().filter(|path| path.exists()).count();
     assert_eventually!(60, "25 stay", if left() == 25 { Ok(()) } else { Err(left().to_string()) });
-    cluster.hosts[0].coracle(&["snapshot", "prune", "--keep=1"]).unwrap();
+    cluster.hosts[0].coracle(&["snapshot", "prune", "--keep=1", "--yes"]).unwrap();
     assert_eq!(left(), 0);
 }
 
