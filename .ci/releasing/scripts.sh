@@ -69,7 +69,7 @@ stop_node() {
 	else
 		# It fails if no node was ever started.
 		/usr/bin/coracle stop-pods >/dev/null 2>&1 || true
-		/usr/bin/coracle uninstall --keep-data >/dev/null || echo "failed to stop Coracle completely; a reboot removes what is left" >&2
+		/usr/bin/coracle uninstall --keep-data --yes >/dev/null || echo "failed to stop Coracle completely; a reboot removes what is left" >&2
 	fi
 	# An unreadable configuration ends that command before it stops the service.
 	for service in $SERVICES; do
@@ -92,17 +92,19 @@ stop_node_keeping_links() {
 	done
 }
 
-# Deletes the configuration and the default data directory. Another data directory may hold unrelated files, so it stays.
+# Deletes the configuration. The data stays, because nobody has been asked about volumes and snapshots.
 purge() {
 	# These paths are in use again.
 	! installed_by_script || return 0
 	for service in $SERVICES; do
 		rm -f "$LINKS/$service.service" "/etc/systemd/system/$service.service.env"
 	done
-	rm -rf /etc/coracle
-	if [ -L "$DATA_DIR" ] || grep -qs " ${DATA_DIR}[ /]" /proc/self/mounts; then
-		echo "$DATA_DIR is a link or has mounted file systems, and was not removed" >&2
+	if grep -qs " $(readlink -f /etc)/coracle[ /]" /proc/self/mounts; then
+		echo "/etc/coracle has mounted file systems, and was not removed" >&2
 	else
-		rm -rf "$DATA_DIR"
+		rm -rf /etc/coracle
+	fi
+	if [ -e "$DATA_DIR" ] && ! rmdir "$DATA_DIR" 2>/dev/null; then
+		echo "$DATA_DIR was not removed: it may hold volumes, snapshots and keys" >&2
 	fi
 }

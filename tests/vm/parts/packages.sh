@@ -32,8 +32,8 @@ deb_installs_again() {
 	eventually 600 page
 }
 deb_is_purged() {
-	on 1 'dpkg --purge coracle && [ ! -e /usr/lib/coracle ]'
-	! left_behind | grep .
+	on 1 'dpkg --purge coracle && [ ! -e /usr/lib/coracle ] && [ -s /var/lib/coracle/server/token ]'
+	! left_behind | grep -vx /var/lib/coracle
 }
 
 image_runs() {
@@ -57,6 +57,6 @@ part_packages() {
 	story "an upgrade of the deb restarts the service and keeps the pods" deb_upgrades
 	story "a removal stops everything and keeps the data" deb_is_removed
 	story "a new installation continues with that data" deb_installs_again
-	story "a purge leaves nothing behind" deb_is_purged
+	story "a purge leaves only the data" deb_is_purged
 	story "the image runs the example under containerd" image_runs
 }
