@@ -268,7 +268,7 @@ impl Running {
         let (node, ports) = (cluster.node.clone(), settings.node.metrics);
         let has_metrics_ports = [ports.controller_manager, ports.scheduler].map(|own| own.or(ports.all).is_some());
         let (data_dir, findings) = (settings.data_dir.clone(), settings.node.findings.clone());
-        let disabled_manifests = settings.disabled_manifests.clone();
+        let (name, disabled_manifests) = (settings.node.name.clone(), settings.disabled_manifests.clone());
         let ranges = settings.service_cidr.iter().chain(&settings.cluster_cidr).map(ToString::to_string);
         let no_proxy = ranges.chain([".svc".to_owned(), format!(".{}", settings.cluster_domain)]).collect();
         let own_taints = settings.agent.then(|| settings.node.taints.iter().map(|taint| taint.key.clone()).collect());
@@ -295,7 +295,7 @@ impl Running {
             metrics_services::start(term, &own, &node, has_metrics_ports);
             let writer = node.clone();
             let on_change = move || client_writes::note_accepted(&writer);
-            manifests::start(term, &api, &data_dir, &disabled_manifests, &findings, on_change);
+            manifests::start(term, &api, (&name, &data_dir), &disabled_manifests, &findings, on_change);
             if let Some(helm) = &helm {
                 coracle_helm::start(term, helm.clone());
             }

@@ -98,7 +98,11 @@ pub fn list(root: &Path) -> OrdMap<PathBuf, Source> {
                 }
                 Ok(data) if data.is_file() && is_manifest => text::read(path).map_err(Error::without_file),
                 Err(error) if is_manifest => Err(error.into()),
-                _ => continue,
+                _ if names.contains(&path.with_added_extension("skip")) => continue,
+                _ => match yaml::misnamed_manifest(path) {
+                    Some(error) => Err(error),
+                    None => continue,
+                },
             };
             found.insert(path.clone(), source);
         }

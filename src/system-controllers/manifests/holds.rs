@@ -12,6 +12,8 @@ pub enum Hold<'a> {
     Contains(&'a ObjectRef),
     /// The object may have moved into this file.
     BrokenFile(&'a Path),
+    /// This server's copy of the file has never declared it.
+    OtherServer,
 }
 
 impl fmt::Display for Hold<'_> {
@@ -19,6 +21,9 @@ impl fmt::Display for Hold<'_> {
         match self {
             Hold::Contains(object) => write!(f, "{object} is still declared and would be deleted with it"),
             Hold::BrokenFile(path) => write!(f, "{} has an error and may need it", path.display()),
+            Hold::OtherServer => {
+                f.write_str("another server's copy of the file declared it, so only kubectl deletes it")
+            }
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `DATA/server/manifests`: what files there describe is applied to the cluster, kept current and cleaned, as k3s does it.
 //!
-//! The leader does it, with its own folder: give all servers the same files. What a file has lacked for a minute is deleted.
+//! The leader does it, with its own folder: give all servers the same files (`record` says what happens otherwise).
+//! What a file has lacked for a minute is deleted.
 //! The objects of a file that is gone stay. `NAME.skip` beside a file has it ignored.
 //!
 //! The ConfigMap `kube-system/manifest-<file>` lists what a file has brought, and its events say what went wrong.
@@ -11,9 +12,11 @@ mod fields;
 mod holds;
 mod message;
 mod pruning;
+mod record;
 #[cfg(test)]
 mod tests;
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -35,8 +38,10 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use self::document::{ObjectRef, Source, parse};
+use self::holds::Hold;
 use self::message::plain_words;
-use self::pruning::{Absences, Decision, Reading};
+use self::pruning::{Absences, Decision, KeepReason, Reading};
+use self::record::{Record, Version};
 use super::objects;
 
 /// How often the folder is read.
@@ -59,7 +64,7 @@ pub fn folder(data_dir: &Path) -> PathBuf {
 pub fn start(
     term: &Term,
     api: &ApiServer,
-    data_dir: &Path,
+    (server, data_dir): (&str, &Path),
     disabled: &[String],
     findings: &Findings,
     on_change: impl Fn() + Clone + Send + Sync + 'static,
@@ -68,10 +73,12 @@ pub fn start(
     if let Err(error) = std::fs::create_dir_all(&folder) {
         tracing::warn!(%error, folder = %folder.display(), "failed to create the manifests directory");
     }
+    let server = server.to_owned();
     let disabled: Vec<PathBuf> = disabled.iter().map(|name| folder.join(name)).collect();
     term.start_task("manifests", move || {
         // A new leader applies everything once: its files are the ones that count now.
         let mut manifests = Manifests::new(&api, findings.clone());
+        manifests.server.clone_from(&server);
         manifests.disabled.clone_from(&disabled);
         manifests.on_change = Box::new(on_change.clone());
         let folder = folder.clone();
@@ -100,6 +107,8 @@ pub fn unapplied(folder: &Path, objects: &Objects) -> Option<Finding> {
 struct Manifests {
     api: ApiServer,
     client: Client,
+    /// The name of this server.
+    server: String,
     findings: Findings,
     files: OrdMap<PathBuf, Applied>,
     /// A file that is missing or cannot be applied has no entry, so its delays start again.
@@ -143,6 +152,7 @@ impl Manifests {
         Manifests {
             api: api.clone(),
             client: client(api, Identity::apiserver()),
+            server: String::new(),
             findings,
             files: OrdMap::new(),
             absences: OrdMap::new(),
@@ -204,7 +214,7 @@ impl Manifests {
         }
         self.is_first_step = false;
         self.owners = owners;
-        if changed.is_empty() && !has_lost_files {
+        if changed.is_empty() && !has_lost_files && self.postponed.is_empty() {
             return;
         }
         // After all were applied: an object may have moved from one file to another.
@@ -225,7 +235,7 @@ impl Manifests {
         self.review_postponed(folder, read_at).await;
     }
 
-    /// A change of one file may release the deletions of another, which is not applied again for that.
+    /// A change of another file, or a deletion with kubectl, may release what a file holds. It is not applied again for that.
     async fn review_postponed(&mut self, folder: &Path, read_at: Instant) {
         for (path, objects) in self.postponed.clone() {
             let name = record_name(path.strip_prefix(folder).unwrap_or(&path));
@@ -261,13 +271,14 @@ impl Manifests {
         ignored: &mut Vec<String>,
     ) -> anyhow::Result<Vec<ObjectRef>> {
         let text = source.clone()?;
+        let version = self.version_of(path, &text).await;
         let objects = coracle_tasks::spawn_blocking(move || parse(&text)).await??;
         let places: Vec<_> = objects.iter().map(|(_, object)| self.locate(object)).collect();
         let refs: Vec<ObjectRef> = places.iter().flatten().cloned().collect();
         // Written first, so that nothing is forgotten if this process ends half-way.
-        let mut all = self.recorded(name).await?;
-        all.extend(refs.iter().cloned());
-        self.record(name, path, all).await?;
+        let mut record = self.recorded(name).await?;
+        record.add(version, &refs)?;
+        self.record(name, path, record).await?;
         let mut errors = Vec::new();
         for ((line, mut object), place) in objects.into_iter().zip(places) {
             let place = match place {
@@ -287,6 +298,13 @@ impl Manifests {
         Ok(refs)
     }
 
+    async fn version_of(&self, path: &Path, text: &str) -> Version {
+        let metadata = if self.is_disabled(path) { None } else { tokio::fs::metadata(path).await.ok() };
+        // A time in the future would make every later edit on another server look older.
+        let modified = metadata.map(|data| data.mtime().min(jiff::Timestamp::now().as_second()));
+        Version { server: self.server.clone(), digest: hex::encode(Sha256::digest(text)), modified }
+    }
+
     async fn apply_object(&self, file: &Path, path: &str, object: &Value) -> anyhow::Result<()> {
         if !self.edited.contains(file) {
             return objects::apply(&self.client, path, object).await;
@@ -304,14 +322,17 @@ impl Manifests {
         Some(object["metadata"]["resourceVersion"].clone())
     }
 
-    /// As k3s. In an upgraded cluster that would create objects that were refused so far.
+    /// As k3s, unless the field is a slip. In an upgraded cluster that would create objects that were refused so far.
     async fn drop_unknown_fields(
         &self,
         place: &ObjectRef,
         object: &mut Value,
         ignored: &mut Vec<String>,
     ) -> anyhow::Result<()> {
-        let Some(fields) = fields::remove_unknown(&self.api, place, object) else { return Ok(()) };
+        let Some((fields, slip)) = fields::remove_unknown(&self.api, place, object) else { return Ok(()) };
+        if let Some(slip) = slip {
+            anyhow::bail!("{place}: {slip}");
+        }
         let (default, system) = (WiderDefault::ManifestFields, objects::get(&self.client, NAMESPACE_PATH).await?);
         anyhow::ensure!(
             default.is_on_in(&system.unwrap_or_default()),
@@ -329,14 +350,25 @@ impl Manifests {
         let records = records.project(Some::<Value>).await?.complete()?;
         let (own, others): (Vec<&Value>, Vec<&Value>) =
             records.iter().partition(|record| record["metadata"]["name"] == name);
-        let declared = [reading.objects.clone(), self.declared(&others)].concat();
+        let mut record = own.first().map(|map| Record::of(map)).unwrap_or_default();
+        let mut foreign = Vec::new();
+        if reading.is_disabled {
+            record.foreign.clear();
+        }
+        for object in std::mem::take(&mut record.foreign) {
+            match objects::get(&self.client, &object.path()).await? {
+                Some(_) => foreign.push(object),
+                None => record.objects.retain(|other| *other != object),
+            }
+        }
+        let declared = [reading.objects.clone(), self.declared(&others), foreign.clone()].concat();
         let left_behind = self.left_behind(&others);
-        let (own, others) = (objects_of(&own), objects_of(&others));
+        let others = objects_of(&others);
         let now = Instant::now();
         let (mut absences, mut waiting, mut expired) = (Absences::new(), Vec::new(), Vec::new());
-        let mut held = Vec::new();
+        let (mut held, mut with_data) = (Vec::new(), Vec::new());
         let mut reasons = Vec::new();
-        for object in own {
+        for object in std::mem::take(&mut record.objects) {
             // Removing a file deletes none of its objects, so whatever contains them leaves the record undeleted.
             if left_behind.iter().any(|inner| holds::contains(&object, inner)) {
                 continue;
@@ -345,7 +377,10 @@ impl Manifests {
             let decision = pruning::decide(&object, &reading, &others, since);
             // A held object does not count as absent, so its delay starts when the hold ends.
             if !matches!(decision, Decision::Keep(_))
-                && let Some(hold) = holds::find(&object, &declared, &self.broken)
+                && let Some(hold) = foreign
+                    .contains(&object)
+                    .then_some(Hold::OtherServer)
+                    .or_else(|| holds::find(&object, &declared, &self.broken))
             {
                 reasons.extend((reasons.len() < MAX_ERRORS).then(|| format!("{object}, because {hold}")));
                 held.push(object);
@@ -354,6 +389,8 @@ impl Manifests {
             match decision {
                 Decision::Keep(reason) => {
                     tracing::trace!(%object, ?reason, manifest = name, "keeping an object of a manifest");
+                    // In the record it protects its Namespace.
+                    with_data.extend((reason == KeepReason::HoldsData).then_some(object));
                     continue;
                 }
                 Decision::Wait => waiting.push(object.clone()),
@@ -381,7 +418,9 @@ impl Manifests {
         for (object, _) in &expired {
             absences.remove(object);
         }
-        self.record(name, path, [reading.objects, waiting, held].concat()).await
+        record.foreign = foreign.into_iter().filter(|object| held.contains(object)).collect();
+        record.objects = [reading.objects, waiting, held, with_data].concat();
+        self.record(name, path, record).await
     }
 
     /// The objects in these records, without those that have lost their file or await their deletion.
@@ -468,19 +507,17 @@ impl Manifests {
         Ok(ObjectRef { api_version, plural: resource.plural.to_string(), namespace, name })
     }
 
-    async fn recorded(&self, name: &str) -> anyhow::Result<Vec<ObjectRef>> {
-        let record = objects::get(&self.client, &format!("{CONFIG_MAPS}/{name}")).await?;
-        Ok(objects_of(&record.iter().collect::<Vec<_>>()))
+    async fn recorded(&self, name: &str) -> anyhow::Result<Record> {
+        Ok(Record::of(&objects::get(&self.client, &format!("{CONFIG_MAPS}/{name}")).await?.unwrap_or_default()))
     }
 
-    async fn record(&self, name: &str, source: &Path, mut objects: Vec<ObjectRef>) -> anyhow::Result<()> {
-        objects.sort();
-        objects.dedup();
-        let objects: Vec<String> = objects.iter().map(ToString::to_string).collect();
+    async fn record(&self, name: &str, source: &Path, record: Record) -> anyhow::Result<()> {
+        let mut data = record.into_data();
+        data["source"] = source.display().to_string().into();
         let map = json!({
             "apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": name, "namespace": "kube-system", "labels": {LABEL: "true"}},
-            "data": {"source": source.display().to_string(), "objects": objects.join("\n")},
+            "data": data,
         });
         objects::apply(&self.client, &format!("{CONFIG_MAPS}/{name}"), &map).await.context("record the manifest")
     }
@@ -511,11 +548,15 @@ impl Manifests {
             }
             self.event(name, kind, reason, &message).await;
         }
-        let finding = error.as_ref().map(|error| {
-            let remedy = "correct or remove the file; it is reapplied automatically";
+        let what = match &error {
+            Some(error) => Some(format!("manifest {file} is not applied: {error}")),
+            None if ignored.is_empty() => None,
+            None => Some(format!("manifest {file} is applied without its unknown fields: {}", ignored.join("; "))),
+        };
+        let finding = what.map(|what| {
             // The subject of its events.
             let record = Reference::new("v1", "ConfigMap", "kube-system", name);
-            Finding::new(format!("manifest {file} is not applied: {error}"), remedy).about(record)
+            Finding::new(what, "correct or remove the file; it is reapplied automatically").about(record)
         });
         self.findings.set_for(Code::ManifestFailed, path.display(), finding);
         let failure = error.map(|error| (error, Instant::now() + delay.delay()));
@@ -557,6 +598,5 @@ fn postponement_key(path: &Path) -> String {
 }
 
 fn objects_of(records: &[&Value]) -> Vec<ObjectRef> {
-    let lines = records.iter().filter_map(|record| record["data"]["objects"].as_str()).flat_map(str::lines);
-    lines.filter_map(|line| line.parse().ok()).collect()
+    records.iter().flat_map(|record| Record::of(record).objects).collect()
 }

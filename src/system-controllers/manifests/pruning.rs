@@ -40,6 +40,8 @@ pub enum KeepReason {
     InAnotherFile,
     /// The API refuses to delete it, which would hold back the remaining objects for good.
     Permanent,
+    /// `--disable` turns an application off, and removing the flag must bring it back with its data.
+    HoldsData,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +60,8 @@ pub fn decide(object: &ObjectRef, reading: &Reading, others: &[ObjectRef], absen
         Decision::Keep(KeepReason::InAnotherFile)
     } else if is_permanent(object) {
         Decision::Keep(KeepReason::Permanent)
+    } else if reading.is_disabled && holds_data(object) {
+        Decision::Keep(KeepReason::HoldsData)
     } else if reading.is_disabled {
         Decision::Delete(DeleteReason::FileDisabled)
     } else if has_expired(absent_since, reading.at) {
@@ -70,6 +74,11 @@ pub fn decide(object: &ObjectRef, reading: &Reading, others: &[ObjectRef], absen
 /// Whether the delay of an absent object was over when its file was read.
 pub fn has_expired(absent_since: Instant, read_at: Instant) -> bool {
     absent_since + DELAY <= read_at
+}
+
+fn holds_data(object: &ObjectRef) -> bool {
+    ["customresourcedefinitions", "namespaces", "persistentvolumeclaims", "persistentvolumes", "volumesnapshots"]
+        .contains(&object.plural.as_str())
 }
 
 fn is_permanent(object: &ObjectRef) -> bool {
@@ -92,11 +101,14 @@ mod tests {
             ("default", 60, true, Decision::Keep(KeepReason::Permanent)),
             ("lost", 59, false, Decision::Wait),
             ("lost", 60, false, Decision::Delete(DeleteReason::StayedAbsent)),
-            ("lost", 0, true, Decision::Delete(DeleteReason::FileDisabled)),
+            ("lost", 60, true, Decision::Keep(KeepReason::HoldsData)),
         ] {
             let at = since + Duration::from_secs(seconds);
             let reading = Reading { objects: vec![object("own")], at, is_disabled };
             assert_eq!(decide(&object(name), &reading, &[object("moved")], since), expected, "{name} {seconds}");
         }
+        let reading = Reading { objects: Vec::new(), at: since, is_disabled: true };
+        let decision = decide(&"v1 services default/web".parse().unwrap(), &reading, &[], since);
+        assert_eq!(decision, Decision::Delete(DeleteReason::FileDisabled));
     }
 }

@@ -104,7 +104,8 @@ async fn a_failure_is_a_finding_until_the_file_is_mended_or_removed() {
     let findings = folder.step().await;
     let expected = [
         "manifest a.yaml is not applied: line 2: invalid YAML: did not find expected ',' or '}'",
-        "manifest b.yaml is not applied: line 1: the text is neither UTF-8 nor UTF-16; save the file as UTF-8",
+        "manifest b.yaml is not applied: line 1: the text is neither UTF-8 nor UTF-16 with a byte order mark; \
+         save the file as UTF-8",
         "manifest c.yaml is not applied: document at line 1: no matches for kind \"HelmChart\" in version \
          \"helm.cattle.io/v1\"; check the spelling, and that --disable-helm-controller is not set",
         "manifest d.yaml is not applied: document at line 2: v1 secrets default/s: .stringData.pin: expected a string; \
@@ -151,24 +152,35 @@ fn a_file_that_only_a_follower_has_is_a_finding() {
 }
 
 #[tokio::test]
-async fn unknown_fields_are_dropped_with_an_event_unless_the_cluster_was_upgraded() {
+async fn unknown_fields_are_dropped_with_a_finding_unless_the_cluster_was_upgraded() {
     let mut folder = Folder::new().await;
-    folder.write("a.yaml", map("typo") + "lables: {a: b}\n");
+    folder.write("a.yaml", map("typo") + "comment: {a: b}\n");
     assert!(folder.step().await[0].contains("manifest-fields=true"));
     assert_eq!(folder.data("typo").await, Value::Null);
     let on = json!({"metadata": {"annotations": {WiderDefault::ManifestFields.annotation(): "true"}}});
     folder.api.send("PATCH", NAMESPACE_PATH, &[("content-type", "application/merge-patch+json")], on).await;
-    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {containers: [{name: c, image: i, port: 1}]}}";
-    folder.write("a.yaml", map("typo") + "lables: {a: b}\n---\n" + pod);
-    assert_eq!(folder.step().await, [""; 0]);
+    let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {containers: [{name: c, image: i, flavour: 1}]}}";
+    folder.write("a.yaml", map("typo") + "comment: {a: b}\n---\n" + pod);
+    assert!(folder.step().await[0].contains("applied without its unknown fields"));
     assert_eq!(folder.data("typo").await, json!({"a": "one"}));
     let events = folder.api.get(EVENTS).await.1.to_string();
-    assert!(events.contains("v1 pods default/p: ignoring .spec.containers[0].port"), "{events}");
+    assert!(events.contains("v1 pods default/p: ignoring .spec.containers[0].flavour"), "{events}");
 
     // A retry reports nothing twice.
     folder.manifests.files.values_mut().for_each(|file| file.failure = Some((String::new(), Instant::now())));
     folder.step().await;
     assert_eq!(folder.api.get(EVENTS).await.1.to_string().matches("UnknownFields").count(), 2);
+
+    for (field, remedy) in [
+        ("volumes: [{name: v, persistentVolumeclaim: {claimName: a}}]", "the nearest is persistentVolumeClaim"),
+        ("volumeMounts: []", "check its indentation"),
+        ("hostname:a", "a colon and a space"),
+    ] {
+        folder.write("a.yaml", pod.replace("name: p", "name: q").replace("spec: {", &format!("spec: {{{field}, ")));
+        let findings = folder.step().await;
+        assert!(findings[0].ends_with(remedy), "{findings:?}");
+        assert_eq!(folder.api.get("/api/v1/namespaces/default/pods/q").await.0, 404);
+    }
 }
 
 #[tokio::test]
@@ -222,7 +234,7 @@ async fn each_lost_object_is_deleted_after_its_own_minute() {
     assert_eq!([folder.data("one").await, folder.data("two").await], [json!({"a": "one"}), Value::Null]);
     assert_eq!(folder.stay(30).await, [""; 0]);
     assert_eq!([folder.data("moved").await, folder.data("one").await], [json!({"a": "one"}), Value::Null]);
-    assert!(folder.manifests.recorded("manifest-a.yaml").await.unwrap().is_empty());
+    assert!(folder.manifests.recorded("manifest-a.yaml").await.unwrap().objects.is_empty());
     assert_eq!(folder.api.get(EVENTS).await.1.to_string().matches("PruningScheduled").count(), 2);
 }
 
@@ -308,4 +320,87 @@ async fn a_broken_file_postpones_the_deletions_that_it_may_concern() {
         folder.stay(30).await;
         assert_eq!(folder.data("moved").await, Value::Null);
     }
+}
+
+#[tokio::test]
+async fn a_forgotten_separator_or_a_mistaken_name_is_a_finding_and_deletes_nothing() {
+    for (name, content, expected) in [
+        ("a.yaml", map("one") + &map("two"), "a.yaml is not applied: line 7: duplicate key \"metadata\""),
+        ("a.yaml", map("two").replace("one", "!secret x"), "a.yaml is not applied: line 4: a: YAML drops"),
+        ("b.yaml.txt", map("one"), "b.yaml.txt is not applied: its name does not end in .yaml"),
+    ] {
+        let mut folder = Folder::new().await;
+        folder.write("a.yaml", map("one"));
+        folder.write("old.yaml.bak", map("two"));
+        folder.write("notes.txt", "These files are copied by a script.");
+        assert_eq!(folder.step().await, [""; 0]);
+        folder.write("a.yaml", "");
+        folder.write(name, content);
+        let findings = folder.stay(60).await.concat();
+        assert!(findings.contains(expected), "{findings}");
+        assert_eq!([folder.data("one").await, folder.data("two").await], [json!({"a": "one"}), Value::Null]);
+    }
+}
+
+#[tokio::test]
+async fn a_disabled_file_keeps_its_claims_and_namespaces() {
+    let mut folder = Folder::new().await;
+    let claim = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data, namespace: shop}, \
+                 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}";
+    let namespace = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}";
+    folder.write("app.yaml", format!("{}---\n{namespace}\n---\n{claim}", map("one")));
+    assert_eq!(folder.step().await, [""; 0]);
+    folder.manifests.disabled = vec![folder.dir.path().join("app")];
+    assert_eq!(folder.stay(60).await, [""; 0]);
+    assert_eq!(folder.data("one").await, Value::Null);
+    for path in ["/api/v1/namespaces/shop", "/api/v1/namespaces/shop/persistentvolumeclaims/data"] {
+        let (code, object) = folder.api.get(path).await;
+        assert_eq!((code, &object["metadata"]["deletionTimestamp"]), (200, &Value::Null), "{path}");
+    }
+}
+
+impl Folder {
+    /// Another server leads, whose copy of `a.yaml` was written `age` seconds ago.
+    fn lead(&mut self, server: &str, content: &str, age: u64) {
+        self.manifests = Manifests::new(&self.api.server, self.findings.clone());
+        self.manifests.server = server.to_owned();
+        self.write("a.yaml", content);
+        let file = fs::File::open(self.dir.path().join("a.yaml")).unwrap();
+        file.set_modified(std::time::SystemTime::now() - Duration::from_secs(age)).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_new_leader_neither_applies_an_older_copy_nor_prunes_what_its_copy_never_had() {
+    let mut folder = Folder::new().await;
+    folder.lead("s1", &[map("first"), map("second")].join("---\n"), 1000);
+    folder.step().await;
+    let changed = map("first").replace("one", "two");
+    folder.lead("s2", &changed, 2000);
+    assert!(folder.stay(60).await[0].contains("server s1 has applied a newer version"));
+    assert_eq!(folder.data("first").await, json!({"a": "one"}));
+
+    // The second round is a restart of the same server.
+    for _ in 0..2 {
+        folder.lead("s2", &changed, 0);
+        assert!(folder.stay(60).await[0].contains("default/second, because another server's copy"));
+        assert_eq!(
+            [folder.data("first").await, folder.data("second").await],
+            [json!({"a": "two"}), json!({"a": "one"})]
+        );
+    }
+    objects::delete(&folder.manifests.client, &format!("{MAPS}/second")).await.unwrap();
+    assert_eq!(folder.step().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_new_leader_with_the_same_copy_finishes_the_pruning() {
+    let mut folder = Folder::new().await;
+    folder.lead("s1", &map("one"), 0);
+    folder.step().await;
+    folder.write("a.yaml", "");
+    folder.step().await;
+    folder.lead("s2", "", 1000);
+    assert_eq!(folder.stay(60).await, [""; 0]);
+    assert_eq!(folder.data("one").await, Value::Null);
 }
