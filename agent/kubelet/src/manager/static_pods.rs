@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use coracle_apimachinery::redact::mark_key;
 use coracle_common::findings::{Code, Finding, Findings};
 use coracle_common::pod::containers;
 use coracle_schema::{text, yaml};
@@ -15,6 +16,8 @@ use tokio::io::unix::AsyncFd;
 
 /// Files are read this long after the last change: writers write in pieces.
 const SETTLE: Duration = Duration::from_millis(50);
+/// The folder within that of the pods with the last valid version of each file. Its pod runs while the file is refused.
+const ACCEPTED: &str = ".accepted";
 
 /// What changed in the folder.
 #[derive(Debug, Default)]
@@ -78,34 +81,50 @@ impl StaticPods {
     fn read(&mut self) -> Changed {
         let mut changed = Changed::default();
         let (mut current, mut faults) = (OrdMap::new(), OrdMap::new());
+        let (accepted, mut refused) = (self.folder.join(ACCEPTED), OrdSet::new());
         for entry in std::fs::read_dir(&self.folder).into_iter().flatten().flatten() {
             let path = entry.path();
             let hidden = entry.file_name().to_string_lossy().starts_with('.');
-            if hidden || !text::has_extension(&path, &["yaml", "yml", "json"]) || !path.is_file() {
-                continue;
-            }
             let key = path.display().to_string();
             let subject = format!("static pod {key}");
-            let fault = match load(&path, &self.node_name) {
-                Ok((pod, unused)) => {
+            let refusal = |error: text::Error| {
+                Finding::new(
+                    format!("{subject} is not applied: {}", error.without_file()),
+                    "correct or remove the file",
+                )
+            };
+            if hidden || !text::has_extension(&path, &["yaml", "yml", "json"]) || !path.is_file() {
+                faults.extend(yaml::misnamed_manifest(&path).map(|error| (key, refusal(error))));
+                continue;
+            }
+            let copy = accepted.join(entry.file_name());
+            let read = |file: &Path| {
+                let bytes = text::read_bytes(file)?;
+                load(&path, &bytes, &self.node_name).map(|loaded| (loaded, bytes))
+            };
+            match read(&path) {
+                Ok(((pod, unused), bytes)) => {
+                    keep_copy(&copy, &bytes);
+                    let finding = |(what, remedy)| (key, Finding::new(format!("{subject}: {what}"), remedy));
+                    faults.extend(unused.map(finding));
                     current.insert(path, pod);
-                    unused.then(|| {
-                        Finding::new(
-                            format!("{subject}: only the first document is used"),
-                            "put each pod in its own file",
-                        )
-                    })
                 }
                 Err(error) => {
-                    let what = format!("{subject} cannot run: {}", error.without_file());
-                    Some(Finding::new(what, "correct or remove the file"))
+                    faults.insert(key, refusal(error));
+                    let earlier = read(&copy).ok();
+                    refused.insert(path.clone());
+                    current.extend(earlier.map(|((pod, _), _)| (path, pod)));
                 }
-            };
-            faults.extend(fault.map(|fault| (key, fault)));
+            }
+        }
+        for copy in std::fs::read_dir(&accepted).into_iter().flatten().flatten() {
+            if !self.folder.join(copy.file_name()).exists() {
+                let _ = std::fs::remove_file(copy.path());
+            }
         }
         self.report(faults);
         self.known.retain(|path, uid| {
-            let same = current.get(path).is_some_and(|pod| containers::uid(pod) == uid);
+            let same = refused.contains(path) || current.get(path).is_some_and(|pod| containers::uid(pod) == uid);
             if !same {
                 changed.removed.push(uid.clone());
             }
@@ -127,6 +146,18 @@ impl StaticPods {
     }
 }
 
+fn keep_copy(copy: &Path, bytes: &[u8]) {
+    if std::fs::read(copy).is_ok_and(|kept| kept == bytes) {
+        return;
+    }
+    let folder = copy.parent().map_or(Ok(()), std::fs::create_dir_all);
+    if let Err(error) = folder.and_then(|()| coracle_common::files::write_durably(copy, bytes, 0o600)) {
+        tracing::warn!(%error, copy = %copy.display(), "failed to save a copy of a static pod");
+        // An older copy would bring back an older pod.
+        let _ = std::fs::remove_file(copy);
+    }
+}
+
 fn watch(folder: &Path) -> std::io::Result<AsyncFd<OwnedFd>> {
     let flags = AddWatchFlags::IN_CLOSE_WRITE
         | AddWatchFlags::IN_MOVED_TO
@@ -135,18 +166,41 @@ fn watch(folder: &Path) -> std::io::Result<AsyncFd<OwnedFd>> {
     coracle_common::files::watch(folder, flags)
 }
 
-/// The pod of a file, and whether further documents follow it. The uid follows from node, file and content: a changed file is
-/// another pod.
-fn load(path: &Path, node_name: &str) -> Result<(Pod, bool), text::Error> {
-    let bytes = text::read_bytes(path)?;
-    let content = text::decode(&bytes)?;
-    let mut pod: Pod = yaml::from_str(&content)?;
-    let has_more = !yaml::documents(&content).is_ok_and(|all| all.len() == 1);
+/// What a pod lacks of its file, and the remedy.
+type Unused = Option<(String, &'static str)>;
+
+/// The first key with a value that is not in `read`.
+fn unread_key<'a>(written: &'a yaml::Node, read: &serde_json::Value) -> Option<&'a yaml::Entry> {
+    match &written.content {
+        yaml::Content::Scalar { .. } => None,
+        yaml::Content::Sequence(items) => items.iter().enumerate().find_map(|(at, item)| unread_key(item, &read[at])),
+        yaml::Content::Mapping(entries) => entries.iter().find_map(|entry| match read.get(&entry.key) {
+            Some(inner) => unread_key(&entry.value, inner),
+            None => (!entry.value.is_null()).then_some(entry),
+        }),
+    }
+}
+
+/// The pod of a file. The uid follows from node, file and content: a changed file is another pod.
+fn load(path: &Path, bytes: &[u8], node_name: &str) -> Result<(Pod, Unused), text::Error> {
+    let documents = yaml::documents(&text::decode(bytes)?)?;
+    let mut pod: Pod = documents.first().map(yaml::Node::deserialize).transpose()?.unwrap_or_default();
+    let read = serde_json::to_value(&pod).unwrap_or_default();
+    let unused = match documents.first().and_then(|first| unread_key(first, &read)) {
+        _ if documents.len() > 1 => {
+            Some(("only the first document is used".to_owned(), "put each pod in its own file"))
+        }
+        Some(yaml::Entry { key, line, .. }) => Some((
+            format!("line {line}: {} is no field here", mark_key(key)),
+            "correct its spelling or its indentation",
+        )),
+        None => None,
+    };
     let required = |key: &str| text::Error::new(format!("{key}: Required value"));
     let mut digest = Sha256::new();
     digest.update(node_name.as_bytes());
     digest.update(path.as_os_str().as_encoded_bytes());
-    digest.update(&bytes);
+    digest.update(bytes);
     let hash = hex::encode(&digest.finalize()[..16]);
     let meta = &mut pod.metadata;
     let name = meta.name.as_deref().filter(|name| !name.is_empty()).ok_or_else(|| required("metadata.name"))?;
@@ -164,7 +218,7 @@ fn load(path: &Path, node_name: &str) -> Result<(Pod, bool), text::Error> {
     let taint = serde_json::json!({"operator": "Exists", "effect": "NoExecute"});
     let tolerations = spec.tolerations.get_or_insert_default();
     tolerations.extend(coracle_apimachinery::json::from_value(&taint).ok());
-    Ok((pod, has_more))
+    Ok((pod, unused))
 }
 
 #[cfg(test)]
@@ -207,8 +261,9 @@ mod tests {
         for (content, words) in [
             (
                 "spec:\n  containers: {name: c}",
-                "a.YAML cannot run: line 2: spec.containers: expected a list, found a mapping",
+                "a.YAML is not applied: line 2: spec.containers: expected a list, found a mapping",
             ),
+            (&pod.replace("hostNetwork", "hostNetwrok"), "line 3: hostNetwrok is no field here"),
             ("kind: Deployment", "line 1: expected Pod"),
             (&format!("{pod}{pod}"), "only the first document is used"),
         ] {
@@ -219,5 +274,28 @@ mod tests {
         std::fs::remove_file(&file).unwrap();
         pods.read();
         assert_eq!(findings.list(), []);
+    }
+
+    #[tokio::test]
+    async fn a_refused_file_leaves_its_pod_running_also_after_a_restart() {
+        let (dir, findings) = (tempfile::tempdir().unwrap(), Findings::default());
+        let start = || StaticPods::new(dir.path().to_owned(), "node".into(), findings.clone());
+        let pod = |name: &str| format!("metadata: {{name: {name}}}\nspec: {{containers: [{{name: c, image: i}}]}}\n");
+        let (file, mut pods) = (dir.path().join("a.yaml"), start());
+        std::fs::write(&file, pod("a")).unwrap();
+        let running = pods.read().applied;
+        std::fs::write(&file, pod("a") + &pod("b")).unwrap();
+        std::fs::write(dir.path().join("c.yaml.txt"), pod("c")).unwrap();
+        let changed = pods.read();
+        assert_eq!((changed.applied.len(), changed.removed.len()), (0, 0));
+        let reported: String = findings.list().into_iter().map(|finding| finding.what).collect();
+        assert!(reported.contains("a.yaml is not applied: line 3: duplicate key"), "{reported}");
+        assert!(reported.contains("c.yaml.txt is not applied: its name"), "{reported}");
+        assert_eq!(start().read().applied, running);
+
+        std::fs::remove_file(&file).unwrap();
+        assert_eq!(pods.read().removed.len(), 1);
+        std::fs::write(&file, "[").unwrap();
+        assert_eq!(pods.read().applied, []);
     }
 }
