@@ -12,7 +12,7 @@ use super::client::print_line;
 use super::instance::Lookup;
 use super::invocation::Invocation;
 use super::{logging, node_identity, restart_check, runtime, stopped};
-use crate::configuration::{Checked, Configuration, Role, process_environment};
+use crate::configuration::{Checked, Configuration, Role, named_files, process_environment};
 
 /// `coracle show-config`.
 #[derive(Debug, Args)]
@@ -118,9 +118,13 @@ pub fn show_config(args: &ShowConfigArgs) -> anyhow::Result<ExitCode> {
     print_line(format_args!("has-token={has_token}"));
     print_line(format_args!("disable-agent={}", !has_node));
     configuration.listing().iter().chain(&Configuration::variables()).for_each(print_line);
+    let files = named_files::check(&configuration, &checked);
+    files.doubts.iter().for_each(|doubt| print_line(format_args!("doubtful={doubt}")));
     if args.flags.is_empty() {
         of_service(args.role, &configuration).iter().for_each(|value| print_line(format_args!("service={value}")));
     }
+    // It comes last, because the lines above tell a running process that it could start again.
+    anyhow::ensure!(files.refused.is_empty(), "invalid files:\n  {}", files.refused.join("\n  "));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -4,17 +4,14 @@
 
 use std::path::{Path, PathBuf};
 
-use coracle_schema::text;
+use coracle_schema::text::{self, resembles};
+use coracle_schema::yaml::Slip;
 
 use super::sources::{Environment, find_flag, variable, variable_of};
-use super::translate::resembles;
 use super::value::{Layer, Origin, Value, is_path};
 use crate::cli::args::CONFIG;
 use crate::configuration::k3s::keys;
 
-/// What follows the stem in the name of a file that was meant to be read. Names of backups are not among them.
-const MISTAKEN_ENDINGS: [&str; 9] =
-    ["", ".conf", ".json", ".txt", ".yaml", ".yaml.txt", ".yaml.yaml", ".yml", ".yml.txt"];
 const QUOTES: [char; 5] = ['"', '\'', '\u{201c}', '\u{201e}', '\u{2018}'];
 
 /// One such setting. The text names its place and the correction, and never a secret.
@@ -43,7 +40,7 @@ pub fn find(server: &clap::Command, flags: &Layer, replaced: &[Value], environme
     doubts.extend(of_volume_backup(flags));
     for value in replaced {
         let problem = "the file sets this key again, and only the last value counts; merge them";
-        doubts.push(Doubt::possible(format!("{}: {problem}", value.place())));
+        doubts.push(Doubt::certain(format!("{}: {problem}", value.place())));
     }
     let config = super::last_path(flags, "config");
     doubts.extend(of_drop_ins(config.as_deref().unwrap_or(Path::new(CONFIG))));
@@ -88,10 +85,14 @@ fn of_path(value: &Value) -> Option<Doubt> {
     None
 }
 
-/// `value` is one of [`super::file::Files::swallowed`].
-pub fn of_swallowed(value: &Value) -> Doubt {
-    let problem = "it has no value, because a leading !, & or # is YAML syntax; put the value in quotes";
-    Doubt::possible(format!("{}: {problem}", value.place()))
+/// Adds the slips on lines that have no certain mistake yet.
+pub fn add_slips(doubts: &mut Vec<Doubt>, slips: Vec<(PathBuf, Slip)>) {
+    for (path, slip) in slips {
+        let place = format!("{}: line {}:", path.display(), slip.line);
+        if !doubts.iter().any(|doubt| doubt.is_certain && doubt.text.starts_with(&place)) {
+            doubts.push(Doubt::certain(text::Error::from(slip).in_file(&path).to_string()));
+        }
+    }
 }
 
 /// Values other than paths that a shell or a template engine should have replaced.
@@ -143,10 +144,12 @@ pub fn of_file_name(path: &Path) -> Vec<Doubt> {
     let mut doubts = Vec::from_iter(of_link(path));
     let stem = path.file_stem().unwrap_or_default().to_string_lossy().to_lowercase();
     for other in entries(path.parent().unwrap_or(path)) {
-        let is_similar = lower_name(&other).strip_prefix(&stem).is_some_and(|end| MISTAKEN_ENDINGS.contains(&end));
-        if is_similar && other.is_file() && other.canonicalize().ok() != path.canonicalize().ok() {
+        let name = lower_name(&other);
+        let start = name.rsplit_once('.').map_or(name.as_str(), |(start, _)| start);
+        let is_similar = start.strip_prefix(&stem).is_some_and(|rest| ["", ".yaml", ".yml"].contains(&rest));
+        if is_similar && text::is_misnamed(&other) && other.canonicalize().ok() != path.canonicalize().ok() {
             // `config` may be a kubeconfig, and `config.json` may be Docker's.
-            let is_yaml = lower_name(&other).split('.').any(|part| matches!(part, "yaml" | "yml"));
+            let is_yaml = name.split('.').any(|part| matches!(part, "yaml" | "yml"));
             doubts.push(Doubt { text: not_read(&other, path), is_certain: is_yaml && !path.exists() });
         }
     }
@@ -164,13 +167,13 @@ fn of_drop_ins(config: &Path) -> Vec<Doubt> {
     }
     for path in entries(&folder) {
         let name = lower_name(&path);
-        let (stem, ending) = name.split_at(name.find('.').unwrap_or(name.len()));
+        let stem = name.split('.').next().unwrap_or_default();
         if stem.is_empty() || stem == "readme" {
             continue;
         }
         if text::has_extension(&path, &["yaml", "yml"]) {
             doubts.extend(of_link(&path));
-        } else if path.is_file() && MISTAKEN_ENDINGS.contains(&ending) {
+        } else if text::is_misnamed(&path) {
             doubts.push(Doubt::possible(not_read(&path, &folder.join(format!("{stem}.yaml")))));
         }
     }

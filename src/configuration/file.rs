@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::redact::mark_key;
 use coracle_schema::text::{self, Error};
-use coracle_schema::yaml::{self, Content, Entry, Node};
+use coracle_schema::yaml::{self, Content, Entry, Node, Slip, SlipKind};
 
 use super::sources::find_flag;
 use super::value::{Layer, Origin, Value};
@@ -17,12 +17,10 @@ pub struct Files {
     pub settings: Layer,
     /// Values of a form that no key takes, by key.
     pub faults: Vec<(String, String)>,
-    /// Where further documents begin, which k3s does not read either.
-    pub unread: Vec<Origin>,
     /// Values that a later line of the same file replaces.
     pub replaced: Vec<Value>,
-    /// Keys without a value, because YAML reads what follows them as a tag, an anchor or a comment.
-    pub swallowed: Vec<Value>,
+    /// What the reader of YAML has noticed, by file.
+    pub slips: Vec<(PathBuf, Slip)>,
 }
 
 /// What a file that is no valid YAML leads to.
@@ -48,46 +46,29 @@ pub fn read(server: &clap::Command, path: &Path, is_named: bool, syntax: Syntax)
     let mut files = Files::default();
     for path in paths {
         let content = text::read(&path)?;
-        let documents = match yaml::documents(&content).map_err(|error| error.in_file(&path)) {
+        let file = match yaml::scan(&content).map_err(|error| error.in_file(&path)) {
             Err(error) if syntax == Syntax::Lenient => {
                 content.lines().for_each(|line| files.add_line(server, &path, line.trim(), &error));
                 continue;
             }
-            documents => documents?,
+            file => file?.single(),
         };
-        let Some(first) = documents.first() else { continue };
+        let Some(first) = file.documents.first() else { continue };
         let Content::Mapping(entries) = &first.content else {
             let problem = format!("expected lines such as \"node-name: one\", found {}", first.describe());
             return Err(Error::new(problem).at_line(first.line).in_file(&path));
         };
         entries.iter().for_each(|entry| files.add(server, &path, entry));
-        for entry in entries.iter().filter(|entry| is_swallowed(entry, &content)) {
-            files.swallowed.push(Value::new(
-                &mark_key(&entry.key),
-                "",
-                Origin::File { path: path.clone(), line: entry.line },
-            ));
-        }
-        files.unread.extend(documents.get(1).map(|next| Origin::File { path, line: next.line }));
+        // A setting has several names, and `key+` may be repeated, so `add` decides what is set twice.
+        let slips = file.slips.into_iter().filter(|slip| !matches!(slip.kind, SlipKind::Duplicate { .. }));
+        files.slips.extend(slips.map(|slip| (path.clone(), slip)));
     }
     Ok(files)
 }
 
-fn is_swallowed(entry: &Entry, content: &str) -> bool {
-    if !entry.value.is_null() && entry.value.text() != Some("") {
-        return false;
-    }
-    let line = content.lines().nth(entry.line.saturating_sub(1)).unwrap_or_default();
-    let written = line.split_once(':').and_then(|(_, rest)| rest.split_whitespace().next()).unwrap_or_default();
-    written.starts_with(['!', '&', '#']) && !["#", "!!null", "!!str"].contains(&written)
-}
-
 /// The files of a folder with one of these endings, in order of their names.
 pub fn files_in(folder: &Path, endings: &[&str]) -> Vec<PathBuf> {
-    let fits = |path: &PathBuf| {
-        path.is_file()
-            && path.extension().is_some_and(|end| endings.iter().any(|known| end.eq_ignore_ascii_case(known)))
-    };
+    let fits = |path: &PathBuf| path.is_file() && text::has_extension(path, endings);
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(fits).collect();
     paths.sort();
@@ -96,7 +77,7 @@ pub fn files_in(folder: &Path, endings: &[&str]) -> Vec<PathBuf> {
 
 impl Files {
     fn add_line(&mut self, server: &clap::Command, path: &Path, line: &str, error: &Error) {
-        match yaml::documents(line).unwrap_or_default().first().map(|node| &node.content) {
+        match yaml::scan(line).unwrap_or_default().documents.first().map(|node| &node.content) {
             // An empty value or a block scalar continues on the next line.
             Some(Content::Mapping(entries))
                 if entries.iter().all(|it| !it.value.is_null()) && !line.contains(['|', '>']) =>

@@ -11,6 +11,7 @@
 //! | [`k3s`] | what the flags and keys of k3s mean here |
 //! | `translate` | settings of k3s and of upstream's components become our flags |
 //! | `doubts` | settings that probably do not do what their author meant |
+//! | [`named_files`] | the files that `show-config` reads although a start does not need them |
 //! | [`of_k3s`] | the settings of a k3s that is migrated |
 //! | `secrecy` | which settings are secret |
 //! | [`exposure`] | keeps secret settings from the machine's other users |
@@ -21,6 +22,7 @@ pub mod exposure;
 pub mod file;
 pub mod k3s;
 mod listing;
+pub mod named_files;
 pub mod of_k3s;
 pub(crate) mod secrecy;
 pub mod sources;
@@ -157,10 +159,6 @@ impl Configuration {
         if let Some(value) = files.settings.remove("config").and_then(|mut values| values.pop()) {
             translation.note(&value, Class::Moot, "a configuration file cannot refer to another one");
         }
-        for origin in files.unread {
-            let value = Value::new("---", "", origin);
-            translation.note(&value, Class::Unsupported, "only the first YAML document of a file is read");
-        }
         let mut settings = files.settings;
         let strongest = if given.contains_key("data-dir") { &given } else { &settings };
         let data_dir = last_path(strongest, "data-dir").unwrap_or_else(|| DATA_DIR.into());
@@ -187,8 +185,9 @@ impl Configuration {
         let misleading = translation.notes.values().filter(|note| note.class == Class::Misleading && !is_member);
         faults.extend(misleading.map(|note| format!("{}: not supported: {}; remove it", note.place, note.reason)));
         let mut doubts = Vec::new();
-        let found = doubts::find(server, &translation.flags, &files.replaced, environment);
-        for doubt in found.into_iter().chain(files.swallowed.iter().map(doubts::of_swallowed)) {
+        let mut found = doubts::find(server, &translation.flags, &files.replaced, environment);
+        doubts::add_slips(&mut found, files.slips);
+        for doubt in found {
             if doubt.is_certain && !is_member { faults.push(doubt.text) } else { doubts.push(doubt.text) }
         }
         if !faults.is_empty() {

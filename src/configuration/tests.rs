@@ -172,12 +172,11 @@ fn a_configuration_of_k3s_works_and_what_has_no_effect_is_known() {
          kubelet-arg: [max-pods=250, sync-frequency=1m]\netcd-snapshot-retention: 7\netcd-snapshot-name: nightly\n\
          kube-apiserver-arg: [service-account-issuer=https://id.test, event-ttl=2h]\n\
          kube-controller-arg: node-monitor-grace-period=20s\nkube-controller-manager-arg: terminated-pod-gc-threshold=10\n\
-         kube-scheduler-arg: [bind-address=0.0.0.0, secure-port=1]\n---\nselinux: true\n",
+         kube-scheduler-arg: [bind-address=0.0.0.0, secure-port=1]\n",
     );
     let (configuration, _) = machine.load(Role::Server, &[], &[]).unwrap();
     let notes: Vec<_> = configuration.notes.iter().map(|(name, note)| format!("{name}: {:?}", note.class)).collect();
     let expected = [
-        "---: Unsupported",
         "cluster-init: Moot",
         "embedded-registry: Unsupported",
         "kube-scheduler-arg secure-port: Unsupported",
@@ -185,7 +184,7 @@ fn a_configuration_of_k3s_works_and_what_has_no_effect_is_known() {
         "snapshotter: Moot",
     ];
     assert_eq!(notes, expected);
-    assert_eq!(machine.findings(Role::Server).unwrap().len(), 3);
+    assert_eq!(machine.findings(Role::Server).unwrap().len(), 2);
     let settings = machine.server(&[], &[]).unwrap();
     assert_eq!((settings.node.max_pods, settings.snapshots.retention, &*settings.snapshots.name), (250, 7, "nightly"));
     assert!(settings.node.metrics.scheduler.is_some());
@@ -590,6 +589,11 @@ fn a_certain_mistake_stops_a_first_start_and_is_a_finding_of_a_member() {
         ("snapshot-dir: ~/snapshots", "line 1: snapshot-dir \"~/snapshots\": ~ and variables are not expanded"),
         ("write-kubeconfig: /home/$USER/config", "not expanded"),
         ("snapshot-dir: \u{201c}/srv\u{201d}", "quotation marks"),
+        ("tls-san: a\ntls-san: b", "line 1: tls-san: the file sets this key again"),
+        ("etcd-snapshot-dir: /a\nsnapshot-dir: /b", "sets this key again"),
+        ("max-pods: 5\n---\naudit: true", "line 3: found a second document"),
+        ("node-name: !secret name", "line 1: node-name: YAML drops a word that begins with !"),
+        ("tls-san:\n- #a.test", "line 2: tls-san: it has no value"),
         ("token-file: DIR/empty", "the file is empty"),
         ("agent-token-file: DIR/empty", "the file is empty"),
         ("private-registry: DIR/registries.yaml", "registries.yml is not read"),
@@ -609,8 +613,6 @@ fn a_certain_mistake_stops_a_first_start_and_is_a_finding_of_a_member() {
 #[test]
 fn a_possible_mistake_is_a_finding() {
     for (file, content, expected) in [
-        ("config.yaml", "tls-san: a\ntls-san: b", "line 1: tls-san: the file sets this key again"),
-        ("config.yaml", "etcd-snapshot-dir: /a\nsnapshot-dir: /b", "sets this key again"),
         ("config.yaml", "snapshot-dir: snapshots", "below the working directory"),
         ("config.yaml", "token: a-secret-of-my-own\ntoken-file: DIR/empty", "it is not used"),
         ("config.yaml", "volume-backup-schedule-cron: 0 3 * * *", "without volume-backup"),
@@ -629,7 +631,11 @@ fn a_possible_mistake_is_a_finding() {
 
 #[test]
 fn a_token_that_is_not_what_it_seems_is_a_finding_without_its_text() {
-    let doubts = |token: &str| Machine::with(&format!("token: {token}")).load(Role::Server, &[], &[]).unwrap().0.doubts;
+    let doubts = |token: &str| {
+        let machine = Machine::with(&format!("token: {token}"));
+        machine.write("data/server/db/wal/0", "");
+        machine.load(Role::Server, &[], &[]).unwrap().0.doubts
+    };
     for token in ["${SECRET}", "$SECRET", "$(SECRET)", "'{{SECRET}}'", "!SECRET", "&SECRET", "#SECRET"] {
         let found = doubts(token).concat();
         assert!(found.contains("line 1: token: "), "{token}: {found}");

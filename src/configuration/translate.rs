@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Arg;
 use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::redact::mark_key;
+use coracle_schema::text::resembles;
 use coracle_server::cluster_settings::named::NONE;
 use coracle_server::join::agreement::CLUSTER_COMPONENTS;
 use coracle_volumes::k3s_paths::MARKER;
@@ -356,12 +357,6 @@ fn drop_ins_of_k3s(folder: &Path) -> Vec<PathBuf> {
     }
     paths.sort();
     paths
-}
-
-/// Whether they differ only in case, separators and two letters; one for a short name.
-pub fn resembles(typed: &str, known: &str) -> bool {
-    let [typed, known] = [typed, known].map(|name| name.to_lowercase().replace(['-', '_', ' ', '.'], ""));
-    strsim::osa_distance(&typed, &known) <= (known.len() / 4).min(2)
 }
 
 /// The name and the value in `[--]NAME[=VALUE]`.

@@ -17,6 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const BUSY_DELAY: Duration = Duration::from_millis(200);
 /// Bytes that are kept of a binary's error.
 const MAX_TEXT: usize = 2048;
+const OWN_PROGRAM: &str = "/proc/self/exe";
 const KEY: Code = Code::RestartBlocked;
 
 /// Why a restart would fail.
@@ -35,7 +36,7 @@ pub enum Obstacle {
 /// # Errors
 /// It would not start.
 pub async fn check() -> Result<(), Obstacle> {
-    check_with(Path::new("/proc/self/exe")).await
+    check_with(Path::new(OWN_PROGRAM)).await
 }
 
 /// Has `program` validate the arguments, environment and files of this process. A check that cannot run or gives no reason passes:
@@ -49,7 +50,7 @@ pub async fn check_with(program: &Path) -> Result<(), Obstacle> {
         return Ok(());
     }
     match output(program, &arguments, TIMEOUT).await {
-        Ok(output) => judge(&output),
+        Ok(output) => judge(&output, program == Path::new(OWN_PROGRAM)),
         Err(error) => {
             tracing::warn!(%error, program = %program.display(), "failed to check the settings");
             Ok(())
@@ -57,14 +58,18 @@ pub async fn check_with(program: &Path) -> Result<(), Obstacle> {
     }
 }
 
-fn judge(output: &Output) -> Result<(), Obstacle> {
+/// `show-config` also fails after its listing, for a file that only pods need. This binary already runs without that file, so
+/// only another one would lose something.
+fn judge(output: &Output, is_own: bool) -> Result<(), Obstacle> {
     let error = String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
-    if matches!(output.status.code(), Some(1 | 2)) && !error.is_empty() {
+    let shown = String::from_utf8_lossy(&output.stdout);
+    let data_dir = shown.lines().find_map(|line| line.strip_prefix("data-dir="));
+    let would_start = is_own && data_dir.is_some();
+    if matches!(output.status.code(), Some(1 | 2)) && !error.is_empty() && !would_start {
         let error = error.trim_start_matches("coracle: ");
         return Err(Obstacle::Settings(error[..error.floor_char_boundary(MAX_TEXT)].to_owned()));
     }
-    let shown = String::from_utf8_lossy(&output.stdout);
-    match shown.lines().find_map(|line| line.strip_prefix("data-dir=")) {
+    match data_dir {
         Some(path) if !DataDirLock::was_taken(path.as_ref()) => Err(Obstacle::DataDir(path.to_owned())),
         _ => Ok(()),
     }
@@ -116,7 +121,11 @@ mod tests {
 
     #[test]
     fn only_a_stated_fault_or_another_data_directory_is_an_obstacle() {
-        let run = |script: &str| judge(&std::process::Command::new("sh").args(["-c", script]).output().unwrap());
+        let output = |script: &str| std::process::Command::new("sh").args(["-c", script]).output().unwrap();
+        let run = |script: &str| judge(&output(script), true);
+        let refused_file = output("echo data-dir=/nonexistent; echo file >&2; exit 1");
+        assert_eq!(judge(&refused_file, false), Err(Obstacle::Settings("file".to_owned())));
+        assert_eq!(judge(&refused_file, true), Err(Obstacle::DataDir("/nonexistent".to_owned())));
         assert_eq!(run("printf 'coracle: bad\n  key' >&2; exit 1"), Err(Obstacle::Settings("bad key".to_owned())));
         assert_eq!(run("echo data-dir=/nonexistent"), Err(Obstacle::DataDir("/nonexistent".to_owned())));
         assert_eq!(["exit 1", "echo warning >&2", "echo memory >&2; kill -9 $$"].map(run), [Ok(()), Ok(()), Ok(())]);

@@ -50,3 +50,17 @@ fn malformed_manifests_say_what_is_wrong() {
     let anonymous = server.host.command("curl").args(["-sk", "https://127.0.0.1:6443/api/v1/nodes"]).output().unwrap();
     assert!(String::from_utf8_lossy(&anonymous.stdout).contains("nodes is forbidden"));
 }
+
+#[test]
+fn show_config_fails_for_a_file_without_which_pods_would_not_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data, registries) = (dir.path().join("data"), dir.path().join("registries.yaml"));
+    let flags = [format!("--data-dir={}", data.display()), format!("--private-registry={}", registries.display())];
+    std::fs::create_dir_all(data.join("agent/pod-manifests")).unwrap();
+    std::fs::write(data.join("agent/pod-manifests/a.yaml"), "metadata: {name: a}\nmetadata: {name: b}\n").unwrap();
+    std::fs::write(&registries, "configs:\n  a.test:\n    auth:\n      password: !k7Qm\n").unwrap();
+    let error = fails(&["show-config", "server", &flags[0], &flags[1]]);
+    assert!(error.contains("registries.yaml: line 4: password: "), "{error}");
+    assert!(error.contains("a.yaml: line 2: duplicate key"), "{error}");
+    assert!(!error.contains("k7Qm"), "{error}");
+}

@@ -106,7 +106,7 @@ impl Search<'_> {
     /// Reads it as YAML, and as lines of `KEY: VALUE` or `KEY = VALUE` in case it is none.
     fn document(&mut self, path: &Path) {
         let text = self.read(path);
-        yaml::documents(&text).unwrap_or_default().iter().for_each(|node| self.node("", node));
+        yaml::scan(&text).unwrap_or_default().documents.iter().for_each(|node| self.node("", node));
         for (key, value) in text.lines().filter_map(|line| line.split_once([':', '='])) {
             let value = value.split(" #").next().unwrap_or_default().trim().trim_matches(['"', '\'']);
             self.setting(key.trim_matches([' ', '\t', '#', '"', '\'']), value);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use coracle_apimachinery::collections::OrdMap;
 use coracle_apimachinery::regexp::{self, Regex, Steps};
 use coracle_http::addresses;
+use coracle_schema::text::parse_bool;
 use parking_lot::Mutex;
 use serde_json::Value;
 use url::{Position, Url};
@@ -94,11 +95,10 @@ impl Config {
         };
         let credentials = credentials.map_err(&mut warn).unwrap_or_default();
         let file = |key: &str| text(&entry["tls"][key]).map(PathBuf::from);
-        // The booleans of YAML 1.1.
-        let insecure_skip_verify = match text(&entry["tls"]["insecure_skip_verify"]).map(str::to_lowercase).as_deref() {
-            Some("true" | "yes" | "on" | "y") => true,
-            None | Some("false" | "no" | "off" | "n") => false,
-            Some(_) => {
+        let insecure_skip_verify = match text(&entry["tls"]["insecure_skip_verify"]).map(parse_bool) {
+            Some(Some(skips)) => skips,
+            None => false,
+            Some(None) => {
                 warn("tls.insecure_skip_verify is ignored: expected true or false");
                 false
             }
@@ -454,7 +454,17 @@ configs:
         assert_eq!(error, "line 1: configs.a.auth: expected a mapping, found a string");
         let error = Config::parse("mirrors:\n  a:\n    endpoint: https://m").unwrap_err();
         assert_eq!(error, "line 3: mirrors.a.endpoint: expected a list, found a string");
-        assert!(Config::parse("mirrors:\n---\nconfigs:\n").unwrap().warnings[0].contains("first document"));
+    }
+
+    #[test]
+    fn a_file_that_would_lose_a_password_or_a_mirror_is_refused() {
+        for password in ["!k7Qm", "&k7Qm", "#k7Qm", "!secret k7Qm"] {
+            let error = Config::parse(&format!("configs:\n  a:\n    auth:\n      password: {password}\n")).unwrap_err();
+            assert!(error.starts_with("line 4: password: "), "{error}");
+            assert!(!error.contains("k7Qm"), "{error}");
+        }
+        assert!(Config::parse("mirrors:\n---\nconfigs:\n").unwrap_err().contains("second document"));
+        assert!(Config::parse("mirrors: {a: {}}\nmirrors: {b: {}}").unwrap_err().contains("duplicate key"));
     }
 
     #[test]
@@ -466,7 +476,7 @@ configs:
   empty: {auth: {username: "", password: null}, tls: {ca_file: "", cert_file: "", key_file: , insecure_skip_verify: yes}}
   first: {auth: &login {username: 1234, password: 007, auth: eDp5}}
   merged: {auth: {<<: [*login], password: other}}
-  twice: {auth: {identity_token: a}, auth: {identity_token: b}}
+  twice: {auth: {identity_token: b}, auth: {identity_token: b}}
 "#,
         )
         .unwrap();

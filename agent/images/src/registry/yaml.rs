@@ -33,13 +33,10 @@ const FILE: Shape = Shape::Fields(&[("mirrors", Shape::Map(&MIRROR)), ("configs"
 /// The known keys of the file, with strings as leaves, and a warning for each other key.
 ///
 /// # Errors
-/// When it is not YAML or a value has the wrong type. The text shows no values.
+/// When the reader of YAML refuses it or a value has the wrong type. The text shows no values.
 pub(super) fn parse(text: &str) -> Result<(Value, Vec<String>), Error> {
     let mut warnings = Vec::new();
     let file = read(&yaml::parse(text)?, &FILE, "", &mut warnings)?;
-    if !yaml::documents(text).is_ok_and(|all| all.len() <= 1) {
-        warnings.push("everything after the first document is ignored: remove the --- between them".to_owned());
-    }
     Ok((file, warnings))
 }
 

@@ -160,7 +160,8 @@ fn files(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 fn read(file: &Path) -> Result<Spec, String> {
-    let (mut value, _) = yaml::to_json(&text::read_bytes(file).map_err(|error| error.without_file().to_string())?)?;
+    let document = text::read(file).and_then(|text| yaml::parse(&text));
+    let mut value = document.map_err(|error| error.without_file().to_string())?.to_value();
     normalize(&mut value);
     let spec: Spec = serde_json::from_value(value).map_err(|error| error.to_string())?;
     if !VERSIONS.contains(&spec.cdi_version.trim_start_matches('v')) {
