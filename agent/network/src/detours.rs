@@ -3,6 +3,8 @@
 //! Such an address may lead to another machine from here, or even to this one. The node's address on the overlay is unique and
 //! takes the path of its pods, so it replaces the other wherever the name of the node is known. The connections of the machine
 //! itself are never diverted, because they carry the overlay.
+//!
+//! An endpoint can arrive before its Node, or before the path to that node. It is withheld meanwhile if it may need encryption.
 
 use std::net::IpAddr;
 
@@ -10,8 +12,10 @@ use coracle_apimachinery::address::is_private;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_common::overlay::OverlayBackend;
+use ipnet::IpNet;
 
 use crate::nodes::Node;
+use crate::overlay::encryption::Scope;
 use crate::overlay::paths::{Encryption, Path, PeerPath};
 use crate::overlay::plan::overlay_address;
 
@@ -30,6 +34,29 @@ pub struct Detours {
     pub(crate) shared: OrdSet<IpAddr>,
     /// How the other nodes may reach this one in turn.
     pub(crate) own: Vec<Detour>,
+    /// It is `None` without an overlay, and then no node can get a detour.
+    pub(crate) overlay: Option<Overlay>,
+}
+
+/// What shows whether an address may still get a detour.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Overlay {
+    pub pod_ranges: PodRanges,
+    scope: Scope,
+    own_addresses: Vec<IpAddr>,
+    /// The nodes that are known to have a detour, or to need none.
+    decided: OrdSet<String>,
+}
+
+/// The cluster's ranges on an overlay, whose addresses never get a detour.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PodRanges(pub Vec<IpNet>);
+
+impl PodRanges {
+    /// Whether one of them has the address.
+    pub fn contains(&self, ip: IpAddr) -> bool {
+        self.0.iter().any(|range| range.contains(&ip))
+    }
 }
 
 impl Detours {
@@ -37,6 +64,18 @@ impl Detours {
     pub fn resolve(&self, node: &str, ip: IpAddr) -> IpAddr {
         let mut detours = self.by_node.get(node).into_iter().flatten();
         detours.find(|detour| detour.address == ip).map_or(ip, |detour| detour.overlay)
+    }
+
+    /// Whether an address is outside the pod ranges of an overlay, so that it may be a node's own.
+    pub(crate) fn may_replace(&self, ip: IpAddr) -> bool {
+        self.overlay.as_ref().is_some_and(|overlay| !overlay.pod_ranges.contains(ip))
+    }
+
+    /// Whether packets to this address of a node need encryption, while it is unknown what provides that.
+    pub(crate) fn withholds(&self, node: &str, ip: IpAddr) -> bool {
+        let Some(overlay) = &self.overlay else { return false };
+        let is_covered = |own: &IpAddr| own.is_ipv6() == ip.is_ipv6() && overlay.scope.covers(*own, ip);
+        self.may_replace(ip) && !overlay.decided.contains(node) && overlay.own_addresses.iter().any(is_covered)
     }
 
     /// Whether a machine that responds at this address of a node may be another one.
@@ -51,19 +90,31 @@ pub(crate) struct Tracker {
     backend: OverlayBackend,
     /// The cluster has the switch `relay`.
     pub is_enabled: bool,
+    /// The pairs that need encryption.
+    pub scope: Scope,
+    /// The cluster's ranges, while an overlay carries them.
+    pub pod_ranges: Option<PodRanges>,
+    /// This node's addresses at the start, which count until its Node is known.
+    first_addresses: Vec<IpAddr>,
     nodes: OrdMap<String, Vec<Detour>>,
+    /// The nodes that still run k3s, which get no path.
+    pending: OrdSet<String>,
     /// What the list in progress has not shown yet.
     unseen: OrdSet<String>,
     current: Detours,
 }
 
 impl Tracker {
-    pub fn new(own_name: String, backend: OverlayBackend) -> Self {
+    pub fn new(own_name: String, backend: OverlayBackend, first_addresses: Vec<IpAddr>) -> Self {
         Self {
             own_name,
             backend,
             is_enabled: false,
+            scope: Scope::default(),
+            pod_ranges: None,
+            first_addresses,
             nodes: OrdMap::new(),
+            pending: OrdSet::new(),
             unseen: OrdSet::new(),
             current: Detours::default(),
         }
@@ -79,22 +130,31 @@ impl Tracker {
             Event::Synced => {
                 let gone = std::mem::take(&mut self.unseen);
                 self.nodes.retain(|name, _| !gone.contains(name));
+                self.pending.retain(|name| !gone.contains(name));
                 true
             }
             Event::Applied(object) => {
                 self.unseen.remove(&object.name);
                 let Ok(node) = Node::parse(&object.json) else { return false };
                 let detours = detours_of(&node);
-                self.nodes.insert(object.name.clone(), detours.clone()) != Some(detours)
+                let is_pending_changed = if node.is_pending {
+                    self.pending.insert(object.name.clone())
+                } else {
+                    self.pending.remove(&object.name)
+                };
+                self.nodes.insert(object.name.clone(), detours.clone()) != Some(detours) || is_pending_changed
             }
-            Event::Deleted(object) => self.nodes.remove(&object.name).is_some(),
+            Event::Deleted(object) => {
+                self.pending.remove(&object.name);
+                self.nodes.remove(&object.name).is_some()
+            }
         }
     }
 
     /// Returns the detours if they have changed.
     pub fn update(&mut self, paths: &OrdMap<String, PeerPath>) -> Option<Detours> {
         let own = self.nodes.get(&self.own_name).cloned().unwrap_or_default();
-        let mut next = Detours::default();
+        let mut next = Detours { overlay: self.overlay(&own, paths), ..Detours::default() };
         for (name, path) in paths {
             if let Some(peer) = self.nodes.get(name)
                 && (self.is_encrypted(path) || (self.is_enabled && self.needs_detour(name, peer, path, &own)))
@@ -117,6 +177,18 @@ impl Tracker {
         }
         self.current.clone_from(&next);
         Some(next)
+    }
+
+    fn overlay(&self, own: &[Detour], paths: &OrdMap<String, PeerPath>) -> Option<Overlay> {
+        let pod_ranges = self.pod_ranges.clone()?;
+        let own_addresses = if own.is_empty() {
+            self.first_addresses.clone()
+        } else {
+            own.iter().map(|detour| detour.address).collect()
+        };
+        let with_path = paths.keys().filter(|name| self.nodes.get(*name).is_some_and(|peer| !peer.is_empty()));
+        let decided = with_path.chain(&self.pending).chain([&self.own_name]).cloned().collect();
+        Some(Overlay { pod_ranges, scope: self.scope, own_addresses, decided })
     }
 
     /// Traffic to the pods of a node's own network then shares the encryption. With the backend `wireguard-native`, a peer of an
@@ -186,7 +258,7 @@ pub(crate) mod tests {
     }
 
     fn tracker(backend: OverlayBackend) -> Tracker {
-        let mut tracker = Tracker::new("here".into(), backend);
+        let mut tracker = Tracker::new("here".into(), backend, Vec::new());
         tracker.is_enabled = true;
         events().for_each(|event| assert!(tracker.take(&event)));
         tracker
@@ -212,6 +284,47 @@ pub(crate) mod tests {
     pub fn relayed() -> Detours {
         let paths = NODES[1..].iter().map(|(name, address)| entry(name, Path::Relayed, address)).collect();
         tracker(OverlayBackend::Vxlan).update(&paths).unwrap()
+    }
+
+    /// The detours of the node `here` while `vps` joins: before its Node, before its path, and with an encrypted path.
+    pub fn joining() -> [Detours; 3] {
+        let mut tracker = Tracker::new("here".into(), OverlayBackend::Vxlan, vec![ip("192.168.1.10")]);
+        tracker.pod_ranges = Some(PodRanges(vec!["10.42.0.0/16".parse().unwrap()]));
+        let unknown = tracker.update(&OrdMap::new()).unwrap();
+        events().for_each(|event| assert!(tracker.take(&event)));
+        tracker.update(&OrdMap::new());
+        let without_path = tracker.current.clone();
+        let (name, path) = entry("vps", Path::Checking, "198.51.100.1");
+        let path = PeerPath { encryption: Some(Encryption::Tls), needs_encryption: true, ..path };
+        [unknown, without_path, tracker.update(&[(name, path)].into()).unwrap()]
+    }
+
+    #[test]
+    fn only_what_may_need_encryption_is_withheld() {
+        let [unknown, ..] = joining();
+        assert!(unknown.withholds("vps", ip("198.51.100.1")));
+        for (node, address) in [("vps", "10.42.4.7"), ("home", "192.168.1.11"), ("here", "198.51.100.1")] {
+            assert!(!unknown.withholds(node, ip(address)), "{address} on {node}");
+        }
+        let mut tracker = tracker(OverlayBackend::Vxlan);
+        let withholds = |tracker: &mut Tracker| {
+            tracker.update(&OrdMap::new());
+            tracker.current.withholds("k3s", ip("198.51.100.9"))
+        };
+        assert!(!withholds(&mut tracker), "there is no overlay");
+        tracker.pod_ranges = Some(PodRanges(Vec::new()));
+        assert!(withholds(&mut tracker));
+        tracker.scope = Scope::None;
+        assert!(!withholds(&mut tracker), "the encryption is off");
+        tracker.scope = Scope::Public;
+        let json = json!({"metadata": {"annotations": {"migration.coracle.io/pending": ""}}}).to_string().into();
+        tracker.take(&Event::Applied(RawObject {
+            namespace: String::new(),
+            name: "k3s".into(),
+            uid: String::new(),
+            json,
+        }));
+        assert!(!withholds(&mut tracker), "flannel cannot encrypt");
     }
 
     #[test]

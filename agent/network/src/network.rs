@@ -184,7 +184,7 @@ impl Network {
         self.inner.detours.subscribe()
     }
 
-    /// Follows the Services with endpoints at those addresses. It is `None` until the service proxy has looked for them.
+    /// Follows the Services with endpoints that may be at such addresses. It is `None` until the service proxy has looked for them.
     pub fn detoured_services(&self) -> watch::Receiver<Option<DetouredServices>> {
         self.inner.detoured.subscribe()
     }

@@ -1,12 +1,15 @@
 //! An agent's copy of the feed, from which its proxy reads. It lets the node replace the endpoints, and start a proxy without a server.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::collections::OrdMap;
+use coracle_ingress_state::service;
 use coracle_network::autonomy::Slices;
+use coracle_network::detours::PodRanges;
 use coracle_network::proxy::detoured::DetouredServices;
 use coracle_routes::Kind;
 use coracle_routes::table::Name;
@@ -29,8 +32,10 @@ pub(crate) struct Replica {
     lines: Option<OrdMap<String, Bytes>>,
     /// Replaces the endpoints in `lines`.
     local: Option<Endpoints>,
-    /// The lines of the Services with endpoints that this node reaches by detours. They precede both.
+    /// The lines of the Services with endpoints that this node may reach by detours. They precede both.
     detoured: OrdMap<Name, Option<Bytes>>,
+    /// An address outside these ranges reaches the proxy only through `detoured`, however early the feed brings it.
+    pod_ranges: Option<PodRanges>,
     output: Arc<Shared>,
 }
 
@@ -50,7 +55,7 @@ pub async fn secret_names(mut feed: Body) -> Option<Vec<String>> {
 
 impl Replica {
     pub(crate) fn new() -> Self {
-        Self { lines: None, local: None, detoured: OrdMap::new(), output: Arc::new(Shared::new()) }
+        Self { lines: None, local: None, detoured: OrdMap::new(), pod_ranges: None, output: Arc::new(Shared::new()) }
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -98,10 +103,11 @@ impl Replica {
                 None => drop(lines.remove(key)),
             }
         }
-        let is_detoured = |key: &String| split_key(key).is_some_and(|(_, name)| self.detoured.contains_key(&name));
-        if self.local.is_some() || changes.keys().any(is_detoured) {
-            changes.extend(self.endpoints());
-        }
+        let services = resource(Kind::Service);
+        let names = changes.keys().filter_map(|key| split_key(key));
+        let names = names.filter(|(resource, _)| *resource == services || *resource == ENDPOINTS);
+        let endpoints = Vec::from_iter(names.map(|(_, name)| self.endpoints_of(&name)));
+        changes.extend(endpoints);
         self.output.commit(Vec::from_iter(changes));
     }
 
@@ -120,7 +126,8 @@ impl Replica {
     /// Takes the endpoints of these Services from their slices.
     pub(crate) fn set_detoured(&mut self, services: &DetouredServices) {
         self.detoured.clear();
-        for (service, slices) in services {
+        self.pod_ranges.clone_from(&services.pod_ranges);
+        for (service, slices) in &services.slices {
             let name = Name::new(&service.namespace, &service.name);
             let line = endpoints::line(&name, slices.iter());
             self.detoured.insert(name, line);
@@ -134,21 +141,89 @@ impl Replica {
     fn endpoints(&self) -> Vec<(String, Option<Bytes>)> {
         let (Some(lines), services) = (&self.lines, resource(Kind::Service)) else { return Vec::new() };
         let names = lines.keys().filter_map(|key| split_key(key)).filter(|(resource, _)| *resource == services);
-        let entry = |(_, name): (_, Name)| {
-            let key = key(ENDPOINTS, &name);
-            let line = match (self.detoured.get(&name), &self.local) {
-                (Some(line), _) => line.clone(),
-                (None, Some(local)) => local.line(&name),
-                (None, None) => lines.get(&key).cloned(),
-            };
-            (key, line)
+        names.map(|(_, name)| self.endpoints_of(&name)).collect()
+    }
+
+    fn endpoints_of(&self, name: &Name) -> (String, Option<Bytes>) {
+        let line_of = |key: &str| self.lines.as_ref().and_then(|lines| lines.get(key));
+        let is_backend = line_of(&key(&resource(Kind::Service), name)).is_some();
+        let key = key(ENDPOINTS, name);
+        let line = match (self.detoured.get(name), &self.local) {
+            (Some(line), _) if is_backend => return (key, line.clone()),
+            (None, Some(local)) if is_backend => local.line(name),
+            _ => line_of(&key).cloned(),
         };
-        names.map(entry).collect()
+        let line = match &self.pod_ranges {
+            // The proxy recognizes the nodes by the endpoints of its own Service.
+            Some(ranges) if *name != service::name() => line.and_then(|line| within(ranges, &key, line)),
+            _ => line,
+        };
+        (key, line)
     }
 
     /// A stream of all objects. Endpoints change too often to be stored.
     pub(crate) fn objects(&self) -> Vec<u8> {
         let lines = self.lines.iter().flatten().filter(|(key, _)| is_object(key)).map(|(_, line)| &line[..]);
         lines.chain([COMMIT.as_bytes()]).collect::<Vec<_>>().concat()
+    }
+}
+
+/// A line of endpoints without the addresses outside `ranges`.
+fn within(ranges: &PodRanges, key: &str, line: Bytes) -> Option<Bytes> {
+    let (_, json) = split_line(str::from_utf8(&line).ok()?)?;
+    let mut ports: OrdMap<String, Vec<SocketAddr>> = serde_json::from_str(json).ok()?;
+    let is_within = |address: &SocketAddr| ranges.contains(address.ip());
+    if ports.values().flatten().all(is_within) {
+        return Some(line);
+    }
+    ports.values_mut().for_each(|addresses| addresses.retain(is_within));
+    Some(format!("+ {key} {}\n", serde_json::to_string(&ports).ok()?).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_network::proxy::model::Slice;
+    use serde_json::json;
+
+    use super::*;
+
+    fn feed(replica: &mut Replica, name: &Name, addresses: &[&str]) {
+        let (object, endpoints) = (key(&resource(Kind::Service), name), key(ENDPOINTS, name));
+        let text = format!("+ {object} {{}}\n+ {endpoints} {}\n{COMMIT}", json!({"http": addresses}));
+        replica.receive(&mut Uncommitted::default(), text.as_bytes());
+    }
+
+    #[tokio::test]
+    async fn an_address_outside_the_pod_ranges_waits_for_the_service_proxy() {
+        let mut services = DetouredServices {
+            pod_ranges: Some(PodRanges(vec!["10.42.0.0/16".parse().unwrap()])),
+            ..Default::default()
+        };
+        let (mut replica, web) = (Replica::new(), Name::new("n", "web"));
+        let mut reader = replica.reader();
+        let mut sent = async || String::from_utf8(reader.next().await.into()).unwrap();
+        replica.set_detoured(&services);
+        feed(&mut replica, &web, &["10.42.0.5:80"]);
+        assert!(sent().await.contains("10.42.0.5:80"));
+
+        feed(&mut replica, &web, &["10.42.0.6:80", "198.51.100.1:80"]);
+        assert_eq!(sent().await, "+ endpoints n/web {\"http\":[\"10.42.0.6:80\"]}\ncommit\n");
+
+        let slice = json!({
+            "metadata": {"namespace": "n", "labels": {"kubernetes.io/service-name": "web"}},
+            "addressType": "IPv4", "ports": [{"name": "http", "port": 80}], "endpoints": [{"addresses": ["10.42.4.1"]}],
+        });
+        let slice = Slice::parse(slice.to_string().as_bytes(), "").unwrap().unwrap();
+        services.slices.insert(slice.service.clone(), vec![slice]);
+        replica.set_detoured(&services);
+        assert!(sent().await.contains("10.42.4.1:80"));
+
+        // The service proxy can also be the first to see the endpoint go.
+        services.slices.clear();
+        replica.set_detoured(&services);
+        assert_eq!(sent().await, "+ endpoints n/web {\"http\":[\"10.42.0.6:80\"]}\ncommit\n");
+
+        feed(&mut replica, &service::name(), &["198.51.100.1:80"]);
+        assert!(sent().await.contains("198.51.100.1:80"));
     }
 }

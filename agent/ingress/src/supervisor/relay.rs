@@ -7,7 +7,6 @@ use coracle_apimachinery::client::{ApiError, Backoff, WaitForServer};
 use coracle_common::findings::{Code, Finding};
 use coracle_common::ingress::{FEED_PATH, PASSES_ON_QUERY};
 use coracle_host::secret_file::SecretFile;
-use coracle_network::proxy::DETOURS_TIMEOUT;
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use http_body_util::BodyExt;
@@ -151,18 +150,6 @@ async fn follow_detours(config: &Config, replica: &Mutex<Replica>) {
     }
 }
 
-/// An adopted process keeps its routes meanwhile, because routes without detours would bypass the encryption.
-async fn await_detours(config: &Config, replica: &Mutex<Replica>) {
-    let mut reader = replica.lock().reader();
-    reader.next().await;
-    let mut services = config.network.detoured_services();
-    if let Ok(Ok(known)) = timeout(DETOURS_TIMEOUT, services.wait_for(Option::is_some)).await
-        && let Some(services) = &*known
-    {
-        replica.lock().set_detoured(services);
-    }
-}
-
 async fn report_stranded(config: &Config, commands: &Commands) {
     let mut fates = config.network.stranded_endpoints();
     // An adopted process has those of the previous agent.
@@ -175,8 +162,12 @@ async fn report_stranded(config: &Config, commands: &Commands) {
 
 /// Each attempt gets a socket of its own, so that a broken line ends with it.
 async fn deliver(config: &Config, replica: &Mutex<Replica>, commands: &Commands) {
-    if config.network.has_service_proxy() {
-        await_detours(config, replica).await;
+    // An adopted process keeps its routes meanwhile, because routes without detours would bypass the encryption.
+    if config.network.has_service_proxy()
+        && let Ok(known) = config.network.detoured_services().wait_for(Option::is_some).await
+        && let Some(services) = &*known
+    {
+        replica.lock().set_detoured(services);
     }
     let mut backoff = Backoff::new(FEED_RETRY_DELAY.0, FEED_RETRY_DELAY.1);
     loop {

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::collections::OrdSet;
-use coracle_apimachinery::defaults::{self, WiderDefault};
+use coracle_apimachinery::defaults;
 use coracle_tasks::Task;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::Network;
-use crate::detours::Tracker;
+use super::{Inner, Network};
+use crate::detours::{PodRanges, Tracker};
+use crate::overlay::encryption::Policy;
 use crate::reachability::Reachability;
 use crate::scrapers::Consent;
 use crate::{diagnosis, proxy};
@@ -28,8 +29,10 @@ impl DetourPublisher {
             proxy.send(proxy::Input::Detoured(network.inner.detoured.clone()));
         }
         let config = &network.inner.config;
-        let tracker = Mutex::new(Tracker::new(config.node_name.clone(), config.backend));
+        let tracker = Mutex::new(Tracker::new(config.node_name.clone(), config.backend, config.node_ips.clone()));
         let publisher = Arc::new(Self { network, reachability, tracker });
+        // The service proxy must know what to withhold even if no Node ever arrives.
+        publisher.publish();
         let task = Task::Overlay.until(shutdown).about("detours").may_return();
         coracle_tasks::spawn(task.run(publisher.clone(), Self::follow_paths));
         let task = Task::Overlay.until(shutdown).about("relayed nodes").may_return();
@@ -83,17 +86,24 @@ impl DetourPublisher {
             return;
         }
         let namespace: serde_json::Value = coracle_apimachinery::json::from_slice(&object.json).unwrap_or_default();
-        self.tracker.lock().is_enabled = Consent::of(WiderDefault::Relay, &namespace) == Consent::Given;
+        let policy = Policy::of(&namespace);
+        let mut tracker = self.tracker.lock();
+        tracker.is_enabled = policy.relay == Consent::Given;
+        tracker.scope = policy.scope;
+        drop(tracker);
         self.publish();
     }
 
     fn publish(&self) {
         // The lock is held to the end, so that two changes cannot overtake each other.
         let mut tracker = self.tracker.lock();
+        let Inner { config, threads, .. } = &*self.network.inner;
+        let has_overlay = config.backend.port().is_some() && !threads.cni.as_ref().is_some_and(|cni| cni.is_active());
+        tracker.pod_ranges = has_overlay.then(|| PodRanges(config.cluster_cidrs.clone()));
         let changed = tracker.update(&self.network.paths().borrow());
         let Some(detours) = changed else { return };
         self.reachability.lock().set_detours(detours.clone());
-        if let Some(proxy) = &self.network.inner.threads.proxy {
+        if let Some(proxy) = &threads.proxy {
             proxy.send(proxy::Input::Detours(detours.clone()));
         }
         self.network.inner.detours.send_replace(detours);

@@ -241,7 +241,8 @@ impl<'a> Endpoints<'a> {
     pub fn targets(&self, port: &'a ServicePort, family: Family, node: &NodeFacts, limit: usize) -> [Targets; 2] {
         let slices = self.by_port.get(&(&*port.name, port.protocol, family)).into_iter().flatten();
         let all = slices.flat_map(|(slice, number)| slice.endpoints.iter().map(move |endpoint| (endpoint, *number)));
-        let all: Vec<_> = all.filter(|(endpoint, _)| Family::of(endpoint.ip) == family).take(self.scanned).collect();
+        let all = all.filter(|(endpoint, _)| Family::of(endpoint.ip) == family).take(self.scanned);
+        let all: Vec<_> = all.filter(|(endpoint, _)| !endpoint.is_withheld(&node.detours)).collect();
         let mut reachable = if node.lost_nodes.is_empty() { Vec::new() } else { all.clone() };
         reachable.retain(|(endpoint, _)| !endpoint.is_on(&node.lost_nodes));
         [EndpointScope::Cluster(node), EndpointScope::Node].map(|scope| {

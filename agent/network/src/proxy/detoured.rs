@@ -13,15 +13,21 @@ use super::machine::{Machine, Port};
 use super::model::{Endpoint, Key, Slice};
 use super::tables::Map;
 use crate::Protocol;
-use crate::detours::Detours;
+use crate::detours::{Detours, PodRanges};
 use crate::netlink::route::octets;
 use crate::nft::{ElementData, Family};
 
 /// Ports times endpoints at the addresses of nodes, in one namespace.
 const NAMESPACE_PORTS_MAX: usize = 4096;
 
-/// All slices of each Service that has an endpoint with a detour. Their addresses are already replaced.
-pub type DetouredServices = OrdMap<Key, Vec<Slice>>;
+/// The endpoints that the ingress proxy takes from the service proxy instead of its feed, which names no nodes.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct DetouredServices {
+    /// It is `None` without an overlay, where no address gets a detour.
+    pub pod_ranges: Option<PodRanges>,
+    /// All slices of each Service that has an endpoint outside those ranges. Their addresses are already replaced.
+    pub slices: OrdMap<Key, Vec<Slice>>,
+}
 
 /// The ports of endpoints at the addresses of nodes.
 #[derive(Debug, Default)]
@@ -32,8 +38,13 @@ pub(super) struct HostEndpoints {
     pub own: OrdSet<Port>,
 }
 
+/// Whether an endpoint is at either end of a detour, or could be after a change of the Nodes or of the paths.
+pub(super) fn may_be_on_host(endpoint: &Endpoint, detours: &Detours) -> bool {
+    detours.may_replace(endpoint.ip) || is_on_host(endpoint, detours)
+}
+
 /// Whether an endpoint is at either end of a detour.
-pub(super) fn is_on_host(endpoint: &Endpoint, detours: &Detours) -> bool {
+fn is_on_host(endpoint: &Endpoint, detours: &Detours) -> bool {
     if endpoint.local {
         return detours.own.iter().any(|detour| detour.address == endpoint.ip);
     }
@@ -101,7 +112,7 @@ mod tests {
     use super::super::model::Service;
     use super::super::plan::Plan;
     use super::*;
-    use crate::detours::tests::{ip, relayed};
+    use crate::detours::tests::{ip, joining, relayed};
 
     const PORT: Port = (Protocol::Udp, 53);
 
@@ -145,11 +156,30 @@ mod tests {
     fn a_service_reaches_each_of_the_nodes_that_share_an_address() {
         let mut plan = plan_on_all_nodes();
         assert_eq!(targets(&mut plan), ["10.42.1.1:53", "10.42.2.1:53", "10.42.3.1:53", "192.168.1.10:53"]);
-        assert_eq!(plan.detoured_services()[&key()][0].endpoints[1].ip, ip("10.42.1.1"));
+        assert_eq!(plan.detoured_services().slices[&key()][0].endpoints[1].ip, ip("10.42.1.1"));
         plan.set_detours(Detours::default());
         assert_eq!(targets(&mut plan), ["172.16.0.2:53", "192.168.1.10:53", "192.168.1.11:53"]);
-        assert!(plan.detoured_services().is_empty());
+        assert!(plan.detoured_services().slices.is_empty());
         assert!(!plan.everything().new.elements.keys().any(|key| matches!(key.1, Map::Detours | Map::DetouredNodes)));
+    }
+
+    #[test]
+    fn an_endpoint_that_precedes_its_node_or_its_path_is_not_reached_in_clear() {
+        let on_node = json!({"addresses": ["198.51.100.1"], "nodeName": "vps"});
+        let mut plan = plan_with(&json!([on_node, {"addresses": ["203.0.113.9"]}]));
+        let expected: [&[&str]; 3] = [&["203.0.113.9"], &["203.0.113.9"], &["10.42.4.1", "203.0.113.9"]];
+        for (detours, expected) in joining().into_iter().zip(expected) {
+            plan.set_detours(detours);
+            let services = plan.detoured_services();
+            let of_ingress = services.slices[&key()][0].endpoints.iter().map(|endpoint| endpoint.ip.to_string());
+            assert_eq!(Vec::from_iter(of_ingress), expected);
+            plan.take();
+            let elements = plan.everything().new.elements;
+            let is_target =
+                |address: &&str| elements.values().any(|data| *data == ElementData::Value(target(ip(address), 53)));
+            let of_pods = ["10.42.4.1", "198.51.100.1", "203.0.113.9"].into_iter().filter(is_target);
+            assert_eq!(Vec::from_iter(of_pods), expected);
+        }
     }
 
     #[test]

@@ -35,6 +35,7 @@ pub(super) fn routes<'a>(
         for endpoint in slice.endpoints.iter().filter(|endpoint| node.families.contains(&Family::of(endpoint.ip))) {
             let (map, to) = match own {
                 Some(own) => (Map::OwnProxy, own.ip),
+                None if endpoint.is_withheld(&node.detours) => continue,
                 None => (Map::OtherProxies, endpoint.resolve(&node.detours)),
             };
             let external = of_node(machine, endpoint.node.as_deref().unwrap_or_default());

@@ -91,7 +91,7 @@ pub enum ServerRoute {
 }
 
 /// A node that cannot list the Nodes still serves its Services after this time.
-pub const DETOURS_TIMEOUT: Duration = Duration::from_secs(10);
+const DETOURS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What the proxy's thread receives.
 #[derive(Debug, Clone)]

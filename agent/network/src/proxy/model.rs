@@ -339,6 +339,11 @@ impl Endpoint {
         self.node.as_deref().map_or(self.ip, |node| detours.resolve(node, self.ip))
     }
 
+    /// Whether it must not be used until the path to its node is known.
+    pub fn is_withheld(&self, detours: &Detours) -> bool {
+        self.node.as_deref().is_some_and(|node| detours.withholds(node, self.ip))
+    }
+
     /// Whether it runs on one of the nodes.
     pub fn is_on(&self, nodes: &OrdSet<String>) -> bool {
         self.node.as_deref().is_some_and(|node| nodes.contains(node))

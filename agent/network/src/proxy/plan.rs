@@ -15,7 +15,7 @@ use super::desired::{
     Contribution, ElementKey, Endpoints, Frontend, FrontendAddress, NodeFacts, address_key, contribution, frontends,
     port_key, target,
 };
-use super::detoured::{DetouredServices, HostEndpoints, is_on_host};
+use super::detoured::{DetouredServices, HostEndpoints, may_be_on_host};
 use super::external;
 use super::grants::{Grant, Grants};
 use super::health::Health;
@@ -57,7 +57,7 @@ pub struct Plan {
     pods_before: Option<OrdMap<ElementKey, ElementData>>,
     /// Where the UDP `hostPort`s led before pods changed.
     host_datagrams: OrdMap<Frontend, (IpAddr, u16)>,
-    /// The Services with an endpoint at either end of a detour.
+    /// The Services with an endpoint that is, or may come to be, at either end of a detour.
     on_hosts: OrdSet<Key>,
     /// What the kernel holds for detours.
     detour_elements: OrdMap<ElementKey, ElementData>,
@@ -84,7 +84,7 @@ impl Plan {
     pub fn renewed(self) -> Self {
         let Self { node, services, slices, slice_owner, pods, diverted, machine, .. } = self;
         let mut fresh = Self { node, slices, slice_owner, pods, diverted, machine, ..Self::default() };
-        fresh.on_hosts = fresh.services_with(&|endpoint| is_on_host(endpoint, &fresh.node.detours));
+        fresh.on_hosts = fresh.services_with(&|endpoint| may_be_on_host(endpoint, &fresh.node.detours));
         // Claims are made anew by the first check.
         services.into_iter().for_each(|(key, service)| fresh.set_service(&key, Some(service)));
         fresh
@@ -109,7 +109,7 @@ impl Plan {
 
     /// The nodes that this one reaches at other addresses than their own.
     pub fn set_detours(&mut self, detours: Detours) {
-        let on_hosts = self.services_with(&|endpoint| is_on_host(endpoint, &detours));
+        let on_hosts = self.services_with(&|endpoint| may_be_on_host(endpoint, &detours));
         let before = std::mem::take(&mut self.on_hosts);
         before.union(&on_hosts).for_each(|key| self.touch(key));
         self.on_hosts = on_hosts;
@@ -136,16 +136,16 @@ impl Plan {
 
     /// The slices that the ingress proxy must use instead of those of the API.
     pub fn detoured_services(&self) -> DetouredServices {
-        let mut services = DetouredServices::new();
-        // The proxy recognizes the nodes by the endpoints of its own Service.
+        let detours = &self.node.detours;
+        let pod_ranges = detours.overlay.as_ref().map(|overlay| overlay.pod_ranges.clone());
+        let mut services = DetouredServices { pod_ranges, slices: OrdMap::new() };
         for key in self.on_hosts.iter().filter(|key| **key != crate::ingress::own_service()) {
             let mut slices: Vec<Slice> = self.slices_of(key).cloned().collect();
-            for endpoint in slices.iter_mut().flat_map(|slice| &mut slice.endpoints) {
-                endpoint.ip = endpoint.resolve(&self.node.detours);
+            for slice in &mut slices {
+                slice.endpoints.retain(|endpoint| !endpoint.is_withheld(detours));
+                slice.endpoints.iter_mut().for_each(|endpoint| endpoint.ip = endpoint.resolve(detours));
             }
-            if !slices.iter().eq(self.slices_of(key)) {
-                services.insert(key.clone(), slices);
-            }
+            services.slices.insert(key.clone(), slices);
         }
         services
     }
@@ -194,14 +194,16 @@ impl Plan {
                     self.slices.remove(&owner);
                 }
             }
-            if self.on_hosts.contains(&owner) && !self.has_endpoint(&owner, &|it| is_on_host(it, &self.node.detours)) {
+            if self.on_hosts.contains(&owner)
+                && !self.has_endpoint(&owner, &|it| may_be_on_host(it, &self.node.detours))
+            {
                 self.on_hosts.remove(&owner);
             }
         }
         if let Some(slice) = slice {
             let owner = slice.service.clone();
             self.touch(&owner);
-            if slice.endpoints.iter().any(|endpoint| is_on_host(endpoint, &self.node.detours)) {
+            if slice.endpoints.iter().any(|endpoint| may_be_on_host(endpoint, &self.node.detours)) {
                 self.on_hosts.insert(owner.clone());
             }
             self.slice_owner.insert(key.clone(), owner.clone());

@@ -12,6 +12,7 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, getsockopt, recv, setsockopt, socket, sockopt,
 };
 use nix::sys::time::TimeVal;
+use serde_json::json;
 
 use super::super::hosts::Host;
 use super::super::switch::inside;
@@ -298,6 +299,47 @@ fn a_service_leads_to_a_host_pod_through_the_encryption_also_during_restarts() {
     capture.assert_unreadable("during a restart");
     sites.annotate(&format!("{SETTING}=none"));
     capture.await_readable();
+}
+
+#[test]
+#[ignore = "two nodes with ingress proxies"]
+fn an_ingress_never_reaches_a_new_endpoint_on_a_host_in_clear() {
+    let mut sites = Sites::new(false, None);
+    let [near, _] = pods_on(&mut sites.cluster, [0, sites.agent]);
+    let cluster = &sites.cluster;
+    reaches_host_listener(cluster, &near, sites.agent);
+    let spec = json!({"ports": [{"port": 80}]});
+    cluster.apply(
+        0,
+        &json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}, "spec": spec}).to_string(),
+    );
+    cluster.kubectl(0, &["create", "ingress", "web", "--rule=/*=web:80"]).unwrap();
+    let capture = Capture::start(&cluster.hosts[sites.router]);
+    let url = format!("http://{}/{}", cluster.hosts[0].address, str::from_utf8(SECRET).unwrap());
+    let on_node = |node: &str| json!([{"addresses": [cluster.hosts[sites.agent].address], "nodeName": node}]);
+    // The endpoint of a node that is joining can arrive before the Node.
+    let steps = [(on_node("a1"), true), (json!([]), false), (on_node("a1"), true), (on_node("joining"), false)];
+    for (endpoints, is_served) in steps {
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+            "metadata": {"name": "web", "labels": {"kubernetes.io/service-name": "web"}},
+            "ports": [{"name": "", "port": 9100}], "endpoints": endpoints,
+        });
+        cluster.apply(0, &slice.to_string());
+        assert_eventually!(90, format!("the proxy follows {endpoints}"), {
+            let response = cluster.fetch(0, &url);
+            assert_eq!(capture.readable(), 0, "the router read a request for {endpoints}");
+            let is_of_agent = response.as_ref().is_ok_and(|text| text == "machine a1");
+            if is_of_agent == is_served { Ok(()) } else { Err(format!("{response:?}")) }
+        });
+    }
+    sites.annotate(&format!("{SETTING}=none"));
+    assert_eventually!(90, "the endpoint needs no encryption", cluster.fetch(0, &url));
+    assert_eventually!(
+        60,
+        "the router reads the request",
+        if capture.readable() > 0 { Ok(()) } else { Err("no packet has the secret".to_owned()) }
+    );
 }
 
 #[test]
