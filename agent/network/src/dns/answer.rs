@@ -7,7 +7,7 @@ use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::regexp::Steps;
 use coracle_common::dns::wire;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::{DNSClass, Name, RecordType};
+use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
 use rand::seq::SliceRandom;
 
 use super::config::{Block, Config};
@@ -154,6 +154,19 @@ impl Resolution {
         }
         self.plugin = "forward";
         block.forwards.iter().find(|forward| forward.covers(&question.name)).cloned().map(Step::Forward)
+    }
+
+    /// The question, if the cluster's zone lacks its name.
+    pub(super) fn denied(&self) -> Option<&Query> {
+        let is_denied = self.plugin == "kubernetes" && self.response.metadata.response_code == ResponseCode::NXDomain;
+        if is_denied && self.rewrites.is_empty() { self.response.queries.first() } else { None }
+    }
+
+    /// Replaces a denial by these records.
+    pub(super) fn replace_denial(&mut self, answers: Vec<Record>) {
+        self.response.metadata.response_code = ResponseCode::NoError;
+        self.response.authorities.clear();
+        self.response.answers = answers;
     }
 
     /// Replaces all that was found by an error.

@@ -9,6 +9,7 @@
 //! | `serving`, [`server`] | sockets; a query from bytes to bytes |
 //! | `clients` | the namespace of each pod address |
 //! | [`answer`] | the way of a query through a server block (pure) |
+//! | `search` | the names that a wildcard in the host's search domains must not capture |
 //! | `objects`, [`index`], [`zone`] | API objects, what names mean, their records (pure) |
 //! | `custom`, [`corefile`], [`config`] | the ConfigMap `coredns-custom`, its syntax, the server blocks |
 //! | [`rewrite`], [`template`], [`hosts`], [`upstream`] | the directives; `forward` with the health of its servers |
@@ -37,6 +38,7 @@ pub mod metrics;
 mod objects;
 pub mod relay;
 pub mod rewrite;
+mod search;
 pub mod server;
 mod serving;
 pub mod stand_in;

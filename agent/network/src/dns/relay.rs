@@ -66,13 +66,21 @@ pub struct Relay {
     file: PathBuf,
     /// Addresses of the responder itself, which the host's file may name.
     own: Vec<IpAddr>,
-    /// The host's servers, and when the file was read.
-    host: Mutex<(Vec<Arc<Server>>, Option<Instant>)>,
+    host: Mutex<Option<Arc<Host>>>,
     cache: Mutex<Cache>,
     /// Equal requests share one exchange. This also ends a forwarding loop: a query that comes back waits for itself until the
     /// timeout and is not sent again.
     pending: Mutex<HashMap<Key, Arc<OnceCell<Option<Message>>>>>,
     warned: Mutex<Option<Instant>>,
+}
+
+/// The host's file, as it was last read.
+#[derive(Debug)]
+pub(super) struct Host {
+    /// Its search domains are those that pods inherit.
+    pub conf: ResolvConf,
+    servers: Vec<Arc<Server>>,
+    read: Instant,
 }
 
 impl Relay {
@@ -115,7 +123,7 @@ impl Relay {
         let forward = &request.forward;
         let mut servers = match &forward.servers {
             Servers::Listed(servers) => servers.clone(),
-            Servers::Host | Servers::Own => self.host_servers(),
+            Servers::Host | Servers::Own => self.host().servers.clone(),
         };
         forward.order(&mut servers);
         // A check is a query for the root: one that comes back through a loop must not cause the next.
@@ -161,16 +169,22 @@ impl Relay {
         }
     }
 
-    fn host_servers(&self) -> Vec<Arc<Server>> {
-        let (servers, read) = &mut *self.host.lock();
-        if read.is_none_or(|read| read.elapsed() >= RELOAD_INTERVAL) {
-            *read = Some(Instant::now());
-            let addresses = ResolvConf::read(&self.file).servers.into_iter().filter(|it| !self.own.contains(&it.ip()));
-            // A server that stays keeps its health.
-            let known = |address| servers.iter().find(|server| server.address == address).cloned();
-            *servers = addresses.map(|address| known(address).unwrap_or_else(|| Server::new(address))).collect();
+    pub(super) fn host(&self) -> Arc<Host> {
+        let mut last = self.host.lock();
+        if let Some(host) = last.as_ref().filter(|host| host.read.elapsed() < RELOAD_INTERVAL) {
+            return host.clone();
         }
-        servers.clone()
+        let mut conf = ResolvConf::read(&self.file);
+        // Pods inherit neither `domain` nor the domain of the host's name.
+        let text = std::fs::read(&self.file).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
+        let line = text.lines().rfind(|line| line.split_whitespace().next() == Some("search"));
+        conf.search = ResolvConf::parse(line.unwrap_or_default(), "").search;
+        let addresses = conf.servers.iter().copied().filter(|it| !self.own.contains(&it.ip()));
+        // A server that stays keeps its health.
+        let known = |address| last.as_ref()?.servers.iter().find(|server| server.address == address).cloned();
+        let servers = addresses.map(|address| known(address).unwrap_or_else(|| Server::new(address))).collect();
+        last.insert(Arc::new(Host { conf, servers, read: Instant::now() })).clone()
     }
 }
 
@@ -283,7 +297,7 @@ mod tests {
     fn the_responder_is_not_its_own_upstream() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "nameserver 10.43.0.10\nnameserver 192.0.2.53\n").unwrap();
-        let servers = Relay::new(file.path().to_owned(), vec!["10.43.0.10".parse().unwrap()]).host_servers();
+        let servers = Relay::new(file.path().to_owned(), vec!["10.43.0.10".parse().unwrap()]).host().servers.clone();
         assert_eq!(servers.iter().map(|server| server.address.to_string()).collect::<Vec<_>>(), ["192.0.2.53:53"]);
     }
 }

@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use coracle_common::dns::wire;
 use coracle_tasks::fair::{Lane, Turn};
-use hickory_proto::op::ResponseCode;
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::{Name, RecordType};
 use parking_lot::RwLock;
 
 use super::answer::{self, Resolution};
@@ -16,6 +17,7 @@ use super::config::Config;
 use super::index::Index;
 use super::metrics;
 use super::relay::{Relay, Request};
+use super::search::{self, Search};
 
 /// Queries that wait for upstream at once, at most half of them for one namespace; more are refused with `SERVFAIL`.
 const RELAYED: usize = 1024;
@@ -46,8 +48,14 @@ pub(super) enum Progress {
 pub(super) struct Waiting {
     client: Client,
     resolution: Resolution,
-    request: Request,
-    _permit: Turn,
+    work: Work,
+    permit: Turn,
+}
+
+/// What a query waits for.
+enum Work {
+    Relay(Request),
+    Search(Search),
 }
 
 /// How a query arrived.
@@ -78,26 +86,72 @@ impl Shared {
         let Some(query) = wire::read(bytes) else { return Progress::Done(wire::format_error(bytes)) };
         let (transport, limit) = if tcp { ("tcp", u16::MAX) } else { ("udp", wire::udp_limit(&query)) };
         let client = Client { peer, transport, query_size: bytes.len(), limit, received };
-        let decided =
-            answer::decide(&query, &self.index.read(), &self.config.read(), self.ready.load(Ordering::Acquire));
-        let Some(mut resolution) = decided else { return Progress::Done(None) };
-        if let Some(request) = resolution.request.take() {
-            if let Some(cached) = self.relay.cached(&request) {
-                resolution.plugin = "cache";
-                resolution.add_upstream(Some(cached));
-            } else if let Some(permit) = self.relayed.try_enter(self.clients.owner(peer.ip())) {
-                return Progress::Waiting(Box::new(Waiting { client, resolution, request, _permit: permit }));
-            } else {
-                metrics::REJECTS.add(&[]);
-                resolution.fail(ResponseCode::ServFail);
+        let Some(mut resolution) = self.decide(&query) else { return Progress::Done(None) };
+        if let Some(work) = self.upstream_work(&mut resolution) {
+            if let Some(permit) = self.relayed.try_enter(self.clients.owner(peer.ip())) {
+                return Progress::Waiting(Box::new(Waiting { client, resolution, work, permit }));
             }
+            metrics::REJECTS.add(&[]);
+            resolution.fail(ResponseCode::ServFail);
         }
         Progress::Done(client.response(resolution))
     }
 
-    pub(super) async fn complete(&self, mut waiting: Box<Waiting>) -> Option<Vec<u8>> {
-        waiting.resolution.add_upstream(Box::pin(self.relay.query(&waiting.request)).await);
-        waiting.client.response(waiting.resolution)
+    pub(super) async fn complete(self: &Arc<Self>, waiting: Box<Waiting>) -> Option<Vec<u8>> {
+        let Waiting { client, mut resolution, work, permit } = *waiting;
+        match work {
+            Work::Relay(request) => resolution.add_upstream(Box::pin(self.relay.query(&request)).await),
+            Work::Search(search) => {
+                // The task outlives the timeout, because an exchange that is dropped would stay among the relay's pending ones.
+                let shared = self.clone();
+                let task = coracle_tasks::spawn(async move {
+                    let _permit = permit;
+                    search.answers(&shared).await
+                });
+                if let Ok(Ok(Some(answers))) = tokio::time::timeout(search::TIMEOUT, task).await {
+                    resolution.replace_denial(answers);
+                }
+            }
+        }
+        client.response(resolution)
+    }
+
+    /// Resolves a name for a [`Search`], which holds a permit.
+    pub(super) async fn lookup(&self, name: &Name, kind: RecordType) -> Option<Message> {
+        let mut query = Message::query();
+        query.add_query(Query::query(name.clone(), kind));
+        let mut resolution = self.decide(&query)?;
+        if let Some(request) = self.uncached(&mut resolution) {
+            resolution.add_upstream(Box::pin(self.relay.query(&request)).await);
+        }
+        Some(resolution.finish())
+    }
+
+    fn decide(&self, query: &Message) -> Option<Resolution> {
+        answer::decide(query, &self.index.read(), &self.config.read(), self.ready.load(Ordering::Acquire))
+    }
+
+    /// Completes a resolution as far as this node can, and returns the rest.
+    fn upstream_work(&self, resolution: &mut Resolution) -> Option<Work> {
+        let domain = || self.index.read().domain();
+        if let Some(question) = resolution.denied() {
+            return Search::of(question, &domain(), &self.relay.host().conf).map(Work::Search);
+        }
+        let name = &resolution.request.as_ref()?.question.name;
+        if search::is_expanded_cluster_name(name, &domain(), &self.relay.host().conf) {
+            resolution.fail(ResponseCode::NXDomain);
+            return None;
+        }
+        self.uncached(resolution).map(Work::Relay)
+    }
+
+    /// Takes the request of a resolution, unless the cache has its response.
+    fn uncached(&self, resolution: &mut Resolution) -> Option<Request> {
+        let request = resolution.request.take()?;
+        let Some(cached) = self.relay.cached(&request) else { return Some(request) };
+        resolution.plugin = "cache";
+        resolution.add_upstream(Some(cached));
+        None
     }
 }
 
@@ -123,7 +177,6 @@ mod tests {
     use std::net::IpAddr;
 
     use coracle_tasks::fair::Owner;
-    use hickory_proto::rr::RecordType;
 
     use super::*;
     use crate::dns::testing::{config, index, query};

@@ -11,7 +11,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use super::index::{Answer, Data, Index, Kind};
 
 /// Seconds that a cluster record may be cached.
-const TTL: u32 = 5;
+pub(super) const TTL: u32 = 5;
 /// The same for the addresses of nodes.
 const NODE_TTL: u32 = 30;
 
