@@ -216,6 +216,19 @@ async fn managed_fields_and_apply() {
     assert_eq!((code, &made["metadata"]["namespace"]), (201, &json!("default")), "{made}");
 }
 
+#[tokio::test]
+async fn an_apply_with_a_uid_does_not_create_a_deleted_object_again() {
+    let h = Harness::new();
+    let uid = h.post(MAPS, map("c")).await.1["metadata"]["uid"].take();
+    let body = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "c", "uid": uid } });
+    let (path, apply) = (format!("{MAPS}/c?fieldManager=me"), [("content-type", "application/apply-patch+yaml")]);
+    assert_eq!(h.send("PATCH", &path, &apply, body.clone()).await.0, 200);
+    assert_eq!(h.send("DELETE", &format!("{MAPS}/c"), &[], Value::Null).await.0, 200);
+    let (code, refused) = h.send("PATCH", &path, &apply, body).await;
+    assert_eq!(code, 409, "{refused}");
+    assert!(refused["message"].as_str().unwrap().contains("uid mismatch"), "{refused}");
+}
+
 fn pod(name: &str) -> Value {
     json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name, "labels": { "a": "b" } },
         "spec": { "containers": [{ "name": "c", "image": "i" }] } })

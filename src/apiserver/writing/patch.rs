@@ -82,6 +82,7 @@ pub async fn patch(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status
         if current.is_none() {
             write::place(call, &mut patched)?;
             write::check_name(call, &mut patched)?;
+            check_no_uid(call, &patched)?;
         }
         codec::to_storage(call.resource, call.info.version, &mut patched);
         Ok(patched)
@@ -163,6 +164,16 @@ pub fn merge_applied(
     // The real program must install as if its name were free.
     let force = request.options.force || current.and_then(Component::of).is_some();
     Ok(managed::apply(kind.schema, node, current, configuration, &operation, force)?)
+}
+
+/// A configuration with a UID means one object, and must not create that again after its deletion.
+fn check_no_uid(call: &Call<'_>, new: &Value) -> Result<(), Status> {
+    let uid = meta(new, "uid");
+    if uid.is_empty() {
+        return Ok(());
+    }
+    let why = format!("uid mismatch: the provided object specified UID {uid}, and no existing object was found");
+    Err(Status::conflict(&call.resource.group, &call.resource.plural, &call.info.name, why))
 }
 
 /// An applied configuration names the object of the URL, or leaves that to it.
