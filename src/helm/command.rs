@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::Refusal;
 use crate::chart::Chart;
 use crate::inputs::{ARCHIVE, CA, CERTIFICATE, DIRECTORY, Inputs, KEY, REPOSITORY};
-use crate::release::Location;
+use crate::release::{Location, Record};
 use crate::source::Source;
 
 /// One run of helm, in a container of this name.
@@ -30,19 +30,30 @@ pub fn uninstall(chart: &Chart, location: &Location, runs_hooks: bool) -> Comman
     command("uninstall", &["uninstall", chart.name(), "--wait"], flags)
 }
 
-/// The commands of an installation or upgrade, in order. `was_client_side`: the release exists, and not by server-side apply.
+/// The commands of an installation or upgrade, in order. `latest` is the Secret or ConfigMap of the release's latest revision.
 pub fn install(
     chart: &Chart,
     source: &Source,
     inputs: &Inputs,
     uninstalls_first: bool,
-    was_client_side: bool,
+    latest: Option<&Value>,
 ) -> Result<Vec<Command>, Refusal> {
+    let record = latest.and_then(Record::decode);
+    let was_client_side = latest.is_some() && !record.as_ref().is_some_and(Record::is_server_side);
+    let mut version = chart.text("version");
+    // A change of values must not bring a new version of the application, whose data may have no way back.
+    if version.is_empty()
+        && latest.is_some()
+        && let Some(name) = source.versioned_name()
+    {
+        let unknown = || Refusal::invalid("spec.version: expected a version, because the installed one cannot be read");
+        version = record.as_ref().ok_or_else(unknown)?.version_of(name).unwrap_or_default();
+    }
     let (location, mut commands) = (chart.location(), Vec::new());
     if matches!(source, Source::Repository { .. }) {
         commands.push(command("index", &["repo", "update"], Vec::new()));
     }
-    let mut arguments = chart_arguments(chart, source, inputs);
+    let mut arguments = chart_arguments(chart, source, version, inputs);
     if uninstalls_first {
         // The release stays if the chart cannot be downloaded.
         commands.push(command("download", &["show", "chart"], arguments.clone()));
@@ -73,7 +84,7 @@ pub fn install(
     Ok(commands)
 }
 
-fn chart_arguments(chart: &Chart, source: &Source, inputs: &Inputs) -> Vec<String> {
+fn chart_arguments(chart: &Chart, source: &Source, version: &str, inputs: &Inputs) -> Vec<String> {
     let (reference, has_versions) = match source {
         Source::Content | Source::Static(_) => return vec![format!("{DIRECTORY}/{ARCHIVE}")],
         Source::Repository { chart, .. } => (format!("{REPOSITORY}/{chart}"), true),
@@ -81,7 +92,6 @@ fn chart_arguments(chart: &Chart, source: &Source, inputs: &Inputs) -> Vec<Strin
         Source::Direct(location) => (location.clone(), false),
     };
     let mut arguments = vec![reference];
-    let version = chart.text("version");
     arguments.extend((has_versions && !version.is_empty()).then(|| format!("--version={version}")));
     arguments.extend(chart.is_set("plainHTTP").then(|| "--plain-http".to_owned()));
     for (file, flag) in [(CA, "ca-file"), (CERTIFICATE, "cert-file"), (KEY, "key-file")] {
@@ -124,12 +134,14 @@ mod tests {
     use super::*;
     use crate::chart::tests::chart;
     use crate::inputs::tests::inputs;
+    use crate::release::tests::config_map;
     use serde_json::json;
 
     fn lines(spec: Value, uninstalls_first: bool) -> Vec<String> {
         let chart = chart(spec);
         let inputs = inputs(&chart, &[("username", "u"), ("password", "hunter2")]).unwrap();
-        let commands = install(&chart, &Source::of(&chart).unwrap(), &inputs, uninstalls_first, true).unwrap();
+        let (source, latest) = (Source::of(&chart).unwrap(), config_map("csa"));
+        let commands = install(&chart, &source, &inputs, uninstalls_first, Some(&latest)).unwrap();
         commands.iter().map(|command| command.arguments.join(" ")).collect()
     }
 
@@ -147,11 +159,30 @@ mod tests {
     #[test]
     fn a_reinstallation_downloads_before_it_uninstalls() {
         let expected = [
-            "show chart oci://r/c --plain-http",
+            "show chart oci://r/c --version=1.2.0 --plain-http",
             "uninstall shop --wait --namespace=charts --timeout=300s",
-            "upgrade --install shop oci://r/c --plain-http --namespace=charts --timeout=300s --reset-values",
+            "upgrade --install shop oci://r/c --version=1.2.0 --plain-http --namespace=charts --timeout=300s \
+                --reset-values",
         ];
         assert_eq!(lines(json!({"chart": "oci://r/c", "plainHTTP": true}), true), expected);
+    }
+
+    #[test]
+    fn a_chart_without_a_version_keeps_the_installed_one() {
+        for (spec, expected) in [
+            (json!({"chart": "c", "repo": "https://r"}), Some("--version=1.2.0")),
+            (json!({"chart": "c", "repo": "https://r", "version": "*"}), Some("--version=*")),
+            (json!({"chart": "other", "repo": "https://r"}), None),
+            (json!({"chart": "oci://r:5000/c"}), Some("--version=1.2.0")),
+            (json!({"chart": "oci://r/c:2.0.0"}), None),
+        ] {
+            let line = lines(spec, false).concat();
+            assert_eq!(line.split(' ').find(|word| word.starts_with("--version")), expected, "{line}");
+        }
+        let chart = chart(json!({"chart": "oci://r/c"}));
+        let after = |latest| install(&chart, &Source::of(&chart).unwrap(), &Inputs::default(), false, latest);
+        assert!(!after(None).unwrap()[0].arguments.concat().contains("--version"));
+        assert!(after(Some(&Value::Null)).unwrap_err().message.starts_with("spec.version"));
     }
 
     #[test]

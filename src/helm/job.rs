@@ -215,7 +215,7 @@ mod tests {
                 let chart = Chart { config: spec.clone(), ..chart(spec.clone()) };
                 let commands = chart.check().and_then(|()| {
                     let inputs = crate::inputs::tests::inputs(&chart, &[])?;
-                    crate::command::install(&chart, &crate::source::Source::of(&chart)?, &inputs, true, true)
+                    crate::command::install(&chart, &crate::source::Source::of(&chart)?, &inputs, true, None)
                 });
                 jobs += usize::from(commands.is_ok());
                 // A refused chart still needs a Job to be uninstalled.

@@ -136,15 +136,12 @@ impl Charts {
         }
         let now = Timestamp::now().as_second();
         let step = if is_adopted { Step::Done } else { plan(&goal, last.as_ref(), revision.as_ref(), now) };
-        let was_client_side = match (&step, &revision) {
-            (Step::Start(..), Some(revision)) if *chart.overridden("forceConflicts") == true => {
-                let record: serde_json::Value = self.api.client().get(&revision.path).await?;
-                !crate::release::is_server_side(&record)
-            }
-            _ => false,
+        let latest: Option<Value> = match (&step, &revision) {
+            (Step::Start(..), Some(revision)) => Some(self.api.client().get(&revision.path).await?),
+            _ => None,
         };
         let reinstalls = matches!(step, Step::Start(_, Repair::Uninstall));
-        let commands = command::install(chart, &source, &inputs, reinstalls, was_client_side)?;
+        let commands = command::install(chart, &source, &inputs, reinstalls, latest.as_ref())?;
         if let Some(patch) = chart.claim() {
             chart.object =
                 self.api.patch(&CHARTS, key, "", PatchKind::Merge, &patch).await?.decode().map_err(ApiError::from)?;

@@ -1,13 +1,15 @@
 //! Helm's records of a release: one Secret or ConfigMap for each revision.
 
 use std::fmt;
-use std::io::Read;
+use std::io::{BufReader, Read};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
 use coracle_apimachinery::client::{ApiResult, Client, Target};
 use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::time::epoch;
+use flate2::read::GzDecoder;
+use serde::Deserialize;
 use serde_json::Value;
 
 /// Bytes of a record that are unpacked.
@@ -31,6 +33,25 @@ pub struct Revision {
     /// The URL path and uid of its record.
     pub path: String,
     pub uid: String,
+}
+
+/// What the controller needs of the content of a revision.
+#[derive(Debug, Deserialize)]
+pub struct Record {
+    chart: RecordedChart,
+    #[serde(default)]
+    apply_method: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct RecordedChart {
+    metadata: ChartMetadata,
+}
+
+#[derive(Debug, Deserialize)]
+struct ChartMetadata {
+    name: String,
+    version: String,
 }
 
 impl Location {
@@ -69,14 +90,53 @@ impl fmt::Display for Location {
     }
 }
 
-/// Whether helm wrote the revision of this Secret or ConfigMap by server-side apply; Helm 3 never did.
-pub fn is_server_side(record: &Value) -> bool {
-    const METHOD: &[u8] = br#""apply_method":"ssa""#;
-    let mut packed = STANDARD.decode(text_at(record, "/data/release")).unwrap_or_default();
-    if record["kind"] == "Secret" {
-        packed = STANDARD.decode(packed).unwrap_or_default();
+impl Record {
+    /// Decodes the Secret or ConfigMap of a revision. It is `None` if the record is damaged or too large.
+    pub fn decode(object: &Value) -> Option<Record> {
+        let mut packed = STANDARD.decode(text_at(object, "/data/release")).ok()?;
+        if object["kind"] == "Secret" {
+            packed = STANDARD.decode(packed).ok()?;
+        }
+        serde_json::from_reader(BufReader::new(GzDecoder::new(&packed[..]).take(RECORD_MAX))).ok()
     }
-    let mut release = Vec::new();
-    let is_read = flate2::read::GzDecoder::new(&packed[..]).take(RECORD_MAX).read_to_end(&mut release).is_ok();
-    is_read && release.windows(METHOD.len()).rev().any(|bytes| bytes == METHOD)
+
+    /// Whether helm wrote the revision by server-side apply; Helm 3 never did.
+    pub fn is_server_side(&self) -> bool {
+        self.apply_method == "ssa"
+    }
+
+    /// The installed version, unless the release has another chart than this.
+    pub fn version_of(&self, chart: &str) -> Option<&str> {
+        let ChartMetadata { name, version } = &self.chart.metadata;
+        (name == chart).then_some(version)
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use std::io::Write;
+
+    use serde_json::json;
+
+    use super::*;
+
+    /// The ConfigMap of a revision with version 1.2.0 of the chart `c`.
+    pub fn config_map(apply_method: &str) -> Value {
+        let chart = json!({"metadata": {"name": "c", "version": "1.2.0"}, "templates": []});
+        let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        packed.write_all(json!({"chart": chart, "apply_method": apply_method}).to_string().as_bytes()).unwrap();
+        json!({"kind": "ConfigMap", "data": {"release": STANDARD.encode(packed.finish().unwrap())}})
+    }
+
+    #[test]
+    fn a_record_is_decoded_from_either_driver() {
+        let map = config_map("ssa");
+        let secret = json!({"kind": "Secret", "data": {"release": STANDARD.encode(text_at(&map, "/data/release"))}});
+        for object in [map, secret] {
+            let record = Record::decode(&object).unwrap();
+            assert!(record.is_server_side());
+            assert_eq!(record.version_of("c"), Some("1.2.0"));
+        }
+        assert!(Record::decode(&json!({"data": {"release": "AAAA"}})).is_none());
+    }
 }

@@ -24,6 +24,15 @@ pub enum Source {
 }
 
 impl Source {
+    /// The name of a chart whose version helm chooses. An OCI reference with a tag or a digest leaves no choice.
+    pub fn versioned_name(&self) -> Option<&str> {
+        match self {
+            Source::Repository { chart, .. } => Some(chart),
+            Source::Oci(reference) => reference.rsplit('/').next().filter(|name| !name.contains([':', '@'])),
+            Source::Content | Source::Static(_) | Source::Direct(_) => None,
+        }
+    }
+
     pub fn of(chart: &Chart) -> Result<Source, Refusal> {
         let (name, repo) = (chart.text("chart"), chart.text("repo"));
         let is_http = |url: &str| url.starts_with("https://") || url.starts_with("http://");

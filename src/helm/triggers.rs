@@ -81,6 +81,13 @@ impl Caches {
                 }
             }));
         }
+        // The definition decides who manages the charts.
+        let (waiting, charts, name) = (queue.clone(), self.charts.clone(), CHARTS.to_string());
+        subscriptions.push(self.definitions.subscribe(move |delta| {
+            if delta.latest().is_some_and(|definition| definition.key.name() == name) {
+                charts.read().iter().for_each(|chart| waiting.add(chart.key.clone()));
+            }
+        }));
         let secret: fn(String) -> Reference = Reference::Secret;
         for (informer, kind) in [(&self.secrets, secret), (&self.config_maps, Reference::ConfigMap)] {
             let (queue, references) = (queue.clone(), self.references.clone());

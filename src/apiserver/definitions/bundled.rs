@@ -5,7 +5,8 @@ use super::definition::Definition;
 use super::row;
 use crate::kinds::resources::Resource;
 use bytes::Bytes;
-use serde_json::json;
+use coracle_apimachinery::helm;
+use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -52,6 +53,20 @@ pub fn traefik() -> Vec<Bundled> {
     all
 }
 
+/// k3s's definitions would write `failurePolicy: reinstall` into every chart, where nothing tells it from a user's choice. k3s's
+/// controller assumes that policy without the field too.
+pub(super) fn drop_failure_policy_default(definition: &mut Value) {
+    const FIELD: &str = "/schema/openAPIV3Schema/properties/spec/properties/failurePolicy";
+    if definition["spec"]["group"] != *helm::CHARTS.group {
+        return;
+    }
+    for version in definition["spec"]["versions"].as_array_mut().into_iter().flatten() {
+        if let Some(field) = version.pointer_mut(FIELD).and_then(Value::as_object_mut) {
+            field.remove("default");
+        }
+    }
+}
+
 impl Bundled {
     const fn new(name: &'static str, json: &'static [u8]) -> Self {
         Self { name: Cow::Borrowed(name), json: Bytes::from_static(json) }
@@ -71,7 +86,6 @@ mod tests {
     use super::*;
     use crate::testing::Harness;
     use coracle_auth::Identity;
-    use serde_json::Value;
 
     const CHARTS: &str = "/apis/helm.cattle.io/v1/namespaces/default/helmcharts";
     const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
@@ -101,6 +115,33 @@ mod tests {
         let served = Vec::from_iter(served.as_array().unwrap().iter().filter(|it| it["name"] == "middlewares"));
         assert_eq!((served.len(), &served[0]["shortNames"]), (1, &json!(["mw"])));
         assert_eq!(h.get(&format!("{path}/a")).await.1["spec"], json!({"plugin": {"x": 1}}));
+    }
+
+    #[tokio::test]
+    async fn the_definitions_of_k3s_come_and_go_without_changing_or_deleting_a_chart() {
+        for (definition, kind) in [(&HELM_CHARTS, "HelmChart"), (&HELM_CHART_CONFIGS, "HelmChartConfig")] {
+            let (h, all) = (serving(), CHARTS.replace("helmchart", &kind.to_lowercase()));
+            let spec = json!({"valuesContent": "a: b"});
+            assert_eq!(h.post(&all, object("helm.cattle.io/v1", kind, spec.clone())).await.0, 201);
+            let mut original: Value = serde_json::from_slice(&definition.json).unwrap();
+            let schema = &mut original["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
+            schema["properties"]["spec"]["properties"]["failurePolicy"]["default"] = json!("reinstall");
+            define(&h, original).await;
+            let (one, label) = (format!("{all}/a"), json!({"metadata": {"labels": {"a": "b"}}}));
+            assert_eq!(h.send("PATCH", &one, &MERGE, label).await.1["spec"], spec);
+            let path = format!("{DEFINITIONS}/{}", definition.name);
+            assert_eq!(h.send("DELETE", &path, &[], Value::Null).await.0, 200);
+            assert_eq!(h.get(&path).await.0, 404, "the definition waits for a cleanup");
+            assert_eq!(h.get(&one).await.1["spec"], spec);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_definition_of_charts_that_are_not_built_in_is_cleaned_up() {
+        let h = Harness::new();
+        define(&h, serde_json::from_slice(&HELM_CHARTS.json).unwrap()).await;
+        let (_, marked) = h.send("DELETE", &format!("{DEFINITIONS}/{}", HELM_CHARTS.name), &[], Value::Null).await;
+        assert_eq!(marked["metadata"]["finalizers"], json!([coracle_apimachinery::names::FINALIZER_CLEANUP]));
     }
 
     #[tokio::test]

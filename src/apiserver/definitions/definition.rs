@@ -1,5 +1,6 @@
 //! One CustomResourceDefinition, and what is made of it when somebody needs it: most definitions of a cluster are hardly used.
 
+use super::bundled;
 use super::conversion::Converter;
 use super::rules::Rules;
 use bytes::Bytes;
@@ -52,7 +53,8 @@ impl Definition {
     /// The types of all versions.
     pub fn schema(&self) -> &Schema {
         self.schema.get_or_init(|| {
-            let definition = self.read();
+            let mut definition = self.read();
+            bundled::drop_failure_policy_default(&mut definition);
             let spec = &definition["spec"];
             let versions = versions(&definition).map(|version| Version {
                 name: text(version, "name").to_owned(),

@@ -6,6 +6,7 @@ use crate::aggregation::api_service::{ApiService, Remote};
 use crate::aggregation::{self, GROUP as REGISTRATION};
 use crate::definitions;
 use crate::definitions::bundled::{Bundled, TRAEFIK_2_GROUP};
+use coracle_apimachinery::helm::CHARTS;
 use coracle_apimachinery::kubernetes;
 use coracle_apimachinery::ordering::Order;
 use coracle_storage::live::Live;
@@ -218,6 +219,12 @@ impl Registry {
     pub fn add_bundled(&self, definition: &Bundled) {
         self.bundled.write().extend(definition.rows().into_iter().map(|row| (definition.name.to_string(), row)));
         self.current.write().of = (u64::MAX, u64::MAX, 0);
+    }
+
+    /// Whether the objects of this definition return to the bundled one when it is deleted. Deleting HelmCharts would uninstall
+    /// their releases, although the built-in controller needs no definition.
+    pub(crate) fn keeps_objects_of(&self, definition: &str) -> bool {
+        self.bundled.read().iter().any(|(name, row)| name == definition && row.group == CHARTS.group)
     }
 
     /// The kinds as of now.

@@ -14,6 +14,7 @@ use crate::routing::options::{DeleteOptions, ListOptions, Propagation};
 use coracle_admission::{Operation, Request};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::json::{Shape, from_slice};
+use coracle_apimachinery::names::FINALIZER_CLEANUP;
 use coracle_apimachinery::status::{self, Status};
 use coracle_storage::heavy;
 use coracle_storage::object::{self, finalizers, meta, metadata_mut};
@@ -301,7 +302,7 @@ pub async fn remove(call: &Call<'_>, name: &str, namespace: &str, options: &Dele
                 fresh = true;
                 continue;
             }
-            other => other?,
+            other => spare_built_in_objects(call, name, other?),
         };
         if !std::mem::replace(&mut admitted, true) {
             admit(call, name, namespace, &object, options).await?;
@@ -320,6 +321,22 @@ pub async fn remove(call: &Call<'_>, name: &str, namespace: &str, options: &Dele
         fresh = true;
     }
     Err(call.modified(name))
+}
+
+/// Leaves out the cleanup of a definition whose objects must outlive it.
+fn spare_built_in_objects(call: &Call<'_>, name: &str, planned: Plan) -> Plan {
+    let is_spared = call.resource.group == "apiextensions.k8s.io" && call.server.registry().keeps_objects_of(name);
+    match planned {
+        Plan::Mark(mut marked) if is_spared => {
+            let others: Vec<&str> = finalizers(&marked).into_iter().filter(|one| *one != FINALIZER_CLEANUP).collect();
+            if others.is_empty() {
+                return Plan::Remove;
+            }
+            marked["metadata"]["finalizers"] = json!(others);
+            Plan::Mark(marked)
+        }
+        other => other,
+    }
 }
 
 /// Writes what was planned; none when somebody else wrote first.

@@ -14,6 +14,7 @@ use crate::image::ImageFiles;
 use crate::registry::Registry;
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stories/clients/managed-chart");
+const DEFINITION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/apiserver/definitions/bundled/helmcharts.json");
 const TENANT: &str = "--as=system:serviceaccount:default:default";
 
 /// A server whose Jobs run the machine's helm, in an image without a shell.
@@ -117,11 +118,17 @@ fn a_chart_from_a_repository_is_upgraded_survives_failures_and_is_uninstalled() 
 
     secret(&server, "values", json!({"file": "b: changed"}));
     wait_for(&server, "shop", "revision 2 is deployed");
-    server.apply(&object("HelmChartConfig", "shop", json!({"values": {"a": "config"}, "failurePolicy": "abort"})));
+    // The repository has a later version, which the next upgrades must not take.
+    patch(json!({"version": null}));
     wait_for(&server, "shop", "revision 3 is deployed");
+    server.apply(&object("HelmChartConfig", "shop", json!({"values": {"a": "config"}, "failurePolicy": "abort"})));
+    wait_for(&server, "shop", "revision 4 is deployed");
     assert_eq!(text(&server, "shop"), "1.0.0 config changed $(HOME),`id`");
 
     let uid = field(&server, "configmap", "shop", "{.metadata.uid}").unwrap();
+    server.kubectl(&["create", "-f", DEFINITION]);
+    server.kubectl(&["wait", "--for=condition=Established", "--timeout=60s", "-f", DEFINITION]);
+    server.kubectl(&["delete", "--timeout=60s", "-f", DEFINITION]);
     patch(json!({"version": "2.0.0", "set": {"c": null, "key": "not valid"}}));
     wait_for(&server, "shop", "failurePolicy is abort");
     let status = server.coracle(&["status"]);
