@@ -117,10 +117,12 @@ impl Head {
         if ours.began < theirs.began {
             return ours.active.duration_since(other.stored) > ABANDONED_AFTER;
         }
+        // A test in an isolated network can have the original's address too.
+        let is_same_hardware = ours.hardware.compare(&theirs.hardware) != Match::Different;
         let takes_its_place = theirs.peers.iter().chain([&theirs.own]).any(|member| {
-            let is_same_machine = member.id == ours.own.id
-                && (member.id != theirs.own.id || ours.hardware.compare(&theirs.hardware) != Match::Different);
-            is_same_machine || member.address.is_some() && member.address == ours.own.address
+            let has_its_disk = member.id == ours.own.id;
+            let has_its_address = member.address.is_some() && member.address == ours.own.address;
+            (has_its_disk && member.id != theirs.own.id) || (is_same_hardware && (has_its_disk || has_its_address))
         });
         // What began while the original was still active is no recovery, however long it runs.
         let ended = if other.revision.is_some() { theirs.active.min(other.stored) } else { other.stored };
@@ -164,7 +166,14 @@ mod tests {
     #[test]
     fn a_recovery_continues_the_history_and_a_drill_does_not() {
         let legacy = |id, last| Head { name: name(id, last), stored: day(last), revision: None, catalog: None };
+        let at_same_address = |days| {
+            let mut head = server(2, 2, "b", days);
+            head.catalog.as_mut().unwrap().own.address = Some("a".into());
+            head
+        };
         for (what, other, expected) in [
+            ("a drill at the same address after the last upload", at_same_address((21, 22)), None),
+            ("a lasting replacement at the same address", at_same_address((21, 29)), Some(1)),
             ("a drill", server(2, 2, "b", (19, 21)), None),
             ("a drill at the same address", server(2, 2, "a", (19, 21)), None),
             ("a forgotten drill", server(2, 2, "b", (19, 90)), None),
@@ -174,7 +183,7 @@ mod tests {
             ("a clone", server(1, 1, "b", (21, 22)), None),
             ("a restore on a clone", server(2, 1, "b", (21, 22)), None),
             ("a restore in place", server(2, 1, "a", (21, 21)), Some(1)),
-            ("a replacement", server(2, 2, "a", (21, 21)), Some(1)),
+            ("a reinstallation", server(2, 2, "a", (21, 21)), Some(1)),
             ("a lasting recovery elsewhere", server(2, 2, "b", (21, 29)), Some(1)),
             ("a peer", server(1, 2, "b", (1, 21)), Some(1)),
             ("a peer that is cut off", Head { revision: Some(3), ..server(1, 2, "b", (1, 90)) }, Some(0)),
