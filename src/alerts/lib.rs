@@ -1,8 +1,8 @@
 //! `--alert-url`: posts when a lasting problem begins and ends. `--heartbeat-url`: shows a monitor that the cluster works.
 //!
 //! Of the servers that have the same receiver and reach each other, one is the sender. It need not lead, and it needs neither a
-//! majority nor a writable disk. Each message is the difference between the findings and the record of what the receiver was told,
-//! so there is no queue.
+//! majority nor a writable disk. Each message is the difference between the findings and the record of what the receiver was told.
+//! Only the beginnings of problems wait for a receiver that is down.
 //!
 //! # Layout
 //! | module | what it holds |

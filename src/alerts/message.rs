@@ -142,7 +142,8 @@ impl Message<'_> {
         };
         let begun_entries = begun.iter().map(|(key, alert)| {
             let finding = self.observation.finding(key);
-            let cause = line(alert.severity.as_str(), alert, finding.map_or(&alert.summary, |finding| &finding.what));
+            let delayed = format!("{} (delayed; it began at {:.0})", alert.summary, alert.since);
+            let cause = line(alert.severity.as_str(), alert, finding.map_or(&delayed, |finding| &finding.what));
             // Half a command must not be pasted.
             let remedy = finding.filter(|_| begun.len() <= REMEDIES_MAX).map(|finding| escape(&finding.remedy));
             match remedy.filter(|remedy| (1..=LINE_MAX).contains(&remedy.len())) {

@@ -124,6 +124,12 @@ impl Observation {
         this
     }
 
+    /// Of a server that has checked nothing, so that no problem begins or ends.
+    pub(super) fn of_nothing() -> Self {
+        // No server has an empty name.
+        Self::of_machine("", Vec::new())
+    }
+
     /// Of a server whose store is not open.
     pub(super) fn of_start(settings: &Settings) -> Self {
         let name = &settings.name;

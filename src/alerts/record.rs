@@ -65,6 +65,8 @@ pub(super) struct Replica {
     pub(super) current: Record,
     /// As last read from the ConfigMap. The difference to `current` is what only this server knows.
     stored: Record,
+    /// The problems that have lasted but were not posted yet. They are posted even if they end first.
+    pub(super) unsent: Alerts,
     /// For a start that cannot read the store.
     pub(super) is_drill: bool,
 }
@@ -197,7 +199,8 @@ mod tests {
     #[test]
     fn what_both_sides_of_a_partition_have_posted_is_merged() {
         let stored = record(&["kept", "ended here", "ended there"]);
-        let mut replica = Replica { current: record(&["kept", "begun here", "ended there"]), stored, is_drill: false };
+        let mut replica =
+            Replica { current: record(&["kept", "begun here", "ended there"]), stored, ..Replica::default() };
         // The second read follows a write that has failed.
         for _ in 0..2 {
             replica.rebase(record(&["kept", "ended here", "begun there"]));

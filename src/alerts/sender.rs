@@ -102,14 +102,15 @@ impl Sender {
         let in_use: Option<OrdSet<_>> = (peers.iter().all(|(_, report)| report.is_some()))
             .then(|| others.iter().chain([&own]).map(|one| one.receiver.clone()).collect());
         self.replica.synchronize(server, &own.receiver, in_use.as_ref()).await;
+        let (mut cost, before) = (Duration::ZERO, self.replica.current.clone());
         if others.iter().any(|other| own.yields_to(other)) {
-            self.stand_by(others.iter().any(|other| own.recovered().yields_to(other)));
-            return Duration::ZERO;
+            self.stand_by(others.iter().any(|other| own.recovered().yields_to(other))).await;
+        } else {
+            let checks = server.check().await;
+            cost = checks.cost;
+            let observation = Observation::of_cluster(checks, &self.settings.name, peers);
+            self.report(&observation).await;
         }
-        let checks = server.check().await;
-        let (cost, before) = (checks.cost, self.replica.current.clone());
-        let observation = Observation::of_cluster(checks, &self.settings.name, peers);
-        self.report(&observation).await;
         if self.replica.current != before {
             self.replica.synchronize(server, &own.receiver, in_use.as_ref()).await;
         }
@@ -117,8 +118,14 @@ impl Sender {
     }
 
     /// `is_outranked`: the other server would send even if this one had not failed.
-    fn stand_by(&mut self, is_outranked: bool) {
+    async fn stand_by(&mut self, is_outranked: bool) {
         (self.tracker, self.repeated) = (Tracker::new(self.receiver.after), Instant::now());
+        let Replica { current, unsent, .. } = &mut self.replica;
+        unsent.retain(|key, _| !current.alerts.contains_key(key));
+        // The other server knows nothing of the problems that have ended.
+        if !unsent.is_empty() {
+            return Box::pin(self.report(&Observation::of_nothing())).await;
+        }
         let memory = FAILURE_MEMORY.saturating_add(self.receiver.after.saturating_mul(2));
         if is_outranked || self.failure.as_ref().is_none_or(|failure| failure.retry_at.elapsed() > memory) {
             self.forget_failure();
@@ -132,7 +139,8 @@ impl Sender {
         }
         let cluster = self.receiver.cluster_name.as_ref().unwrap_or(&record.cluster);
         let (format, now, date) = (self.receiver.format, Instant::now(), clock::timestamp());
-        let changes = self.tracker.round(&mut record.alerts, observation, now, date).of_cluster(cluster);
+        let changes = self.tracker.round(&mut record.alerts, &mut self.replica.unsent, observation, now, date);
+        let changes = changes.of_cluster(cluster);
         let changed: OrdSet<&String> = changes.begun.iter().chain(&changes.ended).map(|(key, _)| key).collect();
         // Another sender may have ended what an outdated record still has.
         let is_ongoing =
@@ -140,7 +148,7 @@ impl Sender {
         let is_text = format != Format::Alertmanager;
         let ongoing: Vec<_> = record.alerts.iter().filter(|(key, _)| !is_text && is_ongoing(key)).collect();
         if changes.is_empty() && ongoing.is_empty() {
-            // What could not be posted is over, and nothing would show that the receiver is back.
+            // Nothing is left to post, and nothing would show that the receiver is back.
             if self.failure.as_ref().is_none_or(|failure| failure.retry_at.elapsed() > FAILURE_MEMORY) {
                 self.forget_failure();
             }
@@ -162,6 +170,7 @@ impl Sender {
             tracing::info!(begun = changes.begun.len(), ended = changes.ended.len(), "posted alerts");
         }
         changes.apply(&mut record.alerts);
+        self.replica.unsent.clear();
         self.file.write_if_changed(&self.replica);
         self.limit.count(now);
         self.repeated = now;

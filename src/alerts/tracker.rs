@@ -62,10 +62,19 @@ impl Tracker {
     }
 
     /// Returns the same changes in each round until they are applied to `alerts`, in which it updates only sources and gaps.
-    pub(super) fn round(&mut self, alerts: &mut Alerts, seen: &Observation, now: Instant, date: Timestamp) -> Changes {
+    /// Until then, `unsent` holds those that begin.
+    pub(super) fn round(
+        &mut self,
+        alerts: &mut Alerts,
+        unsent: &mut Alerts,
+        seen: &Observation,
+        now: Instant,
+        date: Timestamp,
+    ) -> Changes {
+        unsent.retain(|key, _| !alerts.contains_key(key));
         let elapsed = self.last_round.replace(now).map_or(Duration::ZERO, |last| now - last);
         let (mut earlier, mut changes) = (std::mem::take(&mut self.timers), Changes::default());
-        let (mut admitted, left_out) = admit(alerts, seen);
+        let (mut admitted, left_out) = admit([&*alerts, &*unsent], seen);
         let overflow = (left_out > 0).then(|| {
             let what = format!("{left_out} more problems are not reported one by one");
             let finding = Finding::coded(Code::MoreAlerts, what, "").with_command("coracle status".to_owned());
@@ -84,10 +93,15 @@ impl Tracker {
                     changes.begun.push((key.clone(), Alert { since: known.since, ..current }));
                 }
                 Some(known) => (known.source, known.gaps) = (current.source, current.gaps),
-                None if present_for >= self.after => changes.begun.push((key.clone(), current)),
+                None if present_for >= self.after || unsent.contains_key(key) => {
+                    let since = unsent.entry(key.clone()).or_insert_with(|| current.clone()).since;
+                    changes.begun.push((key.clone(), Alert { since, ..current }));
+                }
                 None => {}
             }
         }
+        let missed = unsent.iter().filter(|(key, _)| !self.timers.contains_key(*key));
+        changes.begun.extend(missed.map(|(key, alert)| (key.clone(), alert.clone())));
         for (key, alert) in alerts.iter() {
             let timer = earlier.remove(key).unwrap_or_default();
             // The fault of a webhook, for example, is found among the objects of its Service.
@@ -119,15 +133,20 @@ fn quota<'a>(source: &Source, object: Option<&'a Reference>) -> Option<(&'a str,
 }
 
 /// The problems that have an alert or room for one, and the number of the others.
-fn admit<'a>(alerts: &Alerts, seen: &'a Observation) -> (Vec<(&'a String, &'a Source, &'a Finding)>, usize) {
+fn admit<'a>(known: [&Alerts; 2], seen: &'a Observation) -> (Vec<(&'a String, &'a Source, &'a Finding)>, usize) {
     let (mut total, mut counts) = (0, OrdMap::<(&str, usize), usize>::new());
-    for quota in alerts.values().filter_map(|alert| quota(&alert.source, alert.object.as_ref())) {
+    let is_new = |key: &String| known.iter().all(|alerts| !alerts.contains_key(key));
+    for quota in known
+        .into_iter()
+        .flat_map(|alerts| alerts.values())
+        .filter_map(|alert| quota(&alert.source, alert.object.as_ref()))
+    {
         total += 1;
         *counts.entry(quota).or_default() += 1;
     }
     let (mut admitted, mut left_out) = (Vec::new(), 0);
     for (key, source, finding) in seen.problems() {
-        if let Some((owner, limit)) = quota(source, finding.object.as_deref()).filter(|_| !alerts.contains_key(key)) {
+        if let Some((owner, limit)) = quota(source, finding.object.as_deref()).filter(|_| is_new(key)) {
             let count = counts.entry((owner, limit)).or_default();
             if total >= ALERTS_MAX || *count >= limit {
                 left_out += 1;
@@ -152,12 +171,15 @@ mod tests {
     struct World {
         tracker: Tracker,
         alerts: Alerts,
+        unsent: Alerts,
+        is_receiver_down: bool,
         now: Instant,
     }
 
     impl World {
         fn new() -> Self {
-            Self { tracker: Tracker::new(Duration::from_secs(300)), alerts: Alerts::new(), now: Instant::now() }
+            let tracker = Tracker::new(Duration::from_secs(300));
+            Self { tracker, alerts: Alerts::new(), unsent: Alerts::new(), is_receiver_down: false, now: Instant::now() }
         }
 
         /// The changes, as `+KEY` and `-KEY`.
@@ -165,7 +187,11 @@ mod tests {
             let mut sent = Vec::new();
             for _ in 0..count {
                 self.now += Duration::from_secs(60);
-                let changes = self.tracker.round(&mut self.alerts, seen, self.now, Timestamp::UNIX_EPOCH);
+                let changes =
+                    self.tracker.round(&mut self.alerts, &mut self.unsent, seen, self.now, Timestamp::UNIX_EPOCH);
+                if self.is_receiver_down {
+                    continue;
+                }
                 sent.extend(changes.begun.iter().map(|(key, _)| format!("+{key}")));
                 sent.extend(changes.ended.iter().map(|(key, _)| format!("-{key}")));
                 changes.apply(&mut self.alerts);
@@ -198,6 +224,27 @@ mod tests {
         world.tracker = World::new().tracker;
         assert_eq!(world.rounds(5, &seen([])), NOTHING);
         assert_eq!(world.rounds(9, &seen([])), ["-crash-loop pod shop/web"]);
+    }
+
+    #[test]
+    fn a_problem_that_ends_while_the_receiver_is_down_is_sent_afterwards() {
+        let mut world = World { is_receiver_down: true, ..World::new() };
+        world.rounds(6, &seen([broken("shop", "web", "")]));
+        world.rounds(3, &seen([broken("shop", "brief", "")]));
+        world.rounds(60, &seen([]));
+        world.is_receiver_down = false;
+        assert_eq!(world.rounds(1, &seen([])), ["+crash-loop pod shop/web"]);
+        assert_eq!(world.rounds(60, &seen([])), ["-crash-loop pod shop/web"]);
+    }
+
+    #[test]
+    fn the_problems_that_wait_for_the_receiver_are_bounded() {
+        let mut world = World { is_receiver_down: true, ..World::new() };
+        for name in 0..100 {
+            world.rounds(6, &seen([broken("storm", &name.to_string(), "")]));
+        }
+        assert_eq!(world.unsent.len(), NAMESPACE_ALERTS_MAX + 1);
+        assert!(world.unsent.contains_key("more-alerts"));
     }
 
     #[test]

@@ -34,6 +34,8 @@ pub(super) struct Hook {
     pub(super) body: Arc<Mutex<&'static str>>,
     /// Head and body. The head ends with the line `from: ADDRESS`.
     pub(super) requests: Arc<Mutex<Vec<(String, String)>>>,
+    /// The bodies of the requests that it has not accepted.
+    refused: Arc<Mutex<Vec<String>>>,
 }
 
 impl Hook {
@@ -41,13 +43,17 @@ impl Hook {
         let ip = cluster.hosts[host].address;
         let listener = cluster.client(host, move || async move { TcpListener::bind((ip, 0)) }).join().unwrap().unwrap();
         let (address, code) = (listener.local_addr().unwrap().to_string(), Arc::new(AtomicU16::new(200)));
-        let hook = Hook { address, listener, code, body: Arc::default(), requests: Arc::default() };
-        let body = hook.body.clone();
+        let hook =
+            Hook { address, listener, code, body: Arc::default(), requests: Arc::default(), refused: Arc::default() };
+        let (body, refused) = (hook.body.clone(), hook.refused.clone());
         let (listener, code, requests) = (hook.listener.try_clone().unwrap(), hook.code.clone(), hook.requests.clone());
         std::thread::spawn(move || {
             for mut stream in listener.incoming().map_while(Result::ok) {
                 let (request, code) = (read_request(&stream), code.load(Ordering::Relaxed));
-                requests.lock().unwrap().extend(request.filter(|_| code == 200));
+                match code {
+                    200 => requests.lock().unwrap().extend(request),
+                    _ => refused.lock().unwrap().extend(request.map(|(_, body)| body)),
+                }
                 let body = *body.lock().unwrap();
                 let _ = write!(stream, "HTTP/1.1 {code} \r\ncontent-length: {}\r\n\r\n{body}", body.len());
             }
@@ -188,6 +194,25 @@ fn a_failing_receiver_is_a_finding_and_a_server_without_a_store_calls_for_help()
     hook.wait_for("resolved", "ghost");
     ["ghost", "is read-only"].into_iter().for_each(|part| hook.assert_posted_once(part));
     drop(cluster);
+}
+
+#[test]
+fn a_problem_that_ends_while_the_receiver_is_down_is_posted_afterwards() {
+    let mut cluster = Cluster::empty();
+    let [s1, s2] = [(); 2].map(|()| cluster.add(Role::Server, &FLAGS));
+    let hook = Hook::on(&cluster, s1);
+    hook.code.store(503, Ordering::Relaxed);
+    let url = format!("--alert-url=http://{}/hooks/x", hook.address);
+    [s1, s2].into_iter().for_each(|server| start(&mut cluster, server, &[&url]));
+    cluster.apply(s1, BROKEN);
+    shows("ghost", || Ok(hook.refused.lock().unwrap().concat()));
+    cluster.kubectl(s1, &["delete", "service/shop"]).unwrap();
+    shows("(delayed; it began at", || {
+        Ok(hook.refused.lock().unwrap().concat().split("\\n").filter(|line| line.contains("ghost")).collect())
+    });
+    hook.code.store(200, Ordering::Relaxed);
+    hook.wait_for("warning", "ghost");
+    hook.wait_for("resolved", "ghost");
 }
 
 #[test]
