@@ -92,6 +92,12 @@ fn ended(job: &Job) -> Option<&str> {
     last.next().map(|condition| condition.type_.as_str())
 }
 
+/// Whether a manual run asks to be covered by the concurrency policy, as those of the dashboard do. Upstream covers none.
+fn counts_as_active(job: &Job) -> bool {
+    let mark = job.metadata.annotations.as_ref().and_then(|all| all.get("coracle.io/counts-as-active"));
+    mark.is_some_and(|value| value == "true")
+}
+
 impl CronJobs {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
         let Some(object) = self.crons.get(key) else { return Ok(Next::Done) };
@@ -125,6 +131,7 @@ impl CronJobs {
         for (job, decoded) in jobs {
             let listed = active.iter().position(|one| one.uid.as_deref() == Some(&job.uid));
             match (ended(decoded), listed) {
+                (None, None) if counts_as_active(decoded) => active.push(reference(&JOBS, job)),
                 (None, None) => {
                     let name = job.key.name();
                     let message = format!("Saw a job that the controller did not create or forgot: {name}");

@@ -192,12 +192,12 @@ module.exports = (story) => {
   }
 
   story("a search matches labels as kubectl does", async (page) => {
-    const labelled = { a: { app: "web", tier: "1" }, b: { app: "web-admin", tier: "2" }, c: { app: "Web" }, d: { myapp: "web" }, e: { app: "" } };
+    const labelled = { a: { app: "web", tier: "1" }, b: { app: "web-admin", tier: "2" }, c: { app: "Web" }, d: { myapp: "web" }, e: { app: "", tier: "" }, f: { tier: "1.5" }, g: { tier: "0" } };
     apply("labels", ...Object.entries(labelled).map(([name, labels]) => object("v1", "Secret", name, { metadata: { labels } })));
     await page.visit("/r/secrets?ns=labels");
-    await page.getByLabel("Select e").waitFor();
+    await page.getByLabel("Select g").waitFor();
     const found = (search) => page.getByLabel("Search").fill(search).then(() => page.locator(".grid td a").allTextContents());
-    for (const selector of ["app=web", "app==web", "app = web", "app=we", "app=", "app!=web", "app=web,tier=2", "app, tier!=1", "app in (web, Web)", "app notin (web),!myapp", "myapp", "tier>1"]) {
+    for (const selector of ["app=web", "app==web", "app = web", "app=we", "app=", "app!=web", "app=web,tier=2", "app, tier!=1", "app in (web, Web)", "app notin (web),!myapp", "myapp", "tier>1", "tier<1"]) {
       assert.deepEqual(await found(selector), kubectl("-n", "labels", "get", "secrets", "-l", selector, "-o", "jsonpath={.items[*].metadata.name}").split(" ").filter(Boolean), selector);
     }
     assert.deepEqual(await found("opaq tier=2"), ["b"]);
@@ -217,6 +217,31 @@ module.exports = (story) => {
     await page.sees("Deleted 1 of 3 ConfigMaps.");
     assert.deepEqual(names("rows", "configmaps").filter((name) => name.length === 1), ["a", "b"]);
     discard("rows");
+  });
+
+  story("a Lease or an Event is deleted although it was renewed, but not a Lease with a new holder", async (page) => {
+    const lease = (name) => object("coordination.k8s.io/v1", "Lease", name, { spec: { holderIdentity: "a" } });
+    apply("renewed", lease("lock"), lease("row"), object("v1", "Event", "again", { involvedObject: { namespace: "renewed" }, count: 1 }));
+    const renewal = { spec: { renewTime: "2030-01-01T00:00:00.000000Z" } };
+    const change = (name, changes) => kubectl("-n", "renewed", "patch", name, "--type=merge", "--patch", JSON.stringify(changes));
+    for (const [id, name, changes, outcome] of [
+      ["leases.coordination.k8s.io", "lock", { spec: { holderIdentity: "b" } }, CHANGED],
+      ["leases.coordination.k8s.io", "lock", renewal, "Deleted Lease lock."],
+      ["events", "again", { count: 2 }, "Deleted Event again."],
+    ]) {
+      await begin(page, `/r/${id}/renewed/${name}`, "Delete");
+      change(`${id}/${name}`, changes);
+      await confirm(page, "Delete");
+      await page.sees(outcome);
+    }
+    await page.visit("/r/leases.coordination.k8s.io?ns=renewed");
+    await page.getByLabel("Select row").check();
+    await page.push("Delete");
+    change("lease/row", renewal);
+    await confirm(page, "Delete");
+    await page.sees("Deleted 1 Lease.");
+    assert.deepEqual(names("renewed", "leases,events"), []);
+    discard("renewed");
   });
 
   story("a lost response is reported as unknown, and a repetition changes nothing more", async (page) => {
@@ -396,6 +421,34 @@ module.exports = (story) => {
     await page.sees("Applied 3 objects.");
     assert.deepEqual(read("fresh", "serviceaccount/default").imagePullSecrets, [{ name: "registry" }]);
     discard("fresh");
+  });
+
+  story("a policy of the namespace default does not refuse a paste that creates another", async (page) => {
+    const group = "admissionregistration.k8s.io/v1";
+    const matchConstraints = {
+      namespaceSelector: { matchLabels: { "kubernetes.io/metadata.name": "default" } },
+      resourceRules: [{ apiGroups: [""], apiVersions: ["v1"], operations: ["CREATE"], resources: ["configmaps"], resourceNames: ["banned"] }],
+    };
+    apply(
+      "default",
+      object(group, "ValidatingAdmissionPolicy", "ban", { spec: { matchConstraints, validations: [{ expression: "false" }] } }),
+      object(group, "ValidatingAdmissionPolicyBinding", "ban", { spec: { policyName: "ban", validationActions: ["Deny"] } }),
+    );
+    await eventually(() => assert.throws(() => kubectl("-n", "default", "create", "configmap", "banned", "--dry-run=server"), /denied/));
+    await page.visit("/apply?ns=allowed");
+    await paste(page, object("v1", "Namespace", "allowed"), map("banned"));
+    await page.push("Apply");
+    await page.sees("Applied 2 objects.");
+    kubectl("delete", "validatingadmissionpolicybinding/ban", "validatingadmissionpolicy/ban");
+    discard("allowed");
+  });
+
+  story("a browser that rounds a large integer does not write it", async (page) => {
+    await page.addInitScript(() => delete JSON.rawJSON);
+    await page.visit("/apply");
+    await page.getByLabel("YAML").fill("{apiVersion: batch/v1, kind: Job, metadata: {name: big}, spec: {activeDeadlineSeconds: 9007199254740993}}");
+    await page.push("Review changes");
+    await page.sees("This browser would round the value of activeDeadlineSeconds");
   });
 
   story("a shell does not move to a pod that has taken the name of its own", async (page) => {

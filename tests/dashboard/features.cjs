@@ -165,7 +165,7 @@ module.exports = (story) => {
     ["find", "find-more"].forEach(discard);
   });
 
-  story("a CronJob is run now, as kubectl would", async (page) => {
+  story("a CronJob is run now as kubectl would, but never beside another run", async (page) => {
     const template = { spec: { restartPolicy: "Never", schedulerName: "none", containers: [hello] } };
     const jobTemplate = { metadata: { labels: { team: "a" }, annotations: { note: "b" } }, spec: { backoffLimit: 2, template } };
     const name = "n".repeat(52);
@@ -173,17 +173,22 @@ module.exports = (story) => {
     kubectl("-n", "cron", "create", "job", "theirs", `--from=cronjob/${name}`);
     await page.visit(`/r/cronjobs.batch/cron/${name}`);
     await page.push("Run now");
-    await page.sees("Forbid does not cover a manual run");
+    await page.sees("Forbid treats it like a scheduled run");
     await inspect(page, "run");
     const suggested = await page.getByLabel("Name of the Job").inputValue();
+    await page.push("Run");
+    await page.sees("Job theirs has not finished");
+    kubectl("-n", "cron", "patch", "job/theirs", "--patch", '{"spec": {"activeDeadlineSeconds": 1}}');
+    kubectl("-n", "cron", "wait", "job/theirs", "--for=condition=Failed", "--timeout=120s");
     await page.getByLabel("Name of the Job").fill("theirs");
     await page.push("Run");
     await page.sees("already exists");
     await page.getByLabel("Name of the Job").fill(suggested);
     await page.push("Run");
     await page.waitForURL(`**/r/jobs.batch/cron/${suggested}`);
-    const essence = ({ metadata: { labels, annotations, ownerReferences: [{ uid, controller }] }, spec }) => [labels, annotations, uid, controller, spec.backoffLimit, spec.template.spec];
+    const essence = ({ metadata: { labels, annotations, ownerReferences: [{ uid, controller }] }, spec }) => [labels, { ...annotations, "coracle.io/counts-as-active": "true" }, uid, controller, spec.backoffLimit, spec.template.spec];
     assert.deepEqual(essence(read("cron", `job/${suggested}`)), essence(read("cron", "job/theirs")));
+    await eventually(() => assert.deepEqual(read("cron", `cronjob/${name}`).status.active?.map(({ name }) => name), [suggested]));
     discard("cron");
   });
 

@@ -11,6 +11,8 @@ const TRIES = 10;
 /** A version that no object has. An apply that names it creates a missing object, and conflicts with an existing one. */
 const ABSENT = "1";
 const MANAGER = "coracle-dashboard";
+/** The kinds whose objects are renewed or counted up outside a status, more often than a person can review them. */
+export const SELF_RENEWING = ["leases.coordination.k8s.io", "events", "events.events.k8s.io"];
 
 /**
  * An object as the user saw it. `premise` selects the values that the user's decision rests on, besides the object's identity.
@@ -32,8 +34,15 @@ export class Unknown extends Error {
   }
 }
 
+/** A browser without `JSON.rawJSON` has rounded the integers beyond 2^53. @param {string} key @param {Json} value */
+function refuseRounded(key, value) {
+  if (Number.isInteger(value) && !Number.isSafeInteger(value)) throw new Error(`This browser would round the value of ${key} to ${value}. Use a newer browser, or kubectl.`);
+  return value;
+}
+
 /** @param {string} path @param {import("./api.js").Options} options @param {Mode} mode @param {Labels} [parameters] @returns {Promise<Json>} */
 async function write(path, options, { isDryRun, warnings } = {}, parameters) {
+  if (!("rawJSON" in JSON)) JSON.stringify(options.body, refuseRounded);
   try {
     return await request(path + query({ ...parameters, dryRun: isDryRun && "All" }), { ...options, warnings });
   } catch (error) {
@@ -175,7 +184,7 @@ export async function preview(kind, object, send) {
     if (effect !== reviewed.effect) throw changed(object, ["the change would have another effect"]);
     return before;
   };
-  // An apply would create an object again that was deleted, so the check comes first.
+  // A server of an earlier release would create a deleted object again, so the check comes first.
   const commit = async () => guarded(await check(), check, (preconditions) => send(preconditions));
   return { ...reviewed, check, commit };
 }

@@ -7,6 +7,9 @@ const TERM = new RegExp(String.raw`(?<selector>(?:${REQUIREMENT})(?:\s*,\s*(?:${
 /** @type {Labels} */
 const OPERATORS = { "=": "In", "==": "In", in: "In", "!=": "NotIn", notin: "NotIn", ">": "Gt", "<": "Lt" };
 
+/** An order exists only between integers, and every comparison with NaN is false. @param {string | undefined} text */
+const integerOf = (text = "") => (/^[+-]?\d+$/.test(text) ? BigInt(text) : NaN);
+
 /** @param {Json} requirement @param {string | undefined} value */
 export function holds({ operator, values = [] }, value) {
   switch (operator) {
@@ -14,8 +17,8 @@ export function holds({ operator, values = [] }, value) {
     case "NotIn": return !values.includes(value);
     case "Exists": return value !== undefined;
     case "DoesNotExist": return value === undefined;
-    case "Gt": return Number(value) > Number(values[0]);
-    default: return Number(value) < Number(values[0]);
+    case "Gt": return integerOf(value) > integerOf(values[0]);
+    default: return integerOf(value) < integerOf(values[0]);
   }
 }
 

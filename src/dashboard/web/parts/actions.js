@@ -2,10 +2,10 @@
 
 import { can } from "../lib/access.js";
 import { request } from "../lib/api.js";
-import { createObject, deleteObject, patchObject, randomSuffix, verify } from "../lib/changes.js";
+import { createObject, deleteObject, patchObject, randomSuffix, SELF_RENEWING, verify } from "../lib/changes.js";
 import { h } from "../lib/dom.js";
 import { entries, plural } from "../lib/format.js";
-import { builtIn, pageOf, pathOf } from "../lib/kinds.js";
+import { apiPath, builtIn, pageOf, pathOf } from "../lib/kinds.js";
 import { inNamespace, navigate } from "../lib/router.js";
 import { confirmAction } from "./dialog.js";
 import { controllerOf, drain, setUnschedulable } from "./drain.js";
@@ -45,9 +45,18 @@ export function restartPods(target) {
   return patchObject(target, { spec: { template: { metadata: { annotations } } } });
 }
 
-/** Creates the Job that `kubectl create job --from` would. @param {Kind} kind @param {Item} cronJob */
+/** The names of a CronJob's unfinished Jobs. Its status, which omits those that kubectl has created, serves if the Jobs cannot be listed. @param {Item} cronJob */
+async function activeRuns({ metadata: { namespace, uid }, status }) {
+  const list = await request(apiPath(builtIn("jobs.batch"), namespace)).catch(() => null);
+  if (!list) return entries(status?.active).map(({ name }) => name);
+  const hasEnded = (/** @type {Item} */ job) => entries(job.status?.conditions).some(({ type, status }) => status === "True" && ["Complete", "Failed"].includes(type));
+  return entries(list.items).filter((job) => controllerOf(job)?.uid === uid && !hasEnded(job)).map(({ metadata }) => metadata.name);
+}
+
+/** Creates the Job that `kubectl create job --from` would, but subject to the concurrency policy. @param {Kind} kind @param {Item} cronJob */
 function runNow(kind, cronJob) {
-  const { metadata: { name, namespace, uid }, spec, status } = cronJob;
+  const { metadata: { name, namespace, uid }, spec } = cronJob;
+  const isExclusive = spec.concurrencyPolicy !== "Allow";
   const jobs = builtIn("jobs.batch");
   // A Job's name becomes a label value, which has at most 63 characters.
   const value = `${name.slice(0, 50).replace(/[.-]+$/, "")}-manual-${randomSuffix()}`;
@@ -58,18 +67,18 @@ function runNow(kind, cronJob) {
     // blockOwnerDeletion would need the right to update the CronJob's finalizers.
     const ownerReferences = [{ apiVersion: kind.apiVersion, kind: kind.kind, name, uid, controller: true }];
     /** @type {Json} */
-    const metadata = { name: input.value.trim(), namespace, labels, annotations: { "cronjob.kubernetes.io/instantiate": "manual", ...annotations }, ownerReferences };
-    await verify({ kind, shown: cronJob, premise: ({ spec: { jobTemplate, concurrencyPolicy, suspend } }) => ({ jobTemplate, concurrencyPolicy, suspend }) });
+    const metadata = { name: input.value.trim(), namespace, labels, annotations: { "cronjob.kubernetes.io/instantiate": "manual", "coracle.io/counts-as-active": "true", ...annotations }, ownerReferences };
+    const current = await verify({ kind, shown: cronJob, premise: ({ spec: { jobTemplate, concurrencyPolicy, suspend } }) => ({ jobTemplate, concurrencyPolicy, suspend }) });
+    const [active] = isExclusive ? await activeRuns(current ?? cronJob) : [];
+    if (active) throw new Error(`Job ${active} has not finished, and the concurrency policy is ${spec.concurrencyPolicy}. Wait for that Job, or delete it.`);
     await createObject(jobs, { apiVersion: jobs.apiVersion, kind: jobs.kind, metadata, spec: spec.jobTemplate.spec });
     if ((await can("get", jobs, namespace, metadata.name)) && !signal.aborted) navigate(pageOf(jobs, metadata));
     return `Created Job ${metadata.name}.`;
   };
-  const isExclusive = spec.concurrencyPolicy !== "Allow";
-  const overlap = entries(status?.active).length ? "A scheduled run is active, and this Job would run beside it." : "A scheduled run may start beside it.";
   confirmAction(
     { title: `Run ${name} now?`, verb: "Run", act },
     h("p", {}, `A Job is created from its template. ${spec.suspend ? "The CronJob stays suspended." : "The schedule does not change."}`),
-    isExclusive && notice("warn", `The concurrency policy ${spec.concurrencyPolicy} does not cover a manual run. ${overlap}`),
+    isExclusive && h("p", {}, `In a Coracle cluster, the concurrency policy ${spec.concurrencyPolicy} treats it like a scheduled run.`),
     h("label", { class: "stacked" }, "Name of the Job", input),
   );
 }
@@ -91,7 +100,8 @@ function restart(kind, object) {
 /** @param {Kind} kind @param {Item} object */
 function remove(kind, object) {
   const { name, namespace = "" } = object.metadata;
-  const premise = (/** @type {Item} */ one) => ({ ...one, apiVersion: null, kind: null, metadata: null, status: null, labels: one.metadata.labels, owner: controllerOf(one) });
+  const content = (/** @type {Item} */ one) => (SELF_RENEWING.includes(kind.id) ? { holder: one.spec?.holderIdentity } : { ...one, apiVersion: null, kind: null, metadata: null, status: null });
+  const premise = (/** @type {Item} */ one) => ({ ...content(one), labels: one.metadata.labels, owner: controllerOf(one) });
   /** @param {AbortSignal} signal */
   const act = async (signal) => {
     await deleteObject({ kind, shown: object, premise });

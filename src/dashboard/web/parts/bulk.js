@@ -2,7 +2,7 @@
 
 import { can } from "../lib/access.js";
 import { codeOf, messageOf, request } from "../lib/api.js";
-import { Deleted, deleteObject, Stale, Unknown } from "../lib/changes.js";
+import { Deleted, deleteObject, SELF_RENEWING, Stale, Unknown } from "../lib/changes.js";
 import { h, patch, throttle } from "../lib/dom.js";
 import { pathOf } from "../lib/kinds.js";
 import { CONSEQUENCES, restartPods, ROLLING } from "./actions.js";
@@ -91,7 +91,7 @@ export function confirmOperation({ verb, done, effect, run }, kind, selected, se
   // The generation counts the changes of a spec, so a restart whose response was lost is not made twice.
   // A row has only metadata, so for a kind without generations any change counts.
   const premise = (/** @type {Item} */ row) => ({
-    content: row.metadata.generation ?? row.metadata.resourceVersion,
+    content: SELF_RENEWING.includes(kind.id) ? null : (row.metadata.generation ?? row.metadata.resourceVersion),
     owner: controllerOf(row),
     "match with the search": matches(row),
   });

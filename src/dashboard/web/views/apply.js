@@ -12,8 +12,9 @@ import { checkbox, notice, page, state } from "../parts/states.js";
 
 /** How long a kind may take to be served after its definition was applied. */
 const DEFINITION_TRIES = 20;
-/** Every cluster has this namespace. It stands in for one that does not exist yet. */
 const DEFAULT_NAMESPACE = "default";
+/** Every cluster has these namespaces. They stand in for one that does not exist yet, and a refusal in only one is due to its own policies. */
+const STAND_INS = [DEFAULT_NAMESPACE, "kube-public"];
 /** A controller creates these in every new namespace, at about the time when the text does. */
 const IN_EVERY_NAMESPACE = ["ServiceAccount default", "ConfigMap kube-root-ca.crt"];
 
@@ -45,18 +46,20 @@ function settle(pasted, isNamespaced, options) {
 /** Returns how far it was checked, and throws if the object is invalid. @param {Item} object whose namespace does not exist yet */
 async function checkElsewhere(object) {
   const { namespace } = object.metadata;
-  try {
-    await createObject(servedKind(object), { ...object, metadata: { ...object.metadata, namespace: DEFAULT_NAMESPACE } }, { isDryRun: true });
-  } catch (error) {
-    if ([400, 422].includes(codeOf(error))) {
-      throw new Error(`${messageOf(error)}\nIt was checked in the namespace ${DEFAULT_NAMESPACE}. To check it in ${namespace}, apply that namespace first.`, { cause: error });
-    }
-    // The quotas, accounts and roles of that namespace do not apply to the new one.
-    if ([403, 404].includes(codeOf(error))) return { verdict: "not checked", note: `It could not be checked in the namespace ${DEFAULT_NAMESPACE}: ${messageOf(error)}` };
+  const failures = [];
+  for (const standIn of STAND_INS) {
+    const copy = { ...object, metadata: { ...object.metadata, namespace: standIn } };
+    const error = await createObject(servedKind(object), copy, { isDryRun: true }).then(() => null, (error) => error);
     // The server validates an object before it finds that its name is taken.
-    if (codeOf(error) !== 409) throw error;
+    if (!error || codeOf(error) === 409) return { verdict: "partly checked", note: `It is valid in the namespace ${standIn}. The policies of ${namespace} apply only once that exists.` };
+    if (![400, 403, 404, 422].includes(codeOf(error))) throw error;
+    failures.push(error);
   }
-  return { verdict: "partly checked", note: `It is valid in the namespace ${DEFAULT_NAMESPACE}. The policies of ${namespace} apply only once that exists.` };
+  const tried = `in the namespaces ${STAND_INS.join(" and ")}`;
+  const invalid = failures.findLast((error) => [400, 422].includes(codeOf(error)));
+  if (invalid) throw new Error(`${messageOf(invalid)}\nIt was checked ${tried}. To check it in ${namespace}, apply that namespace first.`, { cause: invalid });
+  // The quotas, accounts and roles of those namespaces do not apply to the new one.
+  return { verdict: "not checked", note: `It could not be checked ${tried}: ${messageOf(failures[0])}` };
 }
 
 /** @param {Item} object @param {Item} definition of its kind, which does not exist yet @param {boolean} isNamespaceNew */
