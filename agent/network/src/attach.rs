@@ -66,6 +66,8 @@ pub struct PodLink {
     pub subnets: Vec<IpNet>,
     /// The ranges of the pods of all nodes.
     pub cluster_cidrs: Vec<IpNet>,
+    /// The ranges of Services.
+    pub service_cidrs: Vec<IpNet>,
     /// MTU of both sides.
     pub mtu: u32,
     /// Its limits.

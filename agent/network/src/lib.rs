@@ -20,6 +20,7 @@
 //! | `fast_path` | busy connections of pods that skip netfilter |
 //! | [`gateway`] | the node's address in its pod range |
 //! | `tunnels` | which pods route through a VPN of their own, or through another pod |
+//! | `next_hops` | the rule in a pod that drops what it routes through another pod |
 //! | `modules` | kernel modules that pods rely on |
 //! | [`cni`] | pods on the network of CNI plug-ins |
 //! | [`announce`] | ARP and NDP for addresses of load balancers and for the API address |
@@ -75,6 +76,7 @@ mod modules;
 pub mod names;
 pub mod netlink;
 pub mod network;
+mod next_hops;
 pub mod nft;
 pub mod nodes;
 pub mod overlay;
@@ -120,6 +122,8 @@ pub struct PodNetworkRequest {
     pub host_ports: Vec<HostPort>,
     /// The pod's [`bandwidth::ANNOTATIONS`].
     pub annotations: BTreeMap<String, String>,
+    /// One of its containers has the right to change its routes.
+    pub can_route: bool,
 }
 
 /// Transport protocols that a port can have.

@@ -4,9 +4,9 @@
 //! clients behind the pod's gateway. The service proxy does that only for the pods found here, so all others keep seeing the
 //! addresses of their clients.
 //!
-//! The same scan finds the pods that route through another pod. Proxy ARP gives their packets to the node, which forwards them by
-//! destination, past the VPN that the other pod may have. Such a pod gets a warning, and if that route is its way to the world, the
-//! service proxy confines it to the cluster.
+//! The same scan finds the pods that route through another pod. Such a pod gets a warning, and the rule of [`next_hops`], which it
+//! lacks if an earlier release has started it or if it has flushed its ruleset. If that route is its way to the world, the service
+//! proxy also confines it to the cluster, which no flush in the pod can undo.
 
 use std::fs::File;
 use std::io;
@@ -32,7 +32,7 @@ use super::netlink::rule::may_divert;
 use super::netlink::{Header, NetlinkError, Socket};
 use super::proxy::tables::Map;
 use super::repair::{self, Attached, AttachedPod};
-use super::{gateway, proxy};
+use super::{gateway, next_hops, proxy};
 
 /// These stand for clients on the internet (RFC 5737, RFC 3849). Only their routes are looked up; nothing is sent.
 const REMOTE_CLIENTS: [IpAddr; 2] =
@@ -213,6 +213,9 @@ impl Diversion {
         if found.via_pod.is_none() {
             found.via_pod = socket.find_next_hop(SEARCHED_ROUTES, leads_to_pod)?.and_then(|hop| hop.via);
         }
+        if found.via_pod.is_some() {
+            next_hops::restrict(&pod.link);
+        }
         Ok(found)
     }
 
@@ -221,7 +224,7 @@ impl Diversion {
         let effect = if self.confined.is_some() {
             "so the node drops what this pod sends to other addresses than those of pods and Services"
         } else {
-            "so the packets of that route do not pass through it"
+            "so the packets of that route are dropped, unless they are for pods or Services"
         };
         Some(format!(
             "a route on {POD_LINK} has the next hop {via}, but only the node can be a next hop, {effect}; \

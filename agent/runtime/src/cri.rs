@@ -108,6 +108,8 @@ pub struct LinuxPodSandboxConfig {
     pub resources: LinuxContainerResources,
     /// One of its containers is privileged, which CRI runtimes must know in advance.
     pub privileged: bool,
+    /// One of its containers adds the capability `NET_ADMIN`.
+    pub net_admin: bool,
 }
 
 /// Whose namespace to use.

@@ -469,6 +469,7 @@ pub fn network_request(config: &PodSandboxConfig, netns: &Path) -> PodNetworkReq
         uid: config.metadata.uid.clone(),
         namespace: config.metadata.namespace.clone(),
         name: config.metadata.name.clone(),
+        can_route: config.linux.privileged || config.linux.net_admin,
         netns: netns.to_owned(),
         host_ports: host_ports.collect(),
     }

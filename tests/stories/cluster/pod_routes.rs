@@ -163,7 +163,7 @@ fn a_pod_that_routes_through_another_pod_gets_a_warning() {
         if events.lines().any(|line| parts.iter().all(|part| line.contains(part))) { Ok(()) } else { Err(events) }
     };
     client.ip_command(&format!("route add 198.51.100.0/24 via {} table 7", router.ip));
-    assert_eventually!(60, "the route is reported", warns("do not pass through it"));
+    assert_eventually!(60, "the route is reported", warns("that route are dropped"));
     client.ip_command(&format!("route replace default via {}", router.ip));
     assert_eventually!(60, "the default route is reported", warns("the node drops"));
     client.reaches(&router.url());
@@ -220,6 +220,8 @@ fn a_pod_with_openvpn_as_its_sidecar_passes_its_probes_and_serves_its_service() 
 
     let seen = assert_eventually!(60, "the tunnel carries a request", vpn.fetch(&format!("http://{BEHIND_VPN}/")));
     assert_eq!(seen, "10.8.0.2");
+    let rules = vpn.run("nft list ruleset").unwrap();
+    assert!(rules.contains("nexthop"), "a pod with NET_ADMIN can route through another pod: {rules}");
     let [service, node_port] = vpn.expose(&cluster);
     for (host, name) in [(0, "near"), (agent, "far")] {
         WebPod::start(&cluster, host, name).reaches(&service);

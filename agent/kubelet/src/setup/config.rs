@@ -39,6 +39,9 @@ pub struct SandboxInput<'a> {
 pub fn sandbox(pod: &Pod, input: SandboxInput<'_>) -> cri::PodSandboxConfig {
     let spec = containers::spec(pod);
     let sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.as_ref());
+    let all = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let contexts = all.filter_map(|container| container.security_context.as_ref());
+    let mut added = contexts.clone().filter_map(|context| context.capabilities.as_ref()?.add.as_ref()).flatten();
     cri::PodSandboxConfig {
         metadata: cri::PodSandboxMetadata {
             name: containers::name(pod).to_owned(),
@@ -55,9 +58,9 @@ pub fn sandbox(pod: &Pod, input: SandboxInput<'_>) -> cri::PodSandboxConfig {
         // Needs the API, so the caller adds it.
         runtime_handler: String::new(),
         linux: cri::LinuxPodSandboxConfig {
-            privileged: spec.containers.iter().chain(spec.init_containers.iter().flatten()).any(|container| {
-                container.security_context.as_ref().is_some_and(|context| context.privileged == Some(true))
-            }),
+            privileged: contexts.clone().any(|context| context.privileged == Some(true)),
+            net_admin: added
+                .any(|name| ["NET_ADMIN", "CAP_NET_ADMIN", "ALL", "CAP_ALL"].contains(&&*name.to_ascii_uppercase())),
             cgroup_parent: qos::cgroup_parent(input.cgroup_root, pod),
             namespace_options: namespaces(pod),
             sysctls: sysctls.into_iter().flatten().map(|one| (one.name.clone(), one.value.clone())).collect(),

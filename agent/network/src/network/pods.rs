@@ -20,7 +20,7 @@ use crate::netlink::route::Link;
 use crate::netlink::{NetlinkError, Socket};
 use crate::proxy::plan::LocalPod;
 use crate::repair::{Attached, AttachedPod};
-use crate::{NetworkConfig, NetworkError, PodAddresses, PodNetwork, PodNetworkRequest, names, proxy};
+use crate::{NetworkConfig, NetworkError, PodAddresses, PodNetwork, PodNetworkRequest, names, next_hops, proxy};
 
 /// How long a sandbox may wait for the node's range.
 const POD_CIDR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,10 +60,14 @@ impl Network {
         }
         let pod = AttachedPod { link, netns: request.netns.clone(), object: cni::reference(&attachment) };
         let (attached, uid) = (self.inner.attached.clone(), request.uid.clone());
+        let can_route = request.can_route;
         let join = move || {
             // A new sandbox of the pod: its link is not to be put back into the old one meanwhile.
             attached.lock().remove(&uid);
             attach::join(&pod.link, &pod.netns)?;
+            if can_route {
+                next_hops::restrict(&pod.link);
+            }
             attached.lock().insert(uid, pod);
             Ok(())
         };
@@ -215,6 +219,7 @@ fn pod_link(config: &NetworkConfig, facts: HostFacts, ranges: &[IpNet], pod: &At
         ips: pod.ips.clone(),
         subnets: ranges.iter().copied().filter(|range| pod.ips.iter().any(|ip| range.contains(ip))).collect(),
         cluster_cidrs: config.cluster_cidrs.clone(),
+        service_cidrs: config.service_cidrs.clone(),
         mtu: facts.mtu,
         bandwidth: pod.bandwidth,
         pinned_ranges: Vec::new(),

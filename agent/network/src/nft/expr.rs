@@ -30,6 +30,7 @@ const FIB_SADDR: u32 = 1;
 const FIB_IIF: u32 = 8;
 /// `RTN_LOCAL`.
 const ADDRTYPE_LOCAL: u32 = 2;
+const RT_NEXTHOP4: u32 = 1;
 const RT_TCPMSS: u32 = 3;
 const TCPOPT_MAXSEG: u8 = 2;
 
@@ -88,6 +89,8 @@ pub enum Expr {
     OutName(Register),
     /// Load the user of the local socket that sent the packet; ends the rule when there is none.
     SocketUser(Register),
+    /// Load the next hop of an IPv4 packet, which is its destination if the route has no gateway.
+    NextHopV4(Register),
     /// Load the mark.
     Mark(Register),
     /// Store the mark.
@@ -194,6 +197,13 @@ fn compare(list: &mut Writer<'_>, register: Register, operation: u32, value: &[u
 
 fn conntrack(list: &mut Writer<'_>, register: Register, key: u32) {
     expression(list, "ct", |data| {
+        data.attr_be32(1, number(register));
+        data.attr_be32(2, key);
+    });
+}
+
+fn route(list: &mut Writer<'_>, register: Register, key: u32) {
+    expression(list, "rt", |data| {
         data.attr_be32(1, number(register));
         data.attr_be32(2, key);
     });
@@ -330,11 +340,9 @@ impl Expr {
                 data.attr(2, &[if family == Family::Ip { 3 } else { 4 }]);
             }),
             Self::RejectReset => expression(list, "reject", |data| data.attr_be32(1, 1)),
+            Self::NextHopV4(register) => route(list, *register, RT_NEXTHOP4),
             Self::ClampMss => {
-                expression(list, "rt", |data| {
-                    data.attr_be32(1, number(0));
-                    data.attr_be32(2, RT_TCPMSS);
-                });
+                route(list, 0, RT_TCPMSS);
                 expression(list, "byteorder", |data| {
                     data.attr_be32(1, number(0));
                     data.attr_be32(2, number(0));

@@ -211,6 +211,7 @@ fn a_thousand_services_and_a_hundred_pods_are_programmed() {
             name: format!("p{n}"),
             labels: BTreeMap::new(),
             annotations: Default::default(),
+            can_route: false,
             netns: space.path.clone(),
             host_ports: Vec::new(),
         })

@@ -145,6 +145,7 @@ impl Host {
             namespace: "n".into(),
             name: name.into(),
             annotations: Default::default(),
+            can_route: false,
             netns: space.path.clone(),
             host_ports,
             labels: BTreeMap::new(),

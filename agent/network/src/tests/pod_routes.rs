@@ -182,11 +182,12 @@ fn a_pod_whose_default_route_is_another_pod_cannot_leave_the_cluster() {
     let outside = at(CLIENT, 8080);
     world.client.serve(outside.parse().unwrap(), "outside");
 
-    // A narrower route confines nothing. The hidden client shows that the node has read it.
+    // The hidden client shows that the node has read the route.
     pod.command(&format!("ip route add 192.0.2.0/24 via {router}"));
     sees(&world.client, "192.0.2.1:30080", "10.42.0.1");
-    sees(&pod, &outside, NODE);
+    assert_eq!(pod.probe(&outside), Err(std::io::ErrorKind::TimedOut));
     pod.command("ip route delete 192.0.2.0/24");
+    sees(&pod, &outside, NODE);
     sees(&world.client, "192.0.2.1:30080", CLIENT);
 
     pod.command("ip route delete default");
@@ -194,6 +195,7 @@ fn a_pod_whose_default_route_is_another_pod_cannot_leave_the_cluster() {
     pod.command(&format!("ip route add default via {router} metric 10"));
     let list = "nft list set ip coracle-0000f012 confined";
     until("the pod is confined", || world.node.command(list).contains(&ip.to_string()));
+    pod.command("nft flush ruleset");
     assert_eq!(pod.probe(&outside), Err(std::io::ErrorKind::TimedOut));
     sees(&pod, &at(router, 8080), &ip.to_string());
     sees(&pod, "10.43.0.50:80", "10.42.0.1");
@@ -201,6 +203,40 @@ fn a_pod_whose_default_route_is_another_pod_cannot_leave_the_cluster() {
 
     pod.command("ip route add default via 10.42.0.1");
     sees(&pod, &outside, NODE);
+}
+
+#[test]
+fn no_packet_of_a_route_through_another_pod_leaves_a_pod_that_can_change_its_routes() {
+    if !is_root() {
+        return;
+    }
+    let mut world = World::new("0000f018");
+    let (_router, router) = world.pod("router", Vec::new());
+    let pod = Space::new();
+    let ips = world.request(PodNetworkRequest {
+        uid: "uid-a".into(),
+        namespace: "n".into(),
+        name: "a".into(),
+        labels: Default::default(),
+        annotations: Default::default(),
+        can_route: true,
+        netns: pod.path.clone(),
+        host_ports: Vec::new(),
+    });
+    let outside = at(CLIENT, 8080);
+    world.client.serve(outside.parse().unwrap(), "outside");
+    sees(&pod, &outside, NODE);
+    // Without the agent, no scan can be what stops the packets.
+    world.stop();
+    pod.command("ip rule add table 7 priority 7");
+    for route in ["192.0.2.0/24", "default table 7", "128.0.0.0/1"] {
+        pod.command(&format!("ip route add {route} via {router}"));
+        let sent = pod.run(|| std::net::UdpSocket::bind("0.0.0.0:0").unwrap().send_to(&[0], at(CLIENT, 9)));
+        assert_eq!(sent.unwrap_err().kind(), std::io::ErrorKind::PermissionDenied, "{route}");
+        sees(&pod, &at(router, 8080), &ips[0].to_string());
+        pod.command(&format!("ip route delete {route}"));
+        sees(&pod, &outside, NODE);
+    }
 }
 
 #[test]

@@ -54,6 +54,7 @@ impl Host {
             name,
             labels,
             annotations: Default::default(),
+            can_route: false,
             netns: space.path.clone(),
             host_ports: Vec::new(),
         })
