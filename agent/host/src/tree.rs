@@ -10,7 +10,8 @@ mod copy;
 mod walk;
 
 pub use copy::{
-    Copier, CopyError, Progress, RestingPart, Sender, Survey, copy, digest, receive, resting_parts, survey,
+    Copier, CopyError, Progress, RestingPart, Sender, Survey, copy, copy_unmapped, digest, receive, resting_parts,
+    survey,
 };
 pub use walk::walk;
 

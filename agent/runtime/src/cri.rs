@@ -256,6 +256,17 @@ pub struct Mount {
     /// From the volume's `mountOptions`. CRI has no field for them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub options: Vec<String>,
+    /// It is a claim or other storage that is meant for the application's data. CRI has no field for this.
+    #[serde(skip)]
+    pub is_persistent: bool,
+}
+
+impl Mount {
+    /// Whether it receives the data of an image's `VOLUME` below it.
+    #[must_use]
+    pub fn keeps_writes(&self) -> bool {
+        self.is_persistent && !self.readonly
+    }
 }
 
 /// A device node of the node, or a folder of them, made available; `permissions` of `r`, `w`, `m`.

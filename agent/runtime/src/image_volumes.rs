@@ -1,22 +1,28 @@
-//! The `VOLUME` folders of an image. Each becomes a writable copy outside of the overlay, which ends with the container.
+//! The `VOLUME` folders of an image. One below a persistent volume of the pod lies in that volume. Each other one becomes a writable
+//! copy outside of the overlay, which ends with the container.
 
-use std::fs;
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::collections::OrdSet;
 use coracle_apimachinery::ordering::Gather;
 use coracle_host::tree;
 use coracle_images::unpack::{open_folder, resolve};
+use rustix::fs::{Mode, OFlags};
 
 use super::embedded::step;
+use super::mount_point::{self, Kind};
 use super::root_plan::clean;
 use super::{Mount, RuntimeError, RuntimeResult};
 
 /// Holds the copies, in the container's writable folder.
 pub(crate) const FOLDER: &str = "volumes";
+
+/// Holds the image's files in a persistent volume until they are complete. While it exists, the next start continues the copy.
+const STAGE: &str = ".coracle-image-files";
 
 const MAX_VOLUMES: usize = 64;
 /// How often one folder is copied: volumes may lie inside each other, and links may lead all to one folder.
@@ -32,12 +38,7 @@ pub(crate) fn create(
     writable: &Path,
     owner: Option<u32>,
 ) -> RuntimeResult<Vec<Mount>> {
-    let paths: OrdSet<String> = declared.iter().map(|path| clean(path)).filter(|path| path != "/").gather();
-    if paths.len() > MAX_VOLUMES {
-        let message = format!("the image declares {} volumes; at most {MAX_VOLUMES} are supported", paths.len());
-        return Err(RuntimeError::Create(message));
-    }
-    let paths: Vec<String> = paths.into_iter().filter(|path| !is_provided(path, mounts)).collect();
+    let paths: Vec<String> = paths(declared)?.into_iter().filter(|path| !is_provided(path, mounts)).collect();
     let copies = most_copies(rootfs, &paths);
     if copies > MAX_COPIES {
         let message = format!("{copies} volumes of the image contain the same directory; the limit is {MAX_COPIES}");
@@ -45,12 +46,38 @@ pub(crate) fn create(
     }
     let mut volumes = Vec::new();
     for path in paths {
+        if let Some((below, mount)) = enclosing(&path, mounts).filter(|(_, mount)| mount.keeps_writes()) {
+            fill(rootfs, &path, &mount.host_path, below, owner.unwrap_or(0))
+                .map_err(step(format!("copy the image's volume {path:?} to the pod's volume")))?;
+            continue;
+        }
         let host_path = writable.join(FOLDER).join(volumes.len().to_string());
         if copy(rootfs, &path, &host_path, owner).map_err(step(format!("copy the image's volume {path:?}")))? {
             volumes.push(Mount { container_path: path, host_path, ..Mount::default() });
         }
     }
     Ok(volumes)
+}
+
+/// The `declared` folders in their clean form, outer ones first.
+///
+/// # Errors
+/// When there are too many.
+pub fn paths(declared: &[String]) -> RuntimeResult<OrdSet<String>> {
+    let paths: OrdSet<String> = declared.iter().map(|path| clean(path)).filter(|path| path != "/").gather();
+    if paths.len() > MAX_VOLUMES {
+        let message = format!("the image declares {} volumes; at most {MAX_VOLUMES} are supported", paths.len());
+        return Err(RuntimeError::Create(message));
+    }
+    Ok(paths)
+}
+
+/// The nearest mount at or above `path`, after the part of `path` that lies below it.
+pub fn enclosing<'a>(path: &'a str, mounts: &'a [Mount]) -> Option<(&'a Path, &'a Mount)> {
+    let above = mounts
+        .iter()
+        .filter_map(|mount| Some((Path::new(path).strip_prefix(clean(&mount.container_path)).ok()?, mount)));
+    above.min_by_key(|(below, _)| below.components().count())
 }
 
 /// The largest number of `paths` that hold one folder of the image.
@@ -67,19 +94,93 @@ fn most_copies(rootfs: &Path, paths: &[String]) -> usize {
 ///
 /// containerd would hide the data that the pod's volume has at `path`, and fail where it cannot create the mount point.
 fn is_provided(path: &str, mounts: &[Mount]) -> bool {
-    let above = mounts
-        .iter()
-        .filter_map(|mount| Some((Path::new(path).strip_prefix(clean(&mount.container_path)).ok()?, mount)));
-    let Some((below, mount)) = above.min_by_key(|(below, _)| below.components().count()) else { return false };
+    let Some((below, mount)) = enclosing(path, mounts) else { return false };
     if below.as_os_str().is_empty() {
         return true;
     }
     let folder = open_folder(&mount.host_path).and_then(|volume| resolve(&volume, below, libc::O_PATH));
-    match folder.and_then(|folder| fs::read_dir(by_descriptor(&folder)).map(|mut entries| entries.next().is_some())) {
+    match folder.and_then(|folder| has_data(&by_descriptor(&folder))) {
         Ok(has_data) => has_data,
         Err(error) if error.kind() == ErrorKind::NotFound => mount.readonly,
         Err(_) => true,
     }
+}
+
+fn has_data(folder: &Path) -> io::Result<bool> {
+    Ok(!is_empty(folder)? && folder.join(STAGE).symlink_metadata().is_err())
+}
+
+fn is_empty(folder: &Path) -> io::Result<bool> {
+    Ok(fs::read_dir(folder)?.next().is_none())
+}
+
+/// Gives the folder `below` in a persistent `volume` the owner, mode and files that the image has at `path`.
+///
+/// Other containers may be using the volume. The folder is therefore never replaced, nothing in it is overwritten, and all of it is
+/// reached through descriptors. `first_id` is the root of `rootfs`, whose ID in the volume is 0.
+fn fill(rootfs: &Path, path: &str, volume: &Path, below: &Path, first_id: u32) -> io::Result<()> {
+    let source = match resolve(&open_folder(rootfs)?, Path::new(path), libc::O_PATH | libc::O_DIRECTORY) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => None,
+        source => Some(source?),
+    };
+    let (place, _) = mount_point::create(&open_folder(volume)?, below, Kind::Folder)?;
+    let Some(source) = source else { return Ok(()) };
+    let (from, folder) = (by_descriptor(&source), File::open(by_descriptor(&place))?);
+    let to = by_descriptor(&folder);
+    // An outer `VOLUME` may just have filled it.
+    if has_data(&to)? {
+        return Ok(());
+    }
+    match take_owner(&fs::metadata(&from)?, &folder, first_id) {
+        // An NFS server may squash root.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+        result => result?,
+    }
+    if is_empty(&from)? {
+        return Ok(());
+    }
+    if let Err(TryLockError::WouldBlock) = folder.try_lock() {
+        return Err(io::Error::other("another container is copying its files there"));
+    }
+    // An explicit unlock also covers the copies of the descriptor that a fork has made meanwhile.
+    let copied = copy_missing(&from, &folder, first_id);
+    let _ = folder.unlock();
+    copied
+}
+
+/// Leaves a folder alone that somebody has given to another user than root, and keeps the access that `fsGroup` has granted.
+fn take_owner(image: &fs::Metadata, folder: &File, first_id: u32) -> io::Result<()> {
+    let present = folder.metadata()?;
+    if present.uid() != 0 {
+        return Ok(());
+    }
+    let [uid, gid] = [image.uid(), image.gid()].map(|id| id.checked_sub(first_id).unwrap_or(id));
+    let (gid, granted) = if present.mode() & libc::S_ISGID == 0 { (gid, 0) } else { (present.gid(), 0o2070) };
+    folder.set_permissions(Permissions::from_mode(image.mode() & 0o7777 | granted))?;
+    std::os::unix::fs::fchown(folder, Some(uid), Some(gid))
+}
+
+fn copy_missing(source: &Path, folder: &File, first_id: u32) -> io::Result<()> {
+    let target = by_descriptor(folder);
+    if has_data(&target)? {
+        return Ok(());
+    }
+    match fs::DirBuilder::new().mode(0o700).create(target.join(STAGE)) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        created => created?,
+    }
+    let stage =
+        rustix::fs::openat(folder, STAGE, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+    tree::copy_unmapped(source, &by_descriptor(&stage), first_id)?;
+    rustix::fs::syncfs(&stage)?;
+    for entry in fs::read_dir(source)? {
+        let name = entry?.file_name();
+        // NFS lacks `RENAME_NOREPLACE`.
+        if target.join(&name).symlink_metadata().is_err() {
+            rustix::fs::renameat(&stage, &name, folder, &name)?;
+        }
+    }
+    tree::remove_at(&folder.try_clone()?.into(), STAGE.as_ref())
 }
 
 /// False when the image has something else than a folder at `path`; that stays in the root filesystem.
@@ -143,5 +244,51 @@ mod tests {
         let create = |count: usize| create(&declared[..count], &[], &rootfs, &dir.path().join(count.to_string()), None);
         assert_eq!(create(4).unwrap().len(), 4);
         assert!(create(5).unwrap_err().to_string().contains("5 volumes of the image contain the same directory"));
+    }
+
+    #[test]
+    fn a_persistent_volume_receives_the_files_and_owners_of_the_image_once() {
+        if !nix::unistd::geteuid().is_root() {
+            return coracle_golden::skip("only root can change owners");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let place = |path: &str| dir.path().join(path);
+        let first_id = 65536;
+        for name in ["new", "empty", "used", "interrupted", "linked"] {
+            let folder = place("rootfs/db").join(name);
+            fs::create_dir_all(&folder).unwrap();
+            fs::write(folder.join("seed"), "image").unwrap();
+            fs::set_permissions(&folder, Permissions::from_mode(0o750)).unwrap();
+            for path in [folder.join("seed"), folder] {
+                chown(path, Some(first_id + 999), Some(first_id + 998)).unwrap();
+            }
+        }
+        for folder in ["claim/empty", "claim/used/base", "outside", &format!("claim/interrupted/{STAGE}")] {
+            fs::create_dir_all(place(folder)).unwrap();
+        }
+        fs::write(place("claim/interrupted").join(STAGE).join("seed"), "im").unwrap();
+        std::os::unix::fs::symlink(place("outside"), place("claim/linked")).unwrap();
+        let mounts = [Mount {
+            container_path: "/db".into(),
+            host_path: place("claim"),
+            is_persistent: true,
+            ..Mount::default()
+        }];
+        let declared = ["new", "empty", "used", "interrupted", "linked", "absent"].map(|name| format!("/db/{name}"));
+        let start = || create(&declared, &mounts, &place("rootfs"), &place("writable"), Some(first_id)).unwrap();
+        assert_eq!(start(), []);
+        for name in ["new", "empty", "interrupted"] {
+            let folder = place("claim").join(name);
+            let [own, seed] = [&folder, &folder.join("seed")].map(|path| fs::metadata(path).unwrap());
+            assert_eq!((own.uid(), own.gid(), own.mode() & 0o7777, seed.uid()), (999, 998, 0o750, 999), "{name}");
+            assert_eq!(fs::read(folder.join("seed")).unwrap(), b"image", "{name}");
+            assert_eq!(fs::read_dir(folder).unwrap().count(), 1, "{name}");
+        }
+        assert!(!place("claim/used/seed").exists());
+        assert!(is_empty(&place("outside")).unwrap());
+        assert!(is_empty(&place("claim/absent")).unwrap());
+        fs::write(place("claim/new/seed"), "changed").unwrap();
+        assert_eq!(start(), []);
+        assert_eq!(fs::read(place("claim/new/seed")).unwrap(), b"changed");
     }
 }

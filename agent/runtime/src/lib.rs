@@ -29,7 +29,7 @@
 //! | [`mount_options`] | the options that the mount of a volume can have |
 //! | `kernel_mounts`, `mount_flags` | mounts on kernels before 5.12, which lack `mount_setattr(2)` |
 //! | `mount_point` | creating mount points behind the symbolic links of an image |
-//! | `image_volumes` | writable copies of an image's `VOLUME` folders |
+//! | [`image_volumes`] | an image's `VOLUME` folders: in the pod's persistent volumes, or as writable copies |
 //! | `stage` | the root that the helper starts from when the pod has a user namespace |
 //! | [`userns`] | ids of the host for pods with a user namespace; whether the node can do it |
 //! | [`spec`] | the OCI specification of a container, as a pure function |
@@ -69,7 +69,7 @@ mod freeze;
 pub mod halt;
 pub mod helper;
 pub mod history;
-mod image_volumes;
+pub mod image_volumes;
 mod kernel_mounts;
 mod kubelet_process;
 pub mod labels;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use coracle_apimachinery::collections::{OrdMap, OrdSet};
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
+use coracle_apimachinery::scan;
 use coracle_common::cluster_images::is_in_domain;
 use coracle_images::access::Access;
 use coracle_images::collect::{self, InsufficientSpaceFreed, Thresholds};
@@ -59,6 +60,17 @@ fn image(image: wire::Image) -> Image {
     let user = image.uid.map_or(image.username, |uid| uid.value.to_string());
     let wire::Image { id, repo_tags, repo_digests, size, pinned, .. } = image;
     Image { id, repo_tags, repo_digests, size, pinned, config: ImageConfig { user, ..ImageConfig::default() } }
+}
+
+fn is_id(reference: &str) -> bool {
+    is_identifier(reference) || is_digest(reference)
+}
+
+/// The `VOLUME`s in a verbose status. CRI does not define its content, but containerd and CRI-O agree on this part.
+fn declared_volumes(info: &wire::Map) -> Vec<String> {
+    let text = info.get("info").and_then(|info| scan::find_str(info, &["imageSpec", "config", "Volumes"]));
+    let volumes = text.and_then(|text| serde_json::from_str::<OrdMap<String, serde::de::IgnoredAny>>(text).ok());
+    volumes.unwrap_or_default().into_keys().collect()
 }
 
 fn repositories(image: &Image) -> impl Iterator<Item = String> {
@@ -198,8 +210,7 @@ impl RemoteImages {
         policy: PullPolicy,
         credentials: &[PullCredentials],
     ) -> ImageResult<Option<Image>> {
-        let is_id = is_identifier(reference) || is_digest(reference);
-        let name = if is_id { None } else { Some(Reference::parse(reference)?.name) };
+        let name = if is_id(reference) { None } else { Some(Reference::parse(reference)?.name) };
         if policy == PullPolicy::Always {
             return Ok(None);
         }
@@ -310,10 +321,12 @@ impl Images for RemoteImages {
                     |image: &Image| image.repo_digests.iter().chain(&image.repo_tags).any(|name| name == reference);
                 return Ok(self.list().await?.into_iter().find(has_name));
             }
-            let request = wire::ImageRequest { image: named(reference) };
+            let request = wire::ImageRequest { image: named(reference), verbose: is_id(reference) };
             let found: wire::ImageStatusResponse =
                 self.endpoint.query("ImageStatus", &request).await.map_err(failed)?;
-            Ok(found.image.map(|found| self.pushed.rename(image(found))))
+            let Some(mut image) = found.image.map(image) else { return Ok(None) };
+            image.config.volumes = declared_volumes(&found.info);
+            Ok(Some(self.pushed.rename(image)))
         })
     }
 
@@ -346,7 +359,7 @@ impl Images for RemoteImages {
     }
 
     fn remove<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<()>> {
-        let request = wire::ImageRequest { image: named(reference) };
+        let request = wire::ImageRequest { image: named(reference), verbose: false };
         Box::pin(async move { self.endpoint.end("RemoveImage", &request, CHANGE_TIMEOUT).await.map_err(failed) })
     }
 
@@ -372,5 +385,15 @@ mod tests {
         };
         let outcome = remove_each(unused.into(), 10, remove).now_or_never();
         assert_eq!(outcome, Some((10, OrdSet::from(["example.com/old".to_owned()]))));
+    }
+
+    #[test]
+    fn volumes_are_read_from_a_verbose_status() {
+        let read = |config: &str| {
+            let info = format!(r#"{{"chainID":"c","imageSpec":{{"os":"linux","config":{config}}}}}"#);
+            declared_volumes(&[("info".to_owned(), info)].into())
+        };
+        assert_eq!(read(r#"{"User":"1","Volumes":{"/a":{},"/b":{}}}"#), ["/a", "/b"]);
+        assert!(read(r#"{"Volumes":null}"#).is_empty());
     }
 }

@@ -320,7 +320,10 @@ messages! {
         1 image: String [string]
         18 user_specified_image: String [string]
     }
-    ImageRequest { 1 image: Option<ImageSpec> [message, optional] }
+    ImageRequest {
+        1 image: Option<ImageSpec> [message, optional]
+        2 verbose: bool [bool]
+    }
     PullImageRequest {
         1 image: Option<ImageSpec> [message, optional]
         2 auth: Option<AuthConfig> [message, optional]
@@ -332,7 +335,10 @@ messages! {
         5 identity_token: String [string]
     }
     ListImagesResponse { 1 images: Vec<Image> [message, repeated] }
-    ImageStatusResponse { 1 image: Option<Image> [message, optional] }
+    ImageStatusResponse {
+        1 image: Option<Image> [message, optional]
+        2 info: Map [btree_map = "string, string"]
+    }
     Image {
         1 id: String [string]
         2 repo_tags: Vec<String> [string, repeated]

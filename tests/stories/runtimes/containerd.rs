@@ -190,3 +190,26 @@ fn containerd_runs_pushed_images_for_their_own_namespace_only() {
     Pod::new(server, "default", "second", app, "IfNotPresent").runs("v2");
     Pod::new(server, "default", "never", app, "Never").runs("v2");
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_claim_above_a_volume_of_the_image_receives_the_data() {
+    let node = Node::start();
+    let server = &node.server;
+    let files = crate::image::ImageFiles::shell(server, "db", &[]);
+    let archive = files.archive("db:1", json!({"User": "999", "Volumes": {"/store/data": {}}}));
+    server.coracle(&["images", "push", &archive.to_string_lossy()]);
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "db"}, "spec": claim});
+    server.apply(&claim.to_string());
+    let mut web = container("web", "cluster.coracle.local/default/db:1", "exec /bin/busybox sleep 9999");
+    web["volumeMounts"] = json!([{"name": "store", "mountPath": "/store", "subPath": "part"}]);
+    let volumes = json!([{"name": "store", "persistentVolumeClaim": {"claimName": "db"}}]);
+    for expected in ["row", "row\nrow"] {
+        create_pod(server, "web", json!({"terminationGracePeriodSeconds": 1, "containers": [web], "volumes": volumes}));
+        await_field(server, "pod/web", "{.status.phase}", "Running");
+        let script = "cd /store/data && /bin/busybox chmod 700 . && echo row >>rows && /bin/busybox cat rows";
+        assert_eq!(exec(server, "web", script).as_deref(), Ok(expected));
+        server.kubectl(&["delete", "pod", "web", "--timeout=120s"]);
+    }
+}

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use coracle_apimachinery::collections::OrdMap;
+use coracle_apimachinery::collections::{OrdMap, OrdSet};
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_common::pod::expansion::{self, expand, expand_strict};
 use coracle_images::Image;
 use coracle_runtime as cri;
 use coracle_runtime::{labels, qos};
 use coracle_volumes::{Mounted, subpath};
-use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile, VolumeMount};
+use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile, Volume, VolumeMount};
 
 use super::apparmor;
 use super::env::Environment;
@@ -168,7 +169,7 @@ pub struct ContainerSetup {
 /// The message of `CreateContainerConfigError`.
 pub fn container(pod: &Pod, container: &Container, input: &ContainerInput<'_>) -> Result<ContainerSetup, String> {
     verify_non_root(pod, container, input.image)?;
-    let (mut mounts, sub_paths) = volume_mounts(container, input)?;
+    let (mut mounts, sub_paths) = volume_mounts(pod, container, input)?;
     let termination_message = termination_message(input.pod_dir, &container.name, input.attempt);
     add_managed_files(container, input, &termination_message, &mut mounts);
     let mut room = expansion::ROOM;
@@ -257,9 +258,15 @@ fn volume_devices(container: &Container, input: &ContainerInput<'_>) -> Result<V
     devices.collect()
 }
 
-fn volume_mounts(container: &Container, input: &ContainerInput<'_>) -> Result<(Vec<cri::Mount>, Vec<SubPath>), String> {
+fn volume_mounts(
+    pod: &Pod,
+    container: &Container,
+    input: &ContainerInput<'_>,
+) -> Result<(Vec<cri::Mount>, Vec<SubPath>), String> {
     let mut mounts = Vec::new();
     let mut sub_paths = Vec::new();
+    let volumes = containers::spec(pod).volumes.iter().flatten();
+    let persistent: OrdSet<&str> = volumes.filter(|it| is_persistent(it)).map(|it| it.name.as_str()).gather();
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
         let volume = input.volumes.get(&mount.name).filter(|volume| !volume.block).ok_or_else(|| {
             format!("cannot find volume {:?} to mount into container {:?}", mount.name, container.name)
@@ -286,6 +293,7 @@ fn volume_mounts(container: &Container, input: &ContainerInput<'_>) -> Result<(V
             container_path: absolute(&mount.mount_path),
             host_path,
             readonly: read_only,
+            is_persistent: persistent.contains(mount.name.as_str()),
             options: volume.options.clone(),
             recursive_read_only: recursive && mount.read_only == Some(true),
             propagation: match mount.mount_propagation.as_deref() {
@@ -296,6 +304,14 @@ fn volume_mounts(container: &Container, input: &ContainerInput<'_>) -> Result<(V
         });
     }
     Ok((mounts, sub_paths))
+}
+
+fn is_persistent(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.is_some()
+        || volume.ephemeral.is_some()
+        || volume.host_path.is_some()
+        || volume.nfs.is_some()
+        || volume.csi.is_some()
 }
 
 fn sub_path(mount: &VolumeMount, environment: &Environment) -> Result<String, String> {
@@ -335,7 +351,7 @@ fn add_managed_files(
 }
 
 /// `runAsNonRoot` is checked against what will really run.
-fn verify_non_root(pod: &Pod, container: &Container, image: &Image) -> Result<(), String> {
+pub(crate) fn verify_non_root(pod: &Pod, container: &Container, image: &Image) -> Result<(), String> {
     let own = container.security_context.as_ref();
     let shared = containers::spec(pod).security_context.as_ref();
     let wanted = own.and_then(|own| own.run_as_non_root).or_else(|| shared.and_then(|shared| shared.run_as_non_root));

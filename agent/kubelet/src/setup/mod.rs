@@ -9,6 +9,7 @@
 //! | [`mod@env`] | the environment of a container |
 //! | [`files`] | a pod's files below `DATA/agent/pods/<uid>` |
 //! | [`hosts`] | `/etc/hosts` and the hostname of a pod |
+//! | [`image_volumes`] | keeps an external runtime from hiding a claim behind an image's `VOLUME` |
 //! | [`nested_mounts`] | mount points inside the volumes that the kubelet writes |
 //! | [`pod_logs`] | log paths, and the links for log collectors |
 //! | [`propagation`] | mount propagation on nodes whose mounts are private, as they are without systemd |
@@ -21,6 +22,7 @@ pub mod config;
 pub mod env;
 pub mod files;
 pub mod hosts;
+pub mod image_volumes;
 pub mod nested_mounts;
 pub mod pod_logs;
 pub mod propagation;

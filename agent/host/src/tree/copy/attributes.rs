@@ -7,12 +7,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, FileType, Mode, Stat, Timespec, Timestamps, XattrFlags, chmodat, lgetxattr, llistxattr, llistxattr_query,
-    lremovexattr, lsetxattr, utimensat,
+    AtFlags, FileType, Mode, OFlags, Stat, Timespec, Timestamps, XattrFlags, chmod, lgetxattr, llistxattr,
+    llistxattr_query, lremovexattr, lsetxattr, utimensat,
 };
 use rustix::io::Errno;
 
-use super::{Entry, by_descriptor, kind, status};
+use super::{Entry, by_descriptor, kind, open, status};
 
 /// The kernel's limit for an attribute's value.
 pub(super) const XATTR_MAX: usize = 64 << 10;
@@ -64,7 +64,9 @@ impl Attributes {
             applied => applied?,
         }
         if FileType::from_raw_mode(self.mode) != FileType::Symlink {
-            chmodat(folder, name, Mode::from_raw_mode(self.mode & 0o7777), AtFlags::empty())?;
+            // A change by name would follow a link that has taken the entry's place.
+            let place = open(folder, name, OFlags::PATH | OFlags::CLOEXEC)?;
+            chmod(by_descriptor(&place), Mode::from_raw_mode(self.mode & 0o7777))?;
         }
         Ok(utimensat(folder, name, &self.times, AtFlags::SYMLINK_NOFOLLOW)?)
     }
@@ -79,8 +81,10 @@ impl Attributes {
     }
 }
 
-pub(super) fn copy(entry: Entry<'_>, stat: &Stat, is_strict: bool) -> io::Result<()> {
-    Attributes::read(entry.from, entry.name, stat)?.apply(entry.to, entry.name, is_strict)
+pub(super) fn copy(entry: Entry<'_>, stat: &Stat, is_strict: bool, first_id: u32) -> io::Result<()> {
+    let found = Attributes::read(entry.from, entry.name, stat)?;
+    let [uid, gid] = [found.uid, found.gid].map(|id| id.checked_sub(first_id).unwrap_or(id));
+    Attributes { uid, gid, ..found }.apply(entry.to, entry.name, is_strict)
 }
 
 pub(super) fn copy_times(entry: Entry<'_>, stat: &Stat) -> io::Result<()> {

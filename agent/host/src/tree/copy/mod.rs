@@ -1,8 +1,8 @@
 //! Copies a folder with its owners, modes, times, holes, hard links and extended attributes, and brings such a copy up to date.
 //!
-//! The source is untrusted: it is reached through descriptors only, and neither links nor mounts are followed. Nothing else may
-//! write to the target. `send` and `receive` do the same between two machines, `survey` compares folders, and
-//! `resting` finds what a copy may leave out.
+//! The source is untrusted: it is reached through descriptors only, and neither links nor mounts are followed. Another writer in the
+//! target can spoil the copy, but cannot lead it elsewhere. `send` and `receive` do the same between two machines, `survey` compares
+//! folders, and `resting` finds what a copy may leave out.
 
 mod attributes;
 mod content;
@@ -69,6 +69,8 @@ pub struct Copier {
     settled: Settled,
     /// Extended attributes that the target's file system cannot store are an error.
     is_strict: bool,
+    /// The user and group ID in the source that becomes 0 in the target.
+    first_id: u32,
     resting: Vec<RestingPart>,
     /// Those of `resting` that the latest pass has left out.
     left_out: Vec<RestingPart>,
@@ -82,6 +84,7 @@ struct Pass<'a> {
     /// The inodes of the parts that the previous pass has left out.
     uncopied: HashSet<u64>,
     is_strict: bool,
+    first_id: u32,
     /// The source may change meanwhile.
     is_live: bool,
     meter: Meter<'a>,
@@ -113,7 +116,15 @@ struct Entry<'a> {
 /// # Errors
 /// The file system's error; `target` is then incomplete.
 pub fn copy(source: &Path, target: &Path) -> io::Result<()> {
-    let mut copier = Copier { is_strict: false, ..Copier::new(source, target)? };
+    copy_unmapped(source, target, 0)
+}
+
+/// As [`copy`], for a source that belongs to a user namespace whose root is `first_id`. The copy has that namespace's own IDs.
+///
+/// # Errors
+/// Those of [`copy`].
+pub fn copy_unmapped(source: &Path, target: &Path, first_id: u32) -> io::Result<()> {
+    let mut copier = Copier { is_strict: false, first_id, ..Copier::new(source, target)? };
     copier.finish(&mut |_| Ok(())).map(drop).map_err(|error| io::Error::new(error.source.kind(), error))
 }
 
@@ -134,6 +145,7 @@ impl Copier {
             target: open(target)?,
             settled: Settled::default(),
             is_strict: true,
+            first_id: 0,
             resting: Vec::new(),
             left_out: Vec::new(),
         })
@@ -184,6 +196,7 @@ impl Copier {
             root: &self.target,
             settled: &mut self.settled,
             is_strict: self.is_strict,
+            first_id: self.first_id,
             is_live,
             meter,
             progress: Progress::default(),
@@ -238,7 +251,7 @@ impl Pass<'_> {
         if is_current {
             attributes::copy_times(own, &stat)?;
         } else {
-            match attributes::copy(own, &stat, self.is_strict) {
+            match attributes::copy(own, &stat, self.is_strict, self.first_id) {
                 Err(error) if self.is_live && is_race(&error) => return Ok(()),
                 result => result?,
             }
@@ -301,7 +314,7 @@ impl Pass<'_> {
                 remove(to, name)?;
             }
             self.content(entry, &stat)?;
-            attributes::copy(entry, &stat, self.is_strict)?;
+            attributes::copy(entry, &stat, self.is_strict, self.first_id)?;
             old = status(to, name)?;
         }
         let copy = old.ok_or(Errno::NOENT)?.st_ino;
@@ -313,8 +326,7 @@ impl Pass<'_> {
         match kind(stat) {
             FileType::RegularFile => {
                 let source = open_source(from, name, stat)?;
-                let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NOATIME | OFlags::CLOEXEC;
-                let target = File::from(rustix::fs::openat(to, name, flags, Mode::RUSR | Mode::WUSR)?);
+                let target = open_target(to, name)?;
                 let size = u64::try_from(stat.st_size).unwrap_or_default();
                 self.buffers.copy(&source, &target, size, &mut self.progress, self.meter)
             }
@@ -335,6 +347,20 @@ fn open_source(folder: &OwnedFd, name: &CStr, stat: &Stat) -> io::Result<File> {
     // A lease must not block this, since its holder may be frozen.
     let flags = OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
     Ok(File::from(rustix::fs::openat(CWD, by_descriptor(&place), flags, Mode::empty())?))
+}
+
+/// Creates a regular file, or opens the one that has the name. A device in its place is never opened.
+fn open_target(folder: &OwnedFd, name: &CStr) -> io::Result<File> {
+    let flags = OFlags::RDWR | OFlags::NOATIME | OFlags::CLOEXEC;
+    match rustix::fs::openat(folder, name, flags | OFlags::CREATE | OFlags::EXCL, Mode::RUSR | Mode::WUSR) {
+        Err(Errno::EXIST) => {}
+        created => return Ok(created?.into()),
+    }
+    let place = open(folder, name, OFlags::PATH | OFlags::CLOEXEC)?;
+    if kind(&rustix::fs::fstat(&place)?) != FileType::RegularFile {
+        return Err(Errno::EXIST.into());
+    }
+    Ok(rustix::fs::openat(CWD, by_descriptor(&place), flags, Mode::empty())?.into())
 }
 
 fn check_depth(depth: usize) -> io::Result<()> {
